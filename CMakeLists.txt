@@ -21,6 +21,7 @@ list(APPEND CMAKE_MODULE_PATH "${PROJECT_SOURCE_DIR}/cmake")
 include(GNUInstallDirs)
 include(MillraceCompiler)
 include(MillraceThirdParty)
+include(MillracePrecompiled)
 include(MillraceFolder)
 include(MillraceTests)
 include(EmbedAssets)
@@ -30,11 +31,13 @@ millrace_folder(base THIRD_PARTY fmt::fmt nlohmann_json::nlohmann_json ZLIB::ZLI
 millrace_folder(core)
 millrace_folder(transport)
 millrace_folder(collective)
-# The loops of the codecs and of the rules' arithmetic, which GCC 12 leaves scalar at -O2.
-target_compile_options(millrace_collective PRIVATE $<$<CONFIG:Release>:-O3>)
 millrace_folder(schedule DEPS collective transport)
 millrace_folder(rule DEPS collective)
-target_compile_options(millrace_rule PRIVATE $<$<CONFIG:Release>:-O3>)
+# The loops of the codecs and of the rules' arithmetic, which GCC 12 leaves scalar at -O2.
+if(CMAKE_BUILD_TYPE STREQUAL "Release")
+  set_property(TARGET millrace_collective millrace_rule APPEND PROPERTY COMPILE_OPTIONS -O3)
+  set_property(TARGET millrace_collective millrace_rule PROPERTY DISABLE_PRECOMPILE_HEADERS ON)
+endif()
 millrace_folder(sim DEPS schedule collective rule)
 millrace_folder(planner DEPS schedule sim collective rule)
 millrace_folder(replay DEPS schedule sim collective rule)
@@ -52,11 +55,14 @@ millrace_folder(exchange TORCH DEPS comm rule)
 millrace_folder(runtime TORCH DEPS transport schedule comm exchange model data)
 # A square root that may set errno is not vectorized.
 set_source_files_properties(millrace/runtime/internal/adam.cc millrace/runtime/builtin/accum_adam.cc
-  PROPERTIES COMPILE_OPTIONS -fno-math-errno)
+  PROPERTIES COMPILE_OPTIONS -fno-math-errno SKIP_PRECOMPILE_HEADERS ON)
 millrace_folder(profiler TORCH DEPS collective sim model data comm runtime)
 millrace_folder(train TORCH DEPS transport collective schedule rule sim planner model data comm exchange profiler runtime)
 
 include(MillracePrograms)
+# With a precompiled <string>, GCC 12 sees copies out of bounds there where a string is only moved.
+set_source_files_properties(millrace/cli/common/child.cc millrace/cli/torch/compare.cc
+  millrace/cli/torch/train.cc millrace/train/checkpoint.cc PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
 
 install(FILES README.md ARCHITECTURE.md CONTRIBUTING.md LICENSE
         DESTINATION ${CMAKE_INSTALL_DOCDIR} OPTIONAL)

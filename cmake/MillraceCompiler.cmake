@@ -29,10 +29,12 @@ if(MILLRACE_SANITIZE)
   endif()
 endif()
 
-# Paths relative to the source folder let clones and build folders share what was compiled once.
+# Paths relative to the source folder let clones and build folders share what was compiled once. The
+# other two settings are what ccache needs to keep sources that use a precompiled header.
 find_program(CCACHE ccache)
 mark_as_advanced(CCACHE)
 if(CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
   set(CMAKE_CXX_COMPILER_LAUNCHER
-      ${CMAKE_COMMAND} -E env CCACHE_NOHASHDIR=1 CCACHE_BASEDIR=${PROJECT_SOURCE_DIR} ${CCACHE})
+      ${CMAKE_COMMAND} -E env CCACHE_NOHASHDIR=1 CCACHE_BASEDIR=${PROJECT_SOURCE_DIR}
+      CCACHE_DEPEND=1 CCACHE_SLOPPINESS=pch_defines,time_macros ${CCACHE})
 endif()

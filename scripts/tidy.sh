@@ -5,8 +5,10 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 build=$1 jobs=$2
-cache=build/tidy-cache
-mkdir -p "$cache"
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/millrace-tidy  # by content, so clones share it, as they do ccache's
+mkdir -p "$cache" "$build/tidy"
+# clang cannot read what gcc precompiled.
+sed -E 's/ -include [^ ]*cmake_pch\.hxx//' "$build/compile_commands.json" > "$build/tidy/compile_commands.json"
 
 lower=$(awk -F'[ ()]+' '/^millrace_folder\(.* TORCH/ { print $2 }' CMakeLists.txt | paste -sd '|')
 lower="^millrace/($lower|cli/torch)/"
@@ -28,16 +30,19 @@ dependencies() {
 
 # Version 16 knows enough of C++20; an older one refuses valid sources.
 tidy=$(command -v clang-tidy-16 || command -v clang-tidy)
+version=$("$tidy" --version | grep version)
 
 # Of a source of the lower half, only findings in our own files count: clang does not accept this
 # libtorch's headers together with the C++20 standard library of gcc 12, but reads on behind them.
 tidy_one() {  # STAMP SOURCE
-  local log=$1.log ours="^$PWD/millrace/.*: (warning|error):"
-  if "$tidy" --quiet --extra-arg=-Wno-unknown-warning-option -p "$build" "$2" > "$log" 2>&1 || { [[ $2 =~ $lower ]] && ! grep -qE "$ours" "$log"; }; then
+  local log status=0 ours="^$PWD/millrace/.*: (warning|error):"
+  log=$(mktemp "$1.XXXXXX")
+  "$tidy" --quiet --extra-arg=-Wno-unknown-warning-option -p "$build/tidy" "$2" > "$log" 2>&1 || status=$?
+  if ((status == 0)) || { [[ $status == 1 && $2 =~ $lower ]] && ! grep -qE "$ours" "$log"; }; then
     mv "$log" "$1"
     return
   fi
-  if [[ $2 =~ $lower ]]; then
+  if [[ $status == 1 && $2 =~ $lower ]]; then
     grep -E -A 3 "$ours" "$log"
   else
     grep -vE '^[0-9]+ warnings' "$log"
@@ -53,6 +58,6 @@ dependencies | while read -r source others; do
     continue
   fi
   # shellcheck disable=SC2086  # a list of names without spaces
-  stamp=$cache/$(cat .clang-tidy "$source" $others | sha256sum | cut -d ' ' -f 1)
+  stamp=$cache/$(cat - .clang-tidy "$source" $others <<< "$version" | sha256sum | cut -d ' ' -f 1)
   [[ -f $stamp ]] || printf '%s\0%s\0' "$stamp" "$source"
 done | xargs -0 -r -n 2 -P "$jobs" bash -c 'tidy_one "$@"' tidy

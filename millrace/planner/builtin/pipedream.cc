@@ -82,7 +82,7 @@ Plan pipedream(const PlanRequest& request) {
         "level's");
   }
   if (partition->conservative) {
-    plan.notes.push_back(
+    plan.notes.emplace_back(
         "memory was counted conservatively, minibatches in flight rounded up: a faster plan that "
         "fits may exist");
   }
