@@ -57,7 +57,7 @@ if [[ ${ENGINE:-gloo} == mpi ]]; then
   chmod +x "$agent"
   network=10.77.0.0/24
   ip netns exec "$left" mpirun --allow-run-as-root --bind-to none -n 2 -H 10.77.0.1:1,10.77.0.2:1 \
-    --mca plm_rsh_agent "$agent" --mca pml ob1 --mca btl tcp,self \
+    --mca plm_rsh_agent "$agent" --mca rtc_hwloc_vmhole none --mca pml ob1 --mca btl tcp,self \
     --mca btl_tcp_if_include "$network" --mca oob_tcp_if_include "$network" \
     "$millrace" train "$config" --engine mpi "$@"
   rm -f "$agent"

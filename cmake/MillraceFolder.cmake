@@ -55,7 +55,7 @@ function(millrace_folder name)
 endfunction()
 
 # Drops the engines whose library is missing from `sources_var`; sets `libraries_var` to what the
-# others link. Code asks MILLRACE_HAVE_C10D and MILLRACE_HAVE_MPI.
+# others link. Code asks MILLRACE_HAVE_C10D, MILLRACE_HAVE_NCCL and MILLRACE_HAVE_MPI.
 function(millrace_select_engines sources_var libraries_var)
   set(libraries)
   if(GLOO_INCLUDE_DIR AND GLOO_LIBRARY)
@@ -63,6 +63,16 @@ function(millrace_select_engines sources_var libraries_var)
     set_property(SOURCE ${${sources_var}} APPEND PROPERTY COMPILE_DEFINITIONS MILLRACE_HAVE_C10D=1)
   else()
     list(FILTER ${sources_var} EXCLUDE REGEX "/comm/c10d/")
+  endif()
+  if(GLOO_INCLUDE_DIR AND GLOO_LIBRARY AND NCCL_INCLUDE_DIR)
+    set_property(SOURCE ${${sources_var}} APPEND PROPERTY COMPILE_DEFINITIONS MILLRACE_HAVE_NCCL=1)
+    set(nccl_sources ${${sources_var}})
+    list(FILTER nccl_sources INCLUDE REGEX "/c10d/nccl_")
+    set_property(SOURCE ${nccl_sources} APPEND PROPERTY COMPILE_DEFINITIONS USE_C10D_NCCL=1)
+    set_property(SOURCE ${nccl_sources} APPEND PROPERTY INCLUDE_DIRECTORIES
+                 ${NCCL_INCLUDE_DIR} ${CUDAToolkit_INCLUDE_DIRS})
+  else()
+    list(FILTER ${sources_var} EXCLUDE REGEX "/c10d/nccl_")
   endif()
   if(MPI_CXX_FOUND)
     list(APPEND libraries MPI::MPI_CXX)

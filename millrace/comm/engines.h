@@ -21,12 +21,13 @@ struct PortExchange {
 
 // Blocks until all processes have joined, at most options.timeout_s. `link_delay_s` is added to the
 // time of everything that passes between processes (joined/delayed_wire.h); the same on all. Throws
-// kUnsupported for an engine that this build lacks, saying what to install; kInvalidArgument,
-// kTimeout or kPeerLost when the processes do not find each other.
+// kUnsupported for an engine that this build lacks, saying what to install; kInvalidArgument for
+// several ranks a process with "nccl"; kInvalidArgument, kTimeout or kPeerLost when the processes
+// do not find each other.
 std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place, const PortExchange& ports,
                                         JoinedOptions options, double link_delay_s = 0);
 
-// Those between processes that this build has: of "gloo" and "mpi".
+// Those between processes that this build has: of "gloo", "nccl" and "mpi".
 std::vector<std::string> built_engines();
 
 }  // namespace millrace

@@ -84,7 +84,7 @@ class NativeReduction {
 class Wire {
  public:
   virtual ~Wire() = default;
-  virtual std::string engine() const = 0;  // "gloo", "mpi"
+  virtual std::string engine() const = 0;  // "gloo", "nccl", "mpi"
   virtual int process() const = 0;
   virtual int num_processes() const = 0;
   virtual std::string host_of(int process) const = 0;

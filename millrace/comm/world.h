@@ -33,6 +33,8 @@ class World {
   virtual int num_processes() const = 0;
   virtual int process_of(int rank) const = 0;
   virtual std::string engine() const = 0;  // "inproc"; or what carries messages between processes
+  // A rank's number among those of its host.
+  virtual int place_on_host(int rank) const = 0;
 
   virtual std::unique_ptr<Communicator> communicator(int rank) = 0;  // a local one; any thread
   // Ends every wait of every rank, in all processes. Any thread; the first cause wins.

@@ -136,6 +136,9 @@ class Layer {
   // and the update of the buffers from it, after which it is zero again.
   virtual std::vector<BufferSpec> accumulators() const { return {}; }
   virtual void commit(at::TensorList /*accumulators*/, at::TensorList /*buffers*/) const {}
+  // Whether its passes take tensors of any device of libtorch's. The inputs of a layer that touches
+  // memory itself are brought to the host for it.
+  virtual bool runs_on_devices() const { return false; }
   // Whether a sample's result depends on the samples beside it, hence on how a minibatch is cut
   // into microbatches (batch norm).
   virtual bool mixes_samples() const { return false; }

@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "millrace/base/random.h"
+#include "millrace/model/device.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/split.h"
 
@@ -71,7 +72,10 @@ void accumulate(at::Tensor& sum, bool& owned, at::Tensor part) {
   }
   if (!sum.defined()) {
     sum = std::move(part);
-  } else if (owned) {
+    return;
+  }
+  move_to(part, sum.device());
+  if (owned) {
     sum.add_(part);
   } else {
     sum = at::add(sum, part);
@@ -121,8 +125,9 @@ std::vector<bool> layers_with_gradient(const Model& model) {
 
 Stage::Stage(const Model& model, int first, int last) : Stage(model, range(model, first, last)) {}
 
-Stage::Stage(const Model& model, std::vector<int> layers, Ties ties, StagePart part)
-    : model_(&model), layers_(std::move(layers)) {
+Stage::Stage(const Model& model, std::vector<int> layers, Ties ties, StagePart part,
+             at::Device device)
+    : model_(&model), layers_(std::move(layers)), device_(device) {
   check_layers(model, layers_);
   const std::vector<TensorSpec> specs = check_model(model);
   if (ties == Ties::kRefused) {
@@ -131,6 +136,7 @@ Stage::Stage(const Model& model, std::vector<int> layers, Ties ties, StagePart p
   take_part(part);
   compile(specs, layers_with_gradient(model));
   find_borrowed();
+  find_devices();
   lay_out();
 }
 
@@ -268,6 +274,22 @@ void Stage::find_borrowed() {
   }
 }
 
+// A parameter that layers share is in one place: the host, unless all of them can do without.
+void Stage::find_devices() {
+  for (Step& step : steps_) {
+    step.device = step.layer->runs_on_devices() ? device_ : at::Device(at::kCPU);
+  }
+  for (const bool owners : {true, false}) {
+    for (Step& step : steps_) {
+      for (const auto& [owner, parameter] : step.borrowed) {
+        at::Device& changed = owners ? steps_[owner].device : step.device;
+        const at::Device other = owners ? step.device : steps_[owner].device;
+        changed = other.is_cpu() ? other : changed;
+      }
+    }
+  }
+}
+
 const Tensors& Stage::given(std::size_t step, const WeightViews& views, Tensors& own) const {
   if (steps_[step].borrowed.empty()) {
     return views[step];
@@ -284,6 +306,13 @@ bool Stage::takes_data() const {
 }
 const Layer& Stage::layer(int index) const {
   return *steps_.at(static_cast<std::size_t>(index)).layer;
+}
+at::Device Stage::device_of(int index) const {
+  return steps_.at(static_cast<std::size_t>(index)).device;
+}
+std::pair<int64_t, int64_t> Stage::flat_range(int index) const {
+  const Step& step = steps_.at(static_cast<std::size_t>(index));
+  return {step.flat_begin, step.flat_end};
 }
 
 at::Tensor Stage::new_flat() const {
@@ -381,6 +410,9 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     if (!context.accumulators.empty()) {
       own.accumulators = context.accumulators.slice(step.first_accumulator, step.num_accumulators);
     }
+    for (const int value : step.sources) {
+      move_to(values[static_cast<std::size_t>(value)], step.device);
+    }
     at::TensorList taken = values[static_cast<std::size_t>(step.sources.front())];
     if (step.sources.size() > 1) {
       for (const int value : step.sources) {
@@ -401,6 +433,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   }
   if (is_last_) {
     MILLRACE_CHECK(target.defined(), "the last stage needs the target");
+    move_to(values.back(), at::kCPU);
     const LossSums batch = model_->loss->evaluate(
         values.back(), target, context.training ? &stash.loss_gradient : nullptr);
     sums.loss += batch.loss;
@@ -461,6 +494,7 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
       continue;
     }
     MILLRACE_CHECK(grad.defined(), "no gradient for layer " + step.layer->name());
+    move_to(grad, step.device);
     const Tensors& own = given(i, weights, shared);
     if (stash.keeps_inputs_only) {
       recompute(i, stash, own);

@@ -8,6 +8,10 @@
 // each of these sends its own gradient straight to the producer, which sums them in the order of
 // consumers.
 //
+// Layers compute on the stage's device, as far as they can (Layer::runs_on_devices), and on the
+// host else. Buffers, targets and the loss are the host's; inputs and gradients may come from
+// anywhere, and outputs are left where they were made.
+//
 // Thread rule: one thread at a time; different Stage objects of one Model may run at once.
 #pragma once
 
@@ -97,8 +101,10 @@ class Stage {
   // With several `parts` each layer that Layer::split() splits in so many is that part of it, but
   // for layers that share a parameter with another; the others are whole. Passes then need
   // LayerContext::peers.
+  //
+  // With another `device` than the host's, passes take weights and sums from PassViews.
   Stage(const Model& model, std::vector<int> layers, Ties ties = Ties::kRefused,
-        StagePart part = {});
+        StagePart part = {}, at::Device device = at::kCPU);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
   // What forward takes, by producer: tensors of other stages, and the model's input (producer
@@ -112,8 +118,12 @@ class Stage {
 
   int num_layers() const { return static_cast<int>(layers_.size()); }
   const Layer& layer(int index) const;  // by place in this stage
+  at::Device device() const { return device_; }
+  at::Device device_of(int index) const;  // where that layer computes
   const std::vector<ParameterSlot>& slots() const { return slots_; }
   int64_t flat_elements() const { return flat_elements_; }  // padding included (always zero)
+  // First and one past the last element of a layer's own parameters, padding included.
+  std::pair<int64_t, int64_t> flat_range(int index) const;
 
   at::Tensor new_flat() const;  // zeros
   void initialize(at::Tensor& flat,
@@ -154,10 +164,11 @@ class Stage {
   // One layer of the loop. Values are numbered: the inputs, then what each layer makes.
   struct Step {
     const Layer* layer = nullptr;
-    std::vector<int> sources;    // values it takes
-    std::vector<int> last_uses;  // values that it is the last to take, borders excepted
-    std::vector<int> uses;       // per source: its place among all uses of this stage
-    bool has_backward = false;   // something at or before it has parameters
+    at::Device device = at::kCPU;  // where it computes
+    std::vector<int> sources;      // values it takes
+    std::vector<int> last_uses;    // values that it is the last to take, borders excepted
+    std::vector<int> uses;         // per source: its place among all uses of this stage
+    bool has_backward = false;     // something at or before it has parameters
     bool need_input_gradient = false;
     std::vector<std::pair<std::size_t, std::size_t>> borrowed;  // step and parameter of the owner
     int64_t flat_begin = 0;  // of its own parameters in the flat buffer
@@ -172,6 +183,7 @@ class Stage {
   void compile(const std::vector<TensorSpec>& specs, const std::vector<bool>& needs_gradient);
   void lay_out();
   void find_borrowed();
+  void find_devices();
   // What layer `step` is given of a flat buffer's views. Made in `own` where it borrows some.
   const Tensors& given(std::size_t step, const WeightViews& views, Tensors& own) const;
   Tensors walk_back(Stash& stash, const WeightViews& weights,
@@ -185,6 +197,7 @@ class Stage {
   const Model* model_;
   std::vector<int> layers_;
   std::map<int, std::shared_ptr<const Layer>> parts_;  // of layers that are split, by index
+  at::Device device_;
   bool is_last_ = false;
   std::vector<Border> inputs_;
   std::vector<Border> outputs_;

@@ -1,6 +1,7 @@
 #include "millrace/profiler/kernel_profile.h"
 
 #include <ATen/Parallel.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 #include <atomic>
@@ -221,6 +222,13 @@ double KernelProfile::sum_s() const {
 KernelProfile profile_kernels(const KernelRequest& request) {
   MILLRACE_CHECK(request.model != nullptr && request.dataset != nullptr && request.samples >= 1 &&
                  request.microbatches >= 1);
+  if (request.train.device != "cpu") {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("kernels are told apart on the host alone, and [train] device is `{}`; "
+                            "set device = \"cpu\"",
+                            request.train.device))
+        .at_key("train.device");
+  }
   check_model(*request.model);
   Recording recording = record_among_busy(request);
 

@@ -8,6 +8,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/median.h"
+#include "millrace/model/device.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/passes.h"
 #include "millrace/profiler/measure_peak.h"
@@ -93,6 +94,7 @@ struct Measuring {
       : request(asked), meeting(asked.busy_ranks, done) {}
 
   const ProfileRequest& request;
+  std::atomic<int> num_begun{0};
   std::atomic<bool> done{false};
   internal::UpdateBarrier meeting;
 };
@@ -117,9 +119,16 @@ std::vector<LayerTimes> time_passes(Measuring& measuring, Passes& passes) {
   return times;
 }
 
+Passes own_passes(Measuring& measuring) {
+  const ProfileRequest& request = measuring.request;
+  const at::Device device =
+      compute_device(request.train.device, request.place + measuring.num_begun++);
+  return {request, measuring.meeting, device};
+}
+
 std::vector<LayerProfile> measure(Measuring& measuring) {
   const bool timed = measuring.request.timed;
-  Passes passes(measuring.request, measuring.meeting);
+  Passes passes = own_passes(measuring);
   for (int i = 0; i < (timed ? kWarmUpPasses : 1); ++i) {
     passes.run(nullptr);
   }
@@ -141,7 +150,7 @@ std::vector<LayerProfile> measure(Measuring& measuring) {
 }
 
 void keep_busy(Measuring& measuring) {
-  Passes passes(measuring.request, measuring.meeting);
+  Passes passes = own_passes(measuring);
   while (!measuring.done) {
     passes.run(nullptr);
   }
@@ -163,7 +172,7 @@ Profile profile_model(const ProfileRequest& request) {
   profile.dtype = request.model->dtype() == at::kDouble ? "float64" : "float32";
   profile.samples_per_microbatch = request.samples;
   profile.busy_ranks = request.busy_ranks;
-  if (request.timed && request.peak) {
+  if (request.timed && request.peak && request.train.device == "cpu") {
     constexpr double kPeakShare = 0.2;  // of the time that the layers had
     profile.peak_flops_per_s = measure_gemm_flops_per_s(request.busy_ranks, request.model->dtype(),
                                                         kPeakShare * request.seconds);

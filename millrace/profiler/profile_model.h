@@ -21,7 +21,8 @@ struct ProfileRequest {
   const Dataset* dataset = nullptr;  // real samples
   int64_t samples = 1;               // a microbatch on one replica
   int busy_ranks = 1;    // threads that run the same work meanwhile, the measured one included
-  TrainConfig train;     // its optimizer, for update_s
+  TrainConfig train;     // its optimizer, for update_s, and its device
+  int place = 0;         // of the first of these ranks among those of the host, for the device
   double seconds = 1.5;  // spent measuring layers, at least; and at least 7 repeats
   double patience = 3;   // so many times `seconds` at most, where passes differ much
   bool timed = true;     // false: one pass, which counts bytes; all seconds are 0

@@ -43,13 +43,13 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
                 ? std::make_unique<StagePeers>(communicator, setup.parts, setup.part, setup.stage)
                 : nullptr),
       stage(*worker.model, setup.layers, Ties::kRefused,
-            {setup.part, std::max(1, static_cast<int>(setup.parts.size()))}),
+            {setup.part, std::max(1, static_cast<int>(setup.parts.size()))}, worker.computes_on),
       borders(*worker.model, stage, worker.stage_of_layer),
       versions(stage, initial_weights(stage, worker.seed)),
       optimizer(
           make_optimizer(worker.train, layout_of(stage, setup, worker.dtype, communicator.rank()))),
       gradient(stage.new_flat()),
-      gradient_views(stage.views(gradient)),
+      gradient_views(stage, gradient),
       buffers(stage.new_buffers()) {
   if (worker.train.batch_norm == "deferred") {
     accumulators = stage.new_accumulators();
@@ -89,6 +89,12 @@ MemoryUse HeldStage::memory() const {
     use.optimizer_bytes += static_cast<int64_t>(buffer.tensor.nbytes());
   }
   return use;
+}
+
+void HeldStage::collect_gradient() {
+  if (std::exchange(has_uncollected, false) && gradient.defined()) {
+    gradient_views.collect(0, gradient.numel());
+  }
 }
 
 double HeldStage::squared_gradient_norm() const {

@@ -9,6 +9,7 @@
 
 #include "millrace/comm/communicator.h"
 #include "millrace/exchange/exchange.h"
+#include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/runtime/neighbours.h"
 #include "millrace/runtime/optimizer.h"
@@ -35,6 +36,9 @@ struct HeldStage {
   // Collective over the stage's replicas when there are several, and over a replica's parts.
   HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communicator& communicator);
 
+  // All that backwards added is in `gradient`.
+  void collect_gradient();
+
   // The squared norm of the gradient sums, of what only this part has: part 0 counts what all have.
   double squared_gradient_norm() const;
   // Where split layers meet; null where none are.
@@ -50,7 +54,8 @@ struct HeldStage {
   WeightVersions versions;
   std::unique_ptr<Optimizer> optimizer;
   at::Tensor gradient;  // flat sums; of a sharded stage undefined where nothing needs them whole
-  WeightViews gradient_views;
+  PassViews gradient_views;
+  bool has_uncollected = false;  // backwards added to gradient_views since collect_gradient()
   Tensors buffers;             // in buffer_slots() order: no versions, updated in order of forwards
   Tensors accumulators;        // of train.batch_norm = "deferred"; else empty
   int64_t buffer_samples = 0;  // that went through training forwards since average_buffers()

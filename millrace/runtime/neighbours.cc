@@ -5,6 +5,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
+#include "millrace/model/device.h"
 
 namespace millrace {
 namespace {
@@ -77,7 +78,7 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
   for (const int index : forward ? borders_.to(other) : borders_.from(other)) {
     at::Tensor& tensor = tensors[static_cast<std::size_t>(index)];
     const bool kept = forward && borders_.last_user(index) != other;
-    add(total, communicator_.send(action.peer, tag, kept ? tensor : std::move(tensor)));
+    add(total, communicator_.send(action.peer, tag, on_host(kept ? tensor : std::move(tensor))));
     ++tag.tensor;
   }
   if (recorder_ != nullptr) {

@@ -41,7 +41,7 @@ ShardedState::ShardedState(Shard shard, ShardGroup group, const Parts& parts)
   if (shard_ != Shard::kZero1) {
     gradient_ = at::zeros({own.size()}, newest.options());
     parts_.gradient.reset();
-    parts_.gradient_views.clear();
+    parts_.gradient_views = PassViews();
   }
   if (frees()) {
     weights_ = newest.narrow(0, own.begin, own.size()).clone();
@@ -87,7 +87,7 @@ void ShardedState::free() {
 void ShardedState::prepare_gradient() {
   if (!parts_.gradient.defined()) {
     parts_.gradient = parts_.stage.new_flat();
-    parts_.gradient_views = parts_.stage.views(parts_.gradient);
+    parts_.gradient_views = PassViews(parts_.stage, parts_.gradient);
   }
 }
 
@@ -98,7 +98,7 @@ Transfer ShardedState::reduce() {
   if (gradient_.defined()) {
     // Others may read it still: who reads keeps it.
     parts_.gradient.reset();
-    parts_.gradient_views.clear();
+    parts_.gradient_views = PassViews();
   }
   return transfer;
 }

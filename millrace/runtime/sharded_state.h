@@ -35,7 +35,7 @@ class ShardedState {
     const Stage& stage;
     WeightVersions& versions;
     at::Tensor& gradient;
-    WeightViews& gradient_views;
+    PassViews& gradient_views;
     Optimizer& optimizer;  // of shard_layout()
   };
   ShardedState(Shard shard, ShardGroup group, const Parts& parts);

@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/model/device.h"
+
 namespace millrace {
 namespace {
 
@@ -23,7 +25,7 @@ StagePeers::StagePeers(Communicator& communicator, std::vector<int> ranks, int p
 at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
   const MessageTag tag{.kind = kPartMessage, .stage = stage_, .microbatch = number_++};
   std::vector<at::Tensor> tensors(ranks_.size());
-  tensors[static_cast<std::size_t>(part_)] = own.contiguous();
+  tensors[static_cast<std::size_t>(part_)] = on_host(own.contiguous());
   for (const int rank : ranks_) {
     if (rank != communicator_.rank()) {
       const Transfer sent = communicator_.send(rank, tag, tensors[static_cast<std::size_t>(part_)]);
@@ -38,13 +40,18 @@ at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
       transfer_.wait_s += received.wait_s;
     }
   }
-  return at::cat(tensors, dim);
+  at::Tensor joined = at::cat(tensors, dim);
+  move_to(joined, own.device());
+  return joined;
 }
 
 at::Tensor StagePeers::sum(at::Tensor own) {
+  const at::Device device = own.device();
+  move_to(own, at::kCPU);
   const Transfer moved = group_->all_reduce_sum(own);
   transfer_.wait_s += moved.wait_s;
   transfer_.bytes += moved.bytes;
+  move_to(own, device);
   return own;
 }
 

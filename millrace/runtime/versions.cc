@@ -8,7 +8,7 @@ namespace millrace {
 
 WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(&stage) {
   Buffer buffer;
-  buffer.views = stage.views(initial);
+  buffer.views = PassViews(stage, initial);
   buffer.flat = std::move(initial);
   buffer.version = 0;
   buffers_.push_back(std::move(buffer));
@@ -71,10 +71,13 @@ WeightVersions::Buffer& WeightVersions::find(int64_t version) {
   return const_cast<Buffer&>(std::as_const(*this).find(version));
 }
 
-const WeightViews& WeightVersions::read(int64_t version) const {
-  const Buffer& buffer = find(version);
+const WeightViews& WeightVersions::read(int64_t version) {
+  Buffer& buffer = find(version);
   MILLRACE_CHECK(buffer.flat.defined(), "weights are read before they were gathered");
-  return buffer.views;
+  if (std::exchange(buffer.written, false)) {
+    buffer.views.upload();
+  }
+  return buffer.views.get();
 }
 const at::Tensor& WeightVersions::flat(int64_t version) const { return find(version).flat; }
 
@@ -86,7 +89,7 @@ WeightVersions::Buffer& WeightVersions::free_buffer() {
   }
   Buffer buffer;
   buffer.flat = stage_->new_flat();
-  buffer.views = stage_->views(buffer.flat);
+  buffer.views = PassViews(*stage_, buffer.flat);
   buffers_.push_back(std::move(buffer));
   return buffers_.back();
 }
@@ -122,17 +125,19 @@ void WeightVersions::made(int64_t version) {
   }
   newest_version_ = version;
   making_ = kNone;
+  find(version).written = true;
 }
 
 void WeightVersions::release() {
   MILLRACE_CHECK(buffers_.size() == 1, "a sharded stage has one version of its weights");
   buffers_.front().flat.reset();
-  buffers_.front().views.clear();
+  buffers_.front().views = PassViews();
 }
 
 void WeightVersions::restore(at::Tensor flat) {
-  buffers_.front().views = stage_->views(flat);
+  buffers_.front().views = PassViews(*stage_, flat);
   buffers_.front().flat = std::move(flat);
+  buffers_.front().written = true;
 }
 
 int64_t WeightVersions::bytes() const {
@@ -143,8 +148,11 @@ int64_t WeightVersions::bytes() const {
   return sum;
 }
 
-at::Tensor& WeightVersions::newest() { return find(newest_version_).flat; }
+at::Tensor& WeightVersions::newest() {
+  Buffer& buffer = find(newest_version_);
+  buffer.written = true;
+  return buffer.flat;
+}
 const at::Tensor& WeightVersions::newest() const { return find(newest_version_).flat; }
-const WeightViews& WeightVersions::newest_views() const { return find(newest_version_).views; }
 
 }  // namespace millrace

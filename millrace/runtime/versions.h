@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "millrace/core/action.h"
+#include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 
 namespace millrace {
@@ -24,9 +25,9 @@ class WeightVersions {
   // again, each time on versions one higher.
   void start(const ActionList& actions, int stage, bool repeats);
 
-  // Views of a version that an action reads, and its flat buffer. Throws kInternal when it is not
-  // live.
-  const WeightViews& read(int64_t version) const;
+  // A version that an action reads, as passes see it, and its flat buffer. Throws kInternal when it
+  // is not live.
+  const WeightViews& read(int64_t version);
   const at::Tensor& flat(int64_t version) const;
 
   // The buffer that the STEP making `version` (newest + 1) writes to: the newest's own when no
@@ -34,9 +35,10 @@ class WeightVersions {
   at::Tensor& buffer_for(int64_t version);
   void made(int64_t version);
 
+  // To be written to, as well, until passes next read.
   at::Tensor& newest();
   const at::Tensor& newest() const;
-  const WeightViews& newest_views() const;
+  const WeightViews& newest_views() { return read(newest_version_); }
   int64_t newest_version() const { return newest_version_; }
   int peak_live() const { return peak_live_; }  // versions, over all segments
 
@@ -49,8 +51,9 @@ class WeightVersions {
  private:
   struct Buffer {
     at::Tensor flat;
-    WeightViews views;
+    PassViews views;
     int64_t version = kNone;  // kNone: free
+    bool written = true;      // since passes read it
   };
   Buffer& free_buffer();
   Buffer& find(int64_t version);

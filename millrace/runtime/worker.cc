@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/model/device.h"
 #include "millrace/runtime/internal/evaluation.h"
 #include "millrace/runtime/internal/training.h"
 
@@ -73,6 +74,7 @@ LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed) {
 }
 
 void Worker::finish(const Action& action, int64_t step, int64_t samples, double start_s) const {
+  synchronize(setup_.computes_on);
   if (setup_.device) {
     setup_.device->finish(action, step, samples, start_s);
   }

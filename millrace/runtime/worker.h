@@ -51,6 +51,7 @@ struct WorkerSetup {
   Recompute recompute = Recompute::kNothing;
   uint64_t seed = 1;
   at::ScalarType dtype = at::kFloat;
+  at::Device computes_on = at::kCPU;  // the rank's stages
   double trace_origin_s = 0;
   std::size_t max_trace_events = 200000;
   // Deliberate faults of `verify --break`: an extra division of every gradient by the update's
@@ -105,7 +106,8 @@ class Worker {
   class Training;
   class Evaluation;
   void note_memory();
-  // Waits until the action would end on the emulated device, if there is one.
+  // Waits until the device that computes is through with the action, and until it would end on the
+  // emulated one, if there is one.
   void finish(const Action& action, int64_t step, int64_t samples, double start_s) const;
 
   WorkerSetup setup_;

@@ -8,6 +8,7 @@
 
 #include "millrace/base/text.h"
 #include "millrace/core/world_place.h"
+#include "millrace/model/device.h"
 #include "millrace/model/emulated.h"
 #include "millrace/schedule/split.h"
 #include "millrace/train/internal/measurements.h"
@@ -34,6 +35,7 @@ class Preparation {
 
   Job run() {
     internal::check_names(job_.config);
+    compute_device(train().device, 0);  // refuses one that is not there
     load_data_and_model(job_.config, job_);
     planning_.check();
     make_cluster();

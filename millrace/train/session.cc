@@ -17,6 +17,7 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
+#include "millrace/model/device.h"
 #include "millrace/model/split.h"
 #include "millrace/runtime/dealer.h"
 #include "millrace/runtime/team.h"
@@ -149,6 +150,7 @@ Session::Session(const SessionSetup& setup)
     worker.train = setup_.train;
     worker.seed = setup_.train.seed;
     worker.dtype = setup_.model->dtype();
+    worker.computes_on = compute_device(setup_.train.device, world_->place_on_host(rank));
     worker.trace_origin_s = origin_s;
     worker.divide_twice = setup_.divide_twice;
     const auto r = static_cast<std::size_t>(rank);

@@ -116,6 +116,10 @@ CatalogKind list_engines() {
   return {"engines",
           {{"inproc", "ranks are threads of one process; tensors are handed over uncopied", {}},
            {"gloo", "between processes by c10d's Gloo, over TCP", {}},
+           {"nccl",
+            "the same, with collective native on GPUs by NCCL; needs a libtorch with CUDA, and a "
+            "process for each rank",
+            {}},
            {"mpi", "between processes by Open MPI", {}}}};
 }
 

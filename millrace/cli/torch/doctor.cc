@@ -16,6 +16,7 @@
 #include "millrace/cli/torch/doctor_links.h"
 #include "millrace/comm/engines.h"
 #include "millrace/data/dataset.h"
+#include "millrace/model/device.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_peak.h"
 
@@ -151,6 +152,12 @@ int run_doctor(const DoctorArgs& args, Output& output) {
                           at::get_num_threads()));
   output.text(fmt::format("BLAS      {}\n", blas));
   output.text(fmt::format("engines   {}\n", join(engine_names, ", ")));
+  Value devices = Value::list();
+  for (const std::string& device : compute_devices()) {
+    devices.push(Value::of(device));
+  }
+  value.set("devices", devices);
+  output.text(fmt::format("devices   {}\n", join(compute_devices(), ", ")));
   Value sets = Value::map();
   for (const DataEntry& entry : datasets()) {
     const std::string state = data_state(entry);

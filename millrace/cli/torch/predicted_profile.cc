@@ -98,12 +98,19 @@ void observe_folder(const Profile& profile, const std::string& run_dir, DeviceFi
 
 int predicted_of(const ProfileArgs& args, const RunConfig& config, Job& job, int64_t samples,
                  Output& output) {
+  if (args.observe > 0 && config.train.device != "cpu") {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("--observe times layers on the host's cores, and the run's device is "
+                            "`{}`; use --observe-run, or profile without --predict",
+                            config.train.device));
+  }
   const LatencyModel model = latency_model_from(read_document(args.predict));
   ProfileRequest request;
   request.model = &job.model;
   request.dataset = job.data.train.get();
   request.samples = samples;
   request.train = config.train;
+  request.train.device = "cpu";  // bytes are the same everywhere
   request.machine = model.machine;
   request.timed = false;
   std::vector<std::string> unknown;

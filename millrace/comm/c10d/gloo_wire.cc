@@ -65,8 +65,9 @@ class GlooReduction final : public NativeReduction {
 
 class GlooWire final : public Wire {
  public:
-  GlooWire(Rendezvous meeting, const WorldPlace& place, double timeout_s)
-      : meeting_(std::move(meeting)), place_(place) {
+  GlooWire(Rendezvous meeting, const WorldPlace& place, double timeout_s,
+           MakeReduction make_reduction)
+      : meeting_(std::move(meeting)), place_(place), make_reduction_(std::move(make_reduction)) {
     device_ = ProcessGroupGloo::createDeviceForHostname(meeting_.address);
     group_ = make_group(meeting_.store, "world", place.process, place.num_processes, timeout_s);
     for (int process = 0; process < place.num_processes; ++process) {
@@ -76,7 +77,7 @@ class GlooWire final : public Wire {
 
   ~GlooWire() override { close(0, true); }
 
-  std::string engine() const override { return "gloo"; }
+  std::string engine() const override { return place_.engine; }
   int process() const override { return place_.process; }
   int num_processes() const override { return place_.num_processes; }
   std::string host_of(int process) const override {
@@ -163,9 +164,12 @@ class GlooWire final : public Wire {
     while (processes.at(static_cast<std::size_t>(index)) != place_.process) {
       ++index;
     }
-    return std::make_unique<GlooReduction>(
-        make_group(connect_again(place_, *meeting_.store, timeout_s), name, index,
-                   static_cast<int>(processes.size()), timeout_s));
+    const auto size = static_cast<int>(processes.size());
+    const auto connection = connect_again(place_, *meeting_.store, timeout_s);
+    if (make_reduction_) {
+      return make_reduction_(c10::make_intrusive<c10d::PrefixStore>(name, connection), index, size);
+    }
+    return std::make_unique<GlooReduction>(make_group(connection, name, index, size, timeout_s));
   }
 
   void close(double timeout_s, bool failed) override {
@@ -419,6 +423,7 @@ class GlooWire final : public Wire {
 
   Rendezvous meeting_;
   const WorldPlace place_;
+  const MakeReduction make_reduction_;
   std::shared_ptr<::gloo::transport::Device> device_;
   std::unique_ptr<ProcessGroupGloo> group_;
   std::vector<std::unique_ptr<Peer>> peers_;
@@ -429,11 +434,12 @@ class GlooWire final : public Wire {
 }  // namespace
 
 std::unique_ptr<Wire> join_gloo(const WorldPlace& place, const PortExchange& ports,
-                                double timeout_s) {
+                                double timeout_s, MakeReduction make_reduction) {
   const double deadline_s = monotonic_s() + timeout_s;
   Rendezvous meeting = rendezvous(place, ports, timeout_s);
   return std::make_unique<GlooWire>(std::move(meeting), place,
-                                    std::max(1.0, deadline_s - monotonic_s()));
+                                    std::max(1.0, deadline_s - monotonic_s()),
+                                    std::move(make_reduction));
 }
 
 }  // namespace millrace

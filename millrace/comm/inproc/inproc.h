@@ -28,6 +28,7 @@ class InprocWorld final : public World {
   int process() const override { return 0; }
   int num_processes() const override { return 1; }
   int process_of(int rank) const override;
+  int place_on_host(int rank) const override { return rank; }
   std::string engine() const override { return "inproc"; }
   std::unique_ptr<Communicator> communicator(int rank) override;
   void abort(const Error& cause) override;

@@ -47,6 +47,7 @@ class JoinedWorld final : public World {
   int num_processes() const override;
   int process_of(int rank) const override;
   std::string engine() const override;
+  int place_on_host(int rank) const override;
   // Whether "native" is among what reductions may be done by.
   bool offers_native() const;
   std::unique_ptr<Communicator> communicator(int rank) override;

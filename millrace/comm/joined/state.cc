@@ -253,6 +253,15 @@ int JoinedWorld::num_processes() const { return state_->wire->num_processes(); }
 int JoinedWorld::process_of(int rank) const {
   return process_of_rank(rank, num_ranks(), num_processes());
 }
+
+int JoinedWorld::place_on_host(int rank) const {
+  const std::string host = state_->wire->host_of(process_of(rank));
+  int place = 0;
+  for (int other = 0; other < rank; ++other) {
+    place += state_->wire->host_of(process_of(other)) == host ? 1 : 0;
+  }
+  return place;
+}
 std::string JoinedWorld::engine() const { return state_->wire->engine(); }
 bool JoinedWorld::offers_native() const { return state_->wire->offers_native(); }
 void JoinedWorld::abort(const Error& cause) { state_->abort(cause); }

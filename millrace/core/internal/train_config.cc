@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <limits>
+#include <string_view>
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
@@ -106,6 +107,22 @@ void read_lr(Reader& reader, TrainConfig& config) {
   }
 }
 
+// "cpu", "cuda" or "cuda:N". Whether there is one is for those who have libtorch.
+std::string read_device(Reader& reader, const std::string& fallback) {
+  const std::string device = reader.text("device", fallback);
+  constexpr std::string_view kNumbered = "cuda:";
+  const bool numbered =
+      device.rfind(kNumbered, 0) == 0 && device.size() > kNumbered.size() &&
+      device.size() <= kNumbered.size() + (device[kNumbered.size()] == '0' ? 1 : 2) &&
+      device.find_first_not_of("0123456789", kNumbered.size()) == std::string::npos;
+  if (device != "cpu" && device != "cuda" && !numbered) {
+    throw reader.error("device", fmt::format("expected `cpu`, `cuda`, or `cuda:N` with N from 0 to "
+                                             "99, found `{}`",
+                                             device));
+  }
+  return device;
+}
+
 }  // namespace
 
 TrainConfig train_from(Reader& reader) {
@@ -121,6 +138,7 @@ TrainConfig train_from(Reader& reader) {
     config.clip_norm = positive(reader, "clip_norm", "a norm", 1);
   }
   config.dtype = choice(reader, "dtype", {"float32", "float64"}, config.dtype);
+  config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
   config.batch_norm =
       choice(reader, "batch_norm", {"per_microbatch", "deferred"}, config.batch_norm);
@@ -175,6 +193,7 @@ Value to_value(const TrainConfig& config) {
     table.set("clip_norm", Value::of(*config.clip_norm));
   }
   table.set("dtype", Value::of(config.dtype));
+  table.set("device", Value::of(config.device));
   table.set("seed", Value::of(static_cast<int64_t>(config.seed)));
   table.set("batch_norm", Value::of(config.batch_norm));
   table.set("loading", Value::of(config.loading));

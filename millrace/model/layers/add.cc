@@ -14,6 +14,7 @@ class Add final : public Layer {
  public:
   using Layer::Layer;
   const char* kind() const override { return "add"; }
+  bool runs_on_devices() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
     if (inputs.size() < 2) {

@@ -36,6 +36,7 @@ class Attention final : public Layer {
   }
 
   const char* kind() const override { return "attention"; }
+  bool runs_on_devices() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
     const TensorSpec& input = internal::one_input(*this, inputs);

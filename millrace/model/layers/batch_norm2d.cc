@@ -1,10 +1,14 @@
 #include <ATen/ops/empty.h>
+#include <ATen/ops/native_batch_norm.h>
+#include <ATen/ops/native_batch_norm_backward.h>
+#include <ATen/ops/stack.h>
 #include <fmt/format.h>
 
 #include <cmath>
 #include <utility>
 #include <vector>
 
+#include "millrace/model/device.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/internal/norm_kernels.h"
 #include "millrace/model/layers.h"
@@ -43,6 +47,7 @@ class BatchNorm2d final : public Layer {
   }
 
   const char* kind() const override { return "batch_norm2d"; }
+  bool runs_on_devices() const override { return true; }
   bool mixes_samples() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
@@ -94,6 +99,9 @@ class BatchNorm2d final : public Layer {
                      Tensors& saved) const override {
     const NativeGuard guard;
     const at::Tensor input = inputs[0].contiguous();
+    if (!input.device().is_cpu()) {
+      return forward_there(context, input, weights, saved);
+    }
     const NormShape shape = shape_of(input);
     at::Tensor out = at::empty(input.sizes(), input.options());
     // Mean and one over the deviation, by channel.
@@ -106,12 +114,7 @@ class BatchNorm2d final : public Layer {
         Channels variance(static_cast<std::size_t>(channels_));
         check_values(shape);
         internal::channel_moments(shape, input.data_ptr<T>(), mean, variance.data());
-        const auto count = static_cast<double>(shape.values());
-        if (context.accumulators.empty()) {
-          move_buffers<T>(context.buffers, count, mean, variance);
-        } else {
-          accumulate(context.accumulators, count, mean, variance);
-        }
+        note_moments(context, static_cast<double>(shape.values()), mean, variance);
         invert(variance, inverse);
       } else {
         const Channels running_mean = to_channels<T>(context.buffers[0]);
@@ -136,6 +139,9 @@ class BatchNorm2d final : public Layer {
                          const at::Tensor& grad, bool need_input_gradient,
                          Tensors& kept) const override {
     const NativeGuard guard;
+    if (!grad.device().is_cpu()) {
+      return backward_there(saved, weights[0], grad, need_input_gradient, kept);
+    }
     const at::Tensor input = std::move(saved[0]);
     const at::Tensor statistics = std::move(saved[1]);
     saved.clear();
@@ -188,6 +194,54 @@ class BatchNorm2d final : public Layer {
   }
 
  private:
+  // On devices by libtorch's own passes. The statistics come to the host, where the buffers are.
+  at::Tensor forward_there(const LayerContext& context, const at::Tensor& input,
+                           const Tensors& weights, Tensors& saved) const {
+    at::Tensor running_mean;
+    at::Tensor running_var;
+    if (context.training) {
+      check_values(shape_of(input));
+    } else {
+      running_mean = context.buffers[0].to(input.device());
+      running_var = context.buffers[1].to(input.device());
+    }
+    auto [out, mean, inverse] =
+        at::native_batch_norm(input, weights[0], weights[1], running_mean, running_var,
+                              context.training, kMomentum, kEpsilon);
+    if (context.training) {
+      const Channels means = to_channels<double>(on_host(mean).to(at::kDouble));
+      Channels variance = to_channels<double>(on_host(inverse).to(at::kDouble));
+      for (double& each : variance) {
+        each = 1.0 / (each * each) - kEpsilon;
+      }
+      note_moments(context, static_cast<double>(shape_of(input).values()), means.data(), variance);
+      saved = {input, std::move(mean), std::move(inverse)};
+    }
+    return std::move(out);
+  }
+
+  static Tensors backward_there(Tensors& saved, const at::Tensor& weight, const at::Tensor& grad,
+                                bool need_input_gradient, Tensors& kept) {
+    auto [back, weight_gradient, bias_gradient] = at::native_batch_norm_backward(
+        grad.contiguous(), saved[0], weight, {}, {}, saved[1], saved[2], /*train=*/true, kEpsilon,
+        {need_input_gradient, true, true});
+    saved.clear();
+    kept = {at::stack({bias_gradient, weight_gradient})};
+    return need_input_gradient ? Tensors{std::move(back)} : Tensors{};
+  }
+
+  // What a training forward found goes to the buffers, at once or with the step.
+  void note_moments(const LayerContext& context, double count, const double* mean,
+                    const Channels& variance) const {
+    if (!context.accumulators.empty()) {
+      accumulate(context.accumulators, count, mean, variance);
+      return;
+    }
+    internal::with_float_type(context.buffers[0].scalar_type(), [&](auto zero) {
+      move_buffers<decltype(zero)>(context.buffers, count, mean, variance);
+    });
+  }
+
   NormShape shape_of(const at::Tensor& image) const {
     return {image.size(0), channels_, image.size(2) * image.size(3)};
   }

@@ -47,6 +47,7 @@ class Conv2d final : public Layer {
         own_(own) {}
 
   const char* kind() const override { return "conv2d"; }
+  bool runs_on_devices() const override { return true; }
   std::unique_ptr<Layer> split(int part, int parts) const override {
     return out_ >= parts ? std::make_unique<Conv2d>(*this, rows_of_part(out_, part, parts))
                          : nullptr;

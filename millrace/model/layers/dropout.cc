@@ -1,6 +1,7 @@
 // Dropout after Srivastava et al., "Dropout: A Simple Way to Prevent Neural Networks from
 // Overfitting", JMLR 2014, scaled in training as is common today.
 #include <ATen/ops/empty_like.h>
+#include <ATen/ops/ones.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -27,6 +28,7 @@ class Dropout final : public Layer {
   }
 
   const char* kind() const override { return "dropout"; }
+  bool runs_on_devices() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
     const TensorSpec& input = internal::one_input(*this, inputs);
@@ -58,6 +60,11 @@ class Dropout final : public Layer {
   // The same elements fall for an input and for its gradient. A sample's draws begin with a block
   // of their own, so that they do not depend on which samples stand beside it.
   at::Tensor drop(const LayerContext& context, const at::Tensor& tensor) const {
+    if (!tensor.device().is_cpu()) {
+      // Draws are the host's, so that the same elements fall everywhere.
+      const at::Tensor ones = at::ones(tensor.sizes(), tensor.scalar_type());
+      return tensor.mul(drop(context, ones).to(tensor.device()));
+    }
     const at::Tensor source = tensor.contiguous();
     at::Tensor out = at::empty_like(source);
     const int64_t samples = source.size(0);

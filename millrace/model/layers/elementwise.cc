@@ -17,6 +17,7 @@ using internal::NativeGuard;
 class WithoutParameters : public Layer {
  public:
   using Layer::Layer;
+  bool runs_on_devices() const final { return true; }
   std::vector<ParameterSpec> parameters() const final { return {}; }
   void backward_weight(const LayerContext&, const Tensors&, const Tensors&) const final {}
 };

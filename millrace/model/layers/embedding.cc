@@ -4,6 +4,7 @@
 #include <cmath>
 #include <utility>
 
+#include "millrace/model/device.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/layers.h"
 
@@ -25,6 +26,7 @@ class Embedding final : public Layer {
   }
 
   const char* kind() const override { return "embedding"; }
+  bool runs_on_devices() const override { return true; }
   bool joins_kept() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
@@ -45,7 +47,7 @@ class Embedding final : public Layer {
                      Tensors& saved) const override {
     const NativeGuard guard;
     const at::Tensor places = inputs[0].contiguous();
-    check_places(places);
+    check_places(on_host(places));
     std::vector<int64_t> sizes = places.sizes().vec();
     sizes.push_back(width_);
     if (context.training) {
@@ -67,6 +69,12 @@ class Embedding final : public Layer {
     const NativeGuard guard;
     const at::Tensor& places = kept[0];
     const at::Tensor& grad = kept[1];
+    if (!grad.device().is_cpu()) {
+      // Unlike index_add_, it adds the rows of one token in a fixed order on a GPU.
+      sums[0].index_put_(c10::List<c10::optional<at::Tensor>>({places.flatten()}),
+                         grad.view({places.numel(), width_}), /*accumulate=*/true);
+      return;
+    }
     internal::with_float_type(grad.scalar_type(), [&](auto zero) {
       using T = decltype(zero);
       const int64_t* place = places.data_ptr<int64_t>();

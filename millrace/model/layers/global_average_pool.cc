@@ -16,6 +16,7 @@ class GlobalAveragePool final : public Layer {
  public:
   using Layer::Layer;
   const char* kind() const override { return "global_average_pool"; }
+  bool runs_on_devices() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
     const TensorSpec& input = internal::one_input(*this, inputs);

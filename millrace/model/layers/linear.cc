@@ -36,6 +36,7 @@ class Linear final : public Layer {
       : Layer(whole.name()), in_(whole.in_), out_(whole.out_), bias_(whole.bias_), own_(own) {}
 
   const char* kind() const override { return "linear"; }
+  bool runs_on_devices() const override { return true; }
   std::unique_ptr<Layer> split(int part, int parts) const override {
     return owner_.empty() && out_ >= parts
                ? std::make_unique<Linear>(*this, rows_of_part(out_, part, parts))

@@ -1,5 +1,10 @@
 #include <ATen/ops/empty.h>
+#include <ATen/ops/max_pool2d_with_indices.h>
+#include <ATen/ops/max_pool2d_with_indices_backward.h>
 #include <fmt/format.h>
+
+#include <array>
+#include <utility>
 
 #include "millrace/model/internal/native.h"
 #include "millrace/model/internal/pool_kernels.h"
@@ -13,7 +18,8 @@ using internal::PoolShape;
 
 class MaxPool2d final : public Layer {
  public:
-  MaxPool2d(std::string name, int64_t size) : Layer(std::move(name)), size_(size) {
+  MaxPool2d(std::string name, int64_t size)
+      : Layer(std::move(name)), size_(size), window_{size, size} {
     if (size < 1) {
       throw Error(ErrorCode::kInvalidArgument,
                   fmt::format("layer \"{}\" (max_pool2d): the window must be at least 1, found {}",
@@ -22,6 +28,7 @@ class MaxPool2d final : public Layer {
   }
 
   const char* kind() const override { return "max_pool2d"; }
+  bool runs_on_devices() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
     const TensorSpec& input = internal::one_input(*this, inputs);
@@ -46,6 +53,13 @@ class MaxPool2d final : public Layer {
                      Tensors& saved) const override {
     const NativeGuard guard;
     const at::Tensor source = inputs[0].contiguous();
+    if (!source.device().is_cpu()) {
+      auto [result, places] = at::max_pool2d_with_indices(source, window(), window());
+      if (context.training) {
+        saved = {std::move(places), source};
+      }
+      return std::move(result);
+    }
     const PoolShape shape = shape_of(source);
     const std::vector<int64_t> sizes = {source.size(0), source.size(1), shape.out_height(),
                                         shape.out_width()};
@@ -72,7 +86,13 @@ class MaxPool2d final : public Layer {
                          Tensors&) const override {
     const NativeGuard guard;
     Tensors results;
-    if (need_input_gradient) {
+    if (need_input_gradient && !grad.device().is_cpu()) {
+      constexpr std::array<int64_t, 2> kNoPadding = {0, 0};
+      constexpr std::array<int64_t, 2> kDilation = {1, 1};
+      results.push_back(at::max_pool2d_with_indices_backward(grad.contiguous(), saved[1], window(),
+                                                             window(), kNoPadding, kDilation,
+                                                             /*ceil_mode=*/false, saved[0]));
+    } else if (need_input_gradient) {
       const at::Tensor source = grad.contiguous();
       const at::Tensor& where = saved[0];
       at::Tensor result =
@@ -97,12 +117,14 @@ class MaxPool2d final : public Layer {
   void backward_weight(const LayerContext&, const Tensors&, const Tensors&) const override {}
 
  private:
+  at::IntArrayRef window() const { return window_; }
   bool small() const { return size_ <= internal::kMaxSmallPool; }
   PoolShape shape_of(const at::Tensor& image) const {
     return {image.size(0) * image.size(1), image.size(2), image.size(3), size_};
   }
 
   int64_t size_;
+  std::array<int64_t, 2> window_;  // for libtorch's own passes, on devices
 };
 
 }  // namespace

@@ -26,6 +26,7 @@ class PositionEmbedding final : public Layer {
   }
 
   const char* kind() const override { return "position_embedding"; }
+  bool runs_on_devices() const override { return true; }
 
   TensorSpec output(const TensorSpecs& inputs) const override {
     const TensorSpec& input = internal::one_input(*this, inputs);

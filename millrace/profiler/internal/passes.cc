@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/model/device.h"
 
 namespace millrace::internal {
 namespace {
@@ -46,16 +47,23 @@ void UpdateBarrier::wait() {
   }
 }
 
-Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting)
+Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting, at::Device device)
     : request_(request),
       meeting_(meeting),
+      device_(device),
       dtype_(request.model->dtype()),
       outputs_(check_model(*request.model)) {
   const auto num_layers = static_cast<int>(request.model->layers.size());
   last_user_.assign(request.model->layers.size(), num_layers);
   for (int l = 0; l < num_layers; ++l) {
     // Weights that it shares with another layer are a copy here: times and bytes are the same.
-    Part part{Stage(*request.model, std::vector<int>{l}, Ties::kCopied), {}, {}, {}, {}, {}, {}};
+    Part part{Stage(*request.model, std::vector<int>{l}, Ties::kCopied, {}, device),
+              {},
+              {},
+              {},
+              {},
+              {},
+              {}};
     for (const Border& border : part.stage.inputs()) {
       if (border.producer != kModelInput) {
         last_user_[static_cast<std::size_t>(border.producer)] = l;
@@ -65,8 +73,9 @@ Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting)
     part.weights = part.stage.new_flat();
     part.stage.initialize(part.weights, 1);
     part.sums = part.stage.new_flat();
-    part.weight_views = part.stage.views(part.weights);
-    part.sum_views = part.stage.views(part.sums);
+    part.weight_views = PassViews(part.stage, part.weights);
+    part.weight_views.upload();
+    part.sum_views = PassViews(part.stage, part.sums);
     if (part.stage.flat_elements() > 0) {
       part.optimizer = make_optimizer(request.train, flat_layout(part.stage, dtype_));
     }
@@ -81,7 +90,8 @@ Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting)
 void Passes::run(std::vector<LayerTimes>* times) {
   std::vector<Stash> stashes(parts_.size());
   double mark = monotonic_s();
-  const auto lap = [&mark] {
+  const auto lap = [this, &mark] {
+    synchronize(device_);
     const double now = monotonic_s();
     return now - std::exchange(mark, now);
   };
@@ -100,7 +110,7 @@ void Passes::run(std::vector<LayerTimes>* times) {
     const LayerContext context{.training = true, .buffers = part.buffers};
     lap();
     made[l] = std::move(
-        part.stage.forward(context, inputs, part.weight_views, batch.target, stashes[l], sums)
+        part.stage.forward(context, inputs, part.weight_views.get(), batch.target, stashes[l], sums)
             .front());
     const double seconds = lap();
     if (times != nullptr) {
@@ -122,12 +132,12 @@ void Passes::run(std::vector<LayerTimes>* times) {
     const Part& part = parts_[l];
     std::reverse(back[l].begin(), back[l].end());
     lap();
-    Tensors own = part.stage.backward_input(stashes[l], part.weight_views, back[l]);
+    Tensors own = part.stage.backward_input(stashes[l], part.weight_views.get(), back[l]);
     const double input_s = lap();
     if (times == nullptr) {
       note_kept(l, stashes[l]);
     }
-    part.stage.backward_weight({&stashes[l]}, part.sum_views);
+    part.stage.backward_weight({&stashes[l]}, part.sum_views.get());
     const double weight_s = lap();
     back[l].clear();
     for (std::size_t k = 0; k < own.size(); ++k) {
@@ -146,9 +156,11 @@ void Passes::run(std::vector<LayerTimes>* times) {
     Part& part = parts_[l];
     lap();
     if (part.optimizer != nullptr) {
+      part.sum_views.collect(0, part.sums.numel());
       part.optimizer->update(
           part.weights, part.weights, part.sums,
           {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
+      part.weight_views.upload();
     }
     if (times != nullptr) {
       (*times)[l].update.push_back(part.optimizer == nullptr ? 0.0 : lap());

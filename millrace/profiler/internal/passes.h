@@ -10,6 +10,7 @@
 #include <mutex>
 #include <vector>
 
+#include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/runtime/optimizer.h"
@@ -45,7 +46,7 @@ class UpdateBarrier {
 // One object a thread.
 class Passes {
  public:
-  Passes(const ProfileRequest& request, UpdateBarrier& meeting);
+  Passes(const ProfileRequest& request, UpdateBarrier& meeting, at::Device device);
 
   // One forward, backward and update through all layers. `times`, by layer; null: warm up only.
   void run(std::vector<LayerTimes>* times);
@@ -61,8 +62,8 @@ class Passes {
     Stage stage;
     at::Tensor weights;
     at::Tensor sums;
-    WeightViews weight_views;
-    WeightViews sum_views;
+    PassViews weight_views;
+    PassViews sum_views;
     Tensors buffers;
     std::unique_ptr<Optimizer> optimizer;  // null for a layer without parameters
     int64_t output_bytes = 0;
@@ -76,6 +77,7 @@ class Passes {
 
   const ProfileRequest& request_;
   UpdateBarrier& meeting_;
+  at::Device device_;
   at::ScalarType dtype_;
   TensorSpecs outputs_;  // of each layer
   std::vector<Part> parts_;

@@ -1,6 +1,5 @@
 #include "millrace/runtime/internal/training.h"
 
-#include <ATen/ops/empty_like.h>
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
@@ -165,6 +164,7 @@ void Worker::Training::forward(const Action& action) {
 
 // Before a backward: gradients are added to whole sums.
 void Worker::Training::prepare_gradient(Lane& own) {
+  own.held.has_uncollected = true;
   if (own.held.sharded != nullptr) {
     own.held.sharded->prepare_gradient();
     worker_.note_memory();
@@ -175,7 +175,7 @@ void Worker::Training::backward(const Action& action) {
   prepare_gradient(lane(action));
   run_backward(action, [&](Lane& own, Slot& slot, const WeightViews& weights) {
     slot.input_gradients =
-        own.held.stage.backward(slot.stash, weights, slot.gradients, own.held.gradient_views,
+        own.held.stage.backward(slot.stash, weights, slot.gradients, own.held.gradient_views.get(),
                                 announcer(own, slot.microbatch));
   });
 }
@@ -201,7 +201,8 @@ void Worker::Training::weight_gradient(const Action& action) {
     }
   }
   measure_stash();
-  own.held.stage.backward_weight(stashes, own.held.gradient_views, announcer(own, action.last));
+  own.held.stage.backward_weight(stashes, own.held.gradient_views.get(),
+                                 announcer(own, action.last));
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = own.slots.at(m);
     slot.computed = true;
@@ -246,6 +247,7 @@ void Worker::Training::reduce(const Action& action) {
   const double start_s = monotonic_s();
   Transfer transfer;
   if (held.sharded != nullptr) {
+    held.collect_gradient();
     transfer = held.sharded->reduce();
     worker_.recorder_.add(action, start_s, monotonic_s(), transfer.wait_s, transfer.bytes);
     return;
@@ -257,7 +259,10 @@ void Worker::Training::reduce(const Action& action) {
     held.stage.tell_all(announcer(own));
   }
   transfer = std::exchange(own.beside, Transfer{});
-  if (!held.exchange->announced()) {
+  if (held.exchange->announced()) {
+    held.has_uncollected = false;  // it was collected layer by layer
+  } else {
+    held.collect_gradient();
     divide_again(worker_.setup_, held, own.update.samples, 0, held.gradient.numel());
   }
   held.exchange->reduce(own.update, tensors_of(held), transfer);
@@ -283,6 +288,7 @@ void Worker::Training::norm(const Action& action) {
   at::Tensor sum = at::zeros({1}, at::kDouble);
   bool reports = false;
   for (const std::unique_ptr<HeldStage>& held : worker_.stages_) {
+    held->collect_gradient();
     if (held->sharded != nullptr) {
       *sum.data_ptr<double>() += squared_norm(held->sharded->gradient());
     } else if (held->replica == 0) {
@@ -307,6 +313,7 @@ void Worker::Training::step(const Action& action) {
   const double start_s = monotonic_s();
   Lane& own = lane(action);
   HeldStage& held = own.held;
+  held.collect_gradient();
   Transfer transfer;
   update(own, action, transfer);
   // What a rule does takes its time where the rule does it, if the device knows how long.
@@ -480,11 +487,14 @@ const WeightViews& Worker::Training::backward_weights(Lane& own, const Action& a
     return versions.read(action.version);
   }
   if (!own.mixed.defined()) {
-    own.mixed = at::empty_like(versions.newest());
-    own.mixed_views = own.held.stage.views(own.mixed);
+    own.mixed = own.held.stage.new_flat();
+    own.mixed_views = PassViews(own.held.stage, own.mixed);
   }
-  own.mixed.copy_(versions.newest()).mul_(1 - stale).add_(versions.flat(action.version), stale);
-  return own.mixed_views;
+  own.mixed.copy_(std::as_const(versions).newest())
+      .mul_(1 - stale)
+      .add_(versions.flat(action.version), stale);
+  own.mixed_views.upload();
+  return own.mixed_views.get();
 }
 
 // Brings back what the forward did not keep. Buffers were updated by the forward itself.
@@ -600,6 +610,7 @@ LayerDone Worker::Training::announcer(Lane& own, int64_t microbatch) {
 
 LayerDone Worker::Training::announcer(Lane& own) {
   return [this, &own](int64_t begin, int64_t end) {
+    own.held.gradient_views.collect(begin, end);
     divide_again(worker_.setup_, own.held, own.update.samples, begin, end);
     own.held.exchange->ready(own.update, tensors_of(own.held), {begin, end}, own.beside);
   };

@@ -51,7 +51,7 @@ class Worker::Training final : public ActionHandler {
     std::vector<Lane*> makers;
     Tensors scratch_buffers;  // what recomputed forwards update
     at::Tensor mixed;         // policy blend
-    WeightViews mixed_views;
+    PassViews mixed_views;
     std::vector<bool> runs_;
     std::vector<const Action*> reduce_after_;
     // Where a dealer deals: the listed microbatches of each replica of the stage, and the place of

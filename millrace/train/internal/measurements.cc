@@ -139,8 +139,11 @@ int Measurements::busy_here() const {
 // Whatever changes a layer's time is part of the name; so are the shapes of the data.
 std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   const RunConfig& config = job_.config;
-  const std::string others =
+  std::string others =
       spans_processes() ? fmt::format(" of {} processes", options_.world->num_processes()) : "";
+  if (config.train.device != "cpu") {
+    others += " on " + config.train.device;
+  }
   return cache_file(fmt::format("profile {} {:08x} {} {:08x} {} {} {} samples {} busy {}{}",
                                 job_.model.name, crc32_of(to_json(config.model.options, -1)),
                                 config.data.name, crc32_of(to_string(job_.data.train->input())),
@@ -186,6 +189,9 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.samples = samples;
   request.busy_ranks = busy_ranks;
   request.train = job_.config.train;
+  if (options_.world != nullptr) {
+    request.place = options_.world->place_on_host(options_.world->local_ranks().front());
+  }
   request.machine = machine_;
   request.seconds = options_.profile_s;
   if (spans_processes()) {
