@@ -56,10 +56,12 @@ Variables without(Variables variables, const std::string& name) {
 }
 
 TEST(FindWorldTest, NothingFoundIsOneProcess) {
-  for (const Variables& variables : {Variables{}, Variables{{"RANK", ""}, {"WORLD_SIZE", ""}},
-                                     Variables{{"MASTER_ADDR", "x"}, {"MASTER_PORT", "1"}},
-                                     // The shell of an allocation is no task of it.
-                                     Variables{{"SLURM_NTASKS", "8"}, {"SLURM_JOB_ID", "1"}}}) {
+  for (const Variables& variables :
+       {Variables{}, Variables{{"RANK", ""}, {"WORLD_SIZE", ""}},
+        Variables{{"MASTER_ADDR", "x"}, {"MASTER_PORT", "1"}},
+        // Neither its script nor the shell of an allocation is a task of it.
+        with(kSrun, {{"ENVIRONMENT", "BATCH"}}),
+        Variables{{"SLURM_NTASKS", "8"}, {"SLURM_JOB_ID", "1"}}}) {
     const WorldPlace place = find(variables, {"gloo", 4});
     EXPECT_EQ(place.num_processes, 1);
     EXPECT_EQ(place.engine, "");
@@ -154,9 +156,10 @@ TEST(FindWorldTest, Slurm) {
   EXPECT_EQ(find(kSrun, {"mpi", 0}).store_host, "");
 
   // A step of fewer tasks and hosts than its job.
-  const WorldPlace step = find(with(
-      kSrun,
-      {{"SLURM_STEP_ID", "3"}, {"SLURM_STEP_NUM_TASKS", "6"}, {"SLURM_STEP_NODELIST", "node04"}}));
+  const WorldPlace step = find(with(kSrun, {{"ENVIRONMENT", "BATCH"},
+                                            {"SLURM_STEP_ID", "3"},
+                                            {"SLURM_STEP_NUM_TASKS", "6"},
+                                            {"SLURM_STEP_NODELIST", "node04"}}));
   EXPECT_EQ(step.num_processes, 6);
   EXPECT_EQ(step.store_host, "node04");
   EXPECT_EQ(step.job_id, "123456.3");

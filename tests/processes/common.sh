@@ -35,6 +35,21 @@ clean_up() {
 }
 trap clean_up EXIT
 
+# The last checkpoint of the run in $work/NAME.
+weights() {
+  echo "$work/$1/checkpoints/$(ls "$work/$1/checkpoints" | grep step | tail -1)/tensors.safetensors"
+}
+
+# Until a run has done some steps.
+await_steps() {
+  local i
+  for i in {1..600}; do
+    [[ $(grep -c '"event": "step"' "$work/$1/metrics.jsonl" 2> /dev/null) -gt 20 ]] && return
+    sleep 0.1
+  done
+  complain "$1 does not train: $(tail -3 "$work/out")"
+}
+
 # Engines whose processes Millrace can start here.
 engines() {
   echo gloo

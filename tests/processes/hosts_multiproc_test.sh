@@ -24,20 +24,6 @@ train() {
   "$MILLRACE" train "$config" "$@" > "$work/out" 2>&1
 }
 
-weights() {
-  echo "$work/$1/checkpoints/$(ls "$work/$1/checkpoints" | grep step | tail -1)/tensors.safetensors"
-}
-
-# Until a run has done some steps.
-await_steps() {
-  local i
-  for i in {1..300}; do
-    [[ $(grep -c '"event": "step"' "$work/$1/metrics.jsonl" 2> /dev/null) -gt 20 ]] && return
-    sleep 0.1
-  done
-  complain "$1 does not train: $(tail -3 "$work/out")"
-}
-
 train --run-dir "$work/threads" || complain "threads: $(cat "$work/out")"
 for engine in $(engines); do
   # Gloo's store must be reached by the first name; Open MPI starts no agent for this machine's own.

@@ -8,10 +8,6 @@ train() {
   "$MILLRACE" train "$config" "$@" > "$work/out" 2>&1
 }
 
-weights() {
-  echo "$work/$1/checkpoints/$(ls "$work/$1/checkpoints" | grep step | tail -1)/tensors.safetensors"
-}
-
 same_weights() {
   cmp -s "$(weights "$1")" "$(weights threads)" || complain "$1: other weights than over threads"
 }

@@ -5,10 +5,6 @@
 set -uo pipefail
 source "$(dirname "$0")/common.sh"
 
-weights() {
-  echo "$work/$1/checkpoints/$(ls "$work/$1/checkpoints" | grep step | tail -1)/tensors.safetensors"
-}
-
 for rule in bsp server-sync; do
   run=(--set parallel.plan=data-parallel --set parallel.workers=2 --set parallel.stages=1
     --set parallel.replicas=2 --set parallel.rule="$rule")

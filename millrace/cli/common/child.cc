@@ -160,8 +160,9 @@ bool has_ended(pid_t pid) {
   return state == 'Z' || state == 'X' || state == kNoState;
 }
 
-LineForwarder::LineForwarder(Descriptor source, std::string prefix)
-    : source_(std::move(source)), prefix_(std::move(prefix)) {
+LineForwarder::LineForwarder(Descriptor source, std::string prefix,
+                             std::function<bool(std::string_view)> takes)
+    : source_(std::move(source)), prefix_(std::move(prefix)), takes_(std::move(takes)) {
   set_nonblocking(source_);
 }
 
@@ -212,7 +213,9 @@ void LineForwarder::finish() {
 
 // One call a line, so that lines of several processes do not mix.
 void LineForwarder::write_line(std::string_view line) {
-  write_all(STDERR_FILENO, fmt::format("{}{}\n", prefix_, line));
+  if (!takes_(line)) {
+    write_all(STDERR_FILENO, fmt::format("{}{}\n", prefix_, line));
+  }
 }
 
 }  // namespace millrace::cli

@@ -4,6 +4,7 @@
 
 #include <sys/types.h>
 
+#include <functional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -61,7 +62,8 @@ bool has_ended(pid_t pid);
 // Passes on what comes out of a pipe to our standard error, line by line, each behind a prefix.
 class LineForwarder {
  public:
-  LineForwarder(Descriptor source, std::string prefix);
+  // Lines of which `takes` says true are not passed on.
+  LineForwarder(Descriptor source, std::string prefix, std::function<bool(std::string_view)> takes);
 
   int fd() const { return source_.get(); }
   bool open() const { return source_.open(); }
@@ -75,6 +77,7 @@ class LineForwarder {
 
   Descriptor source_;
   std::string prefix_;
+  std::function<bool(std::string_view)> takes_;
   std::string rest_;
 };
 

@@ -54,7 +54,9 @@ class Finder {
       return of_open_mpi();
     }
     const Names& slurm = has(kSlurmStep.processes) ? kSlurmStep : kSlurm;
-    if (has(slurm.process) && has(slurm.processes)) {
+    // sbatch calls its script task 0 of all that were asked for, and starts no other.
+    const bool is_script = text("ENVIRONMENT") == "BATCH" && !has("SLURM_STEP_ID");
+    if (has(slurm.process) && has(slurm.processes) && !is_script) {
       return of_slurm(slurm);
     }
     if (has(kTorch.processes)) {

@@ -24,9 +24,9 @@ program=$!
 { while read -r name; do kill -s "$name" "$program"; done; kill -s KILL "$program"; } <&3 >/dev/null 2>&1 &
 watcher=$!
 exec 3<&-
-wait "$program"
+wait "$program" 2>/dev/null
 status=$?
-kill -s KILL "$watcher"
+kill -s KILL "$watcher" 2>/dev/null
 wait "$watcher" 2>/dev/null
 exit "$status")";
 

@@ -19,6 +19,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/job_board.h"
+#include "millrace/cli/common/board_line.h"
 #include "millrace/cli/common/child.h"
 #include "millrace/cli/common/environment.h"
 #include "millrace/cli/common/find_world.h"
@@ -134,9 +135,8 @@ class Launcher {
         variable(kStoreVariable, store),
         variable(kEngineVariable, plan_.engine),
     };
-    if (!remote()) {
-      variables.push_back(variable(kBoardVariable, board_.fd()));
-    }
+    variables.push_back(remote() ? variable(kBoardLinesVariable, 1)
+                                 : variable(kBoardVariable, board_.fd()));
     return variables;
   }
 
@@ -163,13 +163,21 @@ class Launcher {
       request.inherited_fd = board_.fd();
     }
     std::vector<Descriptor> theirs;
+    const auto forward = [&](int& fd) {
+      Pipe pipe = make_pipe();
+      fd = pipe.write.get();
+      theirs.push_back(std::move(pipe.write));
+      child.lines.emplace_back(std::move(pipe.read),
+                               process > 0 ? fmt::format("process {}: ", process) : "",
+                               [this, process](std::string_view line) {
+                                 return take_board_line(line, board_, process);
+                               });
+    };
     if (process > 0) {
-      for (int* fd : {&request.output_fd, &request.error_fd}) {
-        Pipe pipe = make_pipe();
-        *fd = pipe.write.get();
-        theirs.push_back(std::move(pipe.write));
-        child.lines.emplace_back(std::move(pipe.read), fmt::format("process {}: ", process));
-      }
+      forward(request.output_fd);
+    }
+    if (process > 0 || remote()) {
+      forward(request.error_fd);
     }
     child.end.pid = start_child(request);
     child.commands = std::move(commands.write);

@@ -4,11 +4,14 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <cstdio>
 #include <cstdlib>
 #include <set>
 #include <vector>
 
+#include "millrace/base/clock.h"
 #include "millrace/base/text.h"
+#include "millrace/cli/common/board_line.h"
 #include "millrace/cli/common/mpirun.h"
 #include "millrace/comm/engines.h"
 
@@ -17,6 +20,8 @@ namespace {
 
 // Others may still write a checkpoint, or wait for the disk.
 constexpr double kLeaveS = 60;
+// Steps that follow each other sooner are not each told to a launcher on another host.
+constexpr double kRowEveryS = 0.1;
 
 // The first line in which two configurations differ, of each.
 std::string first_difference(const std::string& own, const std::string& other) {
@@ -34,8 +39,10 @@ std::string first_difference(const std::string& own, const std::string& other) {
 
 }  // namespace
 
-Membership::Membership(const WorldPlace& place) : place_(place) {
-  board_ = open_board(place, [](const char* name) { return std::getenv(name); });
+Membership::Membership(const WorldPlace& place)
+    : place_(place), prints_rows_(std::getenv(kBoardLinesVariable) != nullptr) {
+  board_ = prints_rows_ ? JobBoard::create(place.num_processes)
+                        : open_board(place, [](const char* name) { return std::getenv(name); });
   if (board_) {
     board_->set_pid(place.process, ::getpid());
   }
@@ -52,6 +59,7 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
   const std::vector<int> ranks = ranks_of_process(num_ranks, place_.num_processes, place_.process);
   if (board_) {
     board_->set_ranks(place_.process, ranks.front(), ranks.back());
+    print_row();
   }
   PortExchange ports;
   if (board_) {
@@ -71,15 +79,26 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
   }
 }
 
+void Membership::print_row() {
+  if (prints_rows_) {
+    std::fputs((board_line(*board_, place_.process) + "\n").c_str(), stderr);
+    printed_s_ = monotonic_s();
+  }
+}
+
 void Membership::at(JobPhase phase) {
-  if (board_) {
+  if (board_ && board_->phase(place_.process) != phase) {
     board_->set_phase(place_.process, phase);
+    print_row();
   }
 }
 
 void Membership::at_step(int64_t step) {
   if (board_) {
     board_->set_step(place_.process, step);
+  }
+  if (prints_rows_ && monotonic_s() - printed_s_ > kRowEveryS) {
+    print_row();
   }
 }
 
@@ -125,6 +144,7 @@ void Membership::interrupt(const Error& error) {
 bool Membership::fail(const Error& error) {
   if (board_) {
     board_->set_failure(place_.process, error);
+    print_row();
   }
   if (world_ != nullptr) {
     world_->abort(error);

@@ -45,7 +45,11 @@ class Membership {
   bool fail(const Error& error);
 
  private:
+  void print_row();  // for a launcher on another host
+
   const WorldPlace place_;
+  const bool prints_rows_;
+  double printed_s_ = 0;
   std::optional<JobBoard> board_;
   std::unique_ptr<JoinedWorld> world_;
 };

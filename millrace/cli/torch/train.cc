@@ -291,8 +291,8 @@ int train_as_member(const TrainArgs& args, Membership& membership, Output& outpu
   options.stop_requested = stop_requested;
   options.world = membership.world();
   options.on_alive = [&membership](TrainOptions::Phase phase, int64_t step) {
-    membership.at(phase_of(phase));
     membership.at_step(step);
+    membership.at(phase_of(phase));
   };
   options.on_wait = [&](const std::string& text) {
     if (leads) {

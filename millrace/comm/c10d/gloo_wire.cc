@@ -165,7 +165,7 @@ class GlooWire final : public Wire {
       ++index;
     }
     const auto size = static_cast<int>(processes.size());
-    const auto connection = connect_again(place_, *meeting_.store, timeout_s);
+    const auto connection = connect_again(place_, meeting_.port, timeout_s);
     if (make_reduction_) {
       return make_reduction_(c10::make_intrusive<c10d::PrefixStore>(name, connection), index, size);
     }
@@ -260,7 +260,7 @@ class GlooWire final : public Wire {
     }
   }
 
-  std::unique_ptr<ProcessGroupGloo> make_group(const c10::intrusive_ptr<c10d::TCPStore>& connection,
+  std::unique_ptr<ProcessGroupGloo> make_group(const c10::intrusive_ptr<c10d::Store>& connection,
                                                const std::string& name, int index, int size,
                                                double timeout_s) {
     auto options = ProcessGroupGloo::Options::create(milliseconds(timeout_s));

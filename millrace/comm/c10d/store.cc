@@ -10,6 +10,9 @@
 #include <chrono>
 #include <memory>
 #include <thread>
+#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
+#include <torch/csrc/distributed/c10d/TCPStore.hpp>
+#include <utility>
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
@@ -61,7 +64,34 @@ std::string own_address_towards(const std::string& host) {
     }
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("process 0's host `{}` cannot be reached from this one", host));
+              fmt::format("host `{}` cannot be reached from this one", host));
+}
+
+bool is_loopback(const std::string& address) {
+  return address.starts_with("127.") || address == "::1";
+}
+
+// On process 0's host its name often leads to a loopback address (Debian's /etc/hosts has
+// 127.0.1.1), where no other host would find a process. The way to any process that is elsewhere
+// tells a better one.
+std::string address_for_all(const Rendezvous& meeting, int num_processes) {
+  for (int process = 0; process < num_processes && is_loopback(meeting.address); ++process) {
+    const std::string other = text_of(meeting.store->get("addresses/" + std::to_string(process)));
+    if (!is_loopback(other)) {
+      return own_address_towards(other);
+    }
+  }
+  return meeting.address;
+}
+
+// A store that a launcher serves still holds the keys of the processes that it started before
+// these.
+c10::intrusive_ptr<c10d::Store> own_keys(c10::intrusive_ptr<c10d::Store> store,
+                                         const WorldPlace& place) {
+  if (!place.store_served) {
+    return store;
+  }
+  return c10::make_intrusive<c10d::PrefixStore>("millrace/" + place.job_id, std::move(store));
 }
 
 int wait_for_port(const PortExchange& ports, double deadline_s) {
@@ -110,18 +140,21 @@ c10::intrusive_ptr<c10d::TCPStore> open_store(const WorldPlace& place, const Por
 
 // What a process says of itself under its number. Claimed by a counter: a second process of the
 // same number, from a job started twice, is refused.
-void announce(c10d::TCPStore& store, const WorldPlace& place) {
+void announce(const Rendezvous& meeting, const WorldPlace& place) {
+  c10d::Store& store = *meeting.store;
   const std::string number = std::to_string(place.process);
   if (store.add("claims/" + number, 1) != 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("two processes claim to be process {} of this job on {}:{}; is it "
                             "running twice with one port?",
-                            place.process, place.store_host, store.getPort()));
+                            place.process, place.store_host, meeting.port));
   }
+  store.set("addresses/" + number, bytes_of(meeting.address));
   store.set("hosts/" + number, bytes_of(own_host_name()));
 }
 
-void check_job(c10d::TCPStore& store, const WorldPlace& place) {
+void check_job(const Rendezvous& meeting, const WorldPlace& place) {
+  c10d::Store& store = *meeting.store;
   const std::string own =
       fmt::format("{}\n{}\n{}", place.job_id, place.num_processes, frame_layout());
   if (place.process == 0) {
@@ -141,12 +174,11 @@ void check_job(c10d::TCPStore& store, const WorldPlace& place) {
   throw Error(ErrorCode::kInvalidArgument,
               fmt::format("another job answers on {}:{}: expected job `{}` of {} processes, found "
                           "`{}` of {}; give each job a port of its own",
-                          place.store_host, store.getPort(), place.job_id, place.num_processes,
+                          place.store_host, meeting.port, place.job_id, place.num_processes,
                           parts.empty() ? "" : parts[0], parts.size() > 1 ? parts[1] : "?"));
 }
 
-std::vector<std::string> all_hosts(c10d::TCPStore& store, const WorldPlace& place,
-                                   double deadline_s) {
+std::vector<std::string> all_hosts(c10d::Store& store, const WorldPlace& place, double deadline_s) {
   std::vector<std::string> keys;
   for (int process = 0; process < place.num_processes; ++process) {
     keys.push_back("hosts/" + std::to_string(process));
@@ -178,11 +210,15 @@ std::vector<std::string> all_hosts(c10d::TCPStore& store, const WorldPlace& plac
 Rendezvous rendezvous(const WorldPlace& place, const PortExchange& ports, double timeout_s) {
   const double deadline_s = monotonic_s() + timeout_s;
   Rendezvous result;
-  result.store = open_store(place, ports, timeout_s);
+  const c10::intrusive_ptr<c10d::TCPStore> store = open_store(place, ports, timeout_s);
+  result.store = own_keys(store, place);
+  result.port = store->getPort();
+  result.address = own_address_towards(place.store_host);
   try {
-    check_job(*result.store, place);
-    announce(*result.store, place);
+    check_job(result, place);
+    announce(result, place);
     result.hosts = all_hosts(*result.store, place, deadline_s);
+    result.address = address_for_all(result, place.num_processes);
   } catch (const Error&) {
     throw;
   } catch (const std::exception& error) {
@@ -190,18 +226,16 @@ Rendezvous rendezvous(const WorldPlace& place, const PortExchange& ports, double
                 fmt::format("process {} lost the store of process 0 on {}: {}", place.process,
                             place.store_host, error.what()));
   }
-  result.address = own_address_towards(place.store_host);
   return result;
 }
 
-c10::intrusive_ptr<c10d::TCPStore> connect_again(const WorldPlace& place,
-                                                 const c10d::TCPStore& store, double timeout_s) {
+c10::intrusive_ptr<c10d::Store> connect_again(const WorldPlace& place, int port, double timeout_s) {
   c10d::TCPStoreOptions options;
   options.waitWorkers = false;
   options.timeout = milliseconds(timeout_s);
-  options.port = store.getPort();
+  options.port = static_cast<uint16_t>(port);
   try {
-    return c10::make_intrusive<c10d::TCPStore>(place.store_host, options);
+    return own_keys(c10::make_intrusive<c10d::TCPStore>(place.store_host, options), place);
   } catch (const std::exception& error) {
     throw Error(ErrorCode::kPeerLost,
                 fmt::format("process {} lost the store of process 0 on {}: {}", place.process,

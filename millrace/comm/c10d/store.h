@@ -5,7 +5,7 @@
 #include <c10/util/intrusive_ptr.h>
 
 #include <string>
-#include <torch/csrc/distributed/c10d/TCPStore.hpp>
+#include <torch/csrc/distributed/c10d/Store.hpp>
 #include <vector>
 
 #include "millrace/comm/engines.h"
@@ -13,7 +13,8 @@
 namespace millrace {
 
 struct Rendezvous {
-  c10::intrusive_ptr<c10d::TCPStore> store;
+  c10::intrusive_ptr<c10d::Store> store;
+  int port = 0;                    // at which it listens
   std::vector<std::string> hosts;  // name of each process's host
   std::string address;             // this process's own, as the others reach it
 };
@@ -29,7 +30,6 @@ Rendezvous rendezvous(const WorldPlace& place, const PortExchange& ports, double
 // A connection of its own to the store where the processes of `place` met: whoever waits for a key
 // keeps all others of the same connection waiting, so that two groups which form at once, in
 // another order in another process, need two. Any thread. Throws kPeerLost.
-c10::intrusive_ptr<c10d::TCPStore> connect_again(const WorldPlace& place,
-                                                 const c10d::TCPStore& store, double timeout_s);
+c10::intrusive_ptr<c10d::Store> connect_again(const WorldPlace& place, int port, double timeout_s);
 
 }  // namespace millrace
