@@ -122,13 +122,16 @@ void note_what_wins(const std::vector<Candidate>& candidates, std::vector<std::s
   };
   const Candidate& parallel = candidates[1];
   const Candidate& one = candidates[2];
-  if (chosen.plan.stages == parallel.plan.stages && chosen.plan.num_used_ranks() > 1) {
+  const auto is = [&chosen](const Candidate& other) {
+    return chosen.plan.stages == other.plan.stages && chosen.plan.split_parts == 1;
+  };
+  if (is(parallel) && chosen.plan.num_used_ranks() > 1) {
     notes.emplace_back("this is plain data parallel: one stage on all workers");
     return;
   }
   const bool one_is_faster = seconds(one) < seconds(parallel);
   const Candidate& best = one_is_faster ? one : parallel;
-  if (chosen.plan.stages != best.plan.stages && seconds(best) < seconds(chosen)) {
+  if (!is(best) && seconds(best) < seconds(chosen)) {
     notes.push_back(
         fmt::format("{} wins here: {} a minibatch against {}; use --planner {} --schedule {}",
                     best.title, format_seconds(seconds(best)), format_seconds(seconds(chosen)),
@@ -170,6 +173,12 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
   const Candidate& chosen = candidates[0];
   if (!chosen.simulation) {
     notes.push_back(fmt::format("this plan cannot run as it is: {}", chosen.refusal));
+  }
+  if (chosen.plan.split_parts > 1) {
+    notes.push_back(
+        fmt::format("layers are split in {0} parts, so that {0} ranks make a replica; to train by "
+                    "this plan's file set split = \"tensor\"",
+                    chosen.plan.split_parts));
   }
   note_what_wins(candidates, notes);
   note_units(question.cluster, notes);
@@ -321,12 +330,11 @@ int run_plan(const PlanArgs& args, Output& output) {
   if (!args.schedule.empty()) {
     find_schedule(args.schedule);
   }
-  if (!args.rule.empty()) {
-    find_rule(args.rule);
-  }
+  const RuleTraits& rule = find_rule(args.rule.empty() ? kRule : args.rule).traits;
   const Question question = read_question(args);
   PlanRequest request{question.minibatch, question.cluster, question.workers,
                       args.stages,        args.replicas,    args.straight};
+  request.splits = parse_shard(args.shard) == Shard::kNothing && !rule.serves && !rule.ordered;
   std::vector<RankedPlan> ranking;
   request.ranked = [&ranking](const RankedPlan& ranked) { ranking.push_back(ranked); };
   std::vector<Candidate> candidates;

@@ -23,6 +23,7 @@
 #include "millrace/replay/what_if.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/sim/simulate.h"
+#include "millrace/sim/split.h"
 
 namespace millrace::cli {
 namespace {
@@ -121,7 +122,11 @@ std::vector<std::string> actions_of(const Replay& replay) {
 
 std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, int64_t steps_each) {
   const auto path = [&](const char* file) { return (fs::path(run.dir) / file).string(); };
-  const Profile profile = profile_from(read_document(path(kProfileFile)));
+  Profile profile = profile_from(read_document(path(kProfileFile)));
+  if (run.plan.split_parts > 1) {  // a rank holds a part
+    profile = profile_of_part(profile, run.plan.split_parts,
+                              cluster_from(read_document(path(kClusterFile))));
+  }
   const RunConfig config = run_config_from(read_document(path(kConfigFile)));
   const Schedule schedule = make_schedule(run.plan.schedule, schedule_config(run.plan));
   return propose({.recording = recording,

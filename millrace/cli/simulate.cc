@@ -15,7 +15,9 @@
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
 #include "millrace/schedule/lower.h"
+#include "millrace/schedule/split.h"
 #include "millrace/schedule/validate.h"
+#include "millrace/sim/split.h"
 
 namespace millrace::cli {
 namespace {
@@ -91,18 +93,22 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   // Lowered again: the profile knows which stages hand tensors to which.
   const std::vector<StageLink> links = stage_links(plan, profile.edges);
   validate(answer.chosen.schedule, plan, links);
-  answer.chosen.lowered = lower(answer.chosen.schedule, plan, answer.chosen.num_steps, links);
-  SimulationInput input{.lowered = answer.chosen.lowered,
-                        .costs = stage_costs(plan, profile, samples),
-                        .cluster = cluster,
-                        .rule = plan.rule,
-                        .num_steps = answer.chosen.num_steps};
+  const Plan part = plan_of_part(plan, 0);
+  const Cluster shared = cluster_of_part(cluster, plan.split_parts);
+  LoweredSchedule lowered = lower(answer.chosen.schedule, part, answer.chosen.num_steps, links);
+  SimulationInput input{
+      .lowered = lowered,
+      .costs = stage_costs(part, profile_of_part(profile, plan.split_parts, cluster), samples),
+      .cluster = shared,
+      .rule = plan.rule,
+      .num_steps = answer.chosen.num_steps};
   input.rule_options = plan.rule_options;
-  input.num_steps =
-      std::max(input.num_steps, representative_steps(answer.chosen.lowered, plan.rule));
-  input.link_bytes = link_bytes(plan, profile, answer.chosen.lowered.links, samples);
+  input.num_steps = std::max(input.num_steps, representative_steps(lowered, plan.rule));
+  input.link_bytes = link_bytes(plan, profile, lowered.links, samples);
   input.batch = static_cast<double>(*answer.batch);
   answer.simulation = simulate(input);
+  spread_over_parts(answer.simulation, plan);
+  answer.chosen.lowered = split_lists(std::move(lowered), plan);
   for (std::size_t rank = 0; rank < answer.simulation.ranks.size(); ++rank) {
     const auto total = static_cast<double>(answer.simulation.ranks[rank].memory.total());
     if (total > cluster.memory_bytes) {

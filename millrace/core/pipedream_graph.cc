@@ -206,6 +206,19 @@ class GraphReader {
   std::set<std::pair<std::string, std::string>> seen_edges_;
 };
 
+// Layers are split by their outputs, which PyTorch prints second: `Conv2d(3, 64, ...`,
+// `Linear(in_features=9216, out_features=4096, ...`. Not an LSTM, whose parts meet at every
+// position: how many there are is not told.
+int64_t most_parts_of(const std::string& description) {
+  const std::size_t at = description.find_first_of("123456789", description.find(','));
+  int64_t outputs = 1;
+  if (at != std::string::npos &&
+      (begins_with(description, "Conv2d(") || begins_with(description, "Linear("))) {
+    std::from_chars(description.data() + at, description.data() + description.size(), outputs);
+  }
+  return outputs;
+}
+
 LayerProfile layer_of(const Node& node, const std::string& name) {
   LayerProfile layer;
   layer.name = name;
@@ -223,6 +236,7 @@ LayerProfile layer_of(const Node& node, const std::string& name) {
   layer.kept_bytes = layer.stash_bytes;
   layer.weight_gradient_s = layer.parameter_bytes > 0 ? backward_s / 2 : 0;
   layer.input_gradient_s = backward_s - layer.weight_gradient_s;
+  layer.most_parts = most_parts_of(node.description);
   layer.estimated = {"input_gradient_s", "weight_gradient_s", "update_s", "stash_bytes",
                      "kept_bytes"};
   return layer;

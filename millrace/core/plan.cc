@@ -508,7 +508,8 @@ std::string describe(const Plan& plan) {
     }
     parts.push_back(layers + " -> " + describe_ranks(stage.ranks));
   }
-  return join(parts, " | ");
+  return join(parts, " | ") +
+         (plan.split_parts > 1 ? fmt::format(", layers in {} parts", plan.split_parts) : "");
 }
 
 }  // namespace millrace

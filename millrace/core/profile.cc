@@ -77,6 +77,7 @@ LayerProfile layer_from(Reader& reader) {
   layer.input_shape = shape_from(reader, "input_shape");
   layer.output_shape = shape_from(reader, "output_shape");
   layer.weight_shape = shape_from(reader, "weight_shape");
+  layer.most_parts = reader.count("most_parts", 1, 1);
   if (reader.has("estimated")) {
     layer.estimated = reader.texts("estimated");
   }
@@ -306,6 +307,9 @@ Value to_value(const Profile& profile) {
       item.set("input_shape", list_of(layer.input_shape));
       item.set("output_shape", list_of(layer.output_shape));
       item.set("weight_shape", list_of(layer.weight_shape));
+    }
+    if (layer.most_parts > 1) {
+      item.set("most_parts", Value::of(layer.most_parts));
     }
     if (!layer.estimated.empty()) {
       Value estimated = Value::list();

@@ -213,6 +213,10 @@ ParallelConfig parallel_from(Reader& reader) {
       }
     }
   }
+  const bool chooses_split = config.plan == "flexflow" || config.plan == "flexflow-free";
+  if (chooses_split && reader.raw("split") == nullptr) {
+    config.free.emplace_back("split");
+  }
   reader.finish();
   check_ranks(config, reader);
   return config;
@@ -382,7 +386,7 @@ Value to_value(const RunConfig& config) {
   }
   set_unless_free("recompute", Value::of(to_string(parallel.recompute)));
   p.set("shard", Value::of(to_string(parallel.shard)));
-  p.set("split", Value::of(parallel.split));
+  set_unless_free("split", Value::of(parallel.split));
   if (parallel.split_parts) {
     p.set("split_parts", Value::of(*parallel.split_parts));
   }

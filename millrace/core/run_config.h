@@ -61,12 +61,12 @@ struct ParallelConfig {
   std::string replan = "never";
   // Added to the time of everything that passes between processes, to try a slower network.
   double link_delay_s = 0;
-  // Which of schedule, rule, microbatches and recompute the file does not name and so leaves to a
-  // planner that chooses them; empty where the planner does not, and once it has chosen.
+  // Which of schedule, rule, microbatches, recompute and split the file does not name and so leaves
+  // to a planner that chooses them; empty where the planner does not, and once it has chosen.
   std::vector<std::string> free;
   bool leaves(const std::string& key) const;  // whether `free` has it
   bool plan_is_file() const;
-  // Whether `plan` names a planner that also chooses what `free` speaks of.
+  // Whether `plan` names a planner that also chooses the first four of these.
   bool planner_chooses_run() const;
   bool operator==(const ParallelConfig&) const = default;
 };

@@ -7,19 +7,39 @@
 #include <algorithm>
 
 namespace millrace {
+namespace {
+
+// One place for the weight of both: it stays whole.
+bool is_tied(const Model& model, const Layer& layer) {
+  for (const LayerPtr& user : model.layers) {
+    for (const BorrowedParameter& borrowed : user->borrowed()) {
+      if (user->name() == layer.name() || borrowed.layer == layer.name()) {
+        return true;
+      }
+    }
+  }
+  return false;
+}
+
+}  // namespace
+
+int most_parts(const Model& model, const Layer& layer) {
+  if (is_tied(model, layer)) {
+    return 1;
+  }
+  // Taking it that what splits in so many parts does in fewer: only predictions go by this.
+  int most = 1;
+  for (int more = 1 << 20; more > 0; more /= 2) {
+    most += layer.split(0, most + more) != nullptr ? more : 0;
+  }
+  return most;
+}
 
 std::set<std::string> split_layers(const Model& model, int parts) {
   std::set<std::string> names;
   for (const LayerPtr& layer : model.layers) {
-    if (parts > 1 && layer->split(0, parts) != nullptr) {
+    if (parts > 1 && layer->split(0, parts) != nullptr && !is_tied(model, *layer)) {
       names.insert(layer->name());
-    }
-  }
-  // One place for the weight of both: it stays whole.
-  for (const LayerPtr& layer : model.layers) {
-    for (const BorrowedParameter& borrowed : layer->borrowed()) {
-      names.erase(layer->name());
-      names.erase(borrowed.layer);
     }
   }
   return names;

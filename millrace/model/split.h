@@ -18,6 +18,9 @@
 
 namespace millrace {
 
+// In how many parts a layer of the model can be split at most; 1 where it stays whole.
+int most_parts(const Model& model, const Layer& layer);
+
 // Names of the layers that a stage of several parts has a part of; see Stage.
 std::set<std::string> split_layers(const Model& model, int parts);
 

@@ -11,6 +11,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/planner/planner.h"
+#include "millrace/schedule/split.h"
+#include "millrace/sim/split.h"
 
 namespace millrace {
 namespace internal {
@@ -224,6 +226,11 @@ double flat_seconds(const std::vector<Part>& parts, const Network& network) {
 }  // namespace internal
 
 double pipedream_minibatch_s(const Plan& plan, const Profile& profile, const Cluster& cluster) {
+  if (plan.split_parts > 1) {
+    return pipedream_minibatch_s(plan_of_part(plan, 0),
+                                 profile_of_part(profile, plan.split_parts, cluster),
+                                 cluster_of_part(cluster, plan.split_parts));
+  }
   const std::vector<internal::StageLoad> loads = internal::loads_of(plan, profile);
   const internal::Network network = internal::network_of(cluster, plan.workers);
   std::vector<internal::Part> parts;

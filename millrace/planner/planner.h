@@ -35,6 +35,7 @@ struct PlanRequest {
   std::optional<int> microbatches{};  // as Plan's
   std::optional<Recompute> recompute{};
   Value rule_options = Value::map();  // of `rule`
+  bool splits = true;  // whether a planner that can split layers (Plan::split_parts) may
   // What a run adds: optimizer state, which counts as memory, and what simulated plans need.
   PlanSimulation run{};
   // Why a plan cannot run for a reason that its profile does not show, or nothing; may be empty.
@@ -78,8 +79,9 @@ Plan make_plan(const std::string& planner, const PlanRequest& request);
 // T sums the layers' forward and backward seconds in the plan's order and divides by the relative
 // speed of the slowest of devices 0..plan.workers-1; B is the bandwidth of the level's slowest link
 // between any two of them; a sums the outputs of layers, each once, that a later stage consumes.
-// Latencies and updates are not in the paper's formula; the simulator counts both. Throws
-// kInvalidArgument when a layer is not in the profile.
+// Latencies and updates are not in the paper's formula; the simulator counts both. Of a plan with
+// split layers one part counts (sim/split.h). Throws kInvalidArgument when a layer is not in the
+// profile.
 double pipedream_minibatch_s(const Plan& plan, const Profile& profile, const Cluster& cluster);
 
 }  // namespace millrace

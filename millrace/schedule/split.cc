@@ -80,6 +80,9 @@ std::vector<std::vector<int>> ranks_of_parts(const Plan& plan) {
 }
 
 LoweredSchedule split_lists(LoweredSchedule lowered, const Plan& plan) {
+  if (plan.split_parts == 1) {
+    return lowered;
+  }
   lowered.split_parts = plan.split_parts;
   const std::vector<std::vector<int>> ranks = ranks_of_parts(plan);
   for (std::size_t rank = 0; rank < lowered.ranks.size(); ++rank) {

@@ -10,6 +10,7 @@
 #include "millrace/schedule/internal/places.h"
 #include "millrace/schedule/internal/replay.h"
 #include "millrace/schedule/lower.h"
+#include "millrace/schedule/split.h"
 
 namespace millrace {
 namespace {
@@ -166,7 +167,8 @@ void validate(const Schedule& schedule, const Plan& plan, const std::vector<Stag
   const int64_t num_microbatches = num_steps * schedule.num_microbatches;
   const ActionLists bare = unroll(schedule, num_steps);
   throw_findings(find_faults(bare, schedule.stage_ranks, num_microbatches), bare, schedule.name);
-  const LoweredSchedule lowered = lower(schedule, plan, num_steps, links);
+  // The parts of split layers run equal lists in lockstep.
+  const LoweredSchedule lowered = lower(schedule, plan_of_part(plan, 0), num_steps, links);
   throw_findings(find_faults(lowered), lowered.ranks, schedule.name);
 }
 

@@ -9,9 +9,11 @@
 #include "millrace/base/error.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/schedule/split.h"
 #include "millrace/sim/internal/engine.h"
 #include "millrace/sim/internal/memory.h"
 #include "millrace/sim/internal/run_list.h"
+#include "millrace/sim/split.h"
 
 namespace millrace {
 namespace {
@@ -219,11 +221,11 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
                 "expected a plan of at least one stage with a rank, found none");
   }
   if (plan.split_parts > 1) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("a profile does not say which layers can be split, and this plan has "
-                            "them in {} parts; `millrace train` predicts such plans, with the "
-                            "model at hand",
-                            plan.split_parts));
+    Simulation simulation =
+        simulate_plan(plan_of_part(plan, 0), profile_of_part(profile, plan.split_parts, cluster),
+                      cluster_of_part(cluster, plan.split_parts), batch, run);
+    spread_over_parts(simulation, plan);
+    return simulation;
   }
   if (batch < 1) {
     throw Error(ErrorCode::kInvalidArgument,

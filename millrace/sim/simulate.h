@@ -202,8 +202,8 @@ struct PlanSimulation {
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the
 // global minibatch. Without a flush at least 4 x used ranks + 40 minibatches and 8 rounds of all
-// replicas are run, enough to reach the steady period; with one, representative_steps(). Errors of
-// make_schedule and lower pass through.
+// replicas are run, enough to reach the steady period; with one, representative_steps(). Split
+// layers cost what sim/split.h says. Errors of make_schedule and lower pass through.
 Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster& cluster,
                          int64_t batch, const PlanSimulation& run = {});
 

@@ -10,11 +10,9 @@
 #include "millrace/core/world_place.h"
 #include "millrace/model/device.h"
 #include "millrace/model/emulated.h"
-#include "millrace/schedule/split.h"
 #include "millrace/train/internal/measurements.h"
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
-#include "millrace/train/split_prediction.h"
 
 namespace millrace {
 namespace {
@@ -209,10 +207,7 @@ Job prepare(const RunConfig& config, const PrepareOptions& options) {
 double predict_epoch_s(const Job& job, int64_t num_steps) {
   PlanSimulation run = job.simulated_as;
   run.num_steps = num_steps;
-  const int parts = job.plan.split_parts;
-  const Profile profile =
-      parts > 1 ? profile_of_part(job.profile, job.model, parts, job.cluster) : job.profile;
-  return simulate_plan(plan_of_part(job.plan, 0), profile, job.cluster, job.config.train.batch, run)
+  return simulate_plan(job.plan, job.profile, job.cluster, job.config.train.batch, run)
       .trace.window_s;
 }
 

@@ -446,8 +446,8 @@ class Verification {
   }
 
   void compare_delayed(const Schedule& schedule) {
-    // Parts add up input gradients in another order than one process.
-    result_.tolerance = is_split() ? kFlushTolerance : 0;
+    // Parts add up input gradients in another order than one process, and a GPU rounds otherwise.
+    result_.tolerance = is_split() || job_.config.train.device != "cpu" ? kFlushTolerance : 0;
     const StepOracle oracle = delayed_oracle(schedule);
     const std::vector<int64_t> epoch = order_.epoch(0);
     Comparison compare(result_, result_.tolerance);
@@ -524,6 +524,9 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
   }
   RunConfig exact = config;
   exact.train.dtype = "float64";
+  if (exact.parallel.rule != "bsp") {
+    std::erase(exact.parallel.free, "split");  // the other rules' oracles know no split layers
+  }
   return Verification(prepare(exact, prepare_options), options).run();
 }
 

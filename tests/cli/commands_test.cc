@@ -681,5 +681,22 @@ TEST(ScheduleTest, AScheduleThatCannotRunIsRefusedWithItsGrid) {
   EXPECT_THAT(error.message(), HasSubstr(">1B1<"));
 }
 
+TEST(SimulateTest, ASplitPlanTakesWhatItsPlannerWasTold) {
+  const TemporaryFolder folder;
+  PlanArgs planned;
+  planned.profile = "examples/profile.json";
+  planned.cluster = "examples/cluster.toml";
+  planned.planner = "flexflow";
+  planned.output = folder.path("plan.json");
+  const Document plan = answer_of(run_plan, planned);
+  EXPECT_GT(Reader(plan).integer("split_parts"), 1);
+  SimulateArgs args;
+  args.source.plan = planned.output;
+  args.profile = planned.profile;
+  args.cluster = planned.cluster;
+  const Document answer = answer_of(run_simulate, args);
+  EXPECT_NEAR(Reader(answer).number("step_s"), Reader(plan).number("simulated_step_s"), 1e-12);
+}
+
 }  // namespace
 }  // namespace millrace::cli

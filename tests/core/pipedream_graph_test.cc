@@ -56,6 +56,17 @@ TEST(PipedreamGraph, InPlaceLayersStashNothing) {
   EXPECT_GT(profile.layers[1].output_bytes, 0);
 }
 
+TEST(PipedreamGraph, LayersCanBeSplitInAsManyPartsAsTheyHaveOutputs) {
+  const auto parts = [](const char* description) {
+    const Profile profile = read({node("node1", description)});
+    return profile_from(Document{"p.json", to_value(profile)}).layers[0].most_parts;
+  };
+  EXPECT_EQ(parts("Conv2d(3, 64, kernel_size=(3, 3))"), 64);
+  EXPECT_EQ(parts("Linear(in_features=9216, out_features=4096, bias=True)"), 4096);
+  EXPECT_EQ(parts("Linear(in_features=3)"), 1);
+  EXPECT_EQ(parts("Embedding(32320, 1024)"), 1);
+}
+
 TEST(PipedreamGraph, BecomesAProfile) {
   const Profile profile = read(kGraph);
   EXPECT_EQ(profile.model, "net");

@@ -69,6 +69,35 @@ TEST(Flexflow, TellsWhatSplitsWouldReach) {
   EXPECT_LT(cost_s(profile, cluster, 4, said), plan.objective_s);
 }
 
+// Replicas would reduce for 1.2 s, stages take turns; four parts compute a quarter each.
+TEST(Flexflow, SplitsParametersWhereThatIsFasterAndAllowed) {
+  Profile profile;
+  profile.samples_per_microbatch = 64;
+  for (const char* name : {"fc1", "fc2"}) {
+    LayerProfile layer;
+    layer.name = name;
+    layer.forward_s = 8e-3;
+    layer.weight_gradient_s = 8e-3;
+    layer.output_bytes = 400'000;
+    layer.parameter_bytes = 400'000'000;
+    layer.most_parts = 1000;
+    profile.layers.push_back(layer);
+  }
+  make_chain(profile);
+  const Cluster cluster = flat(4, 1e9);
+  PlanRequest request{profile, cluster, 4, {}, {}, false};
+  const Plan plan = make_plan("flexflow", request);
+  EXPECT_EQ(plan.split_parts, 4);
+  EXPECT_NEAR(plan.objective_s, 32e-3 / 4 + 2 * 300'000 / 1e9, 1e-9);
+  EXPECT_NEAR(simulate_plan(plan, profile, cluster, 64).step_s, plan.objective_s, 1e-9);
+  EXPECT_NEAR(plan.minibatch_s, plan.objective_s, 1e-9);
+
+  const Cluster machines = two_levels(2, 2, 1e9, 1e6);
+  EXPECT_EQ(make_plan("flexflow", {profile, machines, 4, {}, {}, false}).split_parts, 2);
+  request.splits = false;
+  EXPECT_EQ(make_plan("flexflow", request).split_parts, 1);
+}
+
 TEST(Flexflow, SplitsSamplesNoFurtherThanThereAre) {
   std::mt19937 random(3);
   Profile profile = random_operators(4, random, {"ReLU"});

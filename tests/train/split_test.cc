@@ -13,7 +13,6 @@
 #include "millrace/base/file.h"
 #include "millrace/schedule/split.h"
 #include "millrace/train/checkpoint.h"
-#include "millrace/train/split_prediction.h"
 #include "millrace/train/verify.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
@@ -34,7 +33,10 @@ class SplitRuns : public ::testing::Test {
     }
     write_file_atomically(path_, text);
   }
-  ~SplitRuns() override { std::filesystem::remove(path_); }
+  ~SplitRuns() override {
+    std::filesystem::remove(path_);
+    std::filesystem::remove(cluster_);
+  }
 
   RunConfig config_of(const std::string& model, int parts, int replicas = 1, int stages = 1) const {
     RunConfig config;
@@ -77,6 +79,7 @@ class SplitRuns : public ::testing::Test {
   std::string path_ = (std::filesystem::temp_directory_path() /
                        ("millrace-split-" + std::to_string(::getpid()) + ".txt"))
                           .string();
+  std::string cluster_ = path_ + ".toml";
 };
 
 // What a run told and left.
@@ -251,32 +254,28 @@ TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
   }
 }
 
-TEST(SplitPrediction, DividesComputeAndAddsMeetings) {
-  const Model model = wide();
-  Profile profile;
-  profile.samples_per_microbatch = 10;
-  for (const std::string& name : model.layer_names()) {
-    LayerProfile layer;
-    layer.name = name;
-    layer.forward_s = 4;
-    layer.input_gradient_s = name == "a" ? 0 : 2;
-    layer.weight_gradient_s = 2;
-    layer.update_s = 1;
-    layer.output_bytes = 1000;
-    layer.parameter_bytes = name == "t" ? 0 : 800;
-    profile.layers.push_back(layer);
-  }
-  make_chain(profile);
-  Cluster cluster = free_cluster(4);
-  cluster.levels.front().bandwidth_bytes_per_s = 100;
-  cluster.levels.front().latency_s = 0.5;
-  const Profile part = profile_of_part(profile, model, 2, cluster);
-  EXPECT_DOUBLE_EQ(part.layers[0].forward_s, 2 + 0.5 + 500 / 100.0);
-  EXPECT_EQ(part.layers[0].input_gradient_s, 0);
-  EXPECT_EQ(part.layers[0].parameter_bytes, 400);
-  EXPECT_EQ(part.layers[1], profile.layers[1]) << "nothing to split";
-  EXPECT_DOUBLE_EQ(part.layers[2].input_gradient_s, 1 + cluster.all_reduce_s({0, 1}, 1000));
-  EXPECT_EQ(profile_of_part(profile, model, 1, cluster), profile);
+// One sample a step leaves nothing to split but parameters, and links that cost nothing make that
+// pay whatever the profile measures.
+TEST_F(SplitRuns, WhatFlexflowSplitsRuns) {
+  write_file_atomically(cluster_, "[[level]]\nsize = 2\nbandwidth_bytes_per_s = 1e15\n");
+  RunConfig config = config_of("lenet", 1, 2);
+  config.parallel.plan = "flexflow";
+  config.parallel.stages.reset();
+  config.parallel.replicas.clear();
+  config.parallel.cluster = cluster_;
+  config.train.batch = 1;
+  const PrepareOptions options{.cache_dir = "", .fresh = false, .profile_s = 0.0};
+  EXPECT_EQ(prepare(config, options).plan.split_parts, 1) << "split = none";
+
+  config.parallel.free = {"split"};
+  const Job job = prepare(config, options);
+  EXPECT_EQ(job.profile.layers.back().most_parts, 10);
+  EXPECT_EQ(job.plan.split_parts, 2);
+  EXPECT_EQ(prepare(job.config, options).plan.split_parts, 2) << "as when it is resumed";
+  EXPECT_TRUE(run(config).equal);
+
+  config.parallel.rule = "easgd";
+  EXPECT_EQ(prepare(config, options).plan.split_parts, 1);
 }
 
 std::string refusal_of(const RunConfig& config, const std::string& key) {

@@ -9,6 +9,8 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/internal/soap_search.h"
+#include "millrace/schedule/split.h"
+#include "millrace/sim/split.h"
 
 namespace millrace::internal {
 namespace {
@@ -24,28 +26,70 @@ constexpr int64_t kProposalsAnOperator = 1000;
 // Layers x workers up to which PipeDream's plan, which is planned at once, is a start, too.
 constexpr int64_t kPipedreamAtMost = 20'000;
 
-// The best of the plans that one may start from.
-SoapStages first_stages(const SoapProblem& problem, const PlanRequest& request) {
+// The best of data parallel, one worker and `more`.
+SoapStages best_start(const SoapProblem& problem, std::optional<SoapStages> more = {}) {
   const int num_operators = static_cast<int>(problem.operators.size());
   std::vector<SoapStages> starts = {{{num_operators}, {problem.most_samples}},
                                     {{num_operators}, {1}}};
-  if (static_cast<int64_t>(request.profile.layers.size()) * request.workers <= kPipedreamAtMost) {
-    try {
-      const Plan plan = find_planner("pipedream").make(request);
-      if (std::optional<SoapStages> stages = stages_of(problem, request.profile, plan)) {
-        starts.push_back(std::move(*stages));
-      }
-    } catch (const Error& error) {
-      if (error.code() != ErrorCode::kInvalidArgument) {
-        throw;
-      }  // nothing of its family fits in memory, which is not asked for here
-    }
+  if (more) {
+    starts.push_back(std::move(*more));
   }
   std::vector<double> costs_s;
   for (const SoapStages& start : starts) {
     costs_s.push_back(TaskGraph(problem, strategy_of(problem, start)).cost_s());
   }
   return starts[std::min_element(costs_s.begin(), costs_s.end()) - costs_s.begin()];
+}
+
+std::optional<SoapStages> pipedream_stages(const SoapProblem& problem, const PlanRequest& request) {
+  if (static_cast<int64_t>(request.profile.layers.size()) * request.workers > kPipedreamAtMost) {
+    return std::nullopt;
+  }
+  try {
+    return stages_of(problem, request.profile, find_planner("pipedream").make(request));
+  } catch (const Error& error) {
+    if (error.code() != ErrorCode::kInvalidArgument) {
+      throw;
+    }
+    return std::nullopt;  // nothing of its family fits in memory, which is not asked for here
+  }
+}
+
+// Numbers of parts above 1 that divide the workers and that some layer has.
+std::vector<int> offered_parts(const PlanRequest& request) {
+  int64_t most = 1;
+  for (const LayerProfile& layer : request.profile.layers) {
+    most = std::max(most, layer.most_parts);
+  }
+  std::vector<int> offered;
+  for (int parts = 2; request.splits && parts <= std::min<int64_t>(most, request.workers);
+       ++parts) {
+    if (request.workers % parts == 0) {
+      offered.push_back(parts);
+    }
+  }
+  return offered;
+}
+
+// A chain over stages for each number of parts, which share the work of `limits`; `plan` becomes
+// the best that beats it. Whether the clock ended one.
+bool try_splits(const PlanRequest& request, SearchLimits limits, Plan& plan) {
+  const std::vector<int> offered = offered_parts(request);
+  limits.simulated_tasks /= std::max<int64_t>(1, std::ssize(offered));
+  bool clock_ended = false;
+  for (const int parts : offered) {
+    const SoapProblem problem =
+        soap_problem(profile_of_part(request.profile, parts, request.cluster),
+                     cluster_of_replicas(request.cluster, parts), request.workers / parts);
+    const SearchResult found = search_stages(problem, best_start(problem), limits);
+    clock_ended = clock_ended || found.clock_ended;
+    if (found.best_s < plan.objective_s) {
+      plan = split_plan(plan_of(problem, request.profile, stages_of(problem, found.best).value()),
+                        parts);
+      plan.objective_s = found.best_s;
+    }
+  }
+  return clock_ended;
 }
 
 }  // namespace
@@ -60,7 +104,7 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
   }
   const double begin_s = monotonic_s();
   const SoapProblem problem = soap_problem(request.profile, request.cluster, request.workers);
-  const SoapStages start = first_stages(problem, request);
+  const SoapStages start = best_start(problem, pipedream_stages(problem, request));
 
   SearchLimits limits;
   limits.proposals = kProposalsAnOperator * static_cast<int64_t>(problem.operators.size());
@@ -84,11 +128,14 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
 
   Plan plan = plan_of(problem, request.profile, stages);
   plan.objective_s = stages_s;
-  if (general.best_s < stages_s) {
+  limits.simulated_tasks = kTasksOverStages;
+  limits.until_s += kMostSecondsOverStages;
+  const bool splits_cut_short = try_splits(request, limits, plan);
+  if (general.best_s < plan.objective_s) {
     plan.notes.push_back(fmt::format(
         "a strategy that splits operators in their own ways takes {}, {:.2f}x as fast as this plan "
-        "by the same task graph, but is more than stages and replicas can say: {}",
-        format_seconds(general.best_s), stages_s / general.best_s,
+        "by the same task graph, but is more than stages, replicas and parts can say: {}",
+        format_seconds(general.best_s), plan.objective_s / general.best_s,
         describe(problem, request.profile, general.best)));
   }
   if (problem.operators.size() < request.profile.layers.size()) {
@@ -97,11 +144,11 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
                     "one way",
                     request.profile.layers.size(), problem.operators.size()));
   }
-  if (staged.clock_ended || general.clock_ended) {
+  if (staged.clock_ended || general.clock_ended || splits_cut_short) {
     plan.notes.push_back(
-        fmt::format("the search ended after {:.0f} s, at {} proposals of up to {}: the best seen, "
+        fmt::format("the clock ended the search, at {} proposals of up to {}: the best seen, "
                     "which need not be the same elsewhere",
-                    kMostSeconds, staged.proposals + general.proposals, 2 * limits.proposals));
+                    staged.proposals + general.proposals, 2 * limits.proposals));
   }
   return plan;
 }

@@ -178,8 +178,8 @@ SoapProblem soap_problem(const Profile& profile, const Cluster& cluster, int wor
   const int64_t operators = std::max<int64_t>(1, most_tasks / (3 * int64_t{workers}));
   const auto most_layers = static_cast<std::size_t>((n + operators - 1) / operators);
   const int64_t samples = profile.samples_per_microbatch;
-  problem.most_samples =
-      samples > 1 ? static_cast<int>(std::min<int64_t>(workers, samples)) : workers;
+  const bool counted = samples > 1 || !profile.layers.front().kind.empty();  // by our own profiler
+  problem.most_samples = counted ? static_cast<int>(std::min<int64_t>(workers, samples)) : workers;
   std::vector<int> operator_of(n);
   for (int l = 0; l < n; ++l) {
     const bool joins = l > 0 && producers[l] == std::vector<int>{l - 1} &&

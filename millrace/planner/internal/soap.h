@@ -84,9 +84,10 @@ struct SoapProblem {
 };
 
 // Degrees that are offered multiply to a power of two, or to a divisor of `workers`, and samples
-// are not split further than there are samples (where there is one, how many there are is taken as
-// unknown). Where the graph would have more than `most_tasks` tasks in data parallel, neighbours on
-// a chain become one operator, whose samples, and rows if all its layers' can, are split.
+// are not split further than there are samples (where an imported profile says one, how many there
+// are is taken as unknown). Where the graph would have more than `most_tasks` tasks in data
+// parallel, neighbours on a chain become one operator, whose samples, and rows if all its layers'
+// can, are split.
 SoapProblem soap_problem(const Profile& profile, const Cluster& cluster, int workers,
                          int64_t most_tasks = 1 << 17);
 

@@ -1,6 +1,5 @@
 // Strategies that a plan can say: consecutive operators on the same devices, split by samples only,
-// as stages with replicas. The one place where a strategy becomes a plan: what a plan learns to say
-// (split layers) is to be taken over here. Used by FlexFlow's planner. Pure functions.
+// as stages with replicas. Used by FlexFlow's planner. Pure functions.
 #pragma once
 
 #include <optional>

@@ -6,6 +6,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/model/device.h"
+#include "millrace/model/split.h"
 
 namespace millrace::internal {
 namespace {
@@ -177,6 +178,7 @@ void Passes::describe(std::size_t l, LayerProfile& layer) const {
   layer.kept_bytes = part.kept_bytes;
   layer.shared_stash_bytes = part.shared_stash_bytes;
   const Model& model = *request_.model;
+  layer.most_parts = most_parts(model, *model.layers[l]);
   TensorSpecs own_inputs;
   for (const int from : model.inputs_of(static_cast<int>(l))) {
     own_inputs.push_back(from == kModelInput ? model.input

@@ -20,7 +20,7 @@ namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 4;
+constexpr int kCacheVersion = 5;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {

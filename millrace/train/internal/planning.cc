@@ -14,8 +14,8 @@
 #include "millrace/runtime/optimizer.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
+#include "millrace/sim/split.h"
 #include "millrace/train/session.h"
-#include "millrace/train/split_prediction.h"
 
 namespace millrace::internal {
 namespace {
@@ -162,9 +162,10 @@ void Planning::plan() {
 // Layers and ranks of each stage, planned for the ranks of one part, which then stand for all.
 void Planning::make_stages(const PlanRequest& whole) {
   const int parts = num_parts(job_);
-  const Profile part = profile_of_part(whole.profile, job_.model, parts, job_.cluster);
+  const Profile part = profile_of_part(whole.profile, parts, job_.cluster);
+  const Cluster places = cluster_of_replicas(job_.cluster, parts);
   PlanRequest request{.profile = part,
-                      .cluster = job_.cluster,
+                      .cluster = places,
                       .workers = parallel().workers / parts,
                       .stages = parallel().stages,
                       .replicas = parallel().replicas,
@@ -180,7 +181,7 @@ void Planning::make_stages(const PlanRequest& whole) {
     const Plan formula = make_plan("one", free);
     job_.plan.data_parallel_minibatch_s = formula.data_parallel_minibatch_s;
     job_.plan.one_worker_minibatch_s = formula.one_worker_minibatch_s;
-    job_.plan.minibatch_s = pipedream_minibatch_s(plan_of_part(job_.plan, 0), part, job_.cluster);
+    job_.plan.minibatch_s = pipedream_minibatch_s(job_.plan, whole.profile, job_.cluster);
     return;
   }
   if (parallel().planner_chooses_run()) {
@@ -197,20 +198,21 @@ void Planning::make_stages(const PlanRequest& whole) {
     apply_config(job_.plan);
     check_stages();
   }
-  job_.plan = split_plan(job_.plan, parts);
+  if (parts > 1) {
+    job_.plan = split_plan(job_.plan, parts);
+  }
+  // What the planner chose holds from now on: for the run's own config.toml, and when it plans
+  // again.
+  ParallelConfig& config = job_.config.parallel;
+  if (std::erase(config.free, "split") > 0 && job_.plan.split_parts > 1) {
+    config.split = "tensor";
+    config.split_parts = job_.plan.split_parts;
+  }
 }
 
 void Planning::predict() {
-  if (job_.plan.split_parts > 1) {
-    job_.predicted = simulate_plan(
-        plan_of_part(job_.plan, 0),
-        profile_of_part(job_.profile, job_.model, job_.plan.split_parts, job_.cluster),
-        job_.cluster, train().batch, job_.simulated_as);
-    spread_over_parts(job_.predicted, job_.plan);
-  } else {
-    job_.predicted =
-        simulate_plan(job_.plan, job_.profile, job_.cluster, train().batch, job_.simulated_as);
-  }
+  job_.predicted =
+      simulate_plan(job_.plan, job_.profile, job_.cluster, train().batch, job_.simulated_as);
   job_.plan.memory.clear();
   for (const RankSimulation& rank : job_.predicted.ranks) {
     job_.plan.memory.push_back(rank.memory);
@@ -234,6 +236,7 @@ void Planning::fix_run(PlanRequest& request) const {
   const ParallelConfig& config = parallel();
   request.run = of_this_run();
   request.rule_options = rule_options(job_.config);
+  request.splits = config.leaves("split") && goes_with_split(job_.config);
   if (!config.leaves("schedule")) {
     request.schedule = config.schedule;
   }

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <numeric>
+#include <optional>
 
 #include "millrace/base/error.h"
 #include "millrace/core/lr_schedule.h"
@@ -26,17 +27,44 @@ int whole_ranks(const ParallelConfig& parallel) {
 
 // Parts of a replica must come to equal weights of the layers that are whole on all of them: a
 // rule may go neither by who comes first nor by which elements stand beside one another.
-void check_rule_of_parts(const Plan& plan, const RuleEntry& rule) {
-  const Value* density = plan.rule_options.find("density");
+std::optional<Error> rule_against_split(const RuleEntry& rule, const Value& options) {
+  const Value* density = options.find("density");
   const bool chooses = density != nullptr && density->number < 1;
-  if (plan.split_parts > 1 && (rule.traits.serves || rule.traits.ordered || chooses)) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("rule {} goes by the order of arrival or chooses elements of a rank's "
-                            "vector, and the parts of a split layer would go apart; set split = "
-                            "\"none\", or rule = \"bsp\"",
-                            chooses ? rule.name + " with density below 1" : rule.name))
-        .at_key("parallel.rule");
+  if (!rule.traits.serves && !rule.traits.ordered && !chooses) {
+    return std::nullopt;
   }
+  return Error(ErrorCode::kUnsupported,
+               fmt::format("rule {} goes by the order of arrival or chooses elements of a rank's "
+                           "vector, and the parts of a split layer would go apart; set split = "
+                           "\"none\", or rule = \"bsp\"",
+                           chooses ? rule.name + " with density below 1" : rule.name))
+      .at_key("parallel.rule");
+}
+
+std::optional<Error> key_against_split(const RunConfig& config) {
+  const ParallelConfig& parallel = config.parallel;
+  const auto refusal = [](const char* key, const std::string& text) -> Error {
+    return Error(ErrorCode::kUnsupported, text).at_key(std::string("parallel.") + key);
+  };
+  if (parallel.shard != Shard::kNothing) {
+    return refusal("shard",
+                   fmt::format("shard = \"{}\" divides whole layers among replicas, and split = "
+                               "\"tensor\" has parts of them; set one of the two to \"none\"",
+                               to_string(parallel.shard)));
+  }
+  if (parallel.deal == "on-demand") {
+    return refusal(
+        "deal",
+        "deal = \"on-demand\" deals samples to whole replicas, and split = \"tensor\" makes "
+        "them of several ranks; set deal = \"fixed\", or split = \"none\"");
+  }
+  if (config.emulate) {
+    return refusal(
+        "split",
+        "an emulated device takes an action's time as a whole, in which no parts meet; leave "
+        "[emulate] out, or set split = \"none\"");
+  }
+  return std::nullopt;
 }
 
 }  // namespace
@@ -91,11 +119,8 @@ void check_split(const Job& job) {
   if (parts == 1) {
     return;
   }
-  if (parallel.shard != Shard::kNothing) {
-    refuse(ErrorCode::kUnsupported, "shard",
-           fmt::format("shard = \"{}\" divides whole layers among replicas, and split = "
-                       "\"tensor\" has parts of them; set one of the two to \"none\"",
-                       to_string(parallel.shard)));
+  if (const std::optional<Error> refusal = key_against_split(job.config)) {
+    throw Error(*refusal);
   }
   if (parallel.workers % parts != 0) {
     refuse(ErrorCode::kInvalidArgument, "split_parts",
@@ -109,16 +134,11 @@ void check_split(const Job& job) {
                        "are as wide and share no weight",
                        job.model.name, parts));
   }
-  if (parallel.deal == "on-demand") {
-    refuse(ErrorCode::kUnsupported, "deal",
-           "deal = \"on-demand\" deals samples to whole replicas, and split = \"tensor\" makes "
-           "them of several ranks; set deal = \"fixed\", or split = \"none\"");
-  }
-  if (job.config.emulate) {
-    refuse(ErrorCode::kUnsupported, "split",
-           "an emulated device takes an action's time as a whole, in which no parts meet; leave "
-           "[emulate] out, or set split = \"none\"");
-  }
+}
+
+bool goes_with_split(const RunConfig& config) {
+  return !key_against_split(config) &&
+         !rule_against_split(find_rule(config.parallel.rule), rule_options(config));
 }
 
 void check_sharding(const RunConfig& config) {
@@ -212,7 +232,10 @@ void check_rule(const Job& job, bool spans_processes, const TellNote& note) {
     }
     return;
   }
-  check_rule_of_parts(job.plan, rule);
+  if (const std::optional<Error> refusal = rule_against_split(rule, job.plan.rule_options);
+      refusal && job.plan.split_parts > 1) {
+    throw Error(*refusal);
+  }
   if (train.clip_norm && !rule.traits.sums_gradients) {
     throw Error(ErrorCode::kUnsupported,
                 fmt::format("clip_norm needs the norm of the sum over all replicas, which rule {} "

@@ -1,0 +1,140 @@
+#include "millrace/sim/split.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <map>
+#include <numeric>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "millrace/base/error.h"
+#include "millrace/schedule/split.h"
+
+namespace millrace {
+namespace {
+
+// How often the parts of a layer meet in a forward.
+double meetings(const LayerProfile& layer) {
+  const bool recurrent = layer.kind == "lstm" && !layer.output_shape.empty();
+  return recurrent ? std::max(1.0, static_cast<double>(layer.output_shape.front())) : 1;
+}
+
+}  // namespace
+
+Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster) {
+  if (parts == 1) {
+    return profile;
+  }
+  if (parts > cluster.num_devices()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("{} parts of a layer need as many devices, but the cluster has {}",
+                            parts, cluster.num_devices()));
+  }
+  std::vector<int> devices(static_cast<std::size_t>(parts));
+  std::iota(devices.begin(), devices.end(), 0);
+  const Cluster shared = cluster_of_part(cluster, parts);
+  double second_per_byte = 0;
+  double latency_s = 0;
+  for (int a = 0; a < parts; ++a) {
+    for (int b = a + 1; b < parts; ++b) {
+      second_per_byte = std::max(second_per_byte, 1 / shared.bandwidth_between(a, b));
+      latency_s = std::max(latency_s, cluster.latency_between(a, b));
+    }
+  }
+  std::map<std::string, double> output_bytes;
+  for (const LayerProfile& layer : profile.layers) {
+    output_bytes[layer.name] = static_cast<double>(layer.output_bytes);
+  }
+  std::map<std::string, double> input_bytes;
+  for (const ProfileEdge& edge : profile.edges) {
+    input_bytes[edge.to] += output_bytes.at(edge.from);
+  }
+  Profile part = profile;
+  for (LayerProfile& layer : part.layers) {
+    if (std::exchange(layer.most_parts, 1) < parts) {
+      continue;
+    }
+    const double n = meetings(layer);
+    const double bytes = static_cast<double>(layer.output_bytes) / n;
+    const double others = static_cast<double>(parts - 1) / parts;
+    // The first layer's input needs no gradient; a recurrent one's states do.
+    const double input_s =
+        layer.input_gradient_s > 0 ? cluster.all_reduce_s(devices, input_bytes[layer.name]) : 0;
+    layer.forward_s = layer.forward_s / parts + n * (latency_s + bytes * others * second_per_byte);
+    layer.input_gradient_s =
+        layer.input_gradient_s / parts + input_s + (n - 1) * cluster.all_reduce_s(devices, bytes);
+    layer.weight_gradient_s /= parts;
+    layer.update_s /= parts;
+    layer.parameter_bytes = (layer.parameter_bytes + parts - 1) / parts;
+  }
+  return part;
+}
+
+Cluster cluster_of_part(Cluster cluster, int parts) {
+  int devices = 1;  // behind one link of the level
+  for (NetworkLevel& level : cluster.levels) {
+    const int sharing = std::min(parts, devices);
+    level.bandwidth_bytes_per_s /= sharing;
+    if (level.all_reduce_bandwidth_bytes_per_s) {
+      *level.all_reduce_bandwidth_bytes_per_s /= sharing;
+    }
+    devices *= level.size;
+  }
+  return cluster;
+}
+
+Cluster cluster_of_replicas(const Cluster& cluster, int parts) {
+  Cluster result = cluster_of_part(cluster, parts);
+  int devices = 1;
+  int replicas = 1;  // in a component of the level below
+  for (NetworkLevel& level : result.levels) {
+    devices *= level.size;
+    const bool holds_whole = devices % parts == 0 || &level == &result.levels.back();
+    level.size = holds_whole ? std::max(1, devices / parts / replicas) : 1;
+    replicas *= level.size;
+  }
+  if (cluster.relative_speed.size() > 1) {
+    result.relative_speed.clear();
+    for (auto first = cluster.relative_speed.begin(); cluster.relative_speed.end() - first >= parts;
+         first += parts) {
+      result.relative_speed.push_back(*std::min_element(first, first + parts));
+    }
+  }
+  std::erase_if(result.links, [&](const LinkOverride& link) {
+    return link.from % parts != 0 || link.to % parts != 0 ||
+           std::max(link.from, link.to) / parts >= replicas;
+  });
+  for (LinkOverride& link : result.links) {
+    link.from /= parts;
+    link.to /= parts;
+  }
+  return result;
+}
+
+void spread_over_parts(Simulation& simulation, const Plan& plan) {
+  const std::vector<std::vector<int>> ranks = ranks_of_parts(plan);
+  for (std::size_t rank = 0; rank < simulation.ranks.size(); ++rank) {
+    for (std::size_t part = 1; part < ranks.size(); ++part) {
+      if (ranks[part][rank] < 0) {
+        continue;
+      }
+      const auto other = static_cast<std::size_t>(ranks[part][rank]);
+      simulation.ranks[other] = simulation.ranks[rank];
+      simulation.memory[other] = simulation.memory[rank];
+      RankTrace& trace = simulation.trace.ranks[other];
+      trace = simulation.trace.ranks[rank];
+      trace.rank = static_cast<int>(other);
+      for (TraceEvent& event : trace.events) {
+        if (event.action.peer != kNone) {
+          event.action.peer = ranks[part][static_cast<std::size_t>(event.action.peer)];
+        }
+      }
+    }
+  }
+  simulation.total_slots *= plan.split_parts;
+  simulation.idle_slots *= plan.split_parts;
+}
+
+}  // namespace millrace
