@@ -59,6 +59,22 @@ Network network_of(const Cluster& cluster, int workers) {
   return network;
 }
 
+std::vector<int> deal_components(const Level& level, const std::vector<int>& starts, int first,
+                                 int count) {
+  std::vector<int> devices;
+  for (int component = first; component < first + count; ++component) {
+    for (const int start : starts) {
+      devices.push_back(start + component * level.devices);
+    }
+  }
+  // Without a gap no other stage is among them, and any order does.
+  const auto [lowest, highest] = std::ranges::minmax(devices);
+  if (highest - lowest == (std::ssize(devices) - 1) * level.devices) {
+    std::sort(devices.begin(), devices.end());
+  }
+  return devices;
+}
+
 namespace {
 
 // What the formula knows of one stage of a plan.

@@ -262,13 +262,8 @@ void deal(const Network& network, int level, int first, const Suffix* suffix,
           const std::vector<int>& starts, std::vector<PartitionStage>& stages) {
   int next = 0;  // component of this level
   for (; suffix != nullptr; suffix = suffix->rest) {
-    const int devices = network.levels[static_cast<std::size_t>(level)].devices;
-    std::vector<int> used;
-    for (const int start : starts) {
-      for (int q = 0; q < suffix->replicas; ++q) {
-        used.push_back(start + (next + q) * devices);
-      }
-    }
+    const std::vector<int> used = deal_components(network.levels[static_cast<std::size_t>(level)],
+                                                  starts, next, suffix->replicas);
     if (suffix->inner != nullptr) {
       deal(network, level - 1, first, suffix->inner, used, stages);
     } else {

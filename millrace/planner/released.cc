@@ -174,12 +174,8 @@ class Released {
     }
     int next_machine = 0;
     for (auto group = groups.rbegin(); group != groups.rend(); ++group) {
-      std::vector<int> used;
-      for (const int start : starts) {
-        for (int q = 0; q < group->machines; ++q) {
-          used.push_back(start + (next_machine + q) * at(level).devices);
-        }
-      }
+      const std::vector<int> used =
+          deal_components(at(level), starts, next_machine, group->machines);
       next_machine += group->machines;
       if (level == 0) {
         stages.push_back({group->first, group->last, used});

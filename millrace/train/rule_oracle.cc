@@ -73,8 +73,10 @@ void RuleOracle::find_parts(const Schedule& schedule) {
     std::vector<std::size_t>& own =
         replica_of_.emplace_back(static_cast<std::size_t>(num_parts_), 0);
     const auto blocks = microbatches_by_replica(lowered, static_cast<int>(s));
+    // Laws number replicas as rules do their members: by rank, whatever the plan's order.
+    const std::vector<std::size_t> places = internal::by_rank(job_.plan.stages[s].ranks);
     for (std::size_t r = 0; r < blocks.size(); ++r) {
-      for (const int64_t part : blocks[r]) {
+      for (const int64_t part : blocks[places[r]]) {
         own.at(static_cast<std::size_t>(part)) = r;
       }
     }
@@ -92,9 +94,10 @@ void RuleOracle::record(Session& session, const internal::RecordedRun& recorded)
     settled[tensor.name] = tensor.tensor.clone();
   }
   for (StageRun& run : runs_) {
-    const std::size_t replicas = job_.plan.stages[static_cast<std::size_t>(run.stage)].ranks.size();
+    const std::vector<int>& ranks = job_.plan.stages[static_cast<std::size_t>(run.stage)].ranks;
     run.after.assign(run.lr.size(), {});
-    for (int replica = 0; replica < static_cast<int>(replicas); ++replica) {
+    for (const std::size_t place : internal::by_rank(ranks)) {
+      const auto replica = static_cast<int>(place);
       run.calls.push_back(&recorded.calls(run.stage, replica));
       run.last.push_back(session.held(run.stage, replica).versions.newest().clone());
       for (std::size_t step = 0; step < run.after.size(); ++step) {

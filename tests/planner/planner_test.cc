@@ -10,6 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/planner/internal/cuts.h"
+#include "millrace/planner/internal/formula.h"
 #include "tests/planner/planner_testing.h"
 
 namespace millrace {
@@ -253,6 +254,23 @@ TEST(PipedreamPlan, SaysWhenNotAllCutsWereSearched) {
   EXPECT_THAT(plan.notes[0], HasSubstr("more than 2000 cuts"));
   const Profile line = chain(layers);
   EXPECT_THAT(make_plan("pipedream", {line, cluster, 7, 7, {}, true}).notes, ::testing::IsEmpty());
+}
+
+TEST(PipedreamPlan, AMinibatchStaysInItsMachineThroughUnequalReplicas) {
+  // l0's output takes 100 s between machines and 0.01 s inside one.
+  const Profile profile = chain({{4, 0, 10000}, {8, 0, 0}});
+  const Cluster cluster = testing::two_levels(3, 2, 1e6, 100);
+  const internal::Level inside{.size = 3};
+  Plan plan;
+  plan.workers = 6;
+  plan.schedule = "pipedream";
+  plan.stages = {{{"l0"}, internal::deal_components(inside, {0, 3}, 0, 1)},
+                 {{"l1"}, internal::deal_components(inside, {0, 3}, 1, 2)}};
+  EXPECT_EQ(plan.stages[1].ranks, (std::vector<int>{1, 4, 2, 5}));
+  EXPECT_EQ(pipedream_minibatch_s(plan, profile, cluster), 2.0);
+  EXPECT_LT(simulate_plan(plan, profile, cluster, 1).step_s, 3);  // replicas wait for one another
+  plan.stages[1].ranks = {1, 2, 4, 5};
+  EXPECT_GT(simulate_plan(plan, profile, cluster, 1).step_s, 25);
 }
 
 TEST(PipedreamPlan, FollowsTheLevelsOfTheNetwork) {

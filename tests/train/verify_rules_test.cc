@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/file.h"
 #include "millrace/rule/rule.h"
 #include "millrace/train/verify.h"
 
@@ -90,6 +91,18 @@ TEST_P(VerifyRule, AgreesWithItsLaw) {
     EXPECT_GT(result.compared, 8 * 12);
     EXPECT_NE(result.oracle.find("one process"), std::string::npos) << result.oracle;
   }
+}
+
+TEST_P(VerifyRule, AgreesWhateverTheOrderOfAStagesRanks) {
+  RunConfig config = config_of(GetParam(), {2, 4});
+  config.parallel.stages.reset();
+  config.parallel.replicas.clear();
+  config.parallel.plan = cache_dir() + "/shuffled.json";
+  std::filesystem::create_directories(cache_dir());
+  write_file_atomically(config.parallel.plan, R"({"stages": [
+      {"layers": ["flatten", "linear1", "relu1"], "ranks": [3, 0]},
+      {"layers": ["linear2", "relu2", "linear3"], "ranks": [4, 1, 5, 2]}]})");
+  expect_equal(config);
 }
 
 std::vector<std::string> names() {

@@ -27,6 +27,13 @@ struct Network {
 // in machines of 4 are 2 machines. One device has no link; its bandwidth is then infinite.
 Network network_of(const Cluster& cluster, int workers);
 
+// First devices of components first..first+count-1 of a level, within each of the larger components
+// that begin at `starts`, in the order in which they take minibatches. The larger ones take turns,
+// so that a minibatch stays in one through all stages there, however many replicas each has: the
+// formula charges the inner link between them.
+std::vector<int> deal_components(const Level& level, const std::vector<int>& starts, int first,
+                                 int count);
+
 // A group of stages on `replicas` components, which share its minibatches: `inner_s` is what one
 // component takes for a minibatch, and the group's gradients are exchanged among all. Rises with
 // `inner_s` and `parameter_bytes`, also in floating point: the search relies on it.

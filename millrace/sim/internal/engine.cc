@@ -63,7 +63,8 @@ Engine::Engine(const SimulationInput& input) : input_(input), links_(input.clust
 
 // Ports and rules of a stage's replicas.
 void Engine::hold_stages(int stage, const RuleTraits& traits) {
-  const std::vector<int>& ranks = input_.lowered.stage_ranks[static_cast<std::size_t>(stage)];
+  std::vector<int> ranks = input_.lowered.stage_ranks[static_cast<std::size_t>(stage)];
+  std::sort(ranks.begin(), ranks.end());  // members go by rank, as in a run
   const StageCost& cost = input_.costs[static_cast<std::size_t>(stage)];
   std::vector<StagePorts::Member> members;
   for (const int rank : ranks) {

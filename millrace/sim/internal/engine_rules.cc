@@ -208,7 +208,7 @@ void Engine::run_ordered() {
   for (int stage = 0; stage < input_.lowered.num_stages; ++stage) {
     if (stages_[stage] != nullptr && stages_[stage]->serves()) {
       SimPort& server = stages_[stage]->port(Port::kServer);
-      const int first = input_.lowered.stage_ranks[stage].front();
+      const int first = stages_[stage]->port(0).rank();
       server.begin_task(find_held(first, stage)->rule->serve(server), 0);
       turns_.push({0, num_ranks + stage, -1, nullptr});
     }
