@@ -52,7 +52,7 @@ class InnerPlans::Filler {
   }
 
   void fill() {
-    if (!cuts_.ordered() && num_states_ == 1) {
+    if (!cuts_.ordered() && (num_states_ == 1 || level_ == 0)) {
       read_groups_ahead();
     }
     for (int last = 1; last < cuts_.count(); ++last) {
@@ -72,6 +72,8 @@ class InnerPlans::Filler {
           several_by_bisection(*first);
         } else if (num_states_ == 1) {
           several_by_table(*first, last);
+        } else if (level_ == 0) {
+          counted_by_table(*first, last);
         } else {
           several_by_trying(*first, last);
         }
@@ -192,6 +194,29 @@ class InnerPlans::Filler {
     }
   }
 
+  // Likewise where they are counted and a group is one stage, which takes a device at least.
+  void counted_by_table(int first, int last) {
+    between_.clear();
+    for (const int cut : cuts_.inside(last)) {
+      if (cut > first && cuts_.nested(first, cut)) {
+        between_.emplace_back(&key(0, 0, cut), &groups_[group_index(first, cut)]);
+      }
+    }
+    for (int after = 1; after < size_; ++after) {
+      for (int rest = 1; rest <= std::min(after, num_states_ - 2); ++rest) {
+        for (int q = 1; q <= std::min(most_, size_ - after); ++q) {
+          const std::size_t behind = index(rest, after, 0);
+          const int own = slot(q, after);
+          double least = best(rest + 1, after + q, first);
+          for (const auto& [keys, groups] : between_) {
+            least = std::min(least, std::max(keys[behind], groups[own]));
+          }
+          best(rest + 1, after + q, first) = least;
+        }
+      }
+    }
+  }
+
   // Without memory a group's cost is the same whatever is behind it.
   int slot(int q, int after) const {
     return costs_.with_memory() ? (q - 1) * size_ + after : q - 1;
@@ -272,7 +297,8 @@ class InnerPlans::Filler {
   std::vector<double> keys_;
   std::vector<Endings> endings_;
   std::vector<std::size_t> crossings_;  // [components after, of the group], see several_onward
-  std::vector<double> groups_;          // see several_by_table
+  std::vector<std::pair<const double*, const double*>> between_;  // rows of keys_ and groups_
+  std::vector<double> groups_;                                    // see several_by_table
 };
 
 const InnerPlans::Table& InnerPlans::table(int level, int outside) {

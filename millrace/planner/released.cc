@@ -26,7 +26,8 @@ class Released {
   explicit Released(const ReleasedProblem& problem)
       : problem_(problem),
         cuts_(problem.cuts),
-        bisect_(cuts_.ordered() && cuts_.count() - 1 > kMostTriedCuts) {
+        bisect_(cuts_.ordered() && cuts_.count() - 1 > kMostTriedCuts),
+        row_size_(std::ranges::max(problem.network.levels, {}, &Level::size).size + 1) {
     for (int level = 0; level < top(); ++level) {
       std::vector<double> table(
           static_cast<std::size_t>(cuts_.count()) * static_cast<std::size_t>(cuts_.count()),
@@ -64,15 +65,8 @@ class Released {
            static_cast<std::size_t>(last);
   }
   std::size_t index(int machines, int cut) const {
-    return static_cast<std::size_t>(cut) * static_cast<std::size_t>(most_size()) +
+    return static_cast<std::size_t>(cut) * static_cast<std::size_t>(row_size_) +
            static_cast<std::size_t>(machines);
-  }
-  int most_size() const {
-    int most = 0;
-    for (const Level& level : problem_.network.levels) {
-      most = std::max(most, level.size);
-    }
-    return most + 1;
   }
 
   // The optimizer has no state of inputs alone.
@@ -98,8 +92,9 @@ class Released {
     const double below = level == 0 ? 1.0 : static_cast<double>(size(level - 1));
     const int most = problem_.straight ? 1 : size(level);
     std::vector<Best> best(static_cast<std::size_t>(cuts_.count()) *
-                           static_cast<std::size_t>(most_size()));
+                           static_cast<std::size_t>(row_size_));
     std::vector<Endings> endings(static_cast<std::size_t>(size(level)) + 1);
+    std::vector<std::size_t> crossings(endings.size() * endings.size(), 0);
     for (int last = first + 1; last < cuts_.count(); ++last) {
       if (!cuts_.nested(first, last) || !is_state(last)) {
         continue;
@@ -108,7 +103,7 @@ class Released {
         best[index(m, last)] = {stage_s(level, first, last, m, below), first, m};
       }
       if (bisect_) {
-        end_by_bisection(level, last, most, endings, best);
+        end_by_bisection(level, last, most, endings, crossings, best);
         for (int m = 1; m <= size(level); ++m) {
           endings[static_cast<std::size_t>(m)].add({last, best[index(m, last)].time_s});
         }
@@ -138,11 +133,15 @@ class Released {
   }
 
   void end_by_bisection(int level, int last, int most, const std::vector<Endings>& endings,
-                        std::vector<Best>& best) const {
+                        std::vector<std::size_t>& crossings, std::vector<Best>& best) const {
     for (int q = 1; q <= std::min(most, size(level) - 1); ++q) {
       const auto last_s = [&](int cut) { return stage_s(level, cut, last, q, 1.0); };
       for (int m = q + 1; m <= size(level); ++m) {
-        const Ending* ending = endings[static_cast<std::size_t>(m - q)].best(last_s);
+        const auto before = static_cast<std::size_t>(m - q);
+        std::size_t& crossing = crossings[static_cast<std::size_t>(q) * endings.size() + before];
+        // Only of single stages is it sure that they cost no less with one more layer.
+        const Ending* ending = level == 0 ? endings[before].best_onward(last_s, crossing)
+                                          : endings[before].best(last_s);
         if (ending == nullptr) {
           continue;
         }
@@ -188,6 +187,7 @@ class Released {
   const ReleasedProblem& problem_;
   const Cuts& cuts_;
   const bool bisect_;
+  const int row_size_;
   std::vector<std::vector<double>> tables_;  // of each level but the top one
 };
 
