@@ -25,6 +25,8 @@ constexpr const char* kRule = "bsp";
 
 constexpr double kSlowestLink = 500;    // bytes a second
 constexpr std::size_t kMostWidths = 8;  // stages written out one by one
+// Of one simulation, a few seconds: the answer is to come while one waits.
+constexpr double kMostActions = 3e6;
 
 struct Candidate {
   const char* title;
@@ -63,13 +65,20 @@ Question read_question(const PlanArgs& args) {
 
 void simulate_candidate(Candidate& candidate, const Question& question) {
   try {
+    if (const double actions = simulated_actions(candidate.plan); actions > kMostActions) {
+      candidate.refusal = fmt::format(
+          "this plan is not simulated, which would take {:.0f} million actions: its time is the "
+          "formula's",
+          actions / 1e6);
+      return;
+    }
     candidate.simulation =
         simulate_plan(candidate.plan, question.profile, question.cluster, question.batch);
   } catch (const Error& error) {
     if (error.code() != ErrorCode::kUnsupported) {
       throw;
     }
-    candidate.refusal = error.message();
+    candidate.refusal = "this plan cannot run as it is: " + error.message();
   }
 }
 
@@ -172,7 +181,7 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
   std::vector<std::string> notes;
   const Candidate& chosen = candidates[0];
   if (!chosen.simulation) {
-    notes.push_back(fmt::format("this plan cannot run as it is: {}", chosen.refusal));
+    notes.push_back(chosen.refusal);
   }
   if (chosen.plan.split_parts > 1) {
     notes.push_back(
@@ -338,6 +347,10 @@ int run_plan(const PlanArgs& args, Output& output) {
   std::vector<RankedPlan> ranking;
   request.ranked = [&ranking](const RankedPlan& ranked) { ranking.push_back(ranked); };
   std::vector<Candidate> candidates;
+  if (output.terminal()) {
+    output.progress(fmt::format("planning {} layers on {} workers", question.profile.layers.size(),
+                                question.workers));
+  }
   candidates.push_back(plan_by(args.planner, "this plan", args, request));
   Candidate& chosen = candidates.front();
   if (!planner.chooses_run) {

@@ -170,8 +170,9 @@ ChosenSchedule choose_schedule(const ScheduleSource& source, Purpose purpose) {
     // For a picture: filled, as long again, and drained.
     const int64_t parts = schedule.num_microbatches;
     const int64_t shown = 2 * ((schedule.num_ranks + parts - 1) / parts + 1);
-    chosen.num_steps = purpose == Purpose::kSimulate ? steady_steps(schedule.num_ranks, round)
-                                                     : (shown + round - 1) / round * round;
+    chosen.num_steps = purpose == Purpose::kSimulate
+                           ? steady_steps(schedule.num_ranks, parts, round)
+                           : (shown + round - 1) / round * round;
     if (schedule.num_microbatches == 1) {
       chosen.num_steps = source.microbatches.value_or(chosen.num_steps);
     }

@@ -24,9 +24,9 @@ constexpr int kMostStages = 8;
 // Planners whose time rises with layers x layers x workers are asked up to so many steps.
 constexpr double kMostSlowSteps = 4e7;
 // Planner `pipedream` is asked for given stages of a layer graph up to so many, some seconds.
-constexpr double kMostGraphSteps = 2e9;
-// A round of unequal replicas that is longer is not simulated whole.
-constexpr int64_t kLongestRound = 64;
+constexpr double kMostGraphSteps = 1.2e7;
+// A pipeline of more stages is too much to simulate beside others.
+constexpr int kMostInLine = 128;
 
 std::size_t at(int i) { return static_cast<std::size_t>(i); }
 
@@ -81,6 +81,7 @@ class Collector {
     if (refused([&] { plan = make_plan(planner, request); })) {
       return;
     }
+    plan.workers = request_.workers;
     const bool known = std::any_of(pool_.begin(), pool_.end(),
                                    [&](const Plan& other) { return other.stages == plan.stages; });
     if (!known) {
@@ -109,18 +110,14 @@ class Collector {
           "planners pipedream and pipedream-2bw were not asked: they take long for so many layers "
           "and workers");
     }
-    ask("ftpipehd", free);
-    ask("fusion-llm", free);
-    free.schedule = "pipedream";  // without a flush it plans for the slowest stage alone
-    ask("fusion-llm", free);
-    free.schedule.reset();
+    ask_for_lines(free);
     if (!request_.stages && request_.replicas.size() <= 1) {
       const int most = std::min({request_.workers, num_layers, kMostStages});
       double graph_steps = 0;
       for (int stages = 2; stages <= most; ++stages) {
         PlanRequest given = free;
         given.stages = stages;
-        graph_steps += steps_of_graph(stages);
+        graph_steps += steps_of_graph();
         if (slow_ones && graph_steps <= kMostGraphSteps) {
           ask("pipedream", given);
         }
@@ -136,9 +133,24 @@ class Collector {
     }
   }
 
-  // Of planner `pipedream` for so many stages, where the cuts of the layer graph are not in one
-  // order: it looks at all three that hold one another, for each way to deal out stages.
-  double steps_of_graph(int stages) {
+  // Planners that give every stage one device.
+  void ask_for_lines(PlanRequest request) {
+    if (!request.stages &&
+        std::min<int64_t>(request.workers, std::ssize(request.profile.layers)) > kMostInLine) {
+      request.workers = kMostInLine;
+      made_.left_out.push_back("planners ftpipehd and fusion-llm were given " +
+                               std::to_string(kMostInLine) +
+                               " workers: longer pipelines are too much to simulate");
+    }
+    ask("ftpipehd", request);
+    ask("fusion-llm", request);
+    request.schedule = "pipedream";  // without a flush it plans for the slowest stage alone
+    ask("fusion-llm", request);
+  }
+
+  // Of planner `pipedream` for a given number of stages, where the cuts of the layer graph are not
+  // in one order: it looks at all three that hold one another.
+  double steps_of_graph() {
     if (is_chain(request_.profile)) {
       return 0;
     }
@@ -151,8 +163,7 @@ class Collector {
         }
       }
     }
-    constexpr double kComponents = 6;  // pairs of them in a level of 4
-    return *nested_cuts_ * kComponents * stages * stages / 2;
+    return *nested_cuts_;
   }
 
   std::vector<ScheduleEntry> offered_schedules() const {
@@ -257,7 +268,6 @@ class Collector {
     std::vector<double> busy_s(at(plan.workers), 0.0);
     std::vector<double> weight_bytes(at(plan.workers), 0.0);
     double before_s = 0;  // of one microbatch on the stages before
-    int64_t round = 1;
     for (const PlanStage& stage : plan.stages) {
       double compute_s = 0;
       double first_s = 0;
@@ -282,15 +292,24 @@ class Collector {
       const bool in_line = entry.builtin->deals && flush;
       candidate.bound_s = std::max(candidate.bound_s, slowest_s + (in_line ? before_s : 0.0));
       before_s += first_s / speed / config.num_parts();
-      round = std::min(std::lcm(round, replicas), kLongestRound);
+      // With a flush a step holds one microbatch's whole way; replicas without one take turns.
+      const double turns = entry.builtin->deals && !flush ? static_cast<double>(replicas) : 1;
+      candidate.bound_s = std::max(
+          {candidate.bound_s, flush ? before_s : 0.0, reduction_s(stage.ranks, bytes) / turns});
     }
     // Rounding must not lift it over what the simulator adds up.
     candidate.bound_s *= 1 - 1e-9;
-    const int used = plan.num_used_ranks();
-    const double steps =
-        flush ? 1.0 : static_cast<double>(steady_steps(used, entry.builtin->deals ? round : 1));
-    constexpr double kActionsEach = 6;  // F and B, and to send and receive both
-    candidate.actions = kActionsEach * steps * plan.num_stages() * std::max(1, config.num_parts());
+    candidate.actions = simulated_actions(plan);
+  }
+
+  // That an update takes at least; of other rules than bsp nothing is known here.
+  double reduction_s(std::vector<int> ranks, double bytes) const {
+    if (ranks.size() == 1 || bytes == 0 || request_.rule.value_or("bsp") != "bsp") {
+      return 0;
+    }
+    std::sort(ranks.begin(), ranks.end());
+    return request_.run.all_reduce_s ? request_.run.all_reduce_s(ranks, bytes)
+                                     : request_.cluster.all_reduce_s(ranks, bytes);
   }
 
   // Several stages a rank on more than so many places are not for a quick comparison.

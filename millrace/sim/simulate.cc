@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <numeric>
 #include <utility>
 
 #include "millrace/base/error.h"
@@ -22,6 +23,10 @@ using internal::RankRun;
 
 // Steps simulated with a flush where one does not stand for all.
 constexpr int64_t kStepsOfUnlikeOnes = 60;
+// Without a flush: rounds of replicas without a common factor grow large.
+constexpr int64_t kMostSteps = 8192;
+// Some 15 GB.
+constexpr double kMostActions = 5e7;
 
 struct Span {
   double first_s = std::numeric_limits<double>::infinity();
@@ -196,16 +201,35 @@ Simulation simulate(const SimulationInput& input) {
   return simulation;
 }
 
-int64_t steady_steps(int num_ranks, int64_t round_steps) {
-  constexpr int64_t kMostSteps = 8192;  // rounds of replicas without a common factor grow large
-  // To fill and to drain it takes as many as there are ranks each; between them a long pipeline
+int64_t steady_steps(int num_ranks, int64_t microbatches, int64_t round_steps) {
+  // To fill and to drain it takes as many as are in flight each; between them a long pipeline
   // need not run as many again to show its period.
   constexpr int64_t kMostBetween = 296;
-  const int64_t full = 2 * int64_t{num_ranks};
+  const int64_t full = 2 * ((num_ranks + microbatches - 1) / microbatches);
   const int64_t least = full + std::min(full + 40, kMostBetween);
   const int64_t wanted = std::max(least, 8 * round_steps);
   return wanted <= kMostSteps ? (wanted + round_steps - 1) / round_steps * round_steps
                               : std::max(kMostSteps, least);
+}
+
+double simulated_actions(const Plan& plan) {
+  const ScheduleBuiltin& builtin = *find_schedule(plan.schedule).builtin;
+  constexpr double kActionsEach = 6;  // F and B, and to send and receive both
+  if (has_flush(builtin)) {
+    const bool alike =
+        plan.max_replicas() == 1 || internal::steps_are_alike(find_rule(plan.rule).traits);
+    return kActionsEach * plan.num_stages() * schedule_config(plan).num_parts() *
+           static_cast<double>(alike ? 1 : kStepsOfUnlikeOnes);
+  }
+  int64_t round = 1;
+  for (const PlanStage& stage : plan.stages) {
+    round = std::min(std::lcm(round, std::ssize(stage.ranks) / plan.split_parts), kMostSteps);
+  }
+  // Replicas that are dealt to take whole minibatches in turn.
+  const int64_t parts = builtin.deals ? plan.microbatches : schedule_config(plan).num_parts();
+  const int64_t steps =
+      steady_steps(plan.num_used_ranks() / plan.split_parts, parts, builtin.deals ? round : 1);
+  return kActionsEach * plan.num_stages() * static_cast<double>(steps * parts);
 }
 
 int64_t representative_steps(const LoweredSchedule& lowered, const std::string& rule) {
@@ -231,12 +255,21 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("expected a batch of at least 1 sample, found {}", batch));
   }
+  if (const double actions = simulated_actions(plan); actions > kMostActions) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format("{} stages and {} microbatches under schedule {} are {:.0f} million actions to "
+                    "simulate, and offered are {:.0f} million; use fewer of either",
+                    plan.num_stages(), plan.microbatches, plan.schedule, actions / 1e6,
+                    kMostActions / 1e6));
+  }
   const Schedule schedule = make_schedule(plan.schedule, schedule_config(plan), run.policy);
   const std::vector<StageLink> links = stage_links(plan, profile.edges);
   int64_t num_steps = 1;
   if (!schedule.flush) {
     const int64_t round = schedule.period_microbatches / schedule.num_microbatches;
-    num_steps = run.num_steps.value_or(steady_steps(plan.num_used_ranks(), round));
+    num_steps = run.num_steps.value_or(
+        steady_steps(plan.num_used_ranks(), schedule.num_microbatches, round));
   }
   const LoweredSchedule lowered = lower(schedule, plan, num_steps, links, run.clips);
   const double samples = samples_per_part(schedule, batch);

@@ -175,10 +175,14 @@ struct Simulation {
 // the schedule and the cluster. Errors of the rule pass through.
 Simulation simulate(const SimulationInput& input);
 
-// Minibatches of a schedule without a flush after which its steady period shows: at least 4 x ranks
-// + 40 (from 128 ranks on 2 x ranks + 296) and 8 rounds of all replicas, in whole rounds as long as
-// that stays below a few thousand.
-int64_t steady_steps(int num_ranks, int64_t round_steps);
+// Minibatches of a schedule without a flush after which its steady period shows. With n = ranks /
+// microbatches of them in flight: at least 4n + 40 (from 128 on 2n + 296) and 8 rounds of all
+// replicas, in whole rounds as long as that stays below a few thousand.
+int64_t steady_steps(int num_ranks, int64_t microbatches, int64_t round_steps);
+
+// About how many actions simulate_plan goes through, told without building them. A
+// million take about a second and 300 MB. Errors of schedule_config pass through.
+double simulated_actions(const Plan& plan);
 
 // Steps of a flush schedule that show what a step takes: 1, or 60 where one does not stand for all
 // (see simulate). Of `rule` by name.
@@ -201,9 +205,9 @@ struct PlanSimulation {
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the
-// global minibatch. Without a flush at least 4 x used ranks + 40 minibatches and 8 rounds of all
-// replicas are run, enough to reach the steady period; with one, representative_steps(). Split
-// layers cost what sim/split.h says. Errors of make_schedule and lower pass through.
+// global minibatch. Runs steady_steps() without a flush, representative_steps() with one. Split
+// layers cost what sim/split.h says. Throws Error(kUnsupported) for more than 50 million actions;
+// errors of make_schedule and lower pass through.
 Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster& cluster,
                          int64_t batch, const PlanSimulation& run = {});
 

@@ -242,6 +242,15 @@ TEST(PlanTest, AnEvenChainTakesOneLayerAWorker) {
   EXPECT_EQ(reader.objects("memory").size(), 4U);
 }
 
+TEST(PlanTest, APlanTooLongToSimulateIsGivenByItsFormula) {
+  PlanArgs args = planned(true);
+  args.schedule = "pipedream-2bw";
+  args.microbatches = 4000;
+  const Document answer = answer_of(run_plan, args);
+  EXPECT_EQ(Reader(answer).objects("stages").size(), 4U);
+  EXPECT_THAT(to_json(answer.root), HasSubstr("this plan is not simulated"));
+}
+
 TEST(PlanTest, WhatItPrintsAndWritesCanBeReadBack) {
   TemporaryFolder folder;
   PlanArgs args = planned(true);

@@ -34,8 +34,7 @@ constexpr double kMostRuleActions = 4e6;
 
 struct Judged {
   RankedPlan ranked;
-  int order = 0;       // in which it was tried
-  double actions = 0;  // of its candidate
+  int order = 0;  // in which it was tried
 
   auto key() const {
     const Plan& plan = ranked.plan;
@@ -154,7 +153,7 @@ class Auto {
       least_bytes_ = std::min(least_bytes_, bytes);
       return false;
     }
-    Judged judged{{plan, simulation.step_s, reason(plan, simulation, bytes)}, simulated_, actions};
+    Judged judged{{plan, simulation.step_s, reason(plan, simulation, bytes)}, simulated_};
     const auto place =
         std::upper_bound(best_.begin(), best_.end(), judged,
                          [](const Judged& a, const Judged& b) { return a.key() < b.key(); });
@@ -186,14 +185,14 @@ class Auto {
     if (request_.rule) {
       return;
     }
-    std::vector<std::pair<Plan, double>> replicated;  // and actions
+    std::vector<Plan> replicated;
     for (const Judged& judged : best_) {
       if (judged.ranked.plan.max_replicas() > 1) {
-        replicated.emplace_back(judged.ranked.plan, judged.actions);
+        replicated.push_back(judged.ranked.plan);
       }
     }
     double actions_left = kMostRuleActions;
-    for (auto& [plan, actions] : replicated) {
+    for (Plan& plan : replicated) {
       for (const RuleEntry& rule : rules()) {
         if (rule.name == plan.rule || !rule.traits.equal_replicas || rule.staleness != "0") {
           continue;
@@ -201,7 +200,7 @@ class Auto {
         plan.rule = rule.name;
         ++extra_;
         const std::size_t passes = rule.traits.overlaps ? request_.profile.layers.size() : 1;
-        judge(plan, actions * static_cast<double>(passes), actions_left);
+        judge(plan, simulated_actions(plan) * static_cast<double>(passes), actions_left);
       }
     }
   }

@@ -122,10 +122,14 @@ RuleTraits traits_of_rule(const SimulationInput& input) {
   return input.own_rule ? input.own_rule->traits : find_rule(input.rule).traits;
 }
 
+bool steps_are_alike(const RuleTraits& traits) {
+  return traits.equal_replicas && traits.sums_gradients && !traits.serves;
+}
+
 bool steps_are_alike(const LoweredSchedule& lowered, const RuleTraits& traits) {
-  const bool plain = traits.equal_replicas && traits.sums_gradients && !traits.serves;
-  return plain || std::all_of(lowered.stage_ranks.begin(), lowered.stage_ranks.end(),
-                              [](const std::vector<int>& ranks) { return ranks.size() <= 1; });
+  return steps_are_alike(traits) ||
+         std::all_of(lowered.stage_ranks.begin(), lowered.stage_ranks.end(),
+                     [](const std::vector<int>& ranks) { return ranks.size() <= 1; });
 }
 
 std::vector<int64_t> updates_ended_by(const ActionList& list, int stage) {

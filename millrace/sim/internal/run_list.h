@@ -44,6 +44,7 @@ RuleTraits traits_of_rule(const SimulationInput& input);
 // Whether the rule does the same in every step and leaves nothing for the next one, so that one
 // step stands for all; true, too, where no stage has replicas.
 bool steps_are_alike(const LoweredSchedule& lowered, const RuleTraits& traits);
+bool steps_are_alike(const RuleTraits& traits);  // whatever the replicas
 
 // For each place in the list of one rank: where a B or W of `stage` is the last of an update on the
 // rank, the place of the update's REDUCE; else -1.
