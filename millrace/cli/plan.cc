@@ -339,11 +339,11 @@ int run_plan(const PlanArgs& args, Output& output) {
   if (!args.schedule.empty()) {
     find_schedule(args.schedule);
   }
-  const RuleTraits& rule = find_rule(args.rule.empty() ? kRule : args.rule).traits;
+  const RuleEntry& rule = find_rule(args.rule.empty() ? kRule : args.rule);
   const Question question = read_question(args);
   PlanRequest request{question.minibatch, question.cluster, question.workers,
                       args.stages,        args.replicas,    args.straight};
-  request.splits = parse_shard(args.shard) == Shard::kNothing && !rule.serves && !rule.ordered;
+  request.splits = parse_shard(args.shard) == Shard::kNothing && rule.name == "bsp";
   std::vector<RankedPlan> ranking;
   request.ranked = [&ranking](const RankedPlan& ranked) { ranking.push_back(ranked); };
   std::vector<Candidate> candidates;

@@ -93,6 +93,13 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   // Lowered again: the profile knows which stages hand tensors to which.
   const std::vector<StageLink> links = stage_links(plan, profile.edges);
   validate(answer.chosen.schedule, plan, links);
+  if (std::ranges::max(profile.layers, {}, &LayerProfile::most_parts).most_parts <
+      plan.split_parts) {
+    throw wrong(fmt::format("the plan splits layers in {} parts, and no layer's most_parts is as "
+                            "many; profile the model again",
+                            plan.split_parts))
+        .in_file(args.profile);
+  }
   const Plan part = plan_of_part(plan, 0);
   const Cluster shared = cluster_of_part(cluster, plan.split_parts);
   LoweredSchedule lowered = lower(answer.chosen.schedule, part, answer.chosen.num_steps, links);

@@ -267,8 +267,15 @@ class Collector {
     const bool flush = has_flush(*entry.builtin);
     std::vector<double> busy_s(at(plan.workers), 0.0);
     std::vector<double> weight_bytes(at(plan.workers), 0.0);
-    double before_s = 0;  // of one microbatch on the stages before
+    const std::vector<StageLink> links = stage_links(plan, request_.profile.edges);
+    std::vector<double> through_s;  // of one microbatch, by the longest way through each stage
     for (const PlanStage& stage : plan.stages) {
+      double before_s = 0;  // stages on other branches run beside this one
+      for (const StageLink& link : links) {
+        if (link.to == std::ssize(through_s)) {
+          before_s = std::max(before_s, through_s[at(link.from)]);
+        }
+      }
       double compute_s = 0;
       double first_s = 0;
       double bytes = 0;
@@ -291,11 +298,11 @@ class Collector {
       }
       const bool in_line = entry.builtin->deals && flush;
       candidate.bound_s = std::max(candidate.bound_s, slowest_s + (in_line ? before_s : 0.0));
-      before_s += first_s / speed / config.num_parts();
+      through_s.push_back(before_s + first_s / speed / config.num_parts());
       // With a flush a step holds one microbatch's whole way; replicas without one take turns.
       const double turns = entry.builtin->deals && !flush ? static_cast<double>(replicas) : 1;
-      candidate.bound_s = std::max(
-          {candidate.bound_s, flush ? before_s : 0.0, reduction_s(stage.ranks, bytes) / turns});
+      candidate.bound_s = std::max({candidate.bound_s, flush ? through_s.back() : 0.0,
+                                    reduction_s(stage.ranks, bytes) / turns});
     }
     // Rounding must not lift it over what the simulator adds up.
     candidate.bound_s *= 1 - 1e-9;

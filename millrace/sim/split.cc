@@ -82,6 +82,11 @@ Cluster cluster_of_part(Cluster cluster, int parts) {
     }
     devices *= level.size;
   }
+  std::vector<double>& speeds = cluster.relative_speed;
+  for (auto first = speeds.begin(); speeds.end() - first >= parts; first += parts) {
+    const double slowest = *std::min_element(first, first + parts);
+    std::fill_n(first, parts, slowest);
+  }
   return cluster;
 }
 
@@ -96,11 +101,11 @@ Cluster cluster_of_replicas(const Cluster& cluster, int parts) {
     replicas *= level.size;
   }
   if (cluster.relative_speed.size() > 1) {
-    result.relative_speed.clear();
-    for (auto first = cluster.relative_speed.begin(); cluster.relative_speed.end() - first >= parts;
-         first += parts) {
-      result.relative_speed.push_back(*std::min_element(first, first + parts));
+    std::vector<double>& speeds = result.relative_speed;
+    for (std::size_t r = 0; r < static_cast<std::size_t>(replicas); ++r) {
+      speeds[r] = speeds[r * static_cast<std::size_t>(parts)];
     }
+    speeds.resize(static_cast<std::size_t>(replicas));
   }
   std::erase_if(result.links, [&](const LinkOverride& link) {
     return link.from % parts != 0 || link.to % parts != 0 ||

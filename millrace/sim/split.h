@@ -23,7 +23,7 @@ namespace millrace {
 Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster);
 
 // What is left of a cluster's links for one part: the parts in one machine all send at once, over
-// the link that they share.
+// the link that they share. Every `parts` devices in a row keep pace with their slowest.
 Cluster cluster_of_part(Cluster cluster, int parts);
 
 // For planners, which place replicas: device d stands for devices d x parts and on, as slow as the

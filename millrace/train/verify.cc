@@ -524,9 +524,6 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
   }
   RunConfig exact = config;
   exact.train.dtype = "float64";
-  if (exact.parallel.rule != "bsp") {
-    std::erase(exact.parallel.free, "split");  // the other rules' oracles know no split layers
-  }
   return Verification(prepare(exact, prepare_options), options).run();
 }
 

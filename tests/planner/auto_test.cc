@@ -198,5 +198,22 @@ TEST(Auto, RunTomlKnowsThePlannersThatChoose) {
   }
 }
 
+TEST(Auto, BoundsHoldWhereBranchesRunBesideOneAnother) {
+  Profile profile = testing::chain({{0.001}, {1}, {1}, {1}, {1}, {0.001}});
+  profile.edges.clear();
+  for (const char* branch : {"l1", "l2", "l3", "l4"}) {
+    profile.edges.push_back({"l0", branch});
+    profile.edges.push_back({branch, "l5"});
+  }
+  const Cluster cluster = testing::flat(6, 1e9);
+  const internal::Candidates candidates =
+      internal::candidates_for({profile, cluster, 6, 6, {}, true});
+  EXPECT_FALSE(candidates.all.empty());
+  for (const internal::Candidate& candidate : candidates.all) {
+    EXPECT_LE(candidate.bound_s, simulate_plan(candidate.plan, profile, cluster, 1).step_s)
+        << candidate.plan.schedule;
+  }
+}
+
 }  // namespace
 }  // namespace millrace

@@ -88,6 +88,7 @@ TEST(ClusterOfReplicas, ADeviceStandsForAllPartsOfOne) {
   cluster.links = {{2, 10, 7, 0}, {1, 5, 9, 0}};
   EXPECT_EQ(cluster_of_replicas(cluster, 1), cluster);
 
+  EXPECT_EQ(cluster_of_part(cluster, 2).speed_of(10), 1) << "it waits for device 11";
   const Cluster pairs = cluster_of_replicas(cluster, 2);
   EXPECT_THAT(pairs.relative_speed, ::testing::ElementsAre(1, 3, 5, 5, 3, 1));
   EXPECT_EQ(pairs.bandwidth_between(0, 1), 600);

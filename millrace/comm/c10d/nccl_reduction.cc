@@ -83,6 +83,13 @@ MakeReduction nccl_reductions(int local_process) {
     throw Error(ErrorCode::kUnsupported,
                 "engine `nccl` sums on GPUs, and this machine shows none; use --engine gloo");
   }
+  // Of a single one it cannot be told: a scheduler may show each process its own.
+  if (num_devices > 1 && local_process >= num_devices) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("engine `nccl` takes a GPU for each process, and this host has {} for "
+                            "at least {}; start fewer, or use --engine gloo",
+                            num_devices, local_process + 1));
+  }
   const at::Device device(at::kCUDA, static_cast<at::DeviceIndex>(local_process % num_devices));
   return [device](const c10::intrusive_ptr<c10d::Store>& store, int index, int size) {
     return std::make_unique<NcclReduction>(store, index, size, device);

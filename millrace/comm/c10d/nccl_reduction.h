@@ -6,9 +6,9 @@
 
 namespace millrace {
 
-// Sums go over the GPU number `local_process` of this host, counted round; tensors come from the
-// host's memory and return there. A reduction's first sum connects. Throws kUnsupported where no
-// GPU is seen.
+// Sums go over the GPU number `local_process` of this host, or over the only one; tensors come from
+// the host's memory and return there. A reduction's first sum connects. Throws kUnsupported where
+// no GPU is seen.
 MakeReduction nccl_reductions(int local_process);
 
 }  // namespace millrace

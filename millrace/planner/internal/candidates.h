@@ -13,7 +13,7 @@ struct Candidate {
   Plan plan;  // rule and recompute as the request has them, else bsp and none
   // No simulated step is shorter: all computing of the busiest rank, and where stages follow one
   // another and there is a flush, what the first and the last microbatch take on the stages before.
-  // Nor than a stage's reduction, or with a flush than one microbatch's way through all stages.
+  // Nor than a stage's reduction, or with a flush than one microbatch's longest way.
   double bound_s = 0;
   double actions = 0;  // about so many are simulated
   // Of weights, gradient and optimizer state alone, on the rank that needs most.

@@ -64,7 +64,14 @@ std::vector<int> offered_parts(const PlanRequest& request) {
   std::vector<int> offered;
   for (int parts = 2; request.splits && parts <= std::min<int64_t>(most, request.workers);
        ++parts) {
-    if (request.workers % parts == 0) {
+    // Meetings are timed on the first replica's devices, so all must lie in the network alike.
+    int devices = 1;
+    bool alike = request.workers % parts == 0;
+    for (const NetworkLevel& level : request.cluster.levels) {
+      devices *= level.size;
+      alike = alike && (devices >= request.workers || devices % parts == 0 || parts % devices == 0);
+    }
+    if (alike) {
       offered.push_back(parts);
     }
   }

@@ -171,6 +171,15 @@ void Planning::make_stages(const PlanRequest& whole) {
                       .replicas = parallel().replicas,
                       .straight = false};
   fix_run(request);
+  if (request.run.all_reduce_s) {
+    request.run.all_reduce_s = [of_ranks = request.run.all_reduce_s, parts](std::vector<int> ranks,
+                                                                            double bytes) {
+      for (int& rank : ranks) {
+        rank *= parts;
+      }
+      return of_ranks(ranks, bytes);
+    };
+  }
   if (parallel().plan_is_file()) {
     const PlanRequest free{.profile = whole.profile,
                            .cluster = job_.cluster,

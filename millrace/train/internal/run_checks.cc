@@ -137,8 +137,8 @@ void check_split(const Job& job) {
 }
 
 bool goes_with_split(const RunConfig& config) {
-  return !key_against_split(config) &&
-         !rule_against_split(find_rule(config.parallel.rule), rule_options(config));
+  // Nobody is given unasked what `verify` cannot prove.
+  return !key_against_split(config) && config.parallel.rule == "bsp";
 }
 
 void check_sharding(const RunConfig& config) {

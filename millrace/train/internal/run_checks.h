@@ -20,7 +20,7 @@ int num_parts(const Job& job);
 ParallelConfig parallel_of_part(const Job& job);
 // [parallel] split and split_parts beside plan file, model and other keys.
 void check_split(const Job& job);
-// Whether the other keys would let layers be split.
+// Whether the other keys let a planner choose to split layers.
 bool goes_with_split(const RunConfig& config);
 
 void check_sharding(const RunConfig& config);
