@@ -65,7 +65,7 @@ WireBytes plain_bytes(double element_bytes) {
 
 CollectiveTiming time_program(const CollectiveProgram& program, const std::vector<int>& ranks,
                               const Cluster& cluster, const WireBytes& wire_bytes) {
-  return internal::time_on(internal::Network(ranks, cluster), program, wire_bytes);
+  return internal::time_on(internal::MemberNetwork(ranks, cluster), program, wire_bytes);
 }
 
 CollectiveConfig collective_config(const std::vector<int>& ranks, int64_t elements,
@@ -83,7 +83,7 @@ CollectiveConfig collective_config(const std::vector<int>& ranks, int64_t elemen
 
 CollectiveChoice choose_collective(const std::vector<int>& ranks, int64_t elements,
                                    const Cluster& cluster, const WireBytes& wire_bytes) {
-  const internal::Network network(ranks, cluster);
+  const internal::MemberNetwork network(ranks, cluster);
   const CollectiveConfig config = collective_config(ranks, elements, cluster);
   CollectiveChoice choice;
   for (const CollectiveEntry& entry : collectives()) {

@@ -35,7 +35,7 @@ void check_ranks(const std::vector<int>& ranks, const Cluster& cluster) {
 
 }  // namespace
 
-Network::Network(const std::vector<int>& ranks, const Cluster& cluster)
+MemberNetwork::MemberNetwork(const std::vector<int>& ranks, const Cluster& cluster)
     : num_members_(static_cast<int>(ranks.size())), overhead_s_(cluster.action_overhead_s) {
   check_ranks(ranks, cluster);
   routes_.resize(ranks.size() * ranks.size());
@@ -52,7 +52,7 @@ Network::Network(const std::vector<int>& ranks, const Cluster& cluster)
         continue;
       }
       const LinkRoute links = map.route(ranks[from], ranks[to]);
-      Route& route = routes_[from * ranks.size() + to];
+      MemberRoute& route = routes_[from * ranks.size() + to];
       route.bandwidth_bytes_per_s = links.bandwidth_bytes_per_s;
       route.latency_s = links.latency_s;
       route.out_port = port_of(links.out_link);
@@ -102,7 +102,8 @@ struct Event {
 
 class Simulation {
  public:
-  Simulation(const Network& network, const CollectiveProgram& program, const WireBytes& wire_bytes)
+  Simulation(const MemberNetwork& network, const CollectiveProgram& program,
+             const WireBytes& wire_bytes)
       : network_(network),
         program_(program),
         wire_bytes_(wire_bytes),
@@ -186,7 +187,7 @@ class Simulation {
     for (const Place& block : op.parts) {
       bytes += wire_bytes_(block.size());
     }
-    const Route& route = network_.route(from, op.peer);
+    const MemberRoute& route = network_.route(from, op.peer);
     const int message = static_cast<int>(messages_.size());
     messages_.push_back({from, op.peer, bytes / route.bandwidth_bytes_per_s});
     channel_of(from, op.peer).messages.push_back(message);
@@ -210,7 +211,7 @@ class Simulation {
   }
 
   void enter(int message, double now_s) {
-    const Route& route = route_of(message);
+    const MemberRoute& route = route_of(message);
     Port& out = ports_[route.out_port];
     out.busy = ports_[route.in_port].busy = true;
     out.waits = false;
@@ -219,7 +220,7 @@ class Simulation {
   }
 
   void leave(int message, double now_s) {
-    const Route& route = route_of(message);
+    const MemberRoute& route = route_of(message);
     Port& in = ports_[route.in_port];
     ports_[route.out_port].busy = in.busy = false;
     double& sender_s = timing_.member_s[messages_[message].from];
@@ -233,12 +234,12 @@ class Simulation {
     try_next(route.out_port, now_s);
   }
 
-  const Route& route_of(int message) const {
+  const MemberRoute& route_of(int message) const {
     return network_.route(messages_[message].from, messages_[message].to);
   }
   Channel& channel_of(int from, int to) { return channels_[from * network_.num_members() + to]; }
 
-  const Network& network_;
+  const MemberNetwork& network_;
   const CollectiveProgram& program_;
   const WireBytes& wire_bytes_;
   CollectiveTiming timing_;
@@ -252,7 +253,7 @@ class Simulation {
 
 }  // namespace
 
-CollectiveTiming time_on(const Network& network, const CollectiveProgram& program,
+CollectiveTiming time_on(const MemberNetwork& network, const CollectiveProgram& program,
                          const WireBytes& wire_bytes) {
   if (static_cast<int>(program.members.size()) != network.num_members()) {
     throw Error(ErrorCode::kInvalidArgument,

@@ -9,31 +9,31 @@
 namespace millrace::internal {
 
 // What a message from one member to another takes, and which two ports it occupies meanwhile.
-struct Route {
+struct MemberRoute {
   int out_port = -1;
   int in_port = -1;
   double bandwidth_bytes_per_s = 0;
   double latency_s = 0;
 };
 
-class Network {
+class MemberNetwork {
  public:
   // Throws as time_program().
-  Network(const std::vector<int>& ranks, const Cluster& cluster);
+  MemberNetwork(const std::vector<int>& ranks, const Cluster& cluster);
 
   int num_members() const { return num_members_; }
   int num_ports() const { return num_ports_; }
   double overhead_s() const { return overhead_s_; }  // of either end of a message
-  const Route& route(int from, int to) const { return routes_[from * num_members_ + to]; }
+  const MemberRoute& route(int from, int to) const { return routes_[from * num_members_ + to]; }
 
  private:
   int num_members_ = 0;
   int num_ports_ = 0;
   double overhead_s_ = 0;
-  std::vector<Route> routes_;
+  std::vector<MemberRoute> routes_;
 };
 
-CollectiveTiming time_on(const Network& network, const CollectiveProgram& program,
+CollectiveTiming time_on(const MemberNetwork& network, const CollectiveProgram& program,
                          const WireBytes& wire_bytes);
 
 }  // namespace millrace::internal
