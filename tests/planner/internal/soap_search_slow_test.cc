@@ -1,10 +1,9 @@
 // FlexFlow's search against exhaustion, and what it promises of its start.
-#include "millrace/planner/internal/soap_search.h"
-
 #include <gtest/gtest.h>
 
 #include <iostream>
 
+#include "millrace/planner/internal/soap_search.h"
 #include "tests/planner/internal/flexflow_testing.h"
 
 namespace millrace::internal {
