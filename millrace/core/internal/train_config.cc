@@ -109,7 +109,7 @@ void read_lr(Reader& reader, TrainConfig& config) {
 
 // "cpu", "cuda" or "cuda:N". Whether there is one is for those who have libtorch.
 std::string read_device(Reader& reader, const std::string& fallback) {
-  const std::string device = reader.text("device", fallback);
+  std::string device = reader.text("device", fallback);
   constexpr std::string_view kNumbered = "cuda:";
   const bool numbered =
       device.rfind(kNumbered, 0) == 0 && device.size() > kNumbered.size() &&
