@@ -1,6 +1,5 @@
 #include "millrace/profiler/measure_collectives.h"
 
-#include <ATen/ops/full.h>
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
@@ -17,9 +16,10 @@ namespace {
 
 constexpr double kPatienceS = 600;
 constexpr int64_t kSmallBytes = 4096;
-constexpr int64_t kMostBytes = 8 << 20;
+constexpr int64_t kRowsBeyondCaches = 3;
 constexpr int64_t kLeastLargeBytes = 256 << 10;
-// A message of the larger size takes about so long.
+// A message of the larger size takes about so long, or is a whole piece: a line that is drawn on
+// beyond its points multiplies their errors.
 constexpr double kLargeS = 0.1;
 
 // Seconds of one of several in a row, as a rank sees them that reduces again and again; the median
@@ -41,35 +41,33 @@ double small_seconds(Group& group, int64_t bytes) {
   return median(std::move(seconds));
 }
 
-// Until all members have it: what a member sent last may still be on the way when it is done. Each
-// time of other values, which no cache holds, like the gradients of a whole model. The median,
+// By the member that takes longest: what another sent last may still be on the way when that one is
+// done. Equal on all members.
+double slowest_seconds(Group& group, at::Tensor values) {
+  const double start_s = monotonic_s();
+  group.all_reduce_sum(values);
+  const double took_s = monotonic_s() - start_s;
+  at::Tensor all = at::zeros({std::ssize(group.ranks())}, at::kDouble);
+  all.data_ptr<double>()[group.member()] = took_s;
+  group.all_reduce_sum(all);  // and the next begins on all at once
+  return all.max().item<double>();
+}
+
+// Each time of another row, which no cache holds, like the gradients of a whole model. The median,
 // since another program may have the core for a while, of many where they are quick: `auto` takes
 // the least of all collectives, and of few measurements that would be the luckiest.
-double large_seconds(Group& group, int num_members, int64_t bytes, double small_s) {
+double large_seconds(Group& group, const at::Tensor& rows) {
   constexpr int kLeast = 3;
-  constexpr int kMost = 9;
-  constexpr double kSeconds = 0.3;
-  const at::Tensor values = at::zeros({kLeast + 1, bytes / 4});
+  constexpr int kMost = 7;
+  constexpr double kSeconds = 0.2;
+  slowest_seconds(group, rows[0]);  // programs and buffers are made
   std::vector<double> seconds;
-  int repeats = kLeast;
-  for (int i = 0; i <= repeats; ++i) {
-    at::Tensor row = values[i % values.size(0)];
-    group.barrier();
-    const double start_s = monotonic_s();
-    group.all_reduce_sum(row);
-    group.barrier();
-    const double took_s = monotonic_s() - start_s;
-    if (i > 0) {  // the first makes programs and buffers
-      seconds.push_back(took_s - small_s);
-    }
-    if (i == 1) {  // all members must come to the same number
-      at::Tensor together = at::full({1}, took_s);
-      group.all_reduce_sum(together);
-      const double each_s = together.item<double>() / num_members;
-      repeats = static_cast<int>(std::clamp(kSeconds / each_s, double{kLeast}, double{kMost}));
-    }
+  double spent_s = 0;
+  for (int i = 1; i <= kLeast || (i <= kMost && spent_s < kSeconds); ++i) {
+    seconds.push_back(slowest_seconds(group, rows[i % rows.size(0)]));
+    spent_s += seconds.back();
   }
-  return std::max(small_s, median(std::move(seconds)));
+  return median(std::move(seconds));
 }
 
 std::vector<std::string> offered(const JoinedWorld& world, const std::string& collective) {
@@ -77,7 +75,7 @@ std::vector<std::string> offered(const JoinedWorld& world, const std::string& co
   for (const CollectiveEntry& entry : collectives()) {
     CollectiveConfig config;
     config.num_members = world.num_processes();
-    config.elements = kMostBytes / 4;
+    config.elements = kPieceBytes / 4;
     const bool runs =
         entry.builtin == nullptr ? world.offers_native() : refusal(entry, config).empty();
     if (runs && (collective == "auto" || collective == entry.name)) {
@@ -99,8 +97,9 @@ std::vector<CollectiveFit> measure_collectives(JoinedWorld& world, const std::st
   }
   const auto large = static_cast<int64_t>(std::clamp(bandwidth_bytes_per_s * kLargeS,
                                                      static_cast<double>(kLeastLargeBytes),
-                                                     static_cast<double>(kMostBytes)));
+                                                     static_cast<double>(kPieceBytes)));
   const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
+  const at::Tensor values = at::zeros({kRowsBeyondCaches, large / 4});
   std::vector<CollectiveFit> fits;
   for (const std::string& name : offered(world, collective)) {
     world.reduce_by([name](const auto&, int64_t, int64_t) {
@@ -113,7 +112,7 @@ std::vector<CollectiveFit> measure_collectives(JoinedWorld& world, const std::st
     fit.small_bytes = kSmallBytes;
     fit.large_bytes = large / 4 * 4;
     fit.small_s = small_seconds(*group, fit.small_bytes);
-    fit.large_s = large_seconds(*group, fit.num_members, fit.large_bytes, fit.small_s);
+    fit.large_s = std::max(fit.small_s, large_seconds(*group, values));
     fits.push_back(fit);
   }
   world.reduce_by({});
