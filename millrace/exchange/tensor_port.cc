@@ -49,7 +49,10 @@ void TensorPort::set(TensorVector& vector, const at::Tensor& tensor) {
   vector.is_double = place_.dtype == at::kDouble;
 }
 
-at::Tensor TensorPort::new_memory(int64_t size) const {
+at::Tensor TensorPort::message_memory(int64_t size) {
+  if (spare_.defined() && vector_elements(spare_) == size) {
+    return std::exchange(spare_, at::Tensor());
+  }
   return at::empty({size + kTail}, place_.dtype);
 }
 
@@ -149,7 +152,7 @@ void TensorPort::post(int to, int kind, at::Tensor message, int64_t size, const 
 
 void TensorPort::send(int to, int kind, const Vector* vector, const Numbers& numbers) {
   const int64_t size = vector == nullptr ? 0 : vector->size;
-  at::Tensor message = new_memory(size);
+  at::Tensor message = message_memory(size);
   if (size > 0) {
     std::memcpy(message.data_ptr(), vector->data, static_cast<std::size_t>(vector->bytes()));
   }
@@ -160,7 +163,7 @@ void TensorPort::give(int to, int kind, Vector& vector, const Numbers& numbers) 
   TensorVector& holder = own(vector);
   MILLRACE_CHECK(holder.has_tail, "only vectors of the rule's own can be given away");
   at::Tensor message = std::exchange(holder.tensor, at::Tensor());
-  set(holder, new_memory(holder.size));
+  set(holder, message_memory(holder.size));
   const int64_t size = holder.size;
   post(to, kind, std::move(message), size, numbers);
 }
@@ -178,6 +181,7 @@ void TensorPort::adopt(at::Tensor message, Vector* into) {
   if (size > 0) {
     TensorVector& holder = own(*into);
     MILLRACE_CHECK(holder.has_tail, "messages are received into vectors of the rule's own");
+    spare_ = holder.tensor;
     set(holder, message);
   }
 }

@@ -122,7 +122,7 @@ class TensorPort final : public Port {
   static TensorVector& own(Vector& vector) { return static_cast<TensorVector&>(vector); }
   void add_work(double updates);
   void set(TensorVector& vector, const at::Tensor& tensor);
-  at::Tensor new_memory(int64_t size) const;
+  at::Tensor message_memory(int64_t size);
   at::Tensor elements(Vector& vector) const;  // without the tail
   MessageTag tag(int to, int from, int kind) const;
   int rank_of(int member) const;
@@ -143,6 +143,9 @@ class TensorPort final : public Port {
   TensorVector target_;
   TensorVector wrapped_;
   std::vector<std::unique_ptr<TensorVector>> vectors_;
+  // What the last message took the place of, for the next one that is sent: the allocator maps
+  // large blocks anew each time, and touching their pages takes longer than a rule's arithmetic.
+  at::Tensor spare_;
   std::deque<Meeting> meetings_;  // by group; places stay
   Message taken_;
   Transfer transfer_;

@@ -331,5 +331,46 @@ TEST(Exchange, AServerThatFailsEndsEveryWait) {
   }
 }
 
+// Two members pass a vector to and fro, and count the times that one of them, having given it away,
+// is left with the memory that the last message replaced, as it was.
+class ToAndFro final : public Rule {
+ public:
+  explicit ToAndFro(int& num_reused) : num_reused_(num_reused) {}
+
+  Task begin(Port& port) override {
+    Vector& ball = port.make_vector(port.num_elements());
+    const auto first = [&ball]() -> double& { return *static_cast<double*>(ball.data); };
+    const int other = 1 - port.member();
+    port.send(other, 0, ball);
+    for (int round = 1; round <= 3; ++round) {
+      first() = -round;
+      co_await port.receive(other, 0, &ball);
+      EXPECT_EQ(first(), round - 1);
+      first() = round;
+      port.give(other, 0, ball);
+      num_reused_ += first() == -round ? 1 : 0;
+    }
+    co_await port.receive(other, 0, &ball);
+  }
+  Task step(Port& /*port*/) override { co_return; }
+
+ private:
+  int& num_reused_;
+};
+
+TEST(Exchange, WhoReceivesAsOftenAsItSendsNeedsNoNewMemory) {
+  constexpr int64_t kElements = 5 << 20;  // what an allocator would give back to the system
+  InprocWorld world(2, kLongS);
+  const auto errors = run_ranks(2, [&](int rank) {
+    const auto communicator = world.communicator(rank);
+    int num_reused = 0;
+    Exchange exchange(setup_of(2, kElements), RuleTraits{}, std::make_unique<ToAndFro>(num_reused),
+                      *communicator);
+    exchange.begin(at::zeros({kElements}, at::kDouble));
+    EXPECT_EQ(num_reused, 3);
+  });
+  EXPECT_EQ(thrown(errors), "");
+}
+
 }  // namespace
 }  // namespace millrace
