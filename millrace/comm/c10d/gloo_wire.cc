@@ -69,7 +69,9 @@ class GlooWire final : public Wire {
            MakeReduction make_reduction)
       : meeting_(std::move(meeting)), place_(place), make_reduction_(std::move(make_reduction)) {
     device_ = ProcessGroupGloo::createDeviceForHostname(meeting_.address);
-    group_ = make_group(meeting_.store, "world", place.process, place.num_processes, timeout_s);
+    upward_ = make_group(meeting_.store, "upward", place.process, place.num_processes, timeout_s);
+    downward_ =
+        make_group(meeting_.store, "downward", place.process, place.num_processes, timeout_s);
     for (int process = 0; process < place.num_processes; ++process) {
       peers_.push_back(std::make_unique<Peer>());
     }
@@ -125,8 +127,7 @@ class GlooWire final : public Wire {
     return number;
   }
 
-  // Two that send each other much at once would otherwise wait in turn: Gloo's word that a payload
-  // is wanted stands in line behind the payload that goes the same way.
+  // Saves a large payload the round trip behind its frame.
   void expect(int process, uint32_t slot, const at::Tensor& part) override {
     if (part.nbytes() <= kEagerBytes) {
       return;
@@ -138,7 +139,7 @@ class GlooWire final : public Wire {
       return;  // its frame was here first
     }
     try {
-      peer.expected[slot] = {part, group_->recv(tensors, process, slot_tag(slot))};
+      peer.expected[slot] = {part, group_from(process).recv(tensors, process, slot_tag(slot))};
     } catch (const std::exception&) {
       peer.expected.erase(slot);  // a lost connection, which the receiving thread tells of
     }
@@ -211,7 +212,8 @@ class GlooWire final : public Wire {
         peer.sender.join();
       }
     });
-    group_.reset();
+    upward_.reset();
+    downward_.reset();
   }
 
  private:
@@ -278,6 +280,16 @@ class GlooWire final : public Wire {
     }
   }
 
+  // A connection for each direction. On one for both, Gloo's word that a message is wanted would
+  // stand in line behind a payload that goes the same way, and two that send each other much would
+  // take turns.
+  ProcessGroupGloo& group_to(int process) {
+    return process > place_.process ? *upward_ : *downward_;
+  }
+  ProcessGroupGloo& group_from(int process) {
+    return process < place_.process ? *upward_ : *downward_;
+  }
+
   static int slot_tag(uint32_t slot) { return kFirstSlotTag + static_cast<int>(slot); }
   static int payload_tag(const Frame& frame) {
     return frame.slot == 0 ? kPayloadTag : slot_tag(frame.slot);
@@ -301,14 +313,14 @@ class GlooWire final : public Wire {
 
   WorkHandle send_bytes(int process, at::Tensor tensor, int tag) {
     std::vector<at::Tensor> tensors = {std::move(tensor)};
-    return group_->send(tensors, process, tag);
+    return group_to(process).send(tensors, process, tag);
   }
 
   // Asks for the next message of `tag`: at most the tensor's size. Null when closing.
   WorkHandle post(int process, Peer& peer, const at::Tensor& tensor, int tag) {
     std::vector<at::Tensor> tensors = {tensor};
     const std::lock_guard lock(peer.mutex);
-    return peer.closing ? WorkHandle() : group_->recv(tensors, process, tag);
+    return peer.closing ? WorkHandle() : group_from(process).recv(tensors, process, tag);
   }
 
   // Blocks until a message that was asked for is here. False when closing; throws when the other
@@ -425,7 +437,8 @@ class GlooWire final : public Wire {
   const WorldPlace place_;
   const MakeReduction make_reduction_;
   std::shared_ptr<::gloo::transport::Device> device_;
-  std::unique_ptr<ProcessGroupGloo> group_;
+  std::unique_ptr<ProcessGroupGloo> upward_;  // carries messages to processes of higher numbers
+  std::unique_ptr<ProcessGroupGloo> downward_;
   std::vector<std::unique_ptr<Peer>> peers_;
   WireListener* listener_ = nullptr;
   bool closed_ = false;
