@@ -149,8 +149,8 @@ std::string stages(const RunReport& report) {
   }
   return text +
          "</table></div>\n<p class=\"aside\">Means over a stage's replicas. Synchronise is "
-         "waiting for other replicas in reductions and rules, wait all other waiting. Busy is the "
-         "rest; the difference compares busy times, in the last row whole steps.</p>\n";
+         "waiting for other replicas in reductions and rules, wait all other waiting. Busy is all "
+         "but wait; the difference compares busy times, in the last row whole steps.</p>\n";
 }
 
 // "conv1 to pool2 (5 layers)".

@@ -1,7 +1,7 @@
 #include <fmt/format.h>
 
-#include <array>
 #include <cmath>
+#include <utility>
 #include <vector>
 
 #include "millrace/base/text.h"
@@ -19,32 +19,36 @@ struct Cause {
   const char* faster;
 };
 
-constexpr std::array<Cause, 3> kCauses = {{
-    {&StageTimes::compute_s, "computing",
-     "something else uses its cores, or the profile is of a quieter machine or another one; "
-     "measure "
-     "the layers again with --fresh",
-     "the machine was busier while the layers were profiled; measure them again with --fresh"},
-    {&StageTimes::communicate_s, "communication",
-     "links or memory are slower than the cluster says; measure them with `millrace doctor "
-     "--measure`, or again with --fresh",
-     "links are faster than the cluster says; measure them with `millrace doctor --measure`, or "
-     "again with --fresh"},
-    {&StageTimes::update_s, "updates",
-     "the optimizer's memory is slower here than while it was profiled; measure again with --fresh",
-     "the optimizer was slower while it was profiled; measure again with --fresh"},
-}};
+constexpr Cause kComputing = {
+    &StageTimes::compute_s, "computing",
+    "something else uses its cores, or the profile is of a quieter machine or another one; "
+    "measure the layers again with --fresh",
+    "the machine was busier while the layers were profiled; measure them again with --fresh"};
+constexpr Cause kCommunication = {
+    &StageTimes::communicate_s, "communication",
+    "a rank that it synchronises with is late, or links or memory are slower than the cluster "
+    "says; measure them with `millrace doctor --measure`, or again with --fresh",
+    "links are faster than the cluster says; measure them with `millrace doctor --measure`, or "
+    "again with --fresh"};
+constexpr Cause kUpdates = {
+    &StageTimes::update_s, "updates",
+    "the optimizer's memory is slower here than while it was profiled; measure again with --fresh",
+    "the optimizer was slower while it was profiled; measure again with --fresh"};
 
-std::string warning(const std::vector<int>& stages, const StageTimes& predicted,
-                    const StageTimes& measured) {
+std::string warning(const std::vector<int>& stages, StageTimes predicted, StageTimes measured) {
+  for (StageTimes* times : {&predicted, &measured}) {
+    times->communicate_s += std::exchange(times->synchronise_s, 0);
+  }
   const bool slower = internal::busy_s(measured) > internal::busy_s(predicted);
-  const Cause* most = kCauses.data();
-  for (const Cause& cause : kCauses) {
-    const auto change = [&](const Cause& of) {
-      const double more = measured.*(of.time) - predicted.*(of.time);
-      return slower ? more : -more;
-    };
-    most = change(cause) > change(*most) ? &cause : most;
+  const auto change = [&](const Cause& of) {
+    const double more = measured.*(of.time) - predicted.*(of.time);
+    return slower ? more : -more;
+  };
+  // First both together: what a rule reduces in its update is predicted as one and, over a network,
+  // measured as the other.
+  const Cause* most = &kComputing;
+  if (change(kCommunication) + change(kUpdates) > change(kComputing)) {
+    most = change(kUpdates) > change(kCommunication) ? &kUpdates : &kCommunication;
   }
   return fmt::format(
       "{} took {} against its prediction, most of it in {} ({} against {} a step): {}",

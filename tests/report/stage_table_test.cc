@@ -42,7 +42,7 @@ TEST(StageTable, ShowsWaitsForReplicasWhereThereAreAny) {
             R"(                    ------ measured, ms a step -------
 stage layers ranks   comp comm  sync  wait   upd  busy
     0      3     0  5.000    0     0 4.000 1.000 6.000
-    1      1     1  4.000    0 3.000     0 1.000 5.000
+    1      1     1  4.000    0 3.000     0 1.000 8.000
 idle: 2
 step: measured 10.0 ms
 )");

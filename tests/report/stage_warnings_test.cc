@@ -54,5 +54,23 @@ TEST(StageWarnings, WhatOnlyWaitsIsNoReason) {
   EXPECT_TRUE(stage_warnings(test::two_stages(), predicted, Trace(), 0.2).empty());
 }
 
+TEST(StageWarnings, AReductionOverANetworkIsMeasuredAsSynchronising) {
+  const Plan plan = test::two_stages();
+  for (double RankTrace::*predicted_as : {&RankTrace::communicate_s, &RankTrace::update_s}) {
+    Trace predicted = test::two_ranks("simulated", 4);
+    predicted.ranks[1].*predicted_as += 1;
+    Trace measured = test::two_ranks("measured", 4);
+    measured.ranks[1].synchronise_s += 1;
+    EXPECT_TRUE(stage_warnings(plan, predicted, measured, 0.2).empty());
+
+    measured.ranks[1].compute_s += 0.5;
+    EXPECT_THAT(stage_warnings(plan, predicted, measured, 0.2),
+                ::testing::ElementsAre(HasSubstr("in computing")));
+    measured.ranks[1].synchronise_s += 1;
+    EXPECT_THAT(stage_warnings(plan, predicted, measured, 0.2),
+                ::testing::ElementsAre(HasSubstr("slower than the cluster says")));
+  }
+}
+
 }  // namespace
 }  // namespace millrace

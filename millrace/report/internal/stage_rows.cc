@@ -66,7 +66,7 @@ std::string stage_numbers(const std::vector<int>& stages) {
 }
 
 double busy_s(const StageTimes& times) {
-  return times.compute_s + times.communicate_s + times.update_s;
+  return times.compute_s + times.communicate_s + times.synchronise_s + times.update_s;
 }
 
 TimeUnit unit_for(double largest_s) {

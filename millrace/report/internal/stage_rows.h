@@ -27,7 +27,8 @@ std::vector<StageRow> stage_rows(const Plan& plan, const Trace* predicted, const
 
 std::string stage_numbers(const std::vector<int>& stages);  // "0, 2"
 
-// What a stage does itself: all but its waits.
+// All but the waits for the schedule's messages and for data. Synchronising counts: over a network
+// a rank cannot tell a reduction's bytes on their way from a replica that is late.
 double busy_s(const StageTimes& times);
 
 // One unit for a whole table, so that its numbers can be compared by eye.

@@ -264,7 +264,9 @@ void SimPort::look_when_first_is_here() {
 Message SimPort::take() {
   waits_ = false;
   if (want_.kind == Want::kReduction || want_.kind == Want::kStarted) {
-    wait_s_ += std::max(wanted_->asked_s - asked_s_, 0.0);
+    // A rank works in a reduction once all have come; one in the background it only waits for.
+    const double until_s = want_.kind == Want::kStarted ? *wanted_->end_s : wanted_->asked_s;
+    wait_s_ += std::max(until_s - asked_s_, 0.0);
     now_s_ = std::max(now_s_, *wanted_->end_s);
     return {};
   }
