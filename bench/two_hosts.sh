@@ -7,11 +7,12 @@
 #
 # RATE as tc(8) writes it: 1gbit, 100mbit. Prints what process 0 prints. Needs root (ip, tc), else
 # ends with status 77; the namespaces are removed whatever happens. MILLRACE names the program (default:
-# build/release/bin/millrace), ENGINE what joins the processes: gloo (default) or mpi.
+# build/release/bin/millrace), ENGINE what joins the processes: gloo (default) or mpi; CONGESTION
+# TCP's congestion control on the link (default: reno, which every kernel has).
 set -euo pipefail
 
 if (($# < 2)); then
-  sed -n '2,11s/^# \{0,1\}//p' "$0"
+  sed -n '2,12s/^# \{0,1\}//p' "$0"
   exit 2
 fi
 rate=$1
@@ -46,6 +47,8 @@ for end in "$left va$$" "$right vb$$"; do
   # larger packets would be cut to 1500 bytes one by one, and what a bucket holds passes at once.
   ip -n "$space" link set "$device" gso_max_size 16384
   ip -n "$space" link set "$device" up
+  # Not left to the machine: under bbr a link that is full both ways carries a fifth less.
+  ip -n "$space" route replace 10.77.0.0/24 dev "$device" congctl "${CONGESTION:-reno}"
   tc -n "$space" qdisc add dev "$device" root tbf rate "$rate" burst 32kb latency 50ms
 done
 
