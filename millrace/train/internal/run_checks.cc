@@ -268,8 +268,8 @@ void check_rule(const Job& job, bool spans_processes, const TellNote& note) {
   }
   if (!rule.traits.equal_replicas) {
     note(
-        fmt::format("rule {}: replicas hold weights of their own; evaluations and checkpoints "
-                    "use those they agree on, and --resume starts all replicas from them",
+        fmt::format("rule {}: replicas hold weights of their own; evaluations use those "
+                    "they agree on, and checkpoints hold both",
                     rule.name));
   }
 }
