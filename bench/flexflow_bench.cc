@@ -6,8 +6,8 @@
 
 #include <cmath>
 #include <cstdlib>
-#include <ctime>
 
+#include "millrace/base/cores.h"
 #include "millrace/base/file.h"
 #include "millrace/core/pipedream_graph.h"
 #include "tests/planner/internal/flexflow_testing.h"
@@ -19,12 +19,6 @@ using testing::flat;
 using testing::random_configuration;
 using testing::random_operators;
 using testing::two_levels;
-
-double cpu_s() {
-  timespec now{};
-  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
-  return static_cast<double>(now.tv_sec) + 1e-9 * static_cast<double>(now.tv_nsec);
-}
 
 // The same edits both ways, one after the other so that both meet the same machine: 32 devices in
 // machines of 8. `search`: edits are kept or taken back by FlexFlow's rule, from data parallel;
@@ -46,21 +40,21 @@ void delta_and_full(benchmark::State& state, bool search) {
     const std::vector<internal::TaskGraph::Edit> edits = {
         {op, random_configuration(problem, op, false, random)}};
     const double old_s = graph.cost_s();
-    const double begin_s = cpu_s();
+    const double begin_s = thread_cpu_s();
     const double new_s = graph.edit(edits);
-    const double between_s = cpu_s();
+    const double between_s = thread_cpu_s();
     if (timed) {
       const internal::TaskGraph anew(problem, graph.strategy());
       benchmark::DoNotOptimize(anew.cost_s());
-      full_s += cpu_s() - between_s;
+      full_s += thread_cpu_s() - between_s;
       tasks += graph.num_tasks();
     }
-    const double undo_s = cpu_s();
+    const double undo_s = thread_cpu_s();
     if (search && new_s > old_s &&
         std::generate_canonical<double, 53>(random) >= std::exp(beta * (old_s - new_s))) {
       graph.undo();
     }
-    delta_s += timed ? between_s - begin_s + cpu_s() - undo_s : 0;
+    delta_s += timed ? between_s - begin_s + thread_cpu_s() - undo_s : 0;
   };
   for (int n = 0; n < 10 * num_layers; ++n) {
     edit(false);

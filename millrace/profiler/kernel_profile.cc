@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/median.h"
 #include "millrace/model/stage.h"
 #include "millrace/profiler/internal/busy_ranks.h"
@@ -240,7 +241,7 @@ KernelProfile profile_kernels(const KernelRequest& request) {
   profile.microbatches = request.microbatches;
   profile.busy_ranks = request.busy_ranks;
   profile.threads = recording.threads;
-  profile.cores = std::max(1, static_cast<int>(std::thread::hardware_concurrency()));
+  profile.cores = num_usable_cores();
   profile.steps = recording.steps;
   profile.step_s = recording.recorded_s / static_cast<double>(recording.steps);
   profile.plain_step_s = median(recording.plain_s);

@@ -9,10 +9,10 @@
 #include <fstream>
 #include <limits>
 #include <memory>
-#include <thread>
 #include <vector>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
@@ -159,7 +159,7 @@ std::string machine_name() {
       break;
     }
   }
-  return name + ", " + std::to_string(std::max(1U, std::thread::hardware_concurrency())) + " cores";
+  return name + ", " + std::to_string(num_usable_cores()) + " cores";
 }
 
 double machine_memory_bytes() {

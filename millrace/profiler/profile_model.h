@@ -21,6 +21,7 @@ struct ProfileRequest {
   const Dataset* dataset = nullptr;  // real samples
   int64_t samples = 1;               // a microbatch on one replica
   int busy_ranks = 1;    // threads that run the same work meanwhile, the measured one included
+  int other_ranks = 0;   // of other processes, on the same cores
   TrainConfig train;     // its optimizer, for update_s, and its device
   int place = 0;         // of the first of these ranks among those of the host, for the device
   double seconds = 1.5;  // spent measuring layers, at least; and at least 7 repeats
@@ -35,6 +36,8 @@ struct ProfileRequest {
 // layer meets the caches as its neighbours leave them, and no other program's work counts as the
 // model's. The last layer's forward includes the loss; fetching samples is no part: it goes on
 // beside training. Behind them the peak of products is measured, in a fifth of the time.
+// Times are those of a rank with a core of its own: where ranks outnumber cores, processor time is
+// taken, since the clock would tell how lucky a pass was (see sim/shared_cores.h).
 Profile profile_model(const ProfileRequest& request);
 
 }  // namespace millrace

@@ -38,7 +38,7 @@ class Preparation {
     planning_.check();
     make_cluster();
     make_reductions();
-    planning_.plan();
+    planning_.plan(computes_on_cores() ? measurements_.shared_cores() : SharedCores());
     planning_.add_alternatives();
     return std::move(job_);
   }
@@ -48,6 +48,10 @@ class Preparation {
   const TrainConfig& train() const { return job_.config.train; }
   bool spans_processes() const {
     return options_.world != nullptr && options_.world->spans_processes();
+  }
+
+  bool computes_on_cores() const {
+    return train().device == "cpu" && !(job_.emulation && emulates_devices(*job_.emulation));
   }
 
   internal::TellNote tell() const {

@@ -3,8 +3,8 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <thread>
 
+#include "millrace/base/cores.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -22,8 +22,7 @@ Error at_message(Error error, int rank, const MessageTag& tag) {
 
 double default_spin_s(int num_ranks) {
   constexpr double kSpinS = 30e-6;  // a few times what waking a sleeper takes
-  const unsigned num_hardware_threads = std::thread::hardware_concurrency();
-  return num_ranks <= static_cast<int>(num_hardware_threads) ? kSpinS : 0.0;
+  return num_ranks <= num_usable_cores() ? kSpinS : 0.0;
 }
 
 namespace internal {

@@ -10,6 +10,7 @@
 #include <memory>
 #include <utility>
 
+#include "millrace/base/cores.h"
 #include "millrace/base/document.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"

@@ -4,13 +4,13 @@
 
 #include <atomic>
 #include <barrier>
-#include <ctime>
 #include <exception>
 #include <memory>
 #include <mutex>
 #include <thread>
 #include <utility>
 
+#include "millrace/base/cores.h"
 #include "millrace/base/error.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/exchange/exchange.h"
@@ -23,12 +23,6 @@ constexpr double kTimeoutS = 600;
 // A rank that spins while it waits would take processor time; in a world of more ranks than there
 // are cores none does.
 constexpr int kRanksOfWorld = 1024;
-
-double cpu_s(clockid_t clock) {
-  timespec now{};
-  clock_gettime(clock, &now);
-  return static_cast<double>(now.tv_sec) + 1e-9 * static_cast<double>(now.tv_nsec);
-}
 
 // A rule whose server's time is taken.
 class TimedServer final : public Rule {
@@ -152,10 +146,6 @@ class Replica {
 };
 
 }  // namespace
-
-double thread_cpu_s() { return cpu_s(CLOCK_THREAD_CPUTIME_ID); }
-
-double process_cpu_s() { return cpu_s(CLOCK_PROCESS_CPUTIME_ID); }
 
 RuleCosts measure_rule(const RuleSubject& subject, const std::string& rule, const Value& options) {
   InprocWorld world(kRanksOfWorld, kTimeoutS);

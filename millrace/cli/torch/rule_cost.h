@@ -40,7 +40,4 @@ struct RuleSubject {
 // One run. Throws what rules and their options refuse, and kTimeout.
 RuleCosts measure_rule(const RuleSubject& subject, const std::string& rule, const Value& options);
 
-double thread_cpu_s();   // processor time of the calling thread
-double process_cpu_s();  // of all threads
-
 }  // namespace millrace::cli

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/model/device.h"
 #include "millrace/model/split.h"
 
@@ -90,10 +91,13 @@ Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting, at::Device
 
 void Passes::run(std::vector<LayerTimes>* times) {
   std::vector<Stash> stashes(parts_.size());
-  double mark = monotonic_s();
-  const auto lap = [this, &mark] {
+  const bool takes_turns =
+      device_.is_cpu() && request_.busy_ranks + request_.other_ranks > num_usable_cores();
+  const auto now_s = takes_turns ? thread_cpu_s : monotonic_s;
+  double mark = now_s();
+  const auto lap = [this, now_s, &mark] {
     synchronize(device_);
-    const double now = monotonic_s();
+    const double now = now_s();
     return now - std::exchange(mark, now);
   };
   const Batch batch = request_.dataset->get(indices_.data(), request_.samples, dtype_);

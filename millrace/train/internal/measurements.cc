@@ -8,6 +8,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/cores.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/profiler/measure_cluster.h"
@@ -20,7 +21,7 @@ namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 5;
+constexpr int kCacheVersion = 6;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {
@@ -120,6 +121,25 @@ std::vector<CollectiveFit> Measurements::collectives() {
                                      }));
 }
 
+const SharedCores& Measurements::shared_cores() {
+  if (shared_cores_) {
+    return *shared_cores_;
+  }
+  std::vector<std::string> of_process{fmt::format("{} {}", num_usable_cores(), usable_cores_id())};
+  if (spans_processes()) {
+    of_process = options_.world->exchange(of_process.front(), kPatienceS);
+  }
+  SharedCores& cores = shared_cores_.emplace();
+  cores.num_cores = std::stoi(of_process.front());
+  for (int rank = 0; rank < job_.config.parallel.workers; ++rank) {
+    const int process = spans_processes() ? options_.world->process_of(rank) : 0;
+    if (of_process[static_cast<std::size_t>(process)] == of_process.front()) {
+      cores.ranks.push_back(rank);
+    }
+  }
+  return cores;
+}
+
 // Ranks of this process that work: of the plan, once there is one. A process without any measures
 // as one.
 int Measurements::busy_here() const {
@@ -196,6 +216,9 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.seconds = options_.profile_s;
   if (spans_processes()) {
     request.patience = 1;  // who goes on alone measures a machine that is no longer busy
+    for (const int rank : shared_cores().ranks) {
+      request.other_ranks += options_.world->process_of(rank) == options_.world->process() ? 0 : 1;
+    }
   }
   request.peak = false;  // no prediction goes by it
   if (options_.sink != nullptr) {

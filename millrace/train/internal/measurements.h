@@ -13,6 +13,7 @@
 #include "millrace/core/cluster.h"
 #include "millrace/core/profile.h"
 #include "millrace/sim/reductions.h"
+#include "millrace/sim/shared_cores.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare.h"
 
@@ -28,6 +29,8 @@ class Measurements {
   Cluster cluster();
   // All-reduces between the processes, each collective at two sizes.
   std::vector<CollectiveFit> collectives();
+  // The cores of the leading process, whose times stand for all, and the ranks that run on them.
+  const SharedCores& shared_cores();
   // Of the model at so many samples at a time, as many ranks busy here as the plan uses.
   Profile profile(int64_t samples);
 
@@ -49,6 +52,7 @@ class Measurements {
   const PrepareOptions& options_;
   TellNote note_;
   std::string machine_;
+  std::optional<SharedCores> shared_cores_;
 };
 
 }  // namespace millrace::internal

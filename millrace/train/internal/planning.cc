@@ -131,7 +131,8 @@ void Planning::weigh_sizes() {
   }
 }
 
-void Planning::plan() {
+void Planning::plan(const SharedCores& cores) {
+  cores_ = cores;
   microbatch_ = profile_of_(samples_per_part(1));
   weigh_sizes();
   minibatch_ = with_samples(microbatch_, train().batch);
@@ -153,6 +154,7 @@ void Planning::plan() {
                      : profile_of_(samples_per_part(replicas));
   job_.simulated_as = of_this_run();
   predict();
+  share_cores();
   if (job_.plan.split_parts > 1) {
     job_.notes.push_back(split_note());
   }
@@ -226,6 +228,19 @@ void Planning::predict() {
   for (const RankSimulation& rank : job_.predicted.ranks) {
     job_.plan.memory.push_back(rank.memory);
   }
+}
+
+void Planning::share_cores() {
+  if (!cores_.too_few()) {
+    return;
+  }
+  const double slowdown = sharing_slowdown(job_.predicted.trace, cores_);
+  job_.profile = slowed(std::move(job_.profile), slowdown);
+  predict();
+  job_.notes.push_back(fmt::format(
+      "{} workers share {} {}: computing is predicted to take {:.2f} times as long as with a core "
+      "each",
+      cores_.ranks.size(), cores_.num_cores, cores_.num_cores == 1 ? "core" : "cores", slowdown));
 }
 
 void Planning::note_memory() {
@@ -369,7 +384,13 @@ double Planning::alternative_step_s(const Plan& plan) const {
   alternative.policy.clear();
   alternative.clips = false;
   alternative.optimizer_buffers = 1;
-  return simulate_plan(plan, microbatch_, job_.cluster, train().batch, alternative).step_s;
+  const auto simulated = [&](const Profile& profile) {
+    return simulate_plan(plan, profile, job_.cluster, train().batch, alternative);
+  };
+  const Simulation alone = simulated(microbatch_);
+  return cores_.too_few()
+             ? simulated(slowed(microbatch_, sharing_slowdown(alone.trace, cores_))).step_s
+             : alone.step_s;
 }
 
 void Planning::add_alternatives() {

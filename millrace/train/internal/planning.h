@@ -10,6 +10,7 @@
 
 #include "millrace/comm/world.h"
 #include "millrace/planner/planner.h"
+#include "millrace/sim/shared_cores.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare.h"
 
@@ -25,8 +26,8 @@ class Planning {
 
   // What needs no profile: refuses what cannot run, and reads a plan's file.
   void check();
-  // Plan, profile, prediction, notes.
-  void plan();
+  // Plan, profile, prediction, notes. `cores`: no ranks where the profile's times hold as they are.
+  void plan(const SharedCores& cores = {});
   // After plan(): what else could have been planned, for a table.
   void add_alternatives();
   // The simulation of the job's plan with its profile and cluster, and what memory it takes.
@@ -49,6 +50,7 @@ class Planning {
   std::optional<std::string> why_not(const Plan& plan) const;
   PlanSimulation of_this_run() const;
   std::string split_note() const;
+  void share_cores();
   void note_memory();
   Plan alternative_plan(const std::string& planner, const PlanRequest& request) const;
   double alternative_step_s(const Plan& plan) const;
@@ -57,6 +59,7 @@ class Planning {
   const World* world_;
   ProfileOf profile_of_;
   TellNote note_;
+  SharedCores cores_;
   Profile microbatch_;
   Profile minibatch_;
 };
