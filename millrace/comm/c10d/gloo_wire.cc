@@ -11,6 +11,7 @@
 #include <deque>
 #include <map>
 #include <mutex>
+#include <optional>
 #include <set>
 #include <thread>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
@@ -35,6 +36,8 @@ constexpr std::size_t kEagerBytes = 512 << 10;
 // Deadlines belong to those who wait for messages. Gloo must have none of its own: one that passes
 // closes all its connections.
 constexpr std::chrono::milliseconds kForever = std::chrono::hours(24 * 365);
+// After a send has failed, for the other's last words, which come by the other connection.
+constexpr std::chrono::seconds kLastWords(1);
 
 std::chrono::milliseconds milliseconds(double seconds) {
   return std::chrono::milliseconds(static_cast<int64_t>(seconds * 1e3));
@@ -107,7 +110,7 @@ class GlooWire final : public Wire {
       const void* from = frame.is_inline() ? frame.inlined.data() : payload.data_ptr();
       std::memcpy(bytes + kHeaderBytes, from, frame.bytes);
     }
-    std::unique_lock lock(peer.mutex);
+    const std::lock_guard lock(peer.mutex);
     std::memcpy(bytes, &frame, kHeaderBytes);
     std::memcpy(bytes + offsetof(Frame, sequence), &peer.num_queued, sizeof(peer.num_queued));
     const uint64_t number = peer.num_queued++;
@@ -118,12 +121,10 @@ class GlooWire final : public Wire {
         pending.payload = send_bytes(process, std::move(payload), payload_tag(frame));
       }
       peer.pending.push_back(std::move(pending));
-      peer.changed.notify_all();
     } catch (const std::exception& error) {
-      const std::string why = first_line(error);
-      lock.unlock();
-      lose(process, peer, why);
+      peer.send_failure = first_line(error);
     }
+    peer.changed.notify_all();
     return number;
   }
 
@@ -246,6 +247,7 @@ class GlooWire final : public Wire {
     std::set<uint32_t> begun;               // slots whose frame came before anybody expected it
     uint64_t num_queued = 0;
     uint64_t num_sent = 0;
+    std::optional<std::string> send_failure;
     bool heard_bye = false;
     bool lost = false;
     bool closing = false;
@@ -344,6 +346,7 @@ class GlooWire final : public Wire {
     // Two, so that one waits for the next message while the last one is looked at.
     std::array<at::Tensor, 2> buffers;
     std::array<WorkHandle, 2> works;
+    std::optional<std::string> failure;
     try {
       for (std::size_t i = 0; i < 2; ++i) {
         buffers[i] = at::empty({static_cast<int64_t>(kHeaderBytes + kEagerBytes)}, at::kByte);
@@ -354,10 +357,19 @@ class GlooWire final : public Wire {
         if (!take(process, peer, bytes, next)) {
           return;
         }
-        works[next % 2] = post(process, peer, buffers[next % 2], kFrameTag);
+        try {
+          works[next % 2] = post(process, peer, buffers[next % 2], kFrameTag);
+        } catch (const std::exception& error) {
+          // The other buffer may hold last words still.
+          works[next % 2].reset();
+          failure = first_line(error);
+        }
       }
     } catch (const std::exception& error) {
-      lose(process, peer, first_line(error));
+      failure = first_line(error);
+    }
+    if (failure) {
+      lose(process, peer, *failure);
     }
   }
 
@@ -393,10 +405,21 @@ class GlooWire final : public Wire {
     Peer& peer = *peers_[static_cast<std::size_t>(process)];
     std::unique_lock lock(peer.mutex);
     while (true) {
-      peer.changed.wait(lock, [&] { return !peer.pending.empty() || peer.closing || peer.lost; });
+      peer.changed.wait(lock, [&] {
+        return !peer.pending.empty() || peer.send_failure || peer.closing || peer.lost;
+      });
       if (peer.closing || peer.lost) {
         peer.pending.clear();
         return;
+      }
+      if (peer.send_failure) {
+        const std::string why = *peer.send_failure;
+        peer.changed.wait_for(lock, kLastWords,
+                              [&] { return peer.heard_bye || peer.closing || peer.lost; });
+        lock.unlock();
+        lose(process, peer, why);
+        lock.lock();
+        continue;
       }
       peer.completing = std::move(peer.pending.front());
       peer.pending.pop_front();
@@ -407,7 +430,8 @@ class GlooWire final : public Wire {
         done = (!current.header || current.header->wait(kForever)) &&
                (!current.payload || current.payload->wait(kForever));
       } catch (const std::exception& error) {
-        lose(process, peer, first_line(error));
+        const std::lock_guard failing(peer.mutex);
+        peer.send_failure = first_line(error);
       }
       lock.lock();
       peer.completing = {};
