@@ -12,7 +12,7 @@ double sharing_slowdown(const Trace& alone, const SharedCores& shared) {
       continue;
     }
     for (const TraceEvent& event : rank.events) {
-      if (is_compute(event.action.kind) || event.action.kind == ActionKind::kStep) {
+      if (is_compute(event.action.kind)) {
         changes.emplace_back(event.start_s + event.wait_s, 1);
         changes.emplace_back(event.end_s, -1);
       }

@@ -18,8 +18,8 @@ struct SharedCores {
   bool too_few() const { return static_cast<int>(ranks.size()) > num_cores; }
 };
 
-// At least 1: the mean of max(1, k / c) over the time in which any of these ranks computes or
-// updates in `alone`, a trace of ranks with a core each.
+// At least 1: the mean of max(1, k / c) over the time in which any of these ranks computes in
+// `alone`, a trace of ranks with a core each. Updates do not count: a rule's may be time on a link.
 double sharing_slowdown(const Trace& alone, const SharedCores& shared);
 
 // All seconds of its layers times `factor`.

@@ -38,7 +38,10 @@ class Preparation {
     planning_.check();
     make_cluster();
     make_reductions();
-    planning_.plan(computes_on_cores() ? measurements_.shared_cores() : SharedCores());
+    if (computes_on_cores()) {
+      job_.cores = measurements_.shared_cores();
+    }
+    planning_.plan();
     planning_.add_alternatives();
     return std::move(job_);
   }
@@ -51,7 +54,7 @@ class Preparation {
   }
 
   bool computes_on_cores() const {
-    return train().device == "cpu" && !(job_.emulation && emulates_devices(*job_.emulation));
+    return train().device == "cpu" && !job_.config.emulates_model();
   }
 
   internal::TellNote tell() const {

@@ -17,6 +17,7 @@
 #include "millrace/data/dataset.h"
 #include "millrace/model/model.h"
 #include "millrace/sim/reductions.h"
+#include "millrace/sim/shared_cores.h"
 #include "millrace/sim/simulate.h"
 #include "millrace/train/emulation.h"
 
@@ -44,7 +45,8 @@ struct Alternative {
 // as a whole.
 struct PlannedRun {
   Cluster cluster;
-  Profile profile;  // of the microbatch part that a replica computes at a time
+  Profile profile;      // of the microbatch part that a replica computes at a time
+  double slowdown = 1;  // by sharing cores under this plan; the times of `profile` hold it
   Plan plan;
   int64_t num_split_replicas = 1;  // a minibatch is cut into microbatches x so many parts
   Simulation predicted;
@@ -57,6 +59,7 @@ struct Job : PlannedRun {
   RunConfig config;
   DataSplits data;
   Model model;
+  SharedCores cores;                         // without ranks where layers compute elsewhere
   std::optional<EmulationConfig> emulation;  // of a run on devices that are not there
   // How gradients are summed between processes; null: there is one process.
   std::shared_ptr<const Reductions> reductions;

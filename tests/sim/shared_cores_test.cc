@@ -29,7 +29,7 @@ TEST(SharedCores, OneCoreTakesTheSumOfAllWork) {
   Trace trace;
   add_rank(trace, ActionKind::kForward, 0, 4);
   add_rank(trace, ActionKind::kBackward, 2, 8);
-  add_rank(trace, ActionKind::kStep, 3, 4);
+  add_rank(trace, ActionKind::kWeightGradient, 3, 4);
   EXPECT_EQ(8 * sharing_slowdown(trace, {{0, 1, 2}, 1}), 4 + 6 + 1);
   EXPECT_EQ(8 * sharing_slowdown(trace, {{0, 1, 2}, 2}), 8.5) << "three work for one second";
 }
@@ -38,7 +38,7 @@ TEST(SharedCores, WhoWaitsLeavesItsCoreToOthers) {
   Trace trace;
   add_rank(trace, ActionKind::kForward, 0, 4);
   add_rank(trace, ActionKind::kReceiveForward, 0, 4);
-  add_rank(trace, ActionKind::kStep, 0, 9, 8);
+  add_rank(trace, ActionKind::kForward, 0, 9, 8);
   EXPECT_EQ(sharing_slowdown(trace, {{0, 1, 2}, 1}), 1);
 }
 

@@ -131,8 +131,7 @@ void Planning::weigh_sizes() {
   }
 }
 
-void Planning::plan(const SharedCores& cores) {
-  cores_ = cores;
+void Planning::plan() {
   microbatch_ = profile_of_(samples_per_part(1));
   weigh_sizes();
   minibatch_ = with_samples(microbatch_, train().batch);
@@ -231,16 +230,17 @@ void Planning::predict() {
 }
 
 void Planning::share_cores() {
-  if (!cores_.too_few()) {
+  if (!job_.cores.too_few()) {
     return;
   }
-  const double slowdown = sharing_slowdown(job_.predicted.trace, cores_);
-  job_.profile = slowed(std::move(job_.profile), slowdown);
+  job_.slowdown = sharing_slowdown(job_.predicted.trace, job_.cores);
+  job_.profile = slowed(std::move(job_.profile), job_.slowdown);
   predict();
   job_.notes.push_back(fmt::format(
       "{} workers share {} {}: computing is predicted to take {:.2f} times as long as with a core "
       "each",
-      cores_.ranks.size(), cores_.num_cores, cores_.num_cores == 1 ? "core" : "cores", slowdown));
+      job_.cores.ranks.size(), job_.cores.num_cores, job_.cores.num_cores == 1 ? "core" : "cores",
+      job_.slowdown));
 }
 
 void Planning::note_memory() {
@@ -388,8 +388,8 @@ double Planning::alternative_step_s(const Plan& plan) const {
     return simulate_plan(plan, profile, job_.cluster, train().batch, alternative);
   };
   const Simulation alone = simulated(microbatch_);
-  return cores_.too_few()
-             ? simulated(slowed(microbatch_, sharing_slowdown(alone.trace, cores_))).step_s
+  return job_.cores.too_few()
+             ? simulated(slowed(microbatch_, sharing_slowdown(alone.trace, job_.cores))).step_s
              : alone.step_s;
 }
 

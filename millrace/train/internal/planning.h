@@ -10,7 +10,6 @@
 
 #include "millrace/comm/world.h"
 #include "millrace/planner/planner.h"
-#include "millrace/sim/shared_cores.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare.h"
 
@@ -26,8 +25,8 @@ class Planning {
 
   // What needs no profile: refuses what cannot run, and reads a plan's file.
   void check();
-  // Plan, profile, prediction, notes. `cores`: no ranks where the profile's times hold as they are.
-  void plan(const SharedCores& cores = {});
+  // Plan, profile, prediction, notes.
+  void plan();
   // After plan(): what else could have been planned, for a table.
   void add_alternatives();
   // The simulation of the job's plan with its profile and cluster, and what memory it takes.
@@ -59,7 +58,6 @@ class Planning {
   const World* world_;
   ProfileOf profile_of_;
   TellNote note_;
-  SharedCores cores_;
   Profile microbatch_;
   Profile minibatch_;
 };
