@@ -121,15 +121,12 @@ std::vector<CollectiveFit> Measurements::collectives() {
                                      }));
 }
 
-const SharedCores& Measurements::shared_cores() {
-  if (shared_cores_) {
-    return *shared_cores_;
-  }
+SharedCores Measurements::shared_cores() const {
   std::vector<std::string> of_process{fmt::format("{} {}", num_usable_cores(), usable_cores_id())};
   if (spans_processes()) {
     of_process = options_.world->exchange(of_process.front(), kPatienceS);
   }
-  SharedCores& cores = shared_cores_.emplace();
+  SharedCores cores;
   cores.num_cores = std::stoi(of_process.front());
   for (int rank = 0; rank < job_.config.parallel.workers; ++rank) {
     const int process = spans_processes() ? options_.world->process_of(rank) : 0;
@@ -216,7 +213,7 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.seconds = options_.profile_s;
   if (spans_processes()) {
     request.patience = 1;  // who goes on alone measures a machine that is no longer busy
-    for (const int rank : shared_cores().ranks) {
+    for (const int rank : job_.cores.ranks) {
       request.other_ranks += options_.world->process_of(rank) == options_.world->process() ? 0 : 1;
     }
   }

@@ -30,7 +30,7 @@ class Measurements {
   // All-reduces between the processes, each collective at two sizes.
   std::vector<CollectiveFit> collectives();
   // The cores of the leading process, whose times stand for all, and the ranks that run on them.
-  const SharedCores& shared_cores();
+  SharedCores shared_cores() const;
   // Of the model at so many samples at a time, as many ranks busy here as the plan uses.
   Profile profile(int64_t samples);
 
@@ -52,7 +52,6 @@ class Measurements {
   const PrepareOptions& options_;
   TellNote note_;
   std::string machine_;
-  std::optional<SharedCores> shared_cores_;
 };
 
 }  // namespace millrace::internal
