@@ -2,13 +2,14 @@
 
 #include <fmt/format.h>
 #include <sched.h>
-#include <sys/utsname.h>
 
 #include <algorithm>
 #include <ctime>
 #include <fstream>
 #include <thread>
 #include <vector>
+
+#include "millrace/base/host_name.h"
 
 namespace millrace {
 namespace {
@@ -40,9 +41,7 @@ int num_usable_cores() { return static_cast<int>(usable_cores().size()); }
 std::string usable_cores_id() {
   std::string machine;
   if (std::ifstream file("/proc/sys/kernel/random/boot_id"); !(file >> machine)) {
-    utsname names{};
-    ::uname(&names);
-    machine = names.nodename;
+    machine = own_host_name();
   }
   return fmt::format("{}:{}", machine, fmt::join(usable_cores(), ","));
 }

@@ -14,6 +14,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/document.h"
+#include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
@@ -183,8 +184,9 @@ int Session::num_replicas(int stage) const {
 }
 
 int Session::rank_of(int stage, int replica, int part) const {
+  const int place = replica * setup_.plan.split_parts + part;
   return setup_.plan.stages.at(static_cast<std::size_t>(stage))
-      .ranks.at(static_cast<std::size_t>(replica * setup_.plan.split_parts + part));
+      .ranks.at(static_cast<std::size_t>(place));
 }
 
 bool Session::is_here(int rank) const { return world_->process_of(rank) == world_->process(); }

@@ -6,8 +6,6 @@
 
 namespace millrace::cli {
 
-std::string host_name();  // "?" where it has none
-
 // Our environment with some variables of its own ("NAME=value"), and without a board of another
 // launcher.
 std::vector<std::string> environment_with(const std::vector<std::string>& variables);

@@ -18,6 +18,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/host_name.h"
 #include "millrace/base/job_board.h"
 #include "millrace/cli/common/board_line.h"
 #include "millrace/cli/common/child.h"
@@ -504,7 +505,7 @@ class Launcher {
   const Signals signals_;  // before the first child
   JobBoard board_;
   const std::string job_id_;
-  const std::string host_ = host_name();
+  const std::string host_ = own_host_name();
   std::vector<HostPlace> places_;  // empty: all here
   std::vector<Child> children_;
   std::vector<int> pids_;  // under mpirun, by process; 0: not known

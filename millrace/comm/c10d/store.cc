@@ -16,6 +16,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
+#include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/wire.h"
 
