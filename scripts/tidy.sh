@@ -7,8 +7,8 @@ cd "$(dirname "$0")/.."
 build=$1 jobs=$2
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/millrace-tidy  # by content, so clones share it, as they do ccache's
 mkdir -p "$cache" "$build/tidy"
-# clang cannot read what gcc precompiled.
-sed -E 's/ -include [^ ]*cmake_pch\.hxx//' "$build/compile_commands.json" > "$build/tidy/compile_commands.json"
+# clang cannot read what gcc precompiled, and has no omp.h, behind whose lack it reads no header.
+sed -E 's/ -include [^ ]*cmake_pch\.hxx//; s/ -fopenmp//g' "$build/compile_commands.json" > "$build/tidy/compile_commands.json"
 
 lower=$(awk -F'[ ()]+' '/^millrace_folder\(.* TORCH/ { print $2 }' CMakeLists.txt | paste -sd '|')
 lower="^millrace/($lower|cli/torch)/"

@@ -168,7 +168,7 @@ void TensorPort::give(int to, int kind, Vector& vector, const Numbers& numbers) 
   post(to, kind, std::move(message), size, numbers);
 }
 
-void TensorPort::adopt(at::Tensor message, Vector* into) {
+void TensorPort::adopt(const at::Tensor& message, Vector* into) {
   MILLRACE_CHECK(
       message.defined() && message.scalar_type() == place_.dtype && message.numel() >= kTail,
       "a message of an exchange rule has another form");
@@ -216,7 +216,7 @@ bool TensorPort::ready() {
                           ? kServer
                           : static_cast<int>(found - place_.replicas.begin());
         taken_.kind = arrived.tag.tensor;
-        adopt(std::move(arrived.tensor), want_.vector);
+        adopt(arrived.tensor, want_.vector);
       }
       break;
     }

@@ -127,7 +127,7 @@ class TensorPort final : public Port {
   MessageTag tag(int to, int from, int kind) const;
   int rank_of(int member) const;
   void post(int to, int kind, at::Tensor message, int64_t size, const Numbers& numbers);
-  void adopt(at::Tensor message, Vector* into);
+  void adopt(const at::Tensor& message, Vector* into);
   static void reduce(Group& group, const at::Tensor& tensor, Range range, Transfer& transfer);
 
   const PortPlace place_;

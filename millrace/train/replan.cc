@@ -125,7 +125,7 @@ Replan ask_again(Job& job, const Trace& measured, const World* world) {
   } else {
     correct_layers(job, measured);
   }
-  const Profile corrected = slowed(job.profile, 1 / job.slowdown);  // each plan has its own
+  Profile corrected = slowed(job.profile, 1 / job.slowdown);  // each plan has its own
   internal::Planning planning(
       job, world, [&corrected](int64_t /*samples*/) { return corrected; },
       [](const std::string& /*note*/) {});
