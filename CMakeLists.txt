@@ -54,15 +54,15 @@ millrace_folder(comm TORCH DEPS transport collective)
 millrace_folder(exchange TORCH DEPS comm rule)
 millrace_folder(runtime TORCH DEPS transport schedule comm exchange model data)
 # A square root that may set errno is not vectorized.
-set_source_files_properties(millrace/runtime/internal/adam.cc millrace/runtime/builtin/accum_adam.cc
+set_source_files_properties(millrace/optim/internal/adam.cc millrace/optim/builtin/accum_adam.cc
   PROPERTIES COMPILE_OPTIONS -fno-math-errno SKIP_PRECOMPILE_HEADERS ON)
 millrace_folder(profiler TORCH DEPS collective sim model data comm runtime)
 millrace_folder(train TORCH DEPS transport collective schedule rule sim planner model data comm exchange profiler runtime)
 
 include(MillracePrograms)
 # With a precompiled <string>, GCC 12 sees copies out of bounds there where a string is only moved.
-set_source_files_properties(millrace/cli/common/child.cc millrace/cli/torch/compare.cc
-  millrace/cli/torch/train.cc millrace/train/checkpoint.cc PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
+set_source_files_properties(millrace/launch/child.cc millrace/bench/compare.cc
+  millrace/cli/torch/train.cc millrace/checkpoint/checkpoint.cc PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
 
 install(FILES README.md ARCHITECTURE.md CONTRIBUTING.md LICENSE
         DESTINATION ${CMAKE_INSTALL_DOCDIR} OPTIONAL)

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "millrace/cli/common/options.h"
-#include "millrace/cli/common/output.h"
+#include "millrace/report/output.h"
 
 namespace millrace::cli {
 

@@ -4,7 +4,7 @@
 #include <algorithm>
 
 #include "millrace/cli/commands.h"
-#include "millrace/cli/common/catalog.h"
+#include "millrace/config/catalog.h"
 
 namespace millrace::cli {
 namespace {

@@ -11,11 +11,11 @@
 #include <vector>
 
 #include "millrace/cli/commands.h"
-#include "millrace/cli/common/catalog.h"
-#include "millrace/cli/common/find_world.h"
-#include "millrace/cli/common/launch.h"
-#include "millrace/cli/common/plan_launch.h"
-#include "millrace/cli/common/threads.h"
+#include "millrace/config/catalog.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/launch/launch.h"
+#include "millrace/launch/plan_launch.h"
+#include "millrace/launch/threads.h"
 
 namespace {
 

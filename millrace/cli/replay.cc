@@ -14,7 +14,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
-#include "millrace/cli/common/run_folder.h"
+#include "millrace/report/run_folder.h"
 #include "millrace/core/run_config.h"
 #include "millrace/replay/align.h"
 #include "millrace/replay/graph.h"

@@ -9,7 +9,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/cli/commands.h"
-#include "millrace/cli/common/run_folder.h"
+#include "millrace/report/run_folder.h"
 #include "millrace/cli/picture.h"
 
 namespace millrace::cli {

@@ -8,7 +8,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
-#include "millrace/planner/schedule_search.h"
+#include "millrace/planner/schedule_search/schedule_search.h"
 #include "millrace/schedule/language/language.h"
 
 namespace millrace::cli {

@@ -19,7 +19,7 @@
 #include "millrace/profiler/internal/kernel_findings.h"
 #include "millrace/profiler/internal/kernel_recorder.h"
 #include "millrace/profiler/internal/marked_model.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 
 namespace millrace {
 namespace {

@@ -5,7 +5,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/runtime/clip.h"
+#include "millrace/optim/clip.h"
 #include "millrace/runtime/worker.h"
 
 namespace millrace {

@@ -12,7 +12,7 @@
 #include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/runtime/neighbours.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/runtime/sharded_state.h"
 #include "millrace/runtime/stage_peers.h"
 #include "millrace/runtime/versions.h"

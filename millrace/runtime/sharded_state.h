@@ -15,7 +15,7 @@
 #include "millrace/core/plan.h"
 #include "millrace/exchange/shard_group.h"
 #include "millrace/model/stage.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/runtime/versions.h"
 
 namespace millrace {

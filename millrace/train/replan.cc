@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/planner/measured_speeds.h"
+#include "millrace/planner/cost_model/measured_speeds.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"

@@ -54,7 +54,7 @@ struct NamedTensor {
   at::Tensor tensor;  // shares memory with the session's buffers
 };
 
-struct ReplicaState;  // millrace/train/replica_state.h
+struct ReplicaState;  // millrace/checkpoint/replica_state.h
 
 // What the calling thread does while ranks train.
 struct StepHooks {

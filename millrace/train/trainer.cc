@@ -12,10 +12,10 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
-#include "millrace/train/checkpoint.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/train/replan.h"
-#include "millrace/train/replica_state.h"
-#include "millrace/train/resume.h"
+#include "millrace/checkpoint/replica_state.h"
+#include "millrace/checkpoint/resume.h"
 #include "millrace/train/session.h"
 
 namespace millrace {

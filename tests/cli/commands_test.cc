@@ -9,7 +9,7 @@
 #include <cmath>
 
 #include "millrace/base/file.h"
-#include "millrace/cli/common/catalog.h"
+#include "millrace/config/catalog.h"
 #include "millrace/cli/schedule_source.h"
 #include "millrace/core/trace.h"
 #include "millrace/planner/planner.h"

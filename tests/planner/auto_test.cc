@@ -7,7 +7,7 @@
 #include <set>
 
 #include "millrace/core/run_config.h"
-#include "millrace/planner/internal/candidates.h"
+#include "millrace/planner/automatic/candidates.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"

@@ -11,7 +11,7 @@
 #include <set>
 #include <tuple>
 
-#include "millrace/planner/internal/partition.h"
+#include "millrace/planner/pipedream/partition.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"
 

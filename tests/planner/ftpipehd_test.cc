@@ -7,7 +7,7 @@
 #include <random>
 #include <tuple>
 
-#include "millrace/planner/measured_speeds.h"
+#include "millrace/planner/cost_model/measured_speeds.h"
 #include "millrace/sim/simulate.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"

@@ -9,7 +9,7 @@
 #include <random>
 #include <set>
 
-#include "millrace/planner/internal/fence.h"
+#include "millrace/planner/device_chain/fence.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"
 

@@ -9,8 +9,8 @@
 #include <random>
 
 #include "millrace/base/error.h"
-#include "millrace/planner/internal/cuts.h"
-#include "millrace/planner/internal/formula.h"
+#include "millrace/planner/pipedream/cuts.h"
+#include "millrace/planner/pipedream/formula.h"
 #include "tests/planner/planner_testing.h"
 
 namespace millrace {

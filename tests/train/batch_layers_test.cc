@@ -6,7 +6,7 @@
 #include <map>
 #include <string>
 
-#include "millrace/train/oracle.h"
+#include "millrace/verify/oracle.h"
 #include "millrace/train/session.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"

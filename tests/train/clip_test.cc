@@ -7,7 +7,7 @@
 #include <map>
 
 #include "millrace/base/error.h"
-#include "millrace/train/oracle.h"
+#include "millrace/verify/oracle.h"
 #include "millrace/train/session.h"
 #include "tests/support/torch/tiny.h"
 

@@ -11,7 +11,7 @@
 #include "millrace/base/file.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/session.h"
-#include "millrace/train/verify.h"
+#include "millrace/verify/verify.h"
 #include "tests/base/caught.h"
 
 namespace millrace {

@@ -6,7 +6,7 @@
 #include <numeric>
 
 #include "millrace/model/layers.h"
-#include "millrace/train/verify.h"
+#include "millrace/verify/verify.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace::testing {

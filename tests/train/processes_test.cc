@@ -11,8 +11,8 @@
 #include <numeric>
 
 #include "millrace/base/clock.h"
-#include "millrace/train/checkpoint.h"
-#include "millrace/train/replica_state.h"
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/checkpoint/replica_state.h"
 #include "tests/comm/joined/joined_testing.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"

@@ -11,8 +11,8 @@
 #include <map>
 
 #include "millrace/base/file.h"
-#include "millrace/train/checkpoint.h"
-#include "millrace/train/internal/comparison.h"
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/verify/internal/comparison.h"
 #include "millrace/train/trainer.h"
 
 namespace millrace {

@@ -19,7 +19,7 @@
 #include "millrace/core/cluster.h"
 #include "millrace/model/layers.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/train/verify.h"
+#include "millrace/verify/verify.h"
 #include "tests/base/caught.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"

@@ -11,7 +11,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/train/internal/recorded_run.h"
+#include "millrace/verify/internal/recorded_run.h"
 #include "millrace/train/session.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"

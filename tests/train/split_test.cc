@@ -12,8 +12,8 @@
 
 #include "millrace/base/file.h"
 #include "millrace/schedule/split.h"
-#include "millrace/train/checkpoint.h"
-#include "millrace/train/verify.h"
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/verify/verify.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 

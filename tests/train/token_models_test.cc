@@ -6,7 +6,7 @@
 #include <filesystem>
 
 #include "millrace/base/file.h"
-#include "millrace/train/verify.h"
+#include "millrace/verify/verify.h"
 
 namespace millrace {
 namespace {

@@ -10,7 +10,7 @@
 #include <mutex>
 
 #include "millrace/core/lr_schedule.h"
-#include "millrace/train/checkpoint.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {

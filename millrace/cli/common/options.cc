@@ -8,8 +8,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/common/find_world.h"
-#include "millrace/cli/common/output.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/report/output.h"
 
 namespace millrace::cli {
 namespace {

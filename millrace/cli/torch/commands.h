@@ -5,7 +5,7 @@
 #include <string>
 
 #include "millrace/cli/common/options.h"
-#include "millrace/cli/common/output.h"
+#include "millrace/report/output.h"
 #include "millrace/core/events.h"
 #include "millrace/train/prepare.h"
 

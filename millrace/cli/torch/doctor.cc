@@ -10,10 +10,10 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/common/find_world.h"
-#include "millrace/cli/common/flops_text.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/report/flops_text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/doctor_links.h"
+#include "millrace/bench/links.h"
 #include "millrace/comm/engines.h"
 #include "millrace/data/dataset.h"
 #include "millrace/model/device.h"

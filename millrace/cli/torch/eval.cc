@@ -4,11 +4,11 @@
 #include <filesystem>
 
 #include "millrace/base/text.h"
-#include "millrace/cli/common/catalog.h"
-#include "millrace/cli/common/run_folder.h"
+#include "millrace/config/catalog.h"
+#include "millrace/report/run_folder.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/train/checkpoint.h"
-#include "millrace/train/run_metrics.h"
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/report/run_metrics.h"
 #include "millrace/train/session.h"
 
 namespace millrace::cli {

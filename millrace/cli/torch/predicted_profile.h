@@ -4,7 +4,7 @@
 #include <cstdint>
 
 #include "millrace/cli/common/options.h"
-#include "millrace/cli/common/output.h"
+#include "millrace/report/output.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace::cli {

@@ -3,10 +3,10 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/common/catalog.h"
-#include "millrace/cli/common/flops_text.h"
+#include "millrace/config/catalog.h"
+#include "millrace/report/flops_text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/kernel_table.h"
+#include "millrace/profiler/kernel_table.h"
 #include "millrace/cli/torch/predicted_profile.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"

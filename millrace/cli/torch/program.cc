@@ -12,10 +12,10 @@
 #include <vector>
 
 #include "millrace/cli/commands.h"
-#include "millrace/cli/common/catalog.h"
+#include "millrace/config/catalog.h"
 #include "millrace/cli/common/options.h"
-#include "millrace/cli/common/output.h"
-#include "millrace/cli/common/threads.h"
+#include "millrace/report/output.h"
+#include "millrace/launch/threads.h"
 #include "millrace/cli/torch/commands.h"
 
 namespace millrace {

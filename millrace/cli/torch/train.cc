@@ -13,16 +13,16 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/common/catalog.h"
-#include "millrace/cli/common/find_world.h"
-#include "millrace/cli/common/run_folder.h"
+#include "millrace/config/catalog.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/report/run_folder.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/membership.h"
+#include "millrace/train/membership.h"
 #include "millrace/replay/undisturbed.h"
 #include "millrace/report/report.h"
-#include "millrace/train/checkpoint.h"
-#include "millrace/train/resume.h"
-#include "millrace/train/run_metrics.h"
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/checkpoint/resume.h"
+#include "millrace/report/run_metrics.h"
 #include "millrace/train/trainer.h"
 
 namespace millrace::cli {

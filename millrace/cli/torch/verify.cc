@@ -1,12 +1,12 @@
 // millrace verify: a configuration against one process.
-#include "millrace/train/verify.h"
+#include "millrace/verify/verify.h"
 
 #include <fmt/format.h>
 
 #include <array>
 
 #include "millrace/base/text.h"
-#include "millrace/cli/common/catalog.h"
+#include "millrace/config/catalog.h"
 #include "millrace/cli/torch/commands.h"
 
 namespace millrace::cli {

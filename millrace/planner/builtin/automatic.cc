@@ -18,7 +18,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/planner/internal/candidates.h"
+#include "millrace/planner/automatic/candidates.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/registry.h"

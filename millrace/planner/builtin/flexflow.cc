@@ -9,7 +9,7 @@
 // (parameters), so it holds the best strategy of this form, for which chains of their own look; the
 // best of all is told in a note, operator by operator. Its cost is that of one iteration on its
 // own: pipelining over minibatches, updates and memory are not counted.
-#include "millrace/planner/internal/flexflow.h"
+#include "millrace/planner/flexflow/flexflow.h"
 
 namespace millrace::builtin_planners {
 

@@ -3,7 +3,7 @@
 //
 // Source: "Beyond Data and Model Parallelism for Deep Neural Networks" (FlexFlow), SysML 2019,
 // section 4, whose configurations name any device for each part.
-#include "millrace/planner/internal/flexflow.h"
+#include "millrace/planner/flexflow/flexflow.h"
 
 namespace millrace::builtin_planners {
 

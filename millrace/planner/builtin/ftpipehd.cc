@@ -12,7 +12,7 @@
 #include <numeric>
 
 #include "millrace/base/error.h"
-#include "millrace/planner/internal/device_chain.h"
+#include "millrace/planner/device_chain/device_chain.h"
 #include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/planner.h"
 

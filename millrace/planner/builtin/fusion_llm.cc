@@ -22,8 +22,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/planner/internal/device_chain.h"
-#include "millrace/planner/internal/fence.h"
+#include "millrace/planner/device_chain/device_chain.h"
+#include "millrace/planner/device_chain/fence.h"
 #include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/registry.h"

@@ -18,7 +18,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/planner/internal/partition_costs.h"
+#include "millrace/planner/pipedream/partition_costs.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::builtin_planners {

@@ -14,7 +14,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/planner/internal/equal_width.h"
+#include "millrace/planner/pipedream_2bw/equal_width.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::builtin_planners {

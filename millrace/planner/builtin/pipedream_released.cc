@@ -10,7 +10,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/planner/internal/released.h"
+#include "millrace/planner/pipedream/released.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::builtin_planners {

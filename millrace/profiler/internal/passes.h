@@ -13,7 +13,7 @@
 #include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/profiler/profile_model.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 
 namespace millrace::internal {
 

@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
-#include "millrace/runtime/clip.h"
+#include "millrace/optim/clip.h"
 
 namespace millrace {
 

@@ -14,7 +14,7 @@
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_collectives.h"
 #include "millrace/profiler/profile_model.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace::internal {

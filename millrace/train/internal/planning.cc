@@ -11,7 +11,7 @@
 #include "millrace/base/text.h"
 #include "millrace/model/split.h"
 #include "millrace/planner/placed.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"

@@ -11,7 +11,7 @@
 #include "millrace/model/split.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
-#include "millrace/runtime/optimizer.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/shard.h"
 

@@ -1,0 +1,163 @@
+#include "millrace/planner/flexflow/flexflow.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/error.h"
+#include "millrace/base/text.h"
+#include "millrace/planner/flexflow/soap_search.h"
+#include "millrace/schedule/split.h"
+#include "millrace/sim/split.h"
+
+namespace millrace::internal {
+namespace {
+
+// Work that a search may do, seconds on most machines. It ends searches at the same proposal
+// everywhere, which processes that plan alike count on; the clock is for machines so slow or busy
+// that it would take too long.
+constexpr int64_t kTasksOverStages = 4'000'000;
+constexpr int64_t kTasksOverStrategies = 8'000'000;
+constexpr double kMostSeconds = 6;
+constexpr double kMostSecondsOverStages = 2;
+constexpr int64_t kProposalsAnOperator = 1000;
+// Layers x workers up to which PipeDream's plan, which is planned at once, is a start, too.
+constexpr int64_t kPipedreamAtMost = 20'000;
+
+// The best of data parallel, one worker and `more`.
+SoapStages best_start(const SoapProblem& problem, std::optional<SoapStages> more = {}) {
+  const int num_operators = static_cast<int>(problem.operators.size());
+  std::vector<SoapStages> starts = {{{num_operators}, {problem.most_samples}},
+                                    {{num_operators}, {1}}};
+  if (more) {
+    starts.push_back(std::move(*more));
+  }
+  std::vector<double> costs_s;
+  for (const SoapStages& start : starts) {
+    costs_s.push_back(TaskGraph(problem, strategy_of(problem, start)).cost_s());
+  }
+  return starts[std::min_element(costs_s.begin(), costs_s.end()) - costs_s.begin()];
+}
+
+std::optional<SoapStages> pipedream_stages(const SoapProblem& problem, const PlanRequest& request) {
+  if (static_cast<int64_t>(request.profile.layers.size()) * request.workers > kPipedreamAtMost) {
+    return std::nullopt;
+  }
+  try {
+    return stages_of(problem, request.profile, find_planner("pipedream").make(request));
+  } catch (const Error& error) {
+    if (error.code() != ErrorCode::kInvalidArgument) {
+      throw;
+    }
+    return std::nullopt;  // nothing of its family fits in memory, which is not asked for here
+  }
+}
+
+// Numbers of parts above 1 that divide the workers and that some layer has.
+std::vector<int> offered_parts(const PlanRequest& request) {
+  int64_t most = 1;
+  for (const LayerProfile& layer : request.profile.layers) {
+    most = std::max(most, layer.most_parts);
+  }
+  std::vector<int> offered;
+  for (int parts = 2; request.splits && parts <= std::min<int64_t>(most, request.workers);
+       ++parts) {
+    // Meetings are timed on the first replica's devices, so all must lie in the network alike.
+    int devices = 1;
+    bool alike = request.workers % parts == 0;
+    for (const NetworkLevel& level : request.cluster.levels) {
+      devices *= level.size;
+      alike = alike && (devices >= request.workers || devices % parts == 0 || parts % devices == 0);
+    }
+    if (alike) {
+      offered.push_back(parts);
+    }
+  }
+  return offered;
+}
+
+// A chain over stages for each number of parts, which share the work of `limits`; `plan` becomes
+// the best that beats it. Whether the clock ended one.
+bool try_splits(const PlanRequest& request, SearchLimits limits, Plan& plan) {
+  const std::vector<int> offered = offered_parts(request);
+  limits.simulated_tasks /= std::max<int64_t>(1, std::ssize(offered));
+  bool clock_ended = false;
+  for (const int parts : offered) {
+    const SoapProblem problem =
+        soap_problem(profile_of_part(request.profile, parts, request.cluster),
+                     cluster_of_replicas(request.cluster, parts), request.workers / parts);
+    const SearchResult found = search_stages(problem, best_start(problem), limits);
+    clock_ended = clock_ended || found.clock_ended;
+    if (found.best_s < plan.objective_s) {
+      plan = split_plan(plan_of(problem, request.profile, stages_of(problem, found.best).value()),
+                        parts);
+      plan.objective_s = found.best_s;
+    }
+  }
+  return clock_ended;
+}
+
+}  // namespace
+
+Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_placement) {
+  if (request.stages || !request.replicas.empty() || request.straight) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("planner `{}` chooses stages and replicas itself, found stages, replicas "
+                    "or straight; drop them or use planner `pipedream`",
+                    name));
+  }
+  const double begin_s = monotonic_s();
+  const SoapProblem problem = soap_problem(request.profile, request.cluster, request.workers);
+  const SoapStages start = best_start(problem, pipedream_stages(problem, request));
+
+  SearchLimits limits;
+  limits.proposals = kProposalsAnOperator * static_cast<int64_t>(problem.operators.size());
+  limits.simulated_tasks = kTasksOverStages;
+  limits.until_s = begin_s + kMostSecondsOverStages;
+  const SearchResult staged = search_stages(problem, start, limits);
+  SoapStages stages = stages_of(problem, staged.best).value();
+  double stages_s = staged.best_s;
+
+  limits.simulated_tasks = kTasksOverStrategies;
+  limits.until_s = begin_s + kMostSeconds;
+  limits.free_placement = free_placement;
+  const SearchResult general = search_strategies(problem, staged.best, limits);
+  if (std::optional<SoapStages> said = stages_of(problem, general.best)) {
+    const double said_s = TaskGraph(problem, strategy_of(problem, *said)).cost_s();
+    if (said_s < stages_s) {
+      stages = std::move(*said);
+      stages_s = said_s;
+    }
+  }
+
+  Plan plan = plan_of(problem, request.profile, stages);
+  plan.objective_s = stages_s;
+  limits.simulated_tasks = kTasksOverStages;
+  limits.until_s += kMostSecondsOverStages;
+  const bool splits_cut_short = try_splits(request, limits, plan);
+  if (general.best_s < plan.objective_s) {
+    plan.notes.push_back(fmt::format(
+        "a strategy that splits operators in their own ways takes {}, {:.2f}x as fast as this plan "
+        "by the same task graph, but is more than stages, replicas and parts can say: {}",
+        format_seconds(general.best_s), plan.objective_s / general.best_s,
+        describe(problem, request.profile, general.best)));
+  }
+  if (problem.operators.size() < request.profile.layers.size()) {
+    plan.notes.push_back(
+        fmt::format("{} layers were planned as {} operators, neighbours together: each is split in "
+                    "one way",
+                    request.profile.layers.size(), problem.operators.size()));
+  }
+  if (staged.clock_ended || general.clock_ended || splits_cut_short) {
+    plan.notes.push_back(
+        fmt::format("the clock ended the search, at {} proposals of up to {}: the best seen, "
+                    "which need not be the same elsewhere",
+                    staged.proposals + general.proposals, 2 * limits.proposals));
+  }
+  return plan;
+}
+
+}  // namespace millrace::internal
