@@ -1,19 +1,36 @@
-# Flags that hold for every target, and the compiler cache.
+# Flags that hold for every target, output folders, and the compiler cache.
 
 set(CMAKE_CXX_STANDARD 20)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release CACHE STRING "" FORCE)
 endif()
+# Folders whose loops need -O3 ask for it (millrace_folder's VECTORIZE).
+set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
+
+set(CMAKE_RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/bin")
+set(CMAKE_LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/lib")
+
+# -fPIC for programs too, so that they share the libraries' precompiled headers. The other two flags
+# let calls within a shared library be inlined and bound as they would be in a static one.
+add_compile_options(-fPIC -fno-semantic-interposition)
+add_link_options(LINKER:-Bsymbolic-functions)
 
 # A fused multiply-add rounds once where two operations round twice: with contraction on, the same
-# formula in two places could differ in its last bit, and runs are compared bit for bit.
-add_compile_options(-Wall -Wextra -Wpedantic -Wshadow -ffp-contract=off)
-# GCC 12 sees overlapping copies in std::string's operator+ that are not there (its bug 105329).
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
-  add_compile_options(-Wno-restrict)
+# formula in two places could differ in its last bit, and runs are compared bit for bit. A square
+# root that may set errno is not vectorized.
+add_compile_options(-Wall -Wextra -Wpedantic -Wshadow -ffp-contract=off -fno-math-errno)
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  # In a unity build every source counts as a header, so this would flag each file-local member type.
+  add_compile_options(-Wno-subobject-linkage)
+  # GCC 12 reports overlapping and out-of-bounds copies in std::string that are not there (its bug
+  # 105329).
+  if(CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
+    add_compile_options(-Wno-restrict -Wno-array-bounds -Wno-stringop-overread)
+  endif()
 endif()
 if(MILLRACE_WERROR)
   add_compile_options(-Werror)

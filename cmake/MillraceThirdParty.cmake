@@ -1,5 +1,5 @@
-# The libraries that Millrace stands on. Sets MILLRACE_HAVE_TORCH; the target millrace_torch carries
-# libtorch to whoever links it.
+# The libraries that Millrace depends on. Sets MILLRACE_HAVE_TORCH, and defines the targets
+# millrace_common (what every source needs) and millrace_torch (libtorch as well).
 
 find_package(Threads REQUIRED)
 find_package(ZLIB REQUIRED)
@@ -9,34 +9,79 @@ find_package(CLI11 REQUIRED)
 # toml++ is used header-only, by the one source that defines TOML_HEADER_ONLY=1: its CMake target
 # would force the shared library on everybody.
 find_path(TOMLPLUSPLUS_INCLUDE_DIR toml++/toml.h REQUIRED)
-mark_as_advanced(TOMLPLUSPLUS_INCLUDE_DIR)
+find_path(FMT_INCLUDE_DIR fmt/format.h REQUIRED HINTS "${fmt_DIR}/../../../include" NO_CMAKE_PATH)
+mark_as_advanced(TOMLPLUSPLUS_INCLUDE_DIR FMT_INCLUDE_DIR)
+
+# libtorch's include folder holds another version of fmt, which would hide the one that is linked.
+# This folder, with a link to ours, comes first.
+set(first_includes "${PROJECT_BINARY_DIR}/generated/include")
+file(MAKE_DIRECTORY "${first_includes}")
+file(CREATE_LINK "${FMT_INCLUDE_DIR}/fmt" "${first_includes}/fmt" SYMBOLIC)
+
+add_library(millrace_common INTERFACE)
+target_include_directories(millrace_common INTERFACE "${PROJECT_SOURCE_DIR}")
+target_include_directories(millrace_common SYSTEM INTERFACE "${first_includes}")
+target_compile_definitions(millrace_common INTERFACE MILLRACE_VERSION="${PROJECT_VERSION}")
+target_link_libraries(millrace_common INTERFACE fmt::fmt Threads::Threads)
 
 set(MILLRACE_HAVE_TORCH OFF)
-if(MILLRACE_TORCH STREQUAL "AUTO")
-  find_package(Torch QUIET)
-elseif(MILLRACE_TORCH)
-  find_package(Torch REQUIRED)
+if(NOT MILLRACE_TORCH)
+  return()
 endif()
-if(MILLRACE_TORCH AND Torch_FOUND)
-  set(MILLRACE_HAVE_TORCH ON)
-  add_library(millrace_torch INTERFACE)
-  target_include_directories(millrace_torch SYSTEM INTERFACE ${TORCH_INCLUDE_DIRS})
-  # Without -fopenmp in the including source, at::parallel_for compiles to a serial loop, silently.
-  find_package(OpenMP REQUIRED COMPONENTS CXX)
-  target_link_libraries(millrace_torch INTERFACE ${TORCH_LIBRARIES} OpenMP::OpenMP_CXX)
-  # What the dataset image-folder reads.
-  find_package(PNG REQUIRED)
-  find_package(JPEG REQUIRED)
-  # Engines of comm that need more than libtorch; their folders are built when it is there.
-  find_path(GLOO_INCLUDE_DIR gloo/context.h)
-  find_library(GLOO_LIBRARY gloo)
-  if(EXISTS "${PROJECT_SOURCE_DIR}/millrace/comm/mpi")
-    find_package(MPI QUIET COMPONENTS CXX)
-  endif()
-  if(TARGET torch_cuda)  # a libtorch with CUDA
-    find_package(CUDAToolkit QUIET)
-    find_path(NCCL_INCLUDE_DIR nccl.h HINTS ${CUDAToolkit_INCLUDE_DIRS})
-  endif()
-  mark_as_advanced(GLOO_INCLUDE_DIR GLOO_LIBRARY NCCL_INCLUDE_DIR)
+
+if(NOT Python_EXECUTABLE AND EXISTS "${PROJECT_SOURCE_DIR}/.venv/bin/python" AND NOT DEFINED ENV{VIRTUAL_ENV})
+  set(Python_EXECUTABLE "${PROJECT_SOURCE_DIR}/.venv/bin/python")
 endif()
-message(STATUS "Millrace: half that needs libtorch: ${MILLRACE_HAVE_TORCH}")
+if(MILLRACE_PYTHON)
+  find_package(Python 3.10 REQUIRED COMPONENTS Interpreter Development.Module)
+else()
+  find_package(Python QUIET COMPONENTS Interpreter)
+endif()
+if(Python_FOUND)
+  execute_process(
+    COMMAND "${Python_EXECUTABLE}" -c
+            "import importlib.util as u; print(u.find_spec('torch').submodule_search_locations[0])"
+    OUTPUT_VARIABLE torch_of_python OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
+endif()
+if(MILLRACE_PYTHON AND torch_of_python)
+  set(MILLRACE_TORCH_ROOT "${torch_of_python}")  # one process cannot load two
+endif()
+include(MillraceTorch)
+millrace_find_torch(${torch_of_python})
+if(NOT MILLRACE_TORCH_DIR OR MILLRACE_TORCH_VERSION VERSION_LESS 2.13)
+  if(MILLRACE_TORCH STREQUAL "AUTO")
+    message(STATUS "Millrace: no libtorch 2.13 or newer; building the planning commands only")
+    return()
+  endif()
+  message(FATAL_ERROR
+    "Millrace needs libtorch 2.13 or newer (found: '${MILLRACE_TORCH_VERSION}'). Install PyTorch "
+    "with `pip install torch`, or add a stand-alone libtorch to CMAKE_PREFIX_PATH. "
+    "-DMILLRACE_TORCH=OFF builds the planning commands only.")
+endif()
+set(MILLRACE_HAVE_TORCH ON)
+message(STATUS "Millrace: libtorch ${MILLRACE_TORCH_VERSION} in ${MILLRACE_TORCH_DIR}")
+
+add_library(millrace_torch INTERFACE)
+target_link_libraries(millrace_torch INTERFACE millrace_common millrace::torch)
+# See comm/c10d/gloo_declarations/README.md.
+target_include_directories(millrace_torch SYSTEM INTERFACE
+  "${PROJECT_SOURCE_DIR}/millrace/comm/c10d/gloo_declarations")
+target_compile_definitions(millrace_torch INTERFACE USE_C10D_GLOO USE_DISTRIBUTED)
+
+find_package(PNG REQUIRED)
+find_package(JPEG REQUIRED)
+set(MPI_CXX_SKIP_MPICXX ON)
+find_package(MPI QUIET COMPONENTS CXX)
+
+if(MILLRACE_CUDA)
+  # PyPI's PyTorch installs CUDA's and NCCL's headers beside itself.
+  file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
+  find_package(CUDAToolkit QUIET)
+  find_path(CUDA_INCLUDE_DIR crt/host_defines.h REQUIRED HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
+  find_path(NCCL_INCLUDE_DIR nccl.h REQUIRED HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
+  add_library(millrace_cuda INTERFACE)
+  target_include_directories(millrace_cuda SYSTEM INTERFACE ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR})
+  target_compile_definitions(millrace_cuda INTERFACE USE_C10D_NCCL)
+  target_link_libraries(millrace_cuda INTERFACE
+    "${MILLRACE_TORCH_DIR}/lib/libtorch_cuda.so" "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
+endif()

@@ -1,0 +1,51 @@
+# What `cmake --install` and the wheel install: bin/, lib/, the public headers and the CMake package.
+# The wheel has the same tree inside the Python package's folder, plus the component `python`.
+
+set(targets millrace millrace_core)
+set(rpath "$ORIGIN/../lib")
+if(MILLRACE_HAVE_TORCH)
+  list(APPEND targets millrace-torch millrace_library)
+  if(TARGET millrace_mpi)
+    list(APPEND targets millrace_mpi)
+  endif()
+  # In site-packages, PyTorch is the next folder; elsewhere it is where the build found it.
+  list(APPEND rpath "$ORIGIN/../../torch/lib" "${MILLRACE_TORCH_DIR}/lib")
+endif()
+set_property(TARGET ${targets} PROPERTY INSTALL_RPATH ${rpath})
+install(TARGETS ${targets} RUNTIME DESTINATION bin COMPONENT runtime LIBRARY DESTINATION lib COMPONENT runtime)
+
+install(FILES README.md ARCHITECTURE.md CONTRIBUTING.md LICENSE DESTINATION share/doc/millrace COMPONENT docs)
+install(DIRECTORY docs examples DESTINATION share/doc/millrace COMPONENT docs)
+if(NOT MILLRACE_HAVE_TORCH)
+  return()
+endif()
+
+# The public headers: these, and every header of Millrace that they include.
+set(pending api/launch.h api/trainer.h cli/torch/program.h model/layers.h model/opaque.h)
+set(headers)
+while(pending)
+  list(POP_FRONT pending header)
+  if(NOT header IN_LIST headers)
+    list(APPEND headers ${header})
+    file(STRINGS "${PROJECT_SOURCE_DIR}/millrace/${header}" includes REGEX "^#include \"millrace/")
+    list(TRANSFORM includes REPLACE "^#include \"millrace/([^\"]+)\".*" "\\1")
+    list(APPEND pending ${includes})
+    cmake_path(GET header PARENT_PATH folder)
+    install(FILES millrace/${header} DESTINATION include/millrace/${folder} COMPONENT runtime)
+  endif()
+endwhile()
+
+include(CMakePackageConfigHelpers)
+set(generated "${PROJECT_BINARY_DIR}/generated")
+configure_file(cmake/millrace-config.cmake.in "${generated}/millrace-config.cmake" @ONLY)
+write_basic_package_version_file("${generated}/millrace-config-version.cmake" COMPATIBILITY AnyNewerVersion)
+install(FILES "${generated}/millrace-config.cmake" "${generated}/millrace-config-version.cmake"
+              cmake/MillraceTorch.cmake
+        DESTINATION lib/cmake/millrace COMPONENT runtime)
+
+if(MILLRACE_PYTHON)
+  set_property(TARGET _native PROPERTY INSTALL_RPATH "$ORIGIN/lib" "$ORIGIN/../torch/lib")
+  install(TARGETS _native LIBRARY DESTINATION . COMPONENT python EXCLUDE_FROM_ALL)
+  configure_file(python/_build.py.in "${generated}/_build.py" @ONLY)
+  install(FILES "${generated}/_build.py" DESTINATION . COMPONENT python EXCLUDE_FROM_ALL)
+endif()
