@@ -13,7 +13,7 @@ Error decoded(const std::string& text) {
   Reader reader(document);
   const int64_t code = reader.integer("code");
   if (code < 0 || code > static_cast<int64_t>(ErrorCode::kInternal)) {
-    throw Error(ErrorCode::kInternal, "an error code that is none");
+    throw Error(ErrorCode::kInternal, "unknown error code");
   }
   Error error(static_cast<ErrorCode>(code), reader.text("message"));
   if (reader.has("file")) {

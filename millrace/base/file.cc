@@ -87,9 +87,8 @@ std::string read_file(const std::string& path, uint64_t max_bytes) {
         .in_file(path);
   }
   const auto refuse_size = [&]() {
-    throw Error(ErrorCode::kBadFile,
-                fmt::format("the file is larger than the {} that are read here",
-                            format_bytes(static_cast<double>(max_bytes))))
+    throw Error(ErrorCode::kBadFile, fmt::format("the file exceeds the size limit of {}",
+                                                 format_bytes(static_cast<double>(max_bytes))))
         .in_file(path);
   };
   struct stat status = {};
@@ -163,8 +162,8 @@ void throw_write_error(const std::string& path, int error_number) {
   const char* hint = "; check the path and its permissions";
   if (error_number == EFBIG) {
     hint =
-        "; the file passes the size limit of this process or file system: raise it (ulimit -f) or "
-        "choose another place";
+        "; the file exceeds the size limit of this process or file system: raise it (ulimit -f) or "
+        "choose another location";
   } else if (no_space) {
     hint = "; free some space or choose another place";
   }

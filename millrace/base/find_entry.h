@@ -26,7 +26,7 @@ const Entry& find_entry(const std::vector<Entry>& entries, const std::string& na
   }
   std::string hint = did_you_mean(name, names);
   if (hint.empty()) {
-    hint = fmt::format("; there are: {}", join(names, ", "));
+    hint = fmt::format("; available: {}", join(names, ", "));
   }
   throw Error(ErrorCode::kInvalidArgument,
               fmt::format("expected the name of {}, found {}{}", what, in_quotes(name), hint));

@@ -154,7 +154,7 @@ class Converter {
         break;
       default:
         throw internal::bad_file(file_, line,
-                                 "dates and times have no use here; put text between quotes");
+                                 "dates and times are not supported; put the value in quotes");
     }
     value.line = line;
     return value;

@@ -115,7 +115,7 @@ const Value& Reader::need(std::string_view key) {
     }
     const std::string near = nearest(key, unread);
     throw error(key, near.empty() ? std::string("this key is missing; add it")
-                                  : fmt::format("this key is missing; is {} meant to be it?",
+                                  : fmt::format("this key is missing; is {} a misspelling of it?",
                                                 in_quotes(near)));
   }
   return *value;
@@ -228,7 +228,7 @@ void Reader::finish() const {
   }
   std::string message = "unknown key" + did_you_mean(unknown[0], asked_);
   if (message == "unknown key" && !asked_.empty() && asked_.size() <= kMostKeysListed) {
-    message += "; known here: " + join(asked_, ", ");
+    message += "; valid keys: " + join(asked_, ", ");
   }
   if (unknown.size() > 1) {
     std::vector<std::string> others;
@@ -275,8 +275,9 @@ void expect_artifact(Reader& reader, std::string_view artifact, int version) {
   if (found_version != version) {
     throw reader.error(
         "version",
-        fmt::format("expected version {}, found {}; make the file anew with this program", version,
-                    found_version));
+        fmt::format(
+            "expected version {}, found {}; regenerate the file with this version of Millrace",
+            version, found_version));
   }
 }
 

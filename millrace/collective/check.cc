@@ -59,7 +59,9 @@ class Checker {
     const int64_t size =
         place.space == Space::kData ? program_.elements : program_.members[member].scratch_elements;
     if (place.begin < 0 || place.end > size || place.begin >= place.end) {
-      report(member, op, fmt::format("{} is not a place of a buffer of {}", to_text(place), size));
+      report(
+          member, op,
+          fmt::format("{} is not a valid range in a buffer of {} elements", to_text(place), size));
     }
   }
 
@@ -74,11 +76,10 @@ class Checker {
         return overlap(part, op.place) && !(part == op.place);
       };
       if (op.parts.empty() || std::any_of(op.parts.begin(), op.parts.end(), unequal)) {
-        report(member, index,
-               "the parts of a sum differ in size from its place, or there are none");
+        report(member, index, "a sum has no operands, or they differ in size from its destination");
       }
       if (std::any_of(op.parts.begin(), op.parts.end(), shifted)) {
-        report(member, index, fmt::format("{} overlaps a part", to_text(op.place)));
+        report(member, index, fmt::format("{} overlaps an operand", to_text(op.place)));
       }
       return;
     }
@@ -140,17 +141,17 @@ class Checker {
         if (send.place.size() != receive.place.size() || send.step != receive.step ||
             send.final != receive.final || !same_blocks) {
           report(to, channel.receives[k],
-                 fmt::format("message {} from member {} is of {} elements in step {}, here {} in "
-                             "step {}, or differs in blocks or `final`",
+                 fmt::format("message {} from group rank {} has {} elements in step {}, but the "
+                             "receive has {} in step {}, or they differ in blocks or `final`",
                              k, from, send.place.size(), send.step, receive.place.size(),
                              receive.step));
         }
       }
       if (channel.sends.size() > both) {
-        report(from, channel.sends[both], fmt::format("member {} never receives this", to));
+        report(from, channel.sends[both], fmt::format("group rank {} never receives this", to));
       }
       if (channel.receives.size() > both) {
-        report(to, channel.receives[both], fmt::format("member {} never sends this", from));
+        report(to, channel.receives[both], fmt::format("group rank {} never sends this", from));
       }
     }
   }
@@ -174,8 +175,9 @@ class Checker {
       if (overlap(op_at(member, sent.op).place, op.place) &&
           progress.known[sent.to] <= sent.receive) {
         report(member, index,
-               fmt::format("writes {} while member {} may not have what operation {} sent",
-                           to_text(op.place), sent.to, sent.op));
+               fmt::format(
+                   "writes {} while group rank {} may not have received what operation {} sent",
+                   to_text(op.place), sent.to, sent.op));
       }
     }
   }
@@ -221,7 +223,7 @@ class Checker {
     // waits.
     for (int m = 0; m < count; ++m) {
       MILLRACE_CHECK(members[m].next == static_cast<int>(program_.members[m].ops.size()),
-                     fmt::format("member {} of {} waits forever", m, program_.algorithm));
+                     fmt::format("group rank {} of {} waits forever", m, program_.algorithm));
     }
   }
 

@@ -16,8 +16,9 @@ const std::vector<CollectiveEntry>& collectives() {
   {name, text, steps, sends, &builtin_collectives::symbol},
 #include "millrace/collective/builtin.def"
 #undef COLLECTIVE
-      {"native", "the engine's own; ranks of one process first reduce among themselves",
-       "the engine's", "the engine's", nullptr},
+      {"native",
+       "the communication backend's own all-reduce; ranks in one process first reduce locally",
+       "depends on the backend", "depends on the backend", nullptr},
   };
   return entries;
 }
@@ -28,17 +29,17 @@ const CollectiveEntry& find_collective(const std::string& name) {
 
 std::string refusal(const CollectiveEntry& entry, const CollectiveConfig& config) {
   if (entry.builtin == nullptr) {
-    return "it is the engine's own and has no program";
+    return "the communication backend implements it, so it has no send/receive program";
   }
   if (config.num_members < 1) {
-    return fmt::format("expected at least 1 member, found {}", config.num_members);
+    return fmt::format("expected a group of at least 1 rank, found {}", config.num_members);
   }
   if (config.elements < 0) {
     return fmt::format("expected at least 0 elements, found {}", config.elements);
   }
   const std::size_t num_hosts = config.host_of_member.size();
   if (num_hosts != 0 && num_hosts != static_cast<std::size_t>(config.num_members)) {
-    return fmt::format("expected the hosts of {} members, found {}", config.num_members, num_hosts);
+    return fmt::format("expected the hosts of {} ranks, found {}", config.num_members, num_hosts);
   }
   return entry.builtin->offers == nullptr ? "" : entry.builtin->offers(config);
 }

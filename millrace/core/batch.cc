@@ -101,11 +101,10 @@ void check_batch(int64_t batch, std::optional<int64_t> microbatch_size, int64_t 
     if (ways.empty()) {
       ways.emplace_back("smaller numbers");
     }
-    refuse(
-        fmt::format("a batch of {} cannot be cut into microbatches x replicas = {} x {} = {} parts "
-                    "of a sample or more",
-                    batch, microbatches, replicas, parts),
-        std::move(ways));
+    refuse(fmt::format("a batch of {} is too small for microbatches x replicas = {} x {} = {} "
+                       "microbatches of at least one sample",
+                       batch, microbatches, replicas, parts),
+           std::move(ways));
   }
 }
 

@@ -61,7 +61,7 @@ CheckpointManifest manifest_from(const Document& document) {
     manifest.tensors.push_back(tensor_from(item));
     const std::string& name = manifest.tensors.back().name;
     if (!seen.insert(name).second) {
-      throw item.error("name", fmt::format("tensor {} stands there twice", in_quotes(name)));
+      throw item.error("name", fmt::format("tensor {} is listed twice", in_quotes(name)));
     }
   }
   reader.finish();
@@ -71,7 +71,7 @@ CheckpointManifest manifest_from(const Document& document) {
 Value to_value(const CheckpointManifest& manifest) {
   // Files hold signed integers; run.toml gives no seed beyond them.
   MILLRACE_CHECK(manifest.seed <= static_cast<uint64_t>(std::numeric_limits<int64_t>::max()),
-                 "a seed above 2^63-1 has no form in a file");
+                 "a seed above 2^63-1 cannot be written to a file");
   Value root = Value::map();
   root.set("artifact", Value::of("checkpoint"));
   root.set("version", Value::of(1));

@@ -266,9 +266,10 @@ std::vector<LinkOverride> links_from(Reader& reader, const char* key, int num_de
   for (Reader& item : reader.objects(key)) {
     const LinkOverride link = link_from(item, num_devices);
     if (!seen.insert(std::minmax(link.from, link.to)).second) {
-      throw item.error("", fmt::format("the link between {} and {} stands there twice; one entry "
-                                       "holds for both directions",
-                                       link.from, link.to));
+      throw item.error(
+          "", fmt::format(
+                  "the link between {} and {} is listed twice; one entry covers both directions",
+                  link.from, link.to));
     }
     links.push_back(link);
   }

@@ -23,8 +23,8 @@ std::optional<double> too_fast(const EmulateConfig& config, const std::vector<do
 
 std::string too_fast_text(const EmulateConfig& config, double speed) {
   return fmt::format(
-      "a model that computes cannot be faster than it is: expected speeds up to time_scale = {}, "
-      "found {}; lower the speed, raise time_scale, or give a profile to wait by",
+      "emulation without a profile cannot speed up real computation: expected speeds up to "
+      "time_scale = {}, found {}; lower the speed, raise time_scale, or set a profile",
       config.time_scale, speed);
 }
 
@@ -34,7 +34,7 @@ EmulateConfig emulate_config_from(Reader& reader, int workers) {
   EmulateConfig config;
   config.profile = reader.text("profile", "");
   if (config.profile.empty() && reader.has("profile")) {
-    throw reader.error("profile", "expected a profile's file, found empty text");
+    throw reader.error("profile", "expected the path of a profile, found empty text");
   }
   config.time_scale = reader.number("time_scale", config.time_scale);
   if (config.time_scale <= 0) {
@@ -47,9 +47,9 @@ EmulateConfig emulate_config_from(Reader& reader, int workers) {
       throw reader.error("shrink", fmt::format("expected 1 or more, found {}", *config.shrink));
     }
     if (config.profile.empty()) {
-      throw reader.error("shrink",
-                         "a model that computes has its own sizes; leave shrink out, or "
-                         "give a profile to wait by");
+      throw reader.error(
+          "shrink",
+          "shrink applies only to emulation from a profile; remove shrink, or set a profile");
     }
   }
   if (const Value* speeds = reader.raw("speeds")) {

@@ -42,11 +42,13 @@ int64_t total_steps(const TrainConfig& config, int64_t steps_per_epoch) {
 
 const std::vector<LrScheduleEntry>& lr_schedules() {
   static const std::vector<LrScheduleEntry> entries = {
-      {"constant", "lr all the time", "", constant},
-      {"step", "lr x lr_decay^k: k epochs of lr_milestones are past, or k times lr_step_epochs",
+      {"constant", "constant lr", "", constant},
+      {"step",
+       "lr x lr_decay^k, where k counts the lr_milestones passed or the intervals of "
+       "lr_step_epochs completed",
        "lr_step_epochs lr_milestones lr_decay=0.1", step},
-      {"cosine", "from lr to lr_end along half a cosine over the run", "lr_end=0", cosine},
-      {"polynomial", "lr_end + (lr - lr_end) (1 - share of the run)^lr_power",
+      {"cosine", "cosine annealing from lr to lr_end over the run", "lr_end=0", cosine},
+      {"polynomial", "lr_end + (lr - lr_end) (1 - fraction of the run completed)^lr_power",
        "lr_power=1 lr_end=0", polynomial},
   };
   return entries;
@@ -61,7 +63,7 @@ const LrScheduleEntry& find_lr_schedule(const std::string& name) {
     names.emplace_back(entry.name);
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("unknown learning rate schedule {}{}; there are {}", in_quotes(name),
+              fmt::format("unknown learning rate schedule {}{}; available: {}", in_quotes(name),
                           did_you_mean(name, names), join(names, ", ")))
       .at_key("train.lr_schedule");
 }

@@ -54,7 +54,7 @@ void settle_optimizer(TrainConfig& config, const std::vector<OptimizerText>& off
       names.push_back(text.name);
     }
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("unknown optimizer {}{}; there are {}", in_quotes(config.optimizer),
+                fmt::format("unknown optimizer {}{}; available: {}", in_quotes(config.optimizer),
                             did_you_mean(config.optimizer, names), join(names, ", ")))
         .at_key("train.optimizer");
   }

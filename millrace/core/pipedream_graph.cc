@@ -64,7 +64,7 @@ class GraphReader {
       }
     }
     if (nodes_.empty()) {
-      throw error(0, "expected PipeDream's layer graph, one node a line, found no node");
+      throw error(0, "expected PipeDream's layer graph, one node per line, found no node");
     }
     for (const Edge& edge : edges_) {
       expect_node(edge.from, edge.line);
@@ -107,8 +107,8 @@ class GraphReader {
       throw error(line_, fmt::format("node {} cannot feed itself", in_quotes(edge.to)));
     }
     if (!seen_edges_.emplace(edge.from, edge.to).second) {
-      throw error(line_, fmt::format("the edge from {} to {} stands there twice",
-                                     in_quotes(edge.from), in_quotes(edge.to)));
+      throw error(line_, fmt::format("the edge from {} to {} is listed twice", in_quotes(edge.from),
+                                     in_quotes(edge.to)));
     }
     edges_.push_back(std::move(edge));
   }
@@ -130,8 +130,8 @@ class GraphReader {
     read_numbers(node, line.substr(last + kSeparator.size()));
     const auto [earlier, is_new] = lines_.emplace(node.id, line_);
     if (!is_new) {
-      throw error(line_, fmt::format("node {} stands there twice: also in line {}",
-                                     in_quotes(node.id), earlier->second));
+      throw error(line_, fmt::format("node {} is listed twice: also in line {}", in_quotes(node.id),
+                                     earlier->second));
     }
     nodes_.push_back(std::move(node));
   }
@@ -151,7 +151,7 @@ class GraphReader {
       }
       const auto index = static_cast<std::size_t>(known - kNumbers.begin());
       if (std::exchange(found[index], true)) {
-        throw error(line_, fmt::format("node {}: {} stands there twice", in_quotes(node.id), name));
+        throw error(line_, fmt::format("node {}: {} is listed twice", in_quotes(node.id), name));
       }
       node.numbers[index] = sum_of(node, name, trim(part.substr(equals + 1)));
     }
@@ -172,10 +172,9 @@ class GraphReader {
       const char* const end = digits.data() + digits.size();
       const auto [stop, failure] = std::from_chars(digits.data(), end, value);
       if (failure != std::errc() || stop != end || !std::isfinite(value) || value < 0) {
-        throw error(line_,
-                    fmt::format("node {}: {}: expected a number of 0 or more{}, found {}",
-                                in_quotes(node.id), name, list ? " in each place of the list" : "",
-                                in_quotes(digits)));
+        throw error(line_, fmt::format("node {}: {}: expected a number of 0 or more{}, found {}",
+                                       in_quotes(node.id), name,
+                                       list ? " for each list element" : "", in_quotes(digits)));
       }
       sum += value;
     }
@@ -268,13 +267,12 @@ Profile profile_from_pipedream_graph(std::string_view text, const std::string& f
     profile.edges.push_back({names.at(edge.from), names.at(edge.to)});
   }
   if (profile.layers.empty()) {
-    throw reader.error(0, "expected at least one layer, found only parts that nothing consumes");
+    throw reader.error(0, "expected at least one layer, found only nodes whose output is unused");
   }
   if (profile.layers.size() > 1 && profile.edges.empty()) {
-    throw reader.error(0,
-                       fmt::format("expected edges among the {} nodes, a TAB and `<from> -- <to>` "
-                                   "a line, found none",
-                                   profile.layers.size()));
+    throw reader.error(0, fmt::format("expected edges among the {} nodes, one per line as a TAB "
+                                      "and `<from> -- <to>`, found none",
+                                      profile.layers.size()));
   }
   if (const std::optional<std::string> cycle = sort_layers(profile)) {
     throw reader.error(0, "the layers must form no cycle, found " + *cycle);

@@ -46,7 +46,7 @@ PlanStage stage_from(Reader& reader, int index, Places& places) {
     const auto [earlier, is_new] = places.stage_of_layer.emplace(layer, index);
     if (!is_new) {
       throw reader
-          .error("layers", fmt::format("layer {} stands twice: in stage {} and in stage {}",
+          .error("layers", fmt::format("layer {} is listed twice: in stage {} and in stage {}",
                                        in_quotes(layer), earlier->second, index))
           .at_stage(index);
     }
@@ -63,7 +63,7 @@ PlanStage stage_from(Reader& reader, int index, Places& places) {
     }
     places.stage_of_rank.emplace(rank, index);
     if (std::find(stage.ranks.begin(), stage.ranks.end(), rank) != stage.ranks.end()) {
-      throw reader.error("ranks", fmt::format("rank {} stands twice in stage {}", rank, index))
+      throw reader.error("ranks", fmt::format("rank {} is listed twice in stage {}", rank, index))
           .at_stage(index);
     }
     stage.ranks.push_back(static_cast<int>(rank));
@@ -82,12 +82,12 @@ void check_idle_ranks(Reader& reader, const Plan& plan, const Places& places) {
                                                      plan.workers - 1, rank));
       }
       if (!idle.insert(rank).second) {
-        throw reader.error("idle_ranks", fmt::format("rank {} stands twice", rank));
+        throw reader.error("idle_ranks", fmt::format("rank {} is listed twice", rank));
       }
       if (const auto used = places.stage_of_rank.find(rank); used != places.stage_of_rank.end()) {
         throw reader.error("idle_ranks",
-                           fmt::format("rank {} runs stage {}, so it is not idle; take it out here "
-                                       "or there",
+                           fmt::format("rank {} runs stage {}, so it is not idle; remove it from "
+                                       "`idle_ranks` or from the stage",
                                        rank, used->second));
       }
     }
@@ -319,8 +319,8 @@ Shard parse_shard(const std::string& text) {
     }
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("expected `none`, `zero-1` (replicas divide the optimizer's state), "
-                          "`zero-2` (and gradients) or `zero-3` (and weights), found {}",
+              fmt::format("expected `none`, `zero-1` (shard the optimizer state), `zero-2` (also "
+                          "gradients) or `zero-3` (also weights), found {}",
                           in_quotes(text)));
 }
 
@@ -509,7 +509,7 @@ std::string describe(const Plan& plan) {
     parts.push_back(layers + " -> " + describe_ranks(stage.ranks));
   }
   return join(parts, " | ") +
-         (plan.split_parts > 1 ? fmt::format(", layers in {} parts", plan.split_parts) : "");
+         (plan.split_parts > 1 ? fmt::format(", tensor-parallel degree {}", plan.split_parts) : "");
 }
 
 }  // namespace millrace

@@ -90,7 +90,7 @@ LayerProfile layer_from(Reader& reader) {
                                      in_quotes(field), did_you_mean(field, fields)));
     }
     if (!seen.insert(field).second) {
-      throw reader.error("estimated", fmt::format("{} stands there twice", in_quotes(field)));
+      throw reader.error("estimated", fmt::format("{} is listed twice", in_quotes(field)));
     }
   }
   reader.finish();
@@ -150,7 +150,7 @@ void read_edges(Profile& profile, Reader& reader, const Indices& indices) {
       throw item.error("to", fmt::format("layer {} cannot feed itself", in_quotes(edge.to)));
     }
     if (!seen.emplace(edge.from, edge.to).second) {
-      throw item.error("", fmt::format("the edge from {} to {} stands there twice",
+      throw item.error("", fmt::format("the edge from {} to {} is listed twice",
                                        in_quotes(edge.from), in_quotes(edge.to)));
     }
     profile.edges.push_back(std::move(edge));
@@ -249,7 +249,7 @@ Profile profile_from(const Document& document) {
     LayerProfile layer = layer_from(item);
     const auto [earlier, is_new] = indices.emplace(layer.name, profile.layers.size());
     if (!is_new) {
-      throw item.error("name", fmt::format("layer {} stands there twice: also layers[{}]",
+      throw item.error("name", fmt::format("layer {} is listed twice: also layers[{}]",
                                            in_quotes(layer.name), earlier->second));
     }
     profile.layers.push_back(std::move(layer));

@@ -71,11 +71,11 @@ int64_t epilogue_offset(const Schedule& schedule) {
     }
     const int64_t difference = same->second.least - span.least;
     if (offset && *offset != difference) {
-      throw cannot_unroll(
-          schedule, fmt::format("the epilogue of rank {} does not go on where the period stops: "
-                                "{}{} is off by {} microbatches, others by {}",
-                                work.first, work.second.second, to_string(work.second.first),
-                                difference, *offset));
+      throw cannot_unroll(schedule,
+                          fmt::format("the epilogue of rank {} does not continue where the period "
+                                      "ends: {}{} is off by {} microbatches, others by {}",
+                                      work.first, work.second.second, to_string(work.second.first),
+                                      difference, *offset));
     }
     offset = difference;
   }
@@ -172,8 +172,8 @@ ActionLists lists_from(Reader& reader, const char* key, const Schedule& schedule
     }
     for (const Action& action : lists.back()) {
       if (action.stage >= schedule.num_stages) {
-        refuse(fmt::format("action {} is of stage {}, but there are {} stages", to_string(action),
-                           action.stage, schedule.num_stages));
+        refuse(fmt::format("action {} belongs to stage {}, but there are {} stages",
+                           to_string(action), action.stage, schedule.num_stages));
       }
     }
   }
@@ -235,7 +235,7 @@ ActionLists unroll(const Schedule& schedule, int64_t num_steps) {
   ActionLists lists(static_cast<std::size_t>(schedule.num_ranks));
   for (const ActionLists* part : {&schedule.prologue, &schedule.period, &schedule.epilogue}) {
     if (part->size() > lists.size()) {
-      throw cannot_unroll(schedule, fmt::format("it has {} ranks but lists for {}",
+      throw cannot_unroll(schedule, fmt::format("it has {} ranks but action lists for {}",
                                                 schedule.num_ranks, part->size()));
     }
   }

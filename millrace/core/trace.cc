@@ -133,7 +133,7 @@ Trace trace_from(const Document& document) {
   for (Reader& item : reader.objects("ranks")) {
     trace.ranks.push_back(rank_from(item));
     if (!seen.insert(trace.ranks.back().rank).second) {
-      throw item.error("rank", fmt::format("rank {} stands there twice", trace.ranks.back().rank));
+      throw item.error("rank", fmt::format("rank {} is listed twice", trace.ranks.back().rank));
     }
   }
   reader.finish();

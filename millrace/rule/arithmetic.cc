@@ -12,7 +12,7 @@ namespace {
 template <class From, class Body>
 void visit_pair(Port& port, Vector& to, From& from, const Body& body) {
   MILLRACE_CHECK(to.size == from.size && to.is_double == from.is_double,
-                 "vectors of unlike size or dtype");
+                 "the vectors differ in size or dtype");
   port.charge(to.size);
   visit(to, [&](auto values) {
     using T = typename decltype(values)::element_type;
@@ -80,7 +80,7 @@ void add_scaled(Port& port, Vector& to, double factor, const Vector& from) {
 void sum(Port& port, Vector& to, const Vector& a, const Vector& b) {
   MILLRACE_CHECK(to.size == a.size && a.size == b.size && to.is_double == a.is_double &&
                      a.is_double == b.is_double,
-                 "vectors of unlike size or dtype");
+                 "the vectors differ in size or dtype");
   port.charge(to.size);
   visit(to, [&](auto values) {
     using T = typename decltype(values)::element_type;

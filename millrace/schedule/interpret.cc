@@ -119,13 +119,13 @@ int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
   }
   if (lowered.microbatches_per_step < 1) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {}: expected at least one microbatch a step, found {}",
+                fmt::format("schedule {}: expected at least one microbatch per step, found {}",
                             lowered.name, lowered.microbatches_per_step));
   }
   if (!lowered.flush && num_steps > lowered.num_steps) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("schedule {}: asked for {} steps of a segment that was lowered for {}; "
-                            "lower as many steps as are to run",
+                            "lower it for the number of steps to run",
                             lowered.name, num_steps, lowered.num_steps));
   }
   if (lowered.ranks[static_cast<std::size_t>(rank)].empty()) {

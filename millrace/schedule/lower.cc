@@ -58,10 +58,10 @@ void check_stages(const Plan& plan) {
 // rank, and must get the same for every stage that it holds.
 std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
   if (plan.num_stages() != schedule.num_stages) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("the plan has {} stages and schedule {} was made for {}; make it for as many",
-                    plan.num_stages(), schedule.name, schedule.num_stages));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("the plan has {} stages and schedule {} was made for {}; build the "
+                            "schedule for the plan's number of stages",
+                            plan.num_stages(), schedule.name, schedule.num_stages));
   }
   const int num_positions = std::max(schedule.num_ranks, 0);
   if (schedule.period.size() != static_cast<std::size_t>(num_positions) ||
@@ -88,20 +88,20 @@ std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
       const int position = positions[k];
       if (position < 0 || position >= num_positions) {
         throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("schedule {}: stage {} stands on position {}; expected 0..{}",
+                    fmt::format("schedule {}: stage {} is on position {}; expected 0..{}",
                                 schedule.name, stage, position, num_positions - 1));
       }
       int& rank = rank_of[static_cast<std::size_t>(position)];
       const auto [taken, is_new] = position_of.try_emplace(ranks[k], position);
       if ((rank != -1 && rank != ranks[k]) || taken->second != position) {
-        throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("schedule {} puts the stages of position {} on one rank, and the "
-                                "plan gives stage {} rank {}, where it gave {}; place the stages "
-                                "as the schedule does",
-                                schedule.name, position, stage, ranks[k],
-                                taken->second != position
-                                    ? fmt::format("that rank to position {}", taken->second)
-                                    : fmt::format("another stage rank {}", rank)));
+        throw Error(
+            ErrorCode::kInvalidArgument,
+            fmt::format(
+                "schedule {} puts the stages of position {} on one rank, but the plan gives stage "
+                "{} rank {} and already gave {}; place the stages as the schedule does",
+                schedule.name, position, stage, ranks[k],
+                taken->second != position ? fmt::format("that rank to position {}", taken->second)
+                                          : fmt::format("another stage rank {}", rank)));
       }
       rank = ranks[k];
     }
@@ -287,11 +287,10 @@ class PositionLowering {
       for (const int other : others) {
         const int peer = runners[static_cast<std::size_t>(other)][static_cast<std::size_t>(m)];
         if (peer < 0) {
-          throw Error(
-              ErrorCode::kInvalidArgument,
-              fmt::format("schedule {}: nobody runs stage {} for microbatch {}, which {} on "
-                          "position {} talks to; validate the schedule first",
-                          schedule_.name, other, m, to_string(action), position));
+          throw Error(ErrorCode::kInvalidArgument,
+                      fmt::format("schedule {}: no rank runs stage {} for microbatch {}, which {} "
+                                  "on position {} communicates with; validate the schedule first",
+                                  schedule_.name, other, m, to_string(action), position));
         }
         if (peer != position) {
           Action message = Action::of(kind, action.stage, m);
@@ -347,9 +346,8 @@ const PolicyEntry& fitting_policy(const Schedule& schedule, const std::vector<in
   const bool together = std::equal(rounds.begin() + 1, rounds.end(), rounds.begin());
   if (policy.updates_together && !together) {
     throw Error(ErrorCode::kUnsupported,
-                fmt::format("schedule {}: weight policy {} needs stages that update together, and "
-                            "here they have unequal replicas; set update = \"step\", or choose "
-                            "stash",
+                fmt::format("schedule {}: weight policy {} needs stages that update together, but "
+                            "their replica counts differ; set update = \"step\", or choose stash",
                             schedule.name, policy.name));
   }
   return policy;

@@ -37,7 +37,7 @@ const ScheduleEntry& find_schedule(const std::string& name) {
     names.push_back(entry.name);
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("unknown schedule `{}`{}; there are {}", name, did_you_mean(name, names),
+              fmt::format("unknown schedule `{}`{}; available: {}", name, did_you_mean(name, names),
                           join(names, ", ")));
 }
 
@@ -77,8 +77,8 @@ ScheduleConfig schedule_config(const Plan& plan) {
   if (builtin.deals) {
     if (places != config.num_ranks) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("schedule {} runs one stage a rank; the plan has {} stages in {} "
-                              "places on {} ranks; give every stage ranks of its own",
+                  fmt::format("schedule {} runs one stage per rank; the plan has {} stages with {} "
+                              "stage replicas on {} ranks; give every stage its own ranks",
                               plan.schedule, plan.num_stages(), places, config.num_ranks));
     }
     return config;
@@ -105,14 +105,15 @@ ScheduleConfig schedule_config(const Plan& plan) {
   config.copies = config.num_ranks == 0 ? 0 : used / config.num_ranks;
   if (!equal || config.chunks * config.num_ranks != plan.num_stages() ||
       config.copies * config.num_ranks != used) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {} runs in equal copies of a pipeline whose ranks each hold "
-                            "the same number of stages{}; the plan has {} stages in {} places on "
-                            "{} ranks; give every stage as many ranks and every rank as many "
-                            "stages",
-                            plan.schedule,
-                            builtin.directions > 1 ? ", every stage on two ranks of each copy" : "",
-                            plan.num_stages(), places, used));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format(
+            "schedule {} requires identical pipeline replicas whose ranks each hold the same "
+            "number of stages{}; the plan has {} stages with {} stage replicas on {} ranks; use "
+            "the same number of ranks per stage and of stages per rank throughout",
+            plan.schedule,
+            builtin.directions > 1 ? ", every stage on two ranks of each pipeline replica" : "",
+            plan.num_stages(), places, used));
   }
   return config;
 }
@@ -121,7 +122,7 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
   const ScheduleBuiltin& builtin = *find_schedule(parallel.schedule).builtin;
   const auto refuse = [&](const char* key, const std::string& text) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {} runs in equal copies of one pipeline: {}",
+                fmt::format("schedule {} requires identical pipeline replicas: {}",
                             parallel.schedule, text))
         .at_key(std::string("parallel.") + key);
   };
@@ -144,14 +145,14 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
              fmt::format("it is written for {} stages, found {}", builtin.stages, stages));
     }
     if (config.num_ranks * config.copies > parallel.workers) {
-      refuse("workers", fmt::format("{} copies of {} ranks do not fit on {} workers", config.copies,
-                                    config.num_ranks, parallel.workers));
+      refuse("workers", fmt::format("{} replicas of {} ranks do not fit on {} workers",
+                                    config.copies, config.num_ranks, parallel.workers));
     }
     return config;
   }
   if (stages % config.chunks != 0) {
-    refuse("stages", fmt::format("{} stages are not {} a rank; leave stages out, or set another "
-                                 "number of chunks",
+    refuse("stages", fmt::format("{} stages cannot be divided into {} per rank; leave stages out, "
+                                 "or set another number of chunks",
                                  stages, config.chunks));
   }
   if (!replicas.empty()) {
@@ -164,7 +165,7 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
   config.num_ranks = stages > 0 ? stages / config.chunks : parallel.workers / config.copies;
   if (config.num_ranks < 1 || config.num_ranks * config.copies > parallel.workers) {
     refuse(replicas.empty() ? "stages" : "replicas",
-           fmt::format("{} copies of {} ranks do not fit on {} workers", config.copies,
+           fmt::format("{} replicas of {} ranks do not fit on {} workers", config.copies,
                        std::max(config.num_ranks, 1), parallel.workers));
   }
   return config;
@@ -182,10 +183,10 @@ ScheduleConfig checked_config(const ScheduleEntry& entry, const ScheduleConfig& 
       config.chunks < 0) {
     throw Error(
         ErrorCode::kInvalidArgument,
-        fmt::format("schedule {}: expected at least one rank, microbatch, chunk and copy, found {} "
-                    "ranks, {} microbatches, {} chunks and {} copies; set each to 1 or more",
-                    entry.name, config.num_ranks, config.num_microbatches, config.chunks,
-                    config.copies));
+        fmt::format(
+            "schedule {}: expected at least one rank, microbatch, chunk and pipeline replica, "
+            "found {} ranks, {} microbatches, {} chunks and {} replicas; set each to 1 or more",
+            entry.name, config.num_ranks, config.num_microbatches, config.chunks, config.copies));
   }
   const bool replicas_fit =
       config.replicas.empty() ||
@@ -200,19 +201,18 @@ ScheduleConfig checked_config(const ScheduleEntry& entry, const ScheduleConfig& 
   }
   if (!config.replicas.empty() && !entry.builtin->deals) {
     throw Error(ErrorCode::kUnsupported,
-                fmt::format("schedule {} runs in equal copies only; give every stage as many "
-                            "replicas",
+                fmt::format("schedule {} requires identical pipeline replicas; give every stage "
+                            "the same number of replicas",
                             entry.name));
   }
   ScheduleConfig shape = config;
   shape.chunks = config.chunks == 0 ? entry.builtin->chunks : config.chunks;
   shape.copies = 1;
   if (shape.chunks != 1 && entry.builtin->deals) {
-    throw Error(
-        ErrorCode::kUnsupported,
-        fmt::format("schedule {} holds one stage a rank, found chunks = {}; set chunks = 1, "
-                    "or take 1f1b-interleaved or breadth-first",
-                    entry.name, shape.chunks));
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("schedule {} holds one stage per rank, found chunks = {}; set chunks = "
+                            "1, or use 1f1b-interleaved or breadth-first",
+                            entry.name, shape.chunks));
   }
   if (const std::optional<std::string> reason = entry.builtin->offers(shape)) {
     throw Error(ErrorCode::kUnsupported, fmt::format("schedule {}: {}", entry.name, *reason));
@@ -238,10 +238,9 @@ Schedule make_schedule(const std::string& name, const ScheduleConfig& config,
   const std::vector<std::string> fitting = entry.builtin->policies();
   const std::string chosen = policy.empty() ? fitting.front() : find_policy(policy).name;
   if (std::find(fitting.begin(), fitting.end(), chosen) == fitting.end()) {
-    throw Error(
-        ErrorCode::kUnsupported,
-        fmt::format("schedule {} does not take weight policy `{}`; choose one that fits: {}", name,
-                    chosen, join(fitting, ", ")));
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("schedule {} does not support weight policy `{}`; choose one of: {}",
+                            name, chosen, join(fitting, ", ")));
   }
   Schedule schedule = entry.builtin->make(shape);
   if (config.copies > 1) {

@@ -13,8 +13,8 @@ Action moved(Action action, const Schedule& schedule, int copies, int k) {
   const int64_t step = action.first / size;
   if (action.first < 0 || action.last / size != step) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {}: {} cannot be copied, as its microbatches lie in several "
-                            "steps of {}",
+                fmt::format("schedule {}: {} cannot be replicated, because its microbatches span "
+                            "several steps of {}",
                             schedule.name, to_string(action), size));
   }
   const int64_t offset = (step * (copies - 1) + k) * size;
@@ -27,9 +27,9 @@ Action moved(Action action, const Schedule& schedule, int copies, int k) {
 
 Schedule replicate(const Schedule& schedule, int copies) {
   if (copies < 1) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("schedule {}: expected at least one copy, found {}", schedule.name, copies));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("schedule {}: expected at least one pipeline replica, found {}",
+                            schedule.name, copies));
   }
   Schedule result = schedule;
   result.num_ranks *= copies;

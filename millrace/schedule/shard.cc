@@ -169,9 +169,9 @@ void shard_lists(LoweredSchedule& lowered, Shard shard) {
       if (count(rank) != count(ranks.front())) {
         throw Error(
             ErrorCode::kUnsupported,
-            fmt::format("shard = \"{}\": under schedule {} ranks {} and {} come to their stage {} "
-                        "unequal numbers of times ({} and {} meetings a step), and replicas must "
-                        "meet each time; set shard = \"zero-1\", or choose 1f1b or breadth-first",
+            fmt::format("shard = \"{}\": under schedule {} ranks {} and {} run different numbers "
+                        "of collectives for stage {} ({} and {} per step), but replicas must run "
+                        "the same number; set shard = \"zero-1\", or choose 1f1b or breadth-first",
                         to_string(shard), lowered.name, ranks.front(), rank, stage,
                         count(ranks.front()), count(rank)))
             .at_key("parallel.shard");

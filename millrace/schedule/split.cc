@@ -10,18 +10,17 @@
 namespace millrace {
 
 Plan plan_of_part(const Plan& plan, int part) {
-  MILLRACE_CHECK(part >= 0 && part < plan.split_parts, "no such part");
+  MILLRACE_CHECK(part >= 0 && part < plan.split_parts, "the tensor shard index is out of range");
   Plan own = plan;
   own.split_parts = 1;
   for (std::size_t stage = 0; stage < plan.stages.size(); ++stage) {
     const std::vector<int>& all = plan.stages[stage].ranks;
     const auto parts = static_cast<std::size_t>(plan.split_parts);
     if (all.size() % parts != 0) {
-      throw Error(
-          ErrorCode::kInvalidArgument,
-          fmt::format("plan: stage {} has {} ranks, which are not replicas of {} parts; give "
-                      "it a multiple of as many",
-                      stage, all.size(), parts));
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("plan: stage {} has {} ranks, which is not a multiple of the "
+                              "tensor-parallel degree {}; change its ranks or split_parts",
+                              stage, all.size(), parts));
     }
     std::vector<int>& ranks = own.stages[stage].ranks;
     ranks.clear();
@@ -33,7 +32,8 @@ Plan plan_of_part(const Plan& plan, int part) {
 }
 
 Plan split_plan(const Plan& plan, int parts) {
-  MILLRACE_CHECK(plan.split_parts == 1 && parts >= 1, "a plan is split once");
+  MILLRACE_CHECK(plan.split_parts == 1 && parts >= 1,
+                 "tensor parallelism can be applied to a plan only once");
   Plan split = plan;
   split.split_parts = parts;
   split.workers = plan.workers * parts;
@@ -68,9 +68,10 @@ std::vector<std::vector<int>> ranks_of_parts(const Plan& plan) {
         if (known != -1 && known != rank) {
           throw Error(
               ErrorCode::kInvalidArgument,
-              fmt::format("plan: part {} of what rank {} holds part 0 of is on ranks {} and "
-                          "{}; put a rank's parts on one rank each",
-                          part, at, known, rank));
+              fmt::format(
+                  "plan: tensor shard {} of the stages on rank {} is placed on both ranks {} and "
+                  "{}; stages that share a rank for shard 0 must share a rank for every shard",
+                  part, at, known, rank));
         }
         known = rank;
       }

@@ -70,11 +70,10 @@ void check_parts(const Schedule& schedule) {
   const auto num_ranks = static_cast<std::size_t>(std::max(schedule.num_ranks, 0));
   if (schedule.num_ranks < 1 || schedule.num_stages < 1 || schedule.num_microbatches < 1 ||
       schedule.period_microbatches < 1) {
-    refuse(schedule,
-           fmt::format("expected at least one rank, stage and microbatch, found {} ranks, {} "
-                       "stages, {} microbatches a step, {} a period",
-                       schedule.num_ranks, schedule.num_stages, schedule.num_microbatches,
-                       schedule.period_microbatches));
+    refuse(schedule, fmt::format("expected at least one rank, stage and microbatch, found {} "
+                                 "ranks, {} stages, {} microbatches per step, {} per period",
+                                 schedule.num_ranks, schedule.num_stages, schedule.num_microbatches,
+                                 schedule.period_microbatches));
   }
   if (schedule.stage_ranks.size() != static_cast<std::size_t>(schedule.num_stages)) {
     refuse(schedule, fmt::format("expected the ranks of {} stages, found those of {}",
@@ -104,8 +103,10 @@ int64_t representative_steps(const Schedule& schedule) {
   }
   constexpr int64_t kMost = 1 << 20;
   if (last >= kMost || schedule.period_microbatches > kMost) {
-    refuse(schedule, fmt::format("expected microbatches below {} in its parts, found {}", kMost,
-                                 std::max(last, schedule.period_microbatches - 1)));
+    refuse(
+        schedule,
+        fmt::format("expected microbatches below {} in its prologue, period and epilogue, found {}",
+                    kMost, std::max(last, schedule.period_microbatches - 1)));
   }
   const int64_t shown = last + 1 + 2 * schedule.period_microbatches;
   return (shown + schedule.num_microbatches - 1) / schedule.num_microbatches;

@@ -67,10 +67,9 @@ bool check_tables(Check& check, const LoweredSchedule& lowered) {
   }
   for (const StageLink& link : lowered.links) {
     if (link.from < 0 || link.from >= link.to || link.to >= lowered.num_stages) {
-      return refuse(
-          fmt::format("stage {} hands tensors to stage {}; expected an earlier stage and a "
-                      "later one of {}",
-                      link.from, link.to, lowered.num_stages));
+      return refuse(fmt::format(
+          "stage {} sends tensors to stage {}; expected an earlier stage and a later one of {}",
+          link.from, link.to, lowered.num_stages));
     }
   }
   return true;
@@ -103,8 +102,8 @@ class Borders {
       const Action& action = check_.at(entry.place);
       if (!entry.used) {
         check_.add(entry.place, is_send(action.kind)
-                                    ? "no action on this rank makes what it sends"
-                                    : "no action on this rank uses what it receives");
+                                    ? "no action on this rank produces what it sends"
+                                    : "no action on this rank consumes what it receives");
       } else if (!partner(entry.place).known()) {
         check_.add(entry.place, fmt::format("rank {} has no {} for it", action.peer,
                                             to_string(partner_kind(action.kind))));
@@ -164,7 +163,7 @@ class Borders {
       return;
     }
     if (action.peer == place.rank) {
-      check_.add(place, "a message to or from its own rank, where what is made stays");
+      check_.add(place, "a message to or from its own rank; local tensors need no message");
       return;
     }
     if (action.peer_stage < 0 || action.peer_stage >= check_.num_stages) {
@@ -173,7 +172,7 @@ class Borders {
       return;
     }
     if (action.first != action.last || action.version != kNone) {
-      check_.add(place, "a message is of one microbatch and has no weight version");
+      check_.add(place, "a message must carry one microbatch and no weight version");
       return;
     }
     if (lowered_.replica_of(action.peer, action.peer_stage) < 0) {
@@ -184,7 +183,7 @@ class Borders {
     const auto [entry, added] = messages_.try_emplace(
         {place.rank, action.kind, action.stage, action.first, action.peer_stage}, Entry{place});
     if (!added) {
-      check_.add(place, fmt::format("already stands as action {}; expected it once",
+      check_.add(place, fmt::format("already appears as action {}; expected it once",
                                     entry->second.place.index));
     }
   }
@@ -196,8 +195,9 @@ class Borders {
                     int64_t m) {
     const bool same_rank = maker.known() && user.known() && maker.rank == user.rank;
     if (same_rank && user.index < maker.index) {
-      check_.add(user, fmt::format("expected it after {}, which is action {} and makes its tensor",
-                                   to_string(check_.at(maker)), maker.index));
+      check_.add(user,
+                 fmt::format("expected it after {}, which is action {} and produces its tensor",
+                             to_string(check_.at(maker)), maker.index));
     }
     if (maker.known()) {
       check_side(maker, send, user, way.to, m, !same_rank && user.known());
@@ -389,7 +389,7 @@ class Updates {
     if (expected.size() != found.size()) {
       const bool more = found.size() > expected.size();
       check_.add(more ? found[expected.size()] : expected[found.size()],
-                 fmt::format("rank {} has no REDUCE to meet it", more ? first : rank));
+                 fmt::format("rank {} has no matching REDUCE", more ? first : rank));
     }
   }
 
@@ -429,8 +429,8 @@ void check_versions(Check& check, const std::string& policy_name) {
       const Action& action = check.lists[rank][i];
       if (action.last != expected[i].last) {
         check.add(place_of(rank, i),
-                  fmt::format("one backward of forwards that read different versions; policy {} "
-                              "needs it cut after microbatch {}",
+                  fmt::format("one backward covers forwards that read different weight versions; "
+                              "policy {} requires splitting it after microbatch {}",
                               policy->name, expected[i].last));
         break;  // what follows is out of step
       }
@@ -443,12 +443,11 @@ void check_versions(Check& check, const std::string& policy_name) {
       if (policy == nullptr && action.version != kNone) {
         check.add(place_of(rank, i), "a weight version in a forward-only program");
       } else if (!is_step && action.version > made) {
-        check.add(place_of(rank, i),
-                  fmt::format("{} version {} when {} is the newest made; expected {}", verb,
-                              action.version, made, expected[i].version));
+        check.add(place_of(rank, i), fmt::format("{} version {} when the newest is {}; expected {}",
+                                                 verb, action.version, made, expected[i].version));
       } else if (action.version != expected[i].version) {
         check.add(place_of(rank, i),
-                  fmt::format("{} version {}; policy {} says {}", verb, action.version,
+                  fmt::format("{} version {}; policy {} requires {}", verb, action.version,
                               policy->name, expected[i].version));
       }
       made += is_step ? 1 : 0;

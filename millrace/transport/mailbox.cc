@@ -44,51 +44,51 @@ std::chrono::steady_clock::time_point deadline_after(double start_s, double time
 void throw_receive_timeout(int to, const HeldMessage& wanted, double waited_s,
                            const std::vector<HeldMessage>& held) {
   constexpr std::size_t kShown = 4;
-  std::string box = "its box is empty";
+  std::string box = "its mailbox is empty";
   if (!held.empty()) {
     std::vector<std::string> parts;
     for (std::size_t i = 0; i < std::min(held.size(), kShown); ++i) {
       parts.push_back(fmt::format("{} from rank {}", to_string(held[i].tag), held[i].from));
     }
-    box = fmt::format("its box holds {}: {}{}", held.size(), join(parts, "; "),
+    box = fmt::format("its mailbox holds {}: {}{}", held.size(), join(parts, "; "),
                       held.size() > kShown ? "; ..." : "");
   }
   throw at_message(
       Error(ErrorCode::kTimeout,
-            fmt::format("rank {} waits for {} from rank {}, nothing for {:.1f} s; {}; see what "
-                        "rank {} was doing, or allow more time if it only is slow",
+            fmt::format("rank {} waits for {} from rank {}, timed out after {:.1f} s; {}; check "
+                        "what rank {} was doing, or raise the timeout if it is only slow",
                         to, to_string(wanted.tag), wanted.from, waited_s, box, wanted.from)),
       to, wanted.tag);
 }
 
 void throw_nothing_came(int to, uint16_t lane, double waited_s) {
-  throw Error(ErrorCode::kTimeout,
-              fmt::format("rank {} waits at lane {} for a message from anybody, nothing for {:.1f} "
-                          "s; see what the other ranks were doing, or allow more time if they only "
-                          "are slow",
-                          to, lane, waited_s))
+  throw Error(
+      ErrorCode::kTimeout,
+      fmt::format(
+          "rank {} waits on channel {} for a message from any rank, timed out after {:.1f} s; "
+          "check what the other ranks were doing, or raise the timeout if they are only slow",
+          to, lane, waited_s))
       .at_rank(to);
 }
 
 void throw_unlike_message(int to, const HeldMessage& message, const Fingerprint& expected,
                           const Fingerprint& found) {
-  throw at_message(
-      Error(ErrorCode::kInvalidArgument,
-            fmt::format("rank {} expected {} as {} from rank {}, found {}; what a stage puts out "
-                        "must be what the next one takes in",
-                        to, to_string(expected), to_string(message.tag), message.from,
-                        to_string(found))),
-      to, message.tag);
+  throw at_message(Error(ErrorCode::kInvalidArgument,
+                         fmt::format("rank {} expected {} as {} from rank {}, found {}; a stage's "
+                                     "output must match the next stage's input in shape and dtype",
+                                     to, to_string(expected), to_string(message.tag), message.from,
+                                     to_string(found))),
+                   to, message.tag);
 }
 
 void throw_box_full(int to, const HeldMessage& message, std::size_t max_held) {
   throw at_message(
-      Error(
-          ErrorCode::kInternal,
-          fmt::format("the box of rank {}{} holds {} messages that nobody took, its limit; rank "
-                      "{} cannot send {} (a schedule whose receives do not answer its sends?)",
-                      to, message.tag.lane == 0 ? "" : fmt::format(", lane {},", message.tag.lane),
-                      max_held, message.from, to_string(message.tag))),
+      Error(ErrorCode::kInternal,
+            fmt::format(
+                "the mailbox of rank {}{} is full with {} unreceived messages; rank {} cannot send "
+                "{} (check that every send in the schedule has a matching receive)",
+                to, message.tag.lane == 0 ? "" : fmt::format(", channel {},", message.tag.lane),
+                max_held, message.from, to_string(message.tag))),
       message.from, message.tag);
 }
 

@@ -43,13 +43,13 @@ std::string describe_unlike(const std::vector<int>& ranks, const Round& round) {
   }
   std::vector<std::string> parts;
   for (std::size_t i = 0; i < ranks.size(); ++i) {
-    parts.push_back(fmt::format("rank {} {} as number {}", ranks[i],
+    parts.push_back(fmt::format("rank {} {} as operation {}", ranks[i],
                                 to_string(round.arrivals[i].fingerprint),
                                 round.arrivals[i].sequence));
   }
   return fmt::format(
-      "expected the same from every rank of a collective operation, found {}; all must call the "
-      "same operations in the same order, with equal shapes and dtypes",
+      "the ranks disagree on a collective operation: {}; all must call the same operations in the "
+      "same order, with equal shapes and dtypes",
       join(parts, "; "));
 }
 
@@ -92,7 +92,7 @@ struct Meeting::State {
 
 Meeting::Meeting(std::vector<int> ranks, double timeout_s, const AbortFlag& abort, double spin_s) {
   internal::check_timeout(timeout_s);
-  MILLRACE_CHECK(!ranks.empty(), "a meeting of nobody");
+  MILLRACE_CHECK(!ranks.empty(), "a barrier needs at least one rank");
   const double spin = spin_s < 0 ? default_spin_s(static_cast<int>(ranks.size())) : spin_s;
   state_ = std::make_unique<State>(std::move(ranks), timeout_s, abort, spin);
 }
@@ -103,7 +103,7 @@ Meeting::~Meeting() = default;
 bool Meeting::State::enter(int member, uint64_t number, const Arrival& arrival, void* item) {
   Round& round = rounds[number % 2];
   const auto index = static_cast<std::size_t>(member);
-  MILLRACE_CHECK(!round.arrivals[index].present, "a member arrived twice");
+  MILLRACE_CHECK(!round.arrivals[index].present, "a rank arrived twice at a barrier");
   round.arrivals[index] = arrival;
   round.items[index] = item;
   if (++num_present < ranks.size()) {
@@ -127,13 +127,12 @@ Error Meeting::State::timeout_of(int member, const Round& round, double spent_s)
     }
   }
   const Arrival& own = round.arrivals[index];
-  Error error(
-      ErrorCode::kTimeout,
-      fmt::format("rank {} waits for {} in collective operation {} ({}) of {}, nothing for {:.1f} "
-                  "s; all must call the same operations in the same order; allow more time if "
-                  "one only is slow",
-                  ranks[index], rank_list(missing), own.sequence, to_string(own.fingerprint),
-                  rank_list(ranks), spent_s));
+  Error error(ErrorCode::kTimeout,
+              fmt::format("rank {} waits for {} in collective operation {} ({}) of {}, timed out "
+                          "after {:.1f} s; all must call the same operations in the same order; "
+                          "raise the timeout if a rank is only slow",
+                          ranks[index], rank_list(missing), own.sequence,
+                          to_string(own.fingerprint), rank_list(ranks), spent_s));
   return error.at_rank(ranks[index]);
 }
 

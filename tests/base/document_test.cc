@@ -153,7 +153,7 @@ TEST(DocumentTest, LargeFilesEndInReasonableTime) {
 
 TEST(DocumentTest, LimitsSizeAndNumberOfValues) {
   expect_bad("size", "{\"a\": \"" + std::string(std::size_t{64} << 20, 'x') + "\"}", true, 0,
-             "larger than");
+             "exceeds the size limit");
   expect_bad("values", "{\"a\": [" + repeat("1,", 5'000'001) + "1]}", true, 1,
              "more than 5,000,000 values");
 }

@@ -86,7 +86,7 @@ TEST(ReaderTest, MissingKeysAreNamedWithALookalike) {
   Reader root(d);
   Reader model = root.object("model");
   EXPECT_STREQ(caught([&] { model.text("name"); }).what(),
-               "f.toml:1: model.name: this key is missing; is `nmae` meant to be it?");
+               "f.toml:1: model.name: this key is missing; is `nmae` a misspelling of it?");
   EXPECT_STREQ(caught([&] { model.text("depth"); }).what(),
                "f.toml:1: model.depth: this key is missing; add it");
   EXPECT_EQ(caught([&] { model.text("depth"); }).code(), ErrorCode::kInvalidArgument);

@@ -9,8 +9,8 @@
 #include <cmath>
 
 #include "millrace/base/file.h"
-#include "millrace/config/catalog.h"
 #include "millrace/cli/schedule_source.h"
+#include "millrace/config/catalog.h"
 #include "millrace/core/trace.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/registry.h"
@@ -349,7 +349,7 @@ TEST(PlanTest, RefusesWhatNoPlanCanBe) {
   EXPECT_THAT(refusal(args), HasSubstr("did you mean `pipedream`?"));
   args = planned(true);
   args.microbatches = 4;  // pipedream takes one
-  EXPECT_THAT(refusal(args), HasSubstr("takes one microbatch a step"));
+  EXPECT_THAT(refusal(args), HasSubstr("requires one microbatch per step"));
 }
 
 ScheduleArgs drawn(const std::string& name, int ranks, int microbatches) {
@@ -481,7 +481,7 @@ TEST(ScheduleTest, TakesAFileInTheScheduleLanguage) {
                          run_schedule(args, output);
                        }).what());
   };
-  EXPECT_THAT(refusal(), HasSubstr("does not take weight policy `stash`"));
+  EXPECT_THAT(refusal(), HasSubstr("does not support weight policy `stash`"));
   args.source.ranks = 0;
   EXPECT_THAT(refusal(), HasSubstr("--file FILE.sched needs --ranks N"));
 

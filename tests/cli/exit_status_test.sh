@@ -98,15 +98,15 @@ request "unknown option" 'did you mean `--stages`' --stagse 2
 edit plan.json gap.json 's/"c", "d"/"d"/'
 simulate "a gap" 'gap.json: .*layer `c` is in no stage' gap.json
 edit plan.json overlap.json 's/"c", "d"/"b", "c", "d"/'
-simulate "an overlap" 'overlap.json:9: .*layer `b` stands twice' overlap.json
+simulate "an overlap" 'overlap.json:9: .*layer `b` is listed twice' overlap.json
 edit plan.json disorder.json 's/"c", "d"/"d", "c"/'
 simulate "layers out of order" 'disorder.json: .*`c` comes after `d`' disorder.json
 edit plan.json stranger.json 's/"c", "d"/"c", "dd"/'
 simulate "an unknown layer" 'stranger.json: .*no layer `dd`' stranger.json
 edit plan.json twice.json 's/"ranks": \[1\]/"ranks": [1, 1]/'
-simulate "a rank twice" 'twice.json:9: .*rank 1 stands twice in stage 1' twice.json
+simulate "a rank twice" 'twice.json:9: .*rank 1 is listed twice in stage 1' twice.json
 edit plan.json shared.json 's/"ranks": \[1\]/"ranks": [1, 0]/'
-simulate "a rank in two stages of a schedule that runs one" 'shared.json: .*1f1b runs one stage a rank' shared.json
+simulate "a rank in two stages of a schedule that runs one" 'shared.json: .*1f1b runs one stage per rank' shared.json
 edit plan.json beyond.json 's/"ranks": \[1\]/"ranks": [2]/'
 simulate "a rank beyond the workers" 'beyond.json:[0-9]+: .*rank 2' beyond.json
 edit plan.json none.json 's/"ranks": \[1\]/"ranks": []/'
@@ -114,7 +114,7 @@ simulate "a stage without ranks" 'none.json:9: .*no ranks' none.json
 edit plan.json name.json 's/"1f1b"/"1f2b"/'
 simulate "an unknown schedule in a plan" 'name.json: .*did you mean `1f1b`' name.json
 edit plan.json noflush.json 's/"1f1b"/"pipedream"/'
-simulate "microbatches without a flush" 'noflush.json: .*one microbatch a step' noflush.json
+simulate "microbatches without a flush" 'noflush.json: .*one microbatch per step' noflush.json
 edit plan.json quote.json 's/"schedule"/schedule/'
 simulate "an unquoted key" 'quote.json:4' quote.json
 edit plan.json remark.json 's/"schedule"/# by hand\n  "schedule"/'
@@ -134,7 +134,7 @@ refused "no ranks" 'needs --ranks' schedule --name 1f1b
 refused "another picture" 'pdf. is not offered.*text, svg or html' schedule --name 1f1b --ranks 2 --draw pdf
 refused "a picture without a file" 'give both' simulate --name 1f1b --ranks 2 --draw svg
 refused "a text picture of a simulation" 'text. is not offered.*svg or html' simulate --name 1f1b --ranks 2 --draw text -o x
-refused "an unfitting policy" 'does not take weight policy' schedule --name gpipe --ranks 2 --policy stash
+refused "an unfitting policy" 'does not support weight policy' schedule --name gpipe --ranks 2 --policy stash
 refused "slots without a colon" 'two numbers above 0' simulate --name 1f1b --ranks 2 --slots 12
 refused "nothing to simulate" 'give a plan file' simulate
 refused "an unknown kind" 'did you mean `schedules`' list scheduls

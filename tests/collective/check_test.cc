@@ -34,13 +34,15 @@ TEST(CheckProgramTest, FindsNothingInARing) { EXPECT_THAT(check_program(ring()),
 TEST(CheckProgramTest, PlacesLieInsideTheirBuffers) {
   CollectiveProgram program = ring();
   find_op(program, 1, Kind::kSend).place.end = 8;
-  EXPECT_THAT(findings_of(program), HasSubstr("1:0 data[3, 8) is not a place of a buffer of 7"));
+  EXPECT_THAT(findings_of(program),
+              HasSubstr("1:0 data[3, 8) is not a valid range in a buffer of 7"));
   program = ring();
   program.members[2].scratch_elements = 1;
-  EXPECT_THAT(findings_of(program), HasSubstr("scratch[0, 2) is not a place of a buffer of 1"));
+  EXPECT_THAT(findings_of(program),
+              HasSubstr("scratch[0, 2) is not a valid range in a buffer of 1"));
   program = ring();
   find_op(program, 0, Kind::kSend).place.end = 0;
-  EXPECT_THAT(findings_of(program), HasSubstr("0:0 data[0, 0) is not a place"));
+  EXPECT_THAT(findings_of(program), HasSubstr("0:0 data[0, 0) is not a valid range"));
 }
 
 TEST(CheckProgramTest, BlocksTileTheirMessage) {
@@ -51,7 +53,7 @@ TEST(CheckProgramTest, BlocksTileTheirMessage) {
               cut == 1);
   }
   // Well formed by itself, but not what the receiver decodes.
-  EXPECT_THAT(findings_of(program), HasSubstr("differs in blocks"));
+  EXPECT_THAT(findings_of(program), HasSubstr("differ in blocks"));
 }
 
 TEST(CheckProgramTest, SumsAreOfEqualSizesAndInPlaceOrApart) {
@@ -59,21 +61,21 @@ TEST(CheckProgramTest, SumsAreOfEqualSizesAndInPlaceOrApart) {
   find_op(program, 0, Kind::kSum).parts.pop_back();
   EXPECT_THAT(findings_of(program), IsEmpty());  // a copy
   find_op(program, 0, Kind::kSum).parts.clear();
-  EXPECT_THAT(findings_of(program), HasSubstr("or there are none"));
+  EXPECT_THAT(findings_of(program), HasSubstr("a sum has no operands"));
   program = ring();
   find_op(program, 0, Kind::kSum).parts[1] = {Space::kData, 4, 6};
   find_op(program, 0, Kind::kSum).place = {Space::kData, 5, 7};
-  EXPECT_THAT(findings_of(program), HasSubstr("data[5, 7) overlaps a part"));
+  EXPECT_THAT(findings_of(program), HasSubstr("data[5, 7) overlaps an operand"));
 }
 
 TEST(CheckProgramTest, EveryMessageHasTwoEndsOfOneSize) {
   CollectiveProgram program = ring();
   program.members[1].ops.pop_back();
-  EXPECT_THAT(findings_of(program), HasSubstr("member 1 never receives this"));
+  EXPECT_THAT(findings_of(program), HasSubstr("group rank 1 never receives this"));
   program = ring();
   program.members[1].ops.erase(program.members[1].ops.begin());
-  EXPECT_THAT(findings_of(program), HasSubstr("message 0 from member 1 is of"));
-  EXPECT_THAT(findings_of(program), HasSubstr("member 1 never sends this"));
+  EXPECT_THAT(findings_of(program), HasSubstr("message 0 from group rank 1 has"));
+  EXPECT_THAT(findings_of(program), HasSubstr("group rank 1 never sends this"));
   program = ring();
   find_op(program, 2, Kind::kSend).final = true;
   EXPECT_THAT(findings_of(program), HasSubstr("`final`"));
@@ -125,8 +127,10 @@ TEST(CheckProgramTest, ASentPlaceIsNotWrittenBeforeItsReceiverHasIt) {
   program.members[0].ops[0].step = 0;
   program.members[0].ops[1].step = program.members[1].ops[0].step = 0;
   program.members[1].ops[1].step = 0;
-  EXPECT_THAT(findings_of(program),
-              HasSubstr("0:1 writes data[0, 1) while member 1 may not have what operation 0 sent"));
+  EXPECT_THAT(
+      findings_of(program),
+      HasSubstr(
+          "0:1 writes data[0, 1) while group rank 1 may not have received what operation 0 sent"));
   // A sum is a write too.
   program.members[0].ops = {{Kind::kSend, 1, 0, false, place, {}},
                             {Kind::kSum, -1, 0, false, place, {place, other}}};

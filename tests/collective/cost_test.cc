@@ -186,8 +186,9 @@ TEST(CollectiveCostTest, RanksMustBeDevices) {
     return std::string(error.what());
   };
   EXPECT_THAT(why({0, 4}), HasSubstr("rank 4 needs a device, but the cluster has 4"));
-  EXPECT_THAT(why({1, 1}), HasSubstr("rank 1 is two members"));
-  EXPECT_THAT(why({0, 1, 2}), HasSubstr("expected a rank for each of 2 members, found 3"));
+  EXPECT_THAT(why({1, 1}), HasSubstr("rank 1 appears twice in the group"));
+  EXPECT_THAT(why({0, 1, 2}),
+              HasSubstr("expected a global rank for each of 2 group ranks, found 3"));
 }
 
 CollectiveChoice chosen(int count, int64_t elements, const Cluster& cluster) {

@@ -112,7 +112,8 @@ TEST(CollectiveRegistryTest, NativeAloneHasNoProgram) {
   EXPECT_EQ(num_native, 1);
   const Error error = caught([] { make_collective("native", {2, 10, {}, {}}); });
   EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-  EXPECT_THAT(error.what(), HasSubstr("collective native: it is the engine's own"));
+  EXPECT_THAT(error.what(),
+              HasSubstr("collective native: the communication backend implements it"));
 }
 
 TEST(CollectiveRegistryTest, AnUnknownNameGetsTheNearestOne) {
@@ -121,7 +122,7 @@ TEST(CollectiveRegistryTest, AnUnknownNameGetsTheNearestOne) {
   EXPECT_EQ(near.code(), ErrorCode::kInvalidArgument);
   EXPECT_THAT(near.what(), HasSubstr("did you mean `halving-doubling`?"));
   EXPECT_THAT(caught([] { find_collective("q"); }).what(),
-              HasSubstr("there are: ring, halving-doubling, tree, grid"));
+              HasSubstr("available: ring, halving-doubling, tree, grid"));
 }
 
 TEST(CollectiveRegistryTest, ConfigsThatMakeNoSenseAreRefused) {
@@ -129,9 +130,9 @@ TEST(CollectiveRegistryTest, ConfigsThatMakeNoSenseAreRefused) {
     return refusal(find_collective("ring"), config);
   };
   EXPECT_EQ(why({3, 5, {}, {}}), "");
-  EXPECT_EQ(why({0, 5, {}, {}}), "expected at least 1 member, found 0");
+  EXPECT_EQ(why({0, 5, {}, {}}), "expected a group of at least 1 rank, found 0");
   EXPECT_EQ(why({2, -1, {}, {}}), "expected at least 0 elements, found -1");
-  EXPECT_EQ(why({2, 5, {}, {1, 2, 3}}), "expected the hosts of 2 members, found 3");
+  EXPECT_EQ(why({2, 5, {}, {1, 2, 3}}), "expected the hosts of 2 ranks, found 3");
 }
 
 }  // namespace

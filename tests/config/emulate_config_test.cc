@@ -59,7 +59,7 @@ TEST(EmulateConfigTest, SaysWhatIsWrongAndWhere) {
            Case{false, "profile = \"\"", "emulate.profile", "empty"},
            Case{true, "time_scale = 0", "emulate.time_scale", "above 0"},
            Case{true, "time_scale = -2.5", "emulate.time_scale", "-2.5"},
-           Case{true, "shrink = 2", "emulate.shrink", "give a profile"},
+           Case{true, "shrink = 2", "emulate.shrink", "set a profile"},
            Case{true, "speeds = [0.5, 1]", "emulate.speeds", "each of the 3 workers, found 2"},
            Case{true, "speeds = [0.5, 1, -1]", "emulate.speeds", "above 0"},
            Case{true, "speeds = 1.5", "emulate.speeds", "up to time_scale = 1, found 1.5"},
@@ -71,7 +71,7 @@ TEST(EmulateConfigTest, SaysWhatIsWrongAndWhere) {
            Case{true,
                 "[[emulate.link]]\nfrom = 0\nto = 1\nbandwidth_bytes_per_s = 1\n"
                 "[[emulate.link]]\nfrom = 1\nto = 0\nbandwidth_bytes_per_s = 1",
-                "emulate.link[1]", "stands there twice"},
+                "emulate.link[1]", "is listed twice"},
        }) {
     const Error error = caught([&] { read(each.keys, each.with_model); });
     EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);

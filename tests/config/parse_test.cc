@@ -261,7 +261,7 @@ TEST(RunConfigTest, MisspeltKeysAndWrongValuesNameFileLineAndKey) {
   EXPECT_THAT(what(head + std::string(10'000'000, 'x') + "\n"), StartsWith("conf/run.toml:"));
   EXPECT_EQ(what("[model]\nname = \"a\"\n"), "conf/run.toml:1: data: this key is missing; add it");
   EXPECT_EQ(what("[model]\nnmae = \"a\"\n[data]\nname = \"b\"\n"),
-            "conf/run.toml:1: model.name: this key is missing; is `nmae` meant to be it?");
+            "conf/run.toml:1: model.name: this key is missing; is `nmae` a misspelling of it?");
   EXPECT_THAT(what("[model]\nname = \"a\"\nrate = [1.0, nan]\n[data]\nname = \"b\"\n"),
               StartsWith("conf/run.toml:3: model.rate: expected a finite number"));
   EXPECT_THAT(what(std::string(kHead) + "[trian]\nlr = 1.0\n"), HasSubstr("did you mean `train`"));
@@ -283,9 +283,9 @@ TEST(RunConfigTest, RefusesBatchArithmeticThatCannotHold) {
   refuse(0, 1, 1, "train.batch", "1 or more, found 0");
   refuse(8, -1, 2, "parallel.microbatch_size", "1 or more, found -1");
   refuse(8, 16, 1, "train.batch", "16 x 1 x 1 = 16");
-  expect_refused("microbatches = 9", "batch = 8", "train.batch", "9 x 1 = 9 parts");
+  expect_refused("microbatches = 9", "batch = 8", "train.batch", "9 x 1 = 9 microbatches");
   expect_refused("workers = 5\nstages = 2\nreplicas = [1, 4]\nmicrobatches = 4", "batch = 8",
-                 "train.batch", "4 x 4 = 16 parts");
+                 "train.batch", "4 x 4 = 16 microbatches");
   const Error error = caught([] { read_parallel("microbatches = 200"); });
   EXPECT_EQ(error.key(), "train.batch") << "the default batch of 128 is meant";
 }

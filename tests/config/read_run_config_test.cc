@@ -82,7 +82,7 @@ bandwidth_bytes_per_s = 1e9
   const Error error = caught([&] {
     read_run_config(kRun, {"parallel.cluster=" + fast, "emulate.time_scale=1.2"});
   });
-  EXPECT_THAT(error.message(), HasSubstr("cannot be faster than it is"));
+  EXPECT_THAT(error.message(), HasSubstr("cannot speed up real computation"));
   read_run_config(kRun, {"parallel.cluster=" + fast, "emulate.time_scale=1.5"});
 }
 
@@ -161,7 +161,7 @@ INSTANTIATE_TEST_SUITE_P(
         Wrong{"parallel.rule=\"bps\"", "parallel.rule", "bsp"},
         Wrong{"parallel.plan=\"pipedreem\"", "parallel.plan", "did you mean `pipedream`?"},
         Wrong{"parallel.policy=\"stach\"", "parallel.policy", "did you mean `stash`?"},
-        Wrong{"parallel.policy=\"stash\"", "parallel.policy", "does not take weight policy"},
+        Wrong{"parallel.policy=\"stash\"", "parallel.policy", "does not support weight policy"},
         Wrong{"parallel.cluster=\"no/such.toml\"", "parallel.cluster", "no file `no/such.toml`"},
         Wrong{"parallel.cluster=\"atuo\"", "parallel.cluster", "did you mean `auto`?"},
         Wrong{"model.name=\"lennet\"", "model.name", "did you mean `lenet`?"},

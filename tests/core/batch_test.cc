@@ -47,10 +47,9 @@ TEST(BatchTest, RefusesInconsistentNumbersWithTheEquationAndWaysOut) {
 }
 
 TEST(BatchTest, RefusesMorePartsThanSamples) {
-  EXPECT_EQ(
-      refusal({8, {}, 16, 1}),
-      "a batch of 8 cannot be cut into microbatches x replicas = 16 x 1 = 16 parts of a sample "
-      "or more; use batch = 16, or microbatches = 8");
+  EXPECT_EQ(refusal({8, {}, 16, 1}),
+            "a batch of 8 is too small for microbatches x replicas = 16 x 1 = 16 microbatches of "
+            "at least one sample; use batch = 16, or microbatches = 8");
   EXPECT_THAT(refusal({8, {}, 4, 4}), AllOf(HasSubstr("batch = 16"), HasSubstr("microbatches = 2"),
                                             HasSubstr("replicas = 2")));
   EXPECT_NO_THROW(check_batch(10, {}, 4, 1)) << "uneven parts are fine";

@@ -68,7 +68,7 @@ TEST(CheckpointTest, RefusesBadManifests) {
     EXPECT_EQ(error.key(), key) << error.what();
     EXPECT_THAT(error.message(), HasSubstr(part));
   };
-  refuse("tensors.1.name", Value::of("a"), "tensors[1].name", "`a` stands there twice");
+  refuse("tensors.1.name", Value::of("a"), "tensors[1].name", "`a` is listed twice");
   refuse("tensors.1.name", Value::of(""), "tensors[1].name", "empty");
   refuse("tensors.0.shape.1", Value::of(-3), "tensors[0].shape", "0 or more");
   refuse("tensors.0.shape", Value::list({Value::of(int64_t{1} << 40), Value::of(int64_t{1} << 40)}),

@@ -137,8 +137,8 @@ TEST(PipedreamGraph, RefusalsNameTheLine) {
   refuse({a, b, "\ta b"}, 3, "expected an edge as");
   refuse({a, b, "\ta -- c"}, 3, "no node is called `c`");
   refuse({a, b, "\ta -- a"}, 3, "cannot feed itself");
-  refuse({a, b, "\ta -- b", "\ta -- b"}, 4, "stands there twice");
-  refuse({a, b, a}, 3, "node `a` stands there twice: also in line 1");
+  refuse({a, b, "\ta -- b", "\ta -- b"}, 4, "is listed twice");
+  refuse({a, b, a}, 3, "node `a` is listed twice: also in line 1");
   refuse({a, b}, 0, "expected edges among the 2 nodes");
   refuse({a, b, "\ta -- b", "\tb -- a"}, 0, "`a:Linear` -> `b:Linear` -> `a:Linear`");
   refuse({edit(a, "forward_compute_time=2.500", "forward_compute_time=-1")}, 1,
@@ -146,12 +146,12 @@ TEST(PipedreamGraph, RefusalsNameTheLine) {
   refuse({edit(a, "2.500", "fast")}, 1, "found `fast`");
   refuse({edit(a, "2.500", "nan")}, 1, "found `nan`");
   refuse({edit(a, "2.500", "inf")}, 1, "found `inf`");
-  refuse({edit(a, "=8.000", "=[8.0; x]")}, 1, "in each place of the list, found `x`");
+  refuse({edit(a, "=8.000", "=[8.0; x]")}, 1, "for each list element, found `x`");
   refuse({edit(a, "8.000", "1e300")}, 1, "expected at most 1e+18");
   refuse({edit(a, "parameter_size", "parameters_size")}, 1, "did you mean `parameter_size`?");
   refuse({edit(a, ", parameter_size=16.000", "")}, 1, "parameter_size is missing");
-  refuse({a + ", parameter_size=1"}, 1, "parameter_size stands there twice");
-  refuse({node("a", "__getitem__(0)")}, 0, "only parts that nothing consumes");
+  refuse({a + ", parameter_size=1"}, 1, "parameter_size is listed twice");
+  refuse({node("a", "__getitem__(0)")}, 0, "only nodes whose output is unused");
 }
 
 }  // namespace

@@ -129,7 +129,7 @@ TEST(PlanTest, RefusesBadForms) {
     return list;
   };
   EXPECT_EQ(refuse("stages.1.ranks", ranks({3, 4, 3}), "stages[1].ranks",
-                   "rank 3 stands twice in stage 1")
+                   "rank 3 is listed twice in stage 1")
                 .stage(),
             1);
   refuse("stages.0.ranks", ranks({-1}), "stages[0].ranks", "from 0 up, found -1");
@@ -137,7 +137,7 @@ TEST(PlanTest, RefusesBadForms) {
   refuse("stages.0.ranks", ranks({5}), "stages", "rank 5 of stage 0 is beyond the 5 workers");
   refuse("stages.1.layers", Value::list(), "stages[1].layers", "stage 1 has no layers");
   refuse("stages.1.layers", Value::list({Value::of("pool1")}), "stages[1].layers",
-         "layer `pool1` stands twice: in stage 0 and in stage 1");
+         "layer `pool1` is listed twice: in stage 0 and in stage 1");
   refuse("stages.1.layers", Value::list({Value::of(3)}), "stages[1].layers[0]", "text");
   refuse("stages.1.ranks", Value::list({Value::of(0.5)}), "stages[1].ranks[0]", "whole number");
   refuse("stages", Value::list(), "stages", "at least one stage");

@@ -151,7 +151,7 @@ TEST(ScheduleTest, UnrollRefusesWhatCannotCover) {
   EXPECT_NO_THROW(unroll(schedule, 1));
   schedule = no_flush(3, 0);
   schedule.epilogue[1] = parse_actions("1B4");
-  EXPECT_THAT(caught([&] { unroll(schedule, 5); }).message(), HasSubstr("does not go on"));
+  EXPECT_THAT(caught([&] { unroll(schedule, 5); }).message(), HasSubstr("does not continue"));
   schedule = no_flush(2, 0);
   schedule.period_microbatches = 0;
   EXPECT_EQ(caught([&] { unroll(schedule, 5); }).code(), ErrorCode::kInvalidArgument);
@@ -208,7 +208,7 @@ TEST(ScheduleTest, RefusesBadSchedules) {
   refuse("num_ranks", Value::of(0), "num_ranks", "1 or more");
   refuse("num_stages", Value::of(int64_t{1} << 40), "num_stages", "at most");
   refuse("period.1", Value::of("1F0 1Q0"), "period[1]", "not an action");
-  refuse("period.1", Value::of("2F0"), "period[1]", "of stage 2, but there are 2 stages");
+  refuse("period.1", Value::of("2F0"), "period[1]", "belongs to stage 2, but there are 2 stages");
   refuse("period", Value::list(), "period", "each of the 2 ranks, found 0");
   refuse("prologue", Value::list({Value::of("0F0")}), "prologue", "each of the 2 ranks, found 1");
   refuse("stage_ranks.1", Value::list({Value::of(2)}), "stage_ranks[1]", "ranks below 2");

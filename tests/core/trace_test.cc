@@ -89,7 +89,7 @@ TEST(TraceTest, RefusesBadTraces) {
   refuse("ranks.0.rank", Value::of(int64_t{1} << 40), "ranks[0].rank", "at most");
   refuse("ranks.0.stages", Value::list({Value::of(-2)}), "ranks[0].stages", "from 0 up, found -2");
   refuse("ranks.0.stages", Value::of(0), "ranks[0].stages", "list");
-  refuse("ranks.1.rank", Value::of(0), "ranks[1].rank", "rank 0 stands there twice");
+  refuse("ranks.1.rank", Value::of(0), "ranks[1].rank", "rank 0 is listed twice");
   refuse("ranks.0.events.0.action", Value::of("0Q0"), "ranks[0].events[0].action", "not an action");
   refuse("ranks.0.events.0.end_s", Value::of(-0.5), "ranks[0].events[0].end_s", "0 or more");
   refuse("ranks.0.events.1.end_s", Value::of(0.5), "ranks[0].events[1].end_s", "before its start");

@@ -263,7 +263,8 @@ TEST(Daso, RefusesWhatDoesNotFit) {
   EXPECT_EQ(refusal(options({{"max_skip", 0}})).key(), "rule.max_skip");
   EXPECT_EQ(refusal(options({{"patience", -1}})).key(), "rule.patience");
   config.nodes = {0, 0, 0, 1};
-  EXPECT_THAT(refusal(Value::map()).message(), HasSubstr("equally many replicas in every node"));
+  EXPECT_THAT(refusal(Value::map()).message(),
+              HasSubstr("the same number of replicas on every node"));
 }
 
 }  // namespace

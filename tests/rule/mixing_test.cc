@@ -139,7 +139,7 @@ TEST(Mixing, OffersWhatItCan) {
   EXPECT_EQ(needs(Topology::kAlternating, nodes_of(6, 3)), "");
   EXPECT_EQ(needs(Topology::kAlternating, nodes_of(6, 2)),
             "a number of nodes that is a power of two");
-  EXPECT_EQ(needs(Topology::kAlternating, {0, 0, 1}), "equally many replicas in every node");
+  EXPECT_EQ(needs(Topology::kAlternating, {0, 0, 1}), "the same number of replicas on every node");
 }
 
 TEST(Mixing, RingsContractByTheCosine) {

@@ -38,7 +38,7 @@ TEST(Registry, UnknownNamesGetTheNearestOrAll) {
   EXPECT_EQ(near.code(), ErrorCode::kInvalidArgument);
   EXPECT_THAT(near.message(), HasSubstr("`bps`"));
   EXPECT_THAT(near.message(), HasSubstr("did you mean `bsp`?"));
-  EXPECT_THAT(caught([] { find_rule("gradient-descent"); }).message(), HasSubstr("there are: bsp"));
+  EXPECT_THAT(caught([] { find_rule("gradient-descent"); }).message(), HasSubstr("available: bsp"));
 }
 
 TEST(Registry, FactoriesRefuseReplicasThatDoNotExist) {

@@ -410,13 +410,13 @@ TEST(LowerRefuses, PlacesThatAreNotTheSchedules) {
     return made;
   };
   expect_refused(ErrorCode::kInvalidArgument,
-                 "puts the stages of position 0 on one rank, and the plan gives stage 2 rank 2, "
-                 "where it gave another stage rank 0",
+                 "puts the stages of position 0 on one rank, but the plan gives stage 2 rank 2 and "
+                 "already gave another stage rank 0",
                  [&] {
                    lower(chunked, plan({{0}, {1}, {2}, {1}}), 1);
                  });
   expect_refused(ErrorCode::kInvalidArgument,
-                 "the plan gives stage 1 rank 0, where it gave that rank to position 0", [&] {
+                 "the plan gives stage 1 rank 0 and already gave that rank to position 0", [&] {
                    lower(chunked, plan({{0}, {0}, {0}, {0}}), 1);
                  });
   expect_refused(ErrorCode::kInvalidArgument, "stage 2 has 2 ranks in the plan and 1 in schedule",
@@ -432,7 +432,7 @@ TEST(LowerRefuses, PlacesThatAreNotTheSchedules) {
   });
   Schedule odd = chunked;
   odd.stage_ranks[3] = {7};
-  expect_refused(ErrorCode::kInvalidArgument, "stage 3 stands on position 7; expected 0..1", [&] {
+  expect_refused(ErrorCode::kInvalidArgument, "stage 3 is on position 7; expected 0..1", [&] {
     lower(odd, plan({{0}, {1}, {0}, {1}}), 1);
   });
   odd = chunked;
@@ -483,7 +483,7 @@ TEST(LowerRefuses, SchedulesThatCannotBeLowered) {
   schedule.period[1] = parse_actions("1F0 1B0 1STEP0");
   expect_refused(ErrorCode::kInvalidArgument, "position 1", [&] { lower(schedule, 1); });
   schedule.period[1].clear();
-  expect_refused(ErrorCode::kInvalidArgument, "nobody runs stage 1", [&] { lower(schedule, 1); });
+  expect_refused(ErrorCode::kInvalidArgument, "no rank runs stage 1", [&] { lower(schedule, 1); });
   schedule.period.pop_back();
   expect_refused(ErrorCode::kInvalidArgument, "one action list", [&] { lower(schedule, 1); });
 }

@@ -437,7 +437,7 @@ TEST(Registry, UnfittingPolicyIsRefusedNamingThoseThatFit) {
   EXPECT_THAT(without.message(), HasSubstr("stash, vertical_sync, latest"));
   const Error with = error_of([] { make_schedule("1f1b", {2, 4}, "stash"); });
   EXPECT_EQ(with.code(), ErrorCode::kUnsupported);
-  EXPECT_THAT(with.message(), HasSubstr("choose one that fits: flush"));
+  EXPECT_THAT(with.message(), HasSubstr("choose one of: flush"));
   const Error unknown = error_of([] { make_schedule("1f1b", {2, 4}, "stsh"); });
   EXPECT_EQ(unknown.code(), ErrorCode::kInvalidArgument);
   EXPECT_THAT(unknown.message(), HasSubstr("stash"));
@@ -462,20 +462,21 @@ TEST(Registry, TheShapeOfAPlanThatIsDealtTo) {
   EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
   EXPECT_THAT(
       error.message(),
-      HasSubstr("1f1b runs one stage a rank; the plan has 3 stages in 6 places on 5 ranks"));
+      HasSubstr(
+          "1f1b runs one stage per rank; the plan has 3 stages with 6 stage replicas on 5 ranks"));
 }
 
 TEST(Registry, ChunksAndCopiesOutOfRangeAreRefused) {
   ScheduleConfig config{.num_ranks = 2, .num_microbatches = 2, .chunks = 2};
   const Error chunks = error_of([&] { make_schedule("1f1b", config); });
   EXPECT_EQ(chunks.code(), ErrorCode::kUnsupported);
-  EXPECT_THAT(chunks.message(), HasSubstr("one stage a rank, found chunks = 2"));
+  EXPECT_THAT(chunks.message(), HasSubstr("one stage per rank, found chunks = 2"));
   config.chunks = -1;
   EXPECT_EQ(error_of([&] { make_schedule("1f1b", config); }).code(), ErrorCode::kInvalidArgument);
   config.chunks = 1;
   EXPECT_EQ(make_schedule("1f1b", config), make_schedule("1f1b", {2, 2}));
   config.copies = 0;
-  EXPECT_THAT(error_of([&] { make_schedule("1f1b", config); }).message(), HasSubstr("0 copies"));
+  EXPECT_THAT(error_of([&] { make_schedule("1f1b", config); }).message(), HasSubstr("0 replicas"));
 }
 
 TEST(Registry, SizesBelowOneAreRefused) {

@@ -83,13 +83,14 @@ TEST(Replicate, RefusesNoCopyAndActionsOverSeveralSteps) {
     ADD_FAILURE() << "expected an Error";
     return std::string();
   };
-  EXPECT_THAT(refusal(testing::chunked_schedule(), 0), HasSubstr("at least one copy, found 0"));
+  EXPECT_THAT(refusal(testing::chunked_schedule(), 0),
+              HasSubstr("at least one pipeline replica, found 0"));
   EXPECT_THAT(refusal(testing::chunked_schedule(), -2), HasSubstr("found -2"));
   const Schedule wide = testing::endless_schedule({"0F0 0F1-2 0B0 0B1-2"}, {{0}}, 2, "stash");
   EXPECT_THAT(refusal(wide, 2), AllOf(HasSubstr("0F1-2"), HasSubstr("several steps of 2")));
   Schedule unnumbered = testing::chunked_schedule();
   unnumbered.period[0].push_back(parse_action("0STEP"));
-  EXPECT_THAT(refusal(unnumbered, 2), HasSubstr("0STEP cannot be copied"));
+  EXPECT_THAT(refusal(unnumbered, 2), HasSubstr("0STEP cannot be replicated"));
 }
 
 TEST(Replicate, MakeScheduleCopiesABuiltin) {

@@ -207,14 +207,14 @@ TEST(Shard, ValidationFindsWhatIsMissing) {
   };
   EXPECT_THAT(damaged(Shard::kZero3, "0GATHER", 0), HasSubstr("expected a GATHER before it"));
   EXPECT_THAT(damaged(Shard::kZero3, "0GATHER", 1), HasSubstr("expected a GATHER before it"));
-  EXPECT_THAT(damaged(Shard::kZero3, "0FREE", 0), HasSubstr("are whole already"));
+  EXPECT_THAT(damaged(Shard::kZero3, "0FREE", 0), HasSubstr("are already gathered"));
   EXPECT_THAT(damaged(Shard::kZero3, "1FREE", 0), HasSubstr("expected a FREE before it"));
   EXPECT_THAT(damaged(Shard::kZero3, "0REDUCE", 0), HasSubstr("expected a REDUCE after"));
   EXPECT_THAT(damaged(Shard::kZero2, "1REDUCE", 0), HasSubstr("expected a REDUCE after"));
   EXPECT_THAT(damaged(Shard::kZero1, "1GATHER", 0), HasSubstr("expected a GATHER of stage 1"));
   LoweredSchedule uneven = lowered_units("breadth-first", 2, 2, 1, Shard::kZero1);
   uneven.ranks[1].pop_back();
-  EXPECT_THAT(findings_of(uneven), HasSubstr("rank 1 has no GATHER to meet it"));
+  EXPECT_THAT(findings_of(uneven), HasSubstr("rank 1 has no matching GATHER"));
   LoweredSchedule crossed = lowered_units("breadth-first", 2, 2, 1, Shard::kZero1);
   std::swap(crossed.ranks[1].back(), crossed.ranks[1][crossed.ranks[1].size() - 2]);
   EXPECT_THAT(findings_of(crossed), HasSubstr("deadlock"));

@@ -92,12 +92,13 @@ std::string message_of(const Plan& plan) {
 TEST(SplitPlan, RanksThatAreNoPartsAreRefused) {
   Plan plan = plan_of(1, 3, "1f1b", 1);
   plan.split_parts = 2;
-  EXPECT_THAT(message_of(plan), HasSubstr("3 ranks, which are not replicas of 2 parts"));
+  EXPECT_THAT(message_of(plan),
+              HasSubstr("3 ranks, which is not a multiple of the tensor-parallel degree 2"));
   Plan crossed;
   crossed.workers = 4;
   crossed.split_parts = 2;
   crossed.stages = {{{"a"}, {0, 1}}, {{"b"}, {0, 2}}};
-  EXPECT_THAT(message_of(crossed), HasSubstr("part 1 of what rank 0 holds"));
+  EXPECT_THAT(message_of(crossed), HasSubstr("tensor shard 1 of the stages on rank 0"));
 }
 
 }  // namespace

@@ -60,18 +60,18 @@ TEST(FindFaults, NamesWhatIsMissing) {
   EXPECT_THAT(faults({"0F0 0I0", "1F0 1B0"}, 1), HasSubstr("its weight gradient is missing"));
   EXPECT_THAT(faults({"0F0 0W0", "1F0 1B0"}, 1), HasSubstr("has its W and no I"));
   EXPECT_THAT(faults({"0F0 0W0 0I0", "1F0 1B0"}, 1),
-              HasSubstr("the W of stage 0, microbatch 0 stands before its I"));
+              HasSubstr("the W of stage 0, microbatch 0 comes before its I"));
   EXPECT_THAT(faults({"0F0 0B0 0W0", "1F0 1B0"}, 1), HasSubstr("already has a B"));
 }
 
 TEST(FindFaults, NamesWhatIsMisplaced) {
   EXPECT_THAT(faults({"0F0 0B0 0B0", "1F0 1B0"}, 1),
-              HasSubstr("rank 0, action 2 (0B0): B of stage 0, microbatch 0 already stands on rank "
-                        "0 as action 1"));
+              HasSubstr("rank 0, action 2 (0B0): B of stage 0, microbatch 0 already appears on "
+                        "rank 0 as action 1"));
   EXPECT_THAT(faults({"0F0 1F0 0B0", "1B0"}, 1),
               HasSubstr("rank 0, action 1 (1F0): rank 0 does not hold stage 1; rank 1 does"));
   EXPECT_THAT(faults({"0B0 0F0", "1F0 1B0"}, 1),
-              HasSubstr("stands before its forward, which is action 1"));
+              HasSubstr("comes before its forward, which is action 1"));
   EXPECT_THAT(faults({"0F0 0B0 0STEP", "1F0 1B0"}, 1), HasSubstr("added by lowering"));
   EXPECT_THAT(faults({"0F0@3 0B0", "1F0 1B0"}, 1),
               HasSubstr("neither a peer nor a weight version"));
@@ -95,10 +95,9 @@ TEST(FindFaults, NamesTheWaitsOfADeadlock) {
   const std::vector<Finding> findings =
       find_faults(lists_of({"0F0 0B0 0F1 0B1", "1F1 1B1 1F0 1B0"}), kTwoStages, 2);
   ASSERT_EQ(findings.size(), 1u) << texts_of(findings);
-  EXPECT_EQ(
-      findings[0].text,
-      "deadlock: rank 0 at 0B0 waits for B of stage 1, microbatch 0, that rank 1 runs after 1F1; "
-      "rank 1 at 1F1 waits for F of stage 0, microbatch 1, that rank 0 runs after 0B0");
+  EXPECT_EQ(findings[0].text,
+            "deadlock: rank 0 at 0B0 waits for B of stage 1, microbatch 0, which rank 1 runs after "
+            "1F1; rank 1 at 1F1 waits for F of stage 0, microbatch 1, which rank 0 runs after 0B0");
   EXPECT_EQ(findings[0].rank, 0);
   EXPECT_EQ(findings[0].index, 1u);
   // Ranks that wait for a circle without being of it are its consequence.
@@ -209,12 +208,11 @@ TEST(FindFaults, NormsMeetOnAllRanksBetweenReduceAndStep) {
   ASSERT_EQ(ending("0REDUCE0-1 0NORM0-1 0STEP0-1@1"), "");
   EXPECT_THAT(ending("0REDUCE0-1 0STEP0-1@1"),
               AllOf(HasSubstr("expected a NORM of the same microbatches"),
-                    HasSubstr("has no NORM to meet it")));
+                    HasSubstr("has no matching NORM")));
   EXPECT_THAT(ending("0NORM0-1 0REDUCE0-1 0STEP0-1@1"),
               HasSubstr("takes the norm before 0REDUCE0-1"));
   EXPECT_THAT(ending("0REDUCE0-1 0STEP0-1@1 0NORM0-1"), HasSubstr("no STEP uses the norm"));
-  EXPECT_THAT(ending("0REDUCE0-1 0NORM0-1 0NORM0-1 0STEP0-1@1"),
-              HasSubstr("has no NORM to meet it"));
+  EXPECT_THAT(ending("0REDUCE0-1 0NORM0-1 0NORM0-1 0STEP0-1@1"), HasSubstr("has no matching NORM"));
 }
 
 // A rank that waits in NORM for one that waits for its message.
@@ -480,8 +478,10 @@ TEST(FindFaults, ABackwardOfForwardsOnDifferentVersionsIsReported) {
   ASSERT_NE(part, list.end());
   part->last = (part + 1)->last;
   list.erase(part + 1);
-  EXPECT_THAT(texts_of(find_faults(lowered)),
-              HasSubstr("forwards that read different versions; policy stash needs it cut"));
+  EXPECT_THAT(
+      texts_of(find_faults(lowered)),
+      HasSubstr(
+          "forwards that read different weight versions; policy stash requires splitting it"));
 }
 
 TEST(FindFaults, MessagesOfARankToItselfAreReported) {

@@ -133,7 +133,8 @@ TEST(Lanes, EachBoxHasItsOwnBound) {
   }
   const Error error = error_of([&] { boxes.send(0, 1, at_lane(1, 2), {}, 2); });
   EXPECT_EQ(error.code(), ErrorCode::kInternal);
-  EXPECT_THAT(error.message(), HasSubstr("the box of rank 1, lane 1, holds 2 messages"));
+  EXPECT_THAT(error.message(),
+              HasSubstr("the mailbox of rank 1, channel 1, is full with 2 unreceived messages"));
   EXPECT_EQ(boxes.held(1), 4U);
   boxes.send(0, 1, at_lane(2, 0), {}, 0);
   EXPECT_EQ(boxes.held(1), 5U);
@@ -175,8 +176,9 @@ TEST(ReceiveAny, WaitsNoLongerThanAllowed) {
   EXPECT_GE(waited_s, kShortS);
   EXPECT_EQ(error.rank(), 1);
   EXPECT_FALSE(error.microbatch().has_value());
-  EXPECT_THAT(error.message(), HasSubstr("rank 1 waits at lane 3 for a message from anybody, "
-                                         "nothing for 0.2 s"));
+  EXPECT_THAT(
+      error.message(),
+      HasSubstr("rank 1 waits on channel 3 for a message from any rank, timed out after 0.2 s"));
 }
 
 // Every sender's messages come in the order it sent them, and none is lost or taken twice, while

@@ -211,8 +211,10 @@ TEST(Mailboxes, TimeoutSaysWhoWaitsForWhatAndWhatTheBoxHolds) {
   const double start_s = monotonic_s();
   const Error error = error_of([&] { boxes.receive(3, 2, {kSendF, 1, 7}, nullptr, &waited_s); });
   EXPECT_EQ(error.code(), ErrorCode::kTimeout);
-  EXPECT_THAT(error.message(), HasSubstr("rank 3 waits for SEND_F of stage 1, microbatch 7 from "
-                                         "rank 2, nothing for 0.2 s"));
+  EXPECT_THAT(
+      error.message(),
+      HasSubstr(
+          "rank 3 waits for SEND_F of stage 1, microbatch 7 from rank 2, timed out after 0.2 s"));
   EXPECT_THAT(error.message(), HasSubstr("SEND_F of stage 1, microbatch 6 from rank 2"));
   EXPECT_EQ(error.rank(), 3);
   EXPECT_EQ(error.microbatch(), 7);
@@ -228,7 +230,7 @@ TEST(Mailboxes, TimeoutListsOnlyTheFirstOfManyMessages) {
     boxes.send(0, 1, {101, 0, i}, {}, i);
   }
   const Error error = error_of([&] { boxes.receive(1, 0, {101, 0, 9}, nullptr); });
-  EXPECT_THAT(error.message(), HasSubstr("its box holds 9: "));
+  EXPECT_THAT(error.message(), HasSubstr("its mailbox holds 9: "));
   EXPECT_THAT(error.message(), HasSubstr("number 3"));
   EXPECT_THAT(error.message(), Not(HasSubstr("number 4 ")));
   EXPECT_FALSE(error.microbatch().has_value());
@@ -327,7 +329,8 @@ TEST(Mailboxes, FullBoxIsNamed) {
   }
   const Error error = error_of([&] { boxes.send(0, 1, {kSendF, 0, 3}, {}, 3); });
   EXPECT_EQ(error.code(), ErrorCode::kInternal);
-  EXPECT_THAT(error.message(), HasSubstr("the box of rank 1 holds 3 messages"));
+  EXPECT_THAT(error.message(),
+              HasSubstr("the mailbox of rank 1 is full with 3 unreceived messages"));
   EXPECT_EQ(boxes.receive(1, 0, {kSendF, 0, 1}, nullptr), 1);
   boxes.send(0, 1, {kSendF, 0, 3}, {}, 3);
   for (int i : {3, 0, 2}) {

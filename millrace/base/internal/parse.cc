@@ -64,7 +64,7 @@ void count_value(std::size_t& num_values, const std::string& file, int line) {
 void check_text(std::string_view text, const std::string& file) {
   if (text.size() > kMaxDocumentBytes) {
     throw bad_file(file, 0,
-                   fmt::format("the file is larger than the {} that are read here",
+                   fmt::format("the file exceeds the size limit of {}",
                                format_bytes(static_cast<double>(kMaxDocumentBytes))));
   }
   if (without_byte_order_mark(text).find_first_not_of(" \t\r\n") == std::string_view::npos) {

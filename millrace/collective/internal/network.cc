@@ -28,7 +28,7 @@ void check_ranks(const std::vector<int>& ranks, const Cluster& cluster) {
     }
     if (!seen.insert(rank).second) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("rank {} is two members of one collective", rank));
+                  fmt::format("rank {} appears twice in the group of one collective", rank));
     }
   }
 }
@@ -133,7 +133,7 @@ class Simulation {
     }
     for (std::size_t m = 0; m < members_.size(); ++m) {
       MILLRACE_CHECK(members_[m].next == program_.members[m].ops.size(),
-                     fmt::format("member {} of {} waits forever", m, program_.algorithm));
+                     fmt::format("group rank {} of {} waits forever", m, program_.algorithm));
       timing_.seconds = std::max(timing_.seconds, timing_.member_s[m]);
     }
     return std::move(timing_);
@@ -256,9 +256,10 @@ class Simulation {
 CollectiveTiming time_on(const MemberNetwork& network, const CollectiveProgram& program,
                          const WireBytes& wire_bytes) {
   if (static_cast<int>(program.members.size()) != network.num_members()) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("collective {}: expected a rank for each of {} members, found {}",
-                            program.algorithm, program.members.size(), network.num_members()));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("collective {}: expected a global rank for each of {} group ranks, found {}",
+                    program.algorithm, program.members.size(), network.num_members()));
   }
   return Simulation(network, program, wire_bytes).run();
 }

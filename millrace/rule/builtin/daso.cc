@@ -148,7 +148,7 @@ class Daso final : public Rule {
     }
     for (const std::vector<int>& node : nodes) {
       if (node.size() != nodes[0].size()) {
-        refuse_option(config_, "node_size", "equally many replicas in every node");
+        refuse_option(config_, "node_size", "the same number of replicas on every node");
       }
       across_.push_back(node[static_cast<std::size_t>(place_)]);
     }

@@ -270,7 +270,7 @@ std::unique_ptr<Rule> gradient_flow(const RuleConfig& config) {
   options.threshold_bytes = 1024 * std::min(kMostKib, whole_number(config, "threshold_kib", 0));
   options.density = config.options.number("density");
   if (!(options.density > 0 && options.density <= 1)) {
-    refuse_option(config, "density", "a share of the chunks, 0 < density <= 1,");
+    refuse_option(config, "density", "a fraction of the chunks, 0 < density <= 1,");
   }
   options.chunk = whole_number(config, "chunk", 1);
   options.warmup = whole_number(config, "warmup", 0);

@@ -81,7 +81,7 @@ Layout layout_of(const Options& options, Port& port) {
     throw Error(ErrorCode::kUnsupported,
                 "rule slim counts elements in 32 bits: expected a stage of at most " +
                     std::to_string(UINT32_MAX) + " parameters, found " +
-                    std::to_string(layout.num_elements) + "; cut the model into more stages");
+                    std::to_string(layout.num_elements) + "; partition the model into more stages");
   }
   const auto size = static_cast<double>(layout.num_elements);
   layout.num_core = std::llround(options.beta * size);
@@ -361,10 +361,10 @@ std::unique_ptr<Rule> slim(const RuleConfig& config) {
                         .refresh = config.options.integer("refresh"),
                         .weight = config.options.number("weight")};
   if (!(options.alpha > 0 && options.alpha <= 1)) {
-    refuse_option(config, "alpha", "a share of the parameters, 0 < alpha <= 1,");
+    refuse_option(config, "alpha", "a fraction of the parameters, 0 < alpha <= 1,");
   }
   if (!(options.beta >= 0 && options.beta <= options.alpha)) {
-    refuse_option(config, "beta", "a share of the parameters, 0 <= beta <= alpha,");
+    refuse_option(config, "beta", "a fraction of the parameters, 0 <= beta <= alpha,");
   }
   if (options.period < 1) {
     refuse_option(config, "period", "a number of updates of at least 1");

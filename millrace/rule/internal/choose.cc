@@ -19,7 +19,7 @@ double orderly(double score) {
 
 std::vector<uint32_t> highest(std::span<const double> scores, int64_t count) {
   const auto size = static_cast<int64_t>(scores.size());
-  MILLRACE_CHECK(count >= 0 && count <= size, "more of the highest than there are");
+  MILLRACE_CHECK(count >= 0 && count <= size, "the top-k count is out of range");
   std::vector<uint32_t> chosen;
   if (count == 0) {
     return chosen;
@@ -52,7 +52,7 @@ std::vector<uint32_t> first_indices(int64_t count) {
 std::vector<uint32_t> draw_others(const RandomKey& key, int64_t size,
                                   std::span<const uint32_t> taken, int64_t count) {
   const int64_t num_others = size - static_cast<int64_t>(taken.size());
-  MILLRACE_CHECK(count >= 0 && count <= num_others, "more draws than there are others");
+  MILLRACE_CHECK(count >= 0 && count <= num_others, "the sample size is out of range");
   // Floyd's sampling (Bentley and Floyd, A Sample of Brilliance, CACM 30(9), 1987): `count` draws
   // and one bit for each of the others.
   std::vector<bool> drawn(static_cast<std::size_t>(num_others));

@@ -40,7 +40,7 @@ std::string Mixing::needs() const {
     for (int node = 0; node < num_nodes_; ++node) {
       if (std::count(nodes_.begin(), nodes_.end(), node) !=
           std::count(nodes_.begin(), nodes_.end(), 0)) {
-        return "equally many replicas in every node";
+        return "the same number of replicas on every node";
       }
     }
   }

@@ -74,9 +74,9 @@ const ScheduleBuiltin bitpipe = {
     .formula = formula,
     .peak_stash = peak_stash,
     .formula_text =
-        "idle share (P-2)/(3M+P-2) with B = 2F at M = P, at most that for P <= 8 and at "
-        "most (P-2)(M/P+1) slots a rank above; stash 3P/2+1+min(r, P-1-r) chunks at M = "
-        "P, at most 2P+2 (BitPipe 2024, section unread)",
+        "bubble fraction (P-2)/(3M+P-2) with B = 2F at M = P; for larger M, at most that for P <= "
+        "8 and at most (P-2)(M/P+1) idle slots per rank; stash 3P/2+1+min(r, P-1-r) chunks at M = "
+        "P, at most 2P+2 (BitPipe 2024, reconstructed; section not verified)",
     .chunks = internal::kBitpipeChunks,
     .directions = 2};
 

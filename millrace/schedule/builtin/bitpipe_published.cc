@@ -35,8 +35,8 @@ const ScheduleBuiltin bitpipe_published = {
     .formula = formula,
     .peak_stash = peak_stash,
     .formula_text =
-        "idle (P-2)(M/P+1) slots a rank with B = 2F; stash 3P/2+1+min(r, P-1-r) chunks "
-        "(BitPipe 2024, section unread)",
+        "idle (P-2)(M/P+1) slots per rank with B = 2F; stash 3P/2+1+min(r, P-1-r) chunks (BitPipe "
+        "2024, reconstructed; section not verified)",
     .chunks = internal::kBitpipeChunks,
     .directions = 2};
 

@@ -52,8 +52,8 @@ const ScheduleBuiltin breadth_first = {
     .formula = formula,
     .peak_stash = peak_stash,
     .formula_text =
-        "idle over busy (P-1)/(MV) for M >= P, ((V-1)(P-M)+P-1)/(MV) below; stash VM "
-        "chunks (MLSys 2023, section 4)",
+        "idle time / busy time (P-1)/(MV) for M >= P, ((V-1)(P-M)+P-1)/(MV) below; stash VM chunks "
+        "(MLSys 2023, section 4)",
     .chunks = kChunks};
 
 }  // namespace millrace::schedule_builtin

@@ -81,14 +81,14 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
   const int num = config.num_microbatches;
   if (ranks % 2 != 0) {
     return "two pipelines in opposite directions need an even number of ranks, found " +
-           std::to_string(ranks) + "; take one rank more or less, or 1f1b";
+           std::to_string(ranks) + "; add or remove a rank, or use 1f1b";
   }
   if (num % 2 != 0 || num < ranks) {
-    return "each of the two pipelines takes half of the microbatches, and needs P/2 of them to "
-           "fill the other's gaps; found microbatches = " +
+    return "each of the two pipelines runs half of the microbatches and needs P/2 of them to fill "
+           "the other's bubbles; found microbatches = " +
            std::to_string(num) + " on " + std::to_string(ranks) +
            " ranks; set microbatches to an even number of at least " + std::to_string(ranks) +
-           ", or take 1f1b";
+           ", or use 1f1b";
   }
   return internal::refused_chunks(config, 1);
 }
@@ -127,8 +127,8 @@ const ScheduleBuiltin chimera = {
     .formula = formula,
     .peak_stash = peak_stash,
     .formula_text =
-        "idle share (P-2)/(1.5M+P-2) with B = 2F; stash P/2+1+min(r, P-1-r) at M = P, "
-        "at most P above (SC'21, section 3)",
+        "bubble fraction (P-2)/(1.5M+P-2) with B = 2F; stash P/2+1+min(r, P-1-r) at M = P, at most "
+        "P above (SC'21, section 3)",
     .directions = 2};
 
 }  // namespace millrace::schedule_builtin

@@ -41,7 +41,7 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 const ScheduleBuiltin gpipe = {
     make,    offers,     policies,
-    formula, peak_stash, "idle share (S-1)/(M+S-1); stash M (GPipe, NeurIPS 2019, section 2)",
+    formula, peak_stash, "bubble fraction (S-1)/(M+S-1); stash M (GPipe, NeurIPS 2019, section 2)",
     true};
 
 }  // namespace millrace::schedule_builtin

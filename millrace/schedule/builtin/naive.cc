@@ -34,8 +34,9 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin naive = {
-    make,    offers,     policies,
-    formula, peak_stash, "idle share (S-1)/S for any M; stash 1 (GPipe, NeurIPS 2019, section 2)",
+    make,       offers,
+    policies,   formula,
+    peak_stash, "bubble fraction (S-1)/S for any M; stash 1 (GPipe, NeurIPS 2019, section 2)",
     true};
 
 }  // namespace millrace::schedule_builtin

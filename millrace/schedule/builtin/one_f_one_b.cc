@@ -44,9 +44,12 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin one_f_one_b = {
-    make,       offers,
-    policies,   formula,
-    peak_stash, "idle share (S-1)/(M+S-1); stash min(M, S-s) on stage s (ICML'21, section 3.2)",
+    make,
+    offers,
+    policies,
+    formula,
+    peak_stash,
+    "bubble fraction (S-1)/(M+S-1); stash min(M, S-s) on stage s (ICML'21, section 3.2)",
     true};
 
 }  // namespace millrace::schedule_builtin

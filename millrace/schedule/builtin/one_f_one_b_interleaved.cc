@@ -87,8 +87,8 @@ const ScheduleBuiltin one_f_one_b_interleaved = {
     .formula = formula,
     .peak_stash = peak_stash,
     .formula_text =
-        "idle share (P-1)/(VM+P-1) for M >= P, ((V-1)(P-M)+P-1)/(VP+M-1) below; stash "
-        "min(VM, 2(P-r-1)+(V-1)g+1) chunks, g = P + M mod P (SC'21, section 2.2)",
+        "bubble fraction (P-1)/(VM+P-1) for M >= P, ((V-1)(P-M)+P-1)/(VP+M-1) below; stash min(VM, "
+        "2(P-r-1)+(V-1)g+1) chunks, g = P + M mod P (SC'21, section 2.2)",
     .chunks = kChunks};
 
 }  // namespace millrace::schedule_builtin

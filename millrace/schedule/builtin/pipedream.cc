@@ -38,9 +38,9 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
   if (config.num_microbatches == 1) {
     return std::nullopt;
   }
-  return "a schedule without a flush takes one microbatch a step, found microbatches = " +
+  return "a schedule without a flush requires one microbatch per step, found microbatches = " +
          std::to_string(config.num_microbatches) +
-         "; set microbatches = 1, or take pipedream-2bw, which updates every so many without a "
+         "; set microbatches = 1, or use pipedream-2bw, which accumulates gradients without a "
          "flush, or a schedule with a flush such as 1f1b";
 }
 
@@ -67,7 +67,7 @@ const ScheduleBuiltin pipedream = {
     policies,
     formula,
     peak_stash,
-    "no idle in the steady period; stash and weight versions S-s on stage s (SOSP'19, section 3)",
+    "no bubble in the steady state; stash and weight versions S-s on stage s (SOSP'19, section 3)",
     true};
 
 }  // namespace millrace::schedule_builtin

@@ -29,11 +29,11 @@ Schedule make(const ScheduleConfig& config) {
 
 std::optional<std::string> offers(const ScheduleConfig& config) {
   if (config.num_microbatches < config.num_ranks - 1) {
-    return "with fewer than P-1 microbatches an update the first stage would need a version that "
-           "is not made yet, or a third one kept; found microbatches = " +
+    return "two weight versions require at least P-1 microbatches per update; found microbatches "
+           "= " +
            std::to_string(config.num_microbatches) + " on " + std::to_string(config.num_ranks) +
            " ranks; set microbatches = " + std::to_string(config.num_ranks - 1) +
-           " or more, or take pipedream with microbatches = 1";
+           " or more, or use pipedream with microbatches = 1";
   }
   return internal::refused_chunks(config, 1);
 }
@@ -55,14 +55,13 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 }  // namespace
 
-const ScheduleBuiltin pipedream_2bw = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
-    .formula_text =
-        "no idle in the steady period; stash P-r, two weight versions for M >= P-1 "
-        "(ICML'21, section 3.1)"};
+const ScheduleBuiltin pipedream_2bw = {.make = make,
+                                       .offers = offers,
+                                       .policies = policies,
+                                       .formula = formula,
+                                       .peak_stash = peak_stash,
+                                       .formula_text =
+                                           "no bubble in the steady state; stash P-r, two weight "
+                                           "versions for M >= P-1 (ICML'21, section 3.1)"};
 
 }  // namespace millrace::schedule_builtin

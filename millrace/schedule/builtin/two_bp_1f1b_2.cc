@@ -26,7 +26,7 @@ const ScheduleBuiltin two_bp_1f1b_2 = {.make = make,
                                        .formula = internal::two_bp_one_f_one_b_formula,
                                        .peak_stash = internal::two_bp_stash,
                                        .formula_text =
-                                           "idle share (P-1)/(7P-1) with F = I = W, at M = 2P; "
-                                           "stash M to W (2BP 2024, figure 1)"};
+                                           "bubble fraction (P-1)/(7P-1) with F = I = W, at M = "
+                                           "2P; stash M until W (2BP 2024, figure 1)"};
 
 }  // namespace millrace::schedule_builtin

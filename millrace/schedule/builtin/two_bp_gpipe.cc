@@ -44,6 +44,6 @@ const ScheduleBuiltin two_bp_gpipe = {
     .formula = formula,
     .peak_stash = internal::two_bp_stash,
     .formula_text =
-        "idle share 2(P-1)/(2(P-1)+3M) with F = I = W; stash M to W (2BP 2024, figure 1)"};
+        "bubble fraction 2(P-1)/(2(P-1)+3M) with F = I = W; stash M until W (2BP 2024, figure 1)"};
 
 }  // namespace millrace::schedule_builtin

@@ -44,6 +44,7 @@ const ScheduleBuiltin two_bp_naive = {
     .policies = policies,
     .formula = formula,
     .peak_stash = peak_stash,
-    .formula_text = "idle share 2(P-1)/(2P+1) with F = I = W, any M; stash 1 (2BP 2024, figure 1)"};
+    .formula_text =
+        "bubble fraction 2(P-1)/(2P+1) with F = I = W, any M; stash 1 (2BP 2024, figure 1)"};
 
 }  // namespace millrace::schedule_builtin

@@ -70,7 +70,7 @@ const ScheduleBuiltin zb_h1 = {
     .formula = formula,
     .peak_stash = peak_stash,
     .formula_text =
-        "idle max(P-1, 2P-1-M) slots a rank with F = I = W, a third of 1f1b's from M = "
-        "P on; stash min(M, P) to W on every rank (ICLR'24, section 2)"};
+        "idle max(P-1, 2P-1-M) slots per rank with F = I = W, a third of 1f1b's from M = P on; "
+        "stash min(M, P) until W on every rank (ICLR'24, section 2)"};
 
 }  // namespace millrace::schedule_builtin

@@ -107,16 +107,15 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 }  // namespace
 
-const ScheduleBuiltin zb_v = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
-    .formula_text =
-        "idle max(P-1, 4P-2-2M) slots a rank with F = I = W, none between a rank's "
-        "first and last action from M = 2P-1 on; stash at most min(2M, 2P) chunks to W "
-        "(ICLR'24, section 6)",
-    .chunks = kChunks};
+const ScheduleBuiltin zb_v = {.make = make,
+                              .offers = offers,
+                              .policies = policies,
+                              .formula = formula,
+                              .peak_stash = peak_stash,
+                              .formula_text =
+                                  "idle max(P-1, 4P-2-2M) slots per rank with F = I = W, none "
+                                  "between a rank's first and last action from M = 2P-1 on; stash "
+                                  "at most min(2M, 2P) chunks until W (ICLR'24, section 6)",
+                              .chunks = kChunks};
 
 }  // namespace millrace::schedule_builtin

@@ -102,14 +102,14 @@ std::optional<std::string> bitpipe_offers(const ScheduleConfig& config) {
   const int ranks = config.num_ranks;
   if (ranks % 2 != 0) {
     return fmt::format(
-        "two pipelines in opposite directions need an even number of ranks, found {}; take one "
-        "rank more or less, or zb-v",
+        "two pipelines in opposite directions need an even number of ranks, found {}; add or "
+        "remove a rank, or use zb-v",
         ranks);
   }
   if (config.num_microbatches % ranks != 0) {
     return fmt::format(
-        "its order is one of P microbatches, repeated; found microbatches = {} on {} ranks; set "
-        "microbatches to a multiple of {}, or take 1f1b-interleaved",
+        "its order repeats in groups of P microbatches; found microbatches = {} on {} ranks; set "
+        "microbatches to a multiple of {}, or use 1f1b-interleaved",
         config.num_microbatches, ranks, ranks);
   }
   return refused_chunks(config, kBitpipeChunks);

@@ -41,8 +41,8 @@ std::optional<std::string> refused_chunks(const ScheduleConfig& config, int chun
   }
   return "its order is written for " + std::to_string(chunks) +
          (chunks == 1 ? " stage" : " stages") +
-         " a rank of each direction, found chunks = " + std::to_string(config.chunks) +
-         "; set chunks = " + std::to_string(chunks) + ", or take 1f1b-interleaved or breadth-first";
+         " per rank and direction, found chunks = " + std::to_string(config.chunks) +
+         "; set chunks = " + std::to_string(chunks) + ", or use 1f1b-interleaved or breadth-first";
 }
 
 Schedule placed_schedule(const char* name, const ScheduleConfig& config, Placement placement,

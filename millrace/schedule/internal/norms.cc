@@ -80,7 +80,7 @@ void Norms::compare(int first, int rank) {
   if (expected.size() != found.size()) {
     const bool more = found.size() > expected.size();
     check_.add(more ? found[expected.size()] : expected[found.size()],
-               fmt::format("rank {} has no NORM to meet it", more ? first : rank));
+               fmt::format("rank {} has no matching NORM", more ? first : rank));
   }
 }
 

@@ -52,8 +52,8 @@ void check_cell(Check& check, const Places& places, int stage, int64_t microbatc
                             name, forward.rank));
     } else if (forward.index > place.index) {
       check.add(place,
-                fmt::format("the backward of {} stands before its forward, which is action {}",
-                            name, forward.index));
+                fmt::format("the backward of {} comes before its forward, which is action {}", name,
+                            forward.index));
     }
   }
   if (check.forward_only) {
@@ -61,14 +61,14 @@ void check_cell(Check& check, const Places& places, int stage, int64_t microbatc
   }
   if (backward.known() && (input.known() || weight.known())) {
     check.add(input.known() ? input : weight,
-              fmt::format("{} already has a B, which is both halves", name));
+              fmt::format("{} already has a B, which includes I and W", name));
   } else if (input.known() && !weight.known()) {
     check.add(input, fmt::format("{} has its I and no W; its weight gradient is missing", name));
   } else if (weight.known() && !input.known()) {
     check.add(weight, fmt::format("{} has its W and no I before it", name));
   } else if (input.known() && input.rank == weight.rank && input.index > weight.index) {
-    check.add(weight, fmt::format("the W of {} stands before its I, which is action {}", name,
-                                  input.index));
+    check.add(weight,
+              fmt::format("the W of {} comes before its I, which is action {}", name, input.index));
   } else if (forward.known() && !backward.known() && !input.known()) {
     check.add(
         forward,
@@ -163,8 +163,8 @@ Places::Places(Check& check) : num_microbatches_(check.num_microbatches) {
       for (int64_t m = list[i].first; m <= list[i].last; ++m) {
         Place& known = cells_[cell(list[i].kind, list[i].stage, m)];
         if (known.known()) {
-          check.add(place, fmt::format("{} of stage {}, microbatch {} already stands on rank {} as "
-                                       "action {}; expected it once",
+          check.add(place, fmt::format("{} of stage {}, microbatch {} already appears on rank {} "
+                                       "as action {}; expected it once",
                                        to_string(list[i].kind), list[i].stage, m, known.rank,
                                        known.index));
         } else {

@@ -51,7 +51,7 @@ Replay replay(const ActionLists& lists, const Requirements& requirements) {
 std::string wait_text(const Check& check, const Replay& state, std::size_t rank) {
   const Place wanted = state.waits_for[rank];
   const auto other = static_cast<std::size_t>(wanted.rank);
-  return fmt::format("rank {} at {} waits for {}, that rank {} runs after {}", rank,
+  return fmt::format("rank {} at {} waits for {}, which rank {} runs after {}", rank,
                      to_string(check.lists[rank][state.next[rank]]), in_words(check.at(wanted)),
                      wanted.rank, to_string(check.lists[other][state.next[other]]));
 }

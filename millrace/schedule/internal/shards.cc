@@ -48,12 +48,12 @@ void Shards::check_rank(std::size_t rank) {
     }
     if (!is_sharded(lowered_, action.stage)) {
       if (moves) {
-        check_.add(place, "its stage is not sharded; there is nothing to join or to free");
+        check_.add(place, "its stage is not sharded; there is nothing to gather or to free");
       }
       continue;
     }
     if (moves && check_.forward_only) {
-      check_.add(place, "in a forward-only program, which is run on whole weights; remove it");
+      check_.add(place, "in a forward-only program, which runs on unsharded weights; remove it");
       continue;
     }
     const auto [state, added] = stages.try_emplace(action.stage);
@@ -79,15 +79,15 @@ void Shards::check_action(Place place, State& state) {
   switch (check_.at(place).kind) {
     case ActionKind::kGather:
       if (state.whole) {
-        check_.add(place, "the stage's weights are whole already");
+        check_.add(place, "the stage's weights are already gathered");
       }
       state.whole = true;
       return;
     case ActionKind::kFree:
       if (lowered_.shard != Shard::kZero3) {
-        check_.add(place, fmt::format("{} keeps weights whole", to_string(lowered_.shard)));
+        check_.add(place, fmt::format("{} does not shard weights", to_string(lowered_.shard)));
       } else if (!state.whole) {
-        check_.add(place, "the stage's weights are not whole; expected a GATHER before it");
+        check_.add(place, "the stage's weights are not gathered; expected a GATHER before it");
       }
       state.whole = lowered_.shard != Shard::kZero3;
       return;
@@ -97,7 +97,7 @@ void Shards::check_action(Place place, State& state) {
       return;
     case ActionKind::kStep:
       if (state.whole && lowered_.shard == Shard::kZero3) {
-        check_.add(place, "the stage's weights are whole; expected a FREE before it");
+        check_.add(place, "the stage's weights are still gathered; expected a FREE before it");
       }
       if (state.unreduced >= 0) {
         check_.add(place, fmt::format("expected a REDUCE after {}, which is action {}, and before "
@@ -118,7 +118,7 @@ void Shards::check_action(Place place, State& state) {
     return;
   }
   if (!state.whole) {
-    check_.add(place, "the stage's weights are not whole here; expected a GATHER before it");
+    check_.add(place, "the stage's weights are not gathered here; expected a GATHER before it");
     state.whole = true;  // said once
   }
   if (check_.at(place).kind == ActionKind::kBackward ||
@@ -141,7 +141,7 @@ void Shards::compare(int stage) {
     if (expected.size() != found.size()) {
       const bool more = found.size() > expected.size();
       const Place place = more ? found[expected.size()] : expected[found.size()];
-      check_.add(place, fmt::format("rank {} has no {} to meet it", more ? replicas.front() : rank,
+      check_.add(place, fmt::format("rank {} has no matching {}", more ? replicas.front() : rank,
                                     to_string(check_.at(place).kind)));
     }
   }

@@ -45,9 +45,9 @@ StashFormula two_bp_stash(const ScheduleConfig& config) {
 std::optional<std::string> two_bp_refuses(const ScheduleConfig& config, int per_rank) {
   if (config.num_microbatches != per_rank * config.num_ranks) {
     return fmt::format(
-        "the paper's 1F1B-1 and 1F1B-2 are one order, told apart only by their microbatches: P of "
-        "them (2bp-1f1b-1) or 2P (2bp-1f1b-2); found microbatches = {} on {} ranks; set "
-        "microbatches = {}, or take zb-h1, which waits no longer with any number",
+        "1F1B-1 and 1F1B-2 require P (2bp-1f1b-1) or 2P (2bp-1f1b-2) microbatches; found "
+        "microbatches = {} on {} ranks; set microbatches = {}, or use zb-h1, which accepts any "
+        "number and has no larger bubble",
         config.num_microbatches, config.num_ranks, per_rank * config.num_ranks);
   }
   return refused_chunks(config, 1);

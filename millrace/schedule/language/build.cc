@@ -87,9 +87,10 @@ class Builder {
     }
     for (const std::vector<int>& route : routes) {
       if (route.size() != routes[0].size() || route.empty()) {
-        throw refuse(placement.spot,
-                     fmt::format("expected as many stages in every block, at least one, found {}",
-                                 fmt::join(sizes(routes), " and ")));
+        throw refuse(
+            placement.spot,
+            fmt::format("expected the same number of stages in every block, at least one, found {}",
+                        fmt::join(sizes(routes), " and ")));
       }
     }
     return routes;
@@ -147,7 +148,7 @@ class Builder {
         const Statement*& place =
             *places[static_cast<int>(statement.kind) - static_cast<int>(Kind::kForwards)];
         if (place != nullptr) {
-          throw refuse(statement.spot, fmt::format("the same statement stands in line {} already",
+          throw refuse(statement.spot, fmt::format("the same statement already appears in line {}",
                                                    place->spot.line));
         }
         place = &statement;
@@ -161,8 +162,7 @@ class Builder {
       throw error_at(
           ErrorCode::kUnsupported, program_.file, operation.spot,
           fmt::format(
-              "operation {} {} {} can be written, and nothing here executes it yet; remove "
-              "it{}",
+              "operation {} {} {} is valid syntax but is not implemented; remove it{}",
               operation.name, operation.before ? "before" : "after", to_string(operation.action),
               operation.name == "recompute" ? ", or write `recompute stage` or layer" : ""));
     }
@@ -214,22 +214,23 @@ class Builder {
     }
     if (orders.size() > 1) {
       throw refuse(orders[1]->spot,
-                   fmt::format("line {} says the order already; keep one", orders[0]->spot.line));
+                   fmt::format("line {} already defines the order; keep only one definition",
+                               orders[0]->spot.line));
     }
     if ((chosen_.forwards == nullptr) != (chosen_.backwards == nullptr)) {
       throw refuse(orders[0]->spot, chosen_.forwards == nullptr
-                                        ? "expected `forwards` beside `backwards`"
-                                        : "expected `backwards` beside `forwards`");
+                                        ? "`backwards` requires a `forwards` block"
+                                        : "`forwards` requires a `backwards` block");
     }
     for (const Statement* part : {chosen_.warm_up, chosen_.interleave}) {
       if (part != nullptr && chosen_.forwards == nullptr) {
         throw refuse(part->spot,
-                     "this goes with forwards and backwards; the order here says where "
-                     "each action stands");
+                     "this statement requires `forwards` and `backwards`; the order used here "
+                     "already fixes the position of each action");
       }
     }
     if (chosen_.split != nullptr && chosen_.actions != nullptr) {
-      throw refuse(chosen_.split->spot, "actions say I and W themselves; remove `split`");
+      throw refuse(chosen_.split->spot, "explicit actions already specify I and W; remove `split`");
     }
     if (chosen_.list != nullptr) {
       check_scores();
@@ -252,14 +253,13 @@ class Builder {
       throw refuse(chosen_.list->spot,
                    chosen_.split != nullptr
                        ? "a split backward has scores of I and W, not of B"
-                       : "scores of I and W need `split`; a whole backward has one of B");
+                       : "scores of I and W need `split`; an unsplit backward has a score of B");
     }
     const int64_t* times = chosen_.list->list.times;
     const auto longest = *std::max_element(times, times + 3);
     const auto cells = static_cast<int64_t>(routes_[0].ranks.size()) * config_.num_microbatches;
     if (longest > kMostTime / (3 * cells)) {
-      throw refuse(chosen_.list->spot,
-                   "times as long as these cannot be added up; use smaller ones");
+      throw refuse(chosen_.list->spot, "the sum of these times overflows; use smaller ones");
     }
   }
 
@@ -274,7 +274,7 @@ class Builder {
 
   void turn(Spot spot) {
     if (++turns_ > kMostTurns) {
-      throw refuse(spot, fmt::format("more than {} turns of loops for {}", kMostTurns, shape()));
+      throw refuse(spot, fmt::format("more than {} loop iterations for {}", kMostTurns, shape()));
     }
   }
 
@@ -352,11 +352,10 @@ class Builder {
       } else {
         std::size_t& next = nums[{step.action, held->first}];
         if (next >= microbatches.size()) {
-          throw refuse(
-              step.spot,
-              fmt::format("one {} of stage {} too many: all {} microbatches have theirs on "
-                          "rank {} ({})",
-                          to_string(step.action), stage, microbatches.size(), rank, shape()));
+          throw refuse(step.spot, fmt::format("one {} of stage {} too many: all {} microbatches "
+                                              "already have one on rank {} ({})",
+                                              to_string(step.action), stage, microbatches.size(),
+                                              rank, shape()));
         }
         microbatch = microbatches[next++];
       }
@@ -509,8 +508,7 @@ class Builder {
     if (!made) {
       throw refuse(
           chosen_.in_flight->spot,
-          fmt::format("with so few in flight every rank waits for another; allow more ({})",
-                      shape()));
+          fmt::format("in_flight is so low that the ranks deadlock; raise it ({})", shape()));
     }
     std::vector<PlacedList> lists;
     for (const ActionList& list : made->lists) {
@@ -578,7 +576,7 @@ class Builder {
     const std::string more =
         findings.size() > 1 ? fmt::format("; and {} more", findings.size() - 1) : "";
     throw refuse(of_action ? lists[rank][first.index].spot : spot_of_order(),
-                 fmt::format("the order for {} does not hold: {}{}\n{}", shape(), first.text, more,
+                 fmt::format("the order for {} is invalid: {}{}\n{}", shape(), first.text, more,
                              order_grid(schedule.period, {{first.rank, first.index}})));
   }
 
@@ -587,8 +585,8 @@ class Builder {
     if (chosen_.forwards == nullptr || chosen_.split != nullptr || chosen_.in_flight != nullptr ||
         chosen_.interleave != nullptr) {
       throw error_at(ErrorCode::kUnsupported, program_.file, spot_of_order(),
-                     "without a flush the order is forwards and backwards in turn, with a warm_up; "
-                     "for other orders write `flush yes`");
+                     "a schedule without a flush must alternate forwards and backwards after a "
+                     "warm_up; for other orders write `flush yes`");
     }
     for (int rank = 0; rank < config_.num_ranks; ++rank) {
       set_rank(rank);

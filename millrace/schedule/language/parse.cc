@@ -144,30 +144,30 @@ class Parser {
     take();
     if (token.text != "require" && token.text != "operation") {
       if (std::find(seen_.begin(), seen_.end(), token.text) != seen_.end()) {
-        throw refuse(token, fmt::format("`{}` stands here a second time", token.text));
+        throw refuse(token, fmt::format("`{}` appears twice", token.text));
       }
       seen_.push_back(token.text);
     }
     if (token.text == "placement") {
       parse_placement(token);
     } else if (token.text == "ranks") {
-      program_.ranks = static_cast<int>(need_number("how many ranks", 1, kMostRanks));
+      program_.ranks = static_cast<int>(need_number("the number of ranks", 1, kMostRanks));
     } else if (token.text == "microbatches") {
       program_.microbatches =
-          static_cast<int>(need_number("how many microbatches", 1, kMostMicrobatches));
+          static_cast<int>(need_number("the number of microbatches", 1, kMostMicrobatches));
     } else if (token.text == "chunks") {
-      program_.chunks = static_cast<int>(need_number("how many chunks", 1, kMostRanks));
+      program_.chunks = static_cast<int>(need_number("the number of chunks", 1, kMostRanks));
     } else if (token.text == "require") {
       Requirement& requirement = program_.requirements.emplace_back();
       requirement.condition = parse_expression(Scope::kShape);
-      requirement.reason = need_text("the reason for which others are refused");
+      requirement.reason = need_text("the message to show if the requirement fails");
     } else if (token.text == "flush") {
-      program_.flush = need_word("whether a step is drained", {"no", "yes"}) == 1;
+      program_.flush = need_word("whether each step ends with a flush", {"no", "yes"}) == 1;
     } else if (token.text == "policy") {
       parse_policies();
     } else if (token.text == "recompute") {
-      program_.recompute =
-          static_cast<Recompute>(need_word("what is computed again", {"none", "stage", "layer"}));
+      program_.recompute = static_cast<Recompute>(
+          need_word("the activation checkpointing mode", {"none", "stage", "layer"}));
     } else {
       parse_operation(token);
     }
@@ -209,8 +209,8 @@ class Parser {
   void check_policies() {
     if (program_.policies.empty() && !program_.flush) {
       throw refuse(now(),
-                   "a schedule without a flush names its weight policy; add `policy stash` "
-                   "or another of `millrace list policies`");
+                   "a schedule without a flush requires a weight policy; add `policy stash` or "
+                   "another from `millrace list policies`");
     }
     for (const Token& token : policy_spots_) {
       if (find_policy(token.text).needs_flush != program_.flush) {
@@ -230,7 +230,7 @@ class Parser {
       throw unexpected("the operation's name");
     }
     operation.name = take().text;
-    operation.before = need_word("where it stands", {"after", "before"}) == 1;
+    operation.before = need_word("the operation's position", {"after", "before"}) == 1;
     operation.action = need_kind({"F", "B", "I", "W"});
   }
 
@@ -317,8 +317,7 @@ class Parser {
       throw unexpected("a name");
     }
     if (std::find(own.begin(), own.end(), now().text) != own.end()) {
-      throw refuse(now(),
-                   fmt::format("`{}` has a meaning of its own; take another name", now().text));
+      throw refuse(now(), fmt::format("`{}` is a reserved name; use another name", now().text));
     }
     return take().text;
   }
@@ -341,7 +340,7 @@ class Parser {
       return;
     }
     statement.weights =
-        static_cast<WeightPlace>(need_word("where W stands", {"lag", "last", "together"}));
+        static_cast<WeightPlace>(need_word("the position of W", {"lag", "last", "together"}));
     if (statement.weights == WeightPlace::kLag) {
       statement.value = parse_expression(Scope::kRank);
     }
@@ -368,7 +367,8 @@ class Parser {
     while (!taken("}")) {
       if (taken("times")) {
         for (int part = 0; part < 3 && (part == 0 || taken(":")); ++part) {
-          statement.list.times[part] = need_number("slots of an action", 1, kMostMicrobatches);
+          statement.list.times[part] =
+              need_number("an action's duration in slots", 1, kMostMicrobatches);
         }
         continue;
       }
@@ -436,7 +436,7 @@ class Parser {
         throw unexpected("`in` after the name");
       }
       step.values.push_back(parse_expression(scope));
-      need("..", "between the first value and the one behind the last");
+      need("..", "between the start and the exclusive end of the range");
       step.values.push_back(parse_expression(scope));
       const std::size_t outer = names_.size();
       step.slot = add_name(name, scope == Scope::kRank);
@@ -599,7 +599,7 @@ class Parser {
     for (const Name& name : names_) {
       words.push_back(name.text);
     }
-    throw unexpected("a number, or a name that has a value here", words);
+    throw unexpected("a number, or a name that is defined here", words);
   }
 
   void check_rank(const Token& token, Scope scope, bool of_rank) {

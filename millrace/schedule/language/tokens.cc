@@ -78,10 +78,9 @@ class Lexer {
       const char* end = token.text.data() + token.text.size();
       const auto [stop, error] = std::from_chars(token.text.data(), end, token.number);
       if (error != std::errc() || stop != end) {
-        throw refuse(token.spot,
-                     fmt::format("expected a whole number below 2^63, found {}; a name with digits "
-                                 "at its front goes between quotes",
-                                 in_quotes(token.text)));
+        throw refuse(token.spot, fmt::format("expected a whole number below 2^63, found {}; put a "
+                                             "name that starts with a digit in quotes",
+                                             in_quotes(token.text)));
       }
     } else if (peek() == '"') {
       token.kind = Token::Kind::kText;
@@ -102,7 +101,8 @@ class Lexer {
         }
       }
       if (token.text.empty()) {
-        throw refuse(spot_, fmt::format("{} has no meaning here", in_quotes(text_.substr(at_, 1))));
+        throw refuse(spot_,
+                     fmt::format("unexpected character {}", in_quotes(text_.substr(at_, 1))));
       }
       advance(token.text.size());
     }

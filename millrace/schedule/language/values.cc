@@ -82,7 +82,7 @@ int64_t Values::of(const Expression& expression) const {
       break;
   }
   if (beyond) {
-    throw refuse("the result is beyond 64 bits");
+    throw refuse("the result overflows 64 bits");
   }
   return result;
 }

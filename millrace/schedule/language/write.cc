@@ -21,8 +21,8 @@ std::string schedule_text(const Schedule& schedule, const std::string& text) {
   if (!schedule.flush || !even) {
     throw Error(
         ErrorCode::kUnsupported,
-        fmt::format("schedule {}: the schedule language writes out orders with a flush whose "
-                    "stages stand on equally many ranks each; use JSON for this one",
+        fmt::format("schedule {}: the schedule language can only export schedules with a flush and "
+                    "the same number of ranks for every stage; use JSON for this one",
                     schedule.name));
   }
   std::string result = fmt::format("schedule \"{}\"", schedule.name);

@@ -265,7 +265,7 @@ TEST(AllReduce, SkippedCallAmongOthersEndsOnAllRanks) {
   for (const auto& error : errors) {
     ASSERT_TRUE(error.has_value());
     EXPECT_THAT(error->message(),
-                HasSubstr("rank 0 float32 [20] as number 1; rank 1 float32 [30]"));
+                HasSubstr("rank 0 float32 [20] as operation 1; rank 1 float32 [30]"));
   }
 }
 

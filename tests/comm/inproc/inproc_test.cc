@@ -152,8 +152,10 @@ TEST(Inproc, DeadlineNamesTheRanksAndMeasuresTheWait) {
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kTimeout);
     EXPECT_EQ(error.rank(), 3);
-    EXPECT_THAT(error.message(), HasSubstr("rank 3 waits for SEND_F of stage 1, microbatch 7 from "
-                                           "rank 2, nothing for 0.2 s"));
+    EXPECT_THAT(
+        error.message(),
+        HasSubstr(
+            "rank 3 waits for SEND_F of stage 1, microbatch 7 from rank 2, timed out after 0.2 s"));
   }
   EXPECT_GE(monotonic_s() - start_s, kShortS);
   EXPECT_LT(monotonic_s() - start_s, 20 * kShortS);

@@ -59,7 +59,8 @@ TEST(Pipedream2bw, FewerMicrobatchesAreRefusedWithTheReason) {
     FAIL();
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-    EXPECT_THAT(error.message(), HasSubstr("a version that is not made yet"));
+    EXPECT_THAT(error.message(),
+                HasSubstr("two weight versions require at least P-1 microbatches"));
     EXPECT_THAT(error.message(), HasSubstr("microbatches = 4 on 6 ranks"));
     EXPECT_THAT(error.message(), HasSubstr("set microbatches = 5"));
   }

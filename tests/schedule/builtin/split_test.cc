@@ -104,7 +104,7 @@ TEST(ZbV, OtherChunksAreRefused) {
     FAIL();
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-    EXPECT_THAT(error.message(), HasSubstr("2 stages a rank"));
+    EXPECT_THAT(error.message(), HasSubstr("2 stages per rank"));
     EXPECT_THAT(error.message(), HasSubstr("set chunks = 2"));
   }
 }
@@ -168,7 +168,8 @@ TEST(TwoBp, OneFOneBVariantsTakeThePapersMicrobatchesOnly) {
       FAIL() << name;
     } catch (const Error& error) {
       EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-      EXPECT_THAT(error.message(), HasSubstr("told apart only by their microbatches"));
+      EXPECT_THAT(error.message(),
+                  HasSubstr("require P (2bp-1f1b-1) or 2P (2bp-1f1b-2) microbatches"));
       EXPECT_THAT(error.message(),
                   HasSubstr("set microbatches = " + std::to_string(12 - microbatches)));
     }

@@ -184,20 +184,21 @@ TEST(ScheduleLanguage, SyntaxIsRefusedAtItsPlace) {
   EXPECT_THAT(refusal(kHead + "let x = 1"), HasSubstr("the order is missing for P = 2, M = 2"));
   EXPECT_THAT(
       refusal(kHead + "forwards { F(q) }"),
-      HasSubstr("my.sched:3: column 14: expected a number, or a name that has a value here, "
-                "found `q`"));
+      HasSubstr(
+          "my.sched:3: column 14: expected a number, or a name that is defined here, found `q`"));
   EXPECT_THAT(refusal(kHead + "forwards { B(r) }"), HasSubstr("expected one of F, for, repeat"));
   EXPECT_THAT(refusal(kHead + "forwards { F(r }"), HasSubstr("column 16: expected `)`"));
-  EXPECT_THAT(refusal(kHead + "ranks 0"), HasSubstr("column 7: expected how many ranks, a number"));
-  EXPECT_THAT(refusal(kHead + "ranks 2 ranks 2"), HasSubstr("column 9: `ranks` stands here a sec"));
-  EXPECT_THAT(refusal(kHead + "let P = 1"), HasSubstr("`P` has a meaning of its own"));
+  EXPECT_THAT(refusal(kHead + "ranks 0"),
+              HasSubstr("column 7: expected the number of ranks, a number"));
+  EXPECT_THAT(refusal(kHead + "ranks 2 ranks 2"), HasSubstr("column 9: `ranks` appears twice"));
+  EXPECT_THAT(refusal(kHead + "let P = 1"), HasSubstr("`P` is a reserved name"));
   EXPECT_THAT(refusal(kHead + "let x = 1f1b"), HasSubstr("column 9: expected a whole number"));
-  EXPECT_THAT(refusal(kHead + "let x = ?"), HasSubstr("column 9: `?` has no meaning here"));
+  EXPECT_THAT(refusal(kHead + "let x = ?"), HasSubstr("column 9: unexpected character `?`"));
   EXPECT_THAT(refusal(kHead + "require r == 1 \"x\""), HasSubstr("`r` differs by rank"));
   EXPECT_THAT(refusal(kHead + "let x = r\nwhen x == 1 { }"), HasSubstr("`x` differs by rank"));
   EXPECT_THAT(refusal("schedule \"x\" \"open"), HasSubstr("expected a closing \""));
   EXPECT_THAT(refusal(kHead + "policy stash"), HasSubstr("does not fit `flush yes`"));
-  EXPECT_THAT(refusal(kHead + "flush no forwards { F(r) }"), HasSubstr("names its weight policy"));
+  EXPECT_THAT(refusal(kHead + "flush no forwards { F(r) }"), HasSubstr("requires a weight policy"));
   EXPECT_THAT(refusal(kHead + "policy stsh"), HasSubstr("did you mean `stash`?"));
   EXPECT_THAT(refusal(kHead + "actions { rank 0 \"0F0 0X0\" }"), HasSubstr("column 23: "));
   EXPECT_THAT(refusal(kHead + "actions { rank 1 \"0F0\" }"), HasSubstr("expected the next rank"));
@@ -208,8 +209,8 @@ TEST(ScheduleLanguage, SyntaxIsRefusedAtItsPlace) {
 TEST(ScheduleLanguage, OrdersThatDoNotHoldAreRefusedAtTheirPlace) {
   const std::string backwards = " backwards { repeat M { B(r) } } warm_up M";
   EXPECT_THAT(refusal(kHead + "forwards { F(r) }\n" + backwards),
-              HasSubstr("my.sched:4: column 25: the order for P = 2, M = 2, V = 1 does not hold: "
-                        "rank 0, action 2 (0B1)"));
+              HasSubstr("my.sched:4: column 25: the order for P = 2, M = 2, V = 1 is invalid: rank "
+                        "0, action 2 (0B1)"));
   EXPECT_THAT(refusal(kHead + "forwards { repeat M + 1 { F(r) } }\n" + backwards),
               HasSubstr("my.sched:3: column 27: one F of stage 0 too many: all 2 microbatches"));
   EXPECT_THAT(
@@ -222,7 +223,7 @@ TEST(ScheduleLanguage, OrdersThatDoNotHoldAreRefusedAtTheirPlace) {
   // Backwards before the next stage could have run theirs.
   EXPECT_THAT(refusal(kHead + "order { F(r, 0)\nif r == 0 { B(r, 0) F(r, 1) B(r, 1) } else {\n"
                               "F(r, 1) B(r, 0) B(r, 1) } }"),
-              HasSubstr("my.sched:4: column 13: the order for P = 2, M = 2, V = 1 does not hold: "
+              HasSubstr("my.sched:4: column 13: the order for P = 2, M = 2, V = 1 is invalid: "
                         "deadlock: rank 0 at 0B0 waits for B of stage 1"));
   EXPECT_THAT(refusal(kHead + "forwards { repeat M { F(r) } } warm_up 0-1" +
                       " backwards { repeat M { B(r) } }"),
@@ -230,16 +231,16 @@ TEST(ScheduleLanguage, OrdersThatDoNotHoldAreRefusedAtTheirPlace) {
   EXPECT_THAT(refusal(kHead + "forwards { repeat M / (r - 1) { F(r) } }" + backwards, {2, 1}),
               HasSubstr("divided by 0"));
   EXPECT_THAT(refusal(kHead + "let x = 9223372036854775807 + P\nforwards { F(r) }"),
-              HasSubstr("column 29: the result is beyond 64 bits"));
+              HasSubstr("column 29: the result overflows 64 bits"));
   EXPECT_THAT(refusal(kHead + "forwards { repeat 999999999999 { } }" + backwards),
-              HasSubstr("turns of loops"));
+              HasSubstr("loop iterations"));
   EXPECT_THAT(refusal(kHead + "forwards { repeat M { F(r) } } in_flight P - r" + backwards, {2, 4}),
               HasSubstr("my.sched:3: column 23: 0F2 on rank 0 is number 3 in flight; in_flight "
                         "allows 2"));
   EXPECT_THAT(refusal(kHead + "forwards { repeat M { F(r) } }"),
-              HasSubstr("expected `backwards` beside `forwards`"));
-  EXPECT_THAT(refusal(kHead + "order { } list { }"), HasSubstr("line 3 says the order already"));
-  EXPECT_THAT(refusal(kHead + "warm_up 1 warm_up 2"), HasSubstr("stands in line 3 already"));
+              HasSubstr("`forwards` requires a `backwards` block"));
+  EXPECT_THAT(refusal(kHead + "order { } list { }"), HasSubstr("line 3 already defines the order"));
+  EXPECT_THAT(refusal(kHead + "warm_up 1 warm_up 2"), HasSubstr("already appears in line 3"));
   EXPECT_THAT(refusal(kHead + "list { score F = 1 }"), HasSubstr("expected a score of B"));
   EXPECT_THAT(refusal(kHead + "list { score F = 1 score B = 1 score W = 1 }"),
               HasSubstr("need `split`"));
@@ -247,20 +248,19 @@ TEST(ScheduleLanguage, OrdersThatDoNotHoldAreRefusedAtTheirPlace) {
               HasSubstr("expected at least 1 in flight, found 0"));
   EXPECT_THAT(refusal("schedule \"x\" placement looped chunks 2 in_flight 1\n"
                       "list { score F = 0 - s score B = 1 }"),
-              HasSubstr("every rank waits for another"));
+              HasSubstr("so low that the ranks deadlock"));
   EXPECT_THAT(refusal("schedule \"x\" placement explicit { 0 2 } order { }"),
               HasSubstr("column 37: stage 1: expected a rank in 0..1, found 2"));
   EXPECT_THAT(refusal("schedule \"x\" placement explicit { 0 1 } { 1 } order { }"),
-              HasSubstr("as many stages in every block"));
+              HasSubstr("the same number of stages in every block"));
 }
 
 TEST(ScheduleLanguage, OperationsAreCarriedAndRefused) {
   const std::string order =
       "forwards { repeat M { F(r) } } backwards { repeat M { B(r) } } warm_up M";
-  EXPECT_THAT(
-      refusal(kHead + "operation offload after F\n" + order),
-      HasSubstr("my.sched:3: column 1: operation offload after F can be written, and nothing "
-                "here executes it yet"));
+  EXPECT_THAT(refusal(kHead + "operation offload after F\n" + order),
+              HasSubstr("my.sched:3: column 1: operation offload after F is valid syntax but is "
+                        "not implemented"));
   const auto written = written_schedule(kHead + "recompute stage\n" + order, "my.sched");
   EXPECT_EQ(written->builtin.recompute, Recompute::kStage);
   EXPECT_THAT(refusal(kHead + "recompute stages\n" + order), HasSubstr("did you mean `stage`?"));
