@@ -12,7 +12,7 @@ namespace {
 
 PortPlace place_of(const ExchangeSetup& setup, int rank) {
   const auto own = std::find(setup.replicas.begin(), setup.replicas.end(), rank);
-  MILLRACE_CHECK(own != setup.replicas.end(), "the rank is no replica of the stage");
+  MILLRACE_CHECK(own != setup.replicas.end(), "the rank is not a replica of the stage");
   PortPlace place{.stage = setup.stage,
                   .member = static_cast<int>(own - setup.replicas.begin()),
                   .replicas = setup.replicas,
@@ -74,7 +74,9 @@ void Exchange::bind(const StageTensors& tensors) {
 // Tasks never stop half-way: the port blocks.
 void Exchange::run(Task task, Transfer& transfer) {
   task.start();
-  MILLRACE_CHECK(task.done(), "a rule's task waits for what no port of tensors gives");
+  MILLRACE_CHECK(
+      task.done(),
+      "an exchange rule's task waits for an event that the tensor port does not provide");
   port_.finish_work();
   const Transfer moved = port_.take_transfer();
   transfer.wait_s += moved.wait_s;
@@ -101,7 +103,8 @@ void Exchange::start_server(const at::Tensor& weights) {
     try {
       Task task = rule_->serve(*server_port_);
       task.start();
-      MILLRACE_CHECK(task.done(), "a server waits for what no port of tensors gives");
+      MILLRACE_CHECK(task.done(),
+                     "a parameter server waits for an event that the tensor port does not provide");
       server_port_->finish_work();
     } catch (const Error& error) {
       server_failure_ = std::current_exception();

@@ -40,8 +40,8 @@ void LoadingMemory::vector(std::string_view name, Vector*& vector, int64_t size,
   if (saved.numel() != vector->size ||
       saved.scalar_type() != (vector->is_double ? at::kDouble : at::kFloat)) {
     throw Error(ErrorCode::kBadFile,
-                fmt::format("what the rule kept as `{}` has {} elements of another size or dtype "
-                            "than this run's {}; use another checkpoint",
+                fmt::format("the exchange rule's saved state `{}` ({} elements) differs in size or "
+                            "dtype from this run's ({} elements); use another checkpoint",
                             name, saved.numel(), vector->size));
   }
   if (vector->size > 0) {
@@ -54,7 +54,8 @@ void LoadingMemory::numbers(std::string_view name, std::vector<double>& values) 
     if (found->second.scalar_type() != at::kDouble) {
       throw Error(
           ErrorCode::kBadFile,
-          fmt::format("what the rule kept as `{}` is not float64; use another checkpoint", name));
+          fmt::format("the exchange rule's saved state `{}` is not float64; use another checkpoint",
+                      name));
     }
     const double* saved = found->second.data_ptr<double>();
     values.assign(saved, saved + found->second.numel());

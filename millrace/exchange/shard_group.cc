@@ -35,7 +35,7 @@ ShardGroup::ShardGroup(Communicator& communicator, int stage, std::vector<int> r
       member_(static_cast<int>(std::find(ranks_.begin(), ranks_.end(), communicator.rank()) -
                                ranks_.begin())),
       elements_(elements) {
-  MILLRACE_CHECK(member_ < num_members(), "the rank is no replica of the stage");
+  MILLRACE_CHECK(member_ < num_members(), "the rank is not a replica of the stage");
 }
 
 void ShardGroup::send(int member, const at::Tensor& part, Transfer& transfer) {

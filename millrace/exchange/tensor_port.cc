@@ -42,7 +42,7 @@ void TensorPort::bind(const at::Tensor& gradient, const at::Tensor& current,
 void TensorPort::set(TensorVector& vector, const at::Tensor& tensor) {
   MILLRACE_CHECK(!tensor.defined() || (tensor.dim() == 1 && tensor.is_contiguous() &&
                                        tensor.scalar_type() == place_.dtype),
-                 "a rule's vector is flat and of the stage's dtype");
+                 "a rule's vector must be flat and have the stage's dtype");
   vector.tensor = tensor;
   vector.data = tensor.defined() ? tensor.data_ptr() : nullptr;
   vector.size = tensor.defined() ? tensor.numel() - (vector.has_tail ? kTail : 0) : 0;
@@ -161,7 +161,7 @@ void TensorPort::send(int to, int kind, const Vector* vector, const Numbers& num
 
 void TensorPort::give(int to, int kind, Vector& vector, const Numbers& numbers) {
   TensorVector& holder = own(vector);
-  MILLRACE_CHECK(holder.has_tail, "only vectors of the rule's own can be given away");
+  MILLRACE_CHECK(holder.has_tail, "a rule can give away only vectors that it owns");
   at::Tensor message = std::exchange(holder.tensor, at::Tensor());
   set(holder, message_memory(holder.size));
   const int64_t size = holder.size;
@@ -171,16 +171,17 @@ void TensorPort::give(int to, int kind, Vector& vector, const Numbers& numbers) 
 void TensorPort::adopt(const at::Tensor& message, Vector* into) {
   MILLRACE_CHECK(
       message.defined() && message.scalar_type() == place_.dtype && message.numel() >= kTail,
-      "a message of an exchange rule has another form");
+      "a message of an exchange rule has an unexpected format");
   const int64_t size = message.numel() - kTail;
   std::memcpy(taken_.numbers.data(),
               static_cast<const char*>(message.data_ptr()) +
                   size * static_cast<int64_t>(message.element_size()),
               sizeof(Numbers));
-  MILLRACE_CHECK(size == 0 || into != nullptr, "a message brings a vector that nobody wants");
+  MILLRACE_CHECK(size == 0 || into != nullptr,
+                 "a message carries a vector, but the receiver gave no vector to receive it into");
   if (size > 0) {
     TensorVector& holder = own(*into);
-    MILLRACE_CHECK(holder.has_tail, "messages are received into vectors of the rule's own");
+    MILLRACE_CHECK(holder.has_tail, "a rule must receive messages into vectors that it owns");
     spare_ = holder.tensor;
     set(holder, message);
   }

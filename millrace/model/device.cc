@@ -38,17 +38,19 @@ at::Device compute_device(const std::string& name, int place) {
   }
   if (!c10::impl::hasDeviceGuardImpl(device.type())) {
     refuse(name,
-           "this libtorch was built without such devices; use `cpu`, or build Millrace on one "
-           "that has them");
+           "this libtorch was built without support for this device type; use `cpu`, or build "
+           "Millrace with a libtorch that supports it");
   }
   const int count = count_devices(device.type());
   if (count == 0) {
     refuse(name,
-           "this machine shows none; use `cpu`, or see whether its driver runs and "
-           "CUDA_VISIBLE_DEVICES hides them");
+           "no device of this type is visible; use `cpu`, or check the driver and "
+           "CUDA_VISIBLE_DEVICES");
   }
   if (device.index() >= count) {
-    refuse(name, fmt::format("this machine shows {}, numbered from 0", count));
+    refuse(name, fmt::format("the index is out of range; the number of visible devices is {}, and "
+                             "indices start at 0",
+                             count));
   }
   static std::once_flag asked;
   std::call_once(asked, ask_for_exact_kernels);

@@ -163,11 +163,12 @@ class FocalLoss final : public Loss {
     int64_t correct = 0;
     for (int64_t i = 0; i < samples; ++i, x += classes) {
       if (label[i] < 0 || label[i] > classes) {
-        throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("the focal loss expects targets in [0, {}], the last being none of "
-                                "the classes, found {}; the model needs as many outputs as the "
-                                "data has classes",
-                                classes, label[i]));
+        throw Error(
+            ErrorCode::kInvalidArgument,
+            fmt::format(
+                "the focal loss expects targets in [0, {}], where the last value means background, "
+                "found {}; the model needs as many outputs as the data has classes",
+                classes, label[i]));
       }
       const int64_t best = std::max_element(x, x + classes) - x;
       correct += (x[best] > T{0} ? best : classes) == label[i] ? 1 : 0;

@@ -16,11 +16,10 @@ void check_names(const Model& model) {
   for (std::size_t i = 0; i < model.layers.size(); ++i) {
     const std::string& name = model.layers[i]->name();
     if (name.empty()) {
-      throw Error(
-          ErrorCode::kInvalidArgument,
-          fmt::format("model \"{}\": layer {} ({}) has no name; checkpoints and plans go by "
-                      "names",
-                      model.name, i, model.layers[i]->kind()));
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("model \"{}\": layer {} ({}) has no name; checkpoints and plans "
+                              "identify layers by name",
+                              model.name, i, model.layers[i]->kind()));
     }
     if (!seen.insert(name).second) {
       throw Error(ErrorCode::kInvalidArgument,
@@ -48,8 +47,8 @@ void check_inputs(const Model& model) {
   const auto num_layers = static_cast<int>(model.layers.size());
   if (model.inputs.size() > model.layers.size()) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("model \"{}\": inputs of {} layers for its {}", model.name,
-                            model.inputs.size(), num_layers));
+                fmt::format("model \"{}\": inputs are listed for {} layers, but the model has {}",
+                            model.name, model.inputs.size(), num_layers));
   }
   std::vector<bool> used(model.layers.size());
   for (int l = 0; l < num_layers; ++l) {
@@ -225,9 +224,9 @@ void check_ties(const Model& model, const std::vector<int>& layers) {
       });
       if (!inside) {
         throw Error(ErrorCode::kUnsupported,
-                    fmt::format("layers \"{}\" and \"{}\" share the parameter \"{}\", but a cut "
-                                "between stages separates them; set model.tied = false, or keep "
-                                "both in one stage (parallel.stages = 1)",
+                    fmt::format("layers \"{}\" and \"{}\" share the parameter \"{}\", but a stage "
+                                "boundary separates them; set model.tied = false, or keep both in "
+                                "one stage (parallel.stages = 1)",
                                 borrowed.layer, layer.name(), borrowed.name));
       }
     }

@@ -156,9 +156,10 @@ class Opaque final : public Layer {
     }
     pool_->give_back(std::move(callee));
     if (!result.defined() || result.dim() < 1 || result.size(0) != kSamples) {
-      refuse(fmt::format("made {} of {} samples {}; its first dimension must be the samples'",
-                         result.defined() ? internal::shape_text(result.sizes()) : "nothing",
-                         kSamples, found));
+      refuse(fmt::format(
+          "returned {} for a batch of {} samples {}; the first dimension of its output must be the "
+          "batch size",
+          result.defined() ? internal::shape_text(result.sizes()) : "nothing", kSamples, found));
     }
     return {result.sizes().slice(1).vec(), result.scalar_type()};
   }
@@ -235,10 +236,10 @@ class Opaque final : public Layer {
  private:
   [[noreturn]] void refuse(const std::string& what) const {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("layer \"{}\" (opaque): the module {}. An opaque layer takes one to "
-                            "four tensors [samples, ...] and returns one; for anything else derive "
-                            "a class from millrace::Layer (millrace/model/layer.h) with output, "
-                            "parameters, forward, backward_input and backward_weight",
+                fmt::format("layer \"{}\" (opaque): the module {}. A wrapped module must take one "
+                            "to four tensors [samples, ...] and return one; for anything else "
+                            "derive a class from millrace::Layer (millrace/model/layer.h) with "
+                            "output, parameters, forward, backward_input and backward_weight",
                             name(), what));
   }
 
@@ -259,12 +260,11 @@ class Opaque final : public Layer {
 // hold.
 std::vector<ParameterSpec> parameters_of(const std::string& layer, torch::nn::Module& module) {
   if (!module.buffers().empty()) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("layer \"{}\" (opaque): the module keeps a buffer, {}, whose updates an "
-                    "opaque layer cannot follow; use a native layer (batch_norm2d), or "
-                    "derive a class from millrace::Layer with buffers()",
-                    layer, module.named_buffers().front().key()));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("layer \"{}\" (opaque): the module has a buffer, {}, and the module "
+                            "wrapper does not support buffers; use a native layer (batch_norm2d), "
+                            "or derive a class from millrace::Layer with buffers()",
+                            layer, module.named_buffers().front().key()));
   }
   std::vector<ParameterSpec> specs;
   for (const auto& parameter : module.named_parameters()) {
@@ -284,11 +284,12 @@ LayerPtr opaque_module(std::string name, torch::nn::AnyModule module) {
   try {
     module = module.clone();
   } catch (const std::exception&) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("layer \"{}\" (opaque): the module cannot be copied, and every "
-                            "microbatch in flight needs a copy; derive it from "
-                            "torch::nn::Cloneable<{}> and register what it holds in reset()",
-                            name, module.ptr()->name()));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("layer \"{}\" (opaque): the module cannot be copied, and every microbatch in "
+                    "flight needs a copy; derive it from torch::nn::Cloneable<{}> and register its "
+                    "parameters and submodules in reset()",
+                    name, module.ptr()->name()));
   }
   return std::make_unique<Opaque>(std::move(name), std::move(parameters), [module] {
     return std::make_unique<ModuleCallee>(module.clone());

@@ -53,7 +53,7 @@ at::Tensor rows_of(const at::Tensor& whole, const std::vector<RowRange>& rows) {
   for (const RowRange& range : rows) {
     if (whole.dim() == 0 || range.end > whole.size(0)) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("a part has rows {} to {} of a parameter of {}", range.begin,
+                  fmt::format("a tensor shard has rows {} to {} of a parameter of {}", range.begin,
                               range.end, whole.dim() == 0 ? 0 : whole.size(0)));
     }
     pieces.push_back(whole.narrow(0, range.begin, range.end - range.begin));
@@ -70,7 +70,7 @@ at::Tensor joined(const std::vector<PartialTensor>& parts) {
       end = std::max(end, range.end);
     }
   }
-  MILLRACE_CHECK(rows == end, "parts do not make a whole");
+  MILLRACE_CHECK(rows == end, "the tensor shards do not add up to the full tensor");
   std::vector<int64_t> sizes = parts.front().tensor.sizes().vec();
   sizes.front() = end;
   at::Tensor whole = at::empty(sizes, parts.front().tensor.options());

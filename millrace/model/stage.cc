@@ -502,7 +502,7 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
     Tensors back = step.layer->backward_input(stash.context, stash.saved[i], own, grad,
                                               step.need_input_gradient, stash.kept[i]);
     MILLRACE_CHECK(back.size() == (step.need_input_gradient ? step.sources.size() : 0),
-                   "layer " + step.layer->name() + " must return one gradient an input");
+                   "layer " + step.layer->name() + " must return one gradient per input");
     if (sums != nullptr) {
       step.layer->backward_weight(stash.context, stash.kept[i], given(i, *sums, shared));
       stash.kept[i].clear();
@@ -562,7 +562,8 @@ void Stage::backward_weight(c10::ArrayRef<Stash*> stashes, const WeightViews& su
                             const LayerDone& done) const {
   const NativeGuard guard;
   for (const Stash* stash : stashes) {
-    MILLRACE_CHECK(stash->kept.size() == steps_.size(), "weight half without its input half");
+    MILLRACE_CHECK(stash->kept.size() == steps_.size(),
+                   "the weight-gradient pass ran before its input-gradient pass");
   }
   Tensors shared;
   // The same order as in backward, so that both sum alike to the last bit.

@@ -17,8 +17,8 @@ Plan make_placed_plan(const std::string& planner, const PlanRequest& request,
   const auto num_layers = static_cast<int>(request.profile.layers.size());
   if (made.num_stages > num_layers) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {} has {} stages on {} ranks a copy, and the model has {} "
-                            "layers; use fewer workers or chunks, or more replicas",
+                fmt::format("schedule {} has {} stages on {} ranks per pipeline replica, but the "
+                            "model has {} layers; use fewer workers or chunks, or more replicas",
                             schedule, made.num_stages, config.num_ranks, num_layers));
   }
   // One device a stage: the planner weighs stages, not ranks.

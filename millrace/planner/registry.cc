@@ -76,8 +76,8 @@ void check_replicas(const PlanRequest& request) {
   }
   if (request.straight && *std::max_element(replicas.begin(), replicas.end()) > 1) {
     throw invalid(
-        fmt::format("a straight pipeline has one worker a stage, "
-                    "found {}; drop one of the two",
+        fmt::format("a straight pipeline has one worker per stage, found {}; remove either "
+                    "straight or replicas",
                     asked));
   }
   int64_t needed = std::accumulate(replicas.begin(), replicas.end(), int64_t{0});

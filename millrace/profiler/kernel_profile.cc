@@ -14,12 +14,12 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/median.h"
 #include "millrace/model/stage.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/kernel_alone.h"
 #include "millrace/profiler/internal/kernel_findings.h"
 #include "millrace/profiler/internal/kernel_recorder.h"
 #include "millrace/profiler/internal/marked_model.h"
-#include "millrace/optim/optimizer.h"
 
 namespace millrace {
 namespace {
@@ -224,10 +224,9 @@ KernelProfile profile_kernels(const KernelRequest& request) {
   MILLRACE_CHECK(request.model != nullptr && request.dataset != nullptr && request.samples >= 1 &&
                  request.microbatches >= 1);
   if (request.train.device != "cpu") {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("kernels are told apart on the host alone, and [train] device is `{}`; "
-                            "set device = \"cpu\"",
-                            request.train.device))
+    throw Error(ErrorCode::kUnsupported, fmt::format("kernel profiling supports only the CPU, but "
+                                                     "[train] device is `{}`; set device = \"cpu\"",
+                                                     request.train.device))
         .at_key("train.device");
   }
   check_model(*request.model);

@@ -52,8 +52,8 @@ std::string place_text(std::vector<std::string> layers) {
 }  // namespace
 
 std::string kernel_table(const KernelProfile& profile) {
-  TextTable table(
-      {"primitive", "calls", "a step", "share", "alone, a call", "ratio", "GFLOP/s", "GB/s"});
+  TextTable table({"primitive", "calls", "per step", "share", "isolated, per call", "ratio",
+                   "GFLOP/s", "GB/s"});
   std::size_t folded = 0;
   double folded_s = 0;
   for (const KernelRow& row : profile.rows) {
@@ -70,15 +70,15 @@ std::string kernel_table(const KernelProfile& profile) {
   }
   std::string text = table.str();
   text += fmt::format(
-      "{} a step of {} x {} samples, mean of {} that were recorded; {} where they were not; "
-      "{} ranks busy on {} cores; rows sum to {}\n",
+      "{} per step of {} x {} samples, mean of {} recorded steps; {} without recording; {} ranks "
+      "busy on {} cores; rows sum to {}\n",
       format_seconds(profile.step_s), profile.microbatches, profile.samples, profile.steps,
       format_seconds(profile.plain_step_s), profile.busy_ranks, profile.cores,
       share_text(profile.sum_s(), profile.step_s));
   if (profile.findings.empty()) {
-    return text + "nothing to mend above a thousandth of the step\n";
+    return text + "no optimization would save more than 0.1% of the step\n";
   }
-  text += "\nwhat to mend, by what it would save at most a step\n";
+  text += "\nsuggested optimizations, by maximum saving per step\n";
   for (std::size_t f = 0; f < profile.findings.size() && f < kMostFindings; ++f) {
     const KernelFinding& finding = profile.findings[f];
     text += fmt::format("{:>3}. {} ({}) {}: {}{}\n", f + 1, format_seconds(finding.saves_at_most_s),

@@ -325,11 +325,11 @@ Alignment align_clocks(const Trace& trace, const Matches& matches) {
     const bool below = !std::isinf(reach.low_s[i]);
     const bool above = !std::isinf(reach.high_s[i]);
     if (!below && !above) {
-      clock.note = "nothing passed between it and the first: its clock is taken as it is";
+      clock.note = "no messages link this process to the first one, so its clock is not aligned";
       clock.offset_s = std::isnan(clock.by_host_s) ? 0 : clock.by_host_s;
     } else if (!below || !above) {
-      clock.note = below ? "messages one way only: the offset is at least this"
-                         : "messages one way only: the offset is at most this";
+      clock.note = below ? "messages went one way only, so the offset is a lower bound"
+                         : "messages went one way only, so the offset is an upper bound";
     }
   }
   return alignment;

@@ -260,10 +260,11 @@ void Graph::run() {
     }
   }
   if (num_done < n) {
-    throw Error(ErrorCode::kBadFile,
-                fmt::format("{} of {} parts of the trace wait for each other in a ring: it holds "
-                            "messages of another run, or was edited; train again",
-                            n - num_done, n));
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("{} of {} trace events wait for each other in a cycle: the trace contains "
+                    "messages of another run, or was edited; train again to record a new trace",
+                    n - num_done, n));
   }
 }
 

@@ -61,11 +61,12 @@ std::string basis(const std::vector<StageGradients>& stages) {
   std::vector<std::string> parts;
   for (const StageGradients& own : stages) {
     parts.push_back(fmt::format(
-        "stage {}: a reduction takes {} + {} a MB ({}), gradients ready {}", own.stage,
+        "stage {}: a reduction takes {} + {} per MB ({}), gradients ready {}", own.stage,
         format_seconds(own.line.fixed_s), format_seconds(own.line.byte_s * 1e6),
-        own.line.num_sizes > 1 ? fmt::format("from {} sizes", own.line.num_sizes)
-                               : "one size; its fixed part is the cluster's latency",
-        own.readiness.recorded ? "as recorded" : "by the profile's shares of the backward"));
+        own.line.num_sizes > 1
+            ? fmt::format("fitted to {} message sizes", own.line.num_sizes)
+            : "only one message size was recorded, so the fixed cost is the cluster's latency",
+        own.readiness.recorded ? "as recorded" : "as estimated from the profile's backward times"));
   }
   return join(parts, "; ");
 }
@@ -86,10 +87,9 @@ std::optional<Proposal> propose_partition(const ProposalInput& input,
   proposal.kind = "partition";
   proposal.step_s = step_s(recording, input);
   proposal.what = fmt::format("the best contiguous fusion, each message in up to {} parts", most);
-  proposal.note =
-      most > 1 ? ""
-               : "one part each: on a channel that carries one message at a time every part costs "
-                 "its fixed time again";
+  proposal.note = most > 1 ? ""
+                           : "no message is partitioned: the channel carries one message at a "
+                             "time, so every extra part adds the fixed cost again";
   return proposal;
 }
 
@@ -180,7 +180,8 @@ std::vector<Proposal> propose_operators(const ProposalInput& input,
         {"operator fusion",
          fmt::format("{} into {} (stage {})", pair.second->name, pair.first->name, pair.stage), "",
          step_s(recording, input),
-         "at most: as if the shorter of the two cost nothing; needs a kernel for both"});
+         "best case: assumes that the shorter of the two operators costs nothing; needs a fused "
+         "kernel"});
   }
   return proposals;
 }
@@ -222,7 +223,7 @@ std::optional<Proposal> propose_recompute(const ProposalInput& input) {
     const auto before = static_cast<double>(in_flight * now[s].stash_bytes);
     const auto after =
         static_cast<double>(in_flight * then[s].stash_bytes + then[s].recomputed_bytes);
-    saved.push_back(fmt::format("stage {}: {} in place of {}", stage, format_bytes(after),
+    saved.push_back(fmt::format("stage {}: {} instead of {}", stage, format_bytes(after),
                                 format_bytes(before)));
   }
   Recording recording = input.recording;
@@ -242,8 +243,9 @@ std::optional<Proposal> propose_recompute(const ProposalInput& input) {
       }
     }
   }
-  return Proposal{"recompute", "stashes of " + join(saved, "; "), "parallel.recompute=stage",
-                  step_s(recording, input), "for memory: every backward runs its forward again"};
+  return Proposal{"recompute", "saved activations of " + join(saved, "; "),
+                  "parallel.recompute=stage", step_s(recording, input),
+                  "saves memory: every backward pass recomputes its forward pass"};
 }
 
 std::vector<Promise> promises(const ProposalInput& input,
@@ -301,7 +303,7 @@ std::vector<Proposal> propose(const ProposalInput& input) {
     }
     proposals.push_back(
         {"gradient fusion",
-         fmt::format("rule gradient-flow, messages of at least {} KiB: {} an update",
+         fmt::format("rule gradient-flow, messages of at least {} KiB: {} per update",
                      best->threshold_kib, best->num_messages),
          fmt::format("parallel.rule=gradient-flow rule.threshold_kib={}", best->threshold_kib),
          best->step_s, basis(stages) + "; by KiB: " + join(others, ", ")});

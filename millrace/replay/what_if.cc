@@ -104,8 +104,9 @@ void read_value(const std::string& value, WhatIf& what_if) {
                             in_quotes(value)));
   }
   if (!what_if.is_factor && what_if.quantity == Quantity::kSpeed) {
-    throw wrong(what_if.text,
-                fmt::format("a speed is a factor over the recorded one; say x{}", value));
+    throw wrong(
+        what_if.text,
+        fmt::format("a speed must be a factor relative to the recorded speed; write x{}", value));
   }
   what_if.value = *read;
 }
@@ -158,10 +159,10 @@ const std::vector<WhatIfKey>& what_if_keys() {
       {"link.latency", "of every message and reduction: a factor, or seconds"},
       {"link0-1.bandwidth", "of messages between two ranks, both ways"},
       {"link0-1.latency", "of messages between two ranks, both ways"},
-      {"message.bandwidth", "of messages alone"},
-      {"message.latency", "of messages alone"},
-      {"reduce.bandwidth", "of reductions alone"},
-      {"reduce.latency", "of reductions alone"},
+      {"message.bandwidth", "of messages only"},
+      {"message.latency", "of messages only"},
+      {"reduce.bandwidth", "of reductions only"},
+      {"reduce.latency", "of reductions only"},
       {"device.speed", "of computing and updates on every rank: a factor"},
       {"rank0.speed", "of one rank"},
       {"stage0.speed", "of one stage, on all its ranks"},
@@ -226,7 +227,7 @@ Recording changed(Recording recording, const WhatIf& what_if) {
     }
   }
   if (!any) {
-    throw wrong(what_if.text, fmt::format("this run has nothing of the kind; its ranks are {}",
+    throw wrong(what_if.text, fmt::format("nothing in this run matches the key; its ranks are {}",
                                           fmt::join(recording.ranks, ", ")));
   }
   return recording;

@@ -67,7 +67,7 @@ std::string evaluations(const RunReport& report) {
   }
   const EvalEvent& last = report.evals.back();
   return fmt::format(
-      "<p>Last: {} right of {} after step {} (epoch {}).</p>\n<div id=\"accuracy\" "
+      "<p>Last evaluation: {} of {} correct after step {} (epoch {}).</p>\n<div id=\"accuracy\" "
       "class=\"plot\"></div>\n",
       format_count(last.correct), format_count(last.predictions), format_count(last.step),
       last.epoch);
@@ -121,10 +121,10 @@ std::string stages(const RunReport& report) {
       "<th>compute</th><th>communicate</th><th>synchronise</th><th>wait</th><th>update</th>"
       "<th>busy</th>";
   std::string text = fmt::format(
-      "<div class=\"wide\"><table class=\"stages\">\n<thead>\n<tr><th rowspan=\"2\">stage</th>"
-      "<th rowspan=\"2\">layers</th><th rowspan=\"2\">ranks</th><th colspan=\"6\">predicted, {0} a "
-      "step</th><th colspan=\"6\">measured, {0} a step</th><th rowspan=\"2\">difference</th></tr>\n"
-      "<tr>{1}{1}</tr>\n</thead>\n<tbody>\n",
+      "<div class=\"wide\"><table class=\"stages\">\n<thead>\n<tr><th rowspan=\"2\">stage</th><th "
+      "rowspan=\"2\">layers</th><th rowspan=\"2\">ranks</th><th colspan=\"6\">predicted, {0} per "
+      "step</th><th colspan=\"6\">measured, {0} per step</th><th "
+      "rowspan=\"2\">difference</th></tr>\n<tr>{1}{1}</tr>\n</thead>\n<tbody>\n",
       unit.name, columns);
   for (const StageRow& row : rows) {
     const std::string difference = row.predicted && row.measured
@@ -148,9 +148,10 @@ std::string stages(const RunReport& report) {
             : "-");
   }
   return text +
-         "</table></div>\n<p class=\"aside\">Means over a stage's replicas. Synchronise is "
-         "waiting for other replicas in reductions and rules, wait all other waiting. Busy is all "
-         "but wait; the difference compares busy times, in the last row whole steps.</p>\n";
+         "</table></div>\n<p class=\"aside\">Means over a stage's replicas. Synchronise is time "
+         "spent waiting for other replicas in reductions and exchange rules. Wait is all other "
+         "waiting. Busy is everything except wait. The difference compares busy times; in the last "
+         "row it compares whole steps.</p>\n";
 }
 
 // "conv1 to pool2 (5 layers)".
@@ -169,7 +170,7 @@ std::string memory_words(const Plan& plan, const PlanStage& stage) {
       most = std::max(most, plan.memory[static_cast<std::size_t>(rank)].total());
     }
   }
-  return most == 0 ? "" : ", predicted memory of a rank " + format_bytes(static_cast<double>(most));
+  return most == 0 ? "" : ", predicted memory per rank " + format_bytes(static_cast<double>(most));
 }
 
 std::string plan_words(const Plan& plan) {
@@ -178,8 +179,7 @@ std::string plan_words(const Plan& plan) {
   }
   std::string text = fmt::format(
       "<p>Planner <b>{}</b> cut the model into {} stage{} for {} worker{}. Schedule <b>{}</b> with "
-      "{} "
-      "microbatch{} a step, exchange rule <b>{}</b>.</p>\n<ol class=\"plan\" start=\"0\">\n",
+      "{} microbatch{} per step, exchange rule <b>{}</b>.</p>\n<ol class=\"plan\" start=\"0\">\n",
       escape_markup(plan.planner), plan.num_stages(), plan.num_stages() == 1 ? "" : "s",
       plan.workers, plan.workers == 1 ? "" : "s", escape_markup(plan.schedule), plan.microbatches,
       plan.microbatches == 1 ? "" : "es", escape_markup(plan.rule));
@@ -205,7 +205,8 @@ std::string plan_words(const Plan& plan) {
     }
   }
   if (!times.empty()) {
-    text += fmt::format("<p>The planner's formula, a minibatch: {}.</p>\n", join(times, ", "));
+    text += fmt::format("<p>Time per minibatch by the planner's cost model: {}.</p>\n",
+                        join(times, ", "));
   }
   return text;
 }
@@ -223,9 +224,9 @@ std::string notes(const RunReport& report) {
 
 std::string config(const RunReport& report) {
   if (report.config_toml.empty()) {
-    return "<p class=\"absent\">It was not recorded.</p>\n";
+    return "<p class=\"absent\">The configuration was not recorded.</p>\n";
   }
-  return "<p class=\"aside\">The effective one, defaults included.</p>\n" +
+  return "<p class=\"aside\">The effective configuration, including defaults.</p>\n" +
          cell("pre", report.config_toml) + "\n";
 }
 

@@ -114,7 +114,7 @@ std::string stage_table(const Plan& plan, const Trace& predicted, const Trace& m
   std::vector<std::string> groups;
   Cells header = {"stage", "layers", "ranks"};
   const auto add_group = [&](const char* name) {
-    groups.push_back(fmt::format("{}, {} a step", name, unit.name));
+    groups.push_back(fmt::format("{}, {} per step", name, unit.name));
     header.insert(header.end(), columns.begin(), columns.end());
   };
   if (left != nullptr) {

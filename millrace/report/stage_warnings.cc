@@ -21,7 +21,7 @@ struct Cause {
 
 constexpr Cause kComputing = {
     &StageTimes::compute_s, "computing",
-    "something else uses its cores, or the profile is of a quieter machine or another one; "
+    "another program uses its cores, or the profile comes from a less loaded or different machine; "
     "measure the layers again with --fresh",
     "the machine was busier while the layers were profiled; measure them again with --fresh"};
 constexpr Cause kCommunication = {
@@ -32,7 +32,8 @@ constexpr Cause kCommunication = {
     "again with --fresh"};
 constexpr Cause kUpdates = {
     &StageTimes::update_s, "updates",
-    "the optimizer's memory is slower here than while it was profiled; measure again with --fresh",
+    "the optimizer's memory accesses are slower in this run than during profiling; measure again "
+    "with --fresh",
     "the optimizer was slower while it was profiled; measure again with --fresh"};
 
 std::string warning(const std::vector<int>& stages, StageTimes predicted, StageTimes measured) {
@@ -51,7 +52,7 @@ std::string warning(const std::vector<int>& stages, StageTimes predicted, StageT
     most = change(kUpdates) > change(kCommunication) ? &kUpdates : &kCommunication;
   }
   return fmt::format(
-      "{} took {} against its prediction, most of it in {} ({} against {} a step): {}",
+      "{} took {} compared with the prediction, mostly in {} ({} against {} per step): {}",
       describe_stages(stages),
       internal::difference(internal::busy_s(predicted), internal::busy_s(measured)), most->what,
       format_seconds(measured.*(most->time)), format_seconds(predicted.*(most->time)),

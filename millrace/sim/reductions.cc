@@ -62,8 +62,8 @@ Reductions::Reductions(Cluster cluster, int num_ranks, int num_processes, std::s
   }
   if (collective_ == "native" && codec_ != nullptr) {
     throw Error(ErrorCode::kInvalidArgument,
-                "the engine's own reduction encodes nothing; set codec = \"none\", or another "
-                "collective than \"native\"")
+                "the communication backend's native all-reduce does not support codecs; set codec "
+                "= \"none\", or choose a collective other than \"native\"")
         .at_key("parallel.codec");
   }
 }

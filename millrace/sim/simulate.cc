@@ -259,7 +259,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     throw Error(
         ErrorCode::kUnsupported,
         fmt::format("{} stages and {} microbatches under schedule {} are {:.0f} million actions to "
-                    "simulate, and offered are {:.0f} million; use fewer of either",
+                    "simulate, but the limit is {:.0f} million; use fewer stages or microbatches",
                     plan.num_stages(), plan.microbatches, plan.schedule, actions / 1e6,
                     kMostActions / 1e6));
   }

@@ -28,9 +28,11 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
     return profile;
   }
   if (parts > cluster.num_devices()) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("{} parts of a layer need as many devices, but the cluster has {}",
-                            parts, cluster.num_devices()));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format(
+            "tensor parallelism of degree {} needs that many devices, but the cluster has {}",
+            parts, cluster.num_devices()));
   }
   std::vector<int> devices(static_cast<std::size_t>(parts));
   std::iota(devices.begin(), devices.end(), 0);

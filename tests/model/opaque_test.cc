@@ -186,7 +186,7 @@ TEST(OpaqueLayer, RefusalsNameTheLayerAndWhatToImplement) {
               AllOf(HasSubstr("\"mine\""), HasSubstr("torch::nn::Cloneable")));
   const LayerPtr sum = opaque("sum", Sum());
   EXPECT_THAT(message_of([&] { sum->output({{{3}}}); }),
-              AllOf(HasSubstr("\"sum\""), HasSubstr("made []"), HasSubstr("millrace::Layer")));
+              AllOf(HasSubstr("\"sum\""), HasSubstr("returned []"), HasSubstr("millrace::Layer")));
   const LayerPtr fc = opaque("fc", torch::nn::Linear(3, 2));
   EXPECT_THAT(message_of([&] { fc->output({{{4}}}); }),
               AllOf(HasSubstr("\"fc\""), HasSubstr("float32 [4]"), HasSubstr("backward_input")));

@@ -366,7 +366,7 @@ TEST(MakePlan, RefusesRequestsThatDoNotFit) {
       {"data-parallel", 4, {}, {2}, false, {"`data-parallel`", "4 workers"}},
       {"data-parallel", 4, {}, {}, true, {"straight"}},
       {"pipedreem", 4, {}, {}, false, {"pipedreem", "did you mean `pipedream`?"}},
-      {"pipedream-released", 4, 2, {}, false, {"`pipedream-released`", "drop them"}},
+      {"pipedream-released", 4, 2, {}, false, {"`pipedream-released`", "remove these settings"}},
       {"pipedream-released", 6, {}, {}, true, {"6 workers", "has 4"}},
       {"zzzzzzzzzzz", 4, {}, {}, false, {"pipedream, pipedream-released, equal-layers"}},
   };

@@ -128,7 +128,7 @@ TEST(KernelFindings, CoresAreNeitherIdleNorShared) {
   profile.threads = 8;
   found = find_what_to_mend(profile, {});
   ASSERT_EQ(found.size(), 1U);
-  EXPECT_NE(found[0].what.find("wait for one another"), std::string::npos) << found[0].what;
+  EXPECT_NE(found[0].what.find("oversubscribe the CPU"), std::string::npos) << found[0].what;
   EXPECT_NEAR(found[0].saves_at_most_s, 0.5, 1e-12);
 }
 

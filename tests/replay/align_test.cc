@@ -59,7 +59,7 @@ TEST(AlignTest, OneDirectionIsOneBound) {
   const ProcessClock clock = align(trace).clocks.at(1);
   EXPECT_NEAR(clock.offset_s, 0.051, 1e-6);  // the bound itself
   EXPECT_TRUE(std::isinf(clock.half_width_s));
-  EXPECT_EQ(clock.note, "messages one way only: the offset is at most this");
+  EXPECT_EQ(clock.note, "messages went one way only, so the offset is an upper bound");
 }
 
 TEST(AlignTest, NobodyLeavesAReductionBeforeTheLastCame) {
@@ -76,7 +76,7 @@ TEST(AlignTest, NobodyLeavesAReductionBeforeTheLastCame) {
   EXPECT_NEAR(clock.offset_s, 0.15, 1e-9);
   EXPECT_NEAR(clock.half_width_s, 0.2, 1e-9);
   EXPECT_EQ(align_clocks(trace, match_events(trace, false)).clocks.at(1).note,
-            "nothing passed between it and the first: its clock is taken as it is");
+            "no messages link this process to the first one, so its clock is not aligned");
 }
 
 TEST(AlignTest, EqualSizesDecideWhereThereAreSome) {

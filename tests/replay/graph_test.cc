@@ -125,7 +125,7 @@ TEST(GraphTest, WrongWhatIfsAreRefused) {
   EXPECT_THAT(message("link.bandwidth"), HasSubstr("expected KEY=VALUE"));
   EXPECT_THAT(message("link.bandwidth=fast"), HasSubstr("a factor such as x2"));
   EXPECT_THAT(message("link.bandwidth=x0"), HasSubstr("expected a factor"));
-  EXPECT_THAT(message("device.speed=2"), HasSubstr("say x2"));
+  EXPECT_THAT(message("device.speed=2"), HasSubstr("write x2"));
   EXPECT_THAT(message("rank.speed=x2"), HasSubstr("unknown key"));
   const Recording recording = take(pipeline(2));
   EXPECT_THROW(changed(recording, parse_what_if("rank7.speed=x2")), Error);

@@ -63,10 +63,10 @@ TEST(ReportHtml, ShowsEverythingOfARun) {
   const std::string page = report_html(full_report());
   for (const char* text :
        {"<title>lenet-two - Millrace</title>", "<h1>lenet-two</h1>", "<dd>87.25 %</dd>",
-        "<dd>30</dd>", "<dd>12.5 s</dd>", "<dd>1234</dd>", "8,725 right of 10,000",
+        "<dd>30</dd>", "<dd>12.5 s</dd>", "<dd>1234</dd>", "8,725 of 10,000 correct",
         "<li>two workers are enough</li>", "<div id=\"loss\"", "<div id=\"accuracy\"",
         "<div id=\"timeline\"",
-        "conv1 to conv2 (3 layers) on rank 0, predicted memory of a rank 4.2 MB",
+        "conv1 to conv2 (3 layers) on rank 0, predicted memory per rank 4.2 MB",
         "<li>fc1 on rank 1</li>", "Left idle: rank 2.", "this plan 10.0 ms, one worker 19.0 ms",
         "<b>pipedream</b> cut the model into 2 stages for 3 workers", "<b>1f1b</b>",
         "name = &quot;lenet&quot;", "<td>+25.0%</td>"}) {
@@ -130,9 +130,10 @@ TEST(ReportHtml, EscapesEveryText) {
 
 TEST(ReportHtml, TakesARunOfNothing) {
   const std::string page = report_html(RunReport());
-  for (const char* text : {"<h1>untitled run</h1>", "No step was recorded.",
-                           "No evaluation was made.", "No actions were recorded.",
-                           "No stage is known.", "There is no plan.", "It was not recorded."}) {
+  for (const char* text :
+       {"<h1>untitled run</h1>", "No step was recorded.", "No evaluation was made.",
+        "No actions were recorded.", "No stage is known.", "There is no plan.",
+        "The configuration was not recorded."}) {
     EXPECT_THAT(page, HasSubstr(text));
   }
   EXPECT_THAT(page, Not(HasSubstr("<dl")));

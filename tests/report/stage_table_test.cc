@@ -26,7 +26,7 @@ std::size_t longest_line(const std::string& text) {
 TEST(StageTable, PutsPredictedBesideMeasured) {
   EXPECT_EQ(stage_table(test::two_stages(), test::two_ranks("simulated", 4),
                         test::two_ranks("measured", 8, 1.1)),
-            R"(                    ---- predicted, ms a step -----  ----- measured, ms a step -----
+            R"(                    --- predicted, ms per step ----  ---- measured, ms per step ----
 stage layers ranks  compute comm  wait update  busy  compute comm  wait update  busy    diff
     0      3     0    5.000    0 4.000  1.000 6.000    5.500    0 4.400  1.100 6.600  +10.0%
     1      1     1    4.000    0     0  1.000 5.000    4.400    0     0  1.100 5.500  +10.0%
@@ -39,7 +39,7 @@ TEST(StageTable, ShowsWaitsForReplicasWhereThereAreAny) {
   Trace trace = test::two_ranks("measured", 8);
   trace.ranks[1].synchronise_s = 8 * 3e-3;
   EXPECT_EQ(stage_table(test::two_stages(), Trace(), trace),
-            R"(                    ------ measured, ms a step -------
+            R"(                    ----- measured, ms per step ------
 stage layers ranks   comp comm  sync  wait   upd  busy
     0      3     0  5.000    0     0 4.000 1.000 6.000
     1      1     1  4.000    0 3.000     0 1.000 8.000
@@ -50,7 +50,7 @@ step: measured 10.0 ms
 
 TEST(StageTable, LeavesOutATraceThatIsNotThere) {
   EXPECT_EQ(stage_table(test::two_stages(), Trace(), test::two_ranks("measured", 8)),
-            R"(                    ----- measured, ms a step -----
+            R"(                    ---- measured, ms per step ----
 stage layers ranks  compute comm  wait update  busy
     0      3     0    5.000    0 4.000  1.000 6.000
     1      1     1    4.000    0     0  1.000 5.000
@@ -58,7 +58,7 @@ idle: 2
 step: measured 10.0 ms
 )");
   EXPECT_EQ(stage_table(test::two_stages(), test::two_ranks("simulated", 8), Trace()),
-            R"(                    ---- predicted, ms a step -----
+            R"(                    --- predicted, ms per step ----
 stage layers ranks  compute comm  wait update  busy
     0      3     0    5.000    0 4.000  1.000 6.000
     1      1     1    4.000    0     0  1.000 5.000

@@ -26,8 +26,8 @@ TEST(StageWarnings, NameTheStageWhatChangedAndWhatToDo) {
   measured.ranks[1].compute_s += 4 * 5e-3;
   std::vector<std::string> warnings = stage_warnings(plan, predicted, measured, 0.2);
   ASSERT_EQ(warnings.size(), 1U);
-  EXPECT_THAT(warnings[0], HasSubstr("stage 1 took +100% against its prediction"));
-  EXPECT_THAT(warnings[0], HasSubstr("computing (9.000 ms against 4.000 ms a step)"));
+  EXPECT_THAT(warnings[0], HasSubstr("stage 1 took +100% compared with the prediction"));
+  EXPECT_THAT(warnings[0], HasSubstr("computing (9.000 ms against 4.000 ms per step)"));
   EXPECT_THAT(warnings[0], HasSubstr("--fresh"));
 
   measured = test::two_ranks("measured", 4);

@@ -61,7 +61,7 @@ TEST(TimelineSvg, MarksTheBordersOfSteps) {
   EXPECT_THAT(timeline_svg(test::two_ranks("measured", 1), "t"), Not(HasSubstr("class=\"step\"")));
   const std::string svg = timeline_svg(test::two_ranks("measured", 3), "t");
   EXPECT_EQ(test::count(svg, "class=\"step\""), 3U * 2 + 1) << "and one in the legend";
-  EXPECT_THAT(svg, HasSubstr("update, border of a step"));
+  EXPECT_THAT(svg, HasSubstr("update, step boundary"));
 }
 
 // Of slots: no waits, no messages, times without a unit.

@@ -220,7 +220,7 @@ TEST(OnDemand, NeedsAFlushAndWholeCopies) {
     const Error error = error_of([&] { simulate(input); });
     EXPECT_EQ(error.code(), ErrorCode::kUnsupported) << lowered.name;
     EXPECT_EQ(error.key(), "parallel.deal");
-    EXPECT_THAT(error.message(), HasSubstr("schedule " + lowered.name + " here"));
+    EXPECT_THAT(error.message(), HasSubstr("schedule " + lowered.name + " with this plan"));
   };
   refuse(lowered_plan(1, 2, "pipedream", 1));
   refuse(testing::straight("chimera", 4, 4));

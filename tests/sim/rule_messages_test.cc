@@ -333,8 +333,9 @@ TEST(RuleMessages, ThatNobodyTookAreAnError) {
         traits);
     const Error error = error_of([&] { simulate(input); });
     EXPECT_EQ(error.code(), ErrorCode::kInternal);
-    EXPECT_THAT(error.message(), HasSubstr("in stage 0 that nobody took"));
-    EXPECT_THAT(error.message(), HasSubstr("end: of kind 5 from member 1 to member 2;"));
+    EXPECT_THAT(error.message(), HasSubstr("of stage 0 sent messages that were never received"));
+    EXPECT_THAT(error.message(),
+                HasSubstr("received: of kind 5 from group rank 1 to group rank 2;"));
   }
 }
 

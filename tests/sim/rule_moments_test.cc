@@ -270,9 +270,9 @@ TEST(RuleMoments, WhoWaitsInVainIsReported) {
   EXPECT_THAT(
       message(),
       AllOf(HasSubstr("deadlocks"),
-            HasSubstr("rank 0 waits in 0STEP0-2@1 for a message of kind 4 from member 2"),
-            HasSubstr("rank 1 waits in 0STEP0-2@1 for the other replicas, for a reduction of "
-                      "3 members"),
+            HasSubstr("rank 0 waits in 0STEP0-2@1 for a message of kind 4 from group rank 2"),
+            HasSubstr("rank 1 waits in 0STEP0-2@1 for the other replicas, for a reduction over "
+                      "3 ranks"),
             HasSubstr(">0STEP0-2@1<")));
 
   // The server never answers and, as nobody says goodbye, never ends.
@@ -290,7 +290,7 @@ TEST(RuleMoments, WhoWaitsInVainIsReported) {
       message(),
       AllOf(
           HasSubstr("rank 2 waits in finish() of stage 0 for a message of kind 2 from the server"),
-          HasSubstr("the server of stage 0 waits for a message from anybody")));
+          HasSubstr("the server of stage 0 waits for a message from any rank")));
 
   input.own_rule = own_rule([](const RuleConfig&) {
     return Parts{.begin = [](Port& port) -> Task { co_await port.poll(&port.weights()); }};

@@ -213,7 +213,8 @@ TEST(ComputeDevice, OneThatIsNotThereIsRefused) {
     }
     return std::string("none");
   };
-  EXPECT_THAT(refusal(far.substr(0, far.find(':')) + ":3"), ::testing::HasSubstr("shows 1"));
+  EXPECT_THAT(refusal(far.substr(0, far.find(':')) + ":3"),
+              ::testing::HasSubstr("visible devices is 1"));
   if (compute_devices().size() == 1) {
     EXPECT_THAT(refusal("cuda"), ::testing::HasSubstr("use `cpu`"));
   }

@@ -59,7 +59,7 @@ void InprocGroup::check_usable(const std::vector<void*>& items,
   std::vector<std::string> problems;
   for (std::size_t member = 0; member < items.size(); ++member) {
     if (const char* problem = brought(items, member).problem; problem != nullptr) {
-      problems.push_back(fmt::format("that of rank {} {}", ranks()[member], problem));
+      problems.push_back(fmt::format("the tensor of rank {} {}", ranks()[member], problem));
     }
   }
   if (!problems.empty()) {

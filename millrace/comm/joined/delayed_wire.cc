@@ -61,8 +61,8 @@ class DelayedWire final : public Wire, private WireListener {
                                           const std::string& /*name*/,
                                           double /*timeout_s*/) override {
     throw Error(ErrorCode::kUnsupported,
-                "the engine's own reduction would not be delayed by link_delay_s; choose another "
-                "collective than \"native\", or a delay of 0");
+                "link_delay_s does not apply to the communication backend's native all-reduce; "
+                "choose a collective other than \"native\", or set the delay to 0");
   }
 
   void close(double timeout_s, bool failed) override {

@@ -101,7 +101,7 @@ class JoinedWorld::Member final : public Communicator, public Channel {
           abort.rethrow();
         }
         throw Error(ErrorCode::kTimeout,
-                    fmt::format("{} did not take what rank {} sent it within {:g} s",
+                    fmt::format("{} did not receive a message from rank {} within {:g} s",
                                 state_->describe(process), rank_, state_->options.timeout_s))
             .at_rank(rank_);
       }
@@ -303,7 +303,7 @@ std::unique_ptr<Group> JoinedWorld::Member::group(const std::vector<int>& ranks,
     parts.push_back(std::to_string(rank));
   }
   const std::string name =
-      fmt::format("{}{}ranks {} #{}", lane_ == 0 ? "" : fmt::format("lane {} ", lane_),
+      fmt::format("{}{}ranks {} #{}", lane_ == 0 ? "" : fmt::format("channel {} ", lane_),
                   stage == kNoStage ? "" : fmt::format("stage {} ", stage), join(parts, ","), call);
   return std::make_unique<ReducingGroup>(*this, ranks, stage, name);
 }

@@ -102,9 +102,11 @@ uint64_t JoinedWorld::State::send(int from, int to, const MessageTag& tag,
   at::Tensor payload;
   if (tensor.defined()) {
     if (tensor.dim() > static_cast<int64_t>(frame.sizes.size())) {
-      throw Error(ErrorCode::kUnsupported,
-                  fmt::format("a tensor of {} dimensions between processes; at most {} travel",
-                              tensor.dim(), frame.sizes.size()))
+      throw Error(
+          ErrorCode::kUnsupported,
+          fmt::format(
+              "cannot send a tensor of {} dimensions between processes; at most {} are supported",
+              tensor.dim(), frame.sizes.size()))
           .at_rank(from);
     }
     payload = tensor.contiguous();
@@ -199,7 +201,7 @@ void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tens
 
 void JoinedWorld::State::on_lost(int process, const std::string& why) {
   abort(Error(ErrorCode::kPeerLost,
-              fmt::format("{} ended without a word ({})", describe(process), why)));
+              fmt::format("{} ended unexpectedly ({})", describe(process), why)));
 }
 
 void JoinedWorld::State::abort(const Error& cause) {
@@ -230,7 +232,7 @@ std::string JoinedWorld::State::exchange_problem(int64_t number, double waited_s
       missing.push_back(describe(process));
     }
   }
-  return fmt::format("waited {:.1f} s for {} to reach the same point", waited_s,
+  return fmt::format("waited {:.1f} s for {} to reach the barrier", waited_s,
                      join(missing, " and "));
 }
 

@@ -294,7 +294,7 @@ class MpiWire final : public Wire {
   void sent(const Outgoing& each, int error) {
     const std::lock_guard lock(mutex_);
     if (error != MPI_SUCCESS) {
-      lose(each.process, "a message did not leave: " + mpi_error_text(error));
+      lose(each.process, "a message could not be sent: " + mpi_error_text(error));
       return;
     }
     Peer& peer = peers_[static_cast<std::size_t>(each.process)];
@@ -368,7 +368,7 @@ class MpiWire final : public Wire {
     if (frame.kind == Frame::Kind::kBye) {
       const std::lock_guard lock(mutex_);
       if (frame.tag_kind == kLeft) {
-        lose(process, "it left its world");
+        lose(process, "it left the process group");
       }
       peers_[static_cast<std::size_t>(process)].heard_bye = true;
       changed_.notify_all();

@@ -38,7 +38,7 @@ void meet(MPI_Comm comm, const std::atomic<bool>& failed, const std::vector<int>
   }
   if (!complete_mpi(
           requests, monotonic_s() + timeout_s, [&] { return failed.load(); }, "MPI_Testall")) {
-    throw gave_up(failed, "all processes of a group to meet", timeout_s);
+    throw gave_up(failed, "all processes of a group to reach the barrier", timeout_s);
   }
 }
 

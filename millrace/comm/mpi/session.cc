@@ -45,16 +45,17 @@ void initialise(const WorldPlace& place) {
   MPI_Initialized(&initialised);
   if (initialised != 0) {
     throw Error(ErrorCode::kInvalidArgument,
-                "MPI starts once a process, and has been started in this one; join one world with "
-                "the engine mpi");
+                "MPI can be initialized only once per process and was already initialized in this "
+                "one; join only one world with the mpi backend");
   }
   int offered = MPI_THREAD_SINGLE;
   check_mpi(MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &offered), "MPI_Init_thread");
   MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);
   if (offered != MPI_THREAD_MULTIPLE) {
-    throw Error(ErrorCode::kUnsupported,
-                "expected an MPI that offers MPI_THREAD_MULTIPLE, found one that does not; install "
-                "openmpi-bin and libopenmpi-dev of your distribution, or use --engine gloo");
+    throw Error(
+        ErrorCode::kUnsupported,
+        "expected an MPI that supports MPI_THREAD_MULTIPLE, found one that does not; install "
+        "openmpi-bin and libopenmpi-dev of your distribution, or use --engine gloo");
   }
   int size = 0;
   int rank = 0;
@@ -161,10 +162,9 @@ MpiSession start_mpi(const WorldPlace& place, double timeout_s) {
     met = complete_mpi(request, deadline_s, {}, "MPI_Comm_idup");
   }
   if (!met) {
-    throw Error(ErrorCode::kTimeout,
-                fmt::format("waited {:g} s for all {} processes to join; does one of them hang "
-                            "before it?",
-                            timeout_s, place.num_processes));
+    throw Error(ErrorCode::kTimeout, fmt::format("waited {:g} s for all {} processes to join; "
+                                                 "check whether one of them hangs before joining",
+                                                 timeout_s, place.num_processes));
   }
   check_mpi(MPI_Comm_set_errhandler(session.comm, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
   for (const Card& card : cards) {

@@ -24,9 +24,10 @@ void Inbox::put(Arrived content) {
     return;
   }
   const std::optional<double> arrival_s = take_stamp(content.from, content.tag);
-  MILLRACE_CHECK(arrival_s.has_value(), to_string(content.tag) +
-                                            " came without a time of arrival: a reduction's, at a "
-                                            "lane where others receive whatever comes?");
+  MILLRACE_CHECK(arrival_s.has_value(),
+                 to_string(content.tag) +
+                     " has no arrival time; it may be a reduction message on a channel that is "
+                     "also used to receive from any source");
   messages_.push_back({*arrival_s, std::move(content)});
 }
 

@@ -266,7 +266,7 @@ DataSplits image_folder(Reader& options, uint64_t seed) {
                                             labels, path.empty() ? "no path" : "no such folder"));
   }
   if (share <= 0 || share >= 1) {
-    throw options.error("test_share", "expected a share between 0 and 1, such as 0.2");
+    throw options.error("test_share", "expected a fraction between 0 and 1, such as 0.2");
   }
   Folder folder(path);
   const std::string csv = folder.at(labels);

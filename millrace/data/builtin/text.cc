@@ -77,7 +77,7 @@ DataSplits text(Reader& options, uint64_t /*seed*/) {
   const double test_share = options.quantity("test_share", 0.1);
   if (!(test_share > 0 && test_share < 1)) {
     throw options.error("test_share",
-                        fmt::format("expected a share between 0 and 1, found {}", test_share));
+                        fmt::format("expected a fraction between 0 and 1, found {}", test_share));
   }
   auto bytes = std::make_shared<const std::string>(read_text(path));
   const auto size = static_cast<int64_t>(bytes->size());

@@ -24,8 +24,8 @@ constexpr int64_t kMostSide = 16384;
 
 void check_size(const std::string& path, int64_t width, int64_t height) {
   if (width < 1 || height < 1 || width > kMostSide || height > kMostSide) {
-    refuse(path, fmt::format("expected an image of 1 to {} pixels a side, found {} x {}", kMostSide,
-                             width, height));
+    refuse(path, fmt::format("expected an image of 1 to {} pixels per side, found {} x {}",
+                             kMostSide, width, height));
   }
 }
 
@@ -145,7 +145,7 @@ Image read_image(const std::string& path) {
   if (view.substr(0, 3) == "\xff\xd8\xff") {
     return read_jpeg(path, bytes);
   }
-  refuse(path, "expected a PNG or JPEG image, found neither's first bytes");
+  refuse(path, "expected a PNG or JPEG image, found a file with neither signature");
 }
 
 }  // namespace millrace::internal

@@ -51,8 +51,8 @@ Model gpt(ModelRequest& request) {
   Model model = internal::token_model("gpt", request);
   if (model.input.sample_shape[0] > length) {
     throw request.options.error(
-        "length", fmt::format("the data's samples have {} positions, the model learns {}; raise "
-                              "model.length or lower data.length",
+        "length", fmt::format("the data's samples have {} positions, but the model's context "
+                              "length is {}; raise model.length or lower data.length",
                               model.input.sample_shape[0], length));
   }
   model.append(embedding("tokens", request.num_classes, width, request.dtype, kDeviation));

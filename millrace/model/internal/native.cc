@@ -28,7 +28,8 @@ void expect_float(const Layer& layer, const TensorSpec& input) {
 }
 
 LayerPeers& peers(const Layer& layer, const LayerContext& context) {
-  MILLRACE_CHECK(context.peers != nullptr, "no peers for a part of layer " + layer.name());
+  MILLRACE_CHECK(context.peers != nullptr,
+                 "no tensor-parallel group for a shard of layer " + layer.name());
   return *context.peers;
 }
 

@@ -10,7 +10,7 @@ Model token_model(const std::string& name, const ModelRequest& request) {
   if (request.input.dtype != at::kLong || request.input.sample_shape.size() != 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("the model \"{}\" expects sequences of tokens, int64 [length], found "
-                            "{}; the data \"text\" makes such",
+                            "{}; use a token dataset such as \"text\"",
                             name, to_string(request.input)))
         .at_key("data");
   }

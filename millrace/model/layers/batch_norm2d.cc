@@ -250,10 +250,10 @@ class BatchNorm2d final : public Layer {
     if (shape.values() == 1) {
       throw Error(
           ErrorCode::kInvalidArgument,
-          fmt::format("layer \"{}\" (batch_norm2d) expects more than one value a channel to "
-                      "train on, found one sample of one pixel; use fewer microbatches or "
-                      "a larger batch",
-                      name()));
+          fmt::format(
+              "layer \"{}\" (batch_norm2d) expects more than one value per channel when training, "
+              "found one sample of one pixel; use fewer microbatches or a larger batch",
+              name()));
     }
   }
 

@@ -96,8 +96,8 @@ class Embedding final : public Layer {
     for (int64_t i = 0; i < places.numel(); ++i) {
       if (place[i] < 0 || place[i] >= rows_) {
         throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("layer \"{}\" (embedding) expects values in [0, {}), found {}; it "
-                                "needs as many rows as the data has different values",
+                    fmt::format("layer \"{}\" (embedding) expects values in [0, {}), found {}; the "
+                                "embedding needs one row per token of the data's vocabulary",
                                 name(), rows_, place[i]));
       }
     }

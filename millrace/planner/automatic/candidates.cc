@@ -107,8 +107,8 @@ class Collector {
       ask("pipedream-2bw", free);
     } else {
       made_.left_out.emplace_back(
-          "planners pipedream and pipedream-2bw were not asked: they take long for so many layers "
-          "and workers");
+          "planners pipedream and pipedream-2bw were skipped: they are too slow for this many "
+          "layers and workers");
     }
     ask_for_lines(free);
     if (!request_.stages && request_.replicas.size() <= 1) {
@@ -125,8 +125,8 @@ class Collector {
       }
       if (slow_ones && graph_steps > kMostGraphSteps) {
         made_.left_out.emplace_back(
-            "planner pipedream was not asked for all numbers of stages: it takes long for so many "
-            "cuts of the layer graph");
+            "planner pipedream was skipped for some stage counts: the layer graph has too many "
+            "cuts to search");
       }
     } else {
       ask("equal-time", free);
@@ -138,9 +138,9 @@ class Collector {
     if (!request.stages &&
         std::min<int64_t>(request.workers, std::ssize(request.profile.layers)) > kMostInLine) {
       request.workers = kMostInLine;
-      made_.left_out.push_back("planners ftpipehd and fusion-llm were given " +
+      made_.left_out.push_back("planners ftpipehd and fusion-llm were limited to " +
                                std::to_string(kMostInLine) +
-                               " workers: longer pipelines are too much to simulate");
+                               " workers: longer pipelines are too large to simulate");
     }
     ask("ftpipehd", request);
     ask("fusion-llm", request);

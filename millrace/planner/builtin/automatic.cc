@@ -69,18 +69,19 @@ class Auto {
     plan.notes.insert(
         plan.notes.begin(),
         fmt::format(
-            "stages by planner {}; {} of {} candidates simulated, {} slower by their bound,"
-            " {} too large for a device's memory, {} refused{}",
+            "stages by planner {}; {} of {} candidates simulated, {} pruned by a lower bound on "
+            "their time, {} too large for a device's memory, {} rejected{}",
             plan.planner, simulated_, candidates.all.size() + extra_, slower_, too_large_, refused_,
-            unseen_ > 0 ? fmt::format(", {} left out as too much to simulate", unseen_) : ""));
+            unseen_ > 0 ? fmt::format(", {} skipped as too large to simulate", unseen_) : ""));
     if (!request_.schedule && !has_flush(*find_schedule(plan.schedule).builtin)) {
       plan.notes.push_back(
-          fmt::format("schedule {} updates without a flush, with weights that are some updates "
-                      "old; name a schedule with a flush for the updates of one process",
+          fmt::format("schedule {} has no pipeline flush, so it trains with stale weights; choose "
+                      "a schedule with a flush to match single-process training",
                       plan.schedule));
       if (plan.max_replicas() > 1) {
         plan.notes.push_back(
-            fmt::format("a stage with r replicas updates once every r minibatches, {} at most",
+            fmt::format("a stage with r replicas updates once every r minibatches; the largest r "
+                        "in this plan is {}",
                         plan.max_replicas()));
       }
     }
@@ -175,8 +176,8 @@ class Auto {
     }
     const double busy = simulation.window_s > 0 ? most_busy_s / simulation.window_s : 0;
     return fmt::format(
-        "rank {} computes {:.0f}% of the time, all used ranks {:.0f}%; {} of {} a "
-        "device; {} used",
+        "rank {} computes {:.0f}% of the time, all used ranks {:.0f}%; peak memory {} of {} per "
+        "device; ranks used: {}",
         busiest, 100 * busy, 100 * (1 - simulation.bubble_fraction), format_bytes(bytes),
         format_bytes(request_.cluster.memory_bytes), plan.num_used_ranks());
   }
@@ -209,16 +210,16 @@ class Auto {
     std::string text =
         least_bytes_ < std::numeric_limits<double>::infinity()
             ? fmt::format(
-                  "no plan on {} workers fits in memory: the least found needs {} a "
-                  "worker, a device has {} (memory_bytes of the cluster); use more "
-                  "workers, smaller minibatches or a larger device",
+                  "no plan on {} workers fits in memory: the smallest plan found needs {} per "
+                  "worker, a device has {} (memory_bytes of the cluster); use more workers, "
+                  "smaller minibatches or a larger device",
                   request_.workers, format_bytes(least_bytes_),
                   format_bytes(request_.cluster.memory_bytes))
             : fmt::format(
                   "no plan of {} layers on {} workers meets all restrictions{}; relax "
                   "stages, replicas, microbatches or the schedule",
                   request_.profile.layers.size(), request_.workers,
-                  unseen_ > 0 ? ", or it is too much to simulate" : "");
+                  unseen_ > 0 ? ", or the plans that do are too large to simulate" : "");
     throw Error(ErrorCode::kInvalidArgument, std::move(text));
   }
 

@@ -16,9 +16,8 @@ Plan data_parallel(const PlanRequest& request) {
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format(
-            "planner `data-parallel` makes 1 stage with a replica on each of the {} workers, "
-            "found stages = {}, replicas = {}{}; drop them or use planner "
-            "`pipedream`",
+            "planner `data-parallel` makes 1 stage with a replica on each of the {} workers, found "
+            "stages = {}, replicas = {}{}; remove these settings or use planner `pipedream`",
             request.workers, stages, replicas, request.straight ? ", straight" : ""));
   }
   PlanStage stage;

@@ -77,14 +77,13 @@ class Fence {
         devices.push_back(stage.device);
       }
       plan.notes.push_back(
-          fmt::format("{} clusters of devices; {} borders between stages lie "
-                      "between clusters",
+          fmt::format("{} clusters of devices; {} stage boundaries lie between clusters",
                       clusters.size(), internal::crossings(devices, clusters)));
     }
     if (!orders.every_outer) {
       plan.notes.emplace_back(
-          "too many clusters to try every order of them: each follows the one with the fastest "
-          "link to it");
+          "there are too many device clusters to try every order, so they were ordered greedily by "
+          "link speed");
     }
     return plan;
   }
@@ -146,13 +145,13 @@ class Fence {
   }
 
   [[noreturn]] void refuse() const {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("no plan of the {} layers{} on {} workers fits into {} a device with "
-                            "{} microbatches{}; use more workers, smaller minibatches or a larger "
-                            "device",
-                            line_.num_layers, stages_ ? fmt::format(" in {} stages", *stages_) : "",
-                            request_.workers, format_bytes(request_.cluster.memory_bytes),
-                            microbatches_, flush_ ? "" : " and no flush"));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("no plan of the {} layers{} on {} workers fits into {} per device with {} "
+                    "microbatches{}; use more workers, smaller minibatches or a larger device",
+                    line_.num_layers, stages_ ? fmt::format(" in {} stages", *stages_) : "",
+                    request_.workers, format_bytes(request_.cluster.memory_bytes), microbatches_,
+                    flush_ ? "" : " and no flush"));
   }
 
   const PlanRequest& request_;

@@ -11,11 +11,10 @@ Plan one(const PlanRequest& request) {
       static_cast<int>(request.replicas.size() > 1 ? request.replicas.size() : std::size_t{1}));
   const int replicas = request.replicas.empty() ? 1 : request.replicas[0];
   if (stages != 1 || replicas != 1) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("planner `one` makes 1 stage of 1 replica, found stages = {}, replicas = {}; "
-                    "drop them or use planner `pipedream`",
-                    stages, replicas));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("planner `one` makes 1 stage of 1 replica, found stages = {}, replicas "
+                            "= {}; remove these settings or use planner `pipedream`",
+                            stages, replicas));
   }
   PlanStage stage;
   for (const LayerProfile& layer : request.profile.layers) {

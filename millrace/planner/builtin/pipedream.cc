@@ -67,24 +67,23 @@ Plan pipedream(const PlanRequest& request) {
             ? fmt::format("no plan of the {} layers on {} workers meets the restrictions; relax "
                           "stages or replicas",
                           request.profile.layers.size(), request.workers)
-            : fmt::format(
-                  "no plan on {} workers fits in memory: the least that one needs is {} a "
-                  "worker, a device has {} (memory_bytes of the cluster); use more workers, "
-                  "smaller minibatches or a larger device",
-                  request.workers, format_bytes(least_bytes),
-                  format_bytes(request.cluster.memory_bytes)));
+            : fmt::format("no plan on {} workers fits in memory: the smallest plan needs {} per "
+                          "worker, a device has {} (memory_bytes of the cluster); use more "
+                          "workers, smaller minibatches or a larger device",
+                          request.workers, format_bytes(least_bytes),
+                          format_bytes(request.cluster.memory_bytes)));
   }
 
   Plan plan = internal::plan_of(*partition, cuts, request.profile);
   if (flatten) {
     plan.notes.emplace_back(
-        "replicas were asked for: planned as if all links were as slow as the slowest network "
-        "level's");
+        "replicas is set, so the planner assumed that every link is as slow as the slowest network "
+        "level");
   }
   if (partition->conservative) {
     plan.notes.emplace_back(
-        "memory was counted conservatively, minibatches in flight rounded up: a faster plan that "
-        "fits may exist");
+        "memory was counted conservatively (minibatches in flight were rounded up); a faster plan "
+        "that fits may exist");
   }
   return plan;
 }

@@ -35,15 +35,15 @@ Plan pipedream_2bw(const PlanRequest& request) {
   }
   if (request.recompute == Recompute::kLayer) {
     throw invalid(
-        "planner `pipedream-2bw` weighs recompute = \"none\" and \"stage\", found "
+        "planner `pipedream-2bw` supports only recompute = \"none\" and \"stage\", found "
         "\"layer\"; leave recompute out or use planner `pipedream`");
   }
   const std::vector<int>& replicas = request.replicas;
   if (std::any_of(replicas.begin(), replicas.end(),
                   [&](int count) { return count != replicas.front(); })) {
     throw invalid(
-        "planner `pipedream-2bw` gives all stages as many replicas; name one number, or "
-        "use planner `pipedream` for unequal ones");
+        "planner `pipedream-2bw` gives all stages the same number of replicas; set replicas to one "
+        "number, or use planner `pipedream` for unequal numbers");
   }
   const internal::Line line(request.profile, 1);
   internal::EqualWidthProblem problem{line, request.cluster, request.workers};
@@ -65,9 +65,9 @@ Plan pipedream_2bw(const PlanRequest& request) {
   const std::optional<internal::EqualWidthPlan> best = internal::best_equal_width(problem);
   if (!best) {
     throw invalid(fmt::format(
-        "no plan of equally wide stages on {} workers fits into {} a device with {} samples a "
-        "minibatch{}; use more workers, a larger device, or lift restrictions (stages, replicas, "
-        "recompute, microbatches)",
+        "no plan with equally replicated stages on {} workers fits into {} per device with {} "
+        "samples per minibatch{}; use more workers, a larger device, or lift restrictions (stages, "
+        "replicas, recompute, microbatches)",
         request.workers, format_bytes(request.cluster.memory_bytes),
         request.profile.samples_per_microbatch,
         request.microbatches ? fmt::format(" in {} microbatches", *request.microbatches) : ""));
@@ -88,12 +88,12 @@ Plan pipedream_2bw(const PlanRequest& request) {
   plan.microbatches = best->microbatches;
   plan.recompute = best->recompute ? Recompute::kStage : Recompute::kNothing;
   plan.objective_s = best->minibatch_s;
-  plan.notes.push_back(
-      fmt::format("{} stage{} of width {}, {} microbatch{}, {}; {} a device by the planner's count",
-                  best->ends.size(), best->ends.size() == 1 ? "" : "s", best->width,
-                  best->microbatches, best->microbatches == 1 ? "" : "es",
-                  best->recompute ? "activations computed again" : "no recompute",
-                  format_bytes(best->memory_bytes)));
+  plan.notes.push_back(fmt::format(
+      "{} stage{} of width {}, {} microbatch{}, {}; the planner estimates {} per device",
+      best->ends.size(), best->ends.size() == 1 ? "" : "s", best->width, best->microbatches,
+      best->microbatches == 1 ? "" : "es",
+      best->recompute ? "activation checkpointing" : "no recompute",
+      format_bytes(best->memory_bytes)));
   return plan;
 }
 

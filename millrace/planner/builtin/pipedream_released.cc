@@ -18,8 +18,8 @@ namespace millrace::builtin_planners {
 Plan pipedream_released(const PlanRequest& request) {
   if (request.stages || !request.replicas.empty()) {
     throw Error(ErrorCode::kInvalidArgument,
-                "planner `pipedream-released` chooses stages and replicas itself, found stages or "
-                "replicas that are asked for; drop them, or use planner `pipedream`");
+                "planner `pipedream-released` chooses stages and replicas itself, but stages or "
+                "replicas is set; remove these settings, or use planner `pipedream`");
   }
   const internal::Cuts cuts(request.profile);
   const internal::Network network = internal::network_of(request.cluster, request.workers);
@@ -28,16 +28,16 @@ Plan pipedream_released(const PlanRequest& request) {
   if (!partition) {
     throw Error(
         ErrorCode::kInvalidArgument,
-        fmt::format("planner `pipedream-released` uses every worker, and the {} layers have "
-                    "fewer stages than there are workers ({}); use fewer workers, or "
-                    "planner `pipedream`",
-                    request.profile.layers.size(), request.workers));
+        fmt::format(
+            "planner `pipedream-released` uses every worker, but the {} layers cannot be cut into "
+            "one stage per worker ({} workers); use fewer workers, or planner `pipedream`",
+            request.profile.layers.size(), request.workers));
   }
   Plan plan = internal::plan_of(*partition, cuts, request.profile);
   if (partition->conservative) {
     plan.notes.emplace_back(
-        "more than 400 cuts: objective_s is an upper bound of what the released optimizer's cost "
-        "allows");
+        "the layer graph has more than 400 cuts, so objective_s is only an upper bound on the "
+        "optimum of the released optimizer's cost model");
   }
   return plan;
 }

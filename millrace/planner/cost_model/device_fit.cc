@@ -46,12 +46,11 @@ void DeviceFit::observe_sum(const std::vector<Part>& parts, int64_t samples, dou
     }
   }
   if (!(base_s > 0 && measured_s > 0) || !std::isfinite(base_s) || !std::isfinite(measured_s)) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("layer {}{}: expected times above 0, found {} s on the first device and "
-                    "{} s on this one; leave out what takes no time",
-                    parts.empty() ? "" : parts.front().layer->name,
-                    parts.size() > 1 ? " and more" : "", base_s, measured_s));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("layer {}{}: expected times above 0, found {} s on the first device "
+                            "and {} s on this one; leave out layers that take no time",
+                            parts.empty() ? "" : parts.front().layer->name,
+                            parts.size() > 1 ? " and more" : "", base_s, measured_s));
   }
   observations_.push_back(std::move(observation));
   fit();

@@ -231,7 +231,7 @@ DeviceErrors unseen_device_errors(const std::vector<HeldOutLayer>& first,
   }
   if (times.size() <= static_cast<std::size_t>(observations)) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected more than {} times of layers measured on both devices, found "
+                fmt::format("expected more than {} layer timings measured on both devices, found "
                             "{}; measure more layers",
                             observations, times.size()));
   }

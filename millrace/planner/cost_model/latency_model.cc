@@ -129,8 +129,8 @@ LatencyModel learn_latencies(const std::vector<Profile>& profiles) {
     }
     if (profile.machine != model.machine || profile.dtype != model.dtype) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("a predictor is of one machine and dtype, found profiles of \"{}\", "
-                              "{} and of \"{}\", {}; learn from each alone",
+                  fmt::format("a latency predictor covers one machine and dtype, found profiles of "
+                              "\"{}\", {} and of \"{}\", {}; train a separate predictor for each",
                               model.machine, model.dtype, profile.machine, profile.dtype));
     }
     for (const LayerProfile& layer : profile.layers) {
@@ -143,8 +143,8 @@ LatencyModel learn_latencies(const std::vector<Profile>& profiles) {
   }
   if (model.num_layers < kLeastLayers) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected at least {} layers that say their kind to learn from, found "
-                            "{}; measure more with `millrace bench latency`",
+                fmt::format("expected at least {} layers with a `kind` to train the predictor on, "
+                            "found {}; measure more with `millrace bench latency`",
                             kLeastLayers, model.num_layers));
   }
   model.kinds[""] = all.fit(false);
@@ -175,14 +175,15 @@ Profile with_predicted_latencies(Profile profile, const LatencyModel& model,
                                  std::vector<std::string>* unknown) {
   if (profile.dtype != model.dtype) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the predictor learned times of {}, the layers are {}; learn from "
-                            "layers of that dtype",
+                fmt::format("the predictor was trained on {} layers, but these layers are {}; "
+                            "train it on layers of that dtype",
                             model.dtype, profile.dtype));
   }
   for (LayerProfile& layer : profile.layers) {
     if (layer.kind.empty()) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("layer {} does not say its kind, by which its times are predicted",
+                  fmt::format("layer {} has no `kind` in the profile; the predictor needs it to "
+                              "predict the layer's times",
                               layer.name));
     }
     if (unknown != nullptr && model.kinds.count(layer.kind) == 0 &&

@@ -5,8 +5,8 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/planner/cost_model/layer_features.h"
 #include "millrace/planner/cost_model/latency_model.h"
+#include "millrace/planner/cost_model/layer_features.h"
 
 namespace millrace {
 namespace {
@@ -62,13 +62,13 @@ LatencyCurve curve_from(Reader& reader) {
   std::copy(base.begin(), base.end(), curve.base.begin());
   if (!(*std::min_element(base.begin(), base.end()) >= 0) ||
       *std::max_element(base.begin(), base.end()) == 0) {
-    throw reader.error("base", "expected three numbers from 0, not all 0");
+    throw reader.error("base", "expected three non-negative numbers, not all 0");
   }
   curve.means = feature_numbers(reader, "means");
   curve.scales = feature_numbers(reader, "scales");
   for (const double scale : curve.scales) {
     if (scale < 0) {
-      throw reader.error("scales", fmt::format("expected numbers from 0, found {}", scale));
+      throw reader.error("scales", fmt::format("expected non-negative numbers, found {}", scale));
     }
   }
   curve.intercept = reader.number("intercept");
@@ -91,7 +91,7 @@ LatencyCurve curve_from(Reader& reader) {
     std::vector<double> point;
     for (const Value& number : item.array) {
       if (number.kind != Value::Kind::kInteger && number.kind != Value::Kind::kFloat) {
-        throw reader.error("points", "expected lists of numbers alone");
+        throw reader.error("points", "expected lists that contain only numbers");
       }
       point.push_back(number.number);
     }
@@ -116,7 +116,7 @@ LatencyModel latency_model_from(const Document& document) {
   for (Reader& item : reader.objects("kinds")) {
     const std::string kind = item.text("kind");
     if (model.kinds.count(kind) != 0) {
-      throw item.error("kind", fmt::format("kind {} stands there twice", in_quotes(kind)));
+      throw item.error("kind", fmt::format("kind {} is listed twice", in_quotes(kind)));
     }
     std::array<LatencyCurve, kLayerPasses.size()>& curves = model.kinds[kind];
     for (std::size_t p = 0; p < kLayerPasses.size(); ++p) {
@@ -128,7 +128,9 @@ LatencyModel latency_model_from(const Document& document) {
     item.finish();
   }
   if (model.kinds.count("") == 0) {
-    throw reader.error("kinds", "expected one of kind \"\", for kinds that were not learned");
+    throw reader.error(
+        "kinds",
+        "expected an entry of kind \"\", the fallback for layer kinds that were not learned");
   }
   reader.finish();
   return model;

@@ -16,9 +16,11 @@ Cluster with_measured_speeds(Cluster cluster, const std::vector<DeviceTime>& tim
   std::vector<bool> seen(static_cast<std::size_t>(devices), false);
   for (const DeviceTime& time : times) {
     if (time.device < 0 || time.device >= devices) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("times of device {}, but the cluster has {} devices, numbered from 0",
-                              time.device, devices));
+      throw Error(
+          ErrorCode::kInvalidArgument,
+          fmt::format(
+              "times are given for device {}, but the cluster has {} devices, numbered from 0",
+              time.device, devices));
     }
     const auto device = static_cast<std::size_t>(time.device);
     if (seen[device]) {

@@ -14,7 +14,7 @@ namespace millrace {
 std::vector<ObservedStage> measured_stages(const Plan& plan, const Trace& measured) {
   if (plan.split_parts > 1) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the run split its layers into {} parts, whose times say nothing of "
+                fmt::format("the run used tensor parallelism of degree {}, so it has no timings of "
                             "whole layers; observe a run without `split`",
                             plan.split_parts));
   }

@@ -104,7 +104,7 @@ ChainSolver::ChainSolver(const ChainProblem& problem)
     if (entries > kMostEntries) {
       throw Error(
           ErrorCode::kUnsupported,
-          fmt::format("{} stages of {} layers on {} of {} unequal devices are too many to "
+          fmt::format("{} stages of {} layers on {} of {} heterogeneous devices are too many to "
                       "search; leave the number of stages out",
                       *problem.stages, problem.line.num_layers, *problem.stages, num_places_));
     }

@@ -105,8 +105,8 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
   if (request.stages || !request.replicas.empty() || request.straight) {
     throw Error(
         ErrorCode::kInvalidArgument,
-        fmt::format("planner `{}` chooses stages and replicas itself, found stages, replicas "
-                    "or straight; drop them or use planner `pipedream`",
+        fmt::format("planner `{}` chooses stages and replicas itself, found stages, replicas or "
+                    "straight; remove these settings or use planner `pipedream`",
                     name));
   }
   const double begin_s = monotonic_s();
@@ -139,22 +139,23 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
   limits.until_s += kMostSecondsOverStages;
   const bool splits_cut_short = try_splits(request, limits, plan);
   if (general.best_s < plan.objective_s) {
-    plan.notes.push_back(fmt::format(
-        "a strategy that splits operators in their own ways takes {}, {:.2f}x as fast as this plan "
-        "by the same task graph, but is more than stages, replicas and parts can say: {}",
-        format_seconds(general.best_s), plan.objective_s / general.best_s,
-        describe(problem, request.profile, general.best)));
+    plan.notes.push_back(
+        fmt::format("a strategy that parallelizes each operator separately takes {}, {:.2f}x as "
+                    "fast as this plan in the same simulation, but it cannot be expressed as "
+                    "stages, replicas and tensor parallelism: {}",
+                    format_seconds(general.best_s), plan.objective_s / general.best_s,
+                    describe(problem, request.profile, general.best)));
   }
   if (problem.operators.size() < request.profile.layers.size()) {
     plan.notes.push_back(
-        fmt::format("{} layers were planned as {} operators, neighbours together: each is split in "
-                    "one way",
+        fmt::format("{} layers were planned as {} operators by merging adjacent layers; the layers "
+                    "of one operator are parallelized in the same way",
                     request.profile.layers.size(), problem.operators.size()));
   }
   if (staged.clock_ended || general.clock_ended || splits_cut_short) {
     plan.notes.push_back(
-        fmt::format("the clock ended the search, at {} proposals of up to {}: the best seen, "
-                    "which need not be the same elsewhere",
+        fmt::format("the search reached its time limit after {} of at most {} proposals; this is "
+                    "the best plan found, and another machine may find a different one",
                     staged.proposals + general.proposals, 2 * limits.proposals));
   }
   return plan;

@@ -41,8 +41,8 @@ std::optional<int> straight_stages(const PlanRequest& request, const char* plann
   for (const int replicas : request.replicas) {
     if (replicas != 1) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("planner `{}` gives every stage one device, found {} replicas; drop "
-                              "them or use planner `pipedream`",
+                  fmt::format("planner `{}` gives every stage one device, found {} replicas; "
+                              "remove this setting or use planner `pipedream`",
                               planner, replicas));
     }
   }

@@ -254,8 +254,8 @@ Plan plan_of(const Partition& partition, const Cuts& cuts, const Profile& profil
   plan.objective_s = partition.minibatch_s;
   if (cuts.linear()) {
     plan.notes.push_back(
-        fmt::format("the layer graph has more than {} cuts: only those along the "
-                    "profile's order were searched",
+        fmt::format("the layer graph has more than {} cuts: only cuts along the profile's layer "
+                    "order were searched",
                     kMostCuts));
   }
   return plan;

@@ -11,8 +11,8 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
-#include "millrace/planner/schedule_search/timed_order.h"
 #include "millrace/planner/placed.h"
+#include "millrace/planner/schedule_search/timed_order.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/validate.h"
 #include "millrace/sim/simulate.h"
@@ -64,8 +64,8 @@ class Search {
     try_families();
     if (best_.step_s == kNever) {
       throw Error(ErrorCode::kUnsupported,
-                  fmt::format("of {} schedules tried none fits into {} a rank; raise the memory, "
-                              "lower the microbatch's samples, or use more ranks",
+                  fmt::format("none of the {} schedules tried fits into {} per rank; raise the "
+                              "memory limit, reduce the microbatch size, or use more ranks",
                               tried_, format_bytes(memory_bytes_)));
     }
     best_.tried = tried_;
@@ -306,8 +306,8 @@ class Search {
       }
     }
     offer(std::move(schedule), std::move(plan),
-          fmt::format("{} stages, at first {}, {}", state.rank_of.size(), state.family,
-                      state.split ? "backward in two halves" : "whole backward"));
+          fmt::format("{} stages, initial placement {}, {}", state.rank_of.size(), state.family,
+                      state.split ? "split backward" : "whole backward"));
   }
 
   static std::vector<Preferences> families(int num_ranks, int chunks) {
@@ -354,7 +354,7 @@ class Search {
         if (back && chunks == 1) {
           continue;
         }
-        state.family = back ? "there and back" : chunks == 1 ? "linear" : "looped";
+        state.family = back ? "V-shaped" : chunks == 1 ? "linear" : "looped";
         for (const bool split : {false, true}) {
           if (split && !request_.split) {
             continue;

@@ -64,17 +64,18 @@ void find_reorders(const KernelProfile& profile, const std::vector<OperatorCall>
       continue;
     }
     if (is_copy(row.name)) {
-      const char* why = converts(calls[r])   ? "converts to another type; keep one"
-                        : reorders(calls[r]) ? "reorders elements; keep one layout"
-                                             : "copies; write into its place at once";
+      const char* why = converts(calls[r]) ? "converts to another dtype; use one dtype throughout"
+                        : reorders(calls[r])
+                            ? "reorders elements; keep one layout"
+                            : "copies a tensor; write the result directly to its destination";
       findings.add(KernelFindingKind::kReorder, fmt::format("{} {}", named(row), why), row.layers,
                    row.self_s);
     } else if (row.blocked_s && row.alone_s) {
-      findings.add(KernelFindingKind::kReorder,
-                   fmt::format("{} reorders to and from oneDNN's layout; keep that from layer to "
-                               "layer",
-                               named(row)),
-                   row.layers, (*row.alone_s - *row.blocked_s) * row.calls);
+      findings.add(
+          KernelFindingKind::kReorder,
+          fmt::format("{} reorders to and from oneDNN's layout; keep that layout between layers",
+                      named(row)),
+          row.layers, (*row.alone_s - *row.blocked_s) * row.calls);
     }
   }
 }
@@ -94,8 +95,8 @@ void find_chains(const KernelProfile& profile, Findings& findings) {
     }
     const KernelRow& first = profile.rows[static_cast<std::size_t>(chain.rows.front())];
     findings.add(KernelFindingKind::kPointwise,
-                 fmt::format("{} on {}: {} passes that one could make", join(names, ", "),
-                             first.shapes, names.size()),
+                 fmt::format("{} on {}: {} elementwise passes that could be fused into one",
+                             join(names, ", "), first.shapes, names.size()),
                  std::move(layers), chain.total_s - chain.longest_s);
   }
 }
@@ -129,14 +130,15 @@ void find_fallbacks(const KernelProfile& profile, const std::vector<OperatorCall
     }
     const double fast_s = row.flops * row.calls / best;
     if (row.flops > 0 && fast_s < kBusyShareOfBest * row.self_s) {
-      findings.add(KernelFindingKind::kFallback,
-                   slow_convolution
-                       ? fmt::format("{} is not oneDNN's ({}); float32 on plain shapes is",
-                                     named(row), row.dtype)
-                       : fmt::format("{} takes an operand that is contiguous in no direction; "
-                                     "make it so where it is made",
-                                     named(row)),
-                   row.layers, row.self_s - fast_s);
+      findings.add(
+          KernelFindingKind::kFallback,
+          slow_convolution
+              ? fmt::format("{} does not use oneDNN ({}); float32 with standard shapes does",
+                            named(row), row.dtype)
+              : fmt::format("{} takes an operand that is not contiguous in any dimension; make it "
+                            "contiguous where it is produced",
+                            named(row)),
+          row.layers, row.self_s - fast_s);
     }
   }
 }
@@ -148,9 +150,10 @@ void find_slower_in_step(const KernelProfile& profile, Findings& findings) {
     if (!lengthened_by_hooks && row.ratio().value_or(0) >= kLeastRatio) {
       findings.add(
           KernelFindingKind::kInStep,
-          fmt::format("{} takes {:.2f} times as long as alone: its operands have left the "
-                      "cache, its result is in fresh memory, or other ranks use the memory",
-                      named(row), *row.ratio()),
+          fmt::format(
+              "{} takes {:.2f} times as long as in isolation: its operands are not in the cache, "
+              "its output is newly allocated, or other ranks compete for memory bandwidth",
+              named(row), *row.ratio()),
           row.layers, row.total_s - *row.alone_s * row.calls);
     }
   }
@@ -160,15 +163,16 @@ void find_threads(const KernelProfile& profile, Findings& findings) {
   const double used = static_cast<double>(profile.busy_ranks) * profile.threads;
   const auto cores = static_cast<double>(profile.cores);
   if (used < cores) {
-    findings.add(KernelFindingKind::kThreads,
-                 fmt::format("{} of {} cores idle: {} ranks with {} threads each; ranks are the "
-                             "parallelism, add some",
-                             profile.cores - profile.busy_ranks * profile.threads, profile.cores,
-                             profile.busy_ranks, profile.threads),
-                 {}, profile.step_s * (1 - used / cores));
+    findings.add(
+        KernelFindingKind::kThreads,
+        fmt::format(
+            "{} of {} cores idle: {} ranks with {} threads each; add ranks to use the idle cores",
+            profile.cores - profile.busy_ranks * profile.threads, profile.cores, profile.busy_ranks,
+            profile.threads),
+        {}, profile.step_s * (1 - used / cores));
   } else if (used > cores) {
     findings.add(KernelFindingKind::kThreads,
-                 fmt::format("{} ranks with {} threads each on {} cores wait for one another",
+                 fmt::format("{} ranks with {} threads each on {} cores oversubscribe the CPU",
                              profile.busy_ranks, profile.threads, profile.cores),
                  {}, profile.step_s * (1 - cores / used));
   }
@@ -178,8 +182,8 @@ void find_loading(const KernelProfile& profile, Findings& findings) {
   for (const KernelRow& row : profile.rows) {
     if (row.kind == KernelRowKind::kLoading) {
       findings.add(KernelFindingKind::kLoading,
-                   "samples are fetched on the rank's own time; training fetches them ahead on a "
-                   "thread beside it, which needs a core",
+                   "the profiler loads samples on the rank's own thread; training prefetches them "
+                   "on a background thread, which needs a free core",
                    {}, row.total_s);
     }
   }

@@ -451,7 +451,7 @@ class Drawing {
     }
     legend.item("<rect class=\"idle\" x=\"0\" y=\"0\" width=\"14\" height=\"14\"/>", 14, "idle");
     if (has_updates_) {
-      legend.item("<path class=\"step\" d=\"M7 -1v16\"/>", 14, "update, border of a step");
+      legend.item("<path class=\"step\" d=\"M7 -1v16\"/>", 14, "update, step boundary");
     }
     legend.new_line();
     for (int shade = 0; shades_.size() > 1 && shade < shades_.size(); ++shade) {
@@ -466,8 +466,8 @@ class Drawing {
     }
     legend.new_line();
     legend.item("", 0,
-                "numbers: microbatches; bubble: idle share; stash: most (stage, microbatch) pairs "
-                "kept for a backward");
+                "numbers: microbatches; bubble: idle fraction; stash: peak count of saved (stage, "
+                "microbatch) pairs");
     figure_.legend = legend.str();
     figure_.legend_width = legend.width();
     figure_.legend_height = legend.height();

@@ -58,12 +58,13 @@ void Engine::expect_all_done() const {
   }
   throw Error(
       ErrorCode::kInvalidArgument,
-      fmt::format("schedule {} deadlocks: {}; {}\n{}", input_.lowered.name, join(waits, ", "),
-                  by_schedule ? "order the actions so that every tensor is sent before its "
-                                "receiver needs it"
-                              : "every replica must take part in what its rule's others "
-                                "wait for",
-                  order_grid(input_.lowered.ranks, marks)));
+      fmt::format(
+          "schedule {} deadlocks: {}; {}\n{}", input_.lowered.name, join(waits, ", "),
+          by_schedule
+              ? "order the actions so that every tensor is sent before its "
+                "receiver needs it"
+              : "every replica must take part in each exchange that the other replicas wait for",
+          order_grid(input_.lowered.ranks, marks)));
 }
 
 void Engine::expect_all_received() const {
@@ -90,10 +91,11 @@ void Engine::expect_all_taken() const {
   for (const std::unique_ptr<StagePorts>& stage : stages_) {
     const std::vector<std::string> texts =
         stage == nullptr ? std::vector<std::string>{} : stage->untaken();
-    MILLRACE_CHECK(texts.empty(), fmt::format("messages of the rule in stage {} that nobody took "
-                                              "by the end: {}; what is sent must be "
-                                              "received in finish() or serve() at the latest",
-                                              stage->stage(), join(texts, ", ")));
+    MILLRACE_CHECK(
+        texts.empty(),
+        fmt::format("the exchange rule of stage {} sent messages that were never received: {}; "
+                    "every message must be received in finish() or serve() at the latest",
+                    stage->stage(), join(texts, ", ")));
   }
 }
 

@@ -47,12 +47,13 @@ Parts::Parts(const LoweredSchedule& lowered, int64_t num_steps)
       copy_of_rank_(lowered.ranks.size(), -1),
       own_(lowered.stage_ranks.at(0).size()) {
   if (!lowered.flush || !makes_copies(lowered)) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("deal = \"on-demand\" needs a schedule with a flush and as many "
-                            "replicas of every stage, each with microbatches of its own; schedule "
-                            "{} here is not of that kind; set deal = \"fixed\", or a plan of one "
-                            "stage",
-                            lowered.name))
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format(
+            "deal = \"on-demand\" needs a schedule with a flush and the same number of replicas in "
+            "every stage, each with its own microbatches; schedule {} with this plan does not meet "
+            "that; set deal = \"fixed\", or use a plan of one stage",
+            lowered.name))
         .at_key("parallel.deal");
   }
   for (std::size_t rank = 0; rank < lowered.rank_stages.size(); ++rank) {

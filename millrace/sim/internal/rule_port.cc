@@ -16,7 +16,7 @@ namespace {
 constexpr int64_t kElementBytes = 4;
 
 std::string name_of(int member) {
-  return member == Port::kServer ? "the server" : fmt::format("member {}", member);
+  return member == Port::kServer ? "the server" : fmt::format("group rank {}", member);
 }
 
 }  // namespace
@@ -153,8 +153,9 @@ SimPort::Inbox::iterator SimPort::wanted_letter() {
 Message SimPort::open(const Inbox::iterator& letter) {
   MILLRACE_CHECK(
       !letter->size || want_.vector != nullptr,
-      fmt::format("a message of kind {} from {} has a vector, and {} takes none",
-                  letter->message.kind, name_of(letter->message.from), name_of(member_)));
+      fmt::format(
+          "a message of kind {} from {} carries a vector, but {} gave no vector to receive it into",
+          letter->message.kind, name_of(letter->message.from), name_of(member_)));
   if (letter->size) {
     want_.vector->size = *letter->size;
   }
@@ -174,7 +175,7 @@ void SimPort::expect_order() const {
 
 int SimPort::make_group(const std::vector<int>& members) {
   MILLRACE_CHECK(std::find(members.begin(), members.end(), member_) != members.end(),
-                 "a group without the member that makes it");
+                 "a group must include the rank that creates it");
   const auto nth = std::count_if(groups_.begin(), groups_.end(), [&](const Membership& membership) {
     return membership.group->members == members;
   });
@@ -281,9 +282,9 @@ std::string SimPort::describe_wait() const {
                          name_of(want_.from));
     case Want::kAny:
     case Want::kPoll:
-      return "for a message from anybody";
+      return "for a message from any rank";
     case Want::kReduction:
-      return fmt::format("for the other replicas, for a reduction of {} members",
+      return fmt::format("for the other replicas, for a reduction over {} ranks",
                          groups_.at(static_cast<std::size_t>(want_.group)).group->members.size());
     case Want::kStarted:
       return fmt::format("for the other replicas, for reduction {} in the background",

@@ -82,11 +82,13 @@ void check_input(const SimulationInput& input) {
     throw refuse(fmt::format("expected at least 1 step, found {}", input.num_steps));
   }
   if (!lowered.flush && input.num_steps > lowered.num_steps) {
-    throw refuse(fmt::format("{} steps are to be simulated of a segment lowered for {}; lower more",
-                             input.num_steps, lowered.num_steps));
+    throw refuse(
+        fmt::format("cannot simulate {} steps of a schedule segment lowered for {}; lower the "
+                    "schedule for more steps",
+                    input.num_steps, lowered.num_steps));
   }
   if (lowered.microbatches_per_step < 1) {
-    throw refuse(fmt::format("expected at least 1 microbatch a step, found {}",
+    throw refuse(fmt::format("expected at least 1 microbatch per step, found {}",
                              lowered.microbatches_per_step));
   }
   const int num_ranks = static_cast<int>(lowered.ranks.size());

@@ -200,13 +200,15 @@ TEST(AllReduce, WhatCannotBeSummedIsRefusedOnAllBeforeAnythingChanged) {
     std::string what;
   };
   const std::vector<Case> cases = {
-      {at::full({3, 2}, 1.0f), at::full({2, 3}, 1.0f).t(), "that of rank 1 is not contiguous"},
+      {at::full({3, 2}, 1.0f), at::full({2, 3}, 1.0f).t(),
+       "the tensor of rank 1 is not contiguous"},
       {at::full({300, 200}, 1.0f), at::full({200, 300}, 1.0f).t(),
-       "that of rank 1 is not contiguous"},
+       "the tensor of rank 1 is not contiguous"},
       {at::full({4}, 1, at::kLong), at::full({4}, 1, at::kLong),
-       "that of rank 1 is of another dtype"},
+       "the tensor of rank 1 is of another dtype"},
       {at::full({4}, 1.0f), at::Tensor(), "no tensor"},
-      {at::Tensor(), at::Tensor(), "that of rank 0 is undefined; that of rank 1 is undefined"},
+      {at::Tensor(), at::Tensor(),
+       "the tensor of rank 0 is undefined; the tensor of rank 1 is undefined"},
   };
   for (const Case& each : cases) {
     SCOPED_TRACE(each.what);

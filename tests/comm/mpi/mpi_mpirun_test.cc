@@ -121,7 +121,7 @@ TEST_F(MpiWorld, TextsAreExchangedAndNotesComeInOrder) { exchange_texts_and_note
 TEST_F(MpiWorld, ASecondOneIsRefused) {
   try {
     join_mpi(own_place(), kTimeoutS);
-    ADD_FAILURE() << "MPI starts once";
+    ADD_FAILURE() << "MPI can be initialized only once";
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
     EXPECT_THAT(error.what(), HasSubstr("once"));

@@ -174,7 +174,7 @@ TEST(TokenModels, DataThatDoesNotFitIsRefused) {
                 HasSubstr("dropout"));
   }
   EXPECT_THAT(message_of([] { small("gpt", R"({"length": 5})", at::kFloat); }),
-              AllOf(HasSubstr("6 positions"), HasSubstr("learns 5")));
+              AllOf(HasSubstr("6 positions"), HasSubstr("context length is 5")));
   EXPECT_THAT(message_of([] { small("gpt", R"({"width": 10, "heads": 4})", at::kFloat); }),
               AllOf(HasSubstr("10"), HasSubstr("heads = 4")));
 }

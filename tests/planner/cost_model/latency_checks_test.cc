@@ -59,7 +59,7 @@ TEST(LatencyChecks, AnUnseenDeviceIsFoundFromTwentyTimes) {
   EXPECT_GT(errors.flops_only, 0.3);
   device.layers.resize(5);
   EXPECT_THAT(caught([&] { unseen_device_errors(first, {device}, 20); }).message(),
-              ::testing::HasSubstr("more than 20 times"));
+              ::testing::HasSubstr("more than 20 layer timings"));
 }
 
 TEST(LatencyChecks, TimesThatAreRightMakeTheBestCut) {

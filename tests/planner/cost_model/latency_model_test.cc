@@ -140,7 +140,7 @@ TEST(LatencyModel, RefusesWhatItCannotLearnFrom) {
   const LatencyModel model = learn_latencies({known_layers(20, 1)});
   few.layers[3].kind.clear();
   EXPECT_THAT(caught([&] { with_predicted_latencies(few, model); }).message(),
-              ::testing::HasSubstr("does not say its kind"));
+              ::testing::HasSubstr("has no `kind`"));
   few.dtype = "float64";
   EXPECT_THAT(caught([&] { with_predicted_latencies(few, model); }).message(),
               ::testing::HasSubstr("float64"));

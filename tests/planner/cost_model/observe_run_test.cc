@@ -142,7 +142,7 @@ TEST(ObserveRun, RefusesAnotherModelAndSplitLayers) {
   Plan plan;
   plan.split_parts = 2;
   EXPECT_THAT(caught([&] { measured_stages(plan, {}); }).message(),
-              ::testing::HasSubstr("2 parts"));
+              ::testing::HasSubstr("tensor parallelism of degree 2"));
 }
 
 }  // namespace

@@ -197,7 +197,7 @@ TEST(ScheduleSearch, HoldsTheMemoryLimit) {
     FAIL() << "nothing fits into 100 bytes";
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-    EXPECT_THAT(error.message(), HasSubstr("none fits into 100 B a rank"));
+    EXPECT_THAT(error.message(), HasSubstr("schedules tried fits into 100 B per rank"));
   }
 }
 
