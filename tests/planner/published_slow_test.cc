@@ -69,7 +69,7 @@ TEST_F(Published, ReleasedIsNeverSlowerThanThePublicOptimizer) {
     ++settings;
   }
   EXPECT_EQ(settings, 56);
-  std::cout << equal << " of " << settings << " equal, the others faster\n";
+  EXPECT_EQ(equal, 54) << "only the plans for GNMT on 4 x 4 and 2 x 8 workers are faster";
 }
 
 TEST_F(Published, VggKeepsItsLinearLayersInOneMachine) {

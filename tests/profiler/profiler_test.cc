@@ -24,7 +24,7 @@ TEST(Profiler, MeasuresEveryLayerAndCountsItsBytes) {
     last = fraction;
   };
   const Profile profile = profile_model(request);
-  EXPECT_GE(last, 0);
+  EXPECT_EQ(last, 1.0) << "the last progress report says that profiling is complete";
   ASSERT_EQ(profile.layers.size(), model.layers.size());
   EXPECT_TRUE(is_chain(profile));
   EXPECT_EQ(profile.samples_per_microbatch, 12);
