@@ -80,7 +80,7 @@ int run_bench(const BenchArgs& args, Output& output) {
     names.emplace_back(part.name);
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("no benchmark `{}`; there are {}{}", args.what, join(names, ", "),
+              fmt::format("unknown benchmark `{}`; available: {}{}", args.what, join(names, ", "),
                           did_you_mean(args.what, names)));
 }
 

@@ -128,7 +128,7 @@ void bench_collectives(const BenchArgs& args, Output& output, Value& answer) {
   const WorldPlace place = find_world({}, std::getenv);
   if (place.num_processes != 2) {
     throw Error(ErrorCode::kInvalidArgument,
-                "bench collectives runs as two processes; start it with `millrace`");
+                "bench collectives needs two processes; start it with `millrace`");
   }
   Membership membership(place);
   if (!membership.leads()) {
@@ -139,8 +139,8 @@ void bench_collectives(const BenchArgs& args, Output& output, Value& answer) {
   const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
   output.text(fmt::format("{}; median of {} alternating runs\n", machine_name(), args.repeats));
   std::vector<Contender> all = contenders(world, *comm);
-  TextTable table({"size", "threads", "of copying", "best program", "", world.engine() + "'s own",
-                   "own / program", "own / threads"});
+  TextTable table({"size", "threads", "vs copy", "best program", "", world.engine() + " native",
+                   "native / program", "native / threads"});
   Value rows = Value::list();
   for (int64_t bytes = kFirstBytes; bytes <= kLastBytes; bytes *= 4) {
     output.progress(fmt::format("{}", format_bytes(static_cast<double>(bytes))));

@@ -203,7 +203,7 @@ Value to_value(const Row& row) {
 
 std::string table_of(const std::vector<Row>& rows) {
   TextTable table({"schedule", "microbatches", "predicted", "measured", "difference", "spread",
-                   "bubble", "measured", "memory", "stash", "measured", "sent a step", "loss"});
+                   "bubble", "measured", "memory", "stash", "measured", "sent per step", "loss"});
   std::string notes;
   for (const Row& row : rows) {
     if (!row.refusal.empty()) {

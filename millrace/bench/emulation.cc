@@ -114,7 +114,7 @@ void bench_emulation(const BenchArgs& args, Output& output, Value& answer) {
   const double gain = replicated.emulated_s() / own.emulated_s();
   output.text(table.str());
   output.text(
-      fmt::format("gain over data parallel at {} samples a step: {:.2f}x promised, {:.2f}x "
+      fmt::format("speedup over data parallel at {} samples per step: {:.2f}x predicted, {:.2f}x "
                   "emulated ({:+.1f}%)\n",
                   config.train.batch, promise, gain, 100 * (gain / promise - 1)));
   answer.set("this_plan", to_value(own));

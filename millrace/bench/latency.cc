@@ -159,9 +159,10 @@ std::vector<Profile> read_profiles(const std::string& folder, const std::string&
     }
   }
   if (profiles.empty()) {
-    throw Error(ErrorCode::kBadFile,
-                fmt::format("expected {} and such, which `millrace bench latency -o {}` writes",
-                            file_of(folder, device, kDeviceSamples), folder));
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("expected {} and the other files that `millrace bench latency -o {}` writes",
+                    file_of(folder, device, kDeviceSamples), folder));
   }
   return profiles;
 }
@@ -218,12 +219,12 @@ void show_devices(const std::vector<HeldOutLayer>& first,
 
 void show_partition(const std::vector<HeldOutLayer>& layers, Output& output, Value& answer) {
   const PartitionErrors errors = partition_errors(layers);
-  output.text(fmt::format(
-      "{} chains of {} held-out layers in {} stages: the slowest stage of the partition by "
-      "predicted "
-      "times is, by measured ones, {} above the best in the mean, {} at most; by FLOPs {} and {}\n",
-      errors.chains, errors.layers, errors.stages, percent(errors.mean), percent(errors.most),
-      percent(errors.flops_mean), percent(errors.flops_most)));
+  output.text(
+      fmt::format("{} chains of {} held-out layers in {} stages: partitioned by predicted times, "
+                  "the slowest stage is {} slower than the optimum on average and {} at most; "
+                  "partitioned by FLOPs, {} and {}\n",
+                  errors.chains, errors.layers, errors.stages, percent(errors.mean),
+                  percent(errors.most), percent(errors.flops_mean), percent(errors.flops_most)));
   Value item = Value::map();
   item.set("chains", Value::of(errors.chains));
   item.set("mean", Value::of(errors.mean));
@@ -260,7 +261,7 @@ void bench_latency(const BenchArgs& args, Output& output, Value& answer) {
   const std::string path = args.output + "/model.json";
   const LatencyModel model = learn_latencies(first);
   write_file_atomically(path, to_json(to_value(model)) + "\n");
-  output.text(fmt::format("learned from {} layers; written to {}\n", model.num_layers, path));
+  output.text(fmt::format("trained on {} layers; written to {}\n", model.num_layers, path));
   if (!args.models.empty()) {
     show_models(args, model, output, answer);
   }

@@ -50,7 +50,7 @@ Profile by_flops(Profile profile) {
 
 void show_models(const BenchArgs& args, const LatencyModel& latencies, Output& output,
                  Value& answer) {
-  TextTable table({"model", "layers", "measured", "predicted", "2 stages: above the best",
+  TextTable table({"model", "layers", "measured", "predicted", "2 stages: above optimum",
                    "by FLOPs", "4 stages", "by FLOPs"});
   Value list = Value::list();
   for (const std::string& name : args.models) {

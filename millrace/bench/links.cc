@@ -53,7 +53,7 @@ NetworkLevel measure_engine(const std::string& engine) {
   plan.num_processes = 2;
   plan.engine = engine;
   if (launch(plan) != 0) {
-    throw Error(ErrorCode::kInterrupted, "interrupted while messages were measured");
+    throw Error(ErrorCode::kInterrupted, "interrupted while measuring the link");
   }
   return cluster_from(read_document(file)).levels.back();
 }
@@ -93,8 +93,8 @@ int measure_this_world(const DoctorArgs& args, const WorldPlace& place, Output& 
     }
     membership.leave();
     const NetworkLevel& level = cluster.levels.back();
-    output.text(fmt::format("{} processes by {}: {} and {}/s; written to {}\n", place.num_processes,
-                            place.engine, format_seconds(level.latency_s),
+    output.text(fmt::format("{} processes over {}: {} and {}/s; written to {}\n",
+                            place.num_processes, place.engine, format_seconds(level.latency_s),
                             format_bytes(level.bandwidth_bytes_per_s), args.output));
     Value value = Value::map();
     value.set("machine", Value::of(machine_name()));

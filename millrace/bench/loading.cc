@@ -166,7 +166,7 @@ void bench_loading(const BenchArgs& args, Output& output, Value& answer) {
     }
   }
   output.end_progress();
-  TextTable table({"parts", "L / C", "expected", "parallel", "ratio", "lowest", "highest",
+  TextTable table({"microbatches", "L / C", "expected", "parallel", "ratio", "lowest", "highest",
                    "inline expected", "inline", "ratio", "gain"});
   Value rows = Value::list();
   for (const Setting& setting : settings) {
@@ -191,10 +191,11 @@ void bench_loading(const BenchArgs& args, Output& output, Value& answer) {
     rows.push(row);
   }
   output.text(table.str());
-  output.text(fmt::format(
-      "an epoch of n parts, C = {} or a little more: L + (n - 1) max(L, C) + C expected of loading "
-      "in parallel, n (L + C) of loading inline, by each run's own L and C\n",
-      format_seconds(kComputeS)));
+  output.text(
+      fmt::format("expected time of an epoch of n microbatches: L + (n - 1) max(L, C) + C with "
+                  "prefetching (parallel), n (L + C) without (inline); L and C are each run's "
+                  "measured load and compute times, C = {} or slightly more\n",
+                  format_seconds(kComputeS)));
   answer.set("settings", rows);
 }
 

@@ -73,7 +73,7 @@ void bench_overhead(const BenchArgs& args, Output& output, Value& answer) {
   TrainConfig config;
   config.batch = kMicrobatches;
   const SampleOrder order(data.size(), kMicrobatches, 1);
-  TextTable table({"schedule", "actions a step", "step", "an action", "lowest", "highest"});
+  TextTable table({"schedule", "actions per step", "step", "per action", "lowest", "highest"});
   Value rows = Value::list();
   for (const char* name : {"gpipe", "1f1b"}) {
     Plan plan;
@@ -112,7 +112,8 @@ void bench_overhead(const BenchArgs& args, Output& output, Value& answer) {
   }
   output.text(table.str());
   output.text(
-      "two empty stages, 64 microbatches, two threads: step time over all lowered actions\n");
+      "two empty stages, 64 microbatches, two threads: step time divided by the number of lowered "
+      "actions\n");
   answer.set("schedules", rows);
 }
 

@@ -47,7 +47,7 @@ void bench_setting(const std::string& model, const Setting& setting, const Bench
                    Output& output, Value& rows) {
   PreparationSink sink(output);
   TextTable table({fmt::format("{}, {}", model, setting.title), "predicted", "measured",
-                   "difference", "undisturbed", "difference"});
+                   "difference", "contention-free", "difference"});
   std::vector<double> differences;
   std::vector<double> undisturbed;
   std::vector<double> measured_s;
@@ -91,8 +91,8 @@ void bench_setting(const std::string& model, const Setting& setting, const Bench
   const double spread = *highest / *lowest - 1;
   output.text(table.str());
   output.text(
-      fmt::format("median difference {:.1f}%, undisturbed {:.1f}%; measured times alone spread "
-                  "{:.1f}%; largest residual of the worst pair: {}\n\n",
+      fmt::format("median difference {:.1f}%, contention-free {:.1f}%; spread of the measured "
+                  "times {:.1f}%; largest residual of the worst pair: {}\n\n",
                   100 * median(differences), 100 * median(undisturbed), 100 * spread, residual));
   Value row = Value::map();
   row.set("model", Value::of(model));

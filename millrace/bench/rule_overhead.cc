@@ -173,11 +173,12 @@ void bench_config_of(const RunConfig& config, const BenchArgs& args, Output& out
   const double one_pass_s = median(passes_s);
   const auto elements = static_cast<double>(subject.layout.elements);
   output.text(fmt::format(
-      "{}, {} parameters, {} replicas: a step of {} samples by one worker takes {}, a pass {}\n",
+      "{}, {} parameters, {} replicas: a step of {} samples on one worker takes {}; one pass over "
+      "the parameters takes {}\n",
       config.model.name, subject.parameters, kCostReplicas, config.train.batch / kCostReplicas,
       format_seconds(step_s), format_seconds(one_pass_s)));
-  TextTable table({"rule", "own", "of a step", "to bsp", "ns/parameter", "update", "server",
-                   "passes", "moved", "at least", "own to that"});
+  TextTable table({"rule", "own", "of a step", "vs bsp", "ns/parameter", "update", "server",
+                   "passes", "moved", "lower bound", "own / bound"});
   Value list = Value::list();
   for (const Contender& contender : contenders) {
     const RuleCosts& counts = contender.runs.front();
@@ -230,8 +231,9 @@ void bench_rule_overhead(const BenchArgs& args, Output& output, Value& answer) {
     }
   }
   output.text(
-      "processor time, a replica and step; threads of one process, no computing\n"
-      "passes: over all parameters, by the rule; moved: parameters sent or reduced\n");
+      "CPU time per replica and step; replicas are threads of one process and run no forward or "
+      "backward\n"
+      "passes: the rule's passes over all parameters; moved: parameters sent or reduced\n");
   answer.set("models", std::move(rows));
 }
 

@@ -179,7 +179,7 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
   const Contender& first = contenders.front();
   const int64_t steps = total_steps(first.job.config.train, steps_per_epoch(first.job));
   TextTable table({"rule", "accuracy", "spread", "trained in", "predicted", "difference",
-                   "a step:", "compute", "communicate", "synchronise", "wait", "update"});
+                   "per step:", "compute", "communicate", "synchronise", "wait", "update"});
   Value& rows = answer.set("rules", Value::list());
   for (const Contender& contender : contenders) {
     const double took_s = median(contender.train_s);

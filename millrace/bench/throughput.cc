@@ -153,21 +153,21 @@ void bench_model(const std::string& model, const BenchArgs& args, Output& output
   const double pipedream_limit = balance * two_workers / 2;
   const double pipedream = median(pipedream_gain);
   const double replicas = median(bsp_gain);
-  TextTable table({model, "minibatch", "over one worker", "allowed", "of allowed"});
+  TextTable table({model, "minibatch", "speedup", "allowed", "of allowed"});
   table.row({"pipedream, 2 stages", fmt::format("{}", batches.pipeline),
              fmt::format("{:.2f}x", pipedream), fmt::format("{:.2f}x", pipedream_limit),
              fmt::format("{:.2f}", pipedream / pipedream_limit)});
   table.row({"bsp, 2 workers", fmt::format("{}", batches.bsp), fmt::format("{:.2f}x", replicas),
              fmt::format("{:.2f}x", two_halves), fmt::format("{:.2f}", replicas / two_halves)});
   output.text(table.str());
-  output.text(fmt::format(
-      "one worker {:.0f} samples/s; stage balance allows {:.2f}x; two independent workers at once "
-      "reach {:.2f}x (spread {:.2f} to {:.2f}) with whole minibatches each, {:.2f}x with half a "
-      "minibatch each, as bsp's have; plan {}\n\n",
-      median(single_speed), balance, two_workers,
-      *std::min_element(independent.begin(), independent.end()),
-      *std::max_element(independent.begin(), independent.end()), two_halves,
-      describe(pipeline.plan)));
+  output.text(
+      fmt::format("one worker {:.0f} samples/s; stage balance allows {:.2f}x; two independent "
+                  "concurrent workers reach {:.2f}x (spread {:.2f} to {:.2f}) with a whole "
+                  "minibatch each and {:.2f}x with half a minibatch each, as in bsp; plan {}\n\n",
+                  median(single_speed), balance, two_workers,
+                  *std::min_element(independent.begin(), independent.end()),
+                  *std::max_element(independent.begin(), independent.end()), two_halves,
+                  describe(pipeline.plan)));
   const auto list = [](const std::vector<double>& values) {
     Value all = Value::list();
     for (const double value : values) {

@@ -225,8 +225,8 @@ void load_into(const LoadedCheckpoint& checkpoint, Session& session) {
   if (session.world().leads() && (!missing.empty() || !extra.empty() || !different.empty())) {
     throw Error(
         ErrorCode::kBadFile,
-        fmt::format("the checkpoint does not fit this run: it lacks [{}], has besides [{}], "
-                    "and has in another shape or dtype [{}]",
+        fmt::format("the checkpoint does not fit this run: missing tensors [{}], unexpected "
+                    "tensors [{}], shape or dtype mismatch [{}]",
                     fmt::join(missing, ", "), fmt::join(extra, ", "), fmt::join(different, ", ")));
   }
   for (const NamedTensor& tensor : checkpoint.tensors) {

@@ -134,10 +134,11 @@ bool Session::load_replicas(const ReplicaState& state) {
       }
       if (!found->second.sizes().equals(tensor.sizes()) ||
           found->second.scalar_type() != tensor.scalar_type()) {
-        throw Error(ErrorCode::kBadFile,
-                    fmt::format("{} has another shape or dtype than in this run; use another "
-                                "checkpoint",
-                                prefix + name))
+        throw Error(
+            ErrorCode::kBadFile,
+            fmt::format(
+                "{} has a different shape or dtype than in this run; use another checkpoint",
+                prefix + name))
             .in_file(kPayload);
       }
       tensor.copy_(found->second);
@@ -177,7 +178,7 @@ std::optional<ReplicaState> read_replica_state(const std::string& folder) {
   const std::string payload = path_of(folder, kPayload);
   if (!std::filesystem::exists(description, failed)) {
     if (failed) {
-      throw Error(ErrorCode::kBadFile, "cannot be looked at: " + failed.message())
+      throw Error(ErrorCode::kBadFile, "cannot be accessed: " + failed.message())
           .in_file(description);
     }
     return std::nullopt;
@@ -201,7 +202,7 @@ std::optional<ReplicaState> read_replica_state(const std::string& folder) {
         crc32_of(state.tensors[number].tensor.data_ptr(), state.tensors[number].tensor.nbytes()) !=
             crc32) {
       throw Error(ErrorCode::kBadFile,
-                  fmt::format("expected tensor {} with checksum {:08x} at place {}; the file is "
+                  fmt::format("expected tensor {} with checksum {:08x} at index {}; the file is "
                               "damaged, use another checkpoint",
                               name, crc32, number))
           .in_file(payload);

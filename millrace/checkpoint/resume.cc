@@ -79,10 +79,11 @@ class Differences {
     if (told.size() < list_.size()) {
       told.push_back(fmt::format("and {} more", list_.size() - told.size()));
     }
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the checkpoint was made with {}; resume with the same, or start a new "
-                            "run",
-                            join(told, "; ")))
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format(
+            "the checkpoint was made with {}; resume with the same settings, or start a new run",
+            join(told, "; ")))
         .in_file(path);
   }
 
@@ -113,7 +114,7 @@ void check_resume(const CheckpointManifest& checkpoint, const Job& job, const st
       checkpoint.step_in_epoch != checkpoint.step % steps_per_epoch) {
     throw Error(
         ErrorCode::kBadFile,
-        fmt::format("step {} of epochs of {} steps cannot be step {} of epoch {}; the "
+        fmt::format("global step {} with {} steps per epoch cannot be step {} of epoch {}; the "
                     "manifest is damaged, use another checkpoint",
                     checkpoint.step, steps_per_epoch, checkpoint.step_in_epoch, checkpoint.epoch))
         .in_file(path);

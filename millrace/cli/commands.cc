@@ -21,7 +21,7 @@ int run_without_torch(const Options& options, Output& output) {
     case Command::kReplay:
       return run_replay(options.replay, output);
     default:
-      throw Error(ErrorCode::kInternal, "a subcommand that nobody runs");
+      throw Error(ErrorCode::kInternal, "the subcommand has no handler");
   }
 }
 

@@ -30,12 +30,14 @@ int run_import(const ProfileArgs& args, Output& output) {
     parameter_bytes += static_cast<double>(layer.parameter_bytes);
   }
   output.text(fmt::format(
-      "{}: {} layers, {} edges, {} a pass over {} sample{}, {} of parameters; written to {}\n",
+      "{}: {} layers, {} edges, {} per pass over {} sample{}, {} of parameters; written to {}\n",
       profile.model, profile.layers.size(), profile.edges.size(), format_seconds(compute_s),
       profile.samples_per_microbatch, profile.samples_per_microbatch == 1 ? "" : "s",
       format_bytes(parameter_bytes), args.output));
   if (!args.samples) {
-    output.text("note: the file does not say how many samples were profiled; --samples N does\n");
+    output.text(
+        "note: the file does not say how many samples were profiled; set the number with --samples "
+        "N\n");
   }
   return 0;
 }

@@ -14,7 +14,7 @@ void check_form(const std::string& form, const std::vector<std::string>& forms) 
   if (std::find(forms.begin(), forms.end(), form) == forms.end()) {
     const std::vector<std::string> others(forms.begin(), forms.end() - 1);
     throw Error(ErrorCode::kUnsupported,
-                fmt::format("--draw {} is not offered{}; use {} or {}", in_quotes(form),
+                fmt::format("--draw {} is not supported{}; use {} or {}", in_quotes(form),
                             did_you_mean(form, forms), join(others, ", "), forms.back()));
   }
 }

@@ -67,8 +67,8 @@ void simulate_candidate(Candidate& candidate, const Question& question) {
   try {
     if (const double actions = simulated_actions(candidate.plan); actions > kMostActions) {
       candidate.refusal = fmt::format(
-          "this plan is not simulated, which would take {:.0f} million actions: its time is the "
-          "formula's",
+          "this plan is not simulated because that would take {:.0f} million actions; its time "
+          "comes from the planner's formula",
           actions / 1e6);
       return;
     }
@@ -142,7 +142,7 @@ void note_what_wins(const std::vector<Candidate>& candidates, std::vector<std::s
   const Candidate& best = one_is_faster ? one : parallel;
   if (!is(best) && seconds(best) < seconds(chosen)) {
     notes.push_back(
-        fmt::format("{} wins here: {} a minibatch against {}; use --planner {} --schedule {}",
+        fmt::format("{} is faster: {} per minibatch against {}; use --planner {} --schedule {}",
                     best.title, format_seconds(seconds(best)), format_seconds(seconds(chosen)),
                     one_is_faster ? "one" : "data-parallel", best.plan.schedule));
   }
@@ -153,10 +153,10 @@ void note_units(const Cluster& cluster, std::vector<std::string>& notes) {
   for (std::size_t k = 0; k < cluster.levels.size(); ++k) {
     const double bandwidth = cluster.levels[k].bandwidth_bytes_per_s;
     if (bandwidth < kSlowestLink) {
-      notes.push_back(fmt::format(
-          "level[{}].bandwidth_bytes_per_s is {} bytes a second; is it in another unit? 1 GB/s is "
-          "1e9, 10 Gbit/s is 1.25e9",
-          k, bandwidth));
+      notes.push_back(
+          fmt::format("level[{}].bandwidth_bytes_per_s is {} bytes per second; is it in another "
+                      "unit? 1 GB/s is 1e9, 10 Gbit/s is 1.25e9",
+                      k, bandwidth));
     }
   }
 }
@@ -185,8 +185,8 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
   }
   if (chosen.plan.split_parts > 1) {
     notes.push_back(
-        fmt::format("layers are split in {0} parts, so that {0} ranks make a replica; to train by "
-                    "this plan's file set split = \"tensor\"",
+        fmt::format("the tensor-parallel degree is {0}, so each replica has {0} ranks; to train "
+                    "with this plan file, set split = \"tensor\"",
                     chosen.plan.split_parts));
   }
   note_what_wins(candidates, notes);
@@ -196,9 +196,9 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
     const char* why = "";
     if (free) {
       why = fills_components(question.cluster, question.workers)
-                ? ": using them was not found to be faster"
-                : "; a network level's components are used as a whole or not at all, and these "
-                  "workers fill none: name a multiple of their size";
+                ? ": the planner found no faster plan that uses them"
+                : "; the planner uses only whole components of a network level, and these workers "
+                  "do not fill one: use a multiple of the component size";
     }
     notes.push_back(fmt::format("{} of {} workers stay idle{}", idle, question.workers, why));
   }
@@ -249,7 +249,7 @@ std::string stage_lines(const Plan& plan, const Profile& minibatch) {
 
 std::string ranking_lines(const std::vector<RankedPlan>& ranking, const Question& question) {
   TextTable table({"", "step", "samples/s", "schedule", "microbatches", "rule", "recompute",
-                   "stages by", "stages x ranks", "why"});
+                   "planner", "stages x ranks", "why"});
   for (std::size_t i = 0; i < ranking.size(); ++i) {
     const Plan& plan = ranking[i].plan;
     std::vector<std::string> widths;
@@ -278,7 +278,8 @@ std::string describe(const std::vector<Candidate>& candidates, const Question& q
   if (!ranking.empty()) {
     text += ranking_lines(ranking, question) + "\n";
   }
-  TextTable table({"a minibatch takes", "formula", "simulated", "samples/s", "bubble", "schedule"});
+  TextTable table(
+      {"time per minibatch", "formula", "simulated", "samples/s", "bubble", "schedule"});
   for (const Candidate& candidate : candidates) {
     const auto& simulation = candidate.simulation;
     table.row({candidate.title, format_seconds(candidate.plan.minibatch_s),

@@ -67,9 +67,9 @@ struct Run {
 Run read(const std::string& dir) {
   const RunReport report = read_run(dir);
   if (!report.measured) {
-    throw Error(ErrorCode::kInvalidArgument,
-                "the run left no trace.json; it is written at the run's end, also when it is "
-                "interrupted")
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        "the run has no trace.json; the file is written when the run ends or is interrupted")
         .in_file(dir);
   }
   Run run{.plan = report.plan, .trace = *report.measured, .cluster = {}, .dir = dir};
@@ -183,14 +183,14 @@ Answer make_answer(const Run& run, const ReplayArgs& args) {
   }
   if (!sums && run.plan.max_replicas() > 1) {
     answer.notes.push_back(
-        fmt::format("the messages of rule {} are not in a trace: its REDUCE and STEP are replayed "
-                    "as long as they were, waits included",
+        fmt::format("the trace does not record the messages of rule {}; its REDUCE and STEP are "
+                    "replayed with their measured durations, including waits",
                     run.plan.rule));
   }
   if (!answer.alignment.consistent) {
     answer.notes.emplace_back(
-        "bounds between the clocks contradict each other: a clock drifted during the run; a "
-        "shorter run aligns better");
+        "the bounds on the clock offsets contradict each other because a clock drifted during the "
+        "run; a shorter run aligns better");
   }
   if (whole.num_alone > 0) {
     answer.notes.push_back(
@@ -270,8 +270,8 @@ std::string change(double now_s, double before_s) {
 }
 
 std::string describe_clocks(const Alignment& alignment) {
-  std::string text = "\nclocks, against the first process's\n";
-  TextTable table({"process", "host", "offset", "half width", "by the host's clock"});
+  std::string text = "\nclock offsets from the first process\n";
+  TextTable table({"process", "host", "offset", "uncertainty", "by the host's clock"});
   for (std::size_t i = 1; i < alignment.clocks.size(); ++i) {
     const ProcessClock& clock = alignment.clocks[i];
     table.row({fmt::format("{}", clock.process), clock.host,
@@ -292,7 +292,7 @@ std::string describe_clocks(const Alignment& alignment) {
 }
 
 std::string describe_path(const Answer& answer) {
-  std::string text = "\ncritical path, seconds of a step\n";
+  std::string text = "\ncritical path, seconds per step\n";
   TextTable table({"where", "what", "time", "share"});
   double sum = 0;
   for (const PathShare& share : answer.path) {
@@ -321,8 +321,8 @@ std::string describe(const Answer& answer) {
     text += describe_clocks(answer.alignment);
   }
   text += fmt::format(
-      "\nstep  measured {}, replayed {} ({}); with medians in place of every duration {} ({}), "
-      "with their quickest tenth {} ({})\n",
+      "\nstep  measured {}, replayed {} ({}); with median durations {} ({}), with the fastest "
+      "tenth of durations {} ({})\n",
       format_seconds(answer.measured_s), format_seconds(answer.replayed_s),
       change(answer.replayed_s, answer.measured_s), format_seconds(answer.typical_s),
       change(answer.typical_s, answer.measured_s), format_seconds(answer.undisturbed_s),

@@ -50,7 +50,7 @@ int run_report(const ReportArgs& args, Output& output) {
   output.text(stage_table(report.plan, report.predicted.value_or(Trace{}),
                           report.measured.value_or(Trace{})));
   if (!report.done) {
-    output.text("note: this run has not ended; the page shows what is there so far\n");
+    output.text("note: this run has not ended; the report shows the results so far\n");
   }
   output.text(fmt::format("\n{}\n{}{}", page, drawn, drawn.empty() ? "" : "\n"));
   return 0;

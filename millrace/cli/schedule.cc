@@ -33,7 +33,7 @@ void refuse_search_options(const ScheduleArgs& args) {
                                                : nullptr;
   if (option != nullptr) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("{} goes with --name auto, which searches for a schedule", option));
+                fmt::format("{} requires --name auto, which searches for a schedule", option));
   }
 }
 

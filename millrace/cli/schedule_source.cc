@@ -39,11 +39,11 @@ void check_one_source(const ScheduleSource& source) {
   }
   const bool written = is_schedule_file(source.file);
   if (source.name.empty() && !written && (source.ranks > 0 || source.chunks > 0)) {
-    throw wrong(fmt::format("{} goes with --name or a .sched file; {} says how many there are",
+    throw wrong(fmt::format("{} requires --name or a .sched file; {} already sets that number",
                             source.ranks > 0 ? "--ranks" : "--chunks", given[0]));
   }
   if (!source.file.empty() && !written && !source.policy.empty()) {
-    throw wrong("--policy goes with --name or a plan; a schedule's file names its own policy");
+    throw wrong("--policy requires --name or a plan; a schedule file sets its own policy");
   }
 }
 
@@ -126,7 +126,7 @@ void from_name(const std::string& name, const ScheduleSource& source, ChosenSche
 void from_file(const ScheduleSource& source, ChosenSchedule& chosen) {
   chosen.schedule = schedule_from(read_document(source.file));
   if (chosen.schedule.flush && source.microbatches) {
-    throw wrong("--microbatches: a schedule with a flush names its own number")
+    throw wrong("--microbatches: a schedule with a flush sets its own number of microbatches")
         .in_file(source.file);
   }
   check_size(chosen.schedule.num_ranks, source.microbatches.value_or(1));
@@ -202,8 +202,8 @@ std::string describe(const ChosenSchedule& chosen) {
   };
   const std::string parts =
       schedule.flush
-          ? number(schedule.num_microbatches, "microbatch a step", "microbatches a step")
-          : number(chosen.num_steps, "minibatch", "minibatches, never drained in between") +
+          ? number(schedule.num_microbatches, "microbatch per step", "microbatches per step")
+          : number(chosen.num_steps, "minibatch", "minibatches without a flush") +
                 (schedule.num_microbatches > 1
                      ? fmt::format(", {} microbatches each", schedule.num_microbatches)
                      : "");

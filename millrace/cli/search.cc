@@ -34,10 +34,10 @@ void check_args(const ScheduleArgs& args) {
                                              : nullptr;
   if (extra != nullptr) {
     throw wrong(
-        fmt::format("{} does not go with --name auto, which finds a schedule of its own", extra));
+        fmt::format("{} cannot be used with --name auto, which searches for a schedule", extra));
   }
   if (!source.policy.empty() && source.policy != "flush") {
-    throw wrong("--name auto searches among schedules with a flush; leave --policy out");
+    throw wrong("--name auto searches only schedules with a flush; remove --policy");
   }
   if (!is_schedule_file(args.output)) {
     throw wrong(
@@ -68,7 +68,7 @@ Value to_value(const FoundSchedule& found, const std::string& plan_file) {
 std::string describe(const FoundSchedule& found, const ScheduleArgs& args,
                      const std::string& plan_file) {
   std::string text =
-      fmt::format("found a step of {} among {} tried: {}\n", format_seconds(found.step_s),
+      fmt::format("best step time {} among {} schedules tried: {}\n", format_seconds(found.step_s),
                   format_count(found.tried), found.origin);
   if (found.one_f_one_b_s > 0) {
     text += fmt::format("1f1b on the planner's stages {}: {:.2f}x\n",

@@ -37,21 +37,22 @@ struct Answer {
 bool in_slots(const SimulateArgs& args) {
   const bool profile = !args.profile.empty();
   if (profile != !args.cluster.empty()) {
-    throw wrong("--profile and --cluster go together; give both, or --slots F:B in their place");
+    throw wrong(
+        "--profile and --cluster must be used together; give both, or use --slots F:B instead");
   }
   if (profile && !args.slots.empty()) {
     throw wrong("--slots and --profile exclude each other; give one");
   }
   if (profile && args.source.plan.empty()) {
     throw wrong(
-        "a profile needs a plan that says which layers make a stage; make one with "
-        "`millrace plan`, or leave out --profile and give --slots F:B");
+        "--profile needs a plan that assigns layers to stages; create one with `millrace plan`, or "
+        "use --slots F:B instead");
   }
   if (!profile && !args.source.plan.empty() && args.slots.empty()) {
-    throw wrong("a plan needs --profile FILE and --cluster FILE, or --slots F:B in their place");
+    throw wrong("a plan needs --profile FILE and --cluster FILE, or --slots F:B instead");
   }
   if (!profile && args.batch) {
-    throw wrong("--batch goes with --profile; slots know no samples");
+    throw wrong("--batch requires --profile; time slots do not depend on the batch size");
   }
   return !profile;
 }
@@ -95,8 +96,8 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   validate(answer.chosen.schedule, plan, links);
   if (std::ranges::max(profile.layers, {}, &LayerProfile::most_parts).most_parts <
       plan.split_parts) {
-    throw wrong(fmt::format("the plan splits layers in {} parts, and no layer's most_parts is as "
-                            "many; profile the model again",
+    throw wrong(fmt::format("the plan's tensor-parallel degree is {}, which exceeds most_parts of "
+                            "every layer; profile the model again",
                             plan.split_parts))
         .in_file(args.profile);
   }
@@ -222,7 +223,7 @@ std::string describe(const Answer& answer) {
   const char* unit = answer.slots ? " slots" : "";
   std::string text = describe(answer.chosen) + "\n";
   if (answer.slots) {
-    text += fmt::format("times in slots: F takes {}, B {}, messages nothing\n",
+    text += fmt::format("times in slots: F takes {}, B {}, communication 0\n",
                         answer.slots->forward, answer.slots->backward);
   } else {
     text +=
@@ -234,11 +235,12 @@ std::string describe(const Answer& answer) {
                : std::string();
   };
   const SlotFormula closed = answer.formula.value_or(SlotFormula{});
-  text += fmt::format("\nstep    {}{}{}{}\n", duration(answer, simulation.step_s), unit,
-                      unlike  ? fmt::format(", the mean of {} steps' later two thirds", num_steps)
-                      : flush ? ""
-                              : ", the steady period",
-                      formula(closed.window_slots));
+  text +=
+      fmt::format("\nstep    {}{}{}{}\n", duration(answer, simulation.step_s), unit,
+                  unlike ? fmt::format(", the mean over the last two thirds of {} steps", num_steps)
+                  : flush ? ""
+                          : ", in the steady state",
+                  formula(closed.window_slots));
   if (answer.batch && simulation.step_s > 0) {
     text += fmt::format("        {:.0f} samples/s\n",
                         static_cast<double>(*answer.batch) / simulation.step_s);
@@ -284,7 +286,8 @@ std::string describe(const Answer& answer) {
 int run_simulate(const SimulateArgs& args, Output& output) {
   const bool slots = in_slots(args);
   if (args.draw.empty() != args.output.empty()) {
-    throw wrong("--draw and -o go together: the form of the picture and its file; give both");
+    throw wrong(
+        "--draw and -o must be used together: --draw sets the format and -o the file; give both");
   }
   if (!args.draw.empty()) {
     check_form(args.draw, {"svg", "html"});

@@ -114,13 +114,13 @@ CatalogKind list_codecs() {
 
 CatalogKind list_engines() {
   return {"engines",
-          {{"inproc", "ranks are threads of one process; tensors are handed over uncopied", {}},
-           {"gloo", "between processes by c10d's Gloo, over TCP", {}},
+          {{"inproc", "ranks are threads of one process; tensors are passed without copying", {}},
+           {"gloo", "between processes with c10d's Gloo, over TCP", {}},
            {"nccl",
-            "the same, with collective native on GPUs by NCCL; needs a libtorch with CUDA, and a "
-            "process for each rank",
+            "like gloo, but collective `native` runs on GPUs with NCCL; needs a libtorch with CUDA "
+            "and one process per rank",
             {}},
-           {"mpi", "between processes by Open MPI", {}}}};
+           {"mpi", "between processes with Open MPI", {}}}};
 }
 
 std::string singular(const std::string& kind) {
@@ -156,7 +156,7 @@ const CatalogKind& find_kind(const std::string& kind) {
     names.push_back(candidate.kind);
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("no kind of things is called {}{}; there are {}", in_quotes(kind),
+              fmt::format("unknown kind {}{}; there are {}", in_quotes(kind),
                           did_you_mean(kind, names), join(names, ", ")));
 }
 

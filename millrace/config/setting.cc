@@ -79,7 +79,7 @@ void apply_setting(Document& document, const std::string& setting) {
   for (std::size_t i = 0; i + 1 < path.size() && existing != nullptr; ++i) {
     existing = existing->find(path[i]);
     if (existing != nullptr && existing->kind != Value::Kind::kObject) {
-      refuse(fmt::format("{} is no table, so it has no key {}", in_quotes(path[i]),
+      refuse(fmt::format("{} is not a table, so it has no key {}", in_quotes(path[i]),
                          in_quotes(path[i + 1])));
     }
   }

@@ -75,10 +75,9 @@ class Finder {
   bool any(const Names& names) const { return has(names.process) || has(names.processes); }
 
   Error missing(const char* variable, const char* because_of) const {
-    return wrong(variable,
-                 fmt::format("expected a value, since {} = {} says that this is a process "
-                             "of a world, found none; set it, or unset {}",
-                             because_of, in_quotes(text(because_of)), because_of));
+    return wrong(variable, fmt::format("expected a value, since {} = {} marks this process as part "
+                                       "of a distributed job, found none; set it, or unset {}",
+                                       because_of, in_quotes(text(because_of)), because_of));
   }
   std::string need(const char* variable, const char* because_of) const {
     std::string value = text(variable);
@@ -109,15 +108,15 @@ class Finder {
     place.num_processes = number(names.processes, need(names.processes, names.process), 1,
                                  kMostProcesses, "the number of processes");
     place.process = number(names.process, need(names.process, names.processes), 0,
-                           place.num_processes - 1, "this process of the world");
+                           place.num_processes - 1, "the index of this process in the job");
     if (has(names.local)) {
       place.local_process = number(names.local, text(names.local), 0, place.num_processes - 1,
-                                   "this process of its host");
+                                   "the index of this process on its host");
     }
     if (request_.processes != 0 && request_.processes != place.num_processes) {
       throw wrong(names.processes,
-                  fmt::format("expected {} processes as --processes says, found a world of {}; "
-                              "leave --processes out, or unset {} to start a world of its own",
+                  fmt::format("expected {} processes as --processes says, found a world size of "
+                              "{}; remove --processes, or unset {} to start a separate job",
                               request_.processes, place.num_processes, names.process));
     }
     return place;
@@ -137,8 +136,8 @@ class Finder {
   static void refuse_mpi(const WorldPlace& place, const char* variable) {
     if (place.engine == kMpi) {
       throw wrong(variable,
-                  "expected processes that mpirun started, since the engine is mpi, found others; "
-                  "start with `mpirun -n N millrace train ...`, or choose --engine gloo");
+                  "the mpi backend needs processes started by mpirun; start with `mpirun -n N "
+                  "millrace train ...`, or use --backend gloo");
     }
   }
 
@@ -150,7 +149,7 @@ class Finder {
     place.engine = need(kEngineVariable, kProcessVariable);
     check_engine(place.engine);
     if (!request_.engine.empty() && request_.engine != place.engine) {
-      throw wrong(kEngineVariable, fmt::format("expected {} as --engine says, found {}",
+      throw wrong(kEngineVariable, fmt::format("expected {} as --backend says, found {}",
                                                request_.engine, place.engine));
     }
     place.job_id = need(kJobVariable, kProcessVariable);
@@ -162,7 +161,8 @@ class Finder {
     place.store_host = store.substr(0, colon);
     place.store_port = port(kStoreVariable, store.substr(colon + 1), 0);
     if (has(kBoardVariable)) {
-      place.board_fd = number(kBoardVariable, text(kBoardVariable), 0, 1 << 20, "a descriptor");
+      place.board_fd =
+          number(kBoardVariable, text(kBoardVariable), 0, 1 << 20, "a file descriptor");
     } else if (place.store_port == 0) {
       throw missing(kBoardVariable, kStoreVariable);
     }
@@ -257,8 +257,8 @@ void check_engine(const std::string& engine) {
   const std::vector<std::string> names = {kGloo, "nccl", kMpi};
   if (std::find(names.begin(), names.end(), engine) == names.end()) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected an engine between processes, {}; found {}{}",
-                            join(names, ", "), in_quotes(engine), did_you_mean(engine, names)));
+                fmt::format("expected a communication backend, {}; found {}{}", join(names, ", "),
+                            in_quotes(engine), did_you_mean(engine, names)));
   }
 }
 

@@ -29,7 +29,7 @@ std::string when(const ProcessEnd& end) {
 
 // What a person can do about a cause that is not in the program's input.
 std::string go_on(const ProcessEnd& end) {
-  return end.step ? "; go on from the last checkpoint with --resume" : "";
+  return end.step ? "; resume from the last checkpoint with --resume" : "";
 }
 
 bool is_about_others(ErrorCode code) {
@@ -60,7 +60,7 @@ Error at_its_rank(Error error, const ProcessEnd& end) {
 }
 
 Error killed(const ProcessEnd& end) {
-  const char* perhaps = end.value == SIGKILL ? ", by hand or by the system for want of memory" : "";
+  const char* perhaps = end.value == SIGKILL ? ", manually or by the out-of-memory killer" : "";
   return at_its_rank(
       {ErrorCode::kPeerLost, fmt::format("{} was killed by {}{}{}{}", describe(end),
                                          signal_name(end.value), perhaps, when(end), go_on(end))},
@@ -103,10 +103,11 @@ Error silent(const ProcessEnd& end) {
   const ErrorCode code = end.value == 2 ? ErrorCode::kInvalidArgument : ErrorCode::kInternal;
   const bool no_connection = end.by_ssh && end.value == 255;
   return at_its_rank(
-      {code,
-       fmt::format("{} ended with status {}{}; {}", describe(end), end.value, when(end),
-                   no_connection ? "that is ssh's own: it could not connect, or lost the connection"
-                                 : "what it printed before says why")},
+      {code, fmt::format(
+                 "{} ended with status {}{}; {}", describe(end), end.value, when(end),
+                 no_connection
+                     ? "this status comes from ssh, which could not connect or lost the connection"
+                     : "see its output above for the cause")},
       end);
 }
 

@@ -77,13 +77,14 @@ std::vector<Host> parse_hosts(const std::string& text, const std::string& file) 
     }
     const auto same = [&](const Host& host) { return host.name == hosts.back().name; };
     if (std::count_if(hosts.begin(), hosts.end(), same) > 1) {
-      throw Error(ErrorCode::kBadFile, fmt::format("the host {} stands here twice; give it slots=N",
-                                                   in_quotes(hosts.back().name)))
+      throw Error(ErrorCode::kBadFile,
+                  fmt::format("the host {} is listed twice; list it once with slots=N",
+                              in_quotes(hosts.back().name)))
           .in_file(file, number);
     }
   }
   if (hosts.empty()) {
-    throw Error(ErrorCode::kBadFile, "expected one host a line, found none").in_file(file);
+    throw Error(ErrorCode::kBadFile, "expected one host per line, found none").in_file(file);
   }
   return hosts;
 }

@@ -93,7 +93,7 @@ const char* to_string(JobPhase phase) {
     case JobPhase::kDone:
       return "done";
   }
-  return "in no phase that there is";
+  return "in an unknown phase";
 }
 
 // One a process, behind the page. Own cache lines, since each is written by another process.
@@ -153,7 +153,7 @@ JobBoard JobBoard::attach(int fd) {
   }
   const std::size_t bytes = static_cast<std::size_t>(std::max<off_t>(file.st_size, 0));
   if (!S_ISREG(file.st_mode) || bytes < Page::bytes(1) || bytes > Page::bytes(kMaxProcesses)) {
-    throw not_a_board(fd, fmt::format("{} bytes of something else", bytes));
+    throw not_a_board(fd, fmt::format("{} bytes of unrecognized data", bytes));
   }
   void* memory = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
   if (memory == MAP_FAILED) {
@@ -162,7 +162,7 @@ JobBoard JobBoard::attach(int fd) {
   const Page* page = static_cast<const Page*>(memory);
   std::string found;
   if (page->magic != kMagic) {
-    found = "something else";
+    found = "unrecognized data";
   } else if (page->version != kVersion) {
     found = fmt::format("version {} where this program has {}", page->version, kVersion);
   } else if (page->num_processes < 1 || page->num_processes > kMaxProcesses ||

@@ -482,8 +482,8 @@ class Launcher {
       const ProcessEnd& mpirun = children_.front().end;
       if (under_mpirun_ && gone_ < 0 && mpirun.how == How::kSignal && !mpirun.ended_by_us) {
         throw Error(ErrorCode::kPeerLost,
-                    fmt::format("mpirun (pid {}) was killed by signal {}, and with it all "
-                                "processes; go on from the last checkpoint with --resume",
+                    fmt::format("mpirun (pid {}) was killed by signal {}, which ended all "
+                                "processes; resume from the last checkpoint with --resume",
                                 mpirun.pid, mpirun.value));
       }
       const bool told = std::any_of(all.begin(), all.end(), [](const ProcessEnd& end) {
@@ -492,10 +492,12 @@ class Launcher {
       if (under_mpirun_ && gone_ < 0 && !told && mpirun.how == How::kStatus) {
         throw unknown_end_under_mpirun(mpirun);
       }
-      throw cause ? *cause
-                  : Error(ErrorCode::kPeerLost,
-                          fmt::format("{} ended without a word; what it printed before says why",
-                                      describe(all[std::max(gone_, 0)])));
+      throw cause
+          ? *cause
+          : Error(ErrorCode::kPeerLost,
+                  fmt::format(
+                      "{} ended without reporting an error; see its output above for the cause",
+                      describe(all[std::max(gone_, 0)])));
     }
     return drained_status_;
   }

@@ -82,8 +82,8 @@ Error unknown_end_under_mpirun(const ProcessEnd& mpirun) {
   const ErrorCode code = mpirun.value == 2    ? ErrorCode::kInvalidArgument
                          : mpirun.value > 128 ? ErrorCode::kPeerLost
                                               : ErrorCode::kInternal;
-  return {code, fmt::format("mpirun (pid {}) ended with status {}; what it and the processes "
-                            "printed before says which of them failed, and why",
+  return {code, fmt::format("mpirun (pid {}) ended with status {}; see the output above for which "
+                            "process failed and why",
                             mpirun.pid, mpirun.value)};
 }
 

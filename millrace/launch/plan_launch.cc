@@ -47,18 +47,17 @@ int remote_port(const std::string& chosen) {
 void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& file) {
   for (const Host& host : hosts) {
     if (host.name.find_first_of(",:") != std::string::npos) {
-      throw wrong(fmt::format("expected a host without commas and colons, since the engine is mpi, "
-                              "found {}; give it a name in ssh's own configuration, or choose "
-                              "--engine gloo",
-                              in_quotes(host.name)))
+      throw wrong(
+          fmt::format("expected a host without commas and colons, since the backend is mpi, found "
+                      "{}; give it an alias in your ssh configuration, or use --backend gloo",
+                      in_quotes(host.name)))
           .in_file(file);
     }
     if (const std::size_t at = host.name.find('@'); at != std::string::npos) {
-      throw wrong(fmt::format("expected a host without a user, since the engine is mpi, found {}; "
-                              "name the user in ssh's own configuration (Host {}, User {}), or "
-                              "choose --engine gloo",
-                              in_quotes(host.name), host.name.substr(at + 1),
-                              host.name.substr(0, at)))
+      throw wrong(
+          fmt::format("expected a host without a user, since the backend is mpi, found {}; set the "
+                      "user in your ssh configuration (Host {}, User {}), or use --backend gloo",
+                      in_quotes(host.name), host.name.substr(at + 1), host.name.substr(0, at)))
           .in_file(file);
     }
   }
@@ -72,8 +71,8 @@ std::optional<LaunchPlan> plan_launch(const TrainArgs& args, int num_workers,
   if (place.num_processes > 1) {
     if (!args.hosts.empty() && place.started_by != "millrace") {
       throw wrong(fmt::format(
-          "--hosts starts processes, but this is one of {} that {} started; "
-          "leave one of the two out",
+          "--hosts starts processes, but this is already one of {} that {} started; use either "
+          "--hosts or that launcher",
           place.num_processes, place.started_by.empty() ? "somebody" : place.started_by));
     }
     check_workers(num_workers, place.num_processes);
@@ -96,7 +95,7 @@ std::optional<LaunchPlan> plan_launch(const TrainArgs& args, int num_workers,
     plan.num_processes = args.processes.value_or(1);
     if (plan.num_processes == 1) {
       if (!args.engine.empty() && !args.processes) {
-        throw wrong("--engine joins processes, but there is one; add --processes N");
+        throw wrong("--backend needs more than one process; add --processes N");
       }
       return std::nullopt;
     }

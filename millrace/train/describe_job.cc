@@ -23,7 +23,7 @@ std::string describe_rule(const Job& job) {
     text += fmt::format("{}{} {}", std::exchange(separator, ", "), key,
                         value.kind == Value::Kind::kString ? value.string : to_json(value, -1));
   }
-  return job.config.parallel.deal == "on-demand" ? text + "; parts dealt on demand" : text;
+  return job.config.parallel.deal == "on-demand" ? text + "; dynamic load balancing" : text;
 }
 
 // "adam: lr 0.001, cosine after 100 warm-up steps; beta1 0.9, ..."
@@ -81,7 +81,8 @@ std::string describe(const Job& job) {
                       row.objective_s > 0 ? format_seconds(row.objective_s) : "-", row.plan});
   }
   text += alternatives.str() + "\n";
-  TextTable memory({"memory", "weights", "gradients", "optimizer", "stash", "borders", "total"});
+  TextTable memory(
+      {"memory", "weights", "gradients", "optimizer", "stash", "boundary tensors", "total"});
   for (std::size_t rank = 0; rank < job.plan.memory.size(); ++rank) {
     const MemoryUse& use = job.plan.memory[rank];
     const auto bytes = [](int64_t n) { return format_bytes(static_cast<double>(n)); };

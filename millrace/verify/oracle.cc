@@ -79,7 +79,7 @@ DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool ve
       clip_norm_(config.clip_norm),
       lr_(or_constant(std::move(lr), config)) {
   MILLRACE_CHECK(!clip_norm_ || plan.num_stages() == 1,
-                 "stages that update at different times have no common norm");
+                 "stages that update at different times have no global gradient norm");
   int64_t ranks_from_here = plan.num_used_ranks();
   int64_t all_rounds = 1;
   for (const PlanStage& stage : plan.stages) {

@@ -26,7 +26,7 @@ RuleOracle::RuleOracle(const Job& job, const Schedule& schedule, const SampleOrd
       num_parts_(schedule.num_microbatches) {
   if (law_ == nullptr) {
     throw Error(ErrorCode::kUnsupported,
-                fmt::format("verify knows no oracle of rule {}; write one "
+                fmt::format("verify has no reference implementation of rule {}; write one "
                             "(millrace/verify/internal/rule_laws.h), or set rule = \"bsp\"",
                             job.plan.rule))
         .at_key("parallel.rule");
@@ -84,7 +84,7 @@ void RuleOracle::find_parts(const Schedule& schedule) {
 }
 
 std::string RuleOracle::text() const {
-  return fmt::format("one process, {} replicas by the law of {}: {}", job_.plan.max_replicas(),
+  return fmt::format("one process, {} replicas following rule {}: {}", job_.plan.max_replicas(),
                      law_->rule, law_->text);
 }
 

@@ -122,21 +122,21 @@ class Verification {
   void check_rule(const Schedule& schedule) const {
     if (job_.config.parallel.deal == "on-demand") {
       throw Error(ErrorCode::kUnsupported,
-                  "verify compares with samples dealt as the plan says, and deal = \"on-demand\" "
-                  "deals them to whoever asks first; set deal = \"fixed\"")
+                  "verify does not support dynamic load balancing (deal = \"on-demand\"); set deal "
+                  "= \"fixed\"")
           .at_key("parallel.deal");
     }
     if (has_own_law() && is_split()) {
       throw Error(ErrorCode::kUnsupported,
-                  fmt::format("verify knows split layers under rule bsp, and rule {} has an oracle "
-                              "of its own that knows none; set rule = \"bsp\", or split = \"none\"",
+                  fmt::format("verify supports tensor parallelism only with rule bsp, found rule "
+                              "{}; set rule = \"bsp\", or split = \"none\"",
                               job_.plan.rule))
           .at_key("parallel.rule");
     }
     if (has_own_law() && !schedule.flush) {
       throw Error(ErrorCode::kUnsupported,
-                  fmt::format("verify knows rule {} under schedules with a flush, and {} has none; "
-                              "set schedule = \"1f1b\", or rule = \"bsp\"",
+                  fmt::format("verify supports rule {} only under schedules with a flush, and {} "
+                              "has none; set schedule = \"1f1b\", or rule = \"bsp\"",
                               job_.plan.rule, schedule.name))
           .at_key("parallel.rule");
     }
@@ -157,11 +157,10 @@ class Verification {
         const bool recut = !job_.config.parallel.plan_is_file() &&
                            recut_so_that_stash_matters(job_.model, job_.plan);
         if (!recut) {
-          throw Error(
-              ErrorCode::kInvalidArgument,
-              "--break stash cannot show here: no stage before the last holds two layers with "
-              "weights, so no gradient depends on the backward's weights; use a plan whose "
-              "first stage does");
+          throw Error(ErrorCode::kInvalidArgument,
+                      "--break stash has no effect here: no stage before the last holds two layers "
+                      "with weights, so no gradient depends on the weight version of the backward "
+                      "pass; use a plan whose first stage holds two");
         }
         result_.notes.push_back(
             "the plan's stages before the last hold one layer with weights each, where stashing "
@@ -198,7 +197,7 @@ class Verification {
     hooks.on_step = [this](int64_t /*step*/, const LossSums& sums) { losses_.push_back(sums); };
     const int64_t done =
         session.train(*job_.data.train, order_, 0, first_step_, result_.steps, hooks, &recording_);
-    MILLRACE_CHECK(done == result_.steps, "the run did fewer steps than asked");
+    MILLRACE_CHECK(done == result_.steps, "the run did fewer steps than requested");
     note_memory(session);
     if (rule_oracle_) {
       rule_oracle_->record(session, recording_);
@@ -268,7 +267,7 @@ class Verification {
         } else if (part > 0) {
           unlike_parts_.push_back(
               {step, slot.layer,
-               fmt::format("part {}'s {}{} against part 0's", part, what, slot.parameter),
+               fmt::format("tensor shard {}'s {}{} against shard 0's", part, what, slot.parameter),
                relative_difference(of_parts[part][p], all[p])});
         }
       }
@@ -460,7 +459,7 @@ class Verification {
       for (; update != updates_.end() && update->step == step; ++update) {
         if (update->replica == 0) {
           MILLRACE_CHECK(facts.stages.contains(update->stage),
-                         "a stage updated where the oracle does not");
+                         "a stage updated where the reference does not");
           updated.insert(update->stage);
           std::vector<std::size_t> own(update->after.size());
           std::iota(own.begin(), own.end(), 0);
@@ -468,7 +467,7 @@ class Verification {
         }
       }
       MILLRACE_CHECK(updated.size() == facts.stages.size(),
-                     "a stage did not update where the oracle does");
+                     "a stage did not update where the reference does");
     }
     compare_replicas();
   }
@@ -520,7 +519,7 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
   }
   if (options.fault == Break::kStash && options.steps < 2) {
     throw Error(ErrorCode::kInvalidArgument,
-                "--break stash shows from the second step on; use --steps 2 or more");
+                "--break stash takes effect from the second step on; use --steps 2 or more");
   }
   RunConfig exact = config;
   exact.train.dtype = "float64";

@@ -183,9 +183,9 @@ TEST_F(CheckpointOnDisk, MissingExtraAndMisshapenTensorsAreAllListedAndNothingIs
     FAIL();
   } catch (const Error& error) {
     const std::string what = error.what();
-    EXPECT_NE(what.find("lacks [linear2.weight]"), std::string::npos) << what;
-    EXPECT_NE(what.find("besides [stranger.weight]"), std::string::npos) << what;
-    EXPECT_NE(what.find("another shape or dtype [linear1.weight]"), std::string::npos) << what;
+    EXPECT_NE(what.find("missing tensors [linear2.weight]"), std::string::npos) << what;
+    EXPECT_NE(what.find("unexpected tensors [stranger.weight]"), std::string::npos) << what;
+    EXPECT_NE(what.find("shape or dtype mismatch [linear1.weight]"), std::string::npos) << what;
   }
   EXPECT_TRUE(at::equal(session.state()[1].tensor, before));
 }

@@ -197,7 +197,7 @@ TEST(SimulateTest, SaysWhichInputsGoTogether) {
   };
   SimulateArgs args = with_profile();
   args.cluster.clear();
-  EXPECT_THAT(refusal(args), HasSubstr("--profile and --cluster go together"));
+  EXPECT_THAT(refusal(args), HasSubstr("--profile and --cluster must be used together"));
   args.profile.clear();
   EXPECT_THAT(refusal(args), HasSubstr("a plan needs --profile FILE and --cluster FILE"));
   args = with_profile();
@@ -207,10 +207,10 @@ TEST(SimulateTest, SaysWhichInputsGoTogether) {
   args.source.plan.clear();
   args.source.name = "gpipe";
   args.source.ranks = 2;
-  EXPECT_THAT(refusal(args), HasSubstr("a profile needs a plan"));
+  EXPECT_THAT(refusal(args), HasSubstr("--profile needs a plan"));
   args = named("gpipe", 2, 2, "1:2");
   args.batch = 3;
-  EXPECT_THAT(refusal(args), HasSubstr("--batch goes with --profile"));
+  EXPECT_THAT(refusal(args), HasSubstr("--batch requires --profile"));
   EXPECT_THAT(refusal(SimulateArgs{}), HasSubstr("give a plan file, or --name"));
   for (const char* slots : {"1", "1:", ":2", "0:1", "-1:2", "a:b", "nan:1", "1:2:3", "inf:1"}) {
     EXPECT_THAT(refusal(named("gpipe", 2, 2, slots)), HasSubstr("expected two numbers above 0"))
@@ -290,7 +290,7 @@ TEST(PlanTest, SaysWhenDataParallelWinsAndWhoStaysIdle) {
   const Document answer = answer_of(run_plan, args);
   const std::vector<std::string> notes = Reader(answer).object("simulation").texts("notes");
   ASSERT_EQ(notes.size(), 2U);
-  EXPECT_THAT(notes[0], HasSubstr("plain data parallel wins here"));
+  EXPECT_THAT(notes[0], HasSubstr("plain data parallel is faster"));
   EXPECT_THAT(notes[1], HasSubstr("2 of 4 workers stay idle"));
 }
 
@@ -302,12 +302,12 @@ TEST(PlanTest, OneWorkerThatIsFasterIsNamed) {
   args.stages = 4;
   const Document forced = answer_of(run_plan, args);
   EXPECT_THAT(Reader(forced).object("simulation").texts("notes").at(0),
-              HasSubstr("one worker wins here: 40.0 ms"));
+              HasSubstr("one worker is faster: 40.0 ms"));
   args.stages.reset();
   const Document free = answer_of(run_plan, args);
   EXPECT_EQ(Reader(free).objects("stages").size(), 1U);
   EXPECT_THAT(Reader(free).object("simulation").texts("notes"),
-              ElementsAre(HasSubstr("3 of 4 workers stay idle: using them was not found")));
+              ElementsAre(HasSubstr("3 of 4 workers stay idle: the planner found no faster plan")));
 }
 
 TEST(PlanTest, ABandwidthInAnotherUnitIsNoted) {
@@ -317,7 +317,7 @@ TEST(PlanTest, ABandwidthInAnotherUnitIsNoted) {
   const Document answer = answer_of(run_plan, args);
   EXPECT_THAT(
       Reader(answer).object("simulation").texts("notes"),
-      ::testing::Contains(HasSubstr("level[0].bandwidth_bytes_per_s is 1.25 bytes a second")));
+      ::testing::Contains(HasSubstr("level[0].bandwidth_bytes_per_s is 1.25 bytes per second")));
 }
 
 TEST(PlanTest, AnotherObjectiveStandsBesideTheFormula) {
@@ -362,7 +362,7 @@ ScheduleArgs drawn(const std::string& name, int ranks, int microbatches) {
 
 TEST(ScheduleTest, DrawsTheGridAndTheOrder) {
   EXPECT_EQ(text_of(run_schedule, drawn("1f1b", 2, 2)),
-            "schedule 1f1b, policy flush: 2 ranks, 2 stages, 2 microbatches a step\n"
+            "schedule 1f1b, policy flush: 2 ranks, 2 stages, 2 microbatches per step\n"
             "\n"
             "One column is 1 slot; F takes 1, B 2; . is idle\n"
             "rank 0 | 0F0 0F1 .   .   0B0 --- .   0B1 ---\n"
@@ -376,7 +376,7 @@ TEST(ScheduleTest, LoweredShowsCommunicationVersionsAndUpdates) {
   ScheduleArgs args = drawn("gpipe", 2, 1);
   args.lowered = true;
   EXPECT_EQ(text_of(run_schedule, args),
-            "schedule gpipe, policy flush: 2 ranks, 2 stages, 1 microbatch a step\n"
+            "schedule gpipe, policy flush: 2 ranks, 2 stages, 1 microbatch per step\n"
             "\n"
             "rank 0 (stage 0): 0F0@0 0SEND_F0>1 0RECV_B0<1 0B0@0 0STEP0@1\n"
             "rank 1 (stage 1): 1RECV_F0<0 1F0@0 1B0@0 1SEND_B0>0 1STEP0@1\n");
@@ -436,7 +436,7 @@ TEST(ScheduleTest, ChunksGoWithAName) {
   args.source = {};
   args.source.plan = kPlan;
   args.source.chunks = 2;
-  EXPECT_THAT(refusal(), HasSubstr("--chunks goes with --name"));
+  EXPECT_THAT(refusal(), HasSubstr("--chunks requires --name"));
 }
 
 TEST(ScheduleTest, JsonIsTheArtifactThatFileTakes) {
@@ -532,9 +532,9 @@ TEST(ScheduleTest, AutoWritesWhatSimulateReproduces) {
   EXPECT_THAT(refusal(), HasSubstr("--name auto needs -o FILE.sched"));
   args.source.chunks = 2;
   args.output = folder.path("my.sched");
-  EXPECT_THAT(refusal(), HasSubstr("--chunks does not go with --name auto"));
+  EXPECT_THAT(refusal(), HasSubstr("--chunks cannot be used with --name auto"));
   args.source = drawn("1f1b", 2, 2).source;
-  EXPECT_THAT(refusal(), HasSubstr("--profile goes with --name auto"));
+  EXPECT_THAT(refusal(), HasSubstr("--profile requires --name auto"));
 }
 
 // Every schedule: a lane a rank, a box each action, bubble and stash as the simulator says.
@@ -622,10 +622,10 @@ TEST(ImportTest, AGraphOfPipeDreamBecomesAProfileFile) {
                    "activation_size=8.000, parameter_size=0.000\n"
                    "\ta -- b\n");
   args.output = folder.path("profile.json");
-  EXPECT_THAT(text_of(run_import, args), HasSubstr("--samples N does"));
+  EXPECT_THAT(text_of(run_import, args), HasSubstr("set the number with --samples N"));
   args.samples = 64;
   EXPECT_THAT(text_of(run_import, args),
-              HasSubstr("net: 2 layers, 1 edges, 4.000 ms a pass over 64 samples"));
+              HasSubstr("net: 2 layers, 1 edges, 4.000 ms per pass over 64 samples"));
   const Profile profile = profile_from(read_document(args.output));
   EXPECT_EQ(profile.model, "net");
   EXPECT_EQ(profile.samples_per_microbatch, 64);

@@ -131,10 +131,10 @@ refused "microbatches that the batch does not hold" '3 ' simulate "$data/plan.js
 # Schedules.
 refused "ranks that are no number" 'found `four`' schedule --name 1f1b --ranks four
 refused "no ranks" 'needs --ranks' schedule --name 1f1b
-refused "another picture" 'pdf. is not offered.*text, svg or html' schedule --name 1f1b --ranks 2 --draw pdf
+refused "another picture" 'pdf. is not supported.*text, svg or html' schedule --name 1f1b --ranks 2 --draw pdf
 refused "a picture without a file" 'give both' simulate --name 1f1b --ranks 2 --draw svg
-refused "a text picture of a simulation" 'text. is not offered.*svg or html' simulate --name 1f1b --ranks 2 --draw text -o x
 refused "an unfitting policy" 'does not support weight policy' schedule --name gpipe --ranks 2 --policy stash
+refused "a text picture of a simulation" 'text. is not supported.*svg or html' simulate --name 1f1b --ranks 2 --draw text -o x
 refused "slots without a colon" 'two numbers above 0' simulate --name 1f1b --ranks 2 --slots 12
 refused "nothing to simulate" 'give a plan file' simulate
 refused "an unknown kind" 'did you mean `schedules`' list scheduls
@@ -144,7 +144,7 @@ refused "a folder that is no run" 'holds no config.toml' report "$work/in"
 printf 'a -- Linear(1) -- forward_compute_time=fast\n' > "$work/in/graph.txt"
 refused "a time that is no number" 'graph.txt:1: node `a`: forward_compute_time: .*found `fast`' profile --from "$work/in/graph.txt"
 refused "a graph that is not there" 'no/such.txt: cannot open' profile --from no/such.txt
-refused "nothing to profile" 'RUN is missing, or --from FILE' profile
+refused "nothing to profile" 'RUN is missing; give RUN or --from FILE' profile
 
 # run.toml, checked by the light program before libtorch is loaded.
 edit run.toml lr.toml 's/^lr = /learning_rte = /'

@@ -208,7 +208,7 @@ INSTANTIATE_TEST_SUITE_P(
         Refused{{"plan"}, "plan: PROFILE is missing; see `millrace plan --help`"},
         Refused{{"plan", "p.json"}, "plan: --cluster is missing"},
         Refused{{"plan", "p.json", "--cluster", ""}, "plan: --cluster is missing"},
-        Refused{{"plan", "p", "q", "--cluster", "c"}, "one argument too many: `q`"},
+        Refused{{"plan", "p", "q", "--cluster", "c"}, "unexpected argument `q`"},
         Refused{{"plan", "p", "--cluster", "c", "--workers", "0"},
                 "expected a whole number of 1 or more, found `0`"},
         Refused{{"plan", "p", "--cluster", "c", "--stages", "-2"}, "1 or more, found `-2`"},
@@ -241,24 +241,24 @@ TEST(OptionsTest, OnlyWhatComputesOnTensorsNeedsTorch) {
 }
 
 TEST(OptionsTest, AProfileIsMeasuredOrRead) {
-  EXPECT_NE(parsed({"profile"}).printed.err.find("RUN is missing, or --from FILE"),
+  EXPECT_NE(parsed({"profile"}).printed.err.find("RUN is missing; give RUN or --from FILE"),
             std::string::npos);
   EXPECT_NE(parsed({"profile", "run.toml", "--from", "g.txt"}).printed.err.find("give one"),
             std::string::npos);
   EXPECT_NE(parsed({"profile", "--from", "g.txt", "--predict", "m.json"})
                 .printed.err.find("--from and --predict exclude each other"),
             std::string::npos);
-  EXPECT_NE(parsed({"profile", "r.toml", "--observe", "4"}).printed.err.find("goes with --predict"),
+  EXPECT_NE(parsed({"profile", "r.toml", "--observe", "4"}).printed.err.find("requires --predict"),
             std::string::npos);
   EXPECT_NE(parsed({"profile", "r.toml", "--observe-run", "runs/a"})
-                .printed.err.find("--observe-run goes with --predict"),
+                .printed.err.find("--observe-run requires --predict"),
             std::string::npos);
   EXPECT_NE(parsed({"profile", "r.toml", "--predict", "m.json", "--kernels"})
                 .printed.err.find("--kernels and --predict exclude each other"),
             std::string::npos);
   EXPECT_NE(parsed({"profile", "--from", "g.txt", "--kernels"}).printed.err.find("measures a RUN"),
             std::string::npos);
-  EXPECT_NE(parsed({"profile", "--from", "g.txt", "--fresh"}).printed.err.find("go with RUN"),
+  EXPECT_NE(parsed({"profile", "--from", "g.txt", "--fresh"}).printed.err.find("require RUN"),
             std::string::npos);
 }
 

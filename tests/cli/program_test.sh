@@ -39,7 +39,7 @@ status=0
 "$MILLRACE" plan examples/profile.json --cluster examples/cluster.toml --straight -o "$work/plan.json" > "$work/plan.txt"
 grep -q 'plain data parallel' "$work/plan.txt" || fail "no comparison with plain data parallel"
 "$MILLRACE" simulate "$work/plan.json" --profile examples/profile.json --cluster examples/cluster.toml > "$work/simulate.txt"
-grep -qE '^step +[0-9.]+ ms, the steady period' "$work/simulate.txt" || fail "$(cat "$work/simulate.txt")"
+grep -qE '^step +[0-9.]+ ms, in the steady state' "$work/simulate.txt" || fail "$(cat "$work/simulate.txt")"
 "$MILLRACE" schedule "$work/plan.json" --draw svg -o "$work/plan.svg" > /dev/null
 grep -q '<svg' "$work/plan.svg" || fail "no picture"
 

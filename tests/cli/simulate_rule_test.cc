@@ -55,7 +55,7 @@ TEST(SimulateRuleTest, AWindowOfSeveralStepsSaysSo) {
   const double step_s = reader.number("step_s");
   EXPECT_GT(step_s, 0.04);
   EXPECT_THAT(reader.number("window_s"), DoubleNear(step_s * static_cast<double>(steps), step_s));
-  EXPECT_THAT(answer.text, HasSubstr("the mean of 60 steps' later two thirds"));
+  EXPECT_THAT(answer.text, HasSubstr("the mean over the last two thirds of 60 steps"));
   EXPECT_THAT(answer.text, HasSubstr("of the ranks' time idle, over all 60 steps"));
 }
 
@@ -72,7 +72,7 @@ TEST(SimulateRuleTest, WithoutAFlushTheSegmentStays) {
   EXPECT_EQ(Reader(equal.document).integer("num_steps"),
             Reader(elastic.document).integer("num_steps"));
   EXPECT_EQ(elastic.trace.num_steps, equal.trace.num_steps);
-  EXPECT_THAT(elastic.text, HasSubstr("the steady period"));
+  EXPECT_THAT(elastic.text, HasSubstr("in the steady state"));
 }
 
 }  // namespace

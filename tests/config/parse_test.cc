@@ -1,8 +1,7 @@
 #include "millrace/core/run_config.h"
-
 #include <gmock/gmock.h>
-#include <gtest/gtest.h>
 
+#include <gtest/gtest.h>
 #include "millrace/core/optimizer_keys.h"
 #include "tests/core/core_testing.h"
 
@@ -227,9 +226,9 @@ TEST(RunConfigTest, KeysOfAnotherLearningRateScheduleAreRefused) {
 }
 
 TEST(RunConfigTest, AStepScheduleSaysWhenItSteps) {
-  expect_refused("", "lr_schedule = \"step\"", "train.lr_schedule", "one of the two");
+  expect_refused("", "lr_schedule = \"step\"", "train.lr_schedule", "exactly one of");
   expect_refused("", "lr_schedule = \"step\"\nlr_step_epochs = 2\nlr_milestones = [3]",
-                 "train.lr_schedule", "one of the two");
+                 "train.lr_schedule", "exactly one of");
   for (const char* epochs : {"[2, 2]", "[3, 1]", "[0]"}) {
     expect_refused("", std::string("lr_schedule = \"step\"\nlr_milestones = ") + epochs,
                    "train.lr_milestones", "increasing epochs from 1");

@@ -49,7 +49,7 @@ TEST(SettingTest, ErrorsNameTheSetting) {
   EXPECT_THAT(what("train.lr="), StartsWith("--set train.lr=: expected a value after `=`"));
   EXPECT_THAT(what("train..lr=1"), HasSubstr("an empty name"));
   EXPECT_THAT(what("=1"), HasSubstr("an empty name"));
-  EXPECT_THAT(what("train.lr.x=1"), HasSubstr("`lr` is no table"));
+  EXPECT_THAT(what("train.lr.x=1"), HasSubstr("`lr` is not a table"));
   EXPECT_THAT(what("train.lr=[1"), StartsWith("--set train.lr=[1: not valid TOML"));
   EXPECT_THAT(what("train.lr=1\nseed = 2"), HasSubstr("expected one value"));
   EXPECT_EQ(what("train.lr=fast"),
@@ -60,7 +60,7 @@ TEST(SettingTest, ErrorsNameTheSetting) {
             "--set train.epocs=2: train.epocs: unknown key; did you mean `epochs`?");
   EXPECT_EQ(
       what("train.dtype=half"),
-      "--set train.dtype=half: train.dtype: `half` is not offered; use `float32` or `float64`");
+      "--set train.dtype=half: train.dtype: `half` is not supported; use `float32` or `float64`");
   EXPECT_THAT(what("parallel.replicas=[1, x]"), StartsWith("--set"));
   EXPECT_THAT(
       what("parallel.replicas=[1, \"x\"]"),

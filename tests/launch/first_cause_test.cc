@@ -67,8 +67,8 @@ TEST(FirstCauseTest, AKillComesBeforeErrorsOfThoseWhoLostTheirPeer) {
   EXPECT_EQ(error.code(), ErrorCode::kPeerLost);
   EXPECT_STREQ(error.what(),
                "process 2 (pid 102, ranks 4 to 5, host node1, stage 1 of 3) was killed by signal 9 "
-               "(KILL), by hand or by the system for want of memory while training, after step 42; "
-               "go on from the last checkpoint with --resume");
+               "(KILL), manually or by the out-of-memory killer while training, after step 42; "
+               "resume from the last checkpoint with --resume");
 }
 
 TEST(FirstCauseTest, OfTwoKillsTheOneSeenFirst) {

@@ -43,7 +43,7 @@ TEST(HostsTest, WhatIsWrongIsNamedWithItsLine) {
   EXPECT_THAT(refusal("b slots=2 c"), HasSubstr("found `c` too"));
   EXPECT_THAT(refusal("slots=2"), HasSubstr("a host's name, found `slots=2`"));
   EXPECT_THAT(refusal("-oProxyCommand"), HasSubstr("a host's name"));
-  EXPECT_THAT(refusal("a\n#\na"), HasSubstr("hosts.txt:3: the host `a` stands here twice"));
+  EXPECT_THAT(refusal("a\n#\na"), HasSubstr("hosts.txt:3: the host `a` is listed twice"));
   EXPECT_THAT(refusal("# nothing\n"), HasSubstr("found none"));
 }
 

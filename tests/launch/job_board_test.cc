@@ -189,8 +189,8 @@ TEST(JobBoardTest, AttachRefusesWhatIsNoBoardOfThisVersion) {
     EXPECT_EQ(::close(fd), 0);  // a refused descriptor stays the caller's
     return text;
   };
-  EXPECT_THAT(refusal_of("short"), HasSubstr("5 bytes of something else"));
-  EXPECT_THAT(refusal_of(std::string(bytes, '\0')), HasSubstr("something else"));
+  EXPECT_THAT(refusal_of("short"), HasSubstr("5 bytes of unrecognized data"));
+  EXPECT_THAT(refusal_of(std::string(bytes, '\0')), HasSubstr("unrecognized data"));
   std::string other = good;
   other[8] = 99;  // the version
   EXPECT_THAT(refusal_of(other), HasSubstr("version 99"));
@@ -201,7 +201,7 @@ TEST(JobBoardTest, AttachRefusesWhatIsNoBoardOfThisVersion) {
 
   int ends[2];
   ASSERT_EQ(::pipe(ends), 0);
-  EXPECT_THAT(refusal(ends[0]), HasSubstr("something else"));
+  EXPECT_THAT(refusal(ends[0]), HasSubstr("unrecognized data"));
   ::close(ends[0]);
   ::close(ends[1]);
 }

@@ -26,7 +26,7 @@ if engines | grep -q mpi; then
   [[ $EUID == 0 ]] && as_root=(--allow-run-as-root)
   mpirun "${as_root[@]}" --oversubscribe -n 2 "$MILLRACE" doctor --measure -o "$work/world.toml" \
     > "$work/out" 2> "$work/err" || complain "under mpirun: $(tail -n 1 "$work/err")"
-  [[ $(grep -c "2 processes by mpi" "$work/out") == 1 ]] || complain "under mpirun: $(cat "$work/out")"
+  [[ $(grep -c "2 processes over mpi" "$work/out") == 1 ]] || complain "under mpirun: $(cat "$work/out")"
   grep -q "size = 2" "$work/world.toml" || complain "no level of two processes"
 fi
 [[ $failed == 0 ]] && echo "doctor measures by every engine"

@@ -35,10 +35,10 @@ class Subcommand {
  public:
   Subcommand(CLI::App& root, const char* name, const char* text, const char* example, bool& json)
       : app_(root.add_subcommand(name, text)) {
-    app_->set_help_flag("-h,--help", "this text");
+    app_->set_help_flag("-h,--help", "show this help");
     app_->allow_extras();  // so that what is unknown is refused in our words
     app_->footer(fmt::format("Example:\n  {}", example));
-    app_->add_flag("--json", json, "JSON on stdout, human text on stderr");
+    app_->add_flag("--json", json, "print JSON to stdout and human-readable text to stderr");
   }
 
   // A value that must be given unless said otherwise.
@@ -90,7 +90,7 @@ class Subcommand {
   void refuse_unknown() const {
     for (const std::string& extra : app_->remaining()) {
       if (extra.size() < 2 || extra[0] != '-') {
-        throw refusal(fmt::format("one argument too many: {}", in_quotes(extra)));
+        throw refusal(fmt::format("unexpected argument {}", in_quotes(extra)));
       }
       const std::string flag = extra.substr(0, extra.find('='));
       throw refusal(
@@ -124,23 +124,24 @@ class Subcommand {
 };
 
 void add_source(Subcommand& command, ScheduleSource& source) {
-  command.positional("PLAN", source.plan, "a plan file; or one of the next two", false)
-      .text("--name", source.name, "NAME", "a schedule by name (`millrace list schedules`)")
-      .text(
-          "--file", source.file, "FILE",
-          "a schedule in the schedule language (.sched), or as JSON as `schedule --json` prints it")
-      .count("--ranks", source.ranks, "with --name or a .sched file: ranks", false)
+  command.positional("PLAN", source.plan, "plan file; alternatively use --name or --file", false)
+      .text("--name", source.name, "NAME", "schedule name (see `millrace list schedules`)")
+      .text("--file", source.file, "FILE",
+            "schedule file: the schedule language (.sched), or JSON from `schedule --json`")
+      .count("--ranks", source.ranks, "with --name or a .sched file: number of ranks", false)
       .count("--chunks", source.chunks,
-             "with these: stages that a rank holds; default: the schedule's own", false)
+             "with --name or a .sched file: stages per rank; default: set by the schedule", false)
       .count("--microbatches", source.microbatches,
-             "with a flush: microbatches of the step; without: minibatches, then drained")
-      .text("--policy", source.policy, "NAME", "weight policy; default: the schedule's own");
+             "microbatches per step; for a schedule without a flush, minibatches before the "
+             "pipeline drains")
+      .text("--policy", source.policy, "NAME",
+            "weight version policy; default: set by the schedule");
 }
 
 void add_run(Subcommand& command, RunArgs& run, bool required = true) {
-  command.positional("RUN", run.config, "the run's configuration, a TOML file", required)
-      .texts("--set", run.set, "TABLE.KEY=VALUE", "override one key; may be repeated")
-      .flag("--fresh", run.fresh, "measure again what is cached");
+  command.positional("RUN", run.config, "run configuration (TOML file)", required)
+      .texts("--set", run.set, "TABLE.KEY=VALUE", "override one configuration key; may be repeated")
+      .flag("--fresh", run.fresh, "ignore cached measurements and measure again");
 }
 
 // The whole command line. Built anew for each parse; refers into `options`.
@@ -176,7 +177,7 @@ class Parser {
     refuse_unknown_command();
     const Subcommand* command = parsed_command();
     if (command == nullptr) {
-      throw wrong("which subcommand? `millrace --help` lists them");
+      throw wrong("missing subcommand; `millrace --help` lists them");
     }
     command->refuse_unknown();
     command->refuse_missing();
@@ -200,35 +201,42 @@ class Parser {
   }
 
   void add_light() {
-    add(Command::kList, "list", "What can be named here: schedules, rules, planners, models, ...",
+    add(Command::kList, "list",
+        "List the available schedules, rules, planners, models and other components",
         "millrace list schedules")
-        .positional("KIND", options_.list.kind,
-                    "schedules, policies, rules, planners, models, datasets, optimizers, "
-                    "lr-schedules, collectives, codecs or engines; default: all",
-                    false);
+        .positional(
+            "KIND", options_.list.kind,
+            "schedules, policies, rules, planners, models, datasets, optimizers, lr-schedules, "
+            "collectives, codecs or engines (communication backends); default: all",
+            false);
 
     PlanArgs& plan = options_.plan;
     Subcommand& plan_command =
-        add(Command::kPlan, "plan", "Choose stages and replicas from a profile and a cluster",
+        add(Command::kPlan, "plan",
+            "Partition a model into stages and replicas, given a profile and a cluster",
             "millrace plan examples/profile.json --cluster examples/cluster.toml --straight -o "
             "plan.json");
-    plan_command.positional("PROFILE", plan.profile, "the layers' costs (`millrace profile`)")
-        .required("--cluster", plan.cluster, "devices and links (`millrace doctor --measure`)")
-        .text("--planner", plan.planner, "NAME", "who plans (`millrace list planners`)")
-        .count("-n,--workers", plan.workers, "devices to use; default: all of the cluster", false)
-        .count("--stages", plan.stages, "exactly so many stages")
-        .flag("--straight", plan.straight, "one worker a stage")
+    plan_command.positional("PROFILE", plan.profile, "per-layer costs, from `millrace profile`")
+        .required("--cluster", plan.cluster,
+                  "cluster file (devices and links), from `millrace doctor --measure`")
+        .text("--planner", plan.planner, "NAME", "planner to use (see `millrace list planners`)")
+        .count("-n,--workers", plan.workers,
+               "number of devices to use; default: all in the cluster", false)
+        .count("--stages", plan.stages, "exact number of pipeline stages")
+        .flag("--straight", plan.straight, "use one worker per stage (no replicas)")
         .text("--schedule", plan.schedule, "NAME",
-              "schedule that will run the plan; default: the planner's choice, or pipedream")
+              "pipeline schedule; default: the planner's choice, or pipedream")
         .text("--rule", plan.rule, "NAME",
-              "exchange rule among replicas; default: the planner's choice, or bsp")
-        .text("--shard", plan.shard, "NAME", "state that replicas divide: none, zero-1, -2 or -3")
+              "rule that synchronizes replicas; default: the planner's choice, or bsp")
+        .text("--shard", plan.shard, "NAME",
+              "ZeRO sharding across replicas: none, zero-1, zero-2 or zero-3")
         .count("--microbatches", plan.microbatches,
-               "microbatches of a minibatch, each of the profile's size; default: 1, cut further "
-               "where the planner chooses")
-        .text("-o,--output", plan.output, "FILE", "write the plan there");
+               "microbatches per minibatch, each of the profiled size; default: 1, which the "
+               "planner may split further")
+        .text("-o,--output", plan.output, "FILE", "write the plan to this file");
     plan_command.app()
-        .add_option("--replicas", plan.replicas, "of every stage, or one number a stage: 2,1")
+        .add_option("--replicas", plan.replicas,
+                    "replicas per stage: one number for all stages, or one for each, such as 2,1")
         ->type_name("N")
         ->delimiter(',')
         ->check(at_least(1))
@@ -236,160 +244,177 @@ class Parser {
 
     ScheduleArgs& schedule = options_.schedule;
     Subcommand& schedule_command =
-        add(Command::kSchedule, "schedule", "Show the order of work on every rank, checked",
+        add(Command::kSchedule, "schedule",
+            "Validate a pipeline schedule and show each rank's order of actions",
             "millrace schedule --name 1f1b --ranks 4 --microbatches 8\n  millrace schedule --name "
             "auto --profile examples/profile.json --cluster examples/cluster.toml --ranks 2 "
             "--microbatches 8 -o my.sched");
     add_source(schedule_command, schedule.source);
-    schedule_command
-        .text("--draw", schedule.draw, "FORM", "the picture, time by rank, as text, svg or html")
+    schedule_command.text("--draw", schedule.draw, "FORM", "timeline format: text, svg or html")
         .flag("--lowered", schedule.lowered,
-              "the complete actions: sends, receives, weight versions, updates")
-        .text("--slots", schedule.slots, "F:B", "lengths of a forward and a backward as drawn")
-        .text("-o,--output", schedule.output, "FILE", "write there instead of stdout")
+              "show all actions, including sends, receives, weight versions and updates")
+        .text("--slots", schedule.slots, "F:B",
+              "durations of a forward and a backward pass in the timeline, in time slots")
+        .text("-o,--output", schedule.output, "FILE", "write to this file instead of stdout")
         .text("--profile", schedule.profile, "FILE",
-              "with --name auto, which searches for a schedule: the layers' costs")
-        .text("--cluster", schedule.cluster, "FILE", "with --name auto: devices and links");
+              "with --name auto (schedule search): per-layer costs")
+        .text("--cluster", schedule.cluster, "FILE",
+              "with --name auto: cluster file (devices and links)");
     schedule_command.app()
         .add_option("--memory", schedule.memory_bytes,
-                    "with --name auto: most bytes on a rank; default: the cluster's")
+                    "with --name auto: memory limit per rank; default: from the cluster file")
         ->type_name("BYTES")
         ->check(at_least(1));
 
     SimulateArgs& simulate = options_.simulate;
-    Subcommand& simulate_command =
-        add(Command::kSimulate, "simulate", "Step time, bubble and memory of each rank, predicted",
-            "millrace simulate plan.json --profile examples/profile.json --cluster "
-            "examples/cluster.toml\n  millrace simulate --name gpipe --ranks 4 --microbatches 8 "
-            "--slots 1:2");
+    Subcommand& simulate_command = add(
+        Command::kSimulate, "simulate", "Predict step time, bubble fraction and memory per rank",
+        "millrace simulate plan.json --profile examples/profile.json --cluster "
+        "examples/cluster.toml\n  millrace simulate --name gpipe --ranks 4 --microbatches 8 "
+        "--slots 1:2");
     add_source(simulate_command, simulate.source);
-    simulate_command.text("--profile", simulate.profile, "FILE", "the layers' costs")
-        .text("--cluster", simulate.cluster, "FILE", "devices and links")
+    simulate_command
+        .text("--profile", simulate.profile, "FILE", "per-layer costs, from `millrace profile`")
+        .text("--cluster", simulate.cluster, "FILE", "cluster file (devices and links)")
         .text("--slots", simulate.slots, "F:B",
-              "without a profile: slots of a forward and a backward; 1:2 if left out")
+              "without a profile: time slots of a forward and a backward pass; default: 1:2")
         .count("--batch", simulate.batch,
-               "samples of a minibatch; default: the profile's samples x microbatches")
-        .text("--trace", simulate.trace, "FILE", "write what runs when as a Trace")
-        .text("--draw", simulate.draw, "FORM", "write the picture, time by rank, as svg or html")
-        .text("-o,--output", simulate.output, "FILE", "where --draw writes");
+               "samples per minibatch; default: the profile's samples x microbatches")
+        .text("--trace", simulate.trace, "FILE", "write the simulated trace to this file")
+        .text("--draw", simulate.draw, "FORM", "draw the timeline as svg or html")
+        .text("-o,--output", simulate.output, "FILE", "output file for --draw");
 
-    add(Command::kReport, "report", "Rebuild the HTML page of a run",
+    add(Command::kReport, "report", "Rebuild the HTML report of a run",
         "millrace report runs/fashion_mnist")
-        .positional("DIR", options_.report.dir, "the run's folder")
+        .positional("DIR", options_.report.dir, "run directory")
         .text("--draw", options_.report.draw, "FORM",
-              "also write timeline.svg or timeline.html there: svg or html");
+              "svg or html: also write timeline.svg or timeline.html to the run directory");
 
-    add(Command::kReplay, "replay", "A real run's data-flow graph: critical path, what-if",
+    add(Command::kReplay, "replay",
+        "Replay a run's trace to find its critical path and estimate the effect of changes",
         "millrace replay runs/fashion_mnist --set link.bandwidth=x2\n  "
         "millrace replay runs/fashion_mnist --optimize")
-        .positional("DIR", options_.replay.dir, "the run's folder")
-        .texts(
-            "--set", options_.replay.set, "KEY=VALUE",
-            "what if; may be repeated. link, message, reduce or linkA-B, .bandwidth or .latency; "
-            "device, rankN or stageN, .speed; values are factors (x2) or bytes per second, "
-            "seconds")
+        .positional("DIR", options_.replay.dir, "run directory")
+        .texts("--set", options_.replay.set, "KEY=VALUE",
+               "what-if change; may be repeated. KEY is link, message, reduce or linkA-B with "
+               ".bandwidth or .latency, or device, rankN or stageN with .speed. VALUE is a factor "
+               "(x2), bytes per second or seconds")
         .flag("--optimize", options_.replay.optimize,
-              "propose gradient fusion, partition, operator fusion and recompute")
+              "suggest gradient fusion, partitioning, operator fusion and activation checkpointing "
+              "(recompute)")
         .text("--trace", options_.replay.trace, "FILE",
-              "write what runs when in the replay, all of --set applied, as a Trace");
+              "write the replayed trace to this file, with every --set applied");
   }
 
   void add_torch() {
     TrainArgs& train = options_.train;
     Subcommand& train_command =
-        add(Command::kTrain, "train", "Profile, plan, predict and train; then compare",
-            "millrace train examples/fashion_mnist.toml --set train.epochs=1\n  "
-            "millrace train examples/fashion_mnist.toml -n 4 --processes 4 --engine gloo");
+        add(Command::kTrain, "train",
+            "Profile, plan and train a model, then compare measured and predicted performance",
+            "millrace train examples/fashion_mnist.toml --set train.epochs=1\n  millrace train "
+            "examples/fashion_mnist.toml -n 4 --processes 4 --backend gloo");
     add_run(train_command, train.run);
-    train_command.count("-n,--workers", train.workers, "in place of [parallel] workers")
+    train_command
+        .count("-n,--workers", train.workers, "number of workers; overrides [parallel] workers")
         .count("--processes", train.processes,
-               "start so many processes, which share the workers; default: 1, or the world that "
-               "torchrun, mpirun or Slurm made")
-        .text("--engine", train.engine, "NAME",
-              "what joins processes: gloo, nccl or mpi; default: gloo, under mpirun mpi")
+               "number of processes to divide the workers among; default: 1, or the world size set "
+               "by torchrun, mpirun or Slurm")
+        .text("--backend,--engine", train.engine, "NAME",
+              "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
         .text("--hosts", train.hosts, "FILE",
-              "start them over ssh: one host a line, with slots=N for several processes")
-        .text("--plan", train.plan, "FILE", "a plan file, in place of [parallel] plan")
-        .text("--resume", train.resume, "DIR", "go on from a run folder or checkpoint")
-        .text("--run-dir", train.run_dir, "DIR", "where to write; default: runs/NAME")
-        .flag("--dry-run", train.dry_run, "show the plan and its prediction, train nothing");
+              "start the processes over ssh; one host per line, with slots=N for several processes")
+        .text("--plan", train.plan, "FILE", "plan file; overrides [parallel] plan")
+        .text("--resume", train.resume, "DIR", "resume training from a run directory or checkpoint")
+        .text("--run-dir", train.run_dir, "DIR", "output directory; default: runs/NAME")
+        .flag("--dry-run", train.dry_run, "show the plan and its prediction without training");
 
     Subcommand& verify =
-        add(Command::kVerify, "verify", "Loss and every gradient against one process",
+        add(Command::kVerify, "verify",
+            "Compare loss, gradients and weights with a sequential reference implementation.\n"
+            "Ranks run as threads of one process in float64, and codecs are ignored.\n"
+            "The reference shares its layers and optimizers with the runtime, so errors in those "
+            "are not detected.",
             "millrace verify examples/fashion_mnist.toml --steps 4");
     add_run(verify, options_.verify.run);
     verify
         .text("--break", options_.verify.fault, "WHAT",
-              "spoil one thing on purpose, to see that it is found")
-        .count("--steps", options_.verify.steps, "steps to compare");
+              "inject a fault (stash or scale) to check that it is detected")
+        .count("--steps", options_.verify.steps, "number of steps to compare");
 
     Subcommand& compare =
-        add(Command::kCompare, "compare", "Schedules side by side: predicted and measured",
+        add(Command::kCompare, "compare",
+            "Compare the predicted and measured performance of pipeline schedules",
             "millrace compare examples/fashion_mnist.toml --schedules 1f1b,zb-h1 "
             "--set parallel.microbatches=4");
     add_run(compare, options_.compare.run);
     compare
         .text("--schedules", options_.compare.schedules, "A,B",
-              "which ones; default: all that `millrace list schedules` names")
+              "schedules to compare; default: all in `millrace list schedules`")
         .count("--steps", options_.compare.steps,
-               "steps of each measurement; default: about a second's")
-        .count("--repeats", options_.compare.repeats, "measurements of each, in turn");
+               "steps per measurement; default: enough for about one second")
+        .count("--repeats", options_.compare.repeats, "measurements per schedule, interleaved");
 
-    Subcommand& profile = add(Command::kProfile, "profile", "Measure the layers of a model",
-                              "millrace profile examples/fashion_mnist.toml -o profile.json\n  "
-                              "millrace profile examples/fashion_mnist.toml --kernels\n  "
-                              "millrace profile --from vgg16.graph.txt --samples 64 -o vgg16.json");
+    Subcommand& profile =
+        add(Command::kProfile, "profile", "Measure the time and memory of each layer of a model",
+            "millrace profile examples/fashion_mnist.toml -o profile.json\n  "
+            "millrace profile examples/fashion_mnist.toml --kernels\n  "
+            "millrace profile --from vgg16.graph.txt --samples 64 -o vgg16.json");
     add_run(profile, options_.profile.run, false);
     profile
         .text("--from", options_.profile.from, "FILE",
-              "measure nothing: read a layer graph of PipeDream's profiler")
+              "import a layer graph from PipeDream's profiler instead of measuring")
         .text("--predict", options_.profile.predict, "FILE",
-              "predict the layers' times by a model of `millrace bench latency`")
-        .count("--observe", options_.profile.observe,
-               "with --predict: layers to measure, which refine it for this machine", false)
+              "predict layer times with a model from `millrace bench latency`")
+        .count(
+            "--observe", options_.profile.observe,
+            "with --predict: number of layers to measure to calibrate the model for this machine",
+            false)
         .text("--observe-run", options_.profile.observe_run, "DIR",
-              "with --predict: a run of it, whose measured stages refine it")
+              "with --predict: calibrate the model with the stage times measured in this run")
         .count("--samples", options_.profile.samples,
-               "samples at a time; default: a microbatch, with --from 1")
+               "batch size to profile; default: one microbatch, or 1 with --from")
         .flag("--kernels", options_.profile.kernels,
-              "a step's primitives in place of layers, and what to mend; writes kernels.json")
-        .text("-o,--output", options_.profile.output, "FILE", "where to write");
+              "profile a step's kernels instead of layers and suggest fixes; writes kernels.json")
+        .text("-o,--output", options_.profile.output, "FILE", "output file");
 
-    add(Command::kEval, "eval", "A checkpoint on its test set, every sample once",
+    add(Command::kEval, "eval", "Evaluate a checkpoint on its whole test set",
         "millrace eval runs/fashion_mnist")
-        .positional("DIR", options_.eval.dir, "a run folder or a checkpoint");
+        .positional("DIR", options_.eval.dir, "run directory or checkpoint");
 
-    add(Command::kDoctor, "doctor", "What this machine offers: engines, threads, BLAS, datasets",
+    add(Command::kDoctor, "doctor",
+        "Show this machine's communication backends, threads, BLAS and datasets",
         "millrace doctor --measure -o cluster.toml")
         .flag("--measure", options_.doctor.measure,
-              "measure products, memory and links too, and write a cluster file")
-        .count("-n,--workers", options_.doctor.workers, "workers to measure between")
-        .text("-o,--output", options_.doctor.output, "FILE", "where --measure writes");
+              "also measure GEMM throughput, memory bandwidth and links, and write a cluster file")
+        .count("-n,--workers", options_.doctor.workers, "number of workers to measure with")
+        .text("-o,--output", options_.doctor.output, "FILE", "output file for --measure");
 
-    add(Command::kBench, "bench", "Throughput, overhead, prediction: medians of alternating runs",
+    add(Command::kBench, "bench", "Run a benchmark and report medians of alternating runs",
         "millrace bench overhead")
         .positional("WHAT", options_.bench.what,
                     "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, "
                     "latency or collectives")
-        .positional("RUN", options_.bench.config,
-                    "of emulation: a configuration with [emulate]; of rules, rule-overhead: any",
-                    false)
+        .positional(
+            "RUN", options_.bench.config,
+            "run configuration for rules, rule-overhead and emulation (which needs [emulate])",
+            false)
         .texts("--set", options_.bench.set, "TABLE.KEY=VALUE",
-               "of emulation, rules and rule-overhead: override one key")
+               "for emulation, rules and rule-overhead: override one configuration key")
         .texts("--rule", options_.bench.rules, "NAME[:KEY=VALUE,...]",
-               "of rules, rule-overhead: may be repeated, with options (and lr of rules); default: "
-               "all")
+               "for rules and rule-overhead: a rule and its options (for rules, also lr); may be "
+               "repeated; default: all")
         .texts("--model", options_.bench.models, "NAME",
-               "may be repeated; default: lenet and mlp; of latency: whose partition by predicted "
-               "times is compared, default: none")
-        .text("--engine", options_.bench.engine, "NAME", "of collectives: gloo or mpi")
-        .count("--layers", options_.bench.layers, "of latency: how many to measure")
-        .count("--seed", options_.bench.seed, "of latency: which ones are drawn")
+               "model to run; may be repeated; default: lenet and mlp. For latency: model to "
+               "partition by predicted times; default: none")
+        .text("--backend,--engine", options_.bench.engine, "NAME",
+              "for collectives: communication backend, gloo or mpi")
+        .count("--layers", options_.bench.layers, "for latency: number of layers to measure")
+        .count("--seed", options_.bench.seed, "for latency: seed for sampling the layers")
         .text("-o,--output", options_.bench.output, "FOLDER",
-              "of latency: where measurements and model.json are written")
+              "for latency: output directory for the measurements and model.json")
         .text("--from", options_.bench.from, "FOLDER",
-              "of latency: learn from the measurements there")
-        .count("--repeats", options_.bench.repeats, "runs of each");
+              "for latency: train on the measurements in this directory")
+        .count("--repeats", options_.bench.repeats, "runs per configuration");
   }
 
   // The subcommand that was named, or null; sets the options' command.
@@ -406,7 +431,7 @@ class Parser {
   void refuse_profile_of_what(const Subcommand& command) const {
     const ProfileArgs& args = options_.profile;
     if (args.from.empty() && args.run.config.empty()) {
-      throw command.refusal("RUN is missing, or --from FILE in its place");
+      throw command.refusal("RUN is missing; give RUN or --from FILE");
     }
     if (!args.from.empty() && !args.run.config.empty()) {
       throw command.refusal("RUN and --from exclude each other; give one");
@@ -415,19 +440,19 @@ class Parser {
       throw command.refusal("--from and --predict exclude each other; give one");
     }
     if (args.predict.empty() && args.observe > 0) {
-      throw command.refusal("--observe goes with --predict");
+      throw command.refusal("--observe requires --predict");
     }
     if (args.predict.empty() && !args.observe_run.empty()) {
-      throw command.refusal("--observe-run goes with --predict");
+      throw command.refusal("--observe-run requires --predict");
     }
     if (!args.from.empty() && args.kernels) {
-      throw command.refusal("--kernels measures a RUN; --from measures nothing");
+      throw command.refusal("--kernels measures a RUN and cannot be used with --from");
     }
     if (!args.predict.empty() && args.kernels) {
       throw command.refusal("--kernels and --predict exclude each other; give one");
     }
     if (!args.from.empty() && (!args.run.set.empty() || args.run.fresh)) {
-      throw command.refusal("--set and --fresh go with RUN; --from reads what was measured");
+      throw command.refusal("--set and --fresh require RUN and cannot be used with --from");
     }
   }
 
@@ -444,7 +469,7 @@ class Parser {
     if (option) {
       names = {"--help", "--version", "--json"};
     }
-    throw wrong(fmt::format("unknown {} {}{}; `millrace --help` lists what there is",
+    throw wrong(fmt::format("unknown {} {}{}; see `millrace --help`",
                             option ? "option" : "subcommand", in_quotes(extras[0]),
                             did_you_mean(extras[0], names)));
   }
@@ -455,32 +480,32 @@ class Parser {
 };
 
 constexpr const char* kOverview =
-    R"(millrace {}: trains neural networks across devices, pipeline- and data-parallel
+    R"(millrace {}: pipeline- and data-parallel training of neural networks
 
 Usage: millrace COMMAND [ARGUMENTS]
 
-See and plan, in milliseconds
-  list       what can be named: schedules, rules, planners, models, datasets, ...
-  schedule   the order of work on every rank, drawn and checked
-  plan       stages and replicas from a profile and a cluster
-  simulate   step time, bubble and memory, predicted
+Inspect and plan
+  list       list the available schedules, rules, planners, models, datasets, ...
+  schedule   validate and draw a pipeline schedule
+  plan       partition a model into stages and replicas
+  simulate   predict step time, bubble fraction and memory
 
 Measure this machine
-  doctor     what it offers; --measure writes a cluster file
-  profile    what each layer of a model costs here
+  doctor     show backends and devices; --measure writes a cluster file
+  profile    measure the time and memory of each layer of a model
 
-Train and prove
-  train      profile, plan, predict, train, compare
-  verify     loss and every gradient against one process
-  compare    schedules side by side: predicted and measured
-  eval       a checkpoint on its test set
-  report     the HTML page of a run
-  replay     what a run waited for, and what it would gain
-  bench      throughput, overhead and prediction, measured
+Train and analyze
+  train      profile, plan and train a model
+  verify     compare loss and gradients with a sequential reference
+  compare    compare predicted and measured performance of schedules
+  eval       evaluate a checkpoint on its test set
+  report     rebuild the HTML report of a run
+  replay     find a run's critical path and estimate the effect of changes
+  bench      run a benchmark
 
 Try first:  millrace schedule --name 1f1b --ranks 4 --microbatches 8
 Then:       millrace train examples/fashion_mnist.toml
-Each command explains itself: millrace COMMAND --help
+Help for one command: millrace COMMAND --help
 )";
 
 bool has_argument(int argc, char** argv, std::string_view text) {

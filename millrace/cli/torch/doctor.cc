@@ -73,10 +73,11 @@ void measure_peaks(int workers, Output& output, Value& value) {
   const double flops = measure_gemm_flops_per_s(workers, at::kFloat, kSeconds);
   const double alone = measure_copy_bytes_per_s(1, array_beyond_caches(1), kSeconds);
   const double together = measure_copy_bytes_per_s(workers, array_beyond_caches(workers), kSeconds);
-  output.text(fmt::format("products  {}/s a worker while {} are busy, float32\n",
-                          format_flops(flops), workers));
-  output.text(fmt::format("memory    {}/s of one worker that copies, {}/s a worker of {} at once\n",
-                          format_bytes(alone), format_bytes(together / workers), workers));
+  output.text(fmt::format("GEMM      {}/s per worker with {} busy, float32\n", format_flops(flops),
+                          workers));
+  output.text(
+      fmt::format("memory    {}/s copied by one worker alone, {}/s per worker with {} at once\n",
+                  format_bytes(alone), format_bytes(together / workers), workers));
   Value peak = Value::map();
   peak.set("workers", Value::of(workers));
   peak.set("gemm_flops_per_s", Value::of(flops));
@@ -96,18 +97,18 @@ void measure(const DoctorArgs& args, const std::string& machine,
   answers.set("inproc", to_answer(level));
   for (const EngineLink& link : links) {
     if (link.failure.empty()) {
-      output.text(fmt::format("link      {} between two processes of this machine, by {}\n",
+      output.text(fmt::format("link      {} between two processes of this machine, over {}\n",
                               speeds(link.level), link.engine));
       answers.set(link.engine, to_answer(link.level));
     } else {
-      output.text(fmt::format("link      by {}: not measured: {}\n", link.engine, link.failure));
+      output.text(fmt::format("link      over {}: not measured: {}\n", link.engine, link.failure));
       Value failure = Value::map();
       failure.set("error", Value::of(link.failure));
       answers.set(link.engine, std::move(failure));
     }
   }
   value.set("links", std::move(answers));
-  output.text(fmt::format("hand-over {}", speeds(level)));
+  output.text(fmt::format("transfer  {}", speeds(level)));
   if (level.all_reduce_bandwidth_bytes_per_s) {
     output.text(fmt::format("; all-reduce {} and {}/s",
                             format_seconds(level.all_reduce_latency_s.value_or(0)),
@@ -148,10 +149,10 @@ int run_doctor(const DoctorArgs& args, Output& output) {
   value.set("engines", engines);
   output.text(
       fmt::format("machine   {}, {} memory\n", machine, format_bytes(machine_memory_bytes())));
-  output.text(fmt::format("threads   {} inside an operation (ranks are the parallelism)\n",
-                          at::get_num_threads()));
+  output.text(
+      fmt::format("threads   {} intra-op (parallelism comes from ranks)\n", at::get_num_threads()));
   output.text(fmt::format("BLAS      {}\n", blas));
-  output.text(fmt::format("engines   {}\n", join(engine_names, ", ")));
+  output.text(fmt::format("backends  {}\n", join(engine_names, ", ")));
   Value devices = Value::list();
   for (const std::string& device : compute_devices()) {
     devices.push(Value::of(device));

@@ -138,11 +138,13 @@ int predicted_of(const ProfileArgs& args, const RunConfig& config, Job& job, int
   }
   output.text(table.str());
   if (!unknown.empty()) {
-    output.text(fmt::format("not learned, so a rough guess from layers of other kinds: {}\n",
-                            join(unknown, ", ")));
+    output.text(
+        fmt::format("the latency model was not trained on these layer kinds, so their times are "
+                    "rough estimates: {}\n",
+                    join(unknown, ", ")));
   }
   output.text(
-      fmt::format("{} a pass over {} samples, predicted from {} layers on {}; written to {}\n",
+      fmt::format("{} per pass over {} samples, predicted from {} layers on {}; written to {}\n",
                   format_seconds(total_s), profile.samples_per_microbatch, model.num_layers,
                   model.machine.empty() ? "an unknown machine" : model.machine, args.output));
   return 0;

@@ -56,8 +56,7 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Job& job, 
   }
   output.text(table.str());
   output.text(fmt::format(
-      "{} a pass over {} samples: {}, {} of the {}/s that a worker reaches at "
-      "most; written to {}\n",
+      "{} per pass over {} samples: {}, {} of a worker's peak of {}/s; written to {}\n",
       format_seconds(total_s), profile.samples_per_microbatch, format_flops(total_flops),
       format_share(total_flops, total_s, profile.peak_flops_per_s),
       format_flops(profile.peak_flops_per_s), args.output));
@@ -94,8 +93,8 @@ int run_profile(const ProfileArgs& args, Output& output) {
   const RunConfig config = read_run_config(args.run.config, args.run.set);
   if (config.emulates_model()) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("this run waits by the profile {} and computes nothing that could be "
-                            "measured or predicted; profile a run without it",
+                fmt::format("this run is emulated from the profile {} and computes nothing that "
+                            "could be measured or predicted; profile a run without that profile",
                             config.emulate->profile))
         .in_file(args.run.config)
         .at_key("emulate.profile");

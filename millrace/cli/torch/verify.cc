@@ -93,7 +93,7 @@ int run_verify(const VerifyArgs& args, Output& output) {
     output.text("note: " + note + "\n");
   }
   output.text(fmt::format(
-      "oracle: {}; {}\n", result.oracle,
+      "reference: {}; {}\n", result.oracle,
       result.tolerance == 0
           ? std::string("bit for bit")
           : fmt::format("within {:g} of the largest value of a tensor", result.tolerance)));

@@ -33,7 +33,7 @@ class NcclReduction final : public NativeReduction {
       while (!work->isCompleted()) {
         if (monotonic_s() > deadline_s) {
           throw Error(ErrorCode::kTimeout,
-                      fmt::format("NCCL's all-reduce was not done within {:g} s", timeout_s));
+                      fmt::format("NCCL's all-reduce timed out after {:g} s", timeout_s));
         }
         std::this_thread::yield();
       }
@@ -47,8 +47,8 @@ class NcclReduction final : public NativeReduction {
     } catch (const std::exception& error) {
       const std::string text = error.what();
       throw Error(ErrorCode::kPeerLost,
-                  fmt::format("NCCL's all-reduce on {} failed: {}; has every process a GPU of its "
-                              "own (LOCAL_RANK)?",
+                  fmt::format("NCCL's all-reduce on {} failed: {}; check that every process has "
+                              "its own GPU (LOCAL_RANK)",
                               device_.str(), text.substr(0, text.find('\n'))));
     }
   }
@@ -80,14 +80,15 @@ class NcclReduction final : public NativeReduction {
 MakeReduction nccl_reductions(int local_process) {
   const int num_devices = c10::cuda::device_count();
   if (num_devices == 0) {
-    throw Error(ErrorCode::kUnsupported,
-                "engine `nccl` sums on GPUs, and this machine shows none; use --engine gloo");
+    throw Error(
+        ErrorCode::kUnsupported,
+        "backend `nccl` needs a GPU, and none is visible on this machine; use --backend gloo");
   }
   // Of a single one it cannot be told: a scheduler may show each process its own.
   if (num_devices > 1 && local_process >= num_devices) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("engine `nccl` takes a GPU for each process, and this host has {} for "
-                            "at least {}; start fewer, or use --engine gloo",
+                fmt::format("backend `nccl` needs one GPU per process, and this host has {} for at "
+                            "least {} processes; start fewer, or use --backend gloo",
                             num_devices, local_process + 1));
   }
   const at::Device device(at::kCUDA, static_cast<at::DeviceIndex>(local_process % num_devices));

@@ -128,8 +128,8 @@ c10::intrusive_ptr<c10d::TCPStore> open_store(const WorldPlace& place, const Por
     const std::string why = error.what();
     if (serves && why.find("address already in use") != std::string::npos) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("port {} of this host is in use, by another job perhaps; choose "
-                              "another one (MASTER_PORT), or leave the choice to Millrace",
+                  fmt::format("port {} of this host is in use, perhaps by another job; set "
+                              "MASTER_PORT to a free port, or let Millrace choose one",
                               place.store_port));
     }
     throw Error(serves ? ErrorCode::kInvalidArgument : ErrorCode::kTimeout,
@@ -169,8 +169,8 @@ void check_job(const Rendezvous& meeting, const WorldPlace& place) {
   const std::vector<std::string> parts = split(theirs, '\n');
   if (parts.size() == 3 && parts[0] == place.job_id && parts[2] != frame_layout()) {
     throw Error(ErrorCode::kUnsupported,
-                fmt::format("process 0 is another build of Millrace ({}; this one: {})", parts[2],
-                            frame_layout()));
+                fmt::format("process 0 runs a different build of Millrace ({}; this one: {})",
+                            parts[2], frame_layout()));
   }
   throw Error(ErrorCode::kInvalidArgument,
               fmt::format("another job answers on {}:{}: expected job `{}` of {} processes, found "

@@ -29,7 +29,7 @@ std::string choice(Reader& reader, const char* key, const std::vector<std::strin
       names.push_back(in_quotes(name));
     }
     throw unsupported(
-        reader.error(key, fmt::format("{} is not offered; use {}{}", in_quotes(value),
+        reader.error(key, fmt::format("{} is not supported; use {}{}", in_quotes(value),
                                       join(names, " or "), did_you_mean(value, offered))));
   }
   return value;

@@ -95,15 +95,14 @@ void read_lr(Reader& reader, TrainConfig& config) {
         users.emplace_back(entry.name);
       }
     }
-    throw reader.error(key, fmt::format("lr_schedule {} does not use this; {} does",
+    throw reader.error(key, fmt::format("lr_schedule {} does not use this key; {} does",
                                         in_quotes(config.lr_schedule), join(users, " or ")));
   }
   if (config.lr_schedule == "step" &&
       config.lr_step_epochs.has_value() == !config.lr_milestones.empty()) {
-    throw reader.error(
-        "lr_schedule",
-        "expected lr_step_epochs (every so many epochs) or lr_milestones (at these epochs) "
-        "beside `step`, one of the two");
+    throw reader.error("lr_schedule",
+                       "expected exactly one of lr_step_epochs (an interval) and lr_milestones (a "
+                       "list of epochs) with lr_schedule `step`");
   }
 }
 
@@ -153,7 +152,7 @@ TrainConfig train_from(Reader& reader) {
 
 Value to_value(const TrainConfig& config) {
   MILLRACE_CHECK(config.seed <= static_cast<uint64_t>(std::numeric_limits<int64_t>::max()),
-                 "a seed above 2^63-1 has no form in a file");
+                 "a seed above 2^63-1 cannot be written to a file");
   Value table = Value::map();
   table.set("epochs", Value::of(config.epochs));
   if (config.max_steps) {

@@ -101,7 +101,7 @@ Cluster Measurements::cluster() {
         return cached ? std::optional<Value>(to_value(found)) : std::nullopt;
       },
       [&] {
-        note_(fmt::format("measuring hand-over and reduction between {} workers", workers));
+        note_(fmt::format("measuring transfers and all-reduce between {} workers", workers));
         if (spans_processes()) {
           return to_value(measure_cluster(*options_.world, machine_));
         }

@@ -11,42 +11,46 @@ namespace millrace::internal {
 namespace {
 
 constexpr RuleLaw kLaws[] = {
-    {"bsp", "sums of gradients applied by each replica", check_gradient_sum},
-    {"bsp-average", "replicas' own steps, averaged by samples after every update", check_average},
-    {"server-sync", "replicas' own steps, added by their shares of samples after every update",
+    {"bsp", "each replica applies the summed gradients", check_gradient_sum},
+    {"bsp-average", "local steps, averaged by sample count after every update", check_average},
+    {"server-sync", "local steps, added in proportion to sample count after every update",
      check_average},
-    {"local-sgd", "replicas' own steps, averaged by samples every tau updates and at the end",
+    {"local-sgd", "local steps, averaged by sample count every tau updates and at the end",
      check_local_sgd},
-    {"pipe-sgd", "sums of gradients applied width - 1 updates later, the last ones at the end",
+    {"pipe-sgd", "summed gradients are applied width - 1 updates later, the last ones at the end",
      check_pipe_sgd},
     {"gradient-flow",
-     "sums of gradients; with density < 1 velocities, residuals and masks of chunks",
+     "summed gradients; with density < 1 also velocities, residuals and chunk masks",
      check_gradient_flow},
-    {"daso", "sums inside nodes and merges between them, at the intervals that follow the loss",
+    {"daso", "sums within nodes and merges between nodes, at intervals that depend on the loss",
      check_daso},
-    {"decentralized", "neighbours' weights mixed by the topology's matrices, and own steps",
+    {"decentralized", "local steps, and neighbours' weights mixed by the topology's matrices",
      check_decentralized},
-    {"slim", "own steps, and the server's vector by the core and the drawn explorers", check_slim},
-    {"gosgd", "own steps, each update's arrivals found among the pushes drawn, and the end's mean",
+    {"slim", "local steps, and the server's parameters from the core and the sampled explorer sets",
+     check_slim},
+    {"gosgd",
+     "local steps, each update's received messages matched to the sampled pushes, and the final "
+     "mean",
      check_gosgd},
-    {"easgd", "own steps, and one order of exchanges that gives the centre and all weights",
+    {"easgd", "local steps, and one order of exchanges that reproduces the centre and all weights",
      check_easgd},
-    {"asgd", "own steps, and one order of pushes that gives all weights and the server's vector",
+    {"asgd",
+     "local steps, and one order of pushes that reproduces all weights and the server's parameters",
      check_asgd},
     {"downpour",
-     "own steps, and one order of pushes and fetches that gives all weights and the server's "
-     "vector",
+     "local steps, and one order of pushes and fetches that reproduces all weights and the "
+     "server's parameters",
      check_downpour},
     {"server-async",
-     "own steps, and one order of pushes that gives all weights and the server's vector",
+     "local steps, and one order of pushes that reproduces all weights and the server's parameters",
      check_server_async},
     {"server-bounded",
-     "own steps, and one order of pushes and releases, within the bound of leads, that gives all "
-     "weights and the server's vector",
+     "local steps, and one order of pushes and releases, within the staleness bound, that "
+     "reproduces all weights and the server's parameters",
      check_server_bounded},
     {"dssp",
-     "own steps, and one order of pushes and releases, within the cap of leads, that gives all "
-     "weights and the server's vector",
+     "local steps, and one order of pushes and releases, within the staleness cap, that reproduces "
+     "all weights and the server's parameters",
      check_dssp}};
 
 // What has no parameter of its own to be told by.
@@ -79,7 +83,7 @@ at::Tensor Judge::optimize(int replica, int64_t step, const at::Tensor& weights,
   const std::size_t call = num_calls_[r]++;
   if (call >= calls.size() || calls[call].step != step) {
     compare_.note(step, run_.stage, first_layer(run_),
-                  fmt::format("replica {}'s step of the optimizer, which is missing", replica),
+                  fmt::format("replica {}'s optimizer step, which is missing", replica),
                   std::numeric_limits<double>::infinity());
   } else {
     compare_.flat(step, run_.stage, run_.layout->slots(),
@@ -133,7 +137,7 @@ void Judge::expect_no_more_steps() {
     const std::vector<RecordedRun::OptimizerCall>& calls = *run_.calls[r];
     const bool more = num_calls_[r] < calls.size();
     compare_.note(more ? calls[num_calls_[r]].step : last_step(run_), run_.stage, first_layer(run_),
-                  fmt::format("replica {}'s step of the optimizer, which is one too many", replica),
+                  fmt::format("replica {}'s optimizer step, which is one too many", replica),
                   more ? std::numeric_limits<double>::infinity() : 0);
   }
 }

@@ -221,8 +221,8 @@ void check_gosgd(const StageRun& run, Judge& judge) {
   }
   if (!course.explains_all() && course.gave_up()) {
     judge.say(
-        "gosgd: too many pushes were under way at once to find which arrived; gradients and the "
-        "updates before were compared");
+        "gosgd: too many pushes were in flight at once to determine which arrived; only gradients "
+        "and earlier updates were compared");
   }
   if (course.explains_all()) {
     judge.expect_settled(course.mean());

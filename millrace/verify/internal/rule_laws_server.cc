@@ -18,7 +18,7 @@ void compare_replies(const StageRun& run, Judge& judge, const Requests& requests
   RequestOrder order(run.initial, requests, release);
   const std::optional<std::vector<RequestOrder::Event>> events = order.find();
   if (!events) {
-    judge.say("too many orders of requests to try: the server's sum was compared, not each reply");
+    judge.say("too many request orders to try: the server's sum was compared, not each reply");
     return;
   }
   at::Tensor vector = run.initial.clone();
@@ -26,7 +26,8 @@ void compare_replies(const StageRun& run, Judge& judge, const Requests& requests
   std::vector<std::size_t> replied(requests.size(), 0);
   const auto compare = [&](std::size_t r, const at::Tensor& oracle) {
     const ServerRequest& request = requests[r][replied[r]];
-    judge.expect(static_cast<int>(r), request.step, "as the server gave it", request.reply, oracle);
+    judge.expect(static_cast<int>(r), request.step, "as returned by the server", request.reply,
+                 oracle);
   };
   for (const RequestOrder::Event& event : *events) {
     const auto r = static_cast<std::size_t>(event.replica);
