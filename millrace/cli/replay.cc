@@ -24,6 +24,7 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/sim/simulate.h"
 #include "millrace/sim/split.h"
+#include "millrace/config/parse.h"
 
 namespace millrace::cli {
 namespace {
@@ -127,7 +128,7 @@ std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, i
     profile = profile_of_part(profile, run.plan.split_parts,
                               cluster_from(read_document(path(kClusterFile))));
   }
-  const RunConfig config = run_config_from(read_document(path(kConfigFile)));
+  const RunConfig config = run_config_from(read_document(path(kConfigFile)), WorkloadSource::kCaller);
   const Schedule schedule = make_schedule(run.plan.schedule, schedule_config(run.plan));
   return propose({.recording = recording,
                   .steps_each = steps_each,

@@ -9,7 +9,8 @@ namespace millrace {
 
 const std::vector<CodecEntry>& codecs() {
   static const std::vector<CodecEntry> entries = {
-#define CODEC(name, symbol, text, bytes, error) {name, text, bytes, error, &builtin_codecs::symbol},
+#define CODEC(name, symbol, text, bytes, error, ...) \
+  {name, text, bytes, error, &builtin_codecs::symbol, __VA_ARGS__},
 #include "millrace/collective/codec.def"
 #undef CODEC
   };
@@ -21,10 +22,7 @@ const CodecEntry& find_codec(const std::string& name) {
 }
 
 std::unique_ptr<Codec> make_codec(const ParallelConfig& config) {
-  CodecOptions options;
-  options.exponent_bits = config.codec_exponent_bits.value_or(options.exponent_bits);
-  options.mantissa_bits = config.codec_mantissa_bits.value_or(options.mantissa_bits);
-  return find_codec(config.codec).make(options);
+  return find_codec(config.codec).make(config.codec_options);
 }
 
 }  // namespace millrace

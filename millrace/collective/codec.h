@@ -13,6 +13,7 @@
 #include <span>
 #include <string>
 #include <vector>
+#include "millrace/core/method_options.h"
 
 namespace millrace {
 
@@ -40,20 +41,19 @@ class Codec {
   virtual void decode(std::span<const std::byte> bytes, std::span<float> values) const = 0;
 };
 
-// Widths of `accept`; others have nothing to choose.
-struct CodecOptions {
-  int exponent_bits = 5;
-  int mantissa_bits = 2;
-};
-
 // The registry: one file under codec/, one line in codec.def.
 struct CodecEntry {
   std::string name;
   std::string text;
   std::string bytes;  // of n elements, as a formula
   std::string error;  // the bound in words
+  std::unique_ptr<Codec> (*factory)(const MethodOptions&);
+  MethodOptions options{};  // its keys of [parallel], whole numbers, with their defaults
+
   // Throws Error(kInvalidArgument) for options out of range.
-  std::unique_ptr<Codec> (*make)(const CodecOptions&);
+  std::unique_ptr<Codec> make(const MethodOptions& given) const {
+    return factory(with_defaults(given, options));
+  }
 };
 const std::vector<CodecEntry>& codecs();
 // Throws Error(kInvalidArgument) that names the nearest codec, or lists them all.

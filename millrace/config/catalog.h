@@ -6,8 +6,6 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/base/document.h"
-#include "millrace/core/run_config.h"
 
 namespace millrace {
 
@@ -33,12 +31,5 @@ void set_catalog_items(const std::string& kind, std::vector<CatalogItem> items);
 const CatalogKind& find_kind(const std::string& kind);
 // The same for an item; the message lists what there is.
 const CatalogItem& find_item(const CatalogKind& kind, const std::string& name);
-
-// Reads run.toml, applies settings, checks keys, ranges, batch arithmetic, registry names, the
-// model's and dataset's option keys (unknown: error with nearest name; a number where text is due
-// and the reverse), schedule offers and policy, and the plan and cluster files it names. What the
-// light program checks before it starts anything; the torch program calls it too. Every refusal
-// names file, line and key.
-RunConfig read_run_config(const std::string& file, const std::vector<std::string>& settings);
 
 }  // namespace millrace

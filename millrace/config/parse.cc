@@ -1,4 +1,4 @@
-#include "millrace/core/run_config.h"
+#include "millrace/config/parse.h"
 
 #include <fmt/format.h>
 
@@ -11,6 +11,9 @@
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/internal/options.h"
 #include "millrace/config/internal/train_config.h"
+#include "millrace/collective/codec.h"
+#include "millrace/planner/planner.h"
+#include "millrace/schedule/policy.h"
 
 namespace millrace {
 namespace {
@@ -86,8 +89,7 @@ void check_ranks(const ParallelConfig& config, const Reader& reader) {
   if (config.plan_is_file()) {
     for (const char* key : {"stages", "replicas"}) {
       if (reader.has(key)) {
-        throw reader.error(key, fmt::format("the plan file {} fixes this already; leave out one of "
-                                            "the two",
+        throw reader.error(key, fmt::format("the plan file {} already sets this; remove the key or the plan file",
                                             in_quotes(config.plan)));
       }
     }
@@ -130,6 +132,42 @@ std::vector<int> fixed_replicas(const ParallelConfig& config) {
   return one_each ? std::vector<int>{1} : std::vector<int>{};
 }
 
+MethodOptions codec_options_from(Reader& reader, const std::string& codec) {
+  constexpr int64_t kMaxBits = 64;
+  MethodOptions options;
+  for (const CodecEntry& entry : codecs()) {
+    for (const auto& [key, fallback] : entry.options) {
+      if (reader.raw(key) == nullptr) {
+        continue;
+      }
+      if (entry.name != codec) {
+        throw reader.error(key, fmt::format("this is an option of codec {}, but the codec is {}",
+                                            entry.name, in_quotes(codec)));
+      }
+      options[key] = static_cast<double>(bounded(reader, key.c_str(), kMaxBits, 1));
+    }
+  }
+  return options;
+}
+
+// Every policy's keys are accepted: the schedule may choose the policy, and the planner the schedule.
+MethodOptions policy_options_from(Reader& reader) {
+  MethodOptions options;
+  for (const PolicyEntry& entry : policies()) {
+    for (const auto& [key, fallback] : entry.options) {
+      if (reader.raw(key) == nullptr) {
+        continue;
+      }
+      const double value = reader.number(key, fallback);
+      if (!(value >= 0)) {
+        throw reader.error(key, fmt::format("expected 0 or more, up to inf, found {}", value));
+      }
+      options[key] = value;
+    }
+  }
+  return options;
+}
+
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
   config.workers = static_cast<int>(bounded(reader, "workers", kMostWorkers, config.workers));
@@ -144,18 +182,7 @@ ParallelConfig parallel_from(Reader& reader) {
   config.rule = name_at(reader, "rule", config.rule);
   config.collective = name_at(reader, "collective", config.collective);
   config.codec = name_at(reader, "codec", config.codec);
-  for (const auto& [key, member] :
-       {std::pair("codec_exponent_bits", &ParallelConfig::codec_exponent_bits),
-        std::pair("codec_mantissa_bits", &ParallelConfig::codec_mantissa_bits)}) {
-    if (reader.raw(key) == nullptr) {
-      continue;
-    }
-    if (config.codec != "accept") {
-      throw reader.error(key, fmt::format("codec {} has no widths to choose; codec accept has",
-                                          in_quotes(config.codec)));
-    }
-    config.*member = static_cast<int>(bounded(reader, key, 64, 1));
-  }
+  config.codec_options = codec_options_from(reader, config.codec);
   config.deal = internal::choice(reader, "deal", {"fixed", "on-demand"}, config.deal);
   config.microbatches =
       static_cast<int>(bounded(reader, "microbatches", kMostMicrobatches, config.microbatches));
@@ -176,45 +203,23 @@ ParallelConfig parallel_from(Reader& reader) {
   if (reader.raw("split_parts") != nullptr) {
     config.split_parts = static_cast<int>(bounded(reader, "split_parts", kMostWorkers, 1));
   }
-  config.blend_lambda = reader.number("blend_lambda", config.blend_lambda);
-  if (!(config.blend_lambda >= 0)) {
-    throw reader.error("blend_lambda",
-                       fmt::format("expected 0 or more, up to inf, found {}", config.blend_lambda));
-  }
+  config.policy_options = policy_options_from(reader);
   config.timeout_s = reader.number("timeout_s", config.timeout_s);
   if (config.timeout_s <= 0) {
     throw reader.error("timeout_s",
                        fmt::format("expected more than 0 seconds, found {}", config.timeout_s));
   }
   config.replan = internal::choice(reader, "replan", {"never", "once", "online"}, config.replan);
-  if (config.replan != "never" && config.plan_is_file()) {
-    throw reader.error("replan",
-                       fmt::format("{} says which layers go where, and no planner that could be "
-                                   "asked again; name a planner in plan, or set replan = \"never\"",
-                                   config.plan));
-  }
-  if (config.replan != "never" && (config.deal == "on-demand" || config.shard != Shard::kNothing)) {
-    throw reader.error(
-        "replan",
-        "a plan is judged by steps that all replicas made, and taken over by "
-        "processes that hold all state for a while; leave out deal = \"on-demand\" and "
-        "shard, or set replan = \"never\"");
-  }
   config.link_delay_s = reader.quantity("link_delay_s", config.link_delay_s);
-  if (config.link_delay_s > 0 && config.collective == "native") {
-    throw reader.error("link_delay_s",
-                       "the engine's own reduction would not be delayed; choose another collective "
-                       "than \"native\", or a delay of 0");
-  }
-  if (config.planner_chooses_run()) {
+  const PlannerTraits planner = planner_traits(config.plan);
+  if (planner.chooses_run) {
     for (const char* key : {"schedule", "rule", "microbatches", "recompute"}) {
       if (reader.raw(key) == nullptr) {
         config.free.emplace_back(key);
       }
     }
   }
-  const bool chooses_split = config.plan == "flexflow" || config.plan == "flexflow-free";
-  if (chooses_split && reader.raw("split") == nullptr) {
+  if (planner.chooses_split && reader.raw("split") == nullptr) {
     config.free.emplace_back("split");
   }
   reader.finish();
@@ -273,23 +278,7 @@ void settle_batch(RunConfig& config, Reader& reader, bool microbatches_given) {
 
 }  // namespace
 
-bool ParallelConfig::plan_is_file() const {
-  const auto ends_with = [this](std::string_view tail) {
-    return plan.size() > tail.size() &&
-           plan.compare(plan.size() - tail.size(), tail.size(), tail) == 0;
-  };
-  return ends_with(".json") || ends_with(".toml") || plan.find('/') != std::string::npos;
-}
-
-bool ParallelConfig::leaves(const std::string& key) const {
-  return std::find(free.begin(), free.end(), key) != free.end();
-}
-
-bool ParallelConfig::planner_chooses_run() const {
-  return plan == "auto" || plan == "pipedream-2bw";
-}
-
-RunConfig run_config_from(const Document& document) {
+RunConfig run_config_from(const Document& document, WorkloadSource source) {
   Reader reader(document);
   RunConfig config;
   config.name = run_name(reader, document.file);
@@ -311,16 +300,18 @@ RunConfig run_config_from(const Document& document) {
   if (reader.raw("rule") != nullptr) {
     config.rule_options = internal::options_from(reader, "rule");
   }
-  if (!config.emulates_model()) {
-    config.model = named_from<ModelConfig>(reader, "model");
-  } else if (reader.raw("model") != nullptr) {
-    throw reader.error("model", fmt::format("[emulate] makes the model from the profile {}; leave "
-                                            "out one of the two",
+  const bool required = source == WorkloadSource::kConfig && !config.emulates_model();
+  if (config.emulates_model() && reader.raw("model") != nullptr) {
+    throw reader.error("model", fmt::format("[emulate] builds the model from the profile {}; remove "
+                                            "[model] or emulate.profile",
                                             in_quotes(config.emulate->profile)));
   }
-  if (!config.emulates_model() || reader.raw("data") != nullptr) {
+  if (required || reader.raw("model") != nullptr) {
+    config.model = named_from<ModelConfig>(reader, "model");
+  }
+  if (required || reader.raw("data") != nullptr) {
     config.data = named_from<DataConfig>(reader, "data");
-  } else {
+  } else if (config.emulates_model()) {
     config.data = emulated_data(config.train.batch);
   }
   reader.finish();
@@ -338,10 +329,12 @@ Value to_value(const RunConfig& config) {
       value.set(key, option);
     }
   };
-  if (!config.emulates_model()) {
+  if (!config.emulates_model() && !config.model.name.empty()) {
     add_named("model", config.model.name, config.model.options);
   }
-  add_named("data", config.data.name, config.data.options);
+  if (!config.data.name.empty()) {
+    add_named("data", config.data.name, config.data.options);
+  }
 
   const ParallelConfig& parallel = config.parallel;
   Value& p = root.set("parallel", Value::map());
@@ -369,11 +362,8 @@ Value to_value(const RunConfig& config) {
   set_unless_free("rule", Value::of(parallel.rule));
   p.set("collective", Value::of(parallel.collective));
   p.set("codec", Value::of(parallel.codec));
-  if (parallel.codec_exponent_bits) {
-    p.set("codec_exponent_bits", Value::of(*parallel.codec_exponent_bits));
-  }
-  if (parallel.codec_mantissa_bits) {
-    p.set("codec_mantissa_bits", Value::of(*parallel.codec_mantissa_bits));
+  for (const auto& [key, value] : parallel.codec_options) {
+    p.set(key, Value::of(static_cast<int64_t>(value)));
   }
   p.set("deal", Value::of(parallel.deal));
   set_unless_free("microbatches", Value::of(parallel.microbatches));
@@ -390,7 +380,9 @@ Value to_value(const RunConfig& config) {
   if (parallel.split_parts) {
     p.set("split_parts", Value::of(*parallel.split_parts));
   }
-  p.set("blend_lambda", Value::of(parallel.blend_lambda));
+  for (const auto& [key, value] : parallel.policy_options) {
+    p.set(key, Value::of(value));
+  }
   p.set("timeout_s", Value::of(parallel.timeout_s));
   p.set("replan", Value::of(parallel.replan));
   p.set("link_delay_s", Value::of(parallel.link_delay_s));

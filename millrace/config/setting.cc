@@ -8,7 +8,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/core/run_config.h"
+#include "millrace/config/parse.h"
 
 namespace millrace {
 namespace {

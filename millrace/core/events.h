@@ -1,10 +1,13 @@
-// EventSink: what a run tells its listeners. `train` calls it from one thread at a time; `cli`
-// connects the terminal, the JSON lines, metrics.jsonl and the report's data to it.
+// The events of a run, and Callback, which receives them.
 #pragma once
 
 #include <cstdint>
 #include <optional>
 #include <string>
+#include <functional>
+#include <type_traits>
+#include <utility>
+#include <vector>
 
 namespace millrace {
 
@@ -15,6 +18,7 @@ struct StepEvent {
   int64_t step_in_epoch = 0;
   int64_t total_steps = 0;
   double loss = 0;  // mean over the step's samples
+  double loss_sum = 0;
   int64_t samples = 0;
   double samples_per_s = 0;  // over the last stretch
   double time_left_s = 0;
@@ -47,17 +51,57 @@ struct DoneEvent {
   bool interrupted = false;
 };
 
-// Functions that do nothing by default: a listener overrides what it cares for.
-class EventSink {
+struct StartEvent {
+  std::string run_dir;
+  std::vector<std::string> notes;  // the planner's remarks on this run
+};
+
+enum class RunPhase { kTraining, kEvaluating, kSaving };
+
+// The functions to call for one kind of event, in order. It may hold none.
+template <typename... Args>
+class Handlers {
  public:
-  virtual ~EventSink() = default;
-  virtual void on_note(const std::string& /*text*/) {}  // a line for a person
-  virtual void on_progress(const std::string& /*what*/, double /*fraction*/) {
-  }  // a long preparation
-  virtual void on_step(const StepEvent& /*event*/) {}
-  virtual void on_eval(const EvalEvent& /*event*/) {}
-  virtual void on_checkpoint(const CheckpointEvent& /*event*/) {}
-  virtual void on_done(const DoneEvent& /*event*/) {}
+  Handlers() = default;
+  template <typename Function>
+    requires(!std::is_same_v<Function, Handlers> && std::is_invocable_v<Function&, Args...>)
+  Handlers(Function function) : functions_{std::move(function)} {}
+
+  void operator()(Args... args) const {
+    for (const auto& function : functions_) {
+      function(args...);
+    }
+  }
+  void append(const Handlers& other) {
+    functions_.insert(functions_.end(), other.functions_.begin(), other.functions_.end());
+  }
+
+ private:
+  std::vector<std::function<void(Args...)>> functions_;
+};
+
+// Set the fields that you need: Callback{.on_step = [](const StepEvent& event) { ... }}.
+// All are called on the thread that called the trainer. An exception from one stops the run and is
+// rethrown there. With several processes only the last three are called outside process 0.
+struct Callback {
+  Handlers<const std::string&> on_note{};     // one line for the user
+  Handlers<const std::string&> on_summary{};  // a table: the plan, or measured and predicted times
+  Handlers<const std::string&, double> on_progress{};  // a profiling task and its completed fraction
+  Handlers<const StartEvent&> on_start{};
+  Handlers<const StepEvent&> on_step{};
+  Handlers<const EvalEvent&> on_eval{};
+  Handlers<const CheckpointEvent&> on_checkpoint{};
+  Handlers<const DoneEvent&> on_done{};
+
+  Handlers<const std::string&> on_stall{};     // a rank of this process has long been waiting
+  Handlers<RunPhase, int64_t> on_heartbeat{};  // several times per second, with the current step
+  // Polled several times per second. If it returns true in any process, the pipeline drains and
+  // fit() saves a checkpoint and returns.
+  std::function<bool()> stop_requested{};
+
+  bool should_stop() const { return stop_requested && stop_requested(); }
+  // Adds the handlers of `other` after these.
+  void append(const Callback& other);
 };
 
 }  // namespace millrace

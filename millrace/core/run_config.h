@@ -10,6 +10,8 @@
 #include "millrace/base/document.h"
 #include "millrace/core/emulate_config.h"
 #include "millrace/core/plan.h"
+#include "millrace/core/method_options.h"
+#include <algorithm>
 
 namespace millrace {
 
@@ -34,6 +36,7 @@ struct ParallelConfig {
   std::string cluster = "auto";
   std::string schedule = "1f1b";
   std::string policy;  // empty: the schedule's own
+  MethodOptions policy_options;
   std::string rule = "bsp";
   // What sums gradients between processes: a name of `millrace list collectives`, or "auto", the
   // one that is fastest on the cluster for each size.
@@ -42,9 +45,7 @@ struct ParallelConfig {
   // lets replicas run at paces of their own, the next part whoever asks first.
   std::string deal = "fixed";  // or "on-demand"
   std::string codec = "none";  // of gradients between processes: `millrace list codecs`
-  // Keys of codec accept; unset: its own (millrace/collective/codec.h).
-  std::optional<int> codec_exponent_bits;
-  std::optional<int> codec_mantissa_bits;
+  MethodOptions codec_options;
   int microbatches = 1;
   UpdateRule update = UpdateRule::kRound;  // of replicated stages without a flush
   std::optional<int> chunks;  // stages a rank (of each direction); unset: the schedule's own
@@ -52,7 +53,6 @@ struct ParallelConfig {
   Shard shard = Shard::kNothing;
   std::string split = "none";      // or "tensor": layers are split over ranks
   std::optional<int> split_parts;  // so many ranks a replica; unset: all workers of a stage
-  double blend_lambda = 1;         // of policy blend; may be infinite
   std::optional<int>
       microbatch_size;    // when set: batch = microbatch_size x microbatches x replicas
   double timeout_s = 60;  // deadline of every wait on another rank
@@ -64,10 +64,10 @@ struct ParallelConfig {
   // Which of schedule, rule, microbatches, recompute and split the file does not name and so leaves
   // to a planner that chooses them; empty where the planner does not, and once it has chosen.
   std::vector<std::string> free;
-  bool leaves(const std::string& key) const;  // whether `free` has it
-  bool plan_is_file() const;
-  // Whether `plan` names a planner that also chooses the first four of these.
-  bool planner_chooses_run() const;
+  bool leaves(const std::string& key) const { return std::ranges::count(free, key) > 0; }
+  bool plan_is_file() const {
+    return plan.ends_with(".json") || plan.ends_with(".toml") || plan.find('/') != std::string::npos;
+  }
   bool operator==(const ParallelConfig&) const = default;
 };
 
@@ -127,16 +127,7 @@ struct RunConfig {
   bool operator==(const RunConfig&) const = default;
 };
 
-// Reads and checks everything that needs no registry: keys, types, ranges, and the batch
-// arithmetic. The document's file name gives errors their place.
-RunConfig run_config_from(const Document& document);
-Value to_value(const RunConfig& config);  // every key, defaults included
-
-// Applies "a.b=c" settings (TOML value syntax; a bare word is a string) over a parsed document.
-// A setting's errors name it as file "--set a.b=c".
-void apply_setting(Document& document, const std::string& setting);
-
-// batch = microbatch_size x microbatches x replicas, as text and as a check (case C44): refuses
+// batch = microbatch_size x microbatches x replicas, as text and as a check: refuses
 // zero or negative numbers, more microbatch parts than samples, a set microbatch_size that does not
 // divide; shows the equation and the nearest values that hold. `replicas` is the number of replicas
 // of a stage.

@@ -66,7 +66,6 @@ struct LoweredSchedule {
   // A run may stop early only after a multiple of so many steps, where all rounds of all stages
   // end: 1 with a flush, else the least common multiple of the stages' replicas.
   int64_t round_steps = 1;
-  double blend_lambda = 1;  // of policy blend: see millrace/schedule/policy.h
   Shard shard = Shard::kNothing;
   int split_parts = 1;  // as the plan's
 

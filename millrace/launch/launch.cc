@@ -27,6 +27,7 @@
 #include "millrace/launch/first_cause.h"
 #include "millrace/launch/mpirun.h"
 #include "millrace/launch/signals.h"
+#include "millrace/launch/threads.h"
 
 namespace millrace {
 namespace {
@@ -527,5 +528,12 @@ class Launcher {
 }  // namespace
 
 int launch(const LaunchPlan& plan) { return Launcher(plan).run(); }
+
+int launch_command_line(LaunchPlan plan, const std::string& program, int argc, char** argv) {
+  plan.program = fs::canonical(program).string();
+  plan.argv.assign(argv, argv + argc);
+  set_thread_variables();
+  return launch(plan);
+}
 
 }  // namespace millrace

@@ -38,4 +38,10 @@ struct LaunchPlan {
 // started; none is running then.
 int launch(const LaunchPlan& plan);
 
+// launch() of `program` with this process's command line, and one thread per BLAS call.
+int launch_command_line(LaunchPlan plan, const std::string& program, int argc, char** argv);
+
+// The `program` that starts this program again.
+inline constexpr const char* kThisProgram = "/proc/self/exe";
+
 }  // namespace millrace

@@ -65,9 +65,9 @@ void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& fi
 
 }  // namespace
 
-std::optional<LaunchPlan> plan_launch(const TrainArgs& args, int num_workers,
+std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers,
                                       const GetVariable& get) {
-  const WorldPlace place = find_world({args.engine, args.processes.value_or(0)}, get);
+  const WorldPlace place = find_world({args.backend, args.processes.value_or(0)}, get);
   if (place.num_processes > 1) {
     if (!args.hosts.empty() && place.started_by != "millrace") {
       throw wrong(fmt::format(
@@ -85,7 +85,7 @@ std::optional<LaunchPlan> plan_launch(const TrainArgs& args, int num_workers,
     place_on_hosts(plan.hosts, plan.num_processes);  // refuses what does not fit
     const char* port = get("MASTER_PORT");
     plan.store_port = remote_port(port == nullptr ? "" : port);
-    if (args.engine == "mpi") {
+    if (args.backend == "mpi") {
       check_hosts_of_mpirun(plan.hosts, args.hosts);
     }
     if (const char* shell = get("MILLRACE_SSH"); shell != nullptr && *shell != '\0') {
@@ -94,15 +94,15 @@ std::optional<LaunchPlan> plan_launch(const TrainArgs& args, int num_workers,
   } else {
     plan.num_processes = args.processes.value_or(1);
     if (plan.num_processes == 1) {
-      if (!args.engine.empty() && !args.processes) {
+      if (!args.backend.empty() && !args.processes) {
         throw wrong("--backend needs more than one process; add --processes N");
       }
       return std::nullopt;
     }
   }
   check_workers(num_workers, plan.num_processes);
-  if (!args.engine.empty()) {
-    plan.engine = args.engine;
+  if (!args.backend.empty()) {
+    plan.engine = args.backend;
   }
   return plan;
 }

@@ -1,12 +1,11 @@
-// Whether a `train` starts processes of its own, and which. Used by the light program, before it
-// starts or becomes the one with libtorch.
+// Decides whether a run starts processes of its own, and which.
 #pragma once
 
 #include <optional>
 
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/launch.h"
-#include "millrace/cli/common/options.h"
+#include "millrace/launch/launch_options.h"
 
 namespace millrace {
 
@@ -14,7 +13,7 @@ namespace millrace {
 // the plan, but for the program and its arguments. Reads the file of hosts; throws what find_world
 // and parse_hosts do, and Error(kInvalidArgument) for fewer workers than processes, an engine
 // without processes, hosts within a world, and mpi without mpirun.
-std::optional<LaunchPlan> plan_launch(const TrainArgs& args, int num_workers,
+std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers,
                                       const GetVariable& get);
 
 }  // namespace millrace

@@ -3,8 +3,8 @@
 
 namespace millrace {
 
-// Sets those that are not set; what the user set stays. Whether one was missing: libraries read
-// them when they are loaded, so a program that has loaded them already must start itself again.
-bool set_thread_variables();
+// Sets those that the user has not set. Libraries read them when they are loaded, so this affects the
+// processes started afterwards.
+void set_thread_variables();
 
 }  // namespace millrace

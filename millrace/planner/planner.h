@@ -29,7 +29,7 @@ struct PlanRequest {
   std::vector<int> replicas;  // one number for all stages, or one a stage
   bool straight = false;      // at most one worker a stage
   // What the plan will run under. Left empty, it is the planner's to choose where it chooses such
-  // things (PlannerEntry::chooses_run), and else unknown to it.
+  // things (PlannerTraits::chooses_run), and else unknown to it.
   std::optional<std::string> schedule{};
   std::optional<std::string> rule{};
   std::optional<int> microbatches{};  // as Plan's
@@ -44,20 +44,27 @@ struct PlanRequest {
   std::function<void(const RankedPlan&)> ranked{};
 };
 
+struct PlannerTraits {
+  // Sets the plan's schedule, microbatches, recompute and rule where the request leaves them free.
+  bool chooses_run = false;
+  bool chooses_split = false;    // may choose tensor parallelism
+  bool unequal_devices = false;  // uses each device's own speed instead of the slowest one's
+  bool single_stage = false;     // never builds a pipeline
+};
+
 struct PlannerEntry {
   std::string name;
   std::string text;
   std::string source;  // the paper
   Plan (*make)(const PlanRequest&);
-  // Sets the plan's schedule, microbatches, recompute and rule where the request leaves them free.
-  bool chooses_run = false;
-  // Weighs each device by its own speed, not all by the slowest.
-  bool unequal_devices = false;
+  PlannerTraits traits;
 };
 
 const std::vector<PlannerEntry>& planners();
 // Throws Error(kInvalidArgument) with the nearest known name.
 const PlannerEntry& find_planner(const std::string& name);
+// The traits of [parallel] plan; all false if it names no planner, as a plan file does not.
+PlannerTraits planner_traits(const std::string& plan);
 
 // Checks the request (workers >= 1 and at most the cluster's devices, stages at most layers and
 // workers, replicas fit; else kInvalidArgument with both numbers), calls the planner, fills

@@ -102,11 +102,16 @@ void check_replicas(const PlanRequest& request) {
 const std::vector<PlannerEntry>& planners() {
   static const std::vector<PlannerEntry> entries = {
 #define PLANNER(name, symbol, text, source, ...) \
-  {name, text, source, &builtin_planners::symbol, __VA_ARGS__},
+  {name, text, source, &builtin_planners::symbol, {__VA_ARGS__}},
 #include "millrace/planner/builtin.def"
 #undef PLANNER
   };
   return entries;
+}
+
+PlannerTraits planner_traits(const std::string& plan) {
+  const auto found = std::ranges::find(planners(), plan, &PlannerEntry::name);
+  return found == planners().end() ? PlannerTraits() : found->traits;
 }
 
 const PlannerEntry& find_planner(const std::string& name) {

@@ -8,6 +8,8 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
+#include <fstream>
+#include <memory>
 
 namespace millrace {
 
@@ -96,34 +98,42 @@ void rewind_metrics(const std::string& path, int64_t step) {
   }
 }
 
-RunMetrics::RunMetrics(std::string path) : path_(std::move(path)), file_(path_, std::ios::app) {
-  if (!file_) {
-    throw_write_error(path_, errno);
-  }
-}
-
-void RunMetrics::write(const Value& line, bool flush) {
-  file_ << to_json(line, -1) << '\n';
-  const double now = monotonic_s();
-  if (flush || now - last_flush_s_ > 1.0) {
-    file_.flush();
-    last_flush_s_ = now;
-  }
-  if (!file_) {
-    throw_write_error(path_, errno);
-  }
-}
-
-void RunMetrics::on_step(const StepEvent& event) { write(to_value(event), false); }
-void RunMetrics::on_eval(const EvalEvent& event) { write(to_value(event), true); }
-void RunMetrics::on_checkpoint(const CheckpointEvent& event) { write(to_value(event), true); }
-void RunMetrics::on_done(const DoneEvent& event) { write(to_value(event), true); }
-
-void RunMetrics::on_note(const std::string& text) {
+Value note_value(const std::string& text) {
   Value line = Value::map();
   line.set("event", Value::of("note"));
   line.set("text", Value::of(text));
-  write(line, true);
+  return line;
+}
+
+Callback write_metrics(const std::string& path) {
+  struct Log {
+    std::ofstream file;
+    double last_flush_s = 0;
+  };
+  const auto log = std::make_shared<Log>();
+  log->file.open(path, std::ios::app);
+  if (!log->file) {
+    throw_write_error(path, errno);
+  }
+  const auto write = [log, path](const Value& line, bool flush) {
+    log->file << to_json(line, -1) << '\n';
+    const double now = monotonic_s();
+    if (flush || now - log->last_flush_s > 1.0) {
+      log->file.flush();
+      log->last_flush_s = now;
+    }
+    if (!log->file) {
+      throw_write_error(path, errno);
+    }
+  };
+  const auto write_note = [write](const std::string& text) { write(note_value(text), true); };
+  const auto write_event = [write](const auto& event) { write(to_value(event), true); };
+  return {.on_note = write_note,
+          .on_step = [write](const StepEvent& event) { write(to_value(event), false); },
+          .on_eval = write_event,
+          .on_checkpoint = write_event,
+          .on_done = write_event,
+          .on_stall = write_note};
 }
 
 }  // namespace millrace

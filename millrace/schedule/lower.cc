@@ -10,6 +10,7 @@
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/shard.h"
 #include "millrace/schedule/split.h"
+#include "millrace/core/constraints.h"
 
 namespace millrace {
 namespace {
@@ -114,18 +115,25 @@ std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
   return rank_of;
 }
 
-// Stages without a flush update one after another, each while others still compute with older
-// weights: at no moment is there one gradient of the whole model whose norm could be taken.
-void check_clipping(const Schedule& schedule) {
-  if (!schedule.flush && schedule.num_stages > 1) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("schedule {} has no flush, so its {} stages update at different times "
-                            "and the gradient of the whole model, whose norm clip_norm limits, is "
-                            "never there at once; use a schedule with a flush such as 1f1b, one "
-                            "stage, or no clip_norm",
-                            schedule.name, schedule.num_stages))
-        .at_key("train.clip_norm");
+// The features that lowering depends on.
+Features lowering_features(const Schedule& schedule, const Plan& plan, bool clips) {
+  Features features;
+  if (clips) {
+    features[Feature::kClipping] = "clip_norm";
   }
+  if (plan.shard != Shard::kNothing) {
+    features[Feature::kSharding] = setting_text("shard", to_string(plan.shard));
+  }
+  if (plan.rule != "bsp") {
+    features[Feature::kRuleOtherThanBsp] = setting_text("rule", plan.rule);
+  }
+  if (!schedule.flush) {
+    features[Feature::kNoFlush] = setting_text("schedule", schedule.name);
+    if (schedule.num_stages > 1) {
+      features[Feature::kPipelineWithoutFlush] = features[Feature::kNoFlush];
+    }
+  }
+  return features;
 }
 
 // Which position runs what: runner[stage][microbatch], read off the lists.
@@ -361,10 +369,7 @@ LoweredSchedule lower(const Schedule& schedule, const Plan& plan, int64_t num_st
     return split_lists(lower(schedule, plan_of_part(plan, 0), num_steps, links, clips), plan);
   }
   check_stages(plan);
-  check_shard(plan, schedule);
-  if (clips) {
-    check_clipping(schedule);
-  }
+  check_constraints(lowering_features(schedule, plan, clips));
   const std::vector<int> rank_of = place_positions(schedule, plan);
   if (num_steps < 1) {
     throw Error(ErrorCode::kInvalidArgument,

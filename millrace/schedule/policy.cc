@@ -10,6 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include <cmath>
 
 namespace millrace {
 namespace {
@@ -197,6 +198,10 @@ void annotate_vertical_newest(ActionLists& lists) {
   }
 }
 
+double decaying_share(const MethodOptions& options, int64_t staleness) {
+  return std::exp(-options.at("blend_lambda") * static_cast<double>(staleness));
+}
+
 }  // namespace
 
 const std::vector<PolicyEntry>& policies() {
@@ -215,7 +220,7 @@ const std::vector<PolicyEntry>& policies() {
       {"latest", "forward and backward each read the newest version, whatever the other read",
        false, false, false, annotate_newest},
       {"blend", "a backward reads a mix of the version its forward read and the newest", false,
-       false, false, annotate_stash},
+       false, false, annotate_stash, {{"blend_lambda", 1}}, decaying_share},
   };
   return entries;
 }
@@ -229,7 +234,7 @@ const PolicyEntry& find_policy(const std::string& name) {
     names.push_back(entry.name);
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("unknown weight policy `{}`{}; there are {}", name,
+              fmt::format("unknown weight policy `{}`{}; available: {}", name,
                           did_you_mean(name, names), join(names, ", ")));
 }
 

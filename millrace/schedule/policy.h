@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/core/action.h"
+#include "millrace/core/method_options.h"
 
 namespace millrace {
 
@@ -25,8 +26,8 @@ namespace millrace {
 //         exists to avoid (`verify --break stash`).
 // blend:  F reads the newest; B a mix of the version its forward read and the newest:
 //         S x stale + (1 - S) x newest, S = exp(-lambda x (newest - stale)). The annotation names
-//         the stale version, for which a B is cut as under stash; LoweredSchedule::blend_lambda is
-//         lambda. Source: I-TiMePReSt, same paper; the exponential is our reconstruction.
+//         the stale version, for which a B is cut as under stash; lambda is the option
+//         blend_lambda. Source: I-TiMePReSt, same paper; the exponential is our reconstruction.
 struct PolicyEntry {
   std::string name;
   std::string text;
@@ -36,6 +37,10 @@ struct PolicyEntry {
   // Annotates the lists of all ranks, which already hold their STEPs, in place, and cuts a B that
   // would read two versions.
   void (*annotate)(ActionLists&);
+  MethodOptions options{};  // its keys of [parallel], with their defaults
+  // Set if a backward reads a mix of two versions: the share of the forward's version when that is
+  // `staleness` updates old.
+  double (*stale_share)(const MethodOptions& options, int64_t staleness) = nullptr;
 };
 
 const std::vector<PolicyEntry>& policies();

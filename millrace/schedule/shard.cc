@@ -131,28 +131,6 @@ bool is_sharded(const LoweredSchedule& lowered, int stage) {
          lowered.stage_ranks.at(static_cast<std::size_t>(stage)).size() > 1;
 }
 
-void check_shard(const Plan& plan, const Schedule& schedule) {
-  if (plan.shard == Shard::kNothing) {
-    return;
-  }
-  if (!schedule.flush) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("shard = \"{}\" divides the one state that a stage's replicas agree on "
-                            "at a flush, and schedule {} has none and keeps older weights; choose "
-                            "1f1b, gpipe or breadth-first, or set shard = \"none\"",
-                            to_string(plan.shard), schedule.name))
-        .at_key("parallel.shard");
-  }
-  if (plan.rule != "bsp") {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("shard = \"{}\" leaves a stage's replicas one copy of its state "
-                            "between them, and rule {} is about the copy of each; set rule = "
-                            "\"bsp\", or shard = \"none\"",
-                            to_string(plan.shard), plan.rule))
-        .at_key("parallel.shard");
-  }
-}
-
 void shard_lists(LoweredSchedule& lowered, Shard shard) {
   lowered.shard = shard;
   const ListSharding sharding(lowered, shard);

@@ -15,11 +15,6 @@ namespace millrace {
 // Whether the lowered schedule shards a stage: asked for, and the stage has several replicas.
 bool is_sharded(const LoweredSchedule& lowered, int stage);
 
-// Throws Error(kUnsupported) at key "parallel.shard" when the plan shards and the schedule has no
-// flush, or the plan's rule is not bsp: replicas of a sharded stage hold one copy of its state
-// between them, and a rule is about the copies of each.
-void check_shard(const Plan& plan, const Schedule& schedule);
-
 // Rewrites the lists of a schedule with a flush, which end with REDUCEs, a NORM if any, and STEPs,
 // as `shard` says. A *run* is a longest row of compute actions of one stage on a rank's list,
 // whatever messages stand between them.

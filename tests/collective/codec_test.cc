@@ -265,11 +265,11 @@ TEST(Codecs, AcceptsWidthsAreKeysOfTheRun) {
   ParallelConfig config;
   config.codec = "accept";
   EXPECT_EQ(make_codec(config)->wire_bytes(800), 1 + 800);  // 1 + 5 + 2 bits each
-  config.codec_exponent_bits = 4;
-  config.codec_mantissa_bits = 7;
+  config.codec_options["codec_exponent_bits"] = 4;
+  config.codec_options["codec_mantissa_bits"] = 7;
   EXPECT_EQ(make_codec(config)->wire_bytes(800), 1 + 1200);
   EXPECT_EQ(make_codec(config)->bound().relative, 0x1p-7);
-  config.codec_mantissa_bits = 13;
+  config.codec_options["codec_mantissa_bits"] = 13;
   EXPECT_THAT(caught([&] { make_codec(config); }).message(), HasSubstr("at most 16 bits"));
 }
 

@@ -29,10 +29,10 @@ void for_all_codecs(const Use& use) {
     use(entry.name, *entry.make({}));
   }
   const CodecEntry& accept = find_codec("accept");
-  for (const CodecOptions& widths :
-       {CodecOptions{8, 7}, {6, 5}, {3, 2}, {5, 10}, {2, 13}, {4, 3}, {7, 2}, {8, 1}}) {
-    use(fmt::format("accept:{},{}", widths.exponent_bits, widths.mantissa_bits),
-        *accept.make(widths));
+  for (const auto& [exponent, mantissa] :
+       {std::pair{8, 7}, {6, 5}, {3, 2}, {5, 10}, {2, 13}, {4, 3}, {7, 2}, {8, 1}}) {
+    use(fmt::format("accept:{},{}", exponent, mantissa),
+        *accept.make({{"codec_exponent_bits", exponent}, {"codec_mantissa_bits", mantissa}}));
   }
 }
 

@@ -3,7 +3,7 @@
 
 #include <gmock/gmock.h>
 
-#include "millrace/core/run_config.h"
+#include "millrace/config/parse.h"
 #include "tests/base/caught.h"
 
 namespace millrace {

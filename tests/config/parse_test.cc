@@ -1,4 +1,4 @@
-#include "millrace/core/run_config.h"
+#include "millrace/config/parse.h"
 #include <gmock/gmock.h>
 
 #include <gtest/gtest.h>
@@ -93,7 +93,7 @@ TEST(RunConfigTest, EffectiveConfigsReadBackTheSame) {
     parallel.link_delay_s = draws.positive();
     if (draws.coin()) {
       parallel.codec = "accept";
-      parallel.codec_exponent_bits = draws.between(2, 8);
+      parallel.codec_options["codec_exponent_bits"] = draws.between(2, 8);
     }
     TrainConfig& train = config.train;
     if (draws.coin()) {
@@ -186,7 +186,7 @@ TEST(RunConfigTest, RefusesValuesOutOfRange) {
   expect_refused("link_delay_s = 0.001\ncollective = \"native\"", "", "parallel.link_delay_s",
                  "would not be delayed");
   expect_refused("timeout_s = inf", "", "parallel.timeout_s", "finite");
-  expect_refused("codec_mantissa_bits = 2", "", "parallel.codec_mantissa_bits", "codec accept has");
+  expect_refused("codec_mantissa_bits = 2", "", "parallel.codec_mantissa_bits", "an option of codec accept");
   expect_refused("slices = 1", "", "parallel.slices", "unknown key");
   expect_refused("", "epochs = 0", "train.epochs", "1 or more");
   expect_refused("", "batch = 1.5", "train.batch", "whole number, found 1.5");

@@ -4,7 +4,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/core/run_config.h"
+#include "millrace/config/parse.h"
 #include "tests/base/caught.h"
 
 namespace millrace {

@@ -14,7 +14,7 @@ namespace {
 using ::testing::HasSubstr;
 using Variables = std::map<std::string, std::string>;
 
-std::optional<LaunchPlan> planned(const TrainArgs& args, int num_workers,
+std::optional<LaunchPlan> planned(const LaunchOptions& args, int num_workers,
                                   const Variables& variables = {}) {
   return plan_launch(args, num_workers, [&](const char* name) -> const char* {
     const auto found = variables.find(name);
@@ -22,7 +22,7 @@ std::optional<LaunchPlan> planned(const TrainArgs& args, int num_workers,
   });
 }
 
-std::string refusal(const TrainArgs& args, int num_workers, const Variables& variables = {}) {
+std::string refusal(const LaunchOptions& args, int num_workers, const Variables& variables = {}) {
   try {
     planned(args, num_workers, variables);
   } catch (const Error& error) {
@@ -37,25 +37,25 @@ const Variables kTorchrun = {
 
 TEST(PlanLaunchTest, OneProcessTrainsItself) {
   EXPECT_FALSE(planned({}, 4).has_value());
-  TrainArgs args;
+  LaunchOptions args;
   args.processes = 1;
-  args.engine = "gloo";
+  args.backend = "gloo";
   EXPECT_FALSE(planned(args, 4).has_value());
 }
 
 TEST(PlanLaunchTest, SeveralProcessesAreStartedWithTheStandardEngine) {
-  TrainArgs args;
+  LaunchOptions args;
   args.processes = 3;
   const LaunchPlan plan = planned(args, 4).value();
   EXPECT_EQ(plan.num_processes, 3);
   EXPECT_EQ(plan.engine, "gloo");
   EXPECT_TRUE(plan.hosts.empty());
-  args.engine = "nccl";
+  args.backend = "nccl";
   EXPECT_EQ(planned(args, 4)->engine, "nccl");
 }
 
 TEST(PlanLaunchTest, WithinAWorldNothingIsStarted) {
-  TrainArgs args;
+  LaunchOptions args;
   args.processes = 2;
   EXPECT_FALSE(planned(args, 2, kTorchrun).has_value());
   args.processes.reset();
@@ -71,7 +71,7 @@ TEST(PlanLaunchTest, WithinAWorldNothingIsStarted) {
 
 TEST(PlanLaunchTest, HostsGiveTheNumberOfProcessesAndThePort) {
   const TemporaryFolder folder;
-  TrainArgs args;
+  LaunchOptions args;
   args.hosts = folder.write("hosts", "a slots=2\nb\n");
   const LaunchPlan plan = planned(args, 3).value();
   EXPECT_EQ(plan.num_processes, 3);
@@ -94,22 +94,22 @@ TEST(PlanLaunchTest, HostsGiveTheNumberOfProcessesAndThePort) {
   EXPECT_THAT(refusal(args, 3), HasSubstr("missing"));
   args.hosts = folder.write("users", "a slots=2\nme@b\n");
   EXPECT_EQ(planned(args, 3)->num_processes, 3);
-  args.engine = "mpi";
+  args.backend = "mpi";
   EXPECT_THAT(refusal(args, 3), testing::AllOf(HasSubstr("users"), HasSubstr("`me@b`"),
                                                HasSubstr("Host b, User me")));
-  args.engine.clear();
+  args.backend.clear();
   args.hosts = folder.write("one", "localhost");  // one process, but there
   EXPECT_EQ(planned(args, 1)->num_processes, 1);
 }
 
 TEST(PlanLaunchTest, WhatCannotBeIsRefusedWithWhatToDo) {
-  TrainArgs args;
-  args.engine = "gloo";
+  LaunchOptions args;
+  args.backend = "gloo";
   EXPECT_THAT(refusal(args, 2), HasSubstr("add --processes N"));
   args.processes = 4;
   EXPECT_THAT(refusal(args, 1), HasSubstr("found 1 worker and 4 processes; add -n 4"));
   EXPECT_THAT(refusal(args, 3), HasSubstr("found 3 workers and 4 processes"));
-  args.engine = "mpi";
+  args.backend = "mpi";
   EXPECT_EQ(planned(args, 4)->engine, "mpi");
 }
 

@@ -10,6 +10,7 @@
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "tests/schedule/schedule_testing.h"
+#include <cmath>
 
 namespace millrace {
 namespace {
@@ -91,7 +92,8 @@ TEST(Policy, VerticalNewestOfOneMicrobatch) {
 TEST(Policy, BlendNamesTheStaleVersionAsStashDoes) {
   const std::string text = "0F0 0F1 0B0 0STEP0 0F2 0I1 0W1 0STEP1 0B2 0STEP2";
   EXPECT_EQ(annotated("blend", text), annotated("stash", text));
-  EXPECT_EQ(lower(testing::two_stage_schedule("blend"), 1).blend_lambda, 1);
+  const PolicyEntry& blend = find_policy("blend");
+  EXPECT_DOUBLE_EQ(blend.stale_share(blend.options, 2), std::exp(-2.0));
 }
 
 // Minibatches of three microbatches whose backward is one action: it is cut where an update came

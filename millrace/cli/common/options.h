@@ -7,6 +7,8 @@
 #include <optional>
 #include <string>
 #include <vector>
+#include "millrace/config/command_args.h"
+#include "millrace/launch/launch_options.h"
 
 namespace millrace::cli {
 
@@ -76,21 +78,10 @@ struct ReplayArgs {
   std::string trace;             // --trace out.json: of the replay, with what was set
 };
 
-// Torch side.
-struct RunArgs {                 // shared by train, verify, profile
-  std::string config;            // run.toml
-  std::vector<std::string> set;  // --set a.b=c
-  bool fresh = false;            // measure again even when cached
-};
-
 struct TrainArgs {
   RunArgs run;
   std::optional<int> workers;  // -n
-  // --processes: over which the ranks are spread; default: the world that is found (find_world.h),
-  // or with --hosts one a slot, or one.
-  std::optional<int> processes;
-  std::string engine;  // --engine: what joins the processes; empty: as find_world.h chooses
-  std::string hosts;   // --hosts: a file, see hosts.h
+  LaunchOptions launch;
   std::string plan;    // --plan plan.json
   std::string resume;
   std::string run_dir;  // --run-dir; default runs/NAME, or runs/NAME-2 when it exists
@@ -101,13 +92,6 @@ struct VerifyArgs {
   RunArgs run;
   std::string fault;  // --break
   int64_t steps = 8;
-};
-
-struct CompareArgs {
-  RunArgs run;
-  std::string schedules;  // --schedules a,b; empty: all
-  int64_t steps = 0;      // of each measurement; 0: as many as take about a second
-  int repeats = 5;
 };
 
 struct ProfileArgs {
@@ -129,22 +113,6 @@ struct DoctorArgs {
   bool measure = false;
   int workers = 2;
   std::string output = "cluster.toml";
-};
-
-struct BenchArgs {
-  std::string what;    // throughput, overhead, prediction, emulation, rules, rule-overhead,
-                       // loading, latency, collectives
-  std::string config;  // emulation: a run.toml with [emulate]; rules, rule-overhead: a run.toml
-  std::vector<std::string> set;     // emulation, rules: settings over it
-  std::vector<std::string> rules;   // rules: "NAME" or "NAME:KEY=VALUE,..."; default all
-  std::vector<std::string> models;  // throughput and prediction, default lenet and mlp; latency,
-                                    // default none
-  std::string engine = "gloo";      // collectives: what joins the two processes
-  int layers = 1000;                // latency: how many to measure
-  int64_t seed = 1;                 // latency: which ones are drawn
-  std::string output = "latency";   // latency: the folder to write to
-  std::string from;                 // latency: such a folder, whose measurements are taken
-  int repeats = 5;
 };
 
 enum class Command {

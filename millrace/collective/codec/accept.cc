@@ -163,9 +163,9 @@ class Accept final : public Codec {
 
 }  // namespace
 
-std::unique_ptr<Codec> accept(const CodecOptions& options) {
-  const int e = options.exponent_bits;
-  const int k = options.mantissa_bits;
+std::unique_ptr<Codec> accept(const MethodOptions& options) {
+  const auto e = static_cast<int>(options.at("codec_exponent_bits"));
+  const auto k = static_cast<int>(options.at("codec_mantissa_bits"));
   if (e < 2 || e > 8 || k < 1 || k > 13 || 1 + e + k > 16) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("codec accept: expected 2 to 8 exponent bits, at least 1 mantissa bit "

@@ -22,7 +22,7 @@ struct Bf16 {
 
 }  // namespace
 
-std::unique_ptr<Codec> bf16(const CodecOptions&) {
+std::unique_ptr<Codec> bf16(const MethodOptions&) {
   return std::make_unique<internal::HalfCodec<Bf16>>();
 }
 

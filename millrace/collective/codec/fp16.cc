@@ -44,7 +44,7 @@ struct Fp16 {
 
 }  // namespace
 
-std::unique_ptr<Codec> fp16(const CodecOptions&) {
+std::unique_ptr<Codec> fp16(const MethodOptions&) {
   return std::make_unique<internal::HalfCodec<Fp16>>();
 }
 

@@ -26,6 +26,6 @@ class None final : public Codec {
 
 }  // namespace
 
-std::unique_ptr<Codec> none(const CodecOptions&) { return std::make_unique<None>(); }
+std::unique_ptr<Codec> none(const MethodOptions&) { return std::make_unique<None>(); }
 
 }  // namespace millrace::builtin_codecs

@@ -83,6 +83,6 @@ class Quantize8 final : public Codec {
 
 }  // namespace
 
-std::unique_ptr<Codec> quantize8(const CodecOptions&) { return std::make_unique<Quantize8>(); }
+std::unique_ptr<Codec> quantize8(const MethodOptions&) { return std::make_unique<Quantize8>(); }
 
 }  // namespace millrace::builtin_codecs

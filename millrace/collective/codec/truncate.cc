@@ -22,7 +22,7 @@ struct Truncate {
 
 }  // namespace
 
-std::unique_ptr<Codec> truncate(const CodecOptions&) {
+std::unique_ptr<Codec> truncate(const MethodOptions&) {
   return std::make_unique<internal::HalfCodec<Truncate>>();
 }
 

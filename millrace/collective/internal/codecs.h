@@ -11,8 +11,8 @@
 namespace millrace {
 
 namespace builtin_codecs {
-#define CODEC(name, symbol, text, bytes, error) \
-  std::unique_ptr<Codec> symbol(const CodecOptions& options);
+#define CODEC(name, symbol, text, ...) \
+  std::unique_ptr<Codec> symbol(const MethodOptions& options);
 #include "millrace/collective/codec.def"
 #undef CODEC
 }  // namespace builtin_codecs

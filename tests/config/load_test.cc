@@ -3,7 +3,7 @@
 #include <gmock/gmock.h>
 
 #include "millrace/base/file.h"
-#include "millrace/config/catalog.h"
+#include "millrace/config/load.h"
 #include "tests/base/caught.h"
 #include "tests/cli/cli_testing.h"
 

@@ -1,4 +1,5 @@
-// Reading and checking of run.toml (catalog.h).
+#include "millrace/config/load.h"
+
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -18,6 +19,7 @@
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/config/features.h"
 
 namespace millrace {
 namespace {
@@ -31,10 +33,12 @@ class Checker {
   Checker(const Document& document, RunConfig& config) : document_(document), config_(config) {}
 
   void run() {
-    if (!config_.emulates_model()) {
+    if (!config_.model.name.empty()) {
       check_options("model", "models", config_.model.name, config_.model.options);
     }
-    check_options("data", "datasets", config_.data.name, config_.data.options);
+    if (!config_.data.name.empty()) {
+ check_options("data", "datasets", config_.data.name, config_.data.options);
+}
     at("parallel", "rule", [&] { find_rule(parallel().rule); });
     check_rule_options();
     at("parallel", "codec", [&] { make_codec(parallel()); });
@@ -59,10 +63,11 @@ class Checker {
       check_plan_file();
     } else {
       at("parallel", "plan", [&] { find_planner(parallel().plan); });
-      if (!parallel().planner_chooses_run()) {
+      const PlannerTraits planner = planner_traits(parallel().plan);
+      if (!planner.chooses_run) {
         check_schedule(parallel().stages);
       }
-      check_clipping(parallel().stages);
+      check_combinations(parallel().stages.value_or(planner.single_stage ? 1 : parallel().workers));
     }
   }
 
@@ -279,27 +284,16 @@ class Checker {
     if (!parallel().policy.empty() &&
         std::find(fitting.begin(), fitting.end(), parallel().policy) == fitting.end()) {
       unsupported("policy",
-                  fmt::format("schedule {} does not take weight policy {}; it takes {}", schedule,
+                  fmt::format("schedule {} does not support weight policy {}; it supports {}", schedule,
                               in_quotes(parallel().policy), join(fitting, ", ")));
     }
   }
 
-  bool has_flush() const {
-    return millrace::has_flush(*find_schedule(parallel().schedule).builtin);
-  }
-
-  // Lowering refuses it too, but after the profiling.
-  void check_clipping(std::optional<int> stages) const {
-    const bool single = parallel().plan == "data-parallel" || parallel().plan == "one";
-    const int most_stages = stages.value_or(single ? 1 : parallel().workers);
-    if (config_.train.clip_norm && most_stages > 1 && !has_flush()) {
-      throw placed(Error(ErrorCode::kUnsupported,
-                         fmt::format("schedule {} has no flush: its stages update at different "
-                                     "times, so the gradient of the whole model, whose norm this "
-                                     "limits, is never there at once; use a schedule with a flush "
-                                     "such as 1f1b, or stages = 1",
-                                     parallel().schedule)),
-                   "train", "clip_norm");
+  // Planning checks the table again, when replicas, processes and the model are known.
+  void check_combinations(int max_stages) const {
+    if (const auto conflict = find_conflict(run_features(config_, {.stages = max_stages}))) {
+      const std::vector<std::string> path = split(conflict->key().value_or(""), '.');
+      throw placed(*conflict, path.at(0).c_str(), path.at(1));
     }
   }
 
@@ -317,7 +311,7 @@ class Checker {
       adopted.microbatches = parallel().microbatches;
       check_policy();
       const Schedule schedule = make_schedule(adopted.schedule, schedule_config(adopted));
-      check_clipping(plan.num_stages());
+      check_combinations(plan.num_stages());
       std::optional<int64_t> size;
       if (parallel().microbatch_size) {
         size = *parallel().microbatch_size;
@@ -333,16 +327,29 @@ class Checker {
   RunConfig& config_;  // unset keys get what the optimizer and the schedule say
 };
 
+RunConfig checked_document(const Document& document, WorkloadSource source) {
+  RunConfig config = run_config_from(document, source);
+  Checker(document, config).run();
+  return config;
+}
+
 }  // namespace
 
-RunConfig read_run_config(const std::string& file, const std::vector<std::string>& settings) {
+RunConfig read_run_config(const std::string& file, const std::vector<std::string>& settings,
+                          WorkloadSource source) {
   Document document = read_document(file);
   for (const std::string& setting : settings) {
     apply_setting(document, setting);
   }
-  RunConfig config = run_config_from(document);
-  Checker(document, config).run();
-  return config;
+  return checked_document(document, source);
+}
+
+RunConfig checked_config(const RunConfig& config, WorkloadSource source) {
+  Document document{"configuration", to_value(config)};
+  if (config.name.empty()) {
+    document.root.set("name", Value::of("run"));
+  }
+  return checked_document(document, source);
 }
 
 }  // namespace millrace

@@ -1,0 +1,39 @@
+// Arguments that the command line parses and passes to the benchmarks in bench/.
+#pragma once
+
+#include <cstdint>
+#include <string>
+#include <vector>
+
+namespace millrace {
+
+struct RunArgs {                 // shared by train, verify, profile
+  std::string config;            // run.toml
+  std::vector<std::string> set;  // --set a.b=c
+  bool fresh = false;            // measure again even when cached
+};
+
+struct CompareArgs {
+  RunArgs run;
+  std::string schedules;  // --schedules a,b; empty: all
+  int64_t steps = 0;      // of each measurement; 0: as many as take about a second
+  int repeats = 5;
+};
+
+struct BenchArgs {
+  std::string what;    // throughput, overhead, prediction, emulation, rules, rule-overhead,
+                       // loading, latency, collectives
+  std::string config;  // emulation: a run.toml with [emulate]; rules, rule-overhead: a run.toml
+  std::vector<std::string> set;     // emulation, rules: settings over it
+  std::vector<std::string> rules;   // rules: "NAME" or "NAME:KEY=VALUE,..."; default all
+  std::vector<std::string> models;  // throughput and prediction, default lenet and mlp; latency,
+                                    // default none
+  std::string engine = "gloo";      // collectives: what joins the two processes
+  int layers = 1000;                // latency: how many to measure
+  int64_t seed = 1;                 // latency: which ones are drawn
+  std::string output = "latency";   // latency: the folder to write to
+  std::string from;                 // latency: such a folder, whose measurements are taken
+  int repeats = 5;
+};
+
+}  // namespace millrace

@@ -1,0 +1,146 @@
+#include "millrace/core/constraints.h"
+
+#include <fmt/format.h>
+
+namespace millrace {
+
+const std::vector<Constraint>& constraints() {
+  using enum Feature;
+  static const std::vector<Constraint> table = {
+      {kClipping, kPipelineWithoutFlush, "train.clip_norm",
+       "the stages update at different times, so the whole model's gradient never exists at once",
+       "use a schedule with a flush such as 1f1b, set stages = 1, or remove clip_norm"},
+      {kClipping, kRuleWithoutSum, "train.clip_norm",
+       "the norm is that of the gradient summed over all replicas",
+       "set rule = \"bsp\", or remove clip_norm"},
+      {kDeferredBatchNorm, kNoFlush, "train.batch_norm",
+       "running statistics are updated at the flush that ends a step",
+       "set batch_norm = \"per_microbatch\""},
+      {kSharding, kNoFlush, "parallel.shard", "such a schedule keeps several versions of the weights",
+       "use 1f1b, gpipe or breadth-first, or set shard = \"none\""},
+      {kSharding, kRuleOtherThanBsp, "parallel.shard",
+       "the replicas share one copy of the state, and other rules need a copy per replica",
+       "set rule = \"bsp\" or shard = \"none\""},
+      {kSharding, kLoadBalancing, "parallel.deal",
+       "replicas that share state must run the same number of microbatches", "set deal = \"fixed\""},
+      {kSharding, kTensorParallel, "parallel.shard", "ZeRO shards whole layers",
+       "set shard or split to \"none\""},
+      {kZero3, kWrappedModule, "parallel.shard",
+       "autograd keeps the weights from the forward to the backward, while ZeRO-3 frees them",
+       "set shard = \"zero-2\", or use a native layer"},
+      {kTensorParallel, kLoadBalancing, "parallel.deal",
+       "samples are assigned to replicas of one rank per stage",
+       "set deal = \"fixed\" or split = \"none\""},
+      {kTensorParallel, kEmulation, "parallel.split",
+       "an emulated device does not model communication inside an action",
+       "remove [emulate], or set split = \"none\""},
+      {kTensorParallel, kOrderDependentRule, "parallel.rule",
+       "the ranks of one replica would end up with different copies of the unsplit layers",
+       "set split = \"none\" or rule = \"bsp\""},
+      {kLoadBalancing, kLockstepRule, "parallel.deal",
+       "replicas would make different numbers of updates", "set deal = \"fixed\""},
+      {kLoadBalancing, kReplicasWithProcesses, "parallel.deal",
+       "the dispatcher serves the ranks of one process",
+       "remove --processes, or set deal = \"fixed\""},
+      {kRecompute, kOtherBackwardWeights, "parallel.recompute",
+       "the recomputed forward would use other weights than the original one",
+       "set recompute = \"none\", or use policy stash"},
+      {kReplan, kPlanFile, "parallel.replan", "there is no planner to run again",
+       "name a planner in plan, or set replan = \"never\"", ErrorCode::kInvalidArgument},
+      {kReplan, kLoadBalancing, "parallel.replan",
+       "a plan is measured over steps that all replicas made",
+       "set deal = \"fixed\" or replan = \"never\"", ErrorCode::kInvalidArgument},
+      {kReplan, kSharding, "parallel.replan",
+       "every process holds the whole state while the plan changes",
+       "set shard = \"none\" or replan = \"never\"", ErrorCode::kInvalidArgument},
+      {kLinkDelay, kNativeCollective, "parallel.link_delay_s",
+       "its messages would not be delayed", "use another collective, or set link_delay_s = 0",
+       ErrorCode::kInvalidArgument},
+      {kCodecBetweenProcesses, kFloat64, "parallel.codec", "codecs encode float32",
+       "set dtype = \"float32\" or codec = \"none\""},
+      {kSparseGradientFlow, kOptimizerOtherThanSgd, "train.optimizer",
+       "the rule applies SGD with momentum itself", "set optimizer = \"sgd\" or density = 1"},
+  };
+  return table;
+}
+
+std::string describe(Feature feature) {
+  switch (feature) {
+    case Feature::kClipping:
+      return "gradient clipping";
+    case Feature::kDeferredBatchNorm:
+      return "deferred batch norm";
+    case Feature::kSharding:
+      return "ZeRO sharding";
+    case Feature::kZero3:
+      return "ZeRO-3";
+    case Feature::kTensorParallel:
+      return "tensor parallelism";
+    case Feature::kLoadBalancing:
+      return "dynamic load balancing";
+    case Feature::kRecompute:
+      return "activation checkpointing";
+    case Feature::kReplan:
+      return "replanning";
+    case Feature::kLinkDelay:
+      return "an added link delay";
+    case Feature::kCodecBetweenProcesses:
+      return "gradient compression between processes";
+    case Feature::kSparseGradientFlow:
+      return "sparse GradientFlow";
+    case Feature::kNoFlush:
+      return "a schedule that has no flush";
+    case Feature::kPipelineWithoutFlush:
+      return "a pipeline that has no flush";
+    case Feature::kOtherBackwardWeights:
+      return "a policy whose backward reads other weights than its forward";
+    case Feature::kRuleOtherThanBsp:
+      return "a rule other than bsp";
+    case Feature::kRuleWithoutSum:
+      return "a rule that does not sum gradients in every update";
+    case Feature::kLockstepRule:
+      return "a rule that keeps replicas in lockstep";
+    case Feature::kOrderDependentRule:
+      return "a rule that depends on arrival order or selects elements";
+    case Feature::kReplicasWithProcesses:
+      return "replicas in a run of several processes";
+    case Feature::kEmulation:
+      return "emulation";
+    case Feature::kPlanFile:
+      return "a plan file";
+    case Feature::kNativeCollective:
+      return "the backend's own all-reduce";
+    case Feature::kFloat64:
+      return "double precision";
+    case Feature::kOptimizerOtherThanSgd:
+      return "an optimizer other than SGD";
+    case Feature::kWrappedModule:
+      return "a wrapped autograd module";
+  }
+  return "";
+}
+
+std::string setting_text(const std::string& key, const std::string& value) {
+  return fmt::format("{} = \"{}\"", key, value);
+}
+
+std::optional<Error> find_conflict(const Features& features) {
+  for (const Constraint& row : constraints()) {
+    if (features.contains(row.first) && features.contains(row.second)) {
+      return Error(row.code, fmt::format("{} ({}) is not supported with {} ({}): {}; {}",
+                                         describe(row.first), features.at(row.first),
+                                         describe(row.second), features.at(row.second), row.reason,
+                                         row.remedy))
+          .at_key(row.key);
+    }
+  }
+  return std::nullopt;
+}
+
+void check_constraints(const Features& features) {
+  if (const std::optional<Error> conflict = find_conflict(features)) {
+    throw Error(*conflict);
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,23 @@
+#include "millrace/core/events.h"
+
+namespace millrace {
+
+void Callback::append(const Callback& other) {
+  on_note.append(other.on_note);
+  on_summary.append(other.on_summary);
+  on_progress.append(other.on_progress);
+  on_start.append(other.on_start);
+  on_step.append(other.on_step);
+  on_eval.append(other.on_eval);
+  on_checkpoint.append(other.on_checkpoint);
+  on_done.append(other.on_done);
+  on_stall.append(other.on_stall);
+  on_heartbeat.append(other.on_heartbeat);
+  if (other.stop_requested) {
+    stop_requested = [first = stop_requested, second = other.stop_requested] {
+      return (first && first()) || second();
+    };
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,16 @@
+// Where the processes of a run are started.
+#pragma once
+
+#include <optional>
+#include <string>
+
+namespace millrace {
+
+struct LaunchOptions {
+  // The ranks are spread over this many processes. Default: one per slot of `hosts`, else one.
+  std::optional<int> processes{};
+  std::string backend{};  // "gloo", "mpi" or "nccl". Default: mpi under mpirun, else gloo
+  std::string hosts{};    // a file with one host per line, reached by ssh. Default: this machine
+};
+
+}  // namespace millrace
