@@ -22,7 +22,7 @@ Fingerprint border_fingerprint(const TensorSpec& spec, int64_t samples) {
   return fingerprint;
 }
 
-void add(Transfer& total, const Transfer& transfer) {
+void add_transfer(Transfer& total, const Transfer& transfer) {
   total.wait_s += transfer.wait_s;
   total.bytes += transfer.bytes;
 }
@@ -78,7 +78,8 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
   for (const int index : forward ? borders_.to(other) : borders_.from(other)) {
     at::Tensor& tensor = tensors[static_cast<std::size_t>(index)];
     const bool kept = forward && borders_.last_user(index) != other;
-    add(total, communicator_.send(action.peer, tag, on_host(kept ? tensor : std::move(tensor))));
+    add_transfer(total,
+                 communicator_.send(action.peer, tag, on_host(kept ? tensor : std::move(tensor))));
     ++tag.tensor;
   }
   if (recorder_ != nullptr) {
@@ -98,7 +99,7 @@ at::Tensor Neighbours::receive_one(const Action& action, const Border& border, b
                        .to_stage = action.stage};
   Transfer transfer;
   at::Tensor tensor = communicator_.receive(action.peer, tag, &expected, &transfer);
-  add(total, transfer);
+  add_transfer(total, transfer);
   return tensor;
 }
 

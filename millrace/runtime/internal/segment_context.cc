@@ -1,0 +1,104 @@
+#include "millrace/runtime/internal/segment_context.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace millrace::internal {
+namespace {
+
+bool needs_batch(const Stage& stage) { return stage.takes_data() || stage.is_last(); }
+
+}  // namespace
+
+SegmentContext::SegmentContext(const WorkerSetup& setup, const TrainSegment& segment, int rank,
+                               const std::vector<std::unique_ptr<HeldStage>>& stages)
+    : setup_(setup),
+      segment_(segment),
+      actions_(segment.lowered->ranks[static_cast<std::size_t>(rank)]),
+      microbatches_per_step_(segment.lowered->microbatches_per_step),
+      microbatches_(static_cast<std::size_t>(segment.lowered->num_stages)) {
+  for (const Action& action : actions_) {
+    num_list_indices_ = std::max(num_list_indices_, static_cast<std::size_t>(action.last + 1));
+  }
+  std::vector<bool> loads(microbatches_.size());
+  for (const std::unique_ptr<HeldStage>& held : stages) {
+    microbatches_[static_cast<std::size_t>(held->index)] = microbatches_of(*held);
+    loads[static_cast<std::size_t>(held->index)] = needs_batch(held->stage);
+  }
+  if (segment.dealer != nullptr) {
+    return;  // dynamic assignments are known too late to prefetch
+  }
+  LoadOrder order = load_order(*segment.lowered, rank, segment.num_steps, loads,
+                               setup.recompute == Recompute::kStage);
+  if (setup.train.loading == "parallel" && !order.list.empty()) {
+    loader_ = std::make_unique<Loader>(*segment.feed, std::move(order),
+                                       [gate = segment.gate] { return gate->broken(); });
+  }
+}
+
+SegmentContext::StageMicrobatches SegmentContext::microbatches_of(const HeldStage& held) const {
+  StageMicrobatches result;
+  result.runs.resize(num_list_indices_);
+  for (const Action& action : actions_) {
+    if (action.kind == ActionKind::kForward && action.stage == held.index) {
+      std::fill(result.runs.begin() + action.first, result.runs.begin() + action.last + 1, true);
+    }
+  }
+  if (segment_.dealer != nullptr) {
+    result.blocks = microbatches_by_replica(*segment_.lowered, held.index);
+    const std::vector<int64_t>& block = result.blocks[static_cast<std::size_t>(held.replica)];
+    result.position_in_block.resize(static_cast<std::size_t>(microbatches_per_step_));
+    for (std::size_t i = 0; i < block.size(); ++i) {
+      result.position_in_block[static_cast<std::size_t>(block[i])] = i;
+    }
+  }
+  return result;
+}
+
+bool SegmentContext::enter_step(int replica, int64_t step) {
+  if (segment_.dealer == nullptr) {
+    return segment_.gate->enter(step);
+  }
+  const std::optional<Dealer::Part> part = segment_.dealer->part(replica, step);
+  if (!part || !segment_.gate->enter(part->step)) {
+    return false;
+  }
+  assignment_ = *part;
+  return true;
+}
+
+int64_t SegmentContext::feed_index(int stage, int64_t microbatch) const {
+  if (segment_.dealer == nullptr) {
+    return microbatch;
+  }
+  const StageMicrobatches& own = microbatches_[static_cast<std::size_t>(stage)];
+  const std::size_t position = own.position_in_block[list_index(microbatch)];
+  return assignment_.step * microbatches_per_step_ +
+         own.blocks[static_cast<std::size_t>(assignment_.slot)][position];
+}
+
+Update SegmentContext::describe_update(int stage, int64_t first_step, int64_t last_step) const {
+  const auto feed_step = [this](int64_t step) {
+    return segment_.dealer == nullptr ? step : assignment_.step;
+  };
+  const int64_t run_step = segment_.first_step + feed_step(last_step);
+  Update update{.step = run_step, .samples = 0, .own_samples = 0, .lr = segment_.lr->at(run_step)};
+  for (int64_t step = first_step; step <= last_step; ++step) {
+    update.samples += static_cast<double>(segment_.feed->step_samples(feed_step(step)));
+    for (int64_t m = step * microbatches_per_step_; m < (step + 1) * microbatches_per_step_; ++m) {
+      if (runs(stage, m)) {
+        update.own_samples += static_cast<double>(samples(stage, m));
+      }
+    }
+  }
+  return update;
+}
+
+Batch SegmentContext::load(const Stage& stage, int64_t index) {
+  if (!needs_batch(stage)) {
+    return {};
+  }
+  return loader_ == nullptr ? segment_.feed->part(index) : loader_->take(index);
+}
+
+}  // namespace millrace::internal

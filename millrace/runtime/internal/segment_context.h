@@ -1,0 +1,79 @@
+// SegmentContext: state that all stages of a rank share during one training segment. It maps the
+// schedule's microbatch and step numbers to those of the feed, and loads the batches.
+//
+// Used from the rank's thread only.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <vector>
+
+#include "millrace/runtime/loader.h"
+#include "millrace/runtime/worker.h"
+
+namespace millrace::internal {
+
+class SegmentContext {
+ public:
+  // `stages` are those of `rank`. The setup and the segment must outlive the context.
+  SegmentContext(const WorkerSetup& setup, const TrainSegment& segment, int rank,
+                 const std::vector<std::unique_ptr<HeldStage>>& stages);
+
+  const WorkerSetup& setup() const { return setup_; }
+  const TrainSegment& segment() const { return segment_; }
+  const ActionList& actions() const { return actions_; }
+  double clip() const { return clip_; }
+  void set_clip(double factor) { clip_ = factor; }
+
+  // Returns false if the segment ends before `step`. Under dynamic load balancing, also fetches
+  // the replica's next assignment.
+  bool enter_step(int replica, int64_t step);
+
+  int64_t step_of(int64_t microbatch) const { return microbatch / microbatches_per_step_; }
+  // Position of a microbatch in the action list, which a schedule with a flush repeats every step.
+  std::size_t list_index(int64_t microbatch) const {
+    return static_cast<std::size_t>(segment_.lowered->flush ? microbatch % microbatches_per_step_
+                                                            : microbatch);
+  }
+  std::size_t num_list_indices() const { return num_list_indices_; }
+  // True if this rank runs `microbatch` on `stage`.
+  bool runs(int stage, int64_t microbatch) const {
+    const std::vector<bool>& flags = microbatches_[static_cast<std::size_t>(stage)].runs;
+    return !flags.empty() && flags[list_index(microbatch)];
+  }
+  // The feed's number for a microbatch. The two differ only under dynamic load balancing.
+  int64_t feed_index(int stage, int64_t microbatch) const;
+  int64_t samples(int stage, int64_t microbatch) const {
+    return segment_.feed->part_samples(feed_index(stage, microbatch));
+  }
+  // Step number, sample counts and learning rate of the update that applies the given steps.
+  Update describe_update(int stage, int64_t first_step, int64_t last_step) const;
+
+  // The batch with the feed's number `index`; empty if the stage needs neither inputs nor targets.
+  Batch load(const Stage& stage, int64_t index);
+  // Seconds spent waiting for prefetched batches since the last call.
+  double take_load_wait_s() { return loader_ == nullptr ? 0.0 : loader_->take_wait_s(); }
+
+ private:
+  struct StageMicrobatches {
+    std::vector<bool> runs;  // by list index; empty if the rank does not hold the stage
+    // Dynamic load balancing only: the list indices of each replica, and the position of each of
+    // this replica's within its block.
+    std::vector<std::vector<int64_t>> blocks;
+    std::vector<std::size_t> position_in_block;
+  };
+
+  StageMicrobatches microbatches_of(const HeldStage& held) const;
+
+  const WorkerSetup& setup_;
+  const TrainSegment& segment_;
+  const ActionList& actions_;
+  const int64_t microbatches_per_step_;
+  std::size_t num_list_indices_ = 1;
+  std::vector<StageMicrobatches> microbatches_;  // by stage
+  Dealer::Part assignment_;                      // of the current step
+  double clip_ = 1;                              // gradient clipping factor from the last NORM
+  std::unique_ptr<Loader> loader_;               // null without prefetching
+};
+
+}  // namespace millrace::internal

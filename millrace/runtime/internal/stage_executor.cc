@@ -1,0 +1,268 @@
+#include "millrace/runtime/internal/stage_executor.h"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+namespace millrace::internal {
+
+StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStrategy& update,
+                             Neighbours neighbours, std::function<void()> before_backward)
+    : held_(held),
+      context_(context),
+      update_(update),
+      recompute_(context.setup().recompute),
+      neighbours_(neighbours),
+      before_backward_(std::move(before_backward)),
+      slots_(flight_window(context.actions())),
+      scratch_buffers_(recompute_ == Recompute::kNothing ? Tensors() : held.stage.new_buffers()) {}
+
+void StageExecutor::connect(StageExecutor& consumer) {
+  if (&consumer != this && !held_.borders.to(consumer.held_.index).empty()) {
+    consumers_.push_back(&consumer);
+    consumer.producers_.push_back(this);
+  }
+}
+
+int64_t StageExecutor::forward(const Action& action) {
+  int64_t samples = 0;
+  for (int64_t m = action.first; m <= action.last; ++m) {
+    Slot& slot = slots_.at(m);
+    forward_microbatch(slot, action.version);
+    samples += slot.samples;
+  }
+  return samples;
+}
+
+int64_t StageExecutor::backward(const Action& action) {
+  const bool input_only = action.kind == ActionKind::kInputGradient;
+  const WeightViews& weights = backward_weights(action.version);
+  int64_t samples = 0;
+  for (int64_t m = action.first; m <= action.last; ++m) {
+    Slot& slot = slots_.at(m);
+    samples += slot.samples;
+    if (slot.samples > 0) {
+      prepare_backward(slot, weights);
+      before_backward_();
+      slot.input_gradients =
+          input_only ? held_.stage.backward_input(slot.stash, weights, slot.gradients)
+                     : held_.stage.backward(slot.stash, weights, slot.gradients,
+                                            held_.gradient_views.get(), update_.gradient_hook(m));
+      slot.gradients.clear();
+    }
+    pass_gradients(slot);
+    slot.computed = !input_only;
+    SlotRing::release_when_done(slot, held_.borders.num_sources());
+  }
+  return samples;
+}
+
+int64_t StageExecutor::weight_gradient(const Action& action) {
+  std::vector<Stash*> stashes;
+  int64_t samples = 0;
+  for (int64_t m = action.first; m <= action.last; ++m) {
+    Slot& slot = slots_.at(m);
+    samples += slot.samples;
+    if (slot.samples > 0) {
+      stashes.push_back(&slot.stash);
+    }
+  }
+  before_backward_();
+  held_.stage.backward_weight(stashes, held_.gradient_views.get(),
+                              update_.gradient_hook(action.last));
+  for (int64_t m = action.first; m <= action.last; ++m) {
+    Slot& slot = slots_.at(m);
+    slot.computed = true;
+    SlotRing::release_when_done(slot, held_.borders.num_sources());
+  }
+  return samples;
+}
+
+void StageExecutor::send(const Action& action) {
+  Slot& slot = slots_.at(action.first);
+  const bool is_forward = action.kind == ActionKind::kSendForward;
+  Tensors& tensors = is_forward ? slot.outputs : slot.input_gradients;
+  // An empty microbatch produced no tensors and sends undefined ones.
+  tensors.resize(is_forward ? held_.stage.outputs().size() : held_.stage.inputs().size());
+  neighbours_.send(action, tensors);
+  if (!is_forward) {
+    ++slot.num_sent_back;
+    SlotRing::release_when_done(slot, held_.borders.num_sources());
+  }
+}
+
+void StageExecutor::receive(const Action& action) {
+  const int64_t samples = context_.samples(held_.index, action.first);
+  Slot& slot = slots_.at(action.first);
+  if (action.kind == ActionKind::kReceiveForward) {
+    slot.inputs.resize(held_.stage.inputs().size());
+    neighbours_.receive_inputs(action, samples, slot.inputs);
+  } else {
+    neighbours_.receive_gradients(action, samples, slot.gradients);
+  }
+}
+
+void StageExecutor::count_stash(std::unordered_map<const void*, int64_t>& bytes_by_storage) const {
+  const auto count = [&bytes_by_storage](const at::Tensor& tensor) {
+    if (tensor.defined()) {
+      int64_t& bytes = bytes_by_storage[tensor.storage().data()];
+      bytes = std::max(bytes, static_cast<int64_t>(tensor.nbytes()));
+    }
+  };
+  slots_.visit([&](const Slot& slot) {
+    count(slot.stash.loss_gradient);
+    for (const std::vector<Tensors>* layers : {&slot.stash.saved, &slot.stash.kept}) {
+      for (const Tensors& tensors : *layers) {
+        std::for_each(tensors.begin(), tensors.end(), count);
+      }
+    }
+    if (recompute_ == Recompute::kStage) {
+      std::for_each(slot.inputs.begin(), slot.inputs.end(), count);
+    }
+  });
+}
+
+void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
+  slot.samples = context_.samples(held_.index, slot.microbatch);
+  LossSums sums;
+  if (slot.samples > 0) {
+    slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
+    slot.outputs =
+        run_layers(slot, held_.versions.read(version), held_.buffers, held_.accumulators, sums);
+    held_.buffer_samples += slot.samples;
+    if (held_.stage.is_last()) {
+      slot.outputs.back().reset();  // the model's output has no consumer
+    }
+  }
+  if (recompute_ == Recompute::kStage) {
+    slot.stash = Stash{};
+    if (held_.stage.takes_data() && !slot.inputs.empty()) {
+      slot.inputs.front().reset();  // reloaded for the recomputation
+    }
+  } else {
+    slot.inputs.clear();
+  }
+  pass_outputs(slot);
+  if (held_.stage.is_last() && sums.samples > 0) {
+    update_.add_loss(sums);
+    if (held_.part == 0) {
+      const int64_t step = context_.step_of(context_.feed_index(held_.index, slot.microbatch));
+      context_.segment().board->report(step, held_.replica, sums);
+    }
+  }
+}
+
+// Loads the batch if the stage needs it and runs the forward pass of the stage's layers.
+Tensors StageExecutor::run_layers(Slot& slot, const WeightViews& weights, at::TensorList buffers,
+                                  at::TensorList accumulators, LossSums& sums) {
+  const Stage& stage = held_.stage;
+  const int64_t index = context_.feed_index(held_.index, slot.microbatch);
+  Batch batch = context_.load(stage, index);
+  if (stage.takes_data()) {
+    slot.inputs.resize(stage.inputs().size());
+    slot.inputs.front() = std::move(batch.input);
+  }
+  const LayerContext layer_context{.training = true,
+                                   .seed = context_.setup().seed,
+                                   .step = context_.segment().first_step + context_.step_of(index),
+                                   .first_place = context_.segment().feed->first_place(index),
+                                   .buffers = buffers,
+                                   .accumulators = accumulators,
+                                   .peers = held_.layer_peers()};
+  return stage.forward(layer_context, slot.inputs, weights, batch.target, slot.stash, sums);
+}
+
+// The weights for a backward pass: `version`, or under policy "blend" a weighted mean of that
+// version and the newest.
+const WeightViews& StageExecutor::backward_weights(int64_t version) {
+  const LoweredSchedule& lowered = *context_.segment().lowered;
+  WeightVersions& versions = held_.versions;
+  const int64_t staleness = versions.newest_version() - version;
+  if (lowered.policy != "blend" || staleness == 0) {
+    return versions.read(version);
+  }
+  const double stale_share = std::exp(-lowered.blend_lambda * static_cast<double>(staleness));
+  if (stale_share == 0) {
+    return versions.newest_views();
+  }
+  if (stale_share == 1) {
+    return versions.read(version);
+  }
+  if (!blended_.defined()) {
+    blended_ = held_.stage.new_flat();
+    blended_views_ = PassViews(held_.stage, blended_);
+  }
+  blended_.copy_(std::as_const(versions).newest())
+      .mul_(1 - stale_share)
+      .add_(versions.flat(version), stale_share);
+  blended_views_.upload();
+  return blended_views_.get();
+}
+
+// Sets up activation checkpointing and orders the output gradients. Recomputation writes to scratch
+// buffers because the original forward pass has already updated the real ones.
+void StageExecutor::prepare_backward(Slot& slot, const WeightViews& weights) {
+  if (recompute_ == Recompute::kStage) {
+    LossSums ignored;
+    run_layers(slot, weights, scratch_buffers_, {}, ignored);
+    slot.inputs.clear();
+  } else if (recompute_ == Recompute::kLayer) {
+    slot.stash.context.buffers = scratch_buffers_;
+  }
+  if (!consumers_.empty()) {
+    // Local gradients arrive before received ones. Summing in consumer order makes the result
+    // independent of stage placement.
+    std::stable_sort(
+        slot.gradients.begin(), slot.gradients.end(),
+        [](const BorderGradient& a, const BorderGradient& b) { return a.consumer < b.consumer; });
+  }
+}
+
+// Passes outputs to consumers on this rank, and drops them if no other rank needs them.
+void StageExecutor::pass_outputs(Slot& slot) {
+  bool passed = false;
+  for (StageExecutor* consumer : consumers_) {
+    if (!context_.runs(consumer->held_.index, slot.microbatch)) {
+      continue;
+    }
+    Slot& target = consumer->slots_.at(slot.microbatch);
+    const std::vector<int>& outputs = held_.borders.to(consumer->held_.index);
+    const std::vector<int>& inputs = consumer->held_.borders.from(held_.index);
+    target.inputs.resize(consumer->held_.stage.inputs().size());
+    for (std::size_t k = 0; k < inputs.size() && slot.samples > 0; ++k) {
+      target.inputs[static_cast<std::size_t>(inputs[k])] =
+          slot.outputs[static_cast<std::size_t>(outputs[k])];
+    }
+    passed = true;
+  }
+  if (!passed) {
+    return;
+  }
+  for (int stage = 0; stage < held_.borders.num_stages(); ++stage) {
+    if (!held_.borders.to(stage).empty() && !context_.runs(stage, slot.microbatch)) {
+      return;
+    }
+  }
+  slot.outputs.clear();
+}
+
+// Passes input gradients to producers on this rank.
+void StageExecutor::pass_gradients(Slot& slot) {
+  for (StageExecutor* producer : producers_) {
+    if (!context_.runs(producer->held_.index, slot.microbatch)) {
+      continue;
+    }
+    Slot& target = producer->slots_.at(slot.microbatch);
+    const std::vector<int>& inputs = held_.borders.from(producer->held_.index);
+    const std::vector<int>& outputs = producer->held_.borders.to(held_.index);
+    for (std::size_t k = 0; k < inputs.size() && slot.samples > 0; ++k) {
+      at::Tensor& gradient = slot.input_gradients[static_cast<std::size_t>(inputs[k])];
+      if (gradient.defined()) {
+        target.gradients.push_back({outputs[k], held_.index, std::move(gradient)});
+      }
+    }
+    ++slot.num_sent_back;
+  }
+}
+
+}  // namespace millrace::internal

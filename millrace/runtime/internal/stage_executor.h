@@ -1,0 +1,62 @@
+// StageExecutor: runs the forward and backward passes of one stage, with activation checkpointing,
+// and owns the stashes and boundary tensors of its microbatches in flight.
+//
+// One object per stage and segment, used from the rank's thread only.
+#pragma once
+
+#include <functional>
+#include <unordered_map>
+#include <vector>
+
+#include "millrace/runtime/internal/segment_context.h"
+#include "millrace/runtime/internal/slots.h"
+#include "millrace/runtime/internal/update_strategy.h"
+
+namespace millrace::internal {
+
+class StageExecutor {
+ public:
+  // All references must outlive the executor. `before_backward` is called when the stashes are at
+  // their largest: after recomputation, before the gradients are computed.
+  StageExecutor(HeldStage& held, SegmentContext& context, UpdateStrategy& update,
+                Neighbours neighbours, std::function<void()> before_backward);
+
+  // If `consumer`, a stage of the same rank, takes outputs of this one, passes them and their
+  // gradients directly instead of by message.
+  void connect(StageExecutor& consumer);
+
+  // Each runs all microbatches of the action and returns their number of samples.
+  int64_t forward(const Action& action);
+  int64_t backward(const Action& action);  // B, or I for the input gradient only
+  int64_t weight_gradient(const Action& action);
+
+  void send(const Action& action);
+  void receive(const Action& action);
+
+  // Adds the size of every stashed tensor, keyed by storage so that shared ones count once.
+  void count_stash(std::unordered_map<const void*, int64_t>& bytes_by_storage) const;
+
+ private:
+  void forward_microbatch(Slot& slot, int64_t version);
+  Tensors run_layers(Slot& slot, const WeightViews& weights, at::TensorList buffers,
+                     at::TensorList accumulators, LossSums& sums);
+  const WeightViews& backward_weights(int64_t version);
+  void prepare_backward(Slot& slot, const WeightViews& weights);
+  void pass_outputs(Slot& slot);
+  void pass_gradients(Slot& slot);
+
+  HeldStage& held_;
+  SegmentContext& context_;
+  UpdateStrategy& update_;
+  const Recompute recompute_;
+  Neighbours neighbours_;
+  std::function<void()> before_backward_;
+  SlotRing slots_;
+  std::vector<StageExecutor*> consumers_;  // on this rank
+  std::vector<StageExecutor*> producers_;  // on this rank
+  Tensors scratch_buffers_;                // take the buffer updates of recomputed forward passes
+  at::Tensor blended_;                     // weights under policy "blend"
+  PassViews blended_views_;
+};
+
+}  // namespace millrace::internal

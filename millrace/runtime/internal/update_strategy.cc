@@ -1,0 +1,260 @@
+#include "millrace/runtime/internal/update_strategy.h"
+
+#include <utility>
+
+#include "millrace/base/error.h"
+#include "millrace/optim/clip.h"
+
+namespace millrace::internal {
+namespace {
+
+// The optimizer call and the bookkeeping that all strategies share.
+class UpdateBase : public UpdateStrategy {
+ public:
+  UpdateBase(HeldStage& held, const SegmentContext& context)
+      : held_(held), context_(context), observer_(context.segment().observer) {}
+
+  // Replicas hold equal gradients, so only the first contributes.
+  double squared_gradient_norm() override {
+    return held_.replica == 0 ? held_.squared_gradient_norm() : 0.0;
+  }
+
+ protected:
+  // Makes the update of a REDUCE or STEP, shifted by `step_offset` steps, the current one.
+  void select_update(const Action& action, int64_t step_offset = 0) {
+    update_ = context_.describe_update(held_.index, context_.step_of(action.first) + step_offset,
+                                       context_.step_of(action.last) + step_offset);
+  }
+
+  // Fault injection for `verify --break scale`: divides elements [begin, end) a second time.
+  void inject_scale_fault(const at::Tensor& gradient, int64_t begin, int64_t end) const {
+    if (context_.setup().divide_twice) {
+      gradient.narrow(0, begin, end - begin).div_(update_.samples);
+    }
+  }
+
+  void run_optimizer(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient,
+                     double samples, bool delta_only) {
+    if (observer_ != nullptr) {
+      const int64_t segment_step = update_.step - context_.segment().first_step;
+      observer_->before_update(held_.index, observer_replica(), segment_step, full(gradient),
+                               samples, full(current));
+    }
+    held_.optimizer->update(
+        current, target, gradient,
+        {.samples = samples, .lr = update_.lr, .clip = context_.clip(), .delta_only = delta_only});
+  }
+
+  // Publishes the new weight version and the deferred batch norm statistics.
+  void commit(const Action& action) {
+    held_.versions.made(action.version);
+    if (!held_.accumulators.empty()) {
+      held_.stage.commit(held_.accumulators, held_.buffers);
+    }
+    if (observer_ != nullptr) {
+      observer_->after_update(held_.index, observer_replica(), context_.step_of(action.last),
+                              full(weights()));
+    }
+  }
+
+  // The newest weights that this rank updates.
+  virtual at::Tensor weights() { return held_.versions.newest(); }
+  // For the observer: the stage's whole buffer, given this rank's share of it.
+  virtual at::Tensor full(const at::Tensor& share) { return share; }
+  virtual int observer_replica() const { return held_.place; }
+
+  HeldStage& held_;
+  const SegmentContext& context_;
+  Update update_;  // the current update, or the last one
+
+ private:
+  UpdateObserver* observer_;
+};
+
+class LocalUpdate final : public UpdateBase {
+ public:
+  using UpdateBase::UpdateBase;
+
+  Transfer step(const Action& action) override {
+    const at::Tensor current = weights();
+    at::Tensor& target = held_.versions.buffer_for(action.version);
+    select_update(action);
+    inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
+    run_optimizer(current, target, held_.gradient, update_.samples, false);
+    commit(action);
+    return {};
+  }
+};
+
+class ReplicatedUpdate final : public UpdateBase {
+ public:
+  ReplicatedUpdate(HeldStage& held, const SegmentContext& context)
+      : UpdateBase(held, context),
+        exchange_(*held.exchange),
+        // An emulated device has no per-layer timing to overlap with.
+        overlaps_(exchange_.traits().overlaps && !context.setup().device),
+        reduce_after_(context.num_list_indices()) {
+    int64_t last_backward = kNone;
+    for (const Action& action : context.actions()) {
+      if (action.stage != held.index) {
+        continue;
+      }
+      if (action.kind == ActionKind::kBackward || action.kind == ActionKind::kWeightGradient) {
+        last_backward = action.last;
+      } else if (action.kind == ActionKind::kReduce && last_backward != kNone) {
+        reduce_after_[static_cast<std::size_t>(last_backward)] = &action;
+      }
+    }
+  }
+
+  void begin_segment() override { exchange_.begin(held_.versions.newest()); }
+  void end_segment() override {
+    Transfer transfer;
+    exchange_.finish(newest_tensors(), optimizer_callback(), transfer);
+  }
+
+  void add_loss(const LossSums& sums) override {
+    losses_.loss += sums.loss;
+    losses_.samples += sums.samples;
+  }
+
+  LayerDone gradient_hook(int64_t microbatch) override {
+    const std::size_t index = context_.list_index(microbatch);
+    if (!overlaps_ || reduce_after_[index] == nullptr) {
+      return {};
+    }
+    select_update(*reduce_after_[index],
+                  context_.step_of(microbatch) - context_.step_of(static_cast<int64_t>(index)));
+    return layer_callback();
+  }
+
+  Transfer reduce(const Action& action) override {
+    select_update(action);
+    if (overlaps_ && !exchange_.announced()) {
+      // The last microbatch was empty, but the other replicas still expect every layer.
+      held_.stage.tell_all(layer_callback());
+    }
+    Transfer transfer = std::exchange(overlapped_, Transfer{});
+    if (exchange_.announced()) {
+      held_.has_uncollected = false;  // collected layer by layer
+    } else {
+      held_.collect_gradient();
+      inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
+    }
+    exchange_.reduce(update_, newest_tensors(), transfer);
+    return transfer;
+  }
+
+  Transfer step(const Action& action) override {
+    const at::Tensor current = weights();
+    StageTensors tensors{held_.gradient, current, held_.versions.buffer_for(action.version)};
+    if (losses_.samples > 0) {
+      tensors.loss = losses_.loss / static_cast<double>(losses_.samples);
+    }
+    losses_ = LossSums{};
+    Transfer transfer;
+    exchange_.step(update_, tensors, optimizer_callback(), transfer);
+    commit(action);
+    return transfer;
+  }
+
+  bool emulates_step_time() const override {
+    return context_.setup().device && context_.setup().device->rule_work(held_.index);
+  }
+  std::vector<BesideReduction> take_async_reductions() override { return exchange_.take_beside(); }
+
+ private:
+  StageTensors newest_tensors() { return {held_.gradient, weights(), weights()}; }
+
+  OptimizerStep optimizer_callback() {
+    return
+        [this](const at::Tensor& current, at::Tensor& target, at::Tensor& gradient, double samples,
+               bool delta_only) { run_optimizer(current, target, gradient, samples, delta_only); };
+  }
+
+  LayerDone layer_callback() {
+    return [this](int64_t begin, int64_t end) {
+      held_.gradient_views.collect(begin, end);
+      inject_scale_fault(held_.gradient, begin, end);
+      exchange_.ready(update_, newest_tensors(), {begin, end}, overlapped_);
+    };
+  }
+
+  Exchange& exchange_;
+  const bool overlaps_;  // the rule receives gradients layer by layer during the backward pass
+  // By list index: the REDUCE that this microbatch's B or W is the last one before, or null.
+  std::vector<const Action*> reduce_after_;
+  LossSums losses_;      // since the last STEP
+  Transfer overlapped_;  // traffic during backward passes, reported with the next REDUCE
+};
+
+class ShardedUpdate final : public UpdateBase {
+ public:
+  ShardedUpdate(HeldStage& held, const SegmentContext& context, std::function<void()> on_allocation)
+      : UpdateBase(held, context),
+        state_(*held.sharded),
+        on_allocation_(std::move(on_allocation)) {}
+
+  void prepare_gradient() override {
+    state_.prepare_gradient();
+    on_allocation_();
+  }
+
+  Transfer reduce(const Action& /*action*/) override {
+    held_.collect_gradient();
+    return state_.reduce();
+  }
+
+  Transfer step(const Action& action) override {
+    select_update(action);
+    at::Tensor gradient = state_.gradient();
+    inject_scale_fault(gradient, 0, gradient.numel());
+    held_.versions.buffer_for(action.version);  // in place: no action reads older weights
+    at::Tensor shard = weights();
+    run_optimizer(shard, shard, gradient, update_.samples, false);
+    commit(action);
+    return {};
+  }
+
+  Transfer gather() override {
+    const Transfer transfer = state_.gather();
+    on_allocation_();
+    return transfer;
+  }
+
+  void free() override { state_.free(); }
+  double squared_gradient_norm() override { return squared_norm(state_.gradient()); }
+
+ private:
+  at::Tensor weights() override { return state_.weights(); }
+  at::Tensor full(const at::Tensor& share) override { return state_.group().join(share); }
+  int observer_replica() const override { return held_.replica; }
+
+  ShardedState& state_;
+  std::function<void()> on_allocation_;
+};
+
+}  // namespace
+
+Transfer UpdateStrategy::reduce(const Action& /*action*/) {
+  throw Error(ErrorCode::kInternal, "REDUCE requires a stage with several replicas");
+}
+
+Transfer UpdateStrategy::gather() {
+  throw Error(ErrorCode::kInternal, "GATHER requires a sharded stage");
+}
+
+void UpdateStrategy::free() { throw Error(ErrorCode::kInternal, "FREE requires a sharded stage"); }
+
+std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held, const SegmentContext& context,
+                                                     std::function<void()> on_allocation) {
+  if (held.sharded != nullptr) {
+    return std::make_unique<ShardedUpdate>(held, context, std::move(on_allocation));
+  }
+  if (held.exchange != nullptr) {
+    return std::make_unique<ReplicatedUpdate>(held, context);
+  }
+  return std::make_unique<LocalUpdate>(held, context);
+}
+
+}  // namespace millrace::internal

@@ -1,0 +1,49 @@
+// UpdateStrategy: turns the gradient sums of one stage into its next weight version. A stage is
+// local (one replica), replicated (an exchange rule) or sharded (ZeRO).
+//
+// One object per stage and segment, used from the rank's thread only.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <vector>
+
+#include "millrace/runtime/internal/segment_context.h"
+
+namespace millrace::internal {
+
+class UpdateStrategy {
+ public:
+  virtual ~UpdateStrategy() = default;
+
+  virtual void begin_segment() {}
+  virtual void end_segment() {}
+
+  // Receives the loss of each microbatch; last stage only.
+  virtual void add_loss(const LossSums& /*sums*/) {}
+  // Called before every action that accumulates weight gradients.
+  virtual void prepare_gradient() {}
+  // The per-layer callback for the backward pass of `microbatch`; empty unless the reduction
+  // overlaps with that pass.
+  virtual LayerDone gradient_hook(int64_t /*microbatch*/) { return {}; }
+
+  // The schedule's actions. reduce(), gather() and free() throw kInternal where they do not apply.
+  virtual Transfer reduce(const Action& action);
+  virtual Transfer step(const Action& action) = 0;
+  virtual Transfer gather();
+  virtual void free();
+  // This rank's term of the squared global gradient norm.
+  virtual double squared_gradient_norm() = 0;
+
+  // True if step() itself waits for the emulated device.
+  virtual bool emulates_step_time() const { return false; }
+  // Asynchronous reductions that completed since the last call.
+  virtual std::vector<BesideReduction> take_async_reductions() { return {}; }
+};
+
+// `held` and `context` must outlive the result. `on_allocation` is called whenever a sharded stage
+// may have allocated full-size weights or gradients.
+std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held, const SegmentContext& context,
+                                                     std::function<void()> on_allocation);
+
+}  // namespace millrace::internal
