@@ -13,38 +13,21 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/base/error.h"
-#include "millrace/optim/optimizer.h"
+#include "millrace/optim/internal/adam.h"
 
 namespace millrace::builtin_optimizers {
 namespace {
 
-template <typename T>
-struct Factors {
-  T samples;
-  T clip;
-  T beta1;
-  T rest1;  // 1 - beta1
-  T beta2;
-  T rest2;
-  T root_correction2;  // sqrt(1 - beta2^c)
-  T epsilon;
-  T step_size;  // lr / (1 - beta1^c)
-  T weight_decay;
-  T accumulate;
-  T kept;  // 1; 0 for the delta alone
-};
-
 // `target` may equal `current`, so only the other pointers are declared free of aliases.
 template <typename T>
-void update_range(const T* current, T* target, T* __restrict gradient, const T* __restrict m,
-                  const T* __restrict v, T* __restrict accumulated, int64_t count,
-                  const Factors<T>& f) {
+void accum_adam_kernel(const T* current, T* target, T* __restrict gradient, const T* __restrict m,
+                       const T* __restrict v, T* __restrict accumulated, int64_t count,
+                       T accumulate, const internal::AdamFactors<T> f) {
   for (int64_t i = 0; i < count; ++i) {
     const T w = current[i];
-    const T g = gradient[i] / f.samples * f.clip + f.weight_decay * w;
+    const T g = gradient[i] / f.samples * f.clip + f.gradient_decay * w;
     gradient[i] = 0;
-    accumulated[i] += g / f.accumulate;
+    accumulated[i] += g / accumulate;
     const T first = m[i] + f.rest1 * g;
     const T second = v[i] + f.rest2 * g * g;
     const T scaled = first / (std::sqrt(second) / f.root_correction2 + f.epsilon);
@@ -54,8 +37,8 @@ void update_range(const T* current, T* target, T* __restrict gradient, const T* 
 }
 
 template <typename T>
-void change_moments(T* __restrict m, T* __restrict v, T* __restrict accumulated, int64_t count,
-                    const Factors<T>& f) {
+void update_moments(T* __restrict m, T* __restrict v, T* __restrict accumulated, int64_t count,
+                    const internal::AdamFactors<T> f) {
   for (int64_t i = 0; i < count; ++i) {
     const T a = accumulated[i];
     accumulated[i] = 0;
@@ -64,67 +47,27 @@ void change_moments(T* __restrict m, T* __restrict v, T* __restrict accumulated,
   }
 }
 
-class AccumAdam final : public Optimizer {
+class AccumAdam final : public internal::AdamBase<AccumAdam> {
  public:
   AccumAdam(const TrainConfig& config, FlatLayout layout)
-      : Optimizer(std::move(layout)), config_(config) {
-    m_ = add_state("m");
-    v_ = add_state("v");
-    accumulated_ = add_state("accumulated");
-    count_updates();
-  }
+      : AdamBase(config, std::move(layout), internal::AdamDecay::kInGradient),
+        accumulate_(config.accumulate.value()),
+        accumulated_(add_state("accumulated")) {}
 
-  void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
-              const UpdateFactors& factors) override {
-    MILLRACE_CHECK(factors.samples > 0, "an update needs samples");
-    MILLRACE_CHECK(current.numel() == target.numel() && current.numel() == gradient_sum.numel());
-    for (std::size_t p = 0; p < layout().offsets.size(); ++p) {
-      double& age = updates().data_ptr<double>()[p];
-      age += 1;
-      if (layout().dtype == at::kDouble) {
-        update_parameter<double>(p, age, current, target, gradient_sum, factors);
-      } else {
-        update_parameter<float>(p, age, current, target, gradient_sum, factors);
-      }
+  template <typename T>
+  void update_parameter(const internal::AdamRange<T>& range, double age,
+                        const UpdateFactors& factors) {
+    const internal::AdamFactors<T> f = factors_at<T>(std::ceil(age / accumulate_), factors);
+    T* accumulated = accumulated_.data_ptr<T>() + range.offset;
+    accum_adam_kernel<T>(range.current, range.target, range.gradient, range.m, range.v, accumulated,
+                         range.count, static_cast<T>(accumulate_), f);
+    if (std::fmod(age, accumulate_) == 0) {
+      update_moments<T>(range.m, range.v, accumulated, range.count, f);
     }
   }
 
  private:
-  template <typename T>
-  void update_parameter(std::size_t index, double age, const at::Tensor& current,
-                        at::Tensor& target, at::Tensor& gradient_sum,
-                        const UpdateFactors& factors) {
-    const double beta1 = config_.beta1.value();
-    const double beta2 = config_.beta2.value();
-    const double accumulate = config_.accumulate.value();
-    const double changes = std::ceil(age / accumulate);
-    const Factors<T> f{.samples = static_cast<T>(factors.samples),
-                       .clip = static_cast<T>(factors.clip),
-                       .beta1 = static_cast<T>(beta1),
-                       .rest1 = static_cast<T>(1 - beta1),
-                       .beta2 = static_cast<T>(beta2),
-                       .rest2 = static_cast<T>(1 - beta2),
-                       .root_correction2 = static_cast<T>(std::sqrt(1 - std::pow(beta2, changes))),
-                       .epsilon = static_cast<T>(config_.epsilon.value()),
-                       .step_size = static_cast<T>(factors.lr / (1 - std::pow(beta1, changes))),
-                       .weight_decay = static_cast<T>(config_.weight_decay.value()),
-                       .accumulate = static_cast<T>(accumulate),
-                       .kept = static_cast<T>(factors.delta_only ? 0 : 1)};
-    const int64_t begin = layout().offsets[index];
-    const int64_t count = range_end(index) - begin;
-    T* m = m_.data_ptr<T>() + begin;
-    T* v = v_.data_ptr<T>() + begin;
-    T* accumulated = accumulated_.data_ptr<T>() + begin;
-    update_range<T>(current.data_ptr<T>() + begin, target.data_ptr<T>() + begin,
-                    gradient_sum.data_ptr<T>() + begin, m, v, accumulated, count, f);
-    if (std::fmod(age, accumulate) == 0) {
-      change_moments<T>(m, v, accumulated, count, f);
-    }
-  }
-
-  TrainConfig config_;
-  at::Tensor m_;
-  at::Tensor v_;
+  double accumulate_;
   at::Tensor accumulated_;
 };
 
