@@ -33,7 +33,7 @@ double squares(const T* data, int64_t count) {
 }  // namespace
 
 double squared_norm(const at::Tensor& flat) {
-  MILLRACE_CHECK(flat.is_contiguous(), "a flat buffer is contiguous");
+  MILLRACE_CHECK(flat.is_contiguous(), "the gradient norm requires a contiguous buffer");
   return flat.scalar_type() == at::kDouble ? squares(flat.data_ptr<double>(), flat.numel())
                                            : squares(flat.data_ptr<float>(), flat.numel());
 }

@@ -26,7 +26,7 @@ FlatLayout flat_layout(const Stage& stage, at::ScalarType dtype) {
 
 Optimizer::Optimizer(FlatLayout layout) : layout_(std::move(layout)) {
   MILLRACE_CHECK(layout_.dtype == at::kFloat || layout_.dtype == at::kDouble,
-                 "optimizers take float32 or float64");
+                 "optimizers support only float32 and float64");
 }
 
 at::Tensor Optimizer::add_state(const char* name) {
@@ -64,7 +64,7 @@ std::unique_ptr<Optimizer> make_optimizer(const TrainConfig& config, FlatLayout 
       return entry.make(settled, std::move(layout));
     }
   }
-  throw Error(ErrorCode::kInternal, "a settled optimizer is one of the table");
+  throw Error(ErrorCode::kInternal, "the configured optimizer is not registered");
 }
 
 OptimizerState optimizer_state(const TrainConfig& config) {

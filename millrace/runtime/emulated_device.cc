@@ -20,7 +20,8 @@ double seconds_of(const StageSeconds& stage, ActionKind kind, int64_t samples) {
     case ActionKind::kWeightGradient:
       return count * stage.weight_gradient_s;
     default:
-      MILLRACE_CHECK(kind == ActionKind::kStep, "a device computes and updates");
+      MILLRACE_CHECK(kind == ActionKind::kStep,
+                     "an emulated device times only compute actions and STEP");
       return stage.update_s;
   }
 }
@@ -30,8 +31,9 @@ double seconds_of(const StageSeconds& stage, ActionKind kind, int64_t samples) {
 EmulatedDevice::EmulatedDevice(std::map<int, StageSeconds> seconds, double slowdown,
                                const AbortFlag& abort, double spin_s)
     : seconds_(std::move(seconds)), slowdown_(slowdown), abort_(&abort), spin_s_(spin_s) {
-  MILLRACE_CHECK(seconds_.empty() ? slowdown_ >= 1 : slowdown_ > 0,
-                 "a device that computes cannot be faster than it is");
+  MILLRACE_CHECK(
+      seconds_.empty() ? slowdown_ >= 1 : slowdown_ > 0,
+      "device slowdown must be at least 1 for a real model and positive for an emulated one");
 }
 
 void EmulatedDevice::finish(const Action& action, int64_t step, int64_t samples,

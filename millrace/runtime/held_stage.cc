@@ -58,7 +58,7 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
     buffer_group = communicator.group(setup.replicas);
   }
   if (shards(setup)) {
-    MILLRACE_CHECK(worker.rule == "bsp", "a sharded stage has no rule of its own");
+    MILLRACE_CHECK(worker.rule == "bsp", "ZeRO sharding requires rule = \"bsp\"");
     sharded = std::make_unique<ShardedState>(
         setup.shard, ShardGroup(communicator, setup.stage, setup.replicas, stage.flat_elements()),
         ShardedState::Parts{stage, versions, gradient, gradient_views, *optimizer});

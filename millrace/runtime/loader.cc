@@ -103,7 +103,7 @@ Batch Loader::take(int64_t microbatch) {
   }
   taken_.notify_one();
   MILLRACE_CHECK(taken.microbatch == microbatch,
-                 fmt::format("part {} is not the next one", microbatch));
+                 fmt::format("microbatch {} was requested out of load order", microbatch));
   return std::move(taken.batch);
 }
 
@@ -115,7 +115,7 @@ bool Loader::wait_loaded(std::unique_lock<std::mutex>& lock) {
     while (!loaded_.wait_for(lock, kPoll, come)) {
       if (broken_ && broken_()) {
         throw Error(ErrorCode::kPeerLost,
-                    "the run ended while this rank waited for its samples to be loaded");
+                    "the run was aborted while this rank waited for the data loader");
       }
     }
     wait_s_ += monotonic_s() - start_s;
@@ -125,7 +125,8 @@ bool Loader::wait_loaded(std::unique_lock<std::mutex>& lock) {
 
 Batch Loader::load_here(int64_t microbatch) {
   const std::optional<int64_t> following = next();
-  MILLRACE_CHECK(following == microbatch, fmt::format("part {} is not the next one", microbatch));
+  MILLRACE_CHECK(following == microbatch,
+                 fmt::format("microbatch {} was requested out of load order", microbatch));
   const double start_s = monotonic_s();
   Batch batch = feed_.part(microbatch);
   const double seconds = monotonic_s() - start_s;

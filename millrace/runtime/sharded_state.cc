@@ -79,7 +79,7 @@ Transfer ShardedState::gather() {
 }
 
 void ShardedState::free() {
-  MILLRACE_CHECK(frees() && !freed_, "FREE of weights that are not there, or stay");
+  MILLRACE_CHECK(frees() && !freed_, "FREE requires zero-3 sharding and gathered weights");
   parts_.versions.release();
   freed_ = true;
 }

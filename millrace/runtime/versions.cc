@@ -43,7 +43,7 @@ void WeightVersions::start(const ActionList& actions, int stage, bool repeats) {
   // the next.
   if (repeats) {
     MILLRACE_CHECK(last_read_.size() <= 1 && step_index_.size() == 1,
-                   "a repeated step reads one version and makes one");
+                   "a schedule with a flush must read one weight version and write one per step");
   }
 }
 
@@ -73,7 +73,7 @@ WeightVersions::Buffer& WeightVersions::find(int64_t version) {
 
 const WeightViews& WeightVersions::read(int64_t version) {
   Buffer& buffer = find(version);
-  MILLRACE_CHECK(buffer.flat.defined(), "weights are read before they were gathered");
+  MILLRACE_CHECK(buffer.flat.defined(), "sharded weights were read before GATHER");
   if (std::exchange(buffer.written, false)) {
     buffer.views.upload();
   }
@@ -95,7 +95,7 @@ WeightVersions::Buffer& WeightVersions::free_buffer() {
 }
 
 at::Tensor& WeightVersions::buffer_for(int64_t version) {
-  MILLRACE_CHECK(version == newest_version_ + 1, "versions are made in order");
+  MILLRACE_CHECK(version == newest_version_ + 1, "weight versions must be created consecutively");
   const std::size_t index = step_index(version);
   for (Buffer& buffer : buffers_) {
     if (buffer.version != kNone && buffer.version != newest_version_ &&
@@ -129,7 +129,7 @@ void WeightVersions::made(int64_t version) {
 }
 
 void WeightVersions::release() {
-  MILLRACE_CHECK(buffers_.size() == 1, "a sharded stage has one version of its weights");
+  MILLRACE_CHECK(buffers_.size() == 1, "a sharded stage must have exactly one weight version");
   buffers_.front().flat.reset();
   buffers_.front().views = PassViews();
 }

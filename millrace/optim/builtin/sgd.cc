@@ -49,7 +49,7 @@ class Sgd final : public Optimizer {
 
   void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
               const UpdateFactors& factors) override {
-    MILLRACE_CHECK(factors.samples > 0, "an update needs samples");
+    MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
     MILLRACE_CHECK(current.numel() == target.numel() && current.numel() == gradient_sum.numel());
     if (layout().dtype == at::kDouble) {
       update_typed<double>(current, target, gradient_sum, factors);

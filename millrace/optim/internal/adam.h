@@ -52,7 +52,7 @@ class AdamBase : public Optimizer {
  public:
   void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
               const UpdateFactors& factors) final {
-    MILLRACE_CHECK(factors.samples > 0, "an update needs samples");
+    MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
     MILLRACE_CHECK(current.numel() == target.numel() && current.numel() == gradient_sum.numel());
     Derived& self = static_cast<Derived&>(*this);
     for (std::size_t p = 0; p < layout().offsets.size(); ++p) {
