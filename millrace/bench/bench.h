@@ -4,13 +4,18 @@
 #include <string>
 #include <vector>
 
-#include "millrace/cli/common/options.h"
-#include "millrace/cli/torch/commands.h"
+#include "millrace/config/command_args.h"
 #include "millrace/core/run_config.h"
 #include "millrace/model/loss.h"
+#include "millrace/report/output.h"
+#include "millrace/report/progress.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace::bench {
+
+// `millrace bench` and `millrace compare`. Each returns an exit status.
+int run_bench(const BenchArgs& args, Output& output);
+int run_compare(const CompareArgs& args, Output& output);
 
 double median(std::vector<double> values);
 

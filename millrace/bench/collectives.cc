@@ -17,13 +17,13 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/find_world.h"
 #include "millrace/bench/bench.h"
-#include "millrace/train/membership.h"
 #include "millrace/collective/program.h"
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/launch/find_world.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/runtime/team.h"
+#include "millrace/train/membership.h"
 
 namespace millrace::bench {
 namespace {

@@ -8,9 +8,9 @@
 #include <optional>
 
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
 #include "millrace/bench/bench.h"
-#include "millrace/cli/torch/commands.h"
+#include "millrace/config/load.h"
+#include "millrace/launch/stop_signal.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/session.h"
 
@@ -24,7 +24,7 @@ constexpr double kAgreement = 0.10;    // beyond which a row's spread is named
 struct Row {
   std::string name;
   std::string refusal;  // why it did not run
-  std::optional<Job> job;
+  std::optional<ResolvedRun> job;
   std::vector<double> measured_s;
   std::vector<double> bubbles;  // share of the ranks' time in which they did not compute
   int64_t steps = 0;
@@ -91,29 +91,15 @@ Row prepare_row(const std::string& name, const CompareArgs& args, const PrepareO
   return row;
 }
 
-Session session_of(const Row& row, bool measures_stash = false) {
-  return Session({.model = &row.job->model,
-                  .plan = row.job->plan,
-                  .policy = row.job->config.parallel.policy,
-                  .blend_lambda = row.job->config.parallel.blend_lambda,
-                  .train = row.job->config.train,
-                  .timeout_s = row.job->config.parallel.timeout_s,
-                  .emulation = row.job->emulation_or_null(),
-                  .measures_stash = measures_stash});
-}
-
 void measure(Row& row) {
-  const Job& job = *row.job;
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, job.config.train.seed);
+  const ResolvedRun& job = *row.job;
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed);
   row.steps = std::min(row.steps, order.steps_per_epoch());
-  Session session = session_of(row);
-  LossSums last;
-  StepHooks hooks;
-  hooks.on_step = [&last](int64_t /*step*/, const LossSums& sums) { last = sums; };
-  session.train(*job.data.train, order, 0, 0, row.steps, hooks);
+  Session session(session_setup(job));
+  const Callback hooks{.on_step = [&row](const StepEvent& event) { row.loss = event.loss; }};
+  session.train(*job.data().train, order, 0, 0, row.steps, hooks);
   const Trace trace = session.trace();
   row.measured_s.push_back(trace.step_s);
-  row.loss = last.samples > 0 ? last.loss / static_cast<double>(last.samples) : 0;
   double bytes = 0;
   for (const RankTrace& rank : trace.ranks) {
     for (const TraceEvent& event : rank.events) {
@@ -131,11 +117,13 @@ void measure(Row& row) {
 
 // A run of its own, since the measuring costs time.
 void measure_stash(Row& row) {
-  const Job& job = *row.job;
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, job.config.train.seed);
-  Session session = session_of(row, true);
+  const ResolvedRun& job = *row.job;
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed);
+  SessionSetup setup = session_setup(job);
+  setup.measures_stash = true;
+  Session session(setup);
   const int64_t steps = job.plan.num_used_ranks() + 2;
-  session.train(*job.data.train, order, 0, 0, std::min(steps, order.steps_per_epoch()), {});
+  session.train(*job.data().train, order, 0, 0, std::min(steps, order.steps_per_epoch()), {});
   for (int rank = 0; rank < job.plan.workers; ++rank) {
     if (!job.plan.stages_of_rank(rank).empty()) {
       row.stash_bytes = std::max(row.stash_bytes, session.worker(rank).peak_stash_bytes());
@@ -161,7 +149,7 @@ int64_t most(const std::vector<RankSimulation>& ranks, const Of& of) {
 
 // As it is measured: over whole steps, of a schedule without a flush in its steady period.
 double bubble_of(const Row& row) {
-  const Job& job = *row.job;
+  const ResolvedRun& job = *row.job;
   double busy_s = 0;
   for (const RankTrace& rank : job.predicted.trace.ranks) {
     busy_s += rank.compute_s;
@@ -179,7 +167,7 @@ Value to_value(const Row& row) {
     value.set("refused", Value::of(row.refusal));
     return value;
   }
-  const Job& job = *row.job;
+  const ResolvedRun& job = *row.job;
   value.set("policy", Value::of(job.config.parallel.policy));
   value.set("microbatches", Value::of(job.plan.microbatches));
   value.set("num_stages", Value::of(job.plan.num_stages()));
@@ -242,10 +230,9 @@ std::string table_of(const std::vector<Row>& rows) {
 
 int run_compare(const CompareArgs& args, Output& output) {
   const std::vector<std::string> names = schedule_names(args.schedules);
-  catch_signals();
-  PreparationSink preparation(output);
-  const PrepareOptions options{
-      .cache_dir = cache_dir(), .fresh = args.run.fresh, .sink = &preparation};
+  PrepareOptions options{
+      .cache_dir = default_cache_dir(), .fresh = args.run.fresh, .callback = stop_on_signals()};
+  options.callback.append(print_progress(output));
   std::vector<Row> rows;
   for (const std::string& name : names) {
     rows.push_back(prepare_row(name, args, options));
@@ -258,7 +245,7 @@ int run_compare(const CompareArgs& args, Output& output) {
       if (!row.job) {
         continue;
       }
-      if (stop_requested()) {
+      if (options.callback.should_stop()) {
         throw Error(ErrorCode::kInterrupted, "interrupted; nothing was written");
       }
       output.progress(fmt::format("round {} of {}: {}", round, args.repeats, row.name));

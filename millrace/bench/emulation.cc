@@ -6,8 +6,8 @@
 #include <cmath>
 
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
 #include "millrace/bench/bench.h"
+#include "millrace/config/load.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/session.h"
 
@@ -27,32 +27,26 @@ RunConfig as_data_parallel(RunConfig config) {
 }
 
 // Enough steps for a median; without a flush as many as the simulation takes.
-int64_t steps_of(const Job& job) {
+int64_t steps_of(const ResolvedRun& job) {
   constexpr int64_t kFlushSteps = 10;
   const Schedule schedule =
       make_schedule(job.plan.schedule, schedule_config(job.plan), job.config.parallel.policy);
   const int64_t chosen = schedule.flush ? kFlushSteps : job.predicted.trace.num_steps;
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, 1);
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
   return std::min(job.config.train.max_steps.value_or(chosen), order.steps_per_epoch());
 }
 
 // Seconds of a step of the emulated devices, in a new session each time.
-double emulated_step_s(const Job& job) {
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, 1);
-  Session session({.model = &job.model,
-                   .plan = job.plan,
-                   .policy = job.config.parallel.policy,
-                   .blend_lambda = job.config.parallel.blend_lambda,
-                   .train = job.config.train,
-                   .timeout_s = job.config.parallel.timeout_s,
-                   .emulation = job.emulation_or_null()});
-  session.train(*job.data.train, order, 0, 0, steps_of(job), {});
+double emulated_step_s(const ResolvedRun& job) {
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
+  Session session(session_setup(job));
+  session.train(*job.data().train, order, 0, 0, steps_of(job), {});
   return session.trace().step_s;
 }
 
 struct Contender {
   std::string name;
-  Job job;
+  ResolvedRun job;
   std::vector<double> steps_s = {};
 
   double simulated_s() const { return job.predicted.step_s; }
@@ -88,8 +82,8 @@ void bench_emulation(const BenchArgs& args, Output& output, Value& answer) {
         .in_file(args.config)
         .at_key("emulate");
   }
-  PreparationSink sink(output);
-  const PrepareOptions options{.cache_dir = cache_dir(), .sink = &sink};
+  const PrepareOptions options{.cache_dir = default_cache_dir(),
+                               .callback = print_progress(output)};
   std::vector<Contender> contenders;
   contenders.push_back({"this plan", prepare(config, options)});
   contenders.push_back({"data parallel", prepare(as_data_parallel(config), options)});

@@ -56,11 +56,10 @@ void show_models(const BenchArgs& args, const LatencyModel& latencies, Output& o
   for (const std::string& name : args.models) {
     output.progress(fmt::format("measuring {}", name));
     const RunConfig config = config_of(name);
-    Job job;
-    load_data_and_model(config, job);
+    const Workload workload = load_workload(config);
     ProfileRequest request;
-    request.model = &job.model;
-    request.dataset = job.data.train.get();
+    request.model = &workload.model;
+    request.dataset = workload.data.train.get();
     request.samples = kSamples;
     request.train = config.train;
     request.peak = false;

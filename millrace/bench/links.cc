@@ -10,11 +10,11 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/engines.h"
 #include "millrace/launch/launch.h"
 #include "millrace/launch/mpirun.h"
-#include "millrace/train/membership.h"
-#include "millrace/comm/engines.h"
 #include "millrace/profiler/measure_cluster.h"
+#include "millrace/train/membership.h"
 
 namespace millrace::bench {
 namespace {
@@ -78,7 +78,7 @@ std::vector<EngineLink> measure_links_between_processes() {
   return links;
 }
 
-int measure_this_world(const DoctorArgs& args, const WorldPlace& place, Output& output) {
+int measure_this_world(const std::string& cluster_file, const WorldPlace& place, Output& output) {
   Membership membership(place);
   // Who started this reads the file and has words of its own.
   const bool asked_by_us = place.board_fd >= 0 || std::getenv(kBoardPathVariable) != nullptr;
@@ -89,13 +89,13 @@ int measure_this_world(const DoctorArgs& args, const WorldPlace& place, Output& 
     membership.join(place.num_processes, kTimeoutS, "doctor");
     const Cluster cluster = measure_cluster(*membership.world(), machine_name());
     if (membership.leads()) {
-      write_file_atomically(args.output, to_toml(to_value(cluster)));
+      write_file_atomically(cluster_file, to_toml(to_value(cluster)));
     }
     membership.leave();
     const NetworkLevel& level = cluster.levels.back();
     output.text(fmt::format("{} processes over {}: {} and {}/s; written to {}\n",
                             place.num_processes, place.engine, format_seconds(level.latency_s),
-                            format_bytes(level.bandwidth_bytes_per_s), args.output));
+                            format_bytes(level.bandwidth_bytes_per_s), cluster_file));
     Value value = Value::map();
     value.set("machine", Value::of(machine_name()));
     value.set("cluster", to_value(cluster));

@@ -6,10 +6,9 @@
 #include <string>
 #include <vector>
 
-#include "millrace/cli/common/options.h"
-#include "millrace/report/output.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/world_place.h"
+#include "millrace/report/output.h"
 
 namespace millrace::bench {
 
@@ -24,8 +23,8 @@ struct EngineLink {
 std::vector<EngineLink> measure_links_between_processes();
 
 // In a process of a world of several: measures that world's links. The leading process writes the
-// cluster to args.output and says so, unless it was started by the function above. Returns an exit
-// status; throws what joining and measuring do where no launcher prints it.
-int measure_this_world(const DoctorArgs& args, const WorldPlace& place, Output& output);
+// cluster to `cluster_file` and says so, unless it was started by the function above. Returns an
+// exit status; throws what joining and measuring do where no launcher prints it.
+int measure_this_world(const std::string& cluster_file, const WorldPlace& place, Output& output);
 
 }  // namespace millrace::bench

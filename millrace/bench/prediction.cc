@@ -45,7 +45,6 @@ std::string largest_residual(const Trace& predicted, const Trace& measured) {
 
 void bench_setting(const std::string& model, const Setting& setting, const BenchArgs& args,
                    Output& output, Value& rows) {
-  PreparationSink sink(output);
   TextTable table({fmt::format("{}, {}", model, setting.title), "predicted", "measured",
                    "difference", "contention-free", "difference"});
   std::vector<double> differences;
@@ -57,13 +56,12 @@ void bench_setting(const std::string& model, const Setting& setting, const Bench
   for (int repeat = 0; repeat < args.repeats; ++repeat) {
     output.progress(
         fmt::format("{}, {}: pair {} of {}", model, setting.title, repeat + 1, args.repeats));
-    const Job job =
+    const ResolvedRun job =
         prepare(bench_config(model, 2, setting.planner, setting.schedule, setting.stages),
-                {.cache_dir = "", .fresh = true, .sink = nullptr});
-    const SampleOrder order(job.data.train->size(), job.config.train.batch, 1);
-    Session session(
-        {.model = &job.model, .plan = job.plan, .policy = "", .train = job.config.train});
-    session.train(*job.data.train, order, 0, 0, std::min(kSteps, order.steps_per_epoch()), {});
+                {.cache_dir = "", .fresh = true});
+    const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
+    Session session(session_setup(job));
+    session.train(*job.data().train, order, 0, 0, std::min(kSteps, order.steps_per_epoch()), {});
     const Trace measured = session.trace();
     const double difference = measured.step_s / job.predicted.step_s - 1;
     differences.push_back(std::abs(difference));

@@ -14,11 +14,11 @@
 #include "millrace/base/document.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
 #include "millrace/bench/bench.h"
 #include "millrace/bench/rule_cost.h"
-#include "millrace/rule/rule.h"
+#include "millrace/config/load.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/rule/rule.h"
 #include "millrace/train/session.h"
 
 namespace millrace::bench {
@@ -103,33 +103,31 @@ double least_s(const RuleCosts& costs, double one_pass_s) {
 // Processor time of a step of one worker, on a replica's share of the batch.
 class PlainStep {
  public:
-  explicit PlainStep(const RunConfig& config) {
-    job_.config = config;
-    load_data_and_model(config, job_);
+  explicit PlainStep(const RunConfig& config) : workload_(load_workload(config)) {
     Plan plan;
     plan.workers = 1;
     plan.schedule = "1f1b";
-    plan.stages = {{job_.model.layer_names(), {0}}};
+    plan.stages = {{workload_.model.layer_names(), {0}}};
     train_ = config.train;
     train_.batch = std::max<int64_t>(1, train_.batch / kCostReplicas);
     session_ = std::make_unique<Session>(
-        SessionSetup{.model = &job_.model, .plan = plan, .policy = "", .train = train_});
+        SessionSetup{.model = &workload_.model, .plan = plan, .policy = "", .train = train_});
   }
 
-  const Model& model() const { return job_.model; }
+  const Model& model() const { return workload_.model; }
   const Stage& stage() { return session_->held(0).stage; }
 
   double measure() {
-    const SampleOrder order(job_.data.train->size(), train_.batch, 1);
+    const SampleOrder order(workload_.data.train->size(), train_.batch, 1);
     const int64_t steps = std::min<int64_t>(kCostSteps, order.steps_per_epoch());
-    session_->train(*job_.data.train, order, 0, 0, std::min(kCostWarmSteps, steps), {});
+    session_->train(*workload_.data.train, order, 0, 0, std::min(kCostWarmSteps, steps), {});
     const double start_s = process_cpu_s();
-    session_->train(*job_.data.train, order, 0, 0, steps, {});
+    session_->train(*workload_.data.train, order, 0, 0, steps, {});
     return (process_cpu_s() - start_s) / static_cast<double>(steps);
   }
 
  private:
-  Job job_;
+  Workload workload_;
   TrainConfig train_;
   std::unique_ptr<Session> session_;
 };

@@ -8,8 +8,8 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
 #include "millrace/bench/bench.h"
+#include "millrace/config/load.h"
 #include "millrace/rule/rule.h"
 #include "millrace/train/session.h"
 
@@ -22,7 +22,7 @@ struct Contender {
   std::string text;
   std::string rule;
   std::vector<std::string> settings{};  // "rule.staleness=15"
-  Job job{};                            // of the first seed
+  ResolvedRun job{};                    // of the first seed
   std::vector<double> accuracies{};
   std::vector<double> train_s{};
   std::vector<StageTimes> times{};  // of all replicas, one a run
@@ -87,13 +87,13 @@ StageTimes mean_times(const Trace& trace) {
   return sum;
 }
 
-int64_t steps_per_epoch(const Job& job) {
-  return SampleOrder(job.data.train->size(), job.config.train.batch, job.config.train.seed)
+int64_t steps_per_epoch(const ResolvedRun& job) {
+  return SampleOrder(job.data().train->size(), job.config.train.batch, job.config.train.seed)
       .steps_per_epoch();
 }
 
 // Of all epochs; none reaches beyond its end, so an epoch takes what its steps do by themselves.
-double predict_run_s(const Job& job) {
+double predict_run_s(const ResolvedRun& job) {
   const int64_t whole = steps_per_epoch(job);
   const int64_t steps = total_steps(job.config.train, whole);
   const int64_t rest = steps % whole;
@@ -105,32 +105,25 @@ double predict_run_s(const Job& job) {
 }
 
 // Trains and evaluates one run.
-void run(const Job& job, Contender& contender) {
+void run(const ResolvedRun& job, Contender& contender) {
   const RunConfig& config = job.config;
-  const SampleOrder order(job.data.train->size(), config.train.batch, config.train.seed);
-  Session session({.model = &job.model,
-                   .plan = job.plan,
-                   .policy = config.parallel.policy,
-                   .blend_lambda = config.parallel.blend_lambda,
-                   .train = config.train,
-                   .timeout_s = config.parallel.timeout_s,
-                   .on_demand = config.parallel.deal == "on-demand",
-                   .emulation = job.emulation_or_null()});
+  const SampleOrder order(job.data().train->size(), config.train.batch, config.train.seed);
+  Session session(session_setup(job));
   int64_t left = total_steps(config.train, order.steps_per_epoch());
   double train_s = 0;
   for (int64_t epoch = 0; left > 0; ++epoch) {
     const int64_t steps = std::min(left, order.steps_per_epoch());
     const double start_s = monotonic_s();
-    session.train(*job.data.train, order, epoch, 0, steps, {});
+    session.train(*job.data().train, order, epoch, 0, steps, {});
     train_s += monotonic_s() - start_s;
     left -= steps;
   }
   contender.train_s.push_back(train_s / (job.emulation ? job.emulation->time_scale : 1));
   contender.times.push_back(mean_times(session.trace()));
   if (!config.emulates_model()) {
-    const LossSums sums = session.evaluate(*job.data.test, config.train.batch);
+    const LossSums sums = session.evaluate(*job.data().test, config.train.batch);
     contender.accuracies.push_back(static_cast<double>(sums.correct) /
-                                   static_cast<double>(sums.samples * job.model.predictions()));
+                                   static_cast<double>(sums.samples * job.model().predictions()));
   }
 }
 
@@ -162,12 +155,12 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
                 "bench rules needs a configuration: millrace bench rules RUN.toml");
   }
   std::vector<Contender> contenders = contenders_of(args);
-  PreparationSink sink(output);
-  const PrepareOptions options{.cache_dir = cache_dir(), .sink = &sink};
+  const PrepareOptions options{.cache_dir = default_cache_dir(),
+                               .callback = print_progress(output)};
   for (int seed = 1; seed <= args.repeats; ++seed) {
     for (Contender& contender : contenders) {
       output.progress(fmt::format("{}: run {} of {}", contender.text, seed, args.repeats));
-      Job job = prepare(config_of(args, contender, seed), options);
+      ResolvedRun job = prepare(config_of(args, contender, seed), options);
       run(job, contender);
       if (seed == 1) {
         contender.job = std::move(job);

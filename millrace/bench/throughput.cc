@@ -38,10 +38,10 @@ RunConfig config_of(const std::string& model, int workers, const std::string& pl
 // One configuration, ready to be trained again and again.
 class Contender {
  public:
-  explicit Contender(const Job& job)
+  explicit Contender(const ResolvedRun& job)
       : job_(job),
-        order_(job.data.train->size(), job.config.train.batch, job.config.train.seed),
-        session_({.model = &job.model, .plan = job.plan, .policy = "", .train = job.config.train}) {
+        order_(job.data().train->size(), job.config.train.batch, job.config.train.seed),
+        session_(session_setup(job)) {
     num_steps_ = kFillSteps + 1;
     const double samples_per_s = run();  // warms up, and tells how long a step takes
     const double steps = kRunS * samples_per_s / static_cast<double>(job.config.train.batch);
@@ -54,23 +54,23 @@ class Contender {
     int64_t samples = 0;
     double start_s = 0;
     double end_s = 0;
-    const auto on_step = [&](int64_t step, const LossSums& sums) {
+    const auto on_step = [&](const StepEvent& event) {
       end_s = monotonic_s();
-      if (step < kFillSteps) {
+      if (event.step_in_epoch <= kFillSteps) {
         start_s = end_s;
       } else {
-        samples += sums.samples;
+        samples += event.samples;
       }
     };
     const int64_t steps = std::min(num_steps_, order_.steps_per_epoch());
-    session_.train(*job_.data.train, order_, epoch_++, 0, steps, {.on_step = on_step});
+    session_.train(*job_.data().train, order_, epoch_++, 0, steps, {.on_step = on_step});
     return static_cast<double>(samples) / (end_s - start_s);
   }
 
  private:
   static constexpr int64_t kFillSteps = 2;
 
-  const Job& job_;
+  const ResolvedRun& job_;
   SampleOrder order_;
   Session session_;
   int64_t epoch_ = 0;
@@ -97,7 +97,7 @@ double run_together(Contender& a, Contender& b) {
 }
 
 // Speed-up of a two-stage pipeline that only the uneven split of the work limits.
-double balance_limit(const Job& job) {
+double balance_limit(const ResolvedRun& job) {
   const std::vector<StageCost> costs =
       stage_costs(job.plan, job.profile, static_cast<double>(job.profile.samples_per_microbatch));
   double total = 0;
@@ -112,15 +112,15 @@ double balance_limit(const Job& job) {
 }
 
 void bench_model(const std::string& model, const BenchArgs& args, Output& output, Value& rows) {
-  PreparationSink sink(output);
-  const PrepareOptions options{.cache_dir = "", .fresh = true, .sink = &sink};
+  const PrepareOptions options{.cache_dir = "", .fresh = true, .callback = print_progress(output)};
   const Batches batches = batches_of(model);
-  const Job one = prepare(config_of(model, 1, "one", "1f1b", 1, batches.pipeline), options);
-  const Job pipeline =
+  const ResolvedRun one = prepare(config_of(model, 1, "one", "1f1b", 1, batches.pipeline), options);
+  const ResolvedRun pipeline =
       prepare(config_of(model, 2, "pipedream", "pipedream", 2, batches.pipeline), options);
-  const Job whole = prepare(config_of(model, 1, "one", "1f1b", 1, batches.bsp), options);
-  const Job bsp = prepare(config_of(model, 2, "data-parallel", "1f1b", 1, batches.bsp), options);
-  const Job half = prepare(config_of(model, 1, "one", "1f1b", 1, batches.bsp / 2), options);
+  const ResolvedRun whole = prepare(config_of(model, 1, "one", "1f1b", 1, batches.bsp), options);
+  const ResolvedRun bsp =
+      prepare(config_of(model, 2, "data-parallel", "1f1b", 1, batches.bsp), options);
+  const ResolvedRun half = prepare(config_of(model, 1, "one", "1f1b", 1, batches.bsp / 2), options);
   output.end_progress();
   Contender single(one);
   Contender single_too(one);

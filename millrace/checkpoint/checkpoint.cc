@@ -10,7 +10,6 @@
 #include <cstdio>
 #include <cstring>
 #include <filesystem>
-#include <map>
 #include <tuple>
 #include <utility>
 
@@ -194,44 +193,6 @@ LoadedCheckpoint read_checkpoint(const std::string& path) {
     }
   }
   return checkpoint;
-}
-
-void load_into(const LoadedCheckpoint& checkpoint, Session& session) {
-  std::map<std::string, const NamedTensor*> saved;
-  for (const NamedTensor& tensor : checkpoint.tensors) {
-    saved[tensor.name] = &tensor;
-  }
-  std::vector<std::string> missing;
-  std::vector<std::string> different;
-  for (const NamedTensor& own : session.state()) {
-    const auto found = saved.find(own.name);
-    if (found == saved.end()) {
-      missing.push_back(own.name);
-      continue;
-    }
-    const at::Tensor& tensor = found->second->tensor;
-    if (!tensor.sizes().equals(own.tensor.sizes()) ||
-        tensor.scalar_type() != own.tensor.scalar_type()) {
-      different.push_back(own.name);
-    }
-    saved.erase(found);
-  }
-  std::vector<std::string> extra;
-  extra.reserve(saved.size());
-  for (const auto& item : saved) {
-    extra.push_back(item.first);
-  }
-  // Where another process leads, that one sees all tensors and judges.
-  if (session.world().leads() && (!missing.empty() || !extra.empty() || !different.empty())) {
-    throw Error(
-        ErrorCode::kBadFile,
-        fmt::format("the checkpoint does not fit this run: missing tensors [{}], unexpected "
-                    "tensors [{}], shape or dtype mismatch [{}]",
-                    fmt::join(missing, ", "), fmt::join(extra, ", "), fmt::join(different, ", ")));
-  }
-  for (const NamedTensor& tensor : checkpoint.tensors) {
-    session.load(tensor.name, tensor.tensor);
-  }
 }
 
 }  // namespace millrace

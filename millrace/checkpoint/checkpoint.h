@@ -6,8 +6,8 @@
 #include <string>
 #include <vector>
 
+#include "millrace/checkpoint/replica_state.h"
 #include "millrace/core/checkpoint.h"
-#include "millrace/train/session.h"
 
 namespace millrace {
 
@@ -31,10 +31,5 @@ struct LoadedCheckpoint {
   std::vector<NamedTensor> tensors;
 };
 LoadedCheckpoint read_checkpoint(const std::string& path);
-
-// Loads into a session of any stages and replicas: every tensor the session has must be there and
-// the reverse, in the same shape and dtype. All differences are listed in one error, and then
-// nothing was loaded.
-void load_into(const LoadedCheckpoint& checkpoint, Session& session);
 
 }  // namespace millrace

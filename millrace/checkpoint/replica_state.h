@@ -12,9 +12,11 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/train/session.h"
+#include "millrace/checkpoint/named_tensor.h"
 
 namespace millrace {
+
+inline constexpr const char* kReplicaTensorsFile = "replicas.safetensors";
 
 struct ReplicaState {
   // Rule and options; layers, ranks and processes of the stages: equal where it can be loaded.

@@ -24,14 +24,14 @@ std::string form_of(const std::string& dtype, const std::vector<int64_t>& shape)
   return fmt::format("{} [{}]", dtype, fmt::join(shape, ", "));
 }
 
-// What a checkpoint of this job holds.
-Forms expected_tensors(const Job& job) {
-  const OptimizerState state = optimizer_state(job.config.train);
+// What a checkpoint of this model holds.
+Forms expected_tensors(const Model& model, const TrainConfig& config) {
+  const OptimizerState state = optimizer_state(config);
   Forms forms;
-  for (const auto& layer : job.model.layers) {
+  for (const auto& layer : model.layers) {
     for (const ParameterSpec& parameter : layer->parameters()) {
       const std::string name = layer->name() + "." + parameter.name;
-      const std::string form = form_of(job.config.train.dtype, parameter.shape);
+      const std::string form = form_of(config.dtype, parameter.shape);
       forms[name] = form;
       for (const std::string& buffer : state.buffers) {
         forms[name + "/" + buffer] = form;
@@ -41,7 +41,7 @@ Forms expected_tensors(const Job& job) {
       }
     }
     for (const BufferSpec& buffer : layer->buffers()) {
-      forms[layer->name() + "." + buffer.name] = form_of(job.config.train.dtype, buffer.shape);
+      forms[layer->name() + "." + buffer.name] = form_of(config.dtype, buffer.shape);
     }
   }
   return forms;
@@ -93,23 +93,22 @@ class Differences {
 
 }  // namespace
 
-void check_resume(const CheckpointManifest& checkpoint, const Job& job, const std::string& path) {
-  const TrainConfig& config = job.config.train;
+void check_resume(const CheckpointManifest& checkpoint, const Model& model,
+                  const TrainConfig& config, int64_t num_samples, const std::string& path) {
   Differences differences;
-  differences.compare("model", checkpoint.model, job.model.name);
+  differences.compare("model", checkpoint.model, model.name);
   differences.compare("batch", checkpoint.batch, config.batch);
   differences.compare("seed", checkpoint.seed, config.seed);
-  differences.compare("training samples", checkpoint.samples, job.data.train->size());
+  differences.compare("training samples", checkpoint.samples, num_samples);
   differences.compare("optimizer", checkpoint.optimizer, config.optimizer);
   Forms saved;
   for (const TensorEntry& tensor : checkpoint.tensors) {
     saved[tensor.name] = form_of(tensor.dtype, tensor.shape);
   }
-  differences.compare_tensors(saved, expected_tensors(job));
+  differences.compare_tensors(saved, expected_tensors(model, config));
   differences.refuse_any(path);
 
-  const int64_t steps_per_epoch =
-      SampleOrder(job.data.train->size(), config.batch, 0).steps_per_epoch();
+  const int64_t steps_per_epoch = SampleOrder(num_samples, config.batch, 0).steps_per_epoch();
   if (checkpoint.epoch != checkpoint.step / steps_per_epoch ||
       checkpoint.step_in_epoch != checkpoint.step % steps_per_epoch) {
     throw Error(

@@ -5,7 +5,8 @@
 #include <string>
 
 #include "millrace/core/checkpoint.h"
-#include "millrace/train/prepare.h"
+#include "millrace/core/run_config.h"
+#include "millrace/model/model.h"
 
 namespace millrace {
 
@@ -13,6 +14,7 @@ namespace millrace {
 // dtypes; stages, replicas, schedule, rule, microbatches, learning rate and epochs may differ.
 // Throws Error naming `path`: kInvalidArgument with every difference, kBadFile for a position in
 // the data that cannot be.
-void check_resume(const CheckpointManifest& checkpoint, const Job& job, const std::string& path);
+void check_resume(const CheckpointManifest& checkpoint, const Model& model,
+                  const TrainConfig& config, int64_t num_samples, const std::string& path);
 
 }  // namespace millrace

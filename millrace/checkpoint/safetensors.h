@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/train/session.h"
+#include "millrace/checkpoint/named_tensor.h"
 
 namespace millrace {
 

@@ -1,8 +1,24 @@
 #include "millrace/cli/commands.h"
 
+#include <cstdlib>
+
 #include "millrace/base/error.h"
+#include "millrace/config/load.h"
+#include "millrace/launch/plan_launch.h"
 
 namespace millrace::cli {
+
+std::optional<LaunchPlan> processes_to_start(const Options& options) {
+  if (options.command == Command::kTrain) {
+    const RunConfig config = read_run_config(options.train.run.config, all_settings(options.train));
+    return plan_launch(options.train.launch, config.parallel.workers, std::getenv);
+  }
+  if (options.command == Command::kBench && options.bench.what == "collectives" &&
+      find_world({}, std::getenv).num_processes == 1) {
+    return plan_launch({.processes = 2, .backend = options.bench.engine}, 2, std::getenv);
+  }
+  return std::nullopt;
+}
 
 int run_without_torch(const Options& options, Output& output) {
   switch (options.command) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "millrace/cli/common/options.h"
+#include "millrace/launch/launch.h"
 #include "millrace/report/output.h"
 
 namespace millrace::cli {
@@ -14,6 +15,9 @@ int run_simulate(const SimulateArgs& args, Output& output);
 int run_import(const ProfileArgs& args, Output& output);  // profile --from
 int run_report(const ReportArgs& args, Output& output);
 int run_replay(const ReplayArgs& args, Output& output);
+
+// The processes that the command line asks for; nothing if this process is to do the work.
+std::optional<LaunchPlan> processes_to_start(const Options& options);
 
 // The one of these that `options` name: !needs_torch(options).
 int run_without_torch(const Options& options, Output& output);

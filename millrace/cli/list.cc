@@ -5,6 +5,7 @@
 
 #include "millrace/cli/commands.h"
 #include "millrace/config/catalog.h"
+#include "millrace/config/features.h"
 
 namespace millrace::cli {
 namespace {
@@ -43,6 +44,13 @@ std::string describe(const CatalogKind& kind, bool with_facts) {
 }  // namespace
 
 int run_list(const ListArgs& args, Output& output) {
+  if (args.kind == "compatibility") {
+    Value answer = Value::map();
+    answer.set("markdown", Value::of(compatibility_page()));
+    output.document(answer);
+    output.text(compatibility_page());
+    return 0;
+  }
   std::vector<const CatalogKind*> shown;
   if (!args.kind.empty()) {
     shown.push_back(&find_kind(args.kind));

@@ -84,7 +84,7 @@ void simulate_candidate(Candidate& candidate, const Question& question) {
 
 // What the user fixed; of what is left free, planners that choose nothing are told the defaults.
 PlanRequest with_run(PlanRequest request, const PlanArgs& args, const std::string& planner) {
-  const bool chooses = find_planner(planner).chooses_run;
+  const bool chooses = find_planner(planner).traits.chooses_run;
   if (!args.schedule.empty() || !chooses) {
     request.schedule = args.schedule.empty() ? kSchedule : args.schedule;
     const Recompute recompute = find_schedule(*request.schedule).builtin->recompute;
@@ -354,7 +354,7 @@ int run_plan(const PlanArgs& args, Output& output) {
   }
   candidates.push_back(plan_by(args.planner, "this plan", args, request));
   Candidate& chosen = candidates.front();
-  if (!planner.chooses_run) {
+  if (!planner.traits.chooses_run) {
     // What no plan of this size could be run by is a wrong request; replicas alone are not.
     make_schedule(chosen.plan.schedule, {chosen.plan.num_stages(), chosen.plan.microbatches});
   }

@@ -14,17 +14,17 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/config/parse.h"
 #include "millrace/core/run_config.h"
 #include "millrace/replay/align.h"
 #include "millrace/replay/graph.h"
 #include "millrace/replay/propose.h"
 #include "millrace/replay/undisturbed.h"
 #include "millrace/replay/what_if.h"
+#include "millrace/report/run_folder.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/sim/simulate.h"
 #include "millrace/sim/split.h"
-#include "millrace/config/parse.h"
 
 namespace millrace::cli {
 namespace {
@@ -128,7 +128,8 @@ std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, i
     profile = profile_of_part(profile, run.plan.split_parts,
                               cluster_from(read_document(path(kClusterFile))));
   }
-  const RunConfig config = run_config_from(read_document(path(kConfigFile)), WorkloadSource::kCaller);
+  const RunConfig config =
+      run_config_from(read_document(path(kConfigFile)), WorkloadSource::kCaller);
   const Schedule schedule = make_schedule(run.plan.schedule, schedule_config(run.plan));
   return propose({.recording = recording,
                   .steps_each = steps_each,

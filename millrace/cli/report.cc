@@ -9,8 +9,8 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/cli/commands.h"
-#include "millrace/report/run_folder.h"
 #include "millrace/cli/picture.h"
+#include "millrace/report/run_folder.h"
 
 namespace millrace::cli {
 

@@ -13,6 +13,7 @@
 #include <span>
 #include <string>
 #include <vector>
+
 #include "millrace/core/method_options.h"
 
 namespace millrace {

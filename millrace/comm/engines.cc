@@ -1,19 +1,16 @@
 #include "millrace/comm/engines.h"
 
+#include <dlfcn.h>
 #include <fmt/format.h>
 
+#include <filesystem>
 #include <utility>
 
-#include "millrace/base/text.h"
-#include "millrace/comm/joined/delayed_wire.h"
-#ifdef MILLRACE_HAVE_C10D
 #include "millrace/comm/c10d/gloo_wire.h"
-#endif
+#include "millrace/comm/joined/delayed_wire.h"
+#include "millrace/comm/mpi/mpi_wire.h"
 #ifdef MILLRACE_HAVE_NCCL
 #include "millrace/comm/c10d/nccl_reduction.h"
-#endif
-#ifdef MILLRACE_HAVE_MPI
-#include "millrace/comm/mpi/mpi_wire.h"
 #endif
 
 namespace millrace {
@@ -24,58 +21,65 @@ namespace {
 std::unique_ptr<Wire> join_nccl(const WorldPlace& place, const PortExchange& ports, int num_ranks,
                                 double timeout_s) {
   if (num_ranks != place.num_processes) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("engine `nccl` takes a process for each rank, since reductions that share "
-                    "a GPU may wait for each other for ever; found {} ranks in {} processes",
-                    num_ranks, place.num_processes));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("backend `nccl` needs one process per rank, because all-reduces that "
+                            "share a GPU can deadlock; found {} ranks in {} processes",
+                            num_ranks, place.num_processes));
   }
   return join_gloo(place, ports, timeout_s, nccl_reductions(place.local_process));
 }
 #endif
 
-std::unique_ptr<Wire> join_wire(const WorldPlace& place, [[maybe_unused]] const PortExchange& ports,
-                                [[maybe_unused]] int num_ranks, [[maybe_unused]] double timeout_s) {
-#ifdef MILLRACE_HAVE_C10D
+// Beside this library, if Millrace was built with MPI.
+std::filesystem::path mpi_module() {
+  Dl_info library = {};
+  ::dladdr(reinterpret_cast<void*>(&mpi_module), &library);
+  return std::filesystem::path(library.dli_fname).replace_filename("libmillrace_mpi.so");
+}
+
+std::unique_ptr<Wire> load_and_join_mpi(const WorldPlace& place, double timeout_s) {
+  // Open MPI's plugins need its symbols to be global.
+  void* module = ::dlopen(mpi_module().c_str(), RTLD_NOW | RTLD_GLOBAL);
+  const void* entry = module == nullptr ? nullptr : ::dlsym(module, "millrace_join_mpi");
+  if (entry == nullptr) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format("backend `mpi` cannot be loaded ({}); install Open MPI (libopenmpi-dev), "
+                    "and rebuild Millrace if it was built without it",
+                    ::dlerror()));
+  }
+  return (*static_cast<decltype(&millrace_join_mpi)>(entry))(place, timeout_s);
+}
+
+std::unique_ptr<Wire> join_wire(const WorldPlace& place, const PortExchange& ports,
+                                [[maybe_unused]] int num_ranks, double timeout_s) {
   if (place.engine == "gloo") {
     return join_gloo(place, ports, timeout_s);
   }
-#endif
+  if (place.engine == "mpi") {
+    return load_and_join_mpi(place, timeout_s);
+  }
 #ifdef MILLRACE_HAVE_NCCL
   if (place.engine == "nccl") {
     return join_nccl(place, ports, num_ranks, timeout_s);
   }
 #endif
-#ifdef MILLRACE_HAVE_MPI
-  if (place.engine == "mpi") {
-    return join_mpi(place, timeout_s);
-  }
-#endif
-  std::string remedy = "install libgloo-dev and build again";
-  if (place.engine == "mpi") {
-    remedy = "install libopenmpi-dev and build again";
-  } else if (place.engine == "nccl") {
-    remedy = "it needs a libtorch with CUDA and NCCL's nccl.h; use gloo or mpi";
-  }
-  const std::vector<std::string> built = built_engines();
   throw Error(ErrorCode::kUnsupported,
-              fmt::format("this build has no engine `{}` (it has: {}); {}", place.engine,
-                          built.empty() ? "none between processes" : join(built, ", "), remedy));
+              fmt::format("this build has no backend `{}`; use gloo or mpi, or for nccl build with "
+                          "-DMILLRACE_CUDA=ON",
+                          place.engine));
 }
 
 }  // namespace
 
 std::vector<std::string> built_engines() {
-  std::vector<std::string> engines;
-#ifdef MILLRACE_HAVE_C10D
-  engines.emplace_back("gloo");
-#endif
+  std::vector<std::string> engines = {"gloo"};
 #ifdef MILLRACE_HAVE_NCCL
   engines.emplace_back("nccl");
 #endif
-#ifdef MILLRACE_HAVE_MPI
-  engines.emplace_back("mpi");
-#endif
+  if (std::filesystem::exists(mpi_module())) {
+    engines.emplace_back("mpi");
+  }
   return engines;
 }
 

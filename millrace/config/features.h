@@ -1,5 +1,5 @@
-// Lists the features of a run for the constraint table (core/constraints.h), and writes that table as
-// a page. Pure functions.
+// Lists the features of a run for the constraint table (core/constraints.h), and writes that table
+// as a page. Pure functions.
 #pragma once
 
 #include <string>

@@ -8,9 +8,10 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
 #include "millrace/collective/codec.h"
 #include "millrace/collective/program.h"
+#include "millrace/config/catalog.h"
+#include "millrace/config/features.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/core/plan.h"
@@ -19,7 +20,6 @@
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/config/features.h"
 
 namespace millrace {
 namespace {
@@ -37,8 +37,8 @@ class Checker {
       check_options("model", "models", config_.model.name, config_.model.options);
     }
     if (!config_.data.name.empty()) {
- check_options("data", "datasets", config_.data.name, config_.data.options);
-}
+      check_options("data", "datasets", config_.data.name, config_.data.options);
+    }
     at("parallel", "rule", [&] { find_rule(parallel().rule); });
     check_rule_options();
     at("parallel", "codec", [&] { make_codec(parallel()); });
@@ -284,8 +284,8 @@ class Checker {
     if (!parallel().policy.empty() &&
         std::find(fitting.begin(), fitting.end(), parallel().policy) == fitting.end()) {
       unsupported("policy",
-                  fmt::format("schedule {} does not support weight policy {}; it supports {}", schedule,
-                              in_quotes(parallel().policy), join(fitting, ", ")));
+                  fmt::format("schedule {} does not support weight policy {}; it supports {}",
+                              schedule, in_quotes(parallel().policy), join(fitting, ", ")));
     }
   }
 

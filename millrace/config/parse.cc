@@ -8,10 +8,10 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/collective/codec.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/internal/options.h"
 #include "millrace/config/internal/train_config.h"
-#include "millrace/collective/codec.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/policy.h"
 
@@ -89,8 +89,9 @@ void check_ranks(const ParallelConfig& config, const Reader& reader) {
   if (config.plan_is_file()) {
     for (const char* key : {"stages", "replicas"}) {
       if (reader.has(key)) {
-        throw reader.error(key, fmt::format("the plan file {} already sets this; remove the key or the plan file",
-                                            in_quotes(config.plan)));
+        throw reader.error(
+            key, fmt::format("the plan file {} already sets this; remove the key or the plan file",
+                             in_quotes(config.plan)));
       }
     }
     return;
@@ -150,7 +151,8 @@ MethodOptions codec_options_from(Reader& reader, const std::string& codec) {
   return options;
 }
 
-// Every policy's keys are accepted: the schedule may choose the policy, and the planner the schedule.
+// Every policy's keys are accepted: the schedule may choose the policy, and the planner the
+// schedule.
 MethodOptions policy_options_from(Reader& reader) {
   MethodOptions options;
   for (const PolicyEntry& entry : policies()) {
@@ -302,9 +304,10 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
   }
   const bool required = source == WorkloadSource::kConfig && !config.emulates_model();
   if (config.emulates_model() && reader.raw("model") != nullptr) {
-    throw reader.error("model", fmt::format("[emulate] builds the model from the profile {}; remove "
-                                            "[model] or emulate.profile",
-                                            in_quotes(config.emulate->profile)));
+    throw reader.error("model",
+                       fmt::format("[emulate] builds the model from the profile {}; remove "
+                                   "[model] or emulate.profile",
+                                   in_quotes(config.emulate->profile)));
   }
   if (required || reader.raw("model") != nullptr) {
     config.model = named_from<ModelConfig>(reader, "model");

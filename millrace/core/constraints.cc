@@ -16,13 +16,15 @@ const std::vector<Constraint>& constraints() {
       {kDeferredBatchNorm, kNoFlush, "train.batch_norm",
        "running statistics are updated at the flush that ends a step",
        "set batch_norm = \"per_microbatch\""},
-      {kSharding, kNoFlush, "parallel.shard", "such a schedule keeps several versions of the weights",
+      {kSharding, kNoFlush, "parallel.shard",
+       "such a schedule keeps several versions of the weights",
        "use 1f1b, gpipe or breadth-first, or set shard = \"none\""},
       {kSharding, kRuleOtherThanBsp, "parallel.shard",
        "the replicas share one copy of the state, and other rules need a copy per replica",
        "set rule = \"bsp\" or shard = \"none\""},
       {kSharding, kLoadBalancing, "parallel.deal",
-       "replicas that share state must run the same number of microbatches", "set deal = \"fixed\""},
+       "replicas that share state must run the same number of microbatches",
+       "set deal = \"fixed\""},
       {kSharding, kTensorParallel, "parallel.shard", "ZeRO shards whole layers",
        "set shard or split to \"none\""},
       {kZero3, kWrappedModule, "parallel.shard",
@@ -53,9 +55,8 @@ const std::vector<Constraint>& constraints() {
       {kReplan, kSharding, "parallel.replan",
        "every process holds the whole state while the plan changes",
        "set shard = \"none\" or replan = \"never\"", ErrorCode::kInvalidArgument},
-      {kLinkDelay, kNativeCollective, "parallel.link_delay_s",
-       "its messages would not be delayed", "use another collective, or set link_delay_s = 0",
-       ErrorCode::kInvalidArgument},
+      {kLinkDelay, kNativeCollective, "parallel.link_delay_s", "its messages would not be delayed",
+       "use another collective, or set link_delay_s = 0", ErrorCode::kInvalidArgument},
       {kCodecBetweenProcesses, kFloat64, "parallel.codec", "codecs encode float32",
        "set dtype = \"float32\" or codec = \"none\""},
       {kSparseGradientFlow, kOptimizerOtherThanSgd, "train.optimizer",
@@ -127,10 +128,10 @@ std::string setting_text(const std::string& key, const std::string& value) {
 std::optional<Error> find_conflict(const Features& features) {
   for (const Constraint& row : constraints()) {
     if (features.contains(row.first) && features.contains(row.second)) {
-      return Error(row.code, fmt::format("{} ({}) is not supported with {} ({}): {}; {}",
-                                         describe(row.first), features.at(row.first),
-                                         describe(row.second), features.at(row.second), row.reason,
-                                         row.remedy))
+      return Error(row.code,
+                   fmt::format("{} ({}) is not supported with {} ({}): {}; {}", describe(row.first),
+                               features.at(row.first), describe(row.second),
+                               features.at(row.second), row.reason, row.remedy))
           .at_key(row.key);
     }
   }

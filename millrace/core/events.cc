@@ -8,6 +8,8 @@ void Callback::append(const Callback& other) {
   on_progress.append(other.on_progress);
   on_start.append(other.on_start);
   on_step.append(other.on_step);
+  on_first_steps.append(other.on_first_steps);
+  on_replan.append(other.on_replan);
   on_eval.append(other.on_eval);
   on_checkpoint.append(other.on_checkpoint);
   on_done.append(other.on_done);

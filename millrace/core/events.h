@@ -2,14 +2,17 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <string>
-#include <functional>
 #include <type_traits>
 #include <utility>
 #include <vector>
 
 namespace millrace {
+
+struct Plan;   // core/plan.h
+struct Trace;  // core/trace.h
 
 struct StepEvent {
   int64_t step = 0;  // updates done so far, counted from 1
@@ -64,8 +67,9 @@ class Handlers {
  public:
   Handlers() = default;
   template <typename Function>
-    requires(!std::is_same_v<Function, Handlers> && std::is_invocable_v<Function&, Args...>)
-  Handlers(Function function) : functions_{std::move(function)} {}
+  requires(!std::is_same_v<Function, Handlers> && std::is_invocable_v<Function&, Args...>)
+      Handlers(Function function)
+      : functions_{std::move(function)} {}
 
   void operator()(Args... args) const {
     for (const auto& function : functions_) {
@@ -81,14 +85,19 @@ class Handlers {
 };
 
 // Set the fields that you need: Callback{.on_step = [](const StepEvent& event) { ... }}.
-// All are called on the thread that called the trainer. An exception from one stops the run and is
-// rethrown there. With several processes only the last three are called outside process 0.
+// They are called one at a time, all but on_progress on the thread that called the trainer. An
+// exception from one stops the run and is rethrown there. With several processes only the last
+// three are called outside process 0.
 struct Callback {
   Handlers<const std::string&> on_note{};     // one line for the user
   Handlers<const std::string&> on_summary{};  // a table: the plan, or measured and predicted times
-  Handlers<const std::string&, double> on_progress{};  // a profiling task and its completed fraction
+  Handlers<const std::string&, double>
+      on_progress{};  // a profiling task and its completed fraction
   Handlers<const StartEvent&> on_start{};
   Handlers<const StepEvent&> on_step{};
+  // Once per plan: each rank's mean times over an early range of steps, and that range.
+  Handlers<const Trace&, int64_t, int64_t> on_first_steps{};
+  Handlers<const Plan&> on_replan{};  // before the first step of a new plan
   Handlers<const EvalEvent&> on_eval{};
   Handlers<const CheckpointEvent&> on_checkpoint{};
   Handlers<const DoneEvent&> on_done{};

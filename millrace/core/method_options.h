@@ -1,5 +1,5 @@
-// Numeric options of a weight policy or a codec, by their key in [parallel]. Each method declares its
-// own keys and defaults in its registry entry.
+// Numeric options of a weight policy or a codec, by their key in [parallel]. Each method declares
+// its own keys and defaults in its registry entry.
 #pragma once
 
 #include <map>

@@ -2,6 +2,7 @@
 // program before anything is launched, so that all ranks see one effective configuration.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -9,9 +10,8 @@
 
 #include "millrace/base/document.h"
 #include "millrace/core/emulate_config.h"
-#include "millrace/core/plan.h"
 #include "millrace/core/method_options.h"
-#include <algorithm>
+#include "millrace/core/plan.h"
 
 namespace millrace {
 
@@ -66,7 +66,8 @@ struct ParallelConfig {
   std::vector<std::string> free;
   bool leaves(const std::string& key) const { return std::ranges::count(free, key) > 0; }
   bool plan_is_file() const {
-    return plan.ends_with(".json") || plan.ends_with(".toml") || plan.find('/') != std::string::npos;
+    return plan.ends_with(".json") || plan.ends_with(".toml") ||
+           plan.find('/') != std::string::npos;
   }
   bool operator==(const ParallelConfig&) const = default;
 };

@@ -7,6 +7,7 @@
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
@@ -47,7 +48,7 @@ struct DataEntry {
   std::string name;
   std::string text;
   std::string options;  // "key=default ..." as in model/builtin.def
-  DataSplits (*make)(Reader& options, uint64_t seed);
+  std::function<DataSplits(Reader& options, uint64_t seed)> make;
 };
 // The builtins, then what the program added.
 const std::vector<DataEntry>& datasets();

@@ -19,12 +19,12 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/host_name.h"
-#include "millrace/launch/job_board.h"
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/child.h"
 #include "millrace/launch/environment.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/first_cause.h"
+#include "millrace/launch/job_board.h"
 #include "millrace/launch/mpirun.h"
 #include "millrace/launch/signals.h"
 #include "millrace/launch/threads.h"

@@ -9,10 +9,10 @@
 #include <vector>
 
 #include "millrace/base/error.h"
-#include "millrace/launch/job_board.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/first_cause.h"
 #include "millrace/launch/hosts.h"
+#include "millrace/launch/job_board.h"
 
 namespace millrace {
 

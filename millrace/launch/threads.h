@@ -3,8 +3,8 @@
 
 namespace millrace {
 
-// Sets those that the user has not set. Libraries read them when they are loaded, so this affects the
-// processes started afterwards.
+// Sets those that the user has not set. Libraries read them when they are loaded, so this affects
+// the processes started afterwards.
 void set_thread_variables();
 
 }  // namespace millrace

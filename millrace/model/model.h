@@ -2,6 +2,7 @@
 // rank, stage or microbatch.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
@@ -73,7 +74,7 @@ struct ModelEntry {
   std::string text;
   std::string options;  // "depth=8 width=256": keys with defaults, for `list` and for key checks
                         // without libtorch
-  Model (*make)(ModelRequest&);
+  std::function<Model(ModelRequest&)> make;
 };
 // The builtins, then what the program added.
 const std::vector<ModelEntry>& models();

@@ -431,6 +431,9 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
       values[static_cast<std::size_t>(value)].reset();
     }
   }
+  if (is_last_ && !context.training && !target.defined()) {
+    return {values.back().to(at::kCPU)};
+  }
   if (is_last_) {
     MILLRACE_CHECK(target.defined(), "the last stage needs the target");
     move_to(values.back(), at::kCPU);

@@ -141,6 +141,7 @@ class Stage {
   // output. The stash may share tensors with `inputs` and the result: nobody may write to those
   // before the backward. An input or gradient of another shape or dtype than the contract's is
   // Error(kInvalidArgument). `context.buffers` holds the stage's buffers.
+  // Outside training, a last stage without a target returns the model's output instead.
   Tensors forward(const LayerContext& context, at::TensorList inputs, const WeightViews& weights,
                   const at::Tensor& target, Stash& stash, LossSums& sums) const;
 

@@ -2,14 +2,14 @@
 
 #include <cerrno>
 #include <filesystem>
+#include <fstream>
+#include <memory>
 #include <string_view>
 #include <utility>
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
-#include <fstream>
-#include <memory>
 
 namespace millrace {
 

@@ -67,8 +67,8 @@ int64_t Worker::train(const TrainSegment& segment) {
   return steps;
 }
 
-LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed) {
-  Evaluation handler(*this, lowered, feed);
+LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed, Tensors* outputs) {
+  Evaluation handler(*this, lowered, feed, outputs);
   interpret(lowered, communicator_->rank(), 1, handler);
   return handler.sums();
 }

@@ -44,6 +44,7 @@ struct WorkerSetup {
   std::vector<StageSetup> stages;   // that the rank holds, ascending
   std::vector<int> stage_of_layer;  // of every layer of the model
   std::vector<int> used_ranks;      // of all stages, ascending; needed for train.clip_norm
+  MethodOptions policy_options;     // those that are set
   std::string rule = "bsp";
   Value rule_options = Value::map();
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
@@ -89,8 +90,9 @@ class Worker {
   int64_t train(const TrainSegment& segment);
 
   // Forward-only on the newest weights over microbatches 0..num_microbatches-1 of the feed; sums of
-  // the last stage's rank, zeros elsewhere.
-  LossSums evaluate(const LoweredSchedule& lowered, const Feed& feed);
+  // the last stage's rank, zeros elsewhere. With `outputs` the feed has no targets, and the last
+  // stage stores the model's output for each microbatch that it ran there instead.
+  LossSums evaluate(const LoweredSchedule& lowered, const Feed& feed, Tensors* outputs = nullptr);
 
   // One of the rank's stages. Throws kInternal for another one.
   HeldStage& held(int stage);

@@ -7,10 +7,10 @@
 #include <numeric>
 
 #include "millrace/base/error.h"
+#include "millrace/core/constraints.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/shard.h"
 #include "millrace/schedule/split.h"
-#include "millrace/core/constraints.h"
 
 namespace millrace {
 namespace {

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
 #include <map>
 #include <unordered_map>
@@ -10,7 +11,6 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include <cmath>
 
 namespace millrace {
 namespace {
@@ -219,8 +219,14 @@ const std::vector<PolicyEntry>& policies() {
        false, true, false, annotate_vertical_newest},
       {"latest", "forward and backward each read the newest version, whatever the other read",
        false, false, false, annotate_newest},
-      {"blend", "a backward reads a mix of the version its forward read and the newest", false,
-       false, false, annotate_stash, {{"blend_lambda", 1}}, decaying_share},
+      {"blend",
+       "a backward reads a mix of the version its forward read and the newest",
+       false,
+       false,
+       false,
+       annotate_stash,
+       {{"blend_lambda", 1}},
+       decaying_share},
   };
   return entries;
 }

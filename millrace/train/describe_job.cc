@@ -15,7 +15,7 @@ namespace millrace {
 namespace {
 
 // "easgd: tau 10, alpha 0.5; parts dealt on demand"
-std::string describe_rule(const Job& job) {
+std::string describe_rule(const ResolvedRun& job) {
   std::string text = job.plan.rule;
   const Value options = settle_rule(find_rule(job.plan.rule), job.plan.rule_options).values();
   const char* separator = ": ";
@@ -54,14 +54,16 @@ std::string describe_optimizer(const TrainConfig& config) {
 
 }  // namespace
 
-std::string describe(const Job& job) {
+std::string describe(const ResolvedRun& job) {
   const RunConfig& config = job.config;
   std::string text;
-  text += fmt::format("model     {}: {} layers, {} parameters, {}\n", job.model.name,
-                      job.model.layers.size(), format_count(job.model.num_parameters()),
+  text += fmt::format("model     {}: {} layers, {} parameters, {}\n", job.model().name,
+                      job.model().layers.size(), format_count(job.model().num_parameters()),
                       config.train.dtype);
-  text += fmt::format("data      {}: {} training and {} test samples\n", config.data.name,
-                      format_count(job.data.train->size()), format_count(job.data.test->size()));
+  text += fmt::format("data      {}: {} training and {} test samples\n",
+                      config.data.name.empty() ? "given in code" : config.data.name,
+                      format_count(job.data().train->size()),
+                      format_count(job.data().test == nullptr ? 0 : job.data().test->size()));
   text += fmt::format(
       "batch     {}\n",
       batch_equation(config.train.batch, config.parallel.microbatches, job.num_split_replicas));

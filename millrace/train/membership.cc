@@ -11,9 +11,9 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/engines.h"
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/mpirun.h"
-#include "millrace/comm/engines.h"
 
 namespace millrace {
 namespace {
@@ -102,12 +102,16 @@ void Membership::at_step(int64_t step) {
   }
 }
 
-void Membership::planned(const Plan& plan, const ChooseCollective& choose,
-                         const std::shared_ptr<const Codec>& codec) {
+void Membership::planned(const Plan& plan, const std::shared_ptr<const Reductions>& reductions) {
   if (world_ == nullptr) {
     return;
   }
-  world_->reduce_by(choose, codec);
+  world_->reduce_by(
+      [reductions](const std::vector<int>& leaders, int64_t elements, int64_t element_bytes) {
+        const TimedCollective chosen = reductions->choose(leaders, elements, element_bytes);
+        return ChosenCollective{chosen.name, chosen.grid};
+      },
+      reductions->codec());
   std::set<int> stages;
   for (const int rank : world_->local_ranks()) {
     const std::vector<int> held = plan.stages_of_rank(rank);

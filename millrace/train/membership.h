@@ -7,10 +7,11 @@
 #include <optional>
 #include <string>
 
-#include "millrace/launch/job_board.h"
 #include "millrace/comm/joined/joined.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/world_place.h"
+#include "millrace/launch/job_board.h"
+#include "millrace/sim/reductions.h"
 
 namespace millrace {
 
@@ -27,14 +28,14 @@ class Membership {
 
   World* world() { return world_.get(); }  // null: this process is alone
   JoinedWorld* joined() { return world_.get(); }
+  bool has_launcher() const { return board_.has_value(); }
   bool leads() const { return place_.process == 0; }
 
   void at(JobPhase phase);
   void at_step(int64_t step);
   // The stages of this process's ranks, for the launcher's words; and by which collectives it
   // reduces.
-  void planned(const Plan& plan, const ChooseCollective& choose,
-               const std::shared_ptr<const Codec>& codec);
+  void planned(const Plan& plan, const std::shared_ptr<const Reductions>& reductions);
 
   // All is done: waits for the others to say so, too.
   void leave();

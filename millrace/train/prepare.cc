@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <cstdlib>
 #include <string>
 #include <utility>
 #include <vector>
@@ -9,7 +10,6 @@
 #include "millrace/base/text.h"
 #include "millrace/core/world_place.h"
 #include "millrace/model/device.h"
-#include "millrace/model/emulated.h"
 #include "millrace/train/internal/measurements.h"
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
@@ -31,10 +31,11 @@ class Preparation {
     job_.config = config;
   }
 
-  Job run() {
+  ResolvedRun run(std::shared_ptr<const Workload> workload) {
     internal::check_names(job_.config);
     compute_device(train().device, 0);  // refuses one that is not there
-    load_data_and_model(job_.config, job_);
+    job_.workload = workload != nullptr ? std::move(workload)
+                                        : std::make_shared<Workload>(load_workload(job_.config));
     planning_.check();
     make_cluster();
     make_reductions();
@@ -57,13 +58,7 @@ class Preparation {
     return train().device == "cpu" && !job_.config.emulates_model();
   }
 
-  internal::TellNote tell() const {
-    return [sink = options_.sink](const std::string& text) {
-      if (sink != nullptr) {
-        sink->on_note(text);
-      }
-    };
-  }
+  internal::TellNote tell() const { return options_.callback.on_note; }
 
   Profile profile_for(int64_t samples) {
     // Times are scaled by samples wherever a profile is used.
@@ -108,12 +103,12 @@ class Preparation {
 
   std::string emulation_note() const {
     const EmulateConfig& emulate = *job_.config.emulate;
-    std::string text = "emulated devices and links: all times are theirs";
+    std::string text = "devices and links are emulated: all times are emulated times";
     if (emulate.time_scale != 1) {
-      text += fmt::format(", and last {:g} times as long here", emulate.time_scale);
+      text += fmt::format(", and take {:g} times as long in real time", emulate.time_scale);
     }
     if (job_.config.emulates_model()) {
-      text += "; the model stands for the profile's, its losses mean nothing";
+      text += "; the model is a placeholder for the profile, so its losses are meaningless";
     }
     return text;
   }
@@ -124,17 +119,10 @@ class Preparation {
     if (!spans_processes()) {
       if (encodes) {
         job_.notes.push_back(
-            fmt::format("codec {} is of no use here: ranks of one process sum in its memory, and "
-                        "nothing is encoded",
+            fmt::format("codec {} has no effect: the ranks of one process reduce in shared memory",
                         parallel().codec));
       }
       return;
-    }
-    if (encodes && train().dtype != "float32") {
-      throw Error(ErrorCode::kUnsupported,
-                  fmt::format("codec {} encodes float32, and this run's dtype is {}",
-                              parallel().codec, train().dtype))
-          .at_key("parallel.codec");
     }
     std::shared_ptr<const Codec> made;
     if (encodes) {
@@ -151,67 +139,43 @@ class Preparation {
           ranks_of_process(parallel().workers, options_.world->num_processes(), process).front());
     }
     const TimedCollective chosen = job_.reductions->choose(leaders, elements, 4);
-    job_.notes.push_back(fmt::format("between processes {} of gradients are summed in {} by {}",
-                                     format_bytes(kNotedBytes), format_seconds(chosen.seconds),
-                                     chosen.name));
+    job_.notes.push_back(
+        fmt::format("an all-reduce of {} between processes takes {} with collective {}",
+                    format_bytes(kNotedBytes), format_seconds(chosen.seconds), chosen.name));
   }
 
   const PrepareOptions options_;
-  Job job_;
+  ResolvedRun job_;
   internal::Measurements measurements_;
   internal::Planning planning_;
 };
 
 }  // namespace
 
-void load_data_and_model(const RunConfig& config, Job& job) {
-  const DataEntry& data = find_dataset(config.data.name);
-  Document data_options{"[data]", config.data.options};
-  Reader data_reader(data_options);
-  job.data = data.make(data_reader, config.train.seed);
-  data_reader.finish();
-  if (config.emulates_model()) {
-    const Profile profile = profile_from(read_document(config.emulate->profile));
-    TensorSpec input = job.data.train->input();
-    input.dtype = float_dtype(config.train.dtype);
-    job.model = emulated_model(profile, config.emulate->shrink.value_or(default_shrink(profile)),
-                               input, job.data.train->num_classes());
-    check_model(job.model);
-    return;
+std::string default_cache_dir() {
+  for (const auto& [variable, suffix] : {std::pair("MILLRACE_CACHE", ""),
+                                         {"XDG_CACHE_HOME", "/millrace"},
+                                         {"HOME", "/.cache/millrace"}}) {
+    if (const char* value = std::getenv(variable); value != nullptr && *value != '\0') {
+      return std::string(value) + suffix;
+    }
   }
-  const ModelEntry& model = find_model(config.model.name);
-  Document model_options{"[model]", config.model.options};
-  Reader model_reader(model_options);
-  ModelRequest request{.options = model_reader,
-                       .input = job.data.train->input(),
-                       .num_classes = job.data.train->num_classes()};
-  request.dtype = float_dtype(config.train.dtype);
-  if (at::isFloatingType(request.input.dtype)) {
-    request.input.dtype = request.dtype;
-  }
-  job.model = model.make(request);
-  model_reader.finish();
-  check_model(job.model);
-  // Floating targets come in the model's dtype, whichever that is.
-  TensorSpec target = job.data.train->target();
-  if (at::isFloatingType(target.dtype) && at::isFloatingType(job.model.target.dtype)) {
-    target.dtype = job.model.target.dtype;
-  }
-  if (job.model.target != target) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the model \"{}\" learns targets of {}, but those of the data \"{}\" "
-                            "are {}; choose data that fits the model",
-                            config.model.name, to_string(job.model.target), config.data.name,
-                            to_string(target)))
-        .at_key("data");
-  }
+  return "";
 }
 
-Job prepare(const RunConfig& config, const PrepareOptions& options) {
-  return Preparation(config, options).run();
+ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
+                    std::shared_ptr<const Workload> workload) {
+  return Preparation(config, options).run(std::move(workload));
 }
 
-double predict_epoch_s(const Job& job, int64_t num_steps) {
+SessionSetup session_setup(const ResolvedRun& run, World* world) {
+  SessionSetup setup = session_setup(run.model(), run.plan, run.config);
+  setup.world = world;
+  setup.emulation = run.emulation ? &*run.emulation : nullptr;
+  return setup;
+}
+
+double predict_epoch_s(const ResolvedRun& job, int64_t num_steps) {
   PlanSimulation run = job.simulated_as;
   run.num_steps = num_steps;
   return simulate_plan(job.plan, job.profile, job.cluster, job.config.train.batch, run)

@@ -14,20 +14,20 @@
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
-#include "millrace/data/dataset.h"
-#include "millrace/model/model.h"
 #include "millrace/sim/reductions.h"
 #include "millrace/sim/shared_cores.h"
 #include "millrace/sim/simulate.h"
 #include "millrace/train/emulation.h"
+#include "millrace/train/session.h"
+#include "millrace/train/workload.h"
 
 namespace millrace {
 
 struct PrepareOptions {
-  std::string cache_dir;   // where profiles and cluster measurements are kept; empty: no cache
-  bool fresh = false;      // measure again even when cached
-  double profile_s = 1.5;  // spent on each profile, at least
-  EventSink* sink = nullptr;
+  std::string cache_dir{};  // where profiles and cluster measurements are kept; empty: no cache
+  bool fresh = false;       // measure again even when cached
+  double profile_s = 1.5;   // spent on each profile, at least
+  Callback callback{};
   // Of several processes: all prepare at once, the leading one measures (and caches) for all, and
   // every one comes to the same plan. Null, or of one process: this one.
   JoinedWorld* world = nullptr;
@@ -41,9 +41,11 @@ struct Alternative {
   double objective_s = 0;  // the planner's formula
 };
 
-// What planning makes of a job. A run that goes over to another plan (train/replan.h) replaces it
-// as a whole.
-struct PlannedRun {
+// Everything that was decided about a run. Only prepare() and replan() fill one in; the rest reads
+// it. Copies share the model and the data.
+struct ResolvedRun {
+  RunConfig config;  // with the planner's choices in place of the keys that were left open
+  std::shared_ptr<const Workload> workload;
   Cluster cluster;
   Profile profile;      // of the microbatch part that a replica computes at a time
   double slowdown = 1;  // by sharing cores under this plan; the times of `profile` hold it
@@ -52,34 +54,34 @@ struct PlannedRun {
   Simulation predicted;
   PlanSimulation simulated_as;  // what `predicted` was made by
   std::vector<Alternative> alternatives;
-  std::vector<std::string> notes;  // e.g. that data parallel is predicted to be faster
-};
-
-struct Job : PlannedRun {
-  RunConfig config;
-  DataSplits data;
-  Model model;
+  std::vector<std::string> notes;            // e.g. that data parallel is predicted to be faster
   SharedCores cores;                         // without ranks where layers compute elsewhere
   std::optional<EmulationConfig> emulation;  // of a run on devices that are not there
   // How gradients are summed between processes; null: there is one process.
   std::shared_ptr<const Reductions> reductions;
 
-  const EmulationConfig* emulation_or_null() const { return emulation ? &*emulation : nullptr; }
+  const Model& model() const { return workload->model; }
+  const DataSplits& data() const { return workload->data; }
 };
 
-// Data and model of a configuration, shapes checked (no measuring). dtype from [train]. With
-// [emulate] profile the model is made from that.
-void load_data_and_model(const RunConfig& config, Job& job);
+// Where measurements are cached: MILLRACE_CACHE, XDG_CACHE_HOME/millrace or ~/.cache/millrace;
+// empty if none of these variables is set.
+std::string default_cache_dir();
 
-// The whole preparation. Every refusal comes before the first measurement where it can.
-Job prepare(const RunConfig& config, const PrepareOptions& options);
+// Measures, plans and predicts. Errors come before the first measurement where they can. Without a
+// `workload`, the one that `config` names is loaded.
+ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
+                    std::shared_ptr<const Workload> workload = nullptr);
+
+// The setup that executes `run`, which must outlive the session. `world`: null for one process.
+SessionSetup session_setup(const ResolvedRun& run, World* world = nullptr);
 
 // Seconds of an epoch's `num_steps` steps of this job, without evaluations: fill and drain, and
 // what the rule does at the end, included.
-double predict_epoch_s(const Job& job, int64_t num_steps);
+double predict_epoch_s(const ResolvedRun& job, int64_t num_steps);
 
 // "batch 128 = 1 microbatch x 1 replica x 128 samples"; the plan; the table of alternatives; memory
 // per rank; notes.
-std::string describe(const Job& job);
+std::string describe(const ResolvedRun& job);
 
 }  // namespace millrace

@@ -34,7 +34,7 @@ double times_as_long(double measured_s, double predicted_s) {
   return measured_s > 0 && predicted_s > 0 ? measured_s / predicted_s : 1;
 }
 
-void correct_layers(Job& job, const Trace& measured) {
+void correct_layers(ResolvedRun& job, const Trace& measured) {
   std::map<std::vector<int>, StageTimes> predicted;
   for (const StageTimes& times : stage_times(job.predicted.trace)) {
     predicted[times.stages] = times;
@@ -61,7 +61,7 @@ void correct_layers(Job& job, const Trace& measured) {
 
 // A device that is idle, or nearly so, counts as the one that came closest to its prediction: were
 // it left as it was, it would seem fast where the whole machine is slower than predicted.
-void correct_devices(Job& job, const Trace& measured) {
+void correct_devices(ResolvedRun& job, const Trace& measured) {
   double most_s = 0;
   for (const RankTrace& rank : measured.ranks) {
     most_s = std::max(most_s, rank.compute_s);
@@ -108,19 +108,20 @@ double most_bytes(const Plan& plan) {
 }
 
 // Throws what a session of the job's plan would throw once it trains.
-void check_runs(const Job& job) {
+void check_runs(const ResolvedRun& job) {
   const Schedule schedule =
       make_schedule(job.plan.schedule, schedule_config(job.plan), job.config.parallel.policy);
   const int64_t steps = schedule.flush ? 1 : 2 * static_cast<int64_t>(job.plan.num_stages()) + 2;
   internal::check_backward_weights(
-      job.model, stage_layers(job.plan, job.model),
-      lower(schedule, job.plan, steps, stage_links(job.plan, job.model.edges()),
+      job.model(), stage_layers(job.plan, job.model()),
+      lower(schedule, job.plan, steps, stage_links(job.plan, job.model().edges()),
             job.config.train.clip_norm.has_value()));
 }
 
-// Leaves the job with the plan that its planner makes now, whatever that is.
-Replan ask_again(Job& job, const Trace& measured, const World* world) {
-  if (find_planner(job.config.parallel.plan).unequal_devices) {
+// The plan that the planner makes now, whether or not it is better.
+Replan ask_again(const ResolvedRun& before, const Trace& measured, const World* world) {
+  ResolvedRun job = before;
+  if (planner_traits(job.config.parallel.plan).unequal_devices) {
     correct_devices(job, measured);
   } else {
     correct_layers(job, measured);
@@ -129,21 +130,23 @@ Replan ask_again(Job& job, const Trace& measured, const World* world) {
   internal::Planning planning(
       job, world, [&corrected](int64_t /*samples*/) { return corrected; },
       [](const std::string& /*note*/) {});
-  Replan answer;
   planning.predict();
-  answer.before_s = job.predicted.step_s;
+  const double before_s = job.predicted.step_s;
   job.alternatives.clear();
   job.notes.clear();
   planning.plan();
-  answer.after_s = job.predicted.step_s;
-  return answer;
+  // The learning rate follows the replicas that the run began with.
+  job.config.train.lr_replicas = before.config.train.lr_replicas;
+  return {std::move(job), before_s};
 }
 
-bool is_worth_it(const Job& job, const PlannedRun& before, const Replan& answer) {
+bool is_worth_it(const ResolvedRun& before, const Replan& answer) {
+  const ResolvedRun& job = answer.run;
   const bool flush = has_flush(*find_schedule(job.plan.schedule).builtin);
   const double most = std::max(job.cluster.memory_bytes, most_bytes(before.plan));
   return job.plan.stages != before.plan.stages &&
-         answer.after_s <= (1 - kLeastGain) * answer.before_s && most_bytes(job.plan) <= most &&
+         job.predicted.step_s <= (1 - kLeastGain) * answer.before_s &&
+         most_bytes(job.plan) <= most &&
          (flush || replicas_of(job.plan) == replicas_of(before.plan));
 }
 
@@ -158,20 +161,16 @@ bool all_agree(World* world, const std::string& own) {
 
 }  // namespace
 
-std::optional<Replan> replan(Job& job, const Trace& measured, World* world) {
-  if (job.config.parallel.plan_is_file()) {
+std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world) {
+  if (run.config.parallel.plan_is_file()) {
     return std::nullopt;
   }
-  PlannedRun& planned = job;
-  PlannedRun before = planned;
-  // The rate follows the replicas that the run began with.
-  const int lr_replicas = job.config.train.lr_replicas;
   std::optional<Replan> answer;
   std::exception_ptr failure;
   try {
-    answer = ask_again(job, measured, world);
-    if (is_worth_it(job, before, *answer)) {
-      check_runs(job);
+    answer = ask_again(run, measured, world);
+    if (is_worth_it(run, *answer)) {
+      check_runs(answer->run);
     } else {
       answer.reset();
     }
@@ -179,12 +178,8 @@ std::optional<Replan> replan(Job& job, const Trace& measured, World* world) {
     answer.reset();
     failure = std::current_exception();
   }
-  job.config.train.lr_replicas = lr_replicas;
-  if (!all_agree(world, answer ? to_json(to_value(job.plan), -1) : "")) {
+  if (!all_agree(world, answer ? to_json(to_value(answer->run.plan), -1) : "")) {
     answer.reset();
-  }
-  if (!answer) {
-    planned = std::move(before);
   }
   if (failure) {
     std::rethrow_exception(failure);

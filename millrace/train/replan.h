@@ -11,20 +11,17 @@
 
 namespace millrace {
 
-// Seconds of a step, simulated with the times that the run showed.
 struct Replan {
-  double before_s = 0;  // by the plan that the job had
-  double after_s = 0;   // by the one that it has now
+  ResolvedRun run;      // with the new plan and its prediction
+  double before_s = 0;  // the old plan's step time, simulated with the measured times
 };
 
-// Asks the job's planner again. Times are corrected by what each rank computed in `measured`
-// (Session::all_recent_steps()) against its prediction: those of the layers that it holds or, for a
-// planner that takes unequal devices, the device's speed. Schedule, rule, microbatches and learning
-// rate stay; without a flush, so do the numbers of replicas. Where another plan then takes at least
-// 5% less a step and fits into memory, the job has that one with its prediction afterwards; else
-// the job is as it was, and nothing is returned. Called in all processes of `world` with equal
-// arguments; where they do not come to the same, nothing changes. `world`: null: this process
-// alone. Errors of the planner pass through, the job being as it was.
-std::optional<Replan> replan(Job& job, const Trace& measured, World* world);
+// Runs the planner again, with times corrected by what each rank computed in `measured`
+// (Session::all_recent_steps()): those of its layers or, for a planner that handles heterogeneous
+// devices, its speed. Schedule, rule, microbatches and learning rate stay; without a flush, so do
+// the numbers of replicas. Returns the new run if its steps are at least 5% faster and it fits in
+// memory. Collective over `world` (null: one process); returns nothing if the processes disagree.
+// Throws the planner's errors.
+std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world);
 
 }  // namespace millrace

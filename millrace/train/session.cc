@@ -1,5 +1,6 @@
 #include "millrace/train/session.h"
 
+#include <ATen/ops/cat.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -16,8 +17,10 @@
 #include "millrace/base/document.h"
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
+#include "millrace/checkpoint/safetensors.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
+#include "millrace/config/features.h"
 #include "millrace/model/device.h"
 #include "millrace/model/split.h"
 #include "millrace/runtime/dealer.h"
@@ -40,6 +43,27 @@ constexpr double kPollS = 0.1;
 constexpr double kLongWaitS = 10;
 // After the last step, until its report is here.
 constexpr double kReportS = 30;
+
+std::vector<int64_t> all_samples(const Dataset& dataset) {
+  std::vector<int64_t> indices(static_cast<std::size_t>(dataset.size()));
+  std::iota(indices.begin(), indices.end(), 0);
+  return indices;
+}
+
+// `step` counts from 0 over the whole run.
+StepEvent step_event(const StepSums& sums, int64_t step, int64_t steps_per_epoch, double lr) {
+  StepEvent event;
+  event.step = step + 1;
+  event.epoch = step / steps_per_epoch;
+  event.step_in_epoch = step % steps_per_epoch + 1;
+  event.steps_in_epoch = steps_per_epoch;
+  event.loss_sum = sums.sums.loss;
+  event.samples = sums.sums.samples;
+  event.loss = event.loss_sum / static_cast<double>(event.samples);
+  event.lr = lr;
+  event.gradient_norm = sums.gradient_norm;
+  return event;
+}
 
 }  // namespace
 
@@ -65,6 +89,16 @@ std::vector<std::vector<int>> stage_layers(const Plan& plan, const Model& model)
   return stages;
 }
 
+SessionSetup session_setup(const Model& model, const Plan& plan, const RunConfig& config) {
+  return {.model = &model,
+          .plan = plan,
+          .policy = config.parallel.policy,
+          .policy_options = config.parallel.policy_options,
+          .train = config.train,
+          .timeout_s = config.parallel.timeout_s,
+          .on_demand = config.parallel.deal == "on-demand"};
+}
+
 Session::Session(const SessionSetup& setup)
     : setup_(setup),
       emulation_(setup.emulation == nullptr
@@ -81,8 +115,11 @@ Session::Session(const SessionSetup& setup)
       workers_(static_cast<std::size_t>(setup.plan.workers)) {
   check_plan(setup.plan, setup.model->layer_names(), setup.model->edges());
   schedule_ = make_schedule(setup.plan.schedule, schedule_config(setup.plan), setup.policy);
-  internal::check_recompute(schedule_, setup.plan);
-  internal::check_kept_weights(*setup.model, setup.plan);
+  RunConfig config;
+  config.parallel.policy = schedule_.policy;
+  config.parallel.deal = setup.on_demand ? "on-demand" : "fixed";
+  config.train = setup.train;
+  check_constraints(run_features(config, internal::layout_of(*setup.model, world_), setup.plan));
   MILLRACE_CHECK(
       world_->num_ranks() == setup.plan.workers,
       fmt::format("a world of {} ranks for {} workers", world_->num_ranks(), setup.plan.workers));
@@ -98,12 +135,6 @@ Session::Session(const SessionSetup& setup)
   const std::vector<std::vector<int>> stages = stage_layers(setup.plan, *setup.model);
   links_ = stage_links(setup.plan, setup.model->edges());
   validate(schedule_, plan_of_part(setup.plan, 0), links_);  // holds of each part alike
-  if (setup.plan.split_parts > 1 && setup.on_demand) {
-    throw Error(ErrorCode::kUnsupported,
-                "deal = \"on-demand\" deals samples to whole replicas, and here layers are split; "
-                "set deal = \"fixed\", or split = \"none\"")
-        .at_key("parallel.deal");
-  }
   std::vector<int> stage_of_layer(setup.model->layers.size());
   for (std::size_t s = 0; s < stages.size(); ++s) {
     for (const int layer : stages[s]) {
@@ -143,6 +174,7 @@ Session::Session(const SessionSetup& setup)
       };
     }
     worker.used_ranks = used_ranks;
+    worker.policy_options = setup_.policy_options;
     worker.rule = setup_.plan.rule;
     worker.rule_options = setup_.plan.rule_options;
     for (int other = 0; other < setup_.plan.workers; ++other) {
@@ -191,9 +223,9 @@ int Session::rank_of(int stage, int replica, int part) const {
 
 bool Session::is_here(int rank) const { return world_->process_of(rank) == world_->process(); }
 
-bool Session::agree(bool own) {
+bool Session::all_reduce_or(bool flag) {
   bool any = false;
-  for (const std::string& each : world_->exchange(own ? "yes" : "no", kPatienceS)) {
+  for (const std::string& each : world_->exchange(flag ? "yes" : "no", kPatienceS)) {
     any = any || each == "yes";
   }
   return any;
@@ -208,21 +240,38 @@ const Worker& Session::worker(int rank) const {
 }
 
 int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t epoch,
-                       int64_t first_step, int64_t num_steps, const StepHooks& hooks,
+                       int64_t first_step, int64_t num_steps, const Callback& callback,
                        UpdateObserver* observer) {
   if (num_steps <= 0) {
     return 0;
   }
+  const std::unique_ptr<Dataset> augmented = dataset.in_epoch(setup_.train.seed, epoch);
+  return train_steps(augmented ? *augmented : dataset, order.epoch(epoch), setup_.train.batch,
+                     first_step, epoch * order.steps_per_epoch() + first_step, num_steps,
+                     order.steps_per_epoch(), callback, observer);
+}
+
+void Session::step(const Dataset& batch, int64_t step, int64_t steps_per_epoch,
+                   const Callback& callback) {
+  MILLRACE_CHECK(schedule_.flush);
+  train_steps(batch, all_samples(batch), batch.size(), 0, step, 1, steps_per_epoch, callback,
+              nullptr);
+}
+
+// `order` is cut into steps of `batch` samples. Its step `first_in_order` is the run's
+// `first_step`.
+int64_t Session::train_steps(const Dataset& dataset, std::vector<int64_t> order, int64_t batch,
+                             int64_t first_in_order, int64_t first_step, int64_t num_steps,
+                             int64_t steps_per_epoch, const Callback& callback,
+                             UpdateObserver* observer) {
   const Plan& plan = setup_.plan;
   const bool clips = setup_.train.clip_norm.has_value();
   const Schedule& schedule = schedule_;
   LoweredSchedule lowered = lower(schedule, plan, schedule.flush ? 1 : num_steps, links_, clips);
-  lowered.blend_lambda = setup_.blend_lambda;
   internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
-  const std::unique_ptr<Dataset> changed = dataset.in_epoch(setup_.train.seed, epoch);
-  const Feed feed(changed ? *changed : dataset, order.epoch(epoch), setup_.train.batch, first_step,
-                  schedule.num_microbatches, setup_.model->dtype());
-  const LrSchedule lr(setup_.train, order.steps_per_epoch());
+  const Feed feed(dataset, std::move(order), batch, first_in_order, schedule.num_microbatches,
+                  setup_.model->dtype());
+  const LrSchedule lr(setup_.train, steps_per_epoch);
   StepGate gate(lowered.round_steps, [this] { return world_->first_cause().has_value(); });
   StepBoard board([&feed](int64_t step) { return feed.step_samples(step); },
                   num_replicas(plan.num_stages() - 1), clips);
@@ -231,7 +280,7 @@ int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t
   segment.feed = &feed;
   segment.num_steps = num_steps;
   segment.lr = &lr;
-  segment.first_step = epoch * order.steps_per_epoch() + first_step;
+  segment.first_step = first_step;
   segment.gate = &gate;
   std::optional<Dealer> dealer;
   if (setup_.on_demand) {
@@ -258,22 +307,19 @@ int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t
     while (true) {
       const bool closed = board.closed();
       const std::optional<StepSums> step = board.next(kPollS);
-      if (step && step->gradient_norm && hooks.on_norm) {
-        hooks.on_norm(step->step, *step->gradient_norm);
-      }
-      if (step && hooks.on_step) {
-        hooks.on_step(step->step, step->sums);
+      if (step) {
+        const int64_t number = first_step + step->step;
+        callback.on_step(step_event(*step, number, steps_per_epoch, lr.at(number)));
       }
       if (!step && closed) {
         break;
       }
-      if (hooks.stop_requested && hooks.stop_requested()) {
+      if (callback.should_stop()) {
         coordination_->request_stop();
       }
-      if (hooks.on_alive) {
-        hooks.on_alive(gate.furthest());
-      }
-      tell_waits(hooks);
+      callback.on_heartbeat(RunPhase::kTraining,
+                            first_step + std::max<int64_t>(gate.furthest(), 0));
+      report_stalls(callback);
     }
   };
   std::exception_ptr hook_failure;
@@ -324,8 +370,8 @@ int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
   return steps;
 }
 
-void Session::tell_waits(const StepHooks& hooks) {
-  if (!hooks.on_wait || monotonic_s() - waits_told_s_ < kLongWaitS) {
+void Session::report_stalls(const Callback& callback) {
+  if (monotonic_s() - waits_told_s_ < kLongWaitS) {
     return;
   }
   for (const RankWait& wait : world_->waits()) {
@@ -333,7 +379,7 @@ void Session::tell_waits(const StepHooks& hooks) {
       continue;
     }
     waits_told_s_ = monotonic_s();
-    hooks.on_wait(fmt::format(
+    callback.on_stall(fmt::format(
         "rank {} ({}) has waited {:.0f} s for {} from rank {}{}", wait.rank,
         describe_stages(setup_.plan.stages_of_rank(wait.rank)), wait.waited_s, to_string(wait.tag),
         wait.from,
@@ -415,14 +461,15 @@ class Session::WholeWeights {
   Session& session_;
 };
 
-LossSums Session::evaluate(const Dataset& dataset, int64_t batch,
-                           const std::function<bool()>& stop_requested) {
+// The sums of this process's ranks. `outputs`, if given, receives the model's output for each batch
+// that ended on one of them.
+LossSums Session::run_forward(const Dataset& dataset, int64_t batch,
+                              const std::function<bool()>& stop_requested, Tensors* outputs) {
   average_buffers();
   const WholeWeights whole(*this);
   const SettledWeights settled(*this);
   LossSums total;
-  std::vector<int64_t> order(static_cast<std::size_t>(dataset.size()));
-  std::iota(order.begin(), order.end(), 0);
+  const std::vector<int64_t> order = all_samples(dataset);
   const int64_t num_batches = (dataset.size() + batch - 1) / batch;
   const int64_t window = kEvaluationWindow * setup_.plan.max_replicas();
   for (int64_t first = 0; first < num_batches; first += window) {
@@ -433,16 +480,46 @@ LossSums Session::evaluate(const Dataset& dataset, int64_t batch,
     const LoweredSchedule lowered = lower_evaluation(setup_.plan, count, links_);
     const Feed feed(dataset, order, batch, first, 1, setup_.model->dtype());
     std::vector<LossSums> sums(workers_.size());
+    Tensors window_outputs(static_cast<std::size_t>(count));
     run([&](int rank) {
       const auto r = static_cast<std::size_t>(rank);
-      sums[r] = workers_[r]->evaluate(lowered, feed);
+      sums[r] =
+          workers_[r]->evaluate(lowered, feed, outputs == nullptr ? nullptr : &window_outputs);
     });
+    if (outputs != nullptr) {
+      outputs->insert(outputs->end(), window_outputs.begin(), window_outputs.end());
+    }
     for (const LossSums& part : sums) {
       total.loss += part.loss;
       total.correct += part.correct;
       total.samples += part.samples;
     }
   }
+  return total;
+}
+
+at::Tensor Session::predict(const Dataset& inputs, int64_t batch) {
+  Tensors outputs;
+  run_forward(inputs, batch, {}, &outputs);
+  if (world_->spans_processes()) {
+    std::vector<NamedTensor> own;
+    for (std::size_t i = 0; i < outputs.size(); ++i) {
+      if (outputs[i].defined()) {
+        own.push_back({std::to_string(i), "", outputs[i]});
+      }
+    }
+    for (const std::string& bytes : world_->exchange(encode_safetensors(own), kPatienceS)) {
+      for (const NamedTensor& output : decode_safetensors(bytes, "predictions")) {
+        outputs.at(std::stoul(output.name)) = output.tensor;
+      }
+    }
+  }
+  return at::cat(outputs);
+}
+
+LossSums Session::evaluate(const Dataset& dataset, int64_t batch,
+                           const std::function<bool()>& stop_requested) {
+  const LossSums total = run_forward(dataset, batch, stop_requested, nullptr);
   if (!world_->spans_processes()) {
     return total;
   }

@@ -14,7 +14,9 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/comm/world.h"
+#include "millrace/core/events.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/run_config.h"
 #include "millrace/core/schedule.h"
@@ -34,8 +36,8 @@ struct SessionSetup {
   // of this process alone, with `timeout_s`.
   World* world = nullptr;
   Plan plan;
-  std::string policy;       // empty: the schedule's own
-  double blend_lambda = 1;  // of policy blend
+  std::string policy;  // empty: the schedule's own
+  MethodOptions policy_options{};
   TrainConfig train;
   double timeout_s = 60;                       // deadline of every wait on another rank
   bool on_demand = false;                      // [parallel] deal; one process only
@@ -46,29 +48,9 @@ struct SessionSetup {
   std::function<void(int rank, const Action& action)> before_action{};
 };
 
-// One parameter, buffer or optimizer tensor by its lasting name: "conv1.weight",
-// "bn1.running_mean", "conv1.weight/velocity", "conv1.weight/updates" (a single float64).
-struct NamedTensor {
-  std::string name;
-  std::string layer;
-  at::Tensor tensor;  // shares memory with the session's buffers
-};
-
-struct ReplicaState;  // millrace/checkpoint/replica_state.h
-
-// What the calling thread does while ranks train.
-struct StepHooks {
-  std::function<void(int64_t step, const LossSums& sums)>
-      on_step{};  // step within the call, from 0
-  // Norm of the mean gradient before clipping, with clip_norm; before on_step of the same step.
-  std::function<void(int64_t step, double gradient_norm)> on_norm{};
-  std::function<bool()> stop_requested{};  // polled several times a second
-  // The step under way, within the call: the furthest that a rank of this process has entered, -1
-  // before the first. Several times a second, in every process. May be empty.
-  std::function<void(int64_t step)> on_alive{};
-  // Who has been waiting for long, and for what: told every few seconds. May be empty.
-  std::function<void(const std::string& text)> on_wait{};
-};
+// The setup that trains `model` under `plan` as `config` says. Every session of a configured run is
+// made from this.
+SessionSetup session_setup(const Model& model, const Plan& plan, const RunConfig& config);
 
 class Session {
  public:
@@ -80,15 +62,22 @@ class Session {
   // multiple of the replicas' rounds. Steps are told in the leading process only. Throws the first
   // cause when a rank fails; the session is unusable afterwards.
   int64_t train(const Dataset& dataset, const SampleOrder& order, int64_t epoch, int64_t first_step,
-                int64_t num_steps, const StepHooks& hooks, UpdateObserver* observer = nullptr);
+                int64_t num_steps, const Callback& callback, UpdateObserver* observer = nullptr);
+
+  // One update on all of `batch`, in its order, as step `step` (from 0) of a run with epochs of
+  // `steps_per_epoch` steps. Needs a schedule with a flush.
+  void step(const Dataset& batch, int64_t step, int64_t steps_per_epoch, const Callback& callback);
 
   // Every sample exactly once, `batch` at a time, through the pipeline, on the weights that the
   // replicas agree on; sums over all, in every process. Training then goes on from its own.
   LossSums evaluate(const Dataset& dataset, int64_t batch,
                     const std::function<bool()>& stop_requested = {});
 
-  // Whether any process says yes.
-  bool agree(bool own);
+  // The model's output for every sample of a data set without targets, in every process.
+  at::Tensor predict(const Dataset& inputs, int64_t batch);
+
+  // Collective: returns the logical OR of `flag` over all processes.
+  bool all_reduce_or(bool flag);
 
   // All weights, as the replicas agree on them, and what the optimizer keeps for each, in model
   // order, then all buffers, from replica 0 of each stage; parts of split layers joined. Replicas
@@ -127,7 +116,12 @@ class Session {
  private:
   void run(const std::function<void(int)>& work);
   int64_t run_segment(const TrainSegment& segment, StepBoard& board);
-  void tell_waits(const StepHooks& hooks);
+  int64_t train_steps(const Dataset& dataset, std::vector<int64_t> order, int64_t batch,
+                      int64_t first_in_order, int64_t first_step, int64_t num_steps,
+                      int64_t steps_per_epoch, const Callback& callback, UpdateObserver* observer);
+  LossSums run_forward(const Dataset& dataset, int64_t batch,
+                       const std::function<bool()>& stop_requested, Tensors* outputs);
+  void report_stalls(const Callback& callback);
   void average_buffers();
   class SettledWeights;
   class WholeWeights;
@@ -156,6 +150,10 @@ class Session {
   int64_t steps_done_ = 0;
   double waits_told_s_ = 0;
 };
+
+// Loads a checkpoint into a session of any layout. The two must have the same tensors, of the same
+// shape and dtype. All differences are listed in one error, and then nothing was loaded.
+void load_into(const LoadedCheckpoint& checkpoint, Session& session);
 
 // Indices of the model's layers that each stage of a plan holds, ascending. Throws
 // Error(kInvalidArgument) for a layer that the model lacks.

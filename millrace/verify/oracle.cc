@@ -9,8 +9,8 @@
 #include <utility>
 
 #include "millrace/optim/clip.h"
-#include "millrace/verify/internal/oracle_parts.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace {
 namespace {

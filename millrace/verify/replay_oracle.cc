@@ -8,18 +8,19 @@
 #include <numeric>
 
 #include "millrace/core/run_config.h"
-#include "millrace/verify/internal/oracle_parts.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace {
 
 ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule& schedule,
-                           int64_t num_steps, const std::string& policy, double blend_lambda,
-                           const TrainConfig& config, LrOfStep lr)
+                           int64_t num_steps, const std::string& policy,
+                           const MethodOptions& policy_options, const TrainConfig& config,
+                           LrOfStep lr)
     : num_steps_(num_steps),
       microbatches_(schedule.num_microbatches),
       blends_(policy == "blend"),
-      blend_lambda_(blend_lambda),
+      blend_lambda_(with_defaults(policy_options, {{"blend_lambda", 1}}).at("blend_lambda")),
       seed_(config.seed),
       lr_(internal::or_constant(std::move(lr), config)) {
   int64_t all_rounds = schedule.num_microbatches;

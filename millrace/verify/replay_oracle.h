@@ -21,8 +21,8 @@ class ReplayOracle {
  public:
   // `schedule` as it was made for the plan, of `num_steps` steps; `policy` by name.
   ReplayOracle(const Model& model, const Plan& plan, const Schedule& schedule, int64_t num_steps,
-               const std::string& policy, double blend_lambda, const TrainConfig& config,
-               LrOfStep lr = {});
+               const std::string& policy, const MethodOptions& policy_options,
+               const TrainConfig& config, LrOfStep lr = {});
 
   // Step b, called in order from 0. `step` is the run's number of it, which keys random draws.
   StepFacts step(const Dataset& dataset, const int64_t* indices, int64_t count, int64_t step = 0);

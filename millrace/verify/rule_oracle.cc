@@ -16,7 +16,7 @@ namespace millrace {
 using internal::Comparison;
 using internal::StageRun;
 
-RuleOracle::RuleOracle(const Job& job, const Schedule& schedule, const SampleOrder& order,
+RuleOracle::RuleOracle(const ResolvedRun& job, const Schedule& schedule, const SampleOrder& order,
                        int64_t first_step, int64_t num_steps)
     : job_(job),
       order_(order),
@@ -33,9 +33,9 @@ RuleOracle::RuleOracle(const Job& job, const Schedule& schedule, const SampleOrd
   }
   const LrSchedule lr(job.config.train, order.steps_per_epoch());
   const RuleOptions options = settle_rule(find_rule(job.plan.rule), job.plan.rule_options);
-  const std::vector<std::vector<int>> layers = stage_layers(job.plan, job.model);
+  const std::vector<std::vector<int>> layers = stage_layers(job.plan, job.model());
   for (const std::vector<int>& own : layers) {
-    stages_.emplace_back(job.model, own);
+    stages_.emplace_back(job.model(), own);
   }
   for (std::size_t s = 0; s < stages_.size(); ++s) {
     const std::size_t replicas = job.plan.stages[s].ranks.size();
@@ -67,7 +67,7 @@ RuleOracle::RuleOracle(const Job& job, const Schedule& schedule, const SampleOrd
 }
 
 void RuleOracle::find_parts(const Schedule& schedule) {
-  const std::vector<StageLink> links = stage_links(job_.plan, job_.model.edges());
+  const std::vector<StageLink> links = stage_links(job_.plan, job_.model().edges());
   const LoweredSchedule lowered = lower(schedule, job_.plan, 1, links, false);
   for (std::size_t s = 0; s < stages_.size(); ++s) {
     std::vector<std::size_t>& own =
@@ -152,7 +152,8 @@ LossSums RuleOracle::run_step(int64_t step) {
   int64_t part = 0;
   for (const int64_t size : split_evenly(order_.step_size(number), num_parts_)) {
     if (size > 0) {
-      const Batch batch = job_.data.train->get(samples_.data() + begin + place, size, at::kDouble);
+      const Batch batch =
+          job_.data().train->get(samples_.data() + begin + place, size, at::kDouble);
       run_part(step, part, batch, place, loss);
     }
     place += size;
@@ -175,7 +176,7 @@ void RuleOracle::compare_replicas(const StageRun& run, Comparison& compare) cons
 void RuleOracle::check(const std::vector<LossSums>& losses, Comparison& compare,
                        Comparison& compare_bits) {
   for (int64_t step = 0; step < static_cast<int64_t>(losses.size()); ++step) {
-    compare.note(step, job_.plan.num_stages() - 1, job_.model.layers.back()->name(), "loss",
+    compare.note(step, job_.plan.num_stages() - 1, job_.model().layers.back()->name(), "loss",
                  internal::relative_difference(losses[static_cast<std::size_t>(step)].loss,
                                                run_step(step).loss));
   }

@@ -12,9 +12,9 @@
 
 #include "millrace/core/schedule.h"
 #include "millrace/data/order.h"
-#include "millrace/verify/internal/rule_laws.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/internal/rule_laws.h"
 
 namespace millrace {
 
@@ -22,8 +22,8 @@ class RuleOracle {
  public:
   // `job` outlives the oracle. Of steps [first_step, first_step + num_steps) of epoch 0, from the
   // initial weights. Throws kUnsupported for a rule without a law.
-  RuleOracle(const Job& job, const Schedule& schedule, const SampleOrder& order, int64_t first_step,
-             int64_t num_steps);
+  RuleOracle(const ResolvedRun& job, const Schedule& schedule, const SampleOrder& order,
+             int64_t first_step, int64_t num_steps);
 
   std::string text() const;
 
@@ -39,7 +39,7 @@ class RuleOracle {
   void run_part(int64_t step, int64_t part, const Batch& batch, int64_t place, LossSums& loss);
   void compare_replicas(const internal::StageRun& run, internal::Comparison& compare) const;
 
-  const Job& job_;
+  const ResolvedRun& job_;
   const SampleOrder& order_;
   const internal::RuleLaw* law_;
   RuleTraits traits_;

@@ -14,12 +14,12 @@
 #include "millrace/model/split.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
+#include "millrace/train/session.h"
 #include "millrace/verify/internal/comparison.h"
 #include "millrace/verify/internal/recorded_run.h"
 #include "millrace/verify/oracle.h"
 #include "millrace/verify/replay_oracle.h"
 #include "millrace/verify/rule_oracle.h"
-#include "millrace/train/session.h"
 
 namespace millrace {
 namespace {
@@ -79,11 +79,11 @@ bool recut_so_that_stash_matters(const Model& model, Plan& plan) {
 
 class Verification {
  public:
-  Verification(Job job, const VerifyOptions& options)
+  Verification(ResolvedRun job, const VerifyOptions& options)
       : job_(std::move(job)),
         options_(options),
-        order_(job_.data.train->size(), job_.config.train.batch, job_.config.train.seed),
-        changed_(job_.data.train->in_epoch(job_.config.train.seed, 0)) {}
+        order_(job_.data().train->size(), job_.config.train.batch, job_.config.train.seed),
+        changed_(job_.data().train->in_epoch(job_.config.train.seed, 0)) {}
 
   VerifyResult run() {
     const Schedule schedule =
@@ -153,9 +153,9 @@ class Verification {
                 schedule.name + "\" with " + std::to_string(job_.plan.num_stages()) +
                 " stage(s) and policy " + schedule.policy);
       }
-      if (!stash_matters(job_.model, job_.plan)) {
+      if (!stash_matters(job_.model(), job_.plan)) {
         const bool recut = !job_.config.parallel.plan_is_file() &&
-                           recut_so_that_stash_matters(job_.model, job_.plan);
+                           recut_so_that_stash_matters(job_.model(), job_.plan);
         if (!recut) {
           throw Error(ErrorCode::kInvalidArgument,
                       "--break stash has no effect here: no stage before the last holds two layers "
@@ -179,24 +179,20 @@ class Verification {
   }
 
   // The first epoch's.
-  const Dataset& trained_data() const { return changed_ ? *changed_ : *job_.data.train; }
+  const Dataset& trained_data() const { return changed_ ? *changed_ : *job_.data().train; }
 
   void train() {
-    Plan plan = job_.plan;
-    plan.rule_options = options_.run_rule_options.value_or(plan.rule_options);
-    Session session({.model = &job_.model,
-                     .plan = std::move(plan),
-                     .policy = policy_,
-                     .blend_lambda = job_.config.parallel.blend_lambda,
-                     .train = job_.config.train,
-                     .timeout_s = job_.config.parallel.timeout_s,
-                     .divide_twice = options_.fault == Break::kScale,
-                     .emulation = job_.emulation_or_null(),
-                     .measures_stash = true});
-    StepHooks hooks;
-    hooks.on_step = [this](int64_t /*step*/, const LossSums& sums) { losses_.push_back(sums); };
-    const int64_t done =
-        session.train(*job_.data.train, order_, 0, first_step_, result_.steps, hooks, &recording_);
+    SessionSetup setup = session_setup(job_);
+    setup.plan.rule_options = options_.run_rule_options.value_or(setup.plan.rule_options);
+    setup.policy = policy_;
+    setup.divide_twice = options_.fault == Break::kScale;
+    setup.measures_stash = true;
+    Session session(setup);
+    const Callback hooks{.on_step = [this](const StepEvent& event) {
+      losses_.push_back({.loss = event.loss_sum, .samples = event.samples});
+    }};
+    const int64_t done = session.train(*job_.data().train, order_, 0, first_step_, result_.steps,
+                                       hooks, &recording_);
     MILLRACE_CHECK(done == result_.steps, "the run did fewer steps than requested");
     note_memory(session);
     if (rule_oracle_) {
@@ -304,14 +300,14 @@ class Verification {
   }
 
   void compare_loss(Comparison& compare, int64_t step, double oracle) {
-    compare.note(step, job_.plan.num_stages() - 1, job_.model.layers.back()->name(), "loss",
+    compare.note(step, job_.plan.num_stages() - 1, job_.model().layers.back()->name(), "loss",
                  relative_difference(losses_.at(static_cast<std::size_t>(step)).loss, oracle));
   }
 
   // Where each parameter of each stage stands in the model's order: the layers of a stage need not
   // be consecutive.
   std::vector<std::vector<std::size_t>> places_in_model() const {
-    const Stage whole(job_.model, 0, static_cast<int>(job_.model.layers.size()));
+    const Stage whole(job_.model(), 0, static_cast<int>(job_.model().layers.size()));
     std::map<std::pair<std::string, std::string>, std::size_t> place;
     for (const ParameterSlot& slot : whole.slots()) {
       place.emplace(std::pair(slot.layer, slot.parameter), place.size());
@@ -381,7 +377,7 @@ class Verification {
   void compare_whole_batch(int parts) {
     result_.oracle = "one process, whole batches, started from equal weights each step";
     result_.tolerance = kFlushTolerance;
-    WholeBatchOracle oracle(job_.model, job_.config.train, parts, lr_of_step());
+    WholeBatchOracle oracle(job_.model(), job_.config.train, parts, lr_of_step());
     const std::vector<int64_t> epoch = order_.epoch(0);
     Comparison compare(result_, kFlushTolerance);
     const std::vector<std::vector<std::size_t>> places = places_in_model();
@@ -425,8 +421,8 @@ class Verification {
                 "has when it enters"
               : "one thread, delayed SGD: stage s runs its replica's k-th minibatch on the weights "
                 "after max(0, k-w) backwards, w = ceil(ranks from s on / replicas of s) - 1";
-      const auto oracle = std::make_shared<DelayedSgdOracle>(job_.model, part_plan_, vertical_sync,
-                                                             job_.config.train, lr_of_step());
+      const auto oracle = std::make_shared<DelayedSgdOracle>(
+          job_.model(), part_plan_, vertical_sync, job_.config.train, lr_of_step());
       return [this, oracle](int64_t step, const int64_t* indices, int64_t count) {
         return oracle->step(trained_data(), indices, count, step + 1 == result_.steps,
                             first_step_ + step);
@@ -437,8 +433,8 @@ class Verification {
         "each forward and backward",
         schedule.name, schedule.policy);
     const auto oracle = std::make_shared<ReplayOracle>(
-        job_.model, part_plan_, schedule, result_.steps, schedule.policy,
-        job_.config.parallel.blend_lambda, job_.config.train, lr_of_step());
+        job_.model(), part_plan_, schedule, result_.steps, schedule.policy,
+        job_.config.parallel.policy_options, job_.config.train, lr_of_step());
     return [this, oracle](int64_t step, const int64_t* indices, int64_t count) {
       return oracle->step(trained_data(), indices, count, first_step_ + step);
     };
@@ -480,7 +476,7 @@ class Verification {
     double relative;
   };
 
-  Job job_;
+  ResolvedRun job_;
   VerifyOptions options_;
   Plan part_plan_;  // as the ranks of part 0 see it: what the oracles know
   SampleOrder order_;

@@ -14,6 +14,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/random.h"
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/train/session.h"
 
 namespace millrace {
 namespace {

@@ -11,6 +11,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/train/session.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {

@@ -10,8 +10,9 @@
 #include <memory>
 
 #include "millrace/base/file.h"
-#include "millrace/rule/rule.h"
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/rule/rule.h"
+#include "millrace/train/session.h"
 #include "tests/base/caught.h"
 #include "tests/support/torch/tiny.h"
 

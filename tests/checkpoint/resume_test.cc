@@ -13,28 +13,27 @@ namespace {
 class Resume : public ::testing::Test {
  protected:
   void SetUp() override {
-    job_.model = testing::mlp4();
-    job_.data.train = std::make_unique<testing::TensorData>(testing::mlp4_data(40));
-    job_.config.train.batch = 8;
-    job_.config.train.seed = 5;
-    job_.config.train.dtype = "float64";
-    job_.config.train.momentum = 0.9;
+    model_ = testing::mlp4();
+    config_.train.batch = 8;
+    config_.train.seed = 5;
+    config_.train.dtype = "float64";
+    config_.train.momentum = 0.9;
   }
 
   // What this job itself saves after `step` updates.
   CheckpointManifest saved(int64_t step) const {
-    const TrainConfig& config = job_.config.train;
-    Session session({.model = &job_.model,
-                     .plan = testing::plan_of(job_.model, {3, 4}, 2, "1f1b"),
+    const TrainConfig& config = config_.train;
+    Session session({.model = &model_,
+                     .plan = testing::plan_of(model_, {3, 4}, 2, "1f1b"),
                      .policy = "",
                      .train = config});
     CheckpointManifest manifest;
-    manifest.model = job_.model.name;
+    manifest.model = model_.name;
     manifest.step = step;
     manifest.epoch = step / 5;
     manifest.step_in_epoch = step % 5;
     manifest.batch = config.batch;
-    manifest.samples = job_.data.train->size();
+    manifest.samples = kSamples;
     manifest.seed = config.seed;
     manifest.optimizer = config.optimizer;
     for (const NamedTensor& tensor : session.state()) {
@@ -45,36 +44,39 @@ class Resume : public ::testing::Test {
   }
 
   std::string refusal(const CheckpointManifest& manifest) const {
-    const Error error = caught([&] { check_resume(manifest, job_, "runs/x"); });
+    const Error error =
+        caught([&] { check_resume(manifest, model_, config_.train, kSamples, "runs/x"); });
     EXPECT_EQ(error.file(), "runs/x");
     EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument) << error.what();
     return error.message();
   }
 
-  Job job_;
+  static constexpr int64_t kSamples = 40;
+  Model model_;
+  RunConfig config_;
 };
 
 TEST_F(Resume, WhatAJobSavedItTakesBackWithEveryOptimizer) {
-  check_resume(saved(0), job_, "");
-  check_resume(saved(12), job_, "");
-  job_.config.train.momentum.reset();
+  check_resume(saved(0), model_, config_.train, kSamples, "");
+  check_resume(saved(12), model_, config_.train, kSamples, "");
+  config_.train.momentum.reset();
   for (const OptimizerEntry& entry : optimizers()) {
-    job_.config.train.optimizer = entry.name;
-    check_resume(saved(12), job_, "");
+    config_.train.optimizer = entry.name;
+    check_resume(saved(12), model_, config_.train, kSamples, "");
   }
 }
 
 // What may change between two parts of a run.
 TEST_F(Resume, LayoutRateAndLengthMayDiffer) {
   const CheckpointManifest manifest = saved(12);
-  job_.config.train.lr = 0.5;
-  job_.config.train.lr_schedule = "cosine";
-  job_.config.train.epochs = 77;
-  job_.config.train.momentum = 0.5;
-  job_.config.parallel.workers = 4;
-  job_.config.parallel.microbatches = 2;
-  job_.config.parallel.schedule = "gpipe";
-  check_resume(manifest, job_, "");
+  config_.train.lr = 0.5;
+  config_.train.lr_schedule = "cosine";
+  config_.train.epochs = 77;
+  config_.train.momentum = 0.5;
+  config_.parallel.workers = 4;
+  config_.parallel.microbatches = 2;
+  config_.parallel.schedule = "gpipe";
+  check_resume(manifest, model_, config_.train, kSamples, "");
 }
 
 TEST_F(Resume, EveryDifferenceIsListed) {
@@ -101,10 +103,10 @@ TEST_F(Resume, EveryDifferenceIsListed) {
 
 TEST_F(Resume, MomentumSwitchedOnOrOffIsADifference) {
   const CheckpointManifest with = saved(12);
-  job_.config.train.momentum = 0;
+  config_.train.momentum = 0;
   EXPECT_NE(refusal(with).find("/velocity = float64"), std::string::npos);
   const CheckpointManifest without = saved(12);
-  job_.config.train.momentum = 0.9;
+  config_.train.momentum = 0.9;
   EXPECT_NE(refusal(without).find("/velocity = nothing"), std::string::npos);
 }
 
@@ -121,7 +123,8 @@ TEST_F(Resume, APositionThatCannotBeIsADamagedFile) {
     CheckpointManifest manifest = saved(12);
     manifest.epoch = epoch;
     manifest.step_in_epoch = step_in_epoch;
-    const Error error = caught([&] { check_resume(manifest, job_, "runs/x"); });
+    const Error error =
+        caught([&] { check_resume(manifest, model_, config_.train, kSamples, "runs/x"); });
     EXPECT_EQ(error.code(), ErrorCode::kBadFile) << error.what();
   }
 }

@@ -126,9 +126,9 @@ TEST(OptionsTest, TrainTakesItsOptionsAndTheirSettings) {
   EXPECT_TRUE(train.dry_run);
   EXPECT_EQ(train.resume, "runs/x");
   EXPECT_EQ(train.run_dir, "d");
-  EXPECT_EQ(train.processes, 2);
-  EXPECT_EQ(train.engine, "gloo");
-  EXPECT_EQ(train.hosts, "h.txt");
+  EXPECT_EQ(train.launch.processes, 2);
+  EXPECT_EQ(train.launch.backend, "gloo");
+  EXPECT_EQ(train.launch.hosts, "h.txt");
   EXPECT_THAT(all_settings(train), ElementsAre("train.lr=0.1", "parallel.replicas=[1, 1]",
                                                "parallel.workers=4", "parallel.plan=\"p.json\""));
 }

@@ -1,9 +1,10 @@
 // Case C45 and C44: what is wrong in run.toml is said with file, line, key and a suggestion, before
 // anything is launched.
+#include "millrace/config/load.h"
+
 #include <gmock/gmock.h>
 
 #include "millrace/base/file.h"
-#include "millrace/config/load.h"
 #include "tests/base/caught.h"
 #include "tests/cli/cli_testing.h"
 

@@ -1,7 +1,8 @@
 #include "millrace/config/parse.h"
-#include <gmock/gmock.h>
 
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
+
 #include "millrace/core/optimizer_keys.h"
 #include "tests/core/core_testing.h"
 
@@ -186,7 +187,8 @@ TEST(RunConfigTest, RefusesValuesOutOfRange) {
   expect_refused("link_delay_s = 0.001\ncollective = \"native\"", "", "parallel.link_delay_s",
                  "would not be delayed");
   expect_refused("timeout_s = inf", "", "parallel.timeout_s", "finite");
-  expect_refused("codec_mantissa_bits = 2", "", "parallel.codec_mantissa_bits", "an option of codec accept");
+  expect_refused("codec_mantissa_bits = 2", "", "parallel.codec_mantissa_bits",
+                 "an option of codec accept");
   expect_refused("slices = 1", "", "parallel.slices", "unknown key");
   expect_refused("", "epochs = 0", "train.epochs", "1 or more");
   expect_refused("", "batch = 1.5", "train.batch", "whole number, found 1.5");

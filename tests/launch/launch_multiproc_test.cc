@@ -16,9 +16,9 @@
 #include <random>
 #include <thread>
 
-#include "millrace/launch/job_board.h"
 #include "millrace/base/text.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/launch/job_board.h"
 #include "millrace/launch/launch.h"
 #include "millrace/report/output.h"
 #include "tests/cli/cli_testing.h"

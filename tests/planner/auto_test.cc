@@ -189,15 +189,6 @@ TEST(Auto, TheSimplerOfEqualPlansComesFirst) {
   EXPECT_EQ(plan.rule, "bsp");
 }
 
-// run.toml is read without the registry, and must know which planners choose.
-TEST(Auto, RunTomlKnowsThePlannersThatChoose) {
-  for (const PlannerEntry& entry : planners()) {
-    ParallelConfig parallel;
-    parallel.plan = entry.name;
-    EXPECT_EQ(parallel.planner_chooses_run(), entry.chooses_run) << entry.name;
-  }
-}
-
 TEST(Auto, BoundsHoldWhereBranchesRunBesideOneAnother) {
   Profile profile = testing::chain({{0.001}, {1}, {1}, {1}, {1}, {0.001}});
   profile.edges.clear();

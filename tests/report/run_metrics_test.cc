@@ -25,7 +25,7 @@ class MetricsFile : public ::testing::Test {
 
   // A whole small run: a note, three steps, an evaluation and a checkpoint at step 2, done.
   void write_run() const {
-    RunMetrics metrics(path_);
+    const Callback metrics = write_metrics(path_);
     metrics.on_note("begins");
     for (int64_t step = 1; step <= 3; ++step) {
       StepEvent event;
@@ -136,7 +136,7 @@ TEST_F(MetricsFile, NoFileIsNoError) {
 }
 
 TEST_F(MetricsFile, AFolderThatIsNotThereIsAnErrorWithItsPath) {
-  const Error error = caught([] { const RunMetrics metrics("/no/such/folder/metrics.jsonl"); });
+  const Error error = caught([] { write_metrics("/no/such/folder/metrics.jsonl"); });
   EXPECT_EQ(error.file(), "/no/such/folder/metrics.jsonl");
 }
 

@@ -5,12 +5,12 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <cmath>
 
 #include "millrace/base/error.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "tests/schedule/schedule_testing.h"
-#include <cmath>
 
 namespace millrace {
 namespace {

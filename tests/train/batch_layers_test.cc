@@ -6,8 +6,8 @@
 #include <map>
 #include <string>
 
-#include "millrace/verify/oracle.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/oracle.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 

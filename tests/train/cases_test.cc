@@ -6,8 +6,8 @@
 #include <map>
 
 #include "millrace/schedule/registry.h"
-#include "millrace/verify/oracle.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/oracle.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -84,11 +84,11 @@ TEST(SmallLastParts, TheLastSmallerBatchIsUsedAndEqualsTheOracle) {
         }
         for (int64_t epoch = 0; epoch < 2; ++epoch) {
           int64_t samples = 0;
-          EXPECT_EQ(session.train(
-                        data, order, epoch, 0, order.steps_per_epoch(),
-                        {.on_step = [&](int64_t, const LossSums& sums) { samples += sums.samples; },
-                         .stop_requested = {}}),
-                    3);
+          EXPECT_EQ(
+              session.train(data, order, epoch, 0, order.steps_per_epoch(),
+                            {.on_step = [&](const StepEvent& event) { samples += event.samples; },
+                             .stop_requested = {}}),
+              3);
           EXPECT_EQ(samples, 13);
           const std::vector<int64_t> all = order.epoch(epoch);
           for (int64_t step = 0; step < 3; ++step) {

@@ -7,8 +7,8 @@
 #include <map>
 
 #include "millrace/base/error.h"
-#include "millrace/verify/oracle.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/oracle.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -84,8 +84,12 @@ TEST(Clipping, ThreeAndFourOnTwoStagesAreOneVectorOfNormFive) {
                      .policy = "",
                      .train = config_of(8, 1.0)});
     std::vector<double> norms;
-    StepHooks hooks;
-    hooks.on_norm = [&](int64_t, double norm) { norms.push_back(norm); };
+    Callback hooks;
+    hooks.on_step = [&](const StepEvent& event) {
+      if (event.gradient_norm) {
+        norms.push_back(*event.gradient_norm);
+      }
+    };
     session.train(data, SampleOrder(8, 8, 1), 0, 0, 1, hooks);
     EXPECT_EQ(norms, std::vector<double>{5}) << "the norm before clipping";
     std::map<std::string, double> weights;

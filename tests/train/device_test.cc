@@ -171,13 +171,11 @@ TEST(ComputeDevice, TokenLayersAgree) {
     if (config.model.name == "gpt") {
       config.model.options.set("tied", Value::of(true));
     }
-    Job job;
-    job.config = config;
-    load_data_and_model(config, job);
-    const auto layers = static_cast<int>(job.model.layers.size());
-    expect_equal(
-        {job.model, *job.data.train, plan_of(job.model, {layers}, 1, "gpipe", 2), config.train},
-        1e-10, name);
+    const Workload workload = load_workload(config);
+    const auto layers = static_cast<int>(workload.model.layers.size());
+    expect_equal({workload.model, *workload.data.train,
+                  plan_of(workload.model, {layers}, 1, "gpipe", 2), config.train},
+                 1e-10, name);
   }
   std::filesystem::remove(path);
 }

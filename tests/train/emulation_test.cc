@@ -9,6 +9,7 @@
 #include <filesystem>
 
 #include "millrace/base/file.h"
+#include "millrace/config/parse.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/verify.h"
@@ -55,14 +56,10 @@ class EmulationTest : public ::testing::Test {
   std::string profile_file_;
 };
 
-Trace run(const Job& job, int64_t steps) {
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, 1);
-  Session session({.model = &job.model,
-                   .plan = job.plan,
-                   .policy = job.config.parallel.policy,
-                   .train = job.config.train,
-                   .emulation = job.emulation_or_null()});
-  session.train(*job.data.train, order, 0, 0, steps, {});
+Trace run(const ResolvedRun& job, int64_t steps) {
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
+  Session session(session_setup(job));
+  session.train(*job.data().train, order, 0, 0, steps, {});
   return session.trace();
 }
 
@@ -72,9 +69,10 @@ TEST_F(EmulationTest, AStepLastsNoLessThanItsSimulation) {
   const std::string link =
       "[[emulate.link]]\nfrom = 0\nto = 1\nbandwidth_bytes_per_s = 4e6\nlatency_s = 1e-4\n";
   for (const std::string scale : {"1", "2.5"}) {
-    const Job job = prepare(config_of("[parallel]\nworkers = 2\nplan = \"data-parallel\"",
-                                      "time_scale = " + scale + "\nspeeds = [1.0, 0.5]\n" + link),
-                            {});
+    const ResolvedRun job =
+        prepare(config_of("[parallel]\nworkers = 2\nplan = \"data-parallel\"",
+                          "time_scale = " + scale + "\nspeeds = [1.0, 0.5]\n" + link),
+                {});
     // 16 samples on two replicas: the slower takes twice the profile's seconds, then both reduce
     // 16 032 bytes at 4 MB/s with two latencies, then the slower updates.
     const double compute_s = 2 * 2.5 * (5 * 0.001 + 10 * 0.0002);
@@ -98,7 +96,7 @@ TEST_F(EmulationTest, AnAlternativeThatCannotRunStopsNothing) {
                         "[device]\nmemory_bytes = 64e9\n"
                         "[[level]]\nsize = 4\nbandwidth_bytes_per_s = 12e9\nlatency_s = 0.0\n"
                         "[[level]]\nsize = 4\nbandwidth_bytes_per_s = 1.25e9\nlatency_s = 0.0\n");
-  const Job job =
+  const ResolvedRun job =
       prepare(run_config_from(parse_toml(
                   "[parallel]\nworkers = 8\nstages = 1\nreplicas = 8\ndeal = \"on-demand\"\n"
                   "cluster = \"" +
@@ -114,10 +112,10 @@ TEST_F(EmulationTest, AnAlternativeThatCannotRunStopsNothing) {
 
 // Messages count the profile's bytes, of whatever small tensors they are.
 TEST_F(EmulationTest, MessagesCountTheProfilesBytes) {
-  const Job job = prepare(config_of("[parallel]\nworkers = 2\nstages = 2\nreplicas = 1\n"
-                                    "schedule = \"pipedream\"",
-                                    "shrink = 50\n"),
-                          {});
+  const ResolvedRun job = prepare(config_of("[parallel]\nworkers = 2\nstages = 2\nreplicas = 1\n"
+                                            "schedule = \"pipedream\"",
+                                            "shrink = 50\n"),
+                                  {});
   ASSERT_EQ(job.plan.num_stages(), 2);
   const std::string last = job.plan.stages[0].layers.back();
   const int64_t sample_bytes = 4 * (40 - 7 * (last.back() - '0'));
@@ -161,17 +159,13 @@ class Refusing final : public UpdateObserver {
 };
 
 TEST_F(EmulationTest, AFailureEndsEmulatedWaits) {
-  Job job = prepare(config_of("[parallel]\nworkers = 2\nstages = 2\nreplicas = 1"), {});
+  ResolvedRun job = prepare(config_of("[parallel]\nworkers = 2\nstages = 2\nreplicas = 1"), {});
   job.emulation->profile->layers[0].weight_gradient_s = 1e9;
-  Session session({.model = &job.model,
-                   .plan = job.plan,
-                   .policy = "",
-                   .train = job.config.train,
-                   .emulation = job.emulation_or_null()});
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, 1);
+  Session session(session_setup(job));
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
   Refusing refusing;
   const Error error =
-      caught([&] { session.train(*job.data.train, order, 0, 0, 2, {}, &refusing); });
+      caught([&] { session.train(*job.data().train, order, 0, 0, 2, {}, &refusing); });
   EXPECT_EQ(error.code(), ErrorCode::kNoSpace);
   EXPECT_THAT(error.message(), ::testing::HasSubstr("stage 1"));
 }
@@ -198,7 +192,7 @@ TEST(EmulationConfigTest, ARealModelCanBeMadeSlower) {
                  "run.toml"));
   const PrepareOptions options{.cache_dir = "", .fresh = false, .profile_s = 0.0};
   EXPECT_TRUE(verify(config, options, {.steps = 3}).equal);
-  const Job job = prepare(config, options);
+  const ResolvedRun job = prepare(config, options);
   EXPECT_EQ(job.cluster.relative_speed, (std::vector<double>{1, 0.25}));
   EXPECT_FALSE(job.emulation->profile.has_value());
 }
@@ -218,7 +212,7 @@ TEST(EmulationConfigTest, OnEmulatedLinksALayersGradientGoesWhenItIsReady) {
   const PrepareOptions options{.cache_dir = "", .fresh = false, .profile_s = 0.0};
   const auto num_messages = [](const Trace& trace) { return trace.ranks.at(0).beside.size(); };
 
-  Job job = prepare(config(""), options);
+  ResolvedRun job = prepare(config(""), options);
   EXPECT_EQ(num_messages(run(job, 2)), 2 * 4U) << "one a layer";
   EXPECT_GE(job.predicted.step_s, 4 * 2e-3);
   job = prepare(config("speeds = [1.0, 0.5]\n"), options);

@@ -102,7 +102,7 @@ Result run(const Shape& shape, const std::string& loading) {
   for (int64_t epoch = 0; epoch < 2; ++epoch) {
     session.train(
         data, order, epoch, 0, order.steps_per_epoch(),
-        {.on_step = [&](int64_t, const LossSums& sums) { result.losses.push_back(sums.loss); }});
+        {.on_step = [&](const StepEvent& event) { result.losses.push_back(event.loss_sum); }});
   }
   result.state = state_of(session);
   return result;
@@ -224,7 +224,7 @@ TEST(Loading, AStopInTheMiddleDropsWhatWasLoadedAhead) {
     Session session(setup("parallel"));
     int64_t reported = 0;
     const int64_t done = session.train(data, order, 0, 0, 40,
-                                       {.on_step = [&](int64_t, const LossSums&) { ++reported; },
+                                       {.on_step = [&](const StepEvent&) { ++reported; },
                                         .stop_requested = [&] { return reported >= 5; }});
     EXPECT_GE(done, 5);
     session.train(data, order, 0, done, 40 - done, {});

@@ -45,7 +45,7 @@ RunConfig config_of(const std::string& schedule, const std::vector<int>& replica
 }
 
 VerifyResult run(const RunConfig& config, Break fault) {
-  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr},
+  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0},
                 {.steps = 6, .fault = fault});
 }
 

@@ -40,7 +40,7 @@ struct Outcome {
 // Trains and evaluates with `num_processes` sessions at once; what the leading one knows.
 Outcome run(const Model& model, const Plan& plan, const TrainConfig& config,
             const testing::TensorData& data, int num_processes, int64_t num_steps,
-            const StepHooks& extra = {}) {
+            const Callback& extra = {}) {
   Worlds worlds = joined_worlds(plan.workers, num_processes, 60);
   const SampleOrder order(data.size(), config.batch, 1);
   Outcome outcome;
@@ -49,14 +49,12 @@ Outcome run(const Model& model, const Plan& plan, const TrainConfig& config,
     JoinedWorld& world = *worlds[static_cast<std::size_t>(process)];
     Session session(
         {.model = &model, .world = &world, .plan = plan, .policy = "", .train = config});
-    StepHooks hooks = extra;
-    hooks.on_step = [&](int64_t step, const LossSums& sums) {
+    Callback hooks = extra;
+    hooks.on_step = [&](const StepEvent& event) {
       EXPECT_EQ(process, 0) << "steps are told where the run is led";
-      EXPECT_EQ(step, static_cast<int64_t>(outcome.losses.size()));
-      outcome.losses.push_back(sums.loss);
-      if (extra.on_step) {
-        extra.on_step(step, sums);
-      }
+      EXPECT_EQ(event.step - 1, static_cast<int64_t>(outcome.losses.size()));
+      outcome.losses.push_back(event.loss_sum);
+      extra.on_step(event);
     };
     outcome.steps[static_cast<std::size_t>(process)] =
         session.train(data, order, 0, 0, num_steps, hooks);
@@ -81,8 +79,8 @@ Outcome run_alone(const Model& model, const Plan& plan, const TrainConfig& confi
   const SampleOrder order(data.size(), config.batch, 1);
   Outcome outcome;
   Session session({.model = &model, .plan = plan, .policy = "", .train = config});
-  session.train(data, order, 0, 0, num_steps, {.on_step = [&](int64_t, const LossSums& sums) {
-                  outcome.losses.push_back(sums.loss);
+  session.train(data, order, 0, 0, num_steps, {.on_step = [&](const StepEvent& event) {
+                  outcome.losses.push_back(event.loss_sum);
                 }});
   outcome.evaluated = session.evaluate(data, 7);
   outcome.state = state_of(session);
@@ -175,8 +173,8 @@ TEST(Processes, TheGradientIsClippedByTheNormOverAllProcesses) {
   config.clip_norm = 0.05;
   const Plan plan = plan_of(model, {3, 4}, 1, "1f1b", 2);
   std::vector<double> norms;
-  StepHooks hooks;
-  hooks.on_norm = [&](int64_t, double norm) { norms.push_back(norm); };
+  Callback hooks;
+  hooks.on_step = [&](const StepEvent& event) { norms.push_back(event.gradient_norm.value()); };
   expect_same(run(model, plan, config, data, 2, 7, hooks), run_alone(model, plan, config, data, 7),
               true, "clipped");
   EXPECT_EQ(norms.size(), 7U);
@@ -254,8 +252,8 @@ TEST(Processes, AStopThatAnyAsksForDrainsAll) {
   for (const std::string schedule : {"pipedream", "1f1b"}) {
     const Plan plan = plan_of(model, {2, 2, 3}, 1, schedule);
     std::atomic<int64_t> reported{0};
-    StepHooks hooks;
-    hooks.on_step = [&](int64_t, const LossSums&) { ++reported; };
+    Callback hooks;
+    hooks.on_step = [&](const StepEvent&) { ++reported; };
     hooks.stop_requested = [&] { return reported >= 5; };  // seen by all three, at unlike moments
     const Outcome found = run(model, plan, config_of(4), data, 3, 100, hooks);
     EXPECT_GE(found.steps[0], 5);

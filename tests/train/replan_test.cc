@@ -12,8 +12,9 @@
 
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/config/parse.h"
+#include "millrace/train/training_loop.h"
 #include "millrace/verify/internal/comparison.h"
-#include "millrace/train/trainer.h"
 
 namespace millrace {
 namespace {
@@ -21,11 +22,6 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr int kLayers = 8;
-
-struct Notes final : public EventSink {
-  void on_note(const std::string& text) override { notes.push_back(text); }
-  std::vector<std::string> notes;
-};
 
 class ReplanTest : public ::testing::Test {
  protected:
@@ -55,8 +51,8 @@ class ReplanTest : public ::testing::Test {
   std::string profile_file() const { return (folder_ / "profile.json").string(); }
 
   // Two stages for two devices that are said to be equal, while the second is four times slower.
-  Job job(const std::string& planner, const std::string& replan) {
-    Job job =
+  ResolvedRun job(const std::string& planner, const std::string& replan) {
+    ResolvedRun job =
         prepare(run_config_from(parse_toml(
                     "[parallel]\nworkers = 2\nstages = 2\nreplicas = 1\nmicrobatches = 4\n"
                     "plan = \"" +
@@ -72,41 +68,41 @@ class ReplanTest : public ::testing::Test {
     return job;
   }
 
-  std::map<std::string, at::Tensor> train_to_end(Job& job, const std::string& name) {
-    TrainOptions options;
-    options.run_dir = (folder_ / name).string();
-    options.sink = &told_;
-    options.on_replan = [this] { ++num_replans_; };
-    fs::create_directories(options.run_dir);
-    result_ = train(job, options);
+  std::map<std::string, at::Tensor> train_to_end(ResolvedRun& job, const std::string& name) {
+    const std::string run_dir = (folder_ / name).string();
+    const Callback callback{.on_note = [this](const std::string& text) { notes_.push_back(text); },
+                            .on_replan = [this](const Plan&) { ++num_replans_; }};
+    TrainingLoop loop(job, nullptr, callback);
+    result_ = loop.fit(run_dir);
+    job = loop.run();
     std::map<std::string, at::Tensor> state;
-    for (const NamedTensor& tensor : read_checkpoint(resolve_checkpoint(options.run_dir)).tensors) {
+    for (const NamedTensor& tensor : read_checkpoint(resolve_checkpoint(run_dir)).tensors) {
       state[tensor.name] = tensor.tensor;
     }
     return state;
   }
 
   fs::path folder_;
-  Notes told_;
+  std::vector<std::string> notes_;
   TrainResult result_;
   int num_replans_ = 0;
 };
 
 TEST_F(ReplanTest, ARunGoesOverToTheFasterPlanAndEndsWithTheSameWeights) {
-  Job kept = job("pipedream", "never");
+  ResolvedRun kept = job("pipedream", "never");
   const auto expected = train_to_end(kept, "never");
   EXPECT_EQ(num_replans_, 0);
   EXPECT_EQ(kept.plan.stages[0].layers.size(), kLayers / 2);
   for (const std::string planner : {"pipedream", "ftpipehd"}) {
     SCOPED_TRACE(planner);
     num_replans_ = 0;
-    Job changed = job(planner, "once");
+    ResolvedRun changed = job(planner, "once");
     const auto state = train_to_end(changed, planner);
     EXPECT_EQ(num_replans_, 1);
     EXPECT_GT(changed.plan.stages[0].layers.size(), kLayers / 2);
     EXPECT_EQ(result_.done.steps, 30);
     EXPECT_EQ(result_.measured.num_steps, 10) << "those of the plan that it ended with";
-    EXPECT_THAT(told_.notes, ::testing::Contains(::testing::HasSubstr("after step 20 the plan")));
+    EXPECT_THAT(notes_, ::testing::Contains(::testing::HasSubstr("after step 20 the plan")));
     ASSERT_EQ(state.size(), expected.size());
     for (const auto& [tensor, value] : expected) {
       EXPECT_LT(internal::relative_difference(state.at(tensor), value), 1e-9) << tensor;
@@ -115,7 +111,7 @@ TEST_F(ReplanTest, ARunGoesOverToTheFasterPlanAndEndsWithTheSameWeights) {
 }
 
 TEST_F(ReplanTest, OnlineLooksAgainAndKeepsWhatIsGood) {
-  Job changed = job("ftpipehd", "online");
+  ResolvedRun changed = job("ftpipehd", "online");
   train_to_end(changed, "online");
   EXPECT_GE(num_replans_, 1);
   EXPECT_LE(num_replans_, 2) << "a plan by the true speeds has nothing to gain";
@@ -126,32 +122,26 @@ TEST_F(ReplanTest, OnlineLooksAgainAndKeepsWhatIsGood) {
 // rest.
 TEST_F(ReplanTest, TheCutFollowsWhatWasMeasured) {
   for (const std::string planner : {"pipedream", "ftpipehd"}) {
-    Job changed = job(planner, "once");
+    ResolvedRun changed = job(planner, "once");
     Trace measured = changed.predicted.trace;
     measured.ranks[1].compute_s *= 4;
     const std::optional<Replan> answer = replan(changed, measured, nullptr);
     ASSERT_TRUE(answer) << planner;
-    EXPECT_LT(answer->after_s, answer->before_s);
-    EXPECT_GE(changed.plan.stages[0].layers.size(), planner == "ftpipehd" ? 7U : 5U);
+    EXPECT_LT(answer->run.predicted.step_s, answer->before_s);
+    EXPECT_GE(answer->run.plan.stages[0].layers.size(), planner == "ftpipehd" ? 7U : 5U);
   }
 }
 
-// What was measured is what was predicted: nothing changes, the prediction included.
+// What was measured is what was predicted.
 TEST_F(ReplanTest, AGoodPlanStays) {
-  Job as_predicted = job("pipedream", "once");
-  const Plan plan = as_predicted.plan;
-  const double step_s = as_predicted.predicted.step_s;
-  const Profile profile = as_predicted.profile;
+  const ResolvedRun as_predicted = job("pipedream", "once");
   EXPECT_FALSE(replan(as_predicted, as_predicted.predicted.trace, nullptr));
-  EXPECT_EQ(as_predicted.plan, plan);
-  EXPECT_EQ(as_predicted.predicted.step_s, step_s);
-  EXPECT_EQ(as_predicted.profile, profile);
 }
 
 // A device that was idle is not taken for a faster one because all others are slower than
 // predicted.
 TEST_F(ReplanTest, AnIdleDeviceCountsAsTheOthers) {
-  Job with_idle = job("ftpipehd", "once");
+  ResolvedRun with_idle = job("ftpipehd", "once");
   with_idle.config.parallel.workers = 3;
   with_idle.plan.workers = 3;
   with_idle.cluster = free_cluster(3);
@@ -165,7 +155,7 @@ TEST_F(ReplanTest, AnIdleDeviceCountsAsTheOthers) {
 
 // Twice as slow everywhere is no reason for another plan.
 TEST_F(ReplanTest, ASlowerMachineIsNoReason) {
-  Job slower = job("ftpipehd", "once");
+  ResolvedRun slower = job("ftpipehd", "once");
   Trace measured = slower.predicted.trace;
   for (RankTrace& rank : measured.ranks) {
     rank.compute_s *= 2;

@@ -50,11 +50,10 @@ TEST(UnequalBatches, EveryRuleGoesOnAndTheLastStepDividesByTheSamplesThatThereAr
                      .train = config});
     for (int64_t epoch = 0; epoch < 3; ++epoch) {
       std::vector<int64_t> samples;
-      EXPECT_EQ(
-          session.train(
-              data, order, epoch, 0, 3,
-              {.on_step = [&](int64_t, const LossSums& sums) { samples.push_back(sums.samples); }}),
-          3)
+      EXPECT_EQ(session.train(
+                    data, order, epoch, 0, 3,
+                    {.on_step = [&](const StepEvent& event) { samples.push_back(event.samples); }}),
+                3)
           << rule.name;
       EXPECT_EQ(samples, (std::vector<int64_t>{2, 2, 1})) << rule.name;
     }

@@ -70,8 +70,7 @@ RunConfig run_config(const std::string& schedule, int workers, int microbatches,
 }
 
 VerifyResult run(const RunConfig& config) {
-  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr},
-                {.steps = 3});
+  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0}, {.steps = 3});
 }
 
 void expect_equal(const RunConfig& config) {
@@ -255,12 +254,12 @@ TEST(Schedules, RecomputingNeverMovesRunningStatistics) {
         config.train.batch_norm = rule;
         const auto state = [&](const char* mode) {
           config.parallel.recompute = parse_recompute(mode);
-          const Job job =
-              prepare(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr});
+          const ResolvedRun job =
+              prepare(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0});
           Session session(
-              {.model = &job.model, .plan = job.plan, .policy = "", .train = job.config.train});
-          const SampleOrder order(job.data.train->size(), config.train.batch, 1);
-          session.train(*job.data.train, order, 0, 0, 2, {});
+              {.model = &job.model(), .plan = job.plan, .policy = "", .train = job.config.train});
+          const SampleOrder order(job.data().train->size(), config.train.batch, 1);
+          session.train(*job.data().train, order, 0, 0, 2, {});
           return state_of(session);
         };
         expect_same_bits(state(recompute), state("none"));
@@ -285,7 +284,7 @@ TEST(Schedules, BlendEndsAreLatestAndStash) {
   const Plan newest = plan_for(model, "v-timeprest", 4, 2);
   const auto with_lambda = [&](double lambda) {
     SessionSetup setup;
-    setup.blend_lambda = lambda;
+    setup.policy_options["blend_lambda"] = lambda;
     return trained(model, blended, setup);
   };
   SessionSetup stash;
@@ -309,15 +308,14 @@ TEST(Schedules, MeasuredStashIsThePredictedOne) {
     config.data.options.set("width", Value::of(8));
     config.train.batch = 16 * config.parallel.microbatches;
     config.data.options.set("samples", Value::of(3 * config.train.batch));
-    const Job job =
-        prepare(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr});
-    Session session({.model = &job.model,
+    const ResolvedRun job = prepare(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0});
+    Session session({.model = &job.model(),
                      .plan = job.plan,
                      .policy = "",
                      .train = job.config.train,
                      .measures_stash = true});
-    const SampleOrder order(job.data.train->size(), config.train.batch, 1);
-    session.train(*job.data.train, order, 0, 0, 2, {});
+    const SampleOrder order(job.data().train->size(), config.train.batch, 1);
+    session.train(*job.data().train, order, 0, 0, 2, {});
     for (int rank = 0; rank < 4; ++rank) {
       const auto predicted =
           static_cast<double>(job.predicted.ranks[static_cast<std::size_t>(rank)].peak_stash_bytes);

@@ -40,7 +40,7 @@ TEST(Stop, DrainsAndEqualsARunOfThatLength) {
       Session session({.model = &model, .plan = plan, .policy = "", .train = config_of(4)});
       std::atomic<int64_t> reported{0};
       const int64_t done = session.train(data, order, 0, 0, 100,
-                                         {.on_step = [&](int64_t, const LossSums&) { ++reported; },
+                                         {.on_step = [&](const StepEvent&) { ++reported; },
                                           .stop_requested = [&] { return reported >= 7; }});
       EXPECT_GE(done, 7);
       EXPECT_EQ(reported, done) << "every step that was done is told";
@@ -211,10 +211,9 @@ TEST(Failure, AListenerThatThrowsStopsTheRanks) {
                    .policy = "",
                    .train = config_of(4)});
   EXPECT_THROW(
-      session.train(
-          data, SampleOrder(400, 4, 1), 0, 0, 100,
-          {.on_step = [](int64_t, const LossSums&) { throw std::runtime_error("disk full"); },
-           .stop_requested = {}}),
+      session.train(data, SampleOrder(400, 4, 1), 0, 0, 100,
+                    {.on_step = [](const StepEvent&) { throw std::runtime_error("disk full"); },
+                     .stop_requested = {}}),
       std::runtime_error);
 }
 

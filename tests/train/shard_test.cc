@@ -11,8 +11,8 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/verify/internal/recorded_run.h"
 #include "millrace/train/session.h"
+#include "millrace/verify/internal/recorded_run.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -66,8 +66,8 @@ Trained train(const Model& model, const Plan& plan, const TrainConfig& config) {
   const SampleOrder order(404, 8, 1);
   Session session({.model = &model, .plan = plan, .policy = "", .train = config});
   Trained trained;
-  StepHooks hooks;
-  hooks.on_step = [&](int64_t, const LossSums& sums) { trained.loss += sums.loss; };
+  Callback hooks;
+  hooks.on_step = [&](const StepEvent& event) { trained.loss += event.loss_sum; };
   EXPECT_EQ(session.train(data, order, 0, 0, 30, hooks), 30);
   trained.evaluated = session.evaluate(data, 16).loss;
   // Training goes on as if nothing had been evaluated or saved.

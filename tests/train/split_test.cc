@@ -11,8 +11,8 @@
 #include <optional>
 
 #include "millrace/base/file.h"
-#include "millrace/schedule/split.h"
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/schedule/split.h"
 #include "millrace/verify/verify.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
@@ -72,8 +72,7 @@ class SplitRuns : public ::testing::Test {
   }
 
   static VerifyResult run(const RunConfig& config) {
-    return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr},
-                  {.steps = 4});
+    return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0}, {.steps = 4});
   }
 
   std::string path_ = (std::filesystem::temp_directory_path() /
@@ -94,17 +93,16 @@ Plan one_stage(const Model& model, int replicas, int parts) {
                     parts);
 }
 
-Outcome train(const Job& job, const Plan& plan, int64_t epochs, int64_t steps) {
-  Session session({.model = &job.model, .plan = plan, .policy = "", .train = job.config.train});
-  const SampleOrder order(job.data.train->size(), job.config.train.batch, 1);
+Outcome train(const ResolvedRun& job, const Plan& plan, int64_t epochs, int64_t steps) {
+  Session session({.model = &job.model(), .plan = plan, .policy = "", .train = job.config.train});
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
   Outcome outcome;
   for (int64_t epoch = 0; epoch < epochs; ++epoch) {
-    session.train(*job.data.train, order, epoch, 0, steps,
-                  {.on_step = [&](int64_t, const LossSums& sums) {
-                    outcome.losses.push_back(sums.loss / static_cast<double>(sums.samples));
-                  }});
+    session.train(
+        *job.data().train, order, epoch, 0, steps,
+        {.on_step = [&](const StepEvent& event) { outcome.losses.push_back(event.loss); }});
   }
-  outcome.evaluated = session.evaluate(*job.data.test, 8);
+  outcome.evaluated = session.evaluate(*job.data().test, 8);
   outcome.state = state_of(session);
   return outcome;
 }
@@ -113,15 +111,15 @@ Outcome train(const Job& job, const Plan& plan, int64_t epochs, int64_t steps) {
 // pool takes, and everything after goes another way.
 TEST_F(SplitRuns, LossesAreThoseOfWholeLayers) {
   for (const std::string model : {"mlp", "lenet", "lstm-lm"}) {
-    Job job;
+    ResolvedRun job;
     job.config = config_of(model, 1);
     job.config.train.dtype = model == "lenet" ? "float64" : "float32";
-    load_data_and_model(job.config, job);
-    const Outcome whole = train(job, one_stage(job.model, 1, 1), 5, 10);
+    job.workload = std::make_shared<Workload>(load_workload(job.config));
+    const Outcome whole = train(job, one_stage(job.model(), 1, 1), 5, 10);
     ASSERT_EQ(whole.losses.size(), 50U) << model;
     for (const int parts : {2, 4}) {
       SCOPED_TRACE(model + " in " + std::to_string(parts));
-      const Outcome split = train(job, one_stage(job.model, 1, parts), 5, 10);
+      const Outcome split = train(job, one_stage(job.model(), 1, parts), 5, 10);
       ASSERT_EQ(split.losses.size(), whole.losses.size());
       double worst = 0;
       for (std::size_t i = 0; i < whole.losses.size(); ++i) {
@@ -174,25 +172,25 @@ TEST_F(SplitRuns, VerifySeesAFault) {
 
 // A checkpoint knows no parts: saved split and gone on with whole, and the reverse.
 TEST_F(SplitRuns, CheckpointsGoFromSplitToWholeAndBack) {
-  Job job;
+  ResolvedRun job;
   job.config = config_of("lstm-lm", 1);
   job.config.train.optimizer = "adam";
   job.config.train.momentum.reset();
-  load_data_and_model(job.config, job);
-  const SampleOrder order(job.data.train->size(), 8, 1);
-  const Plan whole = one_stage(job.model, 1, 1);
-  const Plan split = one_stage(job.model, 2, 2);
+  job.workload = std::make_shared<Workload>(load_workload(job.config));
+  const SampleOrder order(job.data().train->size(), 8, 1);
+  const Plan whole = one_stage(job.model(), 1, 1);
+  const Plan split = one_stage(job.model(), 2, 2);
   const auto run_on = [&](Session& session, int64_t first) {
-    session.train(*job.data.train, order, 0, first, 5, {});
+    session.train(*job.data().train, order, 0, first, 5, {});
   };
   for (const auto& [from, to] : {std::pair{&split, &whole}, {&whole, &split}}) {
-    Session first({.model = &job.model, .plan = *from, .policy = "", .train = job.config.train});
+    Session first({.model = &job.model(), .plan = *from, .policy = "", .train = job.config.train});
     run_on(first, 0);
     LoadedCheckpoint checkpoint;
     for (const auto& [name, tensor] : state_of(first)) {
       checkpoint.tensors.push_back({name, "", tensor});
     }
-    Session second({.model = &job.model, .plan = *to, .policy = "", .train = job.config.train});
+    Session second({.model = &job.model(), .plan = *to, .policy = "", .train = job.config.train});
     load_into(checkpoint, second);
     for (const NamedTensor& saved : checkpoint.tensors) {
       EXPECT_EQ(testing::max_difference(state_of(second).at(saved.name), saved.tensor), 0)
@@ -268,7 +266,7 @@ TEST_F(SplitRuns, WhatFlexflowSplitsRuns) {
   EXPECT_EQ(prepare(config, options).plan.split_parts, 1) << "split = none";
 
   config.parallel.free = {"split"};
-  const Job job = prepare(config, options);
+  const ResolvedRun job = prepare(config, options);
   EXPECT_EQ(job.profile.layers.back().most_parts, 10);
   EXPECT_EQ(job.plan.split_parts, 2);
   EXPECT_EQ(prepare(job.config, options).plan.split_parts, 2) << "as when it is resumed";
@@ -311,7 +309,7 @@ TEST_F(SplitRuns, WhatDoesNotComposeIsRefusedByName) {
 
 TEST_F(SplitRuns, PredictionIsOfAllRanks) {
   RunConfig config = config_of("mlp", 2, 1, 2);
-  const Job job = prepare(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0});
+  const ResolvedRun job = prepare(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0});
   EXPECT_EQ(job.plan.split_parts, 2);
   EXPECT_EQ(job.plan.workers, 4);
   ASSERT_EQ(job.predicted.trace.ranks.size(), 4U);

@@ -48,8 +48,7 @@ class TokenModels : public ::testing::Test {
   }
 
   static VerifyResult run(const RunConfig& config) {
-    return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr},
-                  {.steps = 4});
+    return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0}, {.steps = 4});
   }
 
   std::string path_ = (std::filesystem::temp_directory_path() /

@@ -49,9 +49,7 @@ std::string cache_dir() {
 }
 
 VerifyResult run(const RunConfig& config, const VerifyOptions& options = {}) {
-  return verify(config,
-                {.cache_dir = cache_dir(), .fresh = false, .profile_s = 0.0, .sink = nullptr},
-                options);
+  return verify(config, {.cache_dir = cache_dir(), .fresh = false, .profile_s = 0.0}, options);
 }
 
 class Cache : public ::testing::Environment {

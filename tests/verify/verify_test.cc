@@ -36,7 +36,7 @@ RunConfig config_of(const std::string& schedule, int stages, int replicas, int m
 }
 
 VerifyResult run(const RunConfig& config, Break fault = Break::kNothing) {
-  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr},
+  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0},
                 {.steps = 6, .fault = fault});
 }
 
@@ -89,8 +89,7 @@ TEST(Verify, ReplicasWithoutAFlushAgreeWithDelayedSgdBitForBit) {
       config.parallel.update = update;
       for (const int64_t steps : {1, 5, 7, 8}) {
         const VerifyResult result =
-            verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0, .sink = nullptr},
-                   {.steps = steps});
+            verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0}, {.steps = steps});
         EXPECT_TRUE(result.equal) << to_string(update) << " " << steps
                                   << " steps: " << result.max_relative_difference;
         EXPECT_EQ(result.tolerance, 0);
@@ -207,9 +206,7 @@ RunConfig resnet(const std::string& schedule, const std::vector<std::size_t>& cu
   config.data.options.set("height", Value::of(16));  // so that batch norm has pixels in the end
   config.data.options.set("width", Value::of(16));
   config.train.batch = 8;
-  Job job;
-  load_data_and_model(config, job);
-  const std::vector<std::string> layers = job.model.layer_names();
+  const std::vector<std::string> layers = load_workload(config).model.layer_names();
   Plan plan;
   plan.workers = 0;
   std::size_t first = 0;

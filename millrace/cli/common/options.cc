@@ -187,8 +187,8 @@ class Parser {
         options_.profile.output = "kernels.json";
       }
     }
-    if (options_.command == Command::kTrain && !options_.train.engine.empty()) {
-      check_engine(options_.train.engine);
+    if (options_.command == Command::kTrain && !options_.train.launch.backend.empty()) {
+      check_engine(options_.train.launch.backend);
     }
   }
 
@@ -207,7 +207,8 @@ class Parser {
         .positional(
             "KIND", options_.list.kind,
             "schedules, policies, rules, planners, models, datasets, optimizers, lr-schedules, "
-            "collectives, codecs or engines (communication backends); default: all",
+            "collectives, codecs or engines (communication backends); default: all. Or "
+            "compatibility: the options that cannot be combined",
             false);
 
     PlanArgs& plan = options_.plan;
@@ -316,12 +317,12 @@ class Parser {
     add_run(train_command, train.run);
     train_command
         .count("-n,--workers", train.workers, "number of workers; overrides [parallel] workers")
-        .count("--processes", train.processes,
+        .count("--processes", train.launch.processes,
                "number of processes to divide the workers among; default: 1, or the world size set "
                "by torchrun, mpirun or Slurm")
-        .text("--backend,--engine", train.engine, "NAME",
+        .text("--backend,--engine", train.launch.backend, "NAME",
               "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
-        .text("--hosts", train.hosts, "FILE",
+        .text("--hosts", train.launch.hosts, "FILE",
               "start the processes over ssh; one host per line, with slots=N for several processes")
         .text("--plan", train.plan, "FILE", "plan file; overrides [parallel] plan")
         .text("--resume", train.resume, "DIR", "resume training from a run directory or checkpoint")

@@ -7,6 +7,7 @@
 #include <optional>
 #include <string>
 #include <vector>
+
 #include "millrace/config/command_args.h"
 #include "millrace/launch/launch_options.h"
 
@@ -82,7 +83,7 @@ struct TrainArgs {
   RunArgs run;
   std::optional<int> workers;  // -n
   LaunchOptions launch;
-  std::string plan;    // --plan plan.json
+  std::string plan;  // --plan plan.json
   std::string resume;
   std::string run_dir;  // --run-dir; default runs/NAME, or runs/NAME-2 when it exists
   bool dry_run = false;

@@ -10,15 +10,15 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/report/flops_text.h"
-#include "millrace/cli/torch/commands.h"
 #include "millrace/bench/links.h"
+#include "millrace/cli/torch/commands.h"
 #include "millrace/comm/engines.h"
 #include "millrace/data/dataset.h"
+#include "millrace/launch/find_world.h"
 #include "millrace/model/device.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_peak.h"
+#include "millrace/report/flops_text.h"
 
 namespace millrace::cli {
 namespace {
@@ -87,7 +87,7 @@ void measure_peaks(int workers, Output& output, Value& value) {
 }
 
 void measure(const DoctorArgs& args, const std::string& machine,
-             const std::vector<EngineLink>& links, Output& output, Value& value) {
+             const std::vector<bench::EngineLink>& links, Output& output, Value& value) {
   output.text(fmt::format("measuring between {} workers ...\n", args.workers));
   measure_peaks(args.workers, output, value);
   const Cluster cluster = measure_cluster(args.workers, machine);
@@ -95,7 +95,7 @@ void measure(const DoctorArgs& args, const std::string& machine,
   const NetworkLevel& level = cluster.levels.front();
   Value answers = Value::map();
   answers.set("inproc", to_answer(level));
-  for (const EngineLink& link : links) {
+  for (const bench::EngineLink& link : links) {
     if (link.failure.empty()) {
       output.text(fmt::format("link      {} between two processes of this machine, over {}\n",
                               speeds(link.level), link.engine));
@@ -125,13 +125,13 @@ int run_doctor(const DoctorArgs& args, Output& output) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("--workers {}: expected at least 1", args.workers));
   }
-  std::vector<EngineLink> links;
+  std::vector<bench::EngineLink> links;
   if (args.measure) {
     const WorldPlace place = find_world({}, std::getenv);
     if (place.num_processes > 1) {
-      return measure_this_world(args, place, output);
+      return bench::measure_this_world(args.output, place, output);
     }
-    links = measure_links_between_processes();  // before this process has other threads
+    links = bench::measure_links_between_processes();  // before this process has other threads
   }
   const std::string machine = machine_name();
   const std::string blas = blas_library();

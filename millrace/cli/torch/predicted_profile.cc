@@ -12,15 +12,15 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
-#include "millrace/report/run_folder.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/config/catalog.h"
 #include "millrace/planner/cost_model/device_fit.h"
 #include "millrace/planner/cost_model/latency_model.h"
 #include "millrace/planner/cost_model/observe_run.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_layer.h"
 #include "millrace/profiler/profile_model.h"
+#include "millrace/report/run_folder.h"
 
 namespace millrace::cli {
 namespace {
@@ -41,27 +41,28 @@ std::vector<std::size_t> longest_layers(const Profile& profile, const Model& mod
   return layers;
 }
 
-LayerProfile measure_of(Job& job, std::size_t l, const TensorSpecs& outputs, int64_t samples) {
+LayerProfile measure_of(Workload& workload, std::size_t l, const TensorSpecs& outputs,
+                        int64_t samples) {
   LayerAlone alone;
-  const std::vector<int> from = job.model.inputs_of(static_cast<int>(l));
-  alone.input = from.front() == kModelInput ? job.model.input
+  const std::vector<int> from = workload.model.inputs_of(static_cast<int>(l));
+  alone.input = from.front() == kModelInput ? workload.model.input
                                             : outputs[static_cast<std::size_t>(from.front())];
   alone.num_inputs = static_cast<int>(from.size());
-  alone.values = job.data.train->num_classes();
+  alone.values = workload.data.train->num_classes();
   alone.samples = samples;
-  alone.layer = std::move(job.model.layers[l]);
+  alone.layer = std::move(workload.model.layers[l]);
   return measure_layer(std::move(alone), kSecondsALayer);
 }
 
-// Takes layers out of the job's model.
-void observe_layers(const Profile& profile, Job& job, const ProfileArgs& args, DeviceFit& fit,
-                    Output& output) {
-  const TensorSpecs outputs = check_model(job.model);
+// Takes layers out of the workload's model.
+void observe_layers(const Profile& profile, Workload& workload, const ProfileArgs& args,
+                    DeviceFit& fit, Output& output) {
+  const TensorSpecs outputs = check_model(workload.model);
   const int64_t samples = profile.samples_per_microbatch;
-  const std::vector<std::size_t> chosen = longest_layers(profile, job.model, args.observe);
+  const std::vector<std::size_t> chosen = longest_layers(profile, workload.model, args.observe);
   for (const std::size_t l : chosen) {
     output.progress(fmt::format("observing layer {}", profile.layers[l].name));
-    const LayerProfile measured = measure_of(job, l, outputs, samples);
+    const LayerProfile measured = measure_of(workload, l, outputs, samples);
     const LayerProfile& predicted = profile.layers[l];
     for (const LayerPass pass : kLayerPasses) {
       if (seconds_of(predicted, pass) > 0 && seconds_of(measured, pass) > 0) {
@@ -96,8 +97,8 @@ void observe_folder(const Profile& profile, const std::string& run_dir, DeviceFi
 
 }  // namespace
 
-int predicted_of(const ProfileArgs& args, const RunConfig& config, Job& job, int64_t samples,
-                 Output& output) {
+int predicted_of(const ProfileArgs& args, const RunConfig& config, Workload& workload,
+                 int64_t samples, Output& output) {
   if (args.observe > 0 && config.train.device != "cpu") {
     throw Error(ErrorCode::kUnsupported,
                 fmt::format("--observe times layers on the host's cores, and the run's device is "
@@ -106,8 +107,8 @@ int predicted_of(const ProfileArgs& args, const RunConfig& config, Job& job, int
   }
   const LatencyModel model = latency_model_from(read_document(args.predict));
   ProfileRequest request;
-  request.model = &job.model;
-  request.dataset = job.data.train.get();
+  request.model = &workload.model;
+  request.dataset = workload.data.train.get();
   request.samples = samples;
   request.train = config.train;
   request.train.device = "cpu";  // bytes are the same everywhere
@@ -117,7 +118,7 @@ int predicted_of(const ProfileArgs& args, const RunConfig& config, Job& job, int
   Profile profile = with_predicted_latencies(profile_model(request), model, &unknown);
   DeviceFit fit;
   if (args.observe > 0) {
-    observe_layers(profile, job, args, fit, output);
+    observe_layers(profile, workload, args, fit, output);
   }
   if (!args.observe_run.empty()) {
     observe_folder(profile, args.observe_run, fit, output);

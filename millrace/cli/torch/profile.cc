@@ -3,30 +3,31 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
-#include "millrace/report/flops_text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/profiler/kernel_table.h"
 #include "millrace/cli/torch/predicted_profile.h"
+#include "millrace/config/load.h"
+#include "millrace/profiler/kernel_table.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"
+#include "millrace/report/flops_text.h"
+#include "millrace/report/progress.h"
 
 namespace millrace::cli {
 namespace {
 
-int layers_of(const ProfileArgs& args, const RunConfig& config, const Job& job, int64_t samples,
-              Output& output) {
-  PreparationSink progress(output);
+int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& workload,
+              int64_t samples, Output& output) {
+  const Callback progress = print_progress(output);
   ProfileRequest request;
-  request.model = &job.model;
-  request.dataset = job.data.train.get();
+  request.model = &workload.model;
+  request.dataset = workload.data.train.get();
   request.samples = samples;
   request.busy_ranks = config.parallel.workers;
   request.train = config.train;
   request.machine = machine_name();
   request.progress = [&](double fraction) {
-    progress.on_progress(fmt::format("profiling {} at {} samples, {} busy workers", job.model.name,
-                                     request.samples, request.busy_ranks),
+    progress.on_progress(fmt::format("profiling {} at {} samples, {} busy workers",
+                                     workload.model.name, request.samples, request.busy_ranks),
                          fraction);
   };
   Profile profile = profile_model(request);
@@ -63,19 +64,19 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Job& job, 
   return 0;
 }
 
-int kernels_of(const ProfileArgs& args, const RunConfig& config, const Job& job, int64_t samples,
-               Output& output) {
-  PreparationSink progress(output);
+int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload& workload,
+               int64_t samples, Output& output) {
+  const Callback progress = print_progress(output);
   KernelRequest request;
-  request.model = &job.model;
-  request.dataset = job.data.train.get();
+  request.model = &workload.model;
+  request.dataset = workload.data.train.get();
   request.samples = samples;
   request.microbatches = config.parallel.microbatches;
   request.busy_ranks = config.parallel.workers;
   request.train = config.train;
   request.machine = machine_name();
   const std::string what =
-      fmt::format("recording {} at {} x {} samples, {} busy workers", job.model.name,
+      fmt::format("recording {} at {} x {} samples, {} busy workers", workload.model.name,
                   request.microbatches, request.samples, request.busy_ranks);
   request.progress = [&](double fraction) { progress.on_progress(what, fraction); };
   const KernelProfile profile = profile_kernels(request);
@@ -99,8 +100,7 @@ int run_profile(const ProfileArgs& args, Output& output) {
         .in_file(args.run.config)
         .at_key("emulate.profile");
   }
-  Job job;
-  load_data_and_model(config, job);
+  Workload workload = load_workload(config);
   const int64_t samples =
       args.samples.value_or(split_evenly(config.train.batch, config.parallel.microbatches).front());
   if (samples < 1) {
@@ -108,10 +108,10 @@ int run_profile(const ProfileArgs& args, Output& output) {
                 fmt::format("--samples {}: expected at least 1", samples));
   }
   if (!args.predict.empty()) {
-    return predicted_of(args, config, job, samples, output);
+    return predicted_of(args, config, workload, samples, output);
   }
-  return args.kernels ? kernels_of(args, config, job, samples, output)
-                      : layers_of(args, config, job, samples, output);
+  return args.kernels ? kernels_of(args, config, workload, samples, output)
+                      : layers_of(args, config, workload, samples, output);
 }
 
 }  // namespace millrace::cli

@@ -2,21 +2,16 @@
 
 #include <ATen/Parallel.h>
 #include <c10/util/Exception.h>
-#include <malloc.h>
-#include <unistd.h>
 
-#include <limits>
 #include <optional>
 #include <string>
-#include <utility>
-#include <vector>
 
+#include "millrace/api/process_setup.h"
+#include "millrace/bench/bench.h"
 #include "millrace/cli/commands.h"
-#include "millrace/config/catalog.h"
 #include "millrace/cli/common/options.h"
-#include "millrace/report/output.h"
-#include "millrace/launch/threads.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/report/output.h"
 
 namespace millrace {
 namespace {
@@ -36,29 +31,7 @@ int with_clear_memory_error(const Command& command) {
   }
 }
 
-// The catalog knows the builtins' texts only; the registries know what the program added, too.
-template <typename Entries>
-void list_all(const std::string& kind, const Entries& entries) {
-  std::vector<cli::CatalogItem> items;
-  for (const auto& entry : entries) {
-    items.push_back({entry.name, entry.text, {{"options", entry.options}}});
-  }
-  cli::set_catalog_items(kind, std::move(items));
-}
-
-// Activations come and go by the hundred megabytes, every step the same. glibc would give their
-// memory back to the system each time and have it faulted in again, page by page, which costs more
-// than a small model's arithmetic. What the process once needed it keeps.
-void keep_freed_memory() {
-#ifdef __GLIBC__
-  constexpr int kLargestThreshold = 32 << 20;  // glibc takes no more
-  ::mallopt(M_MMAP_THRESHOLD, kLargestThreshold);
-  ::mallopt(M_TRIM_THRESHOLD, std::numeric_limits<int>::max());
-  ::mallopt(M_TOP_PAD, 64 << 20);
-#endif
-}
-
-int run_with_torch(const cli::Options& options, cli::Output& output) {
+int run_with_torch(const cli::Options& options, Output& output) {
   using cli::Command;
   switch (options.command) {
     case Command::kTrain:
@@ -66,7 +39,7 @@ int run_with_torch(const cli::Options& options, cli::Output& output) {
     case Command::kVerify:
       return run_verify(options.verify, output);
     case Command::kCompare:
-      return run_compare(options.compare, output);
+      return bench::run_compare(options.compare, output);
     case Command::kProfile:
       return run_profile(options.profile, output);
     case Command::kEval:
@@ -74,7 +47,7 @@ int run_with_torch(const cli::Options& options, cli::Output& output) {
     case Command::kDoctor:
       return run_doctor(options.doctor, output);
     case Command::kBench:
-      return run_bench(options.bench, output);
+      return bench::run_bench(options.bench, output);
     default:
       throw Error(ErrorCode::kInternal, "a subcommand that nobody runs");
   }
@@ -88,15 +61,14 @@ int run_program(int argc, char** argv) {
   if (exit_status) {
     return *exit_status;
   }
-  return cli::guarded(options.json, [&] {
-    list_all("models", models());
-    list_all("datasets", datasets());
-    cli::Output output(options.json);
+  return guarded(options.json, [&] {
+    update_catalog();
+    Output output(options.json);
     if (!needs_torch(options)) {
       return run_without_torch(options, output);
     }
-    if (cli::set_thread_variables()) {
-      ::execv("/proc/self/exe", argv);  // where this fails the run is slower, not wrong
+    if (const std::optional<LaunchPlan> plan = cli::processes_to_start(options)) {
+      return launch_command_line(*plan, kThisProgram, argc, argv);
     }
     keep_freed_memory();
     at::set_num_threads(1);

@@ -7,7 +7,7 @@
 //     return millrace::run_program(argc, argv);
 //   }
 //
-// examples/own_model.cc is a whole one. Link millrace_program.
+// examples/own_model.cc is a whole one. Link millrace::millrace.
 #pragma once
 
 #include "millrace/data/dataset.h"
@@ -15,9 +15,9 @@
 
 namespace millrace {
 
-// Does what the command line says and returns the exit status; errors are printed. Starts the
-// process again, once, for the variables that keep BLAS and OpenMP from starting threads of their
-// own, where they are not set: do nothing before but adding models and data. From the main thread.
+// Runs the command line and returns the exit status; errors are printed. With --processes or
+// --hosts it starts this program again for each process, so do nothing before it but add models and
+// datasets. Call it from the main thread.
 int run_program(int argc, char** argv);
 
 }  // namespace millrace

@@ -6,8 +6,9 @@
 #include <array>
 
 #include "millrace/base/text.h"
-#include "millrace/config/catalog.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/config/load.h"
+#include "millrace/report/progress.h"
 
 namespace millrace::cli {
 namespace {
@@ -84,9 +85,11 @@ int run_verify(const VerifyArgs& args, Output& output) {
   if (!args.fault.empty()) {
     options.fault = parse_break(args.fault);
   }
-  PreparationSink preparation(output);
-  const VerifyResult result = verify(
-      config, {.cache_dir = cache_dir(), .fresh = args.run.fresh, .sink = &preparation}, options);
+  const VerifyResult result = verify(config,
+                                     {.cache_dir = default_cache_dir(),
+                                      .fresh = args.run.fresh,
+                                      .callback = print_progress(output)},
+                                     options);
   output.end_progress();
   output.document(to_value(result));
   for (const std::string& note : result.notes) {

@@ -11,8 +11,7 @@
 namespace millrace {
 
 namespace builtin_codecs {
-#define CODEC(name, symbol, text, ...) \
-  std::unique_ptr<Codec> symbol(const MethodOptions& options);
+#define CODEC(name, symbol, text, ...) std::unique_ptr<Codec> symbol(const MethodOptions& options);
 #include "millrace/collective/codec.def"
 #undef CODEC
 }  // namespace builtin_codecs

@@ -450,4 +450,6 @@ std::unique_ptr<Wire> join_mpi(const WorldPlace& place, double timeout_s) {
   return std::make_unique<MpiWire>(start_mpi(place, timeout_s), place);
 }
 
+extern "C" decltype(&join_mpi) const millrace_join_mpi = &join_mpi;
+
 }  // namespace millrace

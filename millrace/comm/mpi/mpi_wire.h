@@ -16,4 +16,7 @@ namespace millrace {
 // unlike builds; kTimeout, kPeerLost.
 std::unique_ptr<Wire> join_mpi(const WorldPlace& place, double timeout_s);
 
+// Points to join_mpi, for dlsym.
+extern "C" decltype(&join_mpi) const millrace_join_mpi;
+
 }  // namespace millrace

@@ -55,7 +55,7 @@ void initialise(const WorldPlace& place) {
     throw Error(
         ErrorCode::kUnsupported,
         "expected an MPI that supports MPI_THREAD_MULTIPLE, found one that does not; install "
-        "openmpi-bin and libopenmpi-dev of your distribution, or use --engine gloo");
+        "openmpi-bin and libopenmpi-dev of your distribution, or use --backend gloo");
   }
   int size = 0;
   int rank = 0;

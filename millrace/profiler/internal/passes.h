@@ -12,8 +12,8 @@
 
 #include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
-#include "millrace/profiler/profile_model.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/profiler/profile_model.h"
 
 namespace millrace::internal {
 

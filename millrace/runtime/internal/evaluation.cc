@@ -4,8 +4,9 @@
 
 namespace millrace {
 
-Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed)
-    : worker_(worker), feed_(feed) {
+Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed,
+                               Tensors* outputs)
+    : worker_(worker), feed_(feed), model_outputs_(outputs) {
   for (const Action& action :
        lowered.ranks[static_cast<std::size_t>(worker.communicator_->rank())]) {
     if (action.kind == ActionKind::kForward) {
@@ -52,6 +53,9 @@ void Worker::Evaluation::forward(const Action& action) {
       sums_.loss += sums.loss;
       sums_.correct += sums.correct;
       sums_.samples += sums.samples;
+      if (model_outputs_ != nullptr && stage.is_last()) {
+        model_outputs_->at(static_cast<std::size_t>(action.first)) = own.outputs.back();
+      }
     }
   }
   // To stages that this rank runs on the microbatch; the others are sent it.

@@ -12,7 +12,7 @@ namespace millrace {
 
 class Worker::Evaluation final : public ActionHandler {
  public:
-  Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed);
+  Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed, Tensors* outputs);
 
   const LossSums& sums() const { return sums_; }
 
@@ -43,6 +43,7 @@ class Worker::Evaluation final : public ActionHandler {
 
   Worker& worker_;
   const Feed& feed_;
+  Tensors* model_outputs_;                             // by microbatch; null unless predicting
   std::map<int, Lane> lanes_;                          // by stage
   std::set<std::pair<int, int64_t>> runs_;             // stages and microbatches of this rank
   std::map<std::pair<int, int64_t>, Tensors> inputs_;  // by stage and microbatch

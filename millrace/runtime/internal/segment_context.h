@@ -10,6 +10,7 @@
 
 #include "millrace/runtime/loader.h"
 #include "millrace/runtime/worker.h"
+#include "millrace/schedule/policy.h"
 
 namespace millrace::internal {
 
@@ -22,6 +23,7 @@ class SegmentContext {
   const WorkerSetup& setup() const { return setup_; }
   const TrainSegment& segment() const { return segment_; }
   const ActionList& actions() const { return actions_; }
+  const PolicyEntry& policy() const { return policy_; }
   double clip() const { return clip_; }
   void set_clip(double factor) { clip_ = factor; }
 
@@ -67,6 +69,7 @@ class SegmentContext {
 
   const WorkerSetup& setup_;
   const TrainSegment& segment_;
+  const PolicyEntry& policy_ = find_policy(segment_.lowered->policy);
   const ActionList& actions_;
   const int64_t microbatches_per_step_;
   std::size_t num_list_indices_ = 1;

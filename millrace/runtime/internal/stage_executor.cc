@@ -1,7 +1,6 @@
 #include "millrace/runtime/internal/stage_executor.h"
 
 #include <algorithm>
-#include <cmath>
 #include <utility>
 
 namespace millrace::internal {
@@ -172,16 +171,17 @@ Tensors StageExecutor::run_layers(Slot& slot, const WeightViews& weights, at::Te
   return stage.forward(layer_context, slot.inputs, weights, batch.target, slot.stash, sums);
 }
 
-// The weights for a backward pass: `version`, or under policy "blend" a weighted mean of that
-// version and the newest.
+// The weights for a backward pass: `version`, or, if the policy mixes versions, a weighted mean of
+// that version and the newest.
 const WeightViews& StageExecutor::backward_weights(int64_t version) {
-  const LoweredSchedule& lowered = *context_.segment().lowered;
+  const PolicyEntry& policy = context_.policy();
   WeightVersions& versions = held_.versions;
   const int64_t staleness = versions.newest_version() - version;
-  if (lowered.policy != "blend" || staleness == 0) {
+  if (policy.stale_share == nullptr || staleness == 0) {
     return versions.read(version);
   }
-  const double stale_share = std::exp(-lowered.blend_lambda * static_cast<double>(staleness));
+  const double stale_share =
+      policy.stale_share(with_defaults(context_.setup().policy_options, policy.options), staleness);
   if (stale_share == 0) {
     return versions.newest_views();
   }

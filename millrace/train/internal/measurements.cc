@@ -11,10 +11,10 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_collectives.h"
 #include "millrace/profiler/profile_model.h"
-#include "millrace/optim/optimizer.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace::internal {
@@ -28,11 +28,21 @@ std::string optimizer_key(const TrainConfig& config) {
   return join(optimizer_state(config).buffers, "+") + " " + config.optimizer;
 }
 
+// A model that was passed in code has no options that tell its size.
+std::string model_key(const Model& model, const Value& options) {
+  std::string key = to_json(options, -1);
+  const TensorSpecs outputs = check_model(model);
+  for (std::size_t l = 0; l < outputs.size(); ++l) {
+    key += fmt::format(" {} {}", model.layers[l]->kind(), to_string(outputs[l]));
+  }
+  return fmt::format("{} {}", key, model.num_parameters());
+}
+
 uint32_t crc32_of(const std::string& text) { return millrace::crc32_of(text.data(), text.size()); }
 
 }  // namespace
 
-Measurements::Measurements(const Job& job, const PrepareOptions& options, TellNote note)
+Measurements::Measurements(const ResolvedRun& job, const PrepareOptions& options, TellNote note)
     : job_(job), options_(options), note_(std::move(note)), machine_(machine_name()) {}
 
 std::string Measurements::cache_file(const std::string& what) const {
@@ -161,11 +171,11 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   if (config.train.device != "cpu") {
     others += " on " + config.train.device;
   }
-  return cache_file(fmt::format("profile {} {:08x} {} {:08x} {} {} {} samples {} busy {}{}",
-                                job_.model.name, crc32_of(to_json(config.model.options, -1)),
-                                config.data.name, crc32_of(to_string(job_.data.train->input())),
-                                config.train.dtype, optimizer_key(config.train), machine_, samples,
-                                busy_ranks, others));
+  return cache_file(
+      fmt::format("profile {} {:08x} {} {:08x} {} {} {} samples {} busy {}{}", job_.model().name,
+                  crc32_of(model_key(job_.model(), config.model.options)), config.data.name,
+                  crc32_of(to_string(job_.data().train->input())), config.train.dtype,
+                  optimizer_key(config.train), machine_, samples, busy_ranks, others));
 }
 
 Profile Measurements::profile(int64_t samples) {
@@ -180,14 +190,14 @@ Profile Measurements::profile(int64_t samples) {
           for (const LayerProfile& layer : profile.layers) {
             names.push_back(layer.name);
           }
-          if (names != job_.model.layer_names()) {
+          if (names != job_.model().layer_names()) {
             throw Error(ErrorCode::kBadFile, "cached profile of another model");
           }
         });
         if (!cached) {
           return std::nullopt;
         }
-        note_(fmt::format("profile of {} at {} samples: cached in {}", job_.model.name, samples,
+        note_(fmt::format("profile of {} at {} samples: cached in {}", job_.model().name, samples,
                           file));
         return to_value(profile);
       },
@@ -198,11 +208,11 @@ Profile Measurements::profile(int64_t samples) {
 
 Value Measurements::measure_profile(const std::string& file, int64_t samples, int busy_ranks) {
   const std::string what = fmt::format("profiling {} at {} samples, {} busy workers",
-                                       job_.model.name, samples, busy_ranks);
+                                       job_.model().name, samples, busy_ranks);
   note_(what);
   ProfileRequest request;
-  request.model = &job_.model;
-  request.dataset = job_.data.train.get();
+  request.model = &job_.model();
+  request.dataset = job_.data().train.get();
   request.samples = samples;
   request.busy_ranks = busy_ranks;
   request.train = job_.config.train;
@@ -218,11 +228,12 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
     }
   }
   request.peak = false;  // no prediction goes by it
-  if (options_.sink != nullptr) {
-    request.progress = [this, what](double fraction) {
-      options_.sink->on_progress(what, fraction);
-    };
-  }
+  request.progress = [this, what](double fraction) {
+    if (options_.callback.should_stop()) {
+      throw Error(ErrorCode::kInterrupted, "interrupted");
+    }
+    options_.callback.on_progress(what, fraction);
+  };
   Value profile = to_value(profile_model(request));
   if (leads()) {
     into_cache(file, profile);

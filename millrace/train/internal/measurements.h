@@ -21,9 +21,9 @@ namespace millrace::internal {
 
 class Measurements {
  public:
-  // Reads the job's configuration, data, model and, once there is one, plan at each call. Job and
-  // options outlive this.
-  Measurements(const Job& job, const PrepareOptions& options, TellNote note);
+  // Reads the job's configuration, data, model and, once there is one, plan at each call.
+  // ResolvedRun and options outlive this.
+  Measurements(const ResolvedRun& job, const PrepareOptions& options, TellNote note);
 
   // Hand-over and reduction between the workers.
   Cluster cluster();
@@ -48,7 +48,7 @@ class Measurements {
   std::string profile_file(int64_t samples, int busy_ranks) const;
   Value measure_profile(const std::string& file, int64_t samples, int busy_ranks);
 
-  const Job& job_;
+  const ResolvedRun& job_;
   const PrepareOptions& options_;
   TellNote note_;
   std::string machine_;

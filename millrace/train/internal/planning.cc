@@ -10,12 +10,12 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/model/split.h"
-#include "millrace/planner/placed.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/planner/placed.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
-#include "millrace/train/session.h"
+#include "millrace/train/internal/session_checks.h"
 
 namespace millrace::internal {
 namespace {
@@ -32,40 +32,54 @@ AllReduceSeconds all_reduce_s(const std::shared_ptr<const Reductions>& reduction
 
 }  // namespace
 
-Planning::Planning(Job& job, const World* world, ProfileOf profile_of, TellNote note)
+Planning::Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note)
     : job_(job), world_(world), profile_of_(std::move(profile_of)), note_(std::move(note)) {}
 
 bool Planning::deals() const { return find_schedule(parallel().schedule).builtin->deals; }
 
+// Among the keys that are set, before there is a plan.
+std::optional<Error> Planning::conflict_at(int tensor_parallel) const {
+  RunLayout layout = layout_of(job_.model(), world_);
+  layout.tensor_parallel = tensor_parallel;
+  return find_conflict(run_features(job_.config, layout));
+}
+
+Features Planning::features_of(const Plan& plan) const {
+  return run_features(job_.config, layout_of(job_.model(), world_), plan);
+}
+
 void Planning::check() {
-  const auto num_layers = static_cast<int>(job_.model.layers.size());
+  const auto num_layers = static_cast<int>(job_.model().layers.size());
   // An epoch's order and the actions of a pipeline without a flush are held in memory.
   constexpr int64_t kMostSamples = 1'000'000'000;
-  if (job_.data.train->size() > kMostSamples) {
-    throw Error(ErrorCode::kUnsupported, fmt::format("{} training samples; offered are at most {}",
-                                                     job_.data.train->size(), kMostSamples))
+  if (job_.data().train->size() > kMostSamples) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("{} training samples; at most {} are supported",
+                            job_.data().train->size(), kMostSamples))
         .at_key("data");
   }
   if (parallel().stages && *parallel().stages > num_layers) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("{} stages for the {} layers of {}; use at most {}", *parallel().stages,
-                            num_layers, job_.model.name, num_layers))
+                            num_layers, job_.model().name, num_layers))
         .at_key("parallel.stages");
   }
   // Refuses what the schedule does not offer, before anything is measured.
-  if (!parallel().plan_is_file() && !parallel().planner_chooses_run()) {
+  if (!parallel().plan_is_file() && !chooses_run()) {
     const ScheduleConfig straight{.num_ranks = parallel().stages.value_or(1),
                                   .num_microbatches = parallel().microbatches};
     make_schedule(parallel().schedule, deals() ? straight : schedule_config(parallel_of_part(job_)),
                   parallel().policy);
   }
-  if (!parallel().planner_chooses_run()) {
-    check_batch_norm(job_, note_);  // else once it has chosen
-    check_sharding(job_.config);
+  if (!chooses_run()) {
+    note_batch_norm(job_, note_);  // else once it has chosen
   }
   if (parallel().plan_is_file()) {
     job_.plan = plan_from(read_document(parallel().plan));
     adopt_plan_file();
+  }
+  if (const std::optional<Error> conflict = conflict_at(num_parts(job_))) {
+    throw Error(*conflict);
   }
   check_split(job_);
 }
@@ -73,7 +87,7 @@ void Planning::check() {
 // A plan file says layers and ranks; schedule, rule and microbatches are run.toml's.
 void Planning::adopt_plan_file() {
   Plan& plan = job_.plan;
-  check_plan(plan, job_.model.layer_names(), job_.model.edges(), parallel().plan);
+  check_plan(plan, job_.model().layer_names(), job_.model().edges(), parallel().plan);
   if (plan.workers > parallel().workers) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("the plan is for {} workers, but [parallel] workers = {}", plan.workers,
@@ -86,8 +100,8 @@ void Planning::adopt_plan_file() {
 }
 
 void Planning::check_stages() const {
-  for (const std::vector<int>& layers : stage_layers(job_.plan, job_.model)) {
-    check_ties(job_.model, layers);
+  for (const std::vector<int>& layers : stage_layers(job_.plan, job_.model())) {
+    check_ties(job_.model(), layers);
   }
 }
 
@@ -122,7 +136,7 @@ PlanRequest Planning::whole_request() const {
 // half the samples take more than half the time.
 void Planning::weigh_sizes() {
   const int64_t samples = microbatch_.samples_per_microbatch;
-  if (!parallel().planner_chooses_run() || samples < 2) {
+  if (!chooses_run() || samples < 2) {
     return;
   }
   const Profile fewer = profile_of_(fewer_samples(samples));
@@ -136,7 +150,8 @@ void Planning::plan() {
   weigh_sizes();
   minibatch_ = with_samples(microbatch_, train().batch);
   make_stages(whole_request());
-  check_rule(job_, world_ != nullptr && world_->spans_processes(), note_);
+  check_constraints(features_of(job_.plan));
+  check_rule(job_, note_);
   job_.config.train.lr_replicas = job_.plan.max_replicas();
   // Into microbatches, and over replicas or copies unless each takes whole minibatches.
   const int64_t replicas =
@@ -194,7 +209,7 @@ void Planning::make_stages(const PlanRequest& whole) {
     job_.plan.minibatch_s = pipedream_minibatch_s(job_.plan, whole.profile, job_.cluster);
     return;
   }
-  if (parallel().planner_chooses_run()) {
+  if (chooses_run()) {
     choose_run(request);
   } else if (deals()) {
     job_.plan = make_plan(parallel().plan, request);
@@ -260,7 +275,8 @@ void Planning::fix_run(PlanRequest& request) const {
   const ParallelConfig& config = parallel();
   request.run = of_this_run();
   request.rule_options = rule_options(job_.config);
-  request.splits = config.leaves("split") && goes_with_split(job_.config);
+  // `verify` checks tensor parallelism under bsp only, so no planner chooses it under another rule.
+  request.splits = config.leaves("split") && config.rule == "bsp" && !conflict_at(2);
   if (!config.leaves("schedule")) {
     request.schedule = config.schedule;
   }
@@ -280,7 +296,7 @@ void Planning::choose_run(PlanRequest& request) {
   ParallelConfig& config = job_.config.parallel;
   request.refuses = [this](const Plan& plan) { return why_not(plan); };
   request.ranked = [this](const RankedPlan& ranked) {
-    note_(fmt::format("{} a step: {}, {} in {} microbatches, rule {}, recompute {}; {}",
+    note_(fmt::format("{} per step: {}, {} with {} microbatches, rule {}, recompute {}; {}",
                       format_seconds(ranked.step_s), describe(ranked.plan), ranked.plan.schedule,
                       ranked.plan.microbatches, ranked.plan.rule, to_string(ranked.plan.recompute),
                       ranked.reason));
@@ -293,32 +309,22 @@ void Planning::choose_run(PlanRequest& request) {
   config.recompute = job_.plan.recompute;
   config.free.clear();
   check_stages();
-  check_batch_norm(job_, note_);
-  check_sharding(job_.config);
+  note_batch_norm(job_, note_);
   apply_config(job_.plan);
 }
 
 // What a profile does not show.
 std::optional<std::string> Planning::why_not(const Plan& plan) const {
   const ScheduleBuiltin& builtin = *find_schedule(plan.schedule).builtin;
-  if (train().batch_norm == "deferred" && !has_flush(builtin)) {
-    return "batch_norm = \"deferred\" needs a flush";
-  }
-  if (train().clip_norm && plan.num_stages() > 1 && !has_flush(builtin)) {
-    return "clip_norm needs a flush";
-  }
-  if (parallel().shard != Shard::kNothing && (!has_flush(builtin) || plan.rule != "bsp")) {
-    return "sharded state needs a flush and rule bsp";
-  }
   const std::vector<std::string> policies = builtin.policies();
   if (!parallel().policy.empty() &&
       std::find(policies.begin(), policies.end(), parallel().policy) == policies.end()) {
-    return "the schedule does not take the weight policy";
-  }
-  if (train().clip_norm && plan.max_replicas() > 1 && !find_rule(plan.rule).traits.sums_gradients) {
-    return "clip_norm needs the sum of gradients";
+    return "the schedule does not support the weight policy";
   }
   try {
+    Plan sharded = plan;
+    sharded.shard = parallel().shard;
+    check_constraints(features_of(sharded));
     const ScheduleConfig shape = schedule_config(plan);
     if (parallel().chunks && std::max(shape.chunks, 1) != *parallel().chunks) {
       return "another number of chunks";
@@ -327,8 +333,8 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
                 parallel().microbatch_size ? std::optional<int64_t>(*parallel().microbatch_size)
                                            : std::nullopt,
                 plan.microbatches, shape.num_parts() / plan.microbatches);
-    for (const std::vector<int>& layers : stage_layers(plan, job_.model)) {
-      check_ties(job_.model, layers);
+    for (const std::vector<int>& layers : stage_layers(plan, job_.model())) {
+      check_ties(job_.model(), layers);
     }
   } catch (const Error& error) {
     return error.message();
@@ -357,8 +363,8 @@ PlanSimulation Planning::of_this_run() const {
 }
 
 std::string Planning::split_note() const {
-  const std::set<std::string> split = split_layers(job_.model, job_.plan.split_parts);
-  return fmt::format("split in {} parts: {}; other layers are whole on all parts",
+  const std::set<std::string> split = split_layers(job_.model(), job_.plan.split_parts);
+  return fmt::format("tensor parallelism of degree {} splits {}; the other layers are replicated",
                      job_.plan.split_parts,
                      join(std::vector<std::string>(split.begin(), split.end()), ", "));
 }
@@ -403,7 +409,7 @@ void Planning::add_alternatives() {
     const char* name;
     const char* planner;
   };
-  const Choice choices[] = {{"free choice of pipedream", "pipedream"},
+  const Choice choices[] = {{"pipedream, unconstrained", "pipedream"},
                             {"plain data parallel", "data-parallel"},
                             {"one worker", "one"}};
   for (const Choice& choice : choices) {
@@ -425,8 +431,8 @@ void Planning::add_alternatives() {
   if (job_.plan.num_stages() > 1 && data_parallel.predicted_s > 0 &&
       data_parallel.predicted_s < own_s) {
     job_.notes.push_back(fmt::format(
-        "plain data parallel is predicted to be faster here: {} a step against {}; to use it set "
-        "plan = \"data-parallel\", schedule = \"1f1b\" and leave stages and replicas out",
+        "plain data parallel is predicted to be faster here: {} per step against {}; to use it set "
+        "plan = \"data-parallel\", schedule = \"1f1b\" and remove stages and replicas",
         format_seconds(data_parallel.predicted_s), format_seconds(own_s)));
   }
   if (job_.plan.num_used_ranks() < parallel().workers) {

@@ -9,6 +9,7 @@
 #include <string>
 
 #include "millrace/comm/world.h"
+#include "millrace/core/constraints.h"
 #include "millrace/planner/planner.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare.h"
@@ -20,8 +21,9 @@ class Planning {
   // Times of all layers at so many samples, or at others near them.
   using ProfileOf = std::function<Profile(int64_t samples)>;
 
-  // Fills in `job`, which outlives this. `world`: null: this process alone.
-  Planning(Job& job, const World* world, ProfileOf profile_of, TellNote note);
+  // Fills in `job`, the draft of prepare() or replan(), which outlives this. `world`: null: this
+  // process alone.
+  Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note);
 
   // What needs no profile: refuses what cannot run, and reads a plan's file.
   void check();
@@ -36,6 +38,9 @@ class Planning {
   const ParallelConfig& parallel() const { return job_.config.parallel; }
   const TrainConfig& train() const { return job_.config.train; }
   bool deals() const;
+  bool chooses_run() const { return planner_traits(parallel().plan).chooses_run; }
+  std::optional<Error> conflict_at(int tensor_parallel) const;
+  Features features_of(const Plan& plan) const;
   void weigh_sizes();
 
   void adopt_plan_file();
@@ -54,7 +59,7 @@ class Planning {
   Plan alternative_plan(const std::string& planner, const PlanRequest& request) const;
   double alternative_step_s(const Plan& plan) const;
 
-  Job& job_;
+  ResolvedRun& job_;
   const World* world_;
   ProfileOf profile_of_;
   TellNote note_;

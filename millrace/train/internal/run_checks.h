@@ -15,21 +15,17 @@ using TellNote = std::function<void(const std::string&)>;
 void check_names(const RunConfig& config);
 
 // Ranks that hold the parts of a replica of a stage: by the plan's file, or by run.toml.
-int num_parts(const Job& job);
+int num_parts(const ResolvedRun& job);
 // What run.toml says of the ranks of one part.
-ParallelConfig parallel_of_part(const Job& job);
+ParallelConfig parallel_of_part(const ResolvedRun& job);
 // [parallel] split and split_parts beside plan file, model and other keys.
-void check_split(const Job& job);
-// Whether the other keys let a planner choose to split layers.
-bool goes_with_split(const RunConfig& config);
-
-void check_sharding(const RunConfig& config);
+void check_split(const ResolvedRun& job);
 // Says when running statistics move, where that depends on the microbatches.
-void check_batch_norm(const Job& job, const TellNote& note);
+void note_batch_norm(const ResolvedRun& job, const TellNote& note);
 
 // Those of [rule], and where a rule makes the optimizer's step itself, its momentum and decay.
 Value rule_options(const RunConfig& config);
-// What the plan's rule cannot do with this plan.
-void check_rule(const Job& job, bool spans_processes, const TellNote& note);
+// Checks the rule's options for each stage's number of replicas, and notes what the rule changes.
+void check_rule(const ResolvedRun& job, const TellNote& note);
 
 }  // namespace millrace::internal

@@ -17,7 +17,7 @@ namespace millrace::internal {
 void check_backward_weights(const Model& model, const std::vector<std::vector<int>>& stages,
                             const LoweredSchedule& lowered) {
   // A mix is no version; the annotation names but one part of it.
-  const bool mixes = lowered.policy == "blend";
+  const bool mixes = find_policy(lowered.policy).stale_share != nullptr;
   std::vector<std::string> layers(stages.size());  // per stage, one that cannot
   for (std::size_t s = 0; s < stages.size(); ++s) {
     for (const int l : stages[s]) {
@@ -42,8 +42,8 @@ void check_backward_weights(const Model& model, const std::vector<std::vector<in
         } else if (mixes || read.at({action.stage, m}) != action.version) {
           throw Error(
               ErrorCode::kUnsupported,
-              fmt::format("layer \"{}\" can only go back with the weights that its forward "
-                          "read (version {}), and this policy gives the backward version "
+              fmt::format("layer \"{}\" needs the weights of its forward (version {}) in its "
+                          "backward, but this policy gives it version "
                           "{}; use policy stash, a schedule with a flush, or a native layer",
                           layers[static_cast<std::size_t>(action.stage)],
                           read.at({action.stage, m}), action.version))
@@ -75,39 +75,24 @@ void check_on_demand(const LoweredSchedule& lowered) {
     }
   }
   if (!alike || !even || !copies) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("deal = \"on-demand\" needs a schedule with a flush and as many "
-                            "replicas of every stage, each with microbatches of its own; schedule "
-                            "{} here is not of that kind; set deal = \"fixed\", or a plan of one "
-                            "stage",
-                            lowered.name))
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format(
+            "deal = \"on-demand\" needs a schedule with a flush and the same number of replicas in "
+            "every stage, each with its own microbatches; schedule {} with this plan does not meet "
+            "that; set deal = \"fixed\", or use a plan of one stage",
+            lowered.name))
         .at_key("parallel.deal");
   }
 }
 
-void check_kept_weights(const Model& model, const Plan& plan) {
-  for (const auto& layer : model.layers) {
-    if (plan.shard == Shard::kZero3 && layer->needs_forward_weights()) {
-      throw Error(ErrorCode::kUnsupported,
-                  fmt::format("layer \"{}\" keeps the weights of its forward until its backward, "
-                              "and zero-3 is to free them between the two; set shard = \"zero-2\", "
-                              "or use a native layer",
-                              layer->name()))
-          .at_key("parallel.shard");
-    }
+RunLayout layout_of(const Model& model, const World* world) {
+  RunLayout layout{.several_processes = world != nullptr && world->spans_processes()};
+  const auto found = std::ranges::find_if(model.layers, &Layer::needs_forward_weights);
+  if (found != model.layers.end()) {
+    layout.wrapped_layer = (*found)->name();
   }
-}
-
-void check_recompute(const Schedule& schedule, const Plan& plan) {
-  if (plan.recompute != Recompute::kNothing && !find_policy(schedule.policy).backward_as_forward) {
-    throw Error(
-        ErrorCode::kUnsupported,
-        fmt::format("recompute = \"{}\" computes a forward once more with the weights of its "
-                    "backward, and policy {} gives a backward other weights than its "
-                    "forward; set recompute = \"none\", or choose policy stash",
-                    to_string(plan.recompute), schedule.policy))
-        .at_key("parallel.recompute");
-  }
+  return layout;
 }
 
 }  // namespace millrace::internal

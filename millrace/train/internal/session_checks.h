@@ -4,6 +4,8 @@
 
 #include <vector>
 
+#include "millrace/comm/world.h"
+#include "millrace/config/features.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/schedule.h"
 #include "millrace/model/model.h"
@@ -19,9 +21,7 @@ void check_backward_weights(const Model& model, const std::vector<std::vector<in
 // on all stages.
 void check_on_demand(const LoweredSchedule& lowered);
 
-// zero-3 frees the weights between a forward and its backward.
-void check_kept_weights(const Model& model, const Plan& plan);
-
-void check_recompute(const Schedule& schedule, const Plan& plan);
+// What the constraint table needs to know of the model and of `world`, which may be null.
+RunLayout layout_of(const Model& model, const World* world);
 
 }  // namespace millrace::internal

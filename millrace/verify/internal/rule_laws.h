@@ -15,8 +15,8 @@
 
 #include "millrace/core/run_config.h"
 #include "millrace/model/stage.h"
-#include "millrace/rule/rule.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/rule/rule.h"
 #include "millrace/verify/internal/comparison.h"
 #include "millrace/verify/internal/recorded_run.h"
 

@@ -10,7 +10,8 @@ using testing::ElementsAre;
 using testing::HasSubstr;
 
 std::unique_ptr<Codec> accept(int exponent_bits, int mantissa_bits) {
-  return find_codec("accept").make({{"codec_exponent_bits", exponent_bits}, {"codec_mantissa_bits", mantissa_bits}});
+  return find_codec("accept").make(
+      {{"codec_exponent_bits", exponent_bits}, {"codec_mantissa_bits", mantissa_bits}});
 }
 
 TEST(AcceptTest, ChosenWidthsAndOneByte) {

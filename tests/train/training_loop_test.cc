@@ -1,5 +1,5 @@
-// Whole runs through the trainer: what a stop and a resume leave unchanged (cases C36, C38).
-#include "millrace/train/trainer.h"
+// Whole runs through the trainer: what a stop and a resume leave unchanged.
+#include "millrace/train/training_loop.h"
 
 #include <ATen/ops/equal.h>
 #include <gtest/gtest.h>
@@ -9,8 +9,8 @@
 #include <filesystem>
 #include <mutex>
 
-#include "millrace/core/lr_schedule.h"
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/core/lr_schedule.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -42,9 +42,7 @@ class LoggedData final : public Dataset {
 };
 
 // What a run told.
-struct Told final : public EventSink {
-  void on_step(const StepEvent& event) override { steps.push_back(event); }
-  void on_checkpoint(const CheckpointEvent& event) override { checkpoint = event.path; }
+struct Told {
   std::vector<double> rates() const {
     std::vector<double> all;
     for (const StepEvent& event : steps) {
@@ -80,28 +78,27 @@ class TrainerRuns : public ::testing::Test {
   TrainResult run(const Layout& layout, const std::string& run_dir, int64_t samples, Told& told,
                   const std::string& resume = "", int64_t stop_at = 0) {
     ids_.clear();
-    Job job;
-    job.config.train = config_;
-    job.model = testing::mlp4();
-    job.data.train = std::make_unique<LoggedData>(testing::mlp4_data(samples), ids_);
-    job.data.test = std::make_unique<testing::TensorData>(testing::mlp4_data(4));
-    job.plan = testing::plan_of(job.model, layout.stages, layout.replicas, layout.schedule);
-    TrainOptions options;
-    options.run_dir = dir_ + "/" + run_dir;
-    options.sink = &told;
-    options.on_first_steps = [&told](const Trace& measured, int64_t /*first*/, int64_t /*last*/) {
-      told.first_steps.push_back(measured);
-    };
+    const auto workload = std::make_shared<Workload>();
+    workload->model = testing::mlp4();
+    workload->data.train = std::make_unique<LoggedData>(testing::mlp4_data(samples), ids_);
+    workload->data.test = std::make_unique<testing::TensorData>(testing::mlp4_data(4));
+    ResolvedRun resolved;
+    resolved.config.train = config_;
+    resolved.workload = workload;
+    resolved.plan =
+        testing::plan_of(workload->model, layout.stages, layout.replicas, layout.schedule);
+    const Callback callback{
+        .on_step = [&told](const StepEvent& event) { told.steps.push_back(event); },
+        .on_first_steps = [&told](const Trace& measured, int64_t,
+                                  int64_t) { told.first_steps.push_back(measured); },
+        .on_checkpoint = [&told](const CheckpointEvent& event) { told.checkpoint = event.path; },
+        .stop_requested = [&told,
+                           stop_at] { return stop_at > 0 && std::ssize(told.steps) >= stop_at; }};
+    TrainingLoop loop(resolved, nullptr, callback);
     if (!resume.empty()) {
-      options.resume = dir_ + "/" + resume;
+      loop.resume(dir_ + "/" + resume);
     }
-    if (stop_at > 0) {
-      options.stop_requested = [&told, stop_at] {
-        return static_cast<int64_t>(told.steps.size()) >= stop_at;
-      };
-    }
-    fs::create_directories(options.run_dir);
-    return train(job, options);
+    return loop.fit(dir_ + "/" + run_dir);
   }
 
   std::vector<NamedTensor> saved(const std::string& run_dir) const {

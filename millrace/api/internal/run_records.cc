@@ -1,0 +1,138 @@
+#include "millrace/api/internal/run_records.h"
+
+#include <fmt/format.h>
+
+#include <cmath>
+#include <filesystem>
+#include <system_error>
+
+#include "millrace/base/file.h"
+#include "millrace/base/text.h"
+#include "millrace/config/parse.h"
+#include "millrace/replay/undisturbed.h"
+#include "millrace/report/run_folder.h"
+
+namespace millrace::internal {
+namespace {
+
+namespace fs = std::filesystem;
+
+// A measured time that differs from its prediction by more than this fraction is reported.
+constexpr double kReportedDifference = 0.2;
+
+// 0 if the trace does not allow the estimate, which is no reason to fail a finished run.
+double contention_free_step_s(const ResolvedRun& run, const Trace& measured) {
+  try {
+    return undisturbed_step_s(measured, run.plan.rule, &run.cluster);
+  } catch (const Error&) {
+    return 0;
+  }
+}
+
+// Advice if the prediction was far off; else empty.
+std::string prediction_advice(const ResolvedRun& run, const Trace& measured) {
+  const auto difference = [&run](double step_s) { return step_s / run.predicted.step_s - 1; };
+  if (measured.step_s <= 0 || run.predicted.step_s <= 0 ||
+      std::abs(difference(measured.step_s)) <= kReportedDifference) {
+    return "";
+  }
+  const std::string text = fmt::format("the step took {:+.0f}% against its prediction",
+                                       100 * difference(measured.step_s));
+  const double quiet_s = contention_free_step_s(run, measured);
+  if (quiet_s <= 0) {
+    return text +
+           ": other work may be using this machine, or did during profiling; --fresh profiles "
+           "again\n";
+  }
+  if (measured.step_s > run.predicted.step_s &&
+      std::abs(difference(quiet_s)) <= kReportedDifference) {
+    return fmt::format(
+        "{}; the contention-free estimate is {} ({:+.0f}%), so other work is using this machine\n",
+        text, format_seconds(quiet_s), 100 * difference(quiet_s));
+  }
+  return fmt::format(
+      "{}, and its contention-free estimate {:+.0f}%: the profile was taken under other "
+      "conditions; "
+      "--fresh profiles again\n",
+      text, 100 * difference(quiet_s));
+}
+
+}  // namespace
+
+std::string choose_run_dir(const TrainerOptions& options, const RunConfig& config) {
+  const auto holds_run = [](const std::string& dir) {
+    return fs::exists(fs::path(dir) / kConfigFile);
+  };
+  if (!options.run_dir.empty()) {
+    if (options.resume.empty() && holds_run(options.run_dir)) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  "this folder holds a run already; continue it with --resume, or choose another "
+                  "--run-dir")
+          .in_file(options.run_dir);
+    }
+    return options.run_dir;
+  }
+  if (!options.resume.empty() && holds_run(options.resume)) {
+    return fs::path(options.resume).lexically_normal().string();
+  }
+  std::string dir = "runs/" + config.name;
+  for (int i = 2; fs::exists(dir); ++i) {
+    dir = fmt::format("runs/{}-{}", config.name, i);
+  }
+  return dir;
+}
+
+void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
+  const auto write = [&dir](const char* file, const Value& value) {
+    write_file_atomically(dir + "/" + file, to_json(value) + "\n");
+  };
+  const bool created = !fs::exists(dir);
+  try {
+    make_directories(dir);
+    write_file_atomically(dir + "/" + kConfigFile, to_toml(to_value(run.config)));
+    write(kProfileFile, to_value(run.profile));
+    write(kClusterFile, to_value(run.cluster));
+    write(kPlanFile, to_value(run.plan));
+    write(kPredictionFile, to_value(run.predicted.trace));
+  } catch (...) {
+    if (created) {
+      std::error_code ignored;
+      fs::remove_all(dir, ignored);
+    }
+    throw;
+  }
+}
+
+void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback) {
+  const DoneEvent& done = result.done;
+  write_file_atomically(done.run_dir + "/" + kTraceFile, to_json(to_value(result.measured)) + "\n");
+  callback.on_done(done);
+  const std::string page = write_report(done.run_dir);  // reads the line that on_done logged
+
+  std::string text = stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
+                     prediction_advice(run, result.measured);
+  if (done.interrupted) {
+    text +=
+        fmt::format("interrupted: drained and saved; resume with `millrace train {} --resume {}`",
+                    (fs::path(done.run_dir) / kConfigFile).string(), done.run_dir);
+  } else {
+    text += fmt::format("{} steps in {}", done.steps, format_seconds(done.train_s));
+    if (run.data().test != nullptr) {
+      text += fmt::format(", test accuracy {:.2f}%", 100 * done.accuracy);
+    }
+  }
+  callback.on_summary(
+      fmt::format("{}\nrun folder {}; open {} in a browser", text, done.run_dir, page));
+}
+
+void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t first, int64_t last,
+                         const Callback& callback) {
+  callback.on_summary(fmt::format("steps {} to {} beside their prediction:\n{}", first, last,
+                                  stage_table(run.plan, run.predicted.trace, measured)));
+  for (const std::string& warning :
+       stage_warnings(run.plan, run.predicted.trace, measured, kReportedDifference)) {
+    callback.on_note("warning: " + warning);
+  }
+}
+
+}  // namespace millrace::internal

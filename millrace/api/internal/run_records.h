@@ -1,0 +1,26 @@
+// What a run leaves behind: the files of its folder, and the tables that compare it with its
+// prediction.
+#pragma once
+
+#include <string>
+
+#include "millrace/api/trainer.h"
+#include "millrace/train/training_loop.h"
+
+namespace millrace::internal {
+
+// The folder that `options` ask for. Throws Error(kInvalidArgument) if another run has used it.
+std::string choose_run_dir(const TrainerOptions& options, const RunConfig& config);
+
+// Writes configuration, profile, cluster, plan and prediction. If that fails, a folder that it
+// created is removed.
+void write_run_inputs(const std::string& dir, const ResolvedRun& run);
+
+// Writes the trace and the report, and passes the end of the run to `callback`.
+void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback);
+
+// Passes the measured and predicted times of steps `first` to `last` to `callback`.
+void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t first, int64_t last,
+                         const Callback& callback);
+
+}  // namespace millrace::internal

@@ -1,0 +1,24 @@
+// Runs a program that uses Trainer as several processes, on this machine or over ssh.
+//
+//   const millrace::RunConfig config = millrace::load_config("run.toml");
+//   if (auto status = millrace::launch_processes(config, {.processes = 2}, argc, argv)) {
+//     return *status;
+//   }
+//   millrace::Trainer(config).fit();
+#pragma once
+
+#include <optional>
+
+#include "millrace/core/run_config.h"
+#include "millrace/launch/launch_options.h"
+
+namespace millrace {
+
+// Starts this program once per process with the same arguments, waits, and returns the run's exit
+// status; throws the first error of a failed run. Returns nothing where this process is to train:
+// in the started processes, under another launcher, and if one process was asked for. Call it from
+// the main thread before other threads exist.
+std::optional<int> launch_processes(const RunConfig& config, const LaunchOptions& options, int argc,
+                                    char** argv);
+
+}  // namespace millrace

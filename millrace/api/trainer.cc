@@ -1,0 +1,350 @@
+#include "millrace/api/trainer.h"
+
+#include <ATen/Parallel.h>
+#include <fmt/format.h>
+
+#include <cstdlib>
+#include <exception>
+#include <utility>
+
+#include "millrace/api/internal/arguments.h"
+#include "millrace/api/internal/run_records.h"
+#include "millrace/api/process_setup.h"
+#include "millrace/checkpoint/resume.h"
+#include "millrace/config/load.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/report/run_folder.h"
+#include "millrace/report/run_metrics.h"
+#include "millrace/schedule/registry.h"
+#include "millrace/train/membership.h"
+#include "millrace/train/training_loop.h"
+
+namespace millrace {
+namespace {
+
+JobPhase job_phase(RunPhase phase) {
+  if (phase == RunPhase::kTraining) {
+    return JobPhase::kTraining;
+  }
+  return phase == RunPhase::kEvaluating ? JobPhase::kEvaluating : JobPhase::kSaving;
+}
+
+RunConfig config_of_registered(const RunConfig& config) {
+  update_catalog();
+  return checked_config(config, WorkloadSource::kConfig);
+}
+
+// The stored configuration then names no model or data, since no registry could make these.
+RunConfig config_of_given(RunConfig config) {
+  if (config.emulates_model()) {
+    throw Error(ErrorCode::kInvalidArgument, "a model was given, but [emulate] builds its own")
+        .at_key("emulate.profile");
+  }
+  config.model = {};
+  config.data = {};
+  return checked_config(config, WorkloadSource::kCaller);
+}
+
+}  // namespace
+
+RunConfig load_config(const std::string& file, const std::vector<std::string>& overrides) {
+  update_catalog();
+  return read_run_config(file, overrides, WorkloadSource::kCaller);
+}
+
+// Joins the world, plans and allocates, each when it is first needed, so that callbacks added after
+// construction see all of it.
+class Trainer::Impl {
+ public:
+  // `workload`: null if `config` names it.
+  Impl(RunConfig config, std::shared_ptr<const Workload> workload, TrainerOptions options)
+      : config_(std::move(config)),
+        workload_(std::move(workload)),
+        options_(std::move(options)),
+        membership_(find_world({.engine = options_.backend}, std::getenv)) {
+    if (options_.keep_freed_memory) {
+      keep_freed_memory();
+    }
+    callback_.on_heartbeat = [this](RunPhase phase, int64_t step) {
+      membership_.at_step(step);
+      membership_.at(job_phase(phase));
+    };
+    callback_.on_replan = [this](const Plan& /*plan*/) { adopt_new_plan(); };
+    callback_.on_first_steps = [this](const Trace& measured, int64_t first, int64_t last) {
+      internal::compare_first_steps(run(), measured, first, last, callback_);
+    };
+  }
+  ~Impl() {
+    if (std::uncaught_exceptions() > 0) {
+      fail(Error(ErrorCode::kInternal, "an exception ended the program while it was training"));
+    }
+    try {
+      close();
+    } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): only close() can report it
+    }
+  }
+  Impl(const Impl&) = delete;
+  Impl& operator=(const Impl&) = delete;
+
+  bool has_launcher() const { return membership_.has_launcher(); }
+
+  void add_callback(const Callback& callback) {
+    callback_.append(membership_.leads() ? callback
+                                         : Callback{.on_stall = callback.on_stall,
+                                                    .on_heartbeat = callback.on_heartbeat,
+                                                    .stop_requested = callback.stop_requested});
+  }
+
+  // Runs `work`. If it fails, the other processes and the launcher are told, and the trainer
+  // closes.
+  template <typename Work>
+  auto guarded(const Work& work) {
+    if (closed_) {
+      throw Error(ErrorCode::kInvalidArgument, "the trainer is closed, or an earlier call failed");
+    }
+    try {
+      return work();
+    } catch (const Error& error) {
+      const bool by_stop =
+          error.code() == ErrorCode::kInterrupted || error.code() == ErrorCode::kPeerLost;
+      if (!loop_ && by_stop && callback_.should_stop()) {
+        membership_.interrupt(error);
+        release();
+        throw Error(ErrorCode::kInterrupted, "interrupted before training");
+      }
+      fail(error);
+      throw;
+    } catch (const std::exception& error) {
+      fail(Error(ErrorCode::kInternal, error.what()));
+      throw;
+    }
+  }
+
+  const ResolvedRun& run() {
+    if (loop_) {
+      return loop_->run();
+    }
+    if (!prepared_) {
+      prepare_run();
+    }
+    return *prepared_;
+  }
+
+  TrainingLoop& loop() {
+    if (!loop_) {
+      run();
+      membership_.planned(prepared_->plan, prepared_->reductions);
+      loop_.emplace(*prepared_, membership_.world(), callback_);
+      if (!options_.resume.empty()) {
+        loop_->resume(options_.resume);
+      }
+    }
+    return *loop_;
+  }
+
+  DoneEvent fit() {
+    if (!started_) {
+      start();
+    }
+    const TrainResult result = loop().fit(run_dir_);
+    if (membership_.leads()) {
+      internal::finish_run(run(), result, callback_);
+    }
+    return result.done;
+  }
+
+  void close() {
+    if (!closed_) {
+      release();
+      membership_.leave();
+    }
+  }
+
+ private:
+  void join() {
+    if (!std::exchange(joined_, true)) {
+      membership_.join(config_.parallel.workers, config_.parallel.timeout_s,
+                       to_toml(to_value(config_)), config_.parallel.link_delay_s);
+      membership_.at(JobPhase::kPreparing);
+    }
+  }
+
+  void prepare_run() {
+    join();
+    // A damaged checkpoint is reported before anything is measured or written.
+    std::optional<CheckpointManifest> manifest;
+    if (!options_.resume.empty()) {
+      manifest = read_checkpoint(resolve_checkpoint(options_.resume)).manifest;
+      resumed_step_ = manifest->step;
+    }
+    const ResolvedRun& run = prepared_.emplace(prepare(config_,
+                                                       {.cache_dir = default_cache_dir(),
+                                                        .fresh = options_.fresh,
+                                                        .callback = callback_,
+                                                        .world = membership_.joined()},
+                                                       workload_));
+    if (manifest) {
+      check_resume(*manifest, run.model(), run.config.train, run.data().train->size(),
+                   options_.resume);
+    }
+    callback_.on_summary(describe(run));
+  }
+
+  // Makes the run folder and starts its log.
+  void start() {
+    join();
+    if (membership_.leads()) {
+      run_dir_ = internal::choose_run_dir(options_, config_);
+    }
+    run();
+    // Several processes see a stop request together, before their first step.
+    if (!loop_ && membership_.world() == nullptr && callback_.should_stop()) {
+      throw Error(ErrorCode::kInterrupted, "interrupted");
+    }
+    if (membership_.leads()) {
+      internal::write_run_inputs(run_dir_, run());
+      const std::string metrics_file = run_dir_ + "/" + kMetricsFile;
+      if (resumed_step_) {
+        rewind_metrics(metrics_file, *resumed_step_);
+      }
+      Callback logged = write_metrics(metrics_file);
+      logged.append(callback_);
+      callback_ = std::move(logged);
+      callback_.on_start({run_dir_, run().notes});
+    }
+    started_ = true;
+  }
+
+  void adopt_new_plan() {
+    membership_.planned(run().plan, run().reductions);
+    try {
+      if (membership_.leads()) {
+        internal::write_run_inputs(run_dir_, run());
+      }
+    } catch (const Error& error) {  // no reason to stop training
+      callback_.on_note(fmt::format("the new plan was not written: {}", error.what()));
+    }
+  }
+
+  void fail(const Error& error) {
+    if (!closed_) {
+      release();
+      membership_.fail(error);
+    }
+  }
+
+  void release() {
+    closed_ = true;
+    loop_.reset();
+    // Ranks set libtorch's default for new threads to 1.
+    at::set_num_threads(caller_threads_);
+  }
+
+  const RunConfig config_;
+  const std::shared_ptr<const Workload> workload_;
+  const TrainerOptions options_;
+  const int caller_threads_ = at::get_num_threads();
+  Membership membership_;
+  Callback callback_;
+  std::optional<ResolvedRun> prepared_;
+  std::optional<TrainingLoop> loop_;
+  std::optional<int64_t> resumed_step_;
+  std::string run_dir_;  // in process 0
+  bool joined_ = false;
+  bool started_ = false;
+  bool closed_ = false;
+};
+
+Trainer::Trainer(const RunConfig& config, TrainerOptions options)
+    : impl_(std::make_unique<Impl>(config_of_registered(config), nullptr, std::move(options))) {}
+
+Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerOptions options) {
+  internal::check_dataset(data.train.get(), model, "the training set");
+  if (data.test != nullptr) {
+    internal::check_dataset(data.test.get(), model, "the test set");
+  }
+  RunConfig own = config;
+  own.train.dtype = model.dtype() == at::kDouble ? "float64" : "float32";
+  impl_ = std::make_unique<Impl>(
+      config_of_given(std::move(own)),
+      std::make_shared<Workload>(Workload{std::move(data), std::move(model)}), std::move(options));
+}
+
+Trainer::~Trainer() = default;
+Trainer::Trainer(Trainer&&) noexcept = default;
+Trainer& Trainer::operator=(Trainer&&) noexcept = default;
+
+void Trainer::add_callback(const Callback& callback) { impl_->add_callback(callback); }
+
+Plan Trainer::plan() {
+  return impl_->guarded([this] { return impl_->run().plan; });
+}
+
+DoneEvent Trainer::fit() {
+  return impl_->guarded([this] { return impl_->fit(); });
+}
+
+double Trainer::step(const Batch& batch) {
+  const std::string schedule = plan().schedule;
+  if (!has_flush(*find_schedule(schedule).builtin)) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("step() needs a schedule with a flush, and {} has none; call fit(), or "
+                            "use 1f1b",
+                            schedule))
+        .at_key("parallel.schedule");
+  }
+  if (!batch.target.defined()) {
+    throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
+  }
+  const std::unique_ptr<Dataset> samples = internal::dataset_of(batch, impl_->run().model());
+  return impl_->guarded([&] { return impl_->loop().step(*samples); });
+}
+
+EvalEvent Trainer::evaluate() {
+  plan();
+  const Dataset* test = impl_->run().data().test.get();
+  if (test == nullptr) {
+    throw Error(ErrorCode::kInvalidArgument, "there is no test set; pass a data set to evaluate()");
+  }
+  return evaluate(*test);
+}
+
+EvalEvent Trainer::evaluate(const Dataset& dataset) {
+  plan();
+  internal::check_dataset(&dataset, impl_->run().model(), "the data set");
+  const auto event = impl_->guarded([&] { return impl_->loop().evaluate(dataset); });
+  if (!event) {
+    throw Error(ErrorCode::kInterrupted, "the evaluation was interrupted");
+  }
+  return *event;
+}
+
+at::Tensor Trainer::predict(const at::Tensor& inputs) {
+  plan();
+  const std::unique_ptr<Dataset> samples = internal::dataset_of({inputs, {}}, impl_->run().model());
+  return impl_->guarded(
+      [&] { return impl_->loop().session().predict(*samples, impl_->run().config.train.batch); });
+}
+
+StateDict Trainer::state_dict() {
+  return impl_->guarded([this] {
+    const auto names = internal::state_names(impl_->run().model());
+    StateDict state;
+    for (const NamedTensor& item : impl_->loop().session().state_everywhere()) {
+      if (names.contains(item.name)) {
+        state[item.name] = item.tensor.clone();
+      }
+    }
+    return state;
+  });
+}
+
+void Trainer::save_checkpoint(const std::string& run_dir) {
+  impl_->guarded([&] { impl_->loop().save(run_dir); });
+}
+
+void Trainer::close() { impl_->close(); }
+
+bool Trainer::has_launcher() const { return impl_->has_launcher(); }
+
+}  // namespace millrace

@@ -1,0 +1,100 @@
+// Trainer: Millrace's C++ interface. It profiles a model, plans its layout, and trains it.
+//
+//   millrace::Trainer trainer(millrace::load_config("run.toml"), std::move(model),
+//   std::move(data)); trainer.add_callback(millrace::print_progress()); trainer.fit();
+//
+// Use one from one thread. Under torchrun, mpirun, Slurm or launch_processes() (api/launch.h) it
+// joins the other processes, which must make the same calls with the same arguments. Failures throw
+// millrace::Error. After a failure other than a rejected argument the trainer is closed.
+#pragma once
+
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "millrace/base/error.h"
+#include "millrace/core/events.h"
+#include "millrace/core/run_config.h"
+#include "millrace/data/dataset.h"
+#include "millrace/launch/stop_signal.h"
+#include "millrace/model/model.h"
+#include "millrace/report/progress.h"
+
+namespace millrace {
+
+// Reads and checks a run.toml, with overrides such as "train.lr=0.1". [model] and [data] may be
+// left out if the Trainer is given them.
+RunConfig load_config(const std::string& file, const std::vector<std::string>& overrides = {});
+
+struct TrainerOptions {
+  // Where fit() writes. Default: the folder that is resumed, else runs/NAME, runs/NAME-2, ...
+  std::string run_dir{};
+  std::string resume{};   // a run folder or a checkpoint to continue from
+  std::string backend{};  // between processes; default: the launcher's
+  bool fresh = false;     // profile again even if a profile is cached
+  // Makes glibc keep freed memory, for the whole process. Otherwise every step pays page faults for
+  // its activations.
+  bool keep_freed_memory = true;
+};
+
+// Parameters and buffers by name, such as "fc1.weight" and "bn1.running_mean".
+using StateDict = std::map<std::string, at::Tensor>;
+
+class Trainer {
+ public:
+  // Trains the model and data that `config` names: builtin ones, or from add_model and add_dataset.
+  explicit Trainer(const RunConfig& config, TrainerOptions options = {});
+  // Trains these. The training set is also what is profiled; the test set may be null.
+  Trainer(const RunConfig& config, Model model, DataSplits data, TrainerOptions options = {});
+  ~Trainer();  // calls close() and ignores its errors
+  Trainer(Trainer&&) noexcept;
+  Trainer& operator=(Trainer&&) noexcept;
+
+  void add_callback(const Callback& callback);
+
+  // Profiles and plans, once. The functions below do that first if it has not been done.
+  Plan plan();
+
+  // Trains to the last step of [train], evaluates, and writes the run folder. The result is
+  // complete in process 0 only.
+  DoneEvent fit();
+
+  // One optimizer step on a global batch of any size; returns its mean loss. Needs a schedule with
+  // a flush. To an exchange rule each call is a whole epoch.
+  double step(const Batch& batch);
+
+  // Loss and accuracy, counting every sample once. Throws kInterrupted after a stop request.
+  EvalEvent evaluate();  // on the test set
+  EvalEvent evaluate(const Dataset& dataset);
+
+  // The model's output in evaluation mode. Dimension 0 is the batch.
+  at::Tensor predict(const at::Tensor& inputs);
+
+  // A copy of the weights; where replicas differ, their consensus.
+  StateDict state_dict();
+
+  // Writes a checkpoint below `run_dir`, from which TrainerOptions::resume continues.
+  void save_checkpoint(const std::string& run_dir);
+
+  // Frees the weights and waits until the other processes close too.
+  void close();
+
+  // Whether Millrace's launcher started this process. It then prints the error of a failed run.
+  bool has_launcher() const;
+
+ private:
+  class Impl;
+  std::unique_ptr<Impl> impl_;
+};
+
+struct CheckpointEvaluation {
+  std::string checkpoint;
+  EvalEvent result;
+};
+
+// Evaluates a checkpoint, or a run folder's latest one, on that run's test set under its plan.
+CheckpointEvaluation evaluate_checkpoint(const std::string& path);
+
+}  // namespace millrace

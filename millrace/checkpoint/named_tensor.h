@@ -1,0 +1,17 @@
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <string>
+
+namespace millrace {
+
+// One parameter, buffer or optimizer tensor by its lasting name: "conv1.weight",
+// "bn1.running_mean", "conv1.weight/velocity", "conv1.weight/updates" (a single float64).
+struct NamedTensor {
+  std::string name;
+  std::string layer;
+  at::Tensor tensor;  // shares memory with the session's buffers
+};
+
+}  // namespace millrace

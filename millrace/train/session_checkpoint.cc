@@ -1,0 +1,188 @@
+// Moves checkpoints, and the state that replicas have of their own, into and out of a Session.
+#include <ATen/ops/equal.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <map>
+#include <utility>
+
+#include "millrace/base/error.h"
+#include "millrace/base/text.h"
+#include "millrace/exchange/kept_memory.h"
+#include "millrace/rule/rule.h"
+#include "millrace/train/session.h"
+
+namespace millrace {
+namespace {
+
+constexpr const char* kWeights = "weights";
+constexpr const char* kUpdates = "updates";
+constexpr const char* kRule = "rule/";
+
+std::string prefix_of(int stage, int replica, int part) {
+  return fmt::format("stage{}.replica{}.part{}/", stage, replica, part);
+}
+
+// What is not the rule's of one replica: a name and the memory that the session works on.
+std::vector<std::pair<std::string, at::Tensor>> own_tensors(HeldStage& held) {
+  std::vector<std::pair<std::string, at::Tensor>> own = {{kWeights, held.versions.newest()}};
+  for (const OptimizerBuffer& buffer : held.optimizer->state()) {
+    own.emplace_back(buffer.name, buffer.tensor);
+  }
+  if (held.optimizer->updates().defined()) {
+    own.emplace_back(kUpdates, held.optimizer->updates());
+  }
+  return own;
+}
+
+}  // namespace
+
+Value Session::replica_layout() const {
+  const Plan& plan = setup_.plan;
+  Value layout = Value::map();
+  layout.set("rule", Value::of(plan.rule));
+  layout.set("options", settle_rule(find_rule(plan.rule), plan.rule_options).values());
+  layout.set("parts", Value::of(plan.split_parts));
+  Value& stages = layout.set("stages", Value::list());
+  for (const PlanStage& stage : plan.stages) {
+    Value layers = Value::list();
+    for (const std::string& layer : stage.layers) {
+      layers.push(Value::of(layer));
+    }
+    Value ranks = Value::list();
+    Value processes = Value::list();
+    for (const int rank : stage.ranks) {
+      ranks.push(Value::of(rank));
+      processes.push(Value::of(world_->process_of(rank)));
+    }
+    Value one = Value::map();
+    one.set("layers", std::move(layers));
+    one.set("ranks", std::move(ranks));
+    one.set("processes", std::move(processes));
+    stages.push(std::move(one));
+  }
+  return layout;
+}
+
+// Replicas with an exchange that are here.
+void Session::visit_replicas(const std::function<void(const std::string& prefix, int rank,
+                                                      int stage, HeldStage& held)>& visit) {
+  for (int stage = 0; stage < setup_.plan.num_stages(); ++stage) {
+    for (int replica = 0; replica < num_replicas(stage); ++replica) {
+      for (int part = 0; part < setup_.plan.split_parts; ++part) {
+        const int rank = rank_of(stage, replica, part);
+        if (is_here(rank) && held(stage, replica, part).exchange != nullptr) {
+          visit(prefix_of(stage, replica, part), rank, stage, held(stage, replica, part));
+        }
+      }
+    }
+  }
+}
+
+ReplicaState Session::replica_state() {
+  const std::map<std::pair<int, int>, at::Tensor> settled = settle();
+  std::vector<std::vector<NamedTensor>> parts(1);
+  std::vector<NamedTensor>& own = parts.front();
+  visit_replicas([&](const std::string& prefix, int rank, int stage, HeldStage& held) {
+    const auto agreed = settled.find({rank, stage});
+    for (const auto& [name, tensor] : own_tensors(held)) {
+      // Weights that all agree on, and what is equal on all, are in the checkpoint already.
+      const bool differs = name == kWeights
+                               ? agreed != settled.end() && !at::equal(agreed->second, tensor)
+                               : held.exchange->traits().own_steps && held.replica != 0;
+      if (differs) {
+        own.push_back({prefix + name, "", tensor});
+      }
+    }
+    SavingMemory memory;
+    held.exchange->keep(held.versions.newest(), memory);
+    for (auto& [name, tensor] : memory.take()) {
+      own.push_back({fmt::format("{}{}{}", prefix, kRule, name), "", tensor});
+    }
+  });
+  if (world_->spans_processes()) {
+    std::vector<std::string> lines;
+    for (const NamedTensor& tensor : own) {
+      lines.push_back(fmt::format("0\t{}\t", tensor.name));
+    }
+    gather_state(parts, join(lines, "\n"));
+  }
+  return {replica_layout(), std::move(own)};
+}
+
+bool Session::load_replicas(const ReplicaState& state) {
+  if (to_json(state.layout, -1) != to_json(replica_layout(), -1)) {
+    return false;
+  }
+  std::map<std::string, at::Tensor> saved;
+  for (const NamedTensor& tensor : state.tensors) {
+    saved[tensor.name] = tensor.tensor;
+  }
+  visit_replicas([&](const std::string& prefix, int /*rank*/, int /*stage*/, HeldStage& held) {
+    for (const auto& [name, tensor] : own_tensors(held)) {
+      const auto found = saved.find(prefix + name);
+      if (found == saved.end()) {
+        continue;
+      }
+      if (!found->second.sizes().equals(tensor.sizes()) ||
+          found->second.scalar_type() != tensor.scalar_type()) {
+        throw Error(
+            ErrorCode::kBadFile,
+            fmt::format(
+                "{} has a different shape or dtype than in this run; use another checkpoint",
+                prefix + name))
+            .in_file(kReplicaTensorsFile);
+      }
+      tensor.copy_(found->second);
+    }
+    KeptTensors kept;
+    const std::string rule = prefix + kRule;
+    for (auto found = saved.lower_bound(rule);
+         found != saved.end() && found->first.starts_with(rule); ++found) {
+      kept[found->first.substr(rule.size())] = found->second;
+    }
+    LoadingMemory memory(std::move(kept));
+    held.exchange->keep(held.versions.newest(), memory);
+  });
+  return true;
+}
+
+void load_into(const LoadedCheckpoint& checkpoint, Session& session) {
+  std::map<std::string, const NamedTensor*> saved;
+  for (const NamedTensor& tensor : checkpoint.tensors) {
+    saved[tensor.name] = &tensor;
+  }
+  std::vector<std::string> missing;
+  std::vector<std::string> different;
+  for (const NamedTensor& own : session.state()) {
+    const auto found = saved.find(own.name);
+    if (found == saved.end()) {
+      missing.push_back(own.name);
+      continue;
+    }
+    const at::Tensor& tensor = found->second->tensor;
+    if (!tensor.sizes().equals(own.tensor.sizes()) ||
+        tensor.scalar_type() != own.tensor.scalar_type()) {
+      different.push_back(own.name);
+    }
+    saved.erase(found);
+  }
+  std::vector<std::string> extra;
+  extra.reserve(saved.size());
+  for (const auto& item : saved) {
+    extra.push_back(item.first);
+  }
+  // Where another process leads, that one sees all tensors and judges.
+  if (session.world().leads() && (!missing.empty() || !extra.empty() || !different.empty())) {
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("the checkpoint does not fit this run: missing tensors [{}], unexpected "
+                    "tensors [{}], shape or dtype mismatch [{}]",
+                    fmt::join(missing, ", "), fmt::join(extra, ", "), fmt::join(different, ", ")));
+  }
+  for (const NamedTensor& tensor : checkpoint.tensors) {
+    session.load(tensor.name, tensor.tensor);
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,60 @@
+#include "millrace/train/workload.h"
+
+#include <fmt/format.h>
+
+#include "millrace/base/error.h"
+#include "millrace/model/emulated.h"
+
+namespace millrace {
+
+Workload load_workload(const RunConfig& config) {
+  Workload workload;
+  const DataEntry& data = find_dataset(config.data.name);
+  Document data_options{"[data]", config.data.options};
+  Reader data_reader(data_options);
+  workload.data = data.make(data_reader, config.train.seed);
+  data_reader.finish();
+  if (config.emulates_model()) {
+    const Profile profile = profile_from(read_document(config.emulate->profile));
+    TensorSpec input = workload.data.train->input();
+    input.dtype = float_dtype(config.train.dtype);
+    workload.model =
+        emulated_model(profile, config.emulate->shrink.value_or(default_shrink(profile)), input,
+                       workload.data.train->num_classes());
+    check_model(workload.model);
+    return workload;
+  }
+  const ModelEntry& model = find_model(config.model.name);
+  Document model_options{"[model]", config.model.options};
+  Reader model_reader(model_options);
+  ModelRequest request{.options = model_reader,
+                       .input = workload.data.train->input(),
+                       .num_classes = workload.data.train->num_classes()};
+  request.dtype = float_dtype(config.train.dtype);
+  if (at::isFloatingType(request.input.dtype)) {
+    request.input.dtype = request.dtype;
+  }
+  workload.model = model.make(request);
+  model_reader.finish();
+  check_fit(workload.model, *workload.data.train);
+  return workload;
+}
+
+void check_fit(const Model& model, const Dataset& data) {
+  check_model(model);
+  // Floating-point targets are delivered in the model's dtype.
+  TensorSpec target = data.target();
+  if (at::isFloatingType(target.dtype) && at::isFloatingType(model.target.dtype)) {
+    target.dtype = model.target.dtype;
+  }
+  if (model.target != target) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the model \"{}\" expects targets of {}, but the data has {}; choose data "
+                    "that fits the model",
+                    model.name, to_string(model.target), to_string(target)))
+        .at_key("data");
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,21 @@
+// The model and data of a run, made by the registries from [model] and [data].
+#pragma once
+
+#include "millrace/core/run_config.h"
+#include "millrace/data/dataset.h"
+#include "millrace/model/model.h"
+
+namespace millrace {
+
+struct Workload {
+  DataSplits data;
+  Model model;
+};
+
+// Measures nothing. With [emulate] profile, the model is made from that profile.
+Workload load_workload(const RunConfig& config);
+
+// Throws Error(kInvalidArgument) if the model's shapes do not fit each other or the data.
+void check_fit(const Model& model, const Dataset& data);
+
+}  // namespace millrace
