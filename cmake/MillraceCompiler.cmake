@@ -22,7 +22,7 @@ add_link_options(LINKER:-Bsymbolic-functions)
 # A fused multiply-add rounds once where two operations round twice: with contraction on, the same
 # formula in two places could differ in its last bit, and runs are compared bit for bit. A square
 # root that may set errno is not vectorized.
-add_compile_options(-Wall -Wextra -Wpedantic -Wshadow -ffp-contract=off -fno-math-errno)
+add_compile_options(-Wall -Wextra -Wpedantic -ffp-contract=off -fno-math-errno)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # In a unity build every source counts as a header, so this would flag each file-local member type.
   add_compile_options(-Wno-subobject-linkage)
@@ -31,6 +31,10 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   if(CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
     add_compile_options(-Wno-restrict -Wno-array-bounds -Wno-stringop-overread)
   endif()
+endif()
+# In a unity build one source's locals would shadow another's constants. scripts/tidy.py checks it then.
+if(NOT MILLRACE_UNITY)
+  add_compile_options(-Wshadow)
 endif()
 if(MILLRACE_WERROR)
   add_compile_options(-Werror)

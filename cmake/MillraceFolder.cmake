@@ -16,18 +16,12 @@ endif()
 
 # millrace_objects(NAME [TORCH] [VECTORIZE] SOURCES file...)
 #
-# Compiles the sources into libmillrace_core, or with TORCH into libmillrace. The sources of one
-# directory form one translation unit, so their file-local names must differ.
+# Compiles the sources into libmillrace_core, or with TORCH into libmillrace.
 function(millrace_objects name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "TORCH" "" "SOURCES")
   set(target millrace_folder_${name})
   add_library(${target} OBJECT ${arg_SOURCES})
-  set_target_properties(${target} PROPERTIES UNITY_BUILD ${MILLRACE_UNITY} UNITY_BUILD_MODE GROUP)
-  foreach(source IN LISTS arg_SOURCES)
-    cmake_path(GET source PARENT_PATH directory)
-    cmake_path(GET directory FILENAME group)
-    set_property(SOURCE "${source}" PROPERTY UNITY_GROUP ${group})
-  endforeach()
+  millrace_unity(${target} ${arg_SOURCES})
   if(arg_TORCH)
     millrace_precompiled(${target} TORCH ${arg_UNPARSED_ARGUMENTS})
     target_sources(millrace_library PRIVATE $<TARGET_OBJECTS:${target}>)
@@ -40,7 +34,7 @@ endfunction()
 # millrace_folder(NAME [TORCH] [VECTORIZE] [DEPS folder...])
 #
 # Adds all sources below millrace/NAME to a library, and registers tests/NAME. DEPS is read by
-# scripts/check_includes.sh. VECTORIZE compiles at -O3.
+# scripts/check_includes.sh. VECTORIZE is for code that runs in every step: it compiles at -O3.
 function(millrace_folder name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS")
   set(label upper)
@@ -66,8 +60,9 @@ function(millrace_optional_backends)
   if(MPI_CXX_FOUND)
     file(GLOB sources CONFIGURE_DEPENDS "${comm}/mpi/*.cc")
     add_library(millrace_mpi SHARED ${sources})
-    set_target_properties(millrace_mpi PROPERTIES UNITY_BUILD ${MILLRACE_UNITY} DEFINE_SYMBOL "")
-    millrace_precompiled(millrace_mpi TORCH)
+    set_target_properties(millrace_mpi PROPERTIES DEFINE_SYMBOL "")  # to share the precompiled header
+    millrace_unity(millrace_mpi ${sources})
+    millrace_precompiled(millrace_mpi TORCH VECTORIZE)
     target_link_libraries(millrace_mpi PRIVATE millrace_library MPI::MPI_CXX)
   endif()
   if(MILLRACE_CUDA)

@@ -26,6 +26,8 @@ function(millrace_precompiled target)
   elseif(arg_VECTORIZE)
     string(APPEND holder _vectorized)
     set(options $<$<CONFIG:Release>:-O3>)  # GCC 12 leaves most loops scalar at -O2
+  elseif(arg_TORCH)
+    set(options $<$<CONFIG:Release>:-O1>)  # such code only sets up work, and compiles faster
   endif()
   if(NOT TARGET ${holder})
     set(empty "${PROJECT_BINARY_DIR}/generated/empty.cc")

@@ -55,5 +55,19 @@ millrace_shell_tests(cli/torch LABELS cli torch)
 millrace_shell_tests(processes LABELS torch)
 millrace_shell_tests(launchers LABELS full torch)
 millrace_shell_tests(packages LABELS full torch)
-millrace_release_tests()
+if(TEST packages.install_test)
+  # It builds in this folder, and compiles Millrace once more.
+  set_tests_properties(packages.install_test PROPERTIES RUN_SERIAL ON TIMEOUT 3600)
+endif()
+millrace_test_programs()
 millrace_doc_tests()
+millrace_python_tests()
+
+# The flags with which scripts/tidy.py reads any one file.
+file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
+set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${MPI_CXX_INCLUDE_DIRS}
+             ${Python_INCLUDE_DIRS} ${nvidia_includes})
+set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS> USE_C10D_NCCL)
+file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++20\n-Wshadow\n-I.
+-isystem$<JOIN:$<FILTER:${includes},EXCLUDE,^${PROJECT_SOURCE_DIR}$>,\n-isystem>
+-D$<JOIN:${definitions},\n-D>\n")

@@ -162,17 +162,33 @@ function(millrace_doc_tests)
   endforeach()
 endfunction()
 
-# The user programs of earlier releases, unchanged, for tests/released/test_released.py.
-function(millrace_release_tests)
+# Programs that tests run: those of tests/programs, and the unchanged user programs of earlier
+# releases as RELEASE_NAME.
+function(millrace_test_programs)
   if(NOT MILLRACE_TESTS)
     return()
   endif()
-  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/released/*/*.cc")
+  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/programs/*.cc"
+       "${PROJECT_SOURCE_DIR}/tests/released/*/*.cc")
   foreach(source IN LISTS sources)
-    string(REGEX REPLACE ".*/([^/]+)/([^/]+)\\.cc$" "\\1_\\2" name "${source}")
+    string(REGEX REPLACE ".*/(programs|released)/(.+)\\.cc$" "\\2" name "${source}")
+    string(REPLACE "/" "_" name "${name}")
     add_executable(${name} "${source}")
     target_compile_options(${name} PRIVATE -O0)
     target_link_libraries(${name} PRIVATE millrace::millrace)
     set_property(TARGET ${name} PROPERTY RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
+  endforeach()
+endfunction()
+
+# Each test_*.py is one test. They use the package that is installed for the build's Python.
+function(millrace_python_tests)
+  if(NOT MILLRACE_TESTS OR NOT MILLRACE_PYTHON)
+    return()
+  endif()
+  file(GLOB files CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/*/test_*.py")
+  foreach(file IN LISTS files)
+    string(REGEX REPLACE ".*/([^/]+)/([^/]+)\\.py$" "\\1.\\2" test "${file}")
+    add_test(NAME ${test} COMMAND "${Python_EXECUTABLE}" -I -m pytest -q "${file}")
+    millrace_test_properties(${test} "${file}" LABELS torch ENVIRONMENT "MILLRACE=$<TARGET_FILE:millrace>")
   endforeach()
 endfunction()

@@ -3,7 +3,7 @@
 # because a header of an undeclared folder compiles and, if nothing of it has a body, even links.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-find millrace tests bench examples \( -name '*.h' -o -name '*.cc' -o -name '*.def' \) -print0 2> /dev/null |
+find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -name '*.def' \) -print0 2> /dev/null |
   sort -z | xargs -0 awk '
     function report(text) { printf "%s:%d: %s\n", FILENAME, FNR, text; bad = 1 }
 
@@ -17,8 +17,11 @@ find millrace tests bench examples \( -name '*.h' -o -name '*.cc' -o -name '*.de
       in_deps = 0
       for (i = 3; i <= n; ++i) {
         if (word[i] == "TORCH") torch[name] = 1
-        else if (word[i] == "DEPS" || word[i] == "THIRD_PARTY") in_deps = word[i] == "DEPS"
-        else if (in_deps && word[i] != "") may[name, word[i]] = 1
+        else if (word[i] == "DEPS") in_deps = 1
+        else if (in_deps && word[i] != "") {
+          may[name, word[i]] = 1
+          if (!(word[i] in known)) report(name " depends on " word[i] ", which must come first: the table allows no cycle")
+        }
       }
       next
     }
@@ -28,7 +31,7 @@ find millrace tests bench examples \( -name '*.h' -o -name '*.cc' -o -name '*.de
       ours = top == "millrace"
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
       free = folder == "cli" || !ours
-      with_torch = (folder in torch) || top == "examples" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\//
+      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\//
       if (ours && !free && !(folder in known)) report("the folder has no millrace_folder() line in CMakeLists.txt")
     }
 
@@ -38,7 +41,7 @@ find millrace tests bench examples \( -name '*.h' -o -name '*.cc' -o -name '*.de
       split($0, quoted, "\""); n = split(quoted[2], part, "/"); target = part[2]
       if (part[1] == "tests" && !ours) next
       if (part[1] != "millrace" || n < 3) { report("name it from the repository root: " $0); next }
-      if (free && quoted[2] ~ /\.def$/) next  # names and text only: cli lists them without libtorch
+      if (folder == "config" && quoted[2] ~ /\.def$/) next  # names and text only: config lists them without libtorch
       if (part[3] == "internal" && target != folder) report("private to " target ": " $0)
       if ((target in torch) && !with_torch) report(target " needs libtorch: " $0)
       else if (ours && !free && !((folder, target) in may)) report(folder " may not include " target ": " $0)

@@ -1,15 +1,14 @@
-# What ./quickstart and ./check share: the Debian packages, and how many compilers to run at once.
-# Sourced by bash.
+# What ./quickstart and ./check share: Debian packages, the virtual environment, and the build.
+# Sourced by bash in the repository root.
 
 build_packages=(
-  g++ cmake ninja-build ccache git
-  libtorch-dev libopenblas0-openmp  # this BLAS keeps to the threads that a rank was given
-  libgloo-dev  # headers of the Gloo that libtorch holds: ranks of several processes
-  libcli11-dev libtomlplusplus-dev nlohmann-json3-dev libfmt-dev zlib1g-dev
-  libpng-dev libjpeg-dev
+  g++ cmake ninja-build ccache git python3-dev python3-venv
+  libcli11-dev libtomlplusplus-dev nlohmann-json3-dev libfmt-dev zlib1g-dev libpng-dev libjpeg-dev
   dataset-fashion-mnist
 )
-check_packages=(libopenmpi-dev openmpi-bin libgtest-dev libgmock-dev libbenchmark-dev clang-format clang-tidy-16)
+check_packages=(libopenmpi-dev libgtest-dev libgmock-dev libbenchmark-dev clang-format)
+# The launchers of ./check --full. Debian starts a service for most of these.
+launcher_packages=(openmpi-bin iproute2 openssh-client openssh-server slurmctld slurmd slurm-client munge)
 
 # Installs those of the named packages that are missing. Asks nothing; does nothing when all are here.
 install_packages() {
@@ -45,4 +44,25 @@ num_build_jobs() {
   awk -v cpus="$(nproc)" '/^MemTotal/ {
     jobs = int($2 / 2e6); if (jobs > cpus) jobs = cpus; print jobs < 1 ? 1 : jobs
   }' /proc/meminfo
+}
+
+# install_requirements FILE: makes .venv if there is none, installs FILE into it, and activates it.
+install_requirements() {
+  [[ -x .venv/bin/pip ]] || python3 -m venv .venv
+  source .venv/bin/activate
+  pip install --quiet --disable-pip-version-check --no-compile -r "$1"
+}
+
+# install_millrace [NAME=VALUE...]: builds in build/release with these CMake options, and installs the
+# package into .venv.
+install_millrace() {
+  local log=build/install.log
+  mkdir -p build
+  if ! CMAKE_BUILD_PARALLEL_LEVEL=$(num_build_jobs) pip install --verbose --disable-pip-version-check \
+    --no-build-isolation --no-deps --config-settings=build-dir=build/release \
+    "${@/#/--config-settings=cmake.define.}" . &> "$log"; then
+    tail -n 100 "$log"
+    echo "The whole log: $log"
+    return 1
+  fi
 }

@@ -13,6 +13,7 @@
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/report/output.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
@@ -51,6 +52,8 @@ RunConfig load_config(const std::string& file, const std::vector<std::string>& o
   update_catalog();
   return read_run_config(file, overrides, WorkloadSource::kCaller);
 }
+
+DataSplits load_dataset(const RunConfig& config) { return make_data(config); }
 
 // Joins the world, plans and allocates, each when it is first needed, so that callbacks added after
 // construction see all of it.
@@ -115,7 +118,7 @@ class Trainer::Impl {
       fail(error);
       throw;
     } catch (const std::exception& error) {
-      fail(Error(ErrorCode::kInternal, error.what()));
+      fail(as_error(error));
       throw;
     }
   }

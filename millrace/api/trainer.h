@@ -17,6 +17,7 @@
 #include "millrace/base/error.h"
 #include "millrace/core/events.h"
 #include "millrace/core/run_config.h"
+#include "millrace/core/trace.h"
 #include "millrace/data/dataset.h"
 #include "millrace/launch/stop_signal.h"
 #include "millrace/model/model.h"
@@ -27,6 +28,9 @@ namespace millrace {
 // Reads and checks a run.toml, with overrides such as "train.lr=0.1". [model] and [data] may be
 // left out if the Trainer is given them.
 RunConfig load_config(const std::string& file, const std::vector<std::string>& overrides = {});
+
+// The training and test sets that [data] names.
+DataSplits load_dataset(const RunConfig& config);
 
 struct TrainerOptions {
   // Where fit() writes. Default: the folder that is resumed, else runs/NAME, runs/NAME-2, ...

@@ -10,8 +10,8 @@
 #include "millrace/base/text.h"
 #include "millrace/collective/codec.h"
 #include "millrace/config/internal/choice.h"
-#include "millrace/config/internal/options.h"
 #include "millrace/config/internal/train_config.h"
+#include "millrace/core/options.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/policy.h"
 

@@ -11,7 +11,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/config/internal/options.h"
+#include "millrace/core/options.h"
 
 namespace millrace {
 namespace {

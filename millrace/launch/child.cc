@@ -189,7 +189,8 @@ void LineForwarder::forward() {
     }
     rest_.erase(0, begin);
     if (rest_.size() > kLongestLine) {
-      write_line(std::exchange(rest_, ""));
+      write_line(rest_);
+      rest_.clear();
     }
   }
 }

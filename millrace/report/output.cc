@@ -151,6 +151,20 @@ Value to_value(const Error& error) {
   return root;
 }
 
+Error as_error(const std::exception& exception) {
+  if (const auto* error = dynamic_cast<const Error*>(&exception)) {
+    return *error;
+  }
+  // Libraries append stack dumps; their first line says what happened.
+  const std::string text = first_line(exception.what());
+  if (dynamic_cast<const std::bad_alloc*>(&exception) != nullptr ||
+      text.find("allocate memory") != std::string::npos ||
+      text.find("not enough memory") != std::string::npos) {
+    return {ErrorCode::kOutOfMemory, "out of memory; use a smaller batch, model or schedule"};
+  }
+  return {ErrorCode::kInternal, text};
+}
+
 int exit_status_of(const Error& error) {
   switch (error.code()) {
     case ErrorCode::kInvalidArgument:
@@ -184,14 +198,8 @@ int guarded(bool json, const std::function<int()>& command) {
   std::signal(SIGPIPE, SIG_IGN);
   try {
     return command();
-  } catch (const Error& error) {
-    return fail(json, error);
-  } catch (const std::bad_alloc&) {
-    return fail(json, Error(ErrorCode::kOutOfMemory,
-                            "out of memory; use a smaller batch, model or schedule"));
   } catch (const std::exception& error) {
-    // Libraries below us append stack dumps; their first line says what happened.
-    return fail(json, Error(ErrorCode::kInternal, first_line(error.what())));
+    return fail(json, as_error(error));
   }
 }
 

@@ -49,6 +49,10 @@ class Output {
 // absent fields left out.
 Value to_value(const Error& error);
 
+// Any exception as an Error: libtorch's and the standard library's lack of memory is kOutOfMemory,
+// the rest kInternal.
+Error as_error(const std::exception& exception);
+
 // 1 failed; 2 the input is wrong; 130 interrupted (a command that knows its signal returns 128 plus
 // that itself).
 int exit_status_of(const Error& error);

@@ -7,13 +7,16 @@
 
 namespace millrace {
 
+DataSplits make_data(const RunConfig& config) {
+  Document options{"[data]", config.data.options};
+  Reader reader(options);
+  DataSplits data = find_dataset(config.data.name).make(reader, config.train.seed);
+  reader.finish();
+  return data;
+}
+
 Workload load_workload(const RunConfig& config) {
-  Workload workload;
-  const DataEntry& data = find_dataset(config.data.name);
-  Document data_options{"[data]", config.data.options};
-  Reader data_reader(data_options);
-  workload.data = data.make(data_reader, config.train.seed);
-  data_reader.finish();
+  Workload workload{make_data(config), {}};
   if (config.emulates_model()) {
     const Profile profile = profile_from(read_document(config.emulate->profile));
     TensorSpec input = workload.data.train->input();

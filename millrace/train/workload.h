@@ -12,6 +12,8 @@ struct Workload {
   Model model;
 };
 
+DataSplits make_data(const RunConfig& config);
+
 // Measures nothing. With [emulate] profile, the model is made from that profile.
 Workload load_workload(const RunConfig& config);
 

@@ -15,9 +15,9 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/train/session.h"
-#include "millrace/verify/internal/comparison.h"
-#include "millrace/verify/internal/recorded_run.h"
+#include "millrace/verify/comparison.h"
 #include "millrace/verify/oracle.h"
+#include "millrace/verify/recorded_run.h"
 #include "millrace/verify/replay_oracle.h"
 #include "millrace/verify/rule_oracle.h"
 

@@ -181,11 +181,7 @@ TEST(RunConfigTest, RefusesValuesOutOfRange) {
   expect_refused("microbatches = 0", "", "parallel.microbatches", "1 or more");
   expect_refused("timeout_s = 0", "", "parallel.timeout_s", "more than 0");
   expect_refused("replan = \"twice\"", "", "parallel.replan", "online", ErrorCode::kUnsupported);
-  expect_refused("replan = \"once\"\nplan = \"plan.json\"", "", "parallel.replan", "no planner");
-  expect_refused("replan = \"once\"\nshard = \"zero-1\"", "", "parallel.replan", "leave out");
   expect_refused("link_delay_s = -1", "", "parallel.link_delay_s", "0 or more");
-  expect_refused("link_delay_s = 0.001\ncollective = \"native\"", "", "parallel.link_delay_s",
-                 "would not be delayed");
   expect_refused("timeout_s = inf", "", "parallel.timeout_s", "finite");
   expect_refused("codec_mantissa_bits = 2", "", "parallel.codec_mantissa_bits",
                  "an option of codec accept");

@@ -50,10 +50,10 @@ await_steps() {
   complain "$1 does not train: $(tail -3 "$work/out")"
 }
 
-# Engines whose processes Millrace can start here.
+# The backends to test. MPI needs mpirun, which belongs to ./check --full.
 engines() {
   echo gloo
-  if "$MILLRACE" doctor 2> /dev/null | grep -q "mpi" && command -v mpirun > /dev/null; then
+  if [[ ${MILLRACE_FULL:-0} == 1 ]]; then
     echo mpi
   fi
 }

@@ -14,7 +14,7 @@
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/config/parse.h"
 #include "millrace/train/training_loop.h"
-#include "millrace/verify/internal/comparison.h"
+#include "millrace/verify/comparison.h"
 
 namespace millrace {
 namespace {

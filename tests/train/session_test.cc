@@ -250,5 +250,22 @@ TEST(Trace, HoldsEveryActionInOrderWithCausesBeforeEffects) {
   EXPECT_EQ(stage_times(trace).size(), 2U);
 }
 
+// `train`, `compare`, `verify` and the benchmarks all run what this returns.
+TEST(SessionSetup, HasEveryOptionOfTheConfiguration) {
+  RunConfig config;
+  config.parallel.policy = "blend";
+  config.parallel.policy_options = {{"blend_lambda", 3}};
+  config.parallel.deal = "on-demand";
+  config.parallel.timeout_s = 7;
+  config.train.batch = 5;
+  const Model model = testing::mlp4();
+  const SessionSetup setup = session_setup(model, Plan(), config);
+  EXPECT_EQ(setup.policy, "blend");
+  EXPECT_EQ(setup.policy_options, config.parallel.policy_options);
+  EXPECT_TRUE(setup.on_demand);
+  EXPECT_EQ(setup.timeout_s, 7);
+  EXPECT_EQ(setup.train, config.train);
+}
+
 }  // namespace
 }  // namespace millrace

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "millrace/train/session.h"
-#include "millrace/verify/internal/recorded_run.h"
+#include "millrace/verify/recorded_run.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 

@@ -34,7 +34,7 @@ class BatchDataset final : public Dataset {
 
 // Floating-point types convert into each other.
 bool fits(const TensorSpec& given, const TensorSpec& expected) {
-  return given.shape == expected.shape &&
+  return given.sample_shape == expected.sample_shape &&
          (given.dtype == expected.dtype ||
           (at::isFloatingType(given.dtype) && at::isFloatingType(expected.dtype)));
 }

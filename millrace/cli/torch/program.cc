@@ -1,7 +1,6 @@
 #include "millrace/cli/torch/program.h"
 
 #include <ATen/Parallel.h>
-#include <c10/util/Exception.h>
 
 #include <optional>
 #include <string>
@@ -15,21 +14,6 @@
 
 namespace millrace {
 namespace {
-
-// libtorch says so in the words of its allocator.
-template <typename Command>
-int with_clear_memory_error(const Command& command) {
-  try {
-    return command();
-  } catch (const c10::Error& error) {
-    const std::string text = error.what();
-    if (text.find("allocate memory") == std::string::npos &&
-        text.find("not enough memory") == std::string::npos) {
-      throw;
-    }
-    throw Error(ErrorCode::kOutOfMemory, "out of memory; use a smaller batch, model or schedule");
-  }
-}
 
 int run_with_torch(const cli::Options& options, Output& output) {
   using cli::Command;
@@ -72,7 +56,7 @@ int run_program(int argc, char** argv) {
     }
     keep_freed_memory();
     at::set_num_threads(1);
-    return with_clear_memory_error([&] { return run_with_torch(options, output); });
+    return run_with_torch(options, output);
   });
 }
 

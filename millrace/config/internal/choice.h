@@ -1,4 +1,4 @@
-// A key of run.toml whose value is one of a few words. Private to core.
+// A key of run.toml whose value is one of a few words. Private to config.
 #pragma once
 
 #include <string>

@@ -1,4 +1,4 @@
-// The [train] table of run.toml. Private to core; run_config.cc reads and writes it as part of the
+// The [train] table of run.toml. Private to config; parse.cc reads and writes it as part of the
 // whole.
 #pragma once
 

@@ -17,8 +17,8 @@
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/rule/rule.h"
-#include "millrace/verify/internal/comparison.h"
-#include "millrace/verify/internal/recorded_run.h"
+#include "millrace/verify/comparison.h"
+#include "millrace/verify/recorded_run.h"
 
 namespace millrace::internal {
 

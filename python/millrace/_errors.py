@@ -1,0 +1,37 @@
+"""The exception that Millrace raises."""
+
+
+class Error(Exception):
+    """A rejected input or a failed run, with the fields of the command line's JSON error.
+
+    Fields that do not apply are ``None``. docs/errors.md lists the codes.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        code: str = "internal",
+        file: str | None = None,
+        line: int | None = None,
+        key: str | None = None,
+        rank: int | None = None,
+        stage: int | None = None,
+        microbatch: int | None = None,
+        action: str | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.message = message
+        self.code = code
+        self.file = file
+        self.line = line
+        self.key = key
+        self.rank = rank
+        self.stage = stage
+        self.microbatch = microbatch
+        self.action = action
+
+    def __str__(self) -> str:
+        place = f"{self.file}:{self.line}" if self.file and self.line else self.file
+        text = ": ".join(filter(None, [place, self.key, self.message]))
+        return text if self.rank is None else f"{text} (rank {self.rank})"

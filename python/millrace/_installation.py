@@ -1,0 +1,42 @@
+"""Finds the native files and PyTorch. Does not import torch, so that planning commands start quickly."""
+
+import importlib.util
+import os
+import re
+from pathlib import Path
+
+from . import _build
+
+PREFIX = Path(_build.__file__).resolve().parent
+PROGRAM = PREFIX / "bin" / "millrace"
+
+
+def _find_torch() -> Path:
+    """Returns PyTorch's folder. Its C++ interface changes with every minor version."""
+    spec = importlib.util.find_spec("torch")
+    found = "no PyTorch is installed"
+    if spec is not None and spec.origin is not None:
+        folder = Path(spec.origin).resolve().parent
+        version_file = folder / "version.py"
+        text = version_file.read_text(encoding="utf-8") if version_file.is_file() else ""
+        match = re.search(r"^__version__ = ['\"]((\d+\.\d+)[^'\"]*)", text, re.MULTILINE)
+        if match and match[2] == _build.TORCH_VERSION:
+            return folder
+        found = f"{folder} holds {f'PyTorch {match[1]}' if match else 'an unknown version'}"
+    raise ImportError(
+        f"millrace {_build.VERSION} was built for PyTorch {_build.TORCH_VERSION}, but {found}. "
+        f"Run `pip install 'torch=={_build.TORCH_VERSION}.*'`, or build Millrace from source for your "
+        "PyTorch with `pip install --no-build-isolation .`"
+    )
+
+
+TORCH = _find_torch()
+
+
+def program_environment() -> dict[str, str]:
+    """The environment for PROGRAM, which by itself finds libtorch only in the same site-packages."""
+    environment = dict(os.environ)
+    if TORCH.parent != PREFIX.parent:
+        folders = [str(TORCH / "lib"), environment.get("LD_LIBRARY_PATH", "")]
+        environment["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, folders))
+    return environment

@@ -1,0 +1,111 @@
+"""Runs a run.toml from Python."""
+
+import contextlib
+import ctypes
+import importlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from . import _installation
+from ._errors import Error
+
+_PR_SET_PDEATHSIG = 1
+
+
+def train(
+    config: str | os.PathLike[str],
+    *,
+    overrides: Mapping[str, object] | None = None,
+    processes: int | None = None,
+    hosts: str | os.PathLike[str] | None = None,
+    backend: str = "",
+    run_dir: str | os.PathLike[str] = "",
+    resume: str | os.PathLike[str] = "",
+    fresh: bool = False,
+) -> dict[str, Any]:
+    """Trains as ``millrace train`` does, and prints its progress.
+
+    Without ``processes`` or ``hosts`` the run is in this process and does not hold the GIL. Under
+    torchrun, mpirun or Slurm it joins the other processes.
+
+    Args:
+        config: The run's TOML file.
+        overrides: Values that replace the file's, such as ``{"train.lr": 0.1}``.
+        processes: Starts this many processes and spreads the workers over them.
+        hosts: A file of hosts on which to start the processes, over ssh.
+        backend: ``"gloo"``, ``"mpi"`` or ``"nccl"``, between processes.
+        run_dir: The run folder. Default: ``runs/NAME``.
+        resume: A run folder or checkpoint to continue from.
+        fresh: Profiles again even if a profile is cached.
+
+    Returns:
+        The run's ``done`` event: ``run_dir``, ``steps``, ``samples``, ``train_s``, ``accuracy`` and
+        ``interrupted``.
+
+    Raises:
+        Error: The input was rejected or the run failed.
+        KeyboardInterrupt: After Ctrl-C, once a checkpoint has been saved.
+    """
+    settings = [f"{key}={_toml_value(value)}" for key, value in (overrides or {}).items()]
+    sys.stdout.flush()
+    if processes is None and hosts is None:
+        importlib.import_module("torch")  # loads libtorch for the extension module
+        from . import _native
+
+        answer: dict[str, Any] = json.loads(
+            _native.train(os.fspath(config), settings, os.fspath(run_dir), os.fspath(resume), backend, fresh)
+        )
+    else:
+        options = {
+            "processes": "" if processes is None else str(processes),
+            "hosts": os.fspath(hosts or ""),
+            "backend": backend,
+            "run-dir": os.fspath(run_dir),
+            "resume": os.fspath(resume),
+        }
+        arguments = [f"--{name}={value}" for name, value in options.items() if value]
+        arguments += [f"--set={setting}" for setting in settings] + (["--fresh"] if fresh else [])
+        answer = _launch([*arguments, "--", os.fspath(config)])
+    if "error" in answer:
+        raise Error(**answer["error"])
+    del answer["event"]
+    return answer
+
+
+def _toml_value(value: object) -> str:
+    if isinstance(value, float):
+        return str(value)  # TOML writes inf and nan as Python does
+    return json.dumps(value, default=os.fspath, ensure_ascii=False)
+
+
+def _launch(arguments: list[str]) -> dict[str, Any]:
+    """Runs Millrace's launcher and returns its ``done`` event or its error."""
+    prctl = ctypes.CDLL(None).prctl
+    with subprocess.Popen(
+        [_installation.PROGRAM, "train", "--json", *arguments],
+        env=_installation.program_environment(),
+        stdout=subprocess.PIPE,
+        text=True,
+        # The launcher must get Ctrl-C once, from here: a second signal would end it without saving.
+        start_new_session=True,
+        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),
+    ) as launcher:
+        answer: dict[str, Any] | None = None
+        try:
+            for line in launcher.stdout or ():
+                with contextlib.suppress(json.JSONDecodeError):  # MPI may print here too
+                    event = json.loads(line)
+                    if "error" in event or event.get("event") == "done":
+                        answer = event
+        except KeyboardInterrupt:
+            launcher.send_signal(signal.SIGINT)
+            launcher.communicate()
+            raise
+    if answer is None:
+        raise Error(f"millrace train ended with status {launcher.returncode} and no result")
+    return answer

@@ -1,0 +1,87 @@
+#include "millrace/config/features.h"
+
+#include <gmock/gmock.h>
+
+#include <set>
+
+#include "millrace/config/parse.h"
+
+namespace millrace {
+namespace {
+
+struct Case {
+  std::vector<std::string> first;  // settings that are valid alone
+  std::vector<std::string> second;
+  RunLayout layout;
+  const char* key;
+};
+
+RunConfig config_with(const std::vector<std::string>& settings) {
+  Document document{"run.toml", Value::map()};
+  for (const std::string& setting : settings) {
+    apply_setting(document, setting);
+  }
+  return run_config_from(document, WorkloadSource::kCaller);
+}
+
+TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
+  const std::string clip = "train.clip_norm=1";
+  const std::string no_flush = "parallel.schedule=pipedream";
+  const std::string shard = "parallel.shard=zero-1";
+  const std::string on_demand = "parallel.deal=on-demand";
+  const std::string replan = "parallel.replan=once";
+  const std::vector<Case> cases = {
+      {{clip}, {no_flush}, {.stages = 2}, "train.clip_norm"},
+      {{clip}, {"parallel.rule=easgd"}, {.replicas = 2}, "train.clip_norm"},
+      {{"train.batch_norm=deferred"}, {no_flush}, {}, "train.batch_norm"},
+      {{shard}, {no_flush}, {}, "parallel.shard"},
+      {{shard}, {"parallel.rule=easgd"}, {}, "parallel.shard"},
+      {{shard}, {on_demand}, {}, "parallel.deal"},
+      {{shard}, {}, {.tensor_parallel = 2}, "parallel.shard"},
+      {{"parallel.shard=zero-3"}, {}, {.wrapped_layer = "out"}, "parallel.shard"},
+      {{on_demand}, {}, {.tensor_parallel = 2}, "parallel.deal"},
+      {{"emulate.time_scale=2"}, {}, {.tensor_parallel = 2}, "parallel.split"},
+      {{"parallel.rule=asgd"}, {}, {.replicas = 2, .tensor_parallel = 2}, "parallel.rule"},
+      {{on_demand}, {}, {.replicas = 2}, "parallel.deal"},
+      {{on_demand, "parallel.rule=asgd"},
+       {},
+       {.replicas = 2, .several_processes = true},
+       "parallel.deal"},
+      {{"parallel.recompute=stage"},
+       {no_flush, "parallel.policy=latest"},
+       {},
+       "parallel.recompute"},
+      {{replan}, {"parallel.plan=plan.json"}, {}, "parallel.replan"},
+      {{replan}, {on_demand}, {}, "parallel.replan"},
+      {{replan}, {shard}, {}, "parallel.replan"},
+      {{"parallel.link_delay_s=0.001"},
+       {"parallel.collective=native"},
+       {},
+       "parallel.link_delay_s"},
+      {{"parallel.codec=fp16"},
+       {"train.dtype=float64"},
+       {.several_processes = true},
+       "parallel.codec"},
+      {{"parallel.rule=gradient-flow", "rule.density=0.1"},
+       {"train.optimizer=adam"},
+       {},
+       "train.optimizer"},
+  };
+  std::set<std::string> messages;
+  for (const Case& each : cases) {
+    std::vector<std::string> both = each.first;
+    both.insert(both.end(), each.second.begin(), each.second.end());
+    SCOPED_TRACE(::testing::PrintToString(both));
+    EXPECT_FALSE(find_conflict(run_features(config_with(each.first), {})));
+    EXPECT_FALSE(find_conflict(run_features(config_with(each.second), each.layout)));
+    const std::optional<Error> conflict =
+        find_conflict(run_features(config_with(both), each.layout));
+    ASSERT_TRUE(conflict);
+    EXPECT_EQ(conflict->key(), each.key);
+    messages.insert(conflict->message());
+  }
+  EXPECT_EQ(messages.size(), constraints().size()) << "a case for each row of the table";
+}
+
+}  // namespace
+}  // namespace millrace
