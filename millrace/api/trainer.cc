@@ -79,7 +79,8 @@ class Trainer::Impl {
   }
   ~Impl() {
     if (std::uncaught_exceptions() > 0) {
-      fail(Error(ErrorCode::kInternal, "an exception ended the program while it was training"));
+      release();  // without a goodbye, so that the other processes fail too
+      return;
     }
     try {
       close();
@@ -89,7 +90,7 @@ class Trainer::Impl {
   Impl(const Impl&) = delete;
   Impl& operator=(const Impl&) = delete;
 
-  bool has_launcher() const { return membership_.has_launcher(); }
+  bool launcher_has_error() const { return launcher_has_error_; }
 
   void add_callback(const Callback& callback) {
     callback_.append(membership_.leads() ? callback
@@ -158,8 +159,11 @@ class Trainer::Impl {
 
   void close() {
     if (!closed_) {
+      guarded([this] {
+        loop_.reset();
+        membership_.leave();
+      });
       release();
-      membership_.leave();
     }
   }
 
@@ -232,7 +236,7 @@ class Trainer::Impl {
   void fail(const Error& error) {
     if (!closed_) {
       release();
-      membership_.fail(error);
+      launcher_has_error_ = membership_.fail(error);
     }
   }
 
@@ -256,6 +260,7 @@ class Trainer::Impl {
   bool joined_ = false;
   bool started_ = false;
   bool closed_ = false;
+  bool launcher_has_error_ = false;
 };
 
 Trainer::Trainer(const RunConfig& config, TrainerOptions options)
@@ -348,6 +353,6 @@ void Trainer::save_checkpoint(const std::string& run_dir) {
 
 void Trainer::close() { impl_->close(); }
 
-bool Trainer::has_launcher() const { return impl_->has_launcher(); }
+bool Trainer::launcher_has_error() const { return impl_->launcher_has_error(); }
 
 }  // namespace millrace

@@ -85,8 +85,8 @@ class Trainer {
   // Frees the weights and waits until the other processes close too.
   void close();
 
-  // Whether Millrace's launcher started this process. It then prints the error of a failed run.
-  bool has_launcher() const;
+  // True after a failure that Millrace's launcher will print, so that this process need not.
+  bool launcher_has_error() const;
 
  private:
   class Impl;

@@ -9,6 +9,9 @@
 namespace millrace::cli {
 
 std::optional<LaunchPlan> processes_to_start(const Options& options) {
+  if (std::getenv(kJobVariable) != nullptr) {
+    return std::nullopt;  // started by our launcher, which has checked the input
+  }
   if (options.command == Command::kTrain) {
     const RunConfig config = read_run_config(options.train.run.config, all_settings(options.train));
     return plan_launch(options.train.launch, config.parallel.workers, std::getenv);

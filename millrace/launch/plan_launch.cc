@@ -78,6 +78,9 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers
     check_workers(num_workers, place.num_processes);
     return std::nullopt;
   }
+  if (get(kJobVariable) != nullptr) {
+    return std::nullopt;  // the only process that our launcher started
+  }
   LaunchPlan plan;
   if (!args.hosts.empty()) {
     plan.hosts = parse_hosts(read_file(args.hosts), args.hosts);

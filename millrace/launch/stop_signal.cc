@@ -5,6 +5,7 @@
 #include <csignal>
 #include <cstdlib>
 
+#include "millrace/base/error.h"
 #include "millrace/launch/find_world.h"
 
 namespace millrace {
@@ -21,10 +22,18 @@ extern "C" void remember_signal(int signal) {
   }
 }
 
+bool runs_alone() {
+  try {
+    return find_world({}, std::getenv).num_processes == 1;
+  } catch (const Error&) {
+    return false;  // a launcher's variables are set; which are needed depends on the backend
+  }
+}
+
 }  // namespace
 
 Callback stop_on_signals() {
-  second_signal_exits = find_world({}, std::getenv).num_processes == 1 ? 1 : 0;
+  second_signal_exits = runs_alone() ? 1 : 0;
   struct sigaction action = {};
   action.sa_handler = remember_signal;
   ::sigemptyset(&action.sa_mask);

@@ -104,9 +104,10 @@ RuleOptions settle_rule(const RuleEntry& rule, const Value& given) {
     const Value* known = values.find(key);
     if (known == nullptr) {
       throw Error(ErrorCode::kInvalidArgument,
-                  names.empty() ? fmt::format("rule {} has no options, found `{}`", rule.name, key)
-                                : fmt::format("rule {} has no option `{}`{}; it has: {}", rule.name,
-                                              key, did_you_mean(key, names), join(names, ", ")))
+                  names.empty()
+                      ? fmt::format("rule {} has no options, found `{}`", rule.name, key)
+                      : fmt::format("rule {} has no option `{}`{} (it has: {})", rule.name, key,
+                                    did_you_mean(key, names), join(names, ", ")))
           .at_key("rule." + key);
     }
     if (!fits(known->kind, value)) {

@@ -28,7 +28,6 @@ class Membership {
 
   World* world() { return world_.get(); }  // null: this process is alone
   JoinedWorld* joined() { return world_.get(); }
-  bool has_launcher() const { return board_.has_value(); }
   bool leads() const { return place_.process == 0; }
 
   void at(JobPhase phase);

@@ -4,11 +4,15 @@ import contextlib
 import ctypes
 import importlib
 import json
+import numbers
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+import threading
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from . import _installation
@@ -17,6 +21,29 @@ from ._errors import Error
 _PR_SET_PDEATHSIG = 1
 
 
+@contextlib.contextmanager
+def _exit_on_termination() -> Iterator[None]:
+    """Makes the signals with which schedulers stop a job raise SystemExit, so that the run can save."""
+
+    def leave(number: int, frame: FrameType | None) -> None:
+        raise SystemExit(128 + signal.SIGTERM)
+
+    in_main_thread = threading.current_thread() is threading.main_thread()
+    unhandled = [
+        number
+        for number in (signal.SIGTERM, signal.SIGUSR1)
+        if in_main_thread and signal.getsignal(number) == signal.SIG_DFL
+    ]
+    for number in unhandled:
+        signal.signal(number, leave)
+    try:
+        yield
+    finally:
+        for number in unhandled:
+            signal.signal(number, signal.SIG_DFL)
+
+
+@_exit_on_termination()
 def train(
     config: str | os.PathLike[str],
     *,
@@ -50,6 +77,7 @@ def train(
     Raises:
         Error: The input was rejected or the run failed.
         KeyboardInterrupt: After Ctrl-C, once a checkpoint has been saved.
+        SystemExit: The same after SIGTERM or SIGUSR1, unless the program handles them itself.
     """
     settings = [f"{key}={_toml_value(value)}" for key, value in (overrides or {}).items()]
     sys.stdout.flush()
@@ -70,7 +98,7 @@ def train(
         }
         arguments = [f"--{name}={value}" for name, value in options.items() if value]
         arguments += [f"--set={setting}" for setting in settings] + (["--fresh"] if fresh else [])
-        answer = _launch([*arguments, "--", os.fspath(config)])
+        answer = _launch([*arguments, os.fspath(Path(config).absolute())])
     if "error" in answer:
         raise Error(**answer["error"])
     del answer["event"]
@@ -78,7 +106,7 @@ def train(
 
 
 def _toml_value(value: object) -> str:
-    if isinstance(value, float):
+    if isinstance(value, numbers.Real) and not isinstance(value, bool):
         return str(value)  # TOML writes inf and nan as Python does
     return json.dumps(value, default=os.fspath, ensure_ascii=False)
 
@@ -102,7 +130,7 @@ def _launch(arguments: list[str]) -> dict[str, Any]:
                     event = json.loads(line)
                     if "error" in event or event.get("event") == "done":
                         answer = event
-        except KeyboardInterrupt:
+        except BaseException:
             launcher.send_signal(signal.SIGINT)
             launcher.communicate()
             raise

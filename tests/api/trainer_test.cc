@@ -1,6 +1,7 @@
 // Trainer against a plain loop on libtorch's autograd.
 #include "millrace/api/trainer.h"
 
+#include <ATen/TensorOperators.h>
 #include <ATen/ops/equal.h>
 #include <ATen/ops/linear.h>
 #include <gmock/gmock.h>
@@ -8,6 +9,7 @@
 
 #include <cstdlib>
 #include <filesystem>
+#include <numeric>
 
 #include "millrace/base/file.h"
 #include "millrace/core/plan.h"

@@ -159,7 +159,7 @@ TEST(RunConfigTest, EffectiveConfigsReadBackTheSame) {
       }
       emulate.links.push_back({3, 1, draws.positive(), draws.zero_or_more()});
     }
-    expect_round_trip(config, run_config_from);
+    expect_round_trip(config, [](const Document& document) { return run_config_from(document); });
   }
 }
 

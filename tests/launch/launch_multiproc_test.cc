@@ -21,7 +21,7 @@
 #include "millrace/launch/job_board.h"
 #include "millrace/launch/launch.h"
 #include "millrace/report/output.h"
-#include "tests/cli/cli_testing.h"
+#include "tests/support/files_and_output.h"
 
 namespace millrace {
 namespace {

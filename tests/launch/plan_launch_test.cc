@@ -6,7 +6,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/report/output.h"
-#include "tests/cli/cli_testing.h"
+#include "tests/support/files_and_output.h"
 
 namespace millrace {
 namespace {

@@ -90,12 +90,13 @@ def test_bad_input_raises_with_its_fields(processes):
     copy = pickle.loads(pickle.dumps(raised.value))
     assert (copy.code, copy.key) == ("invalid-argument", "parallel.rule")
     with pytest.raises(millrace.Error) as raised:
-        millrace.train("-missing.toml", processes=processes)
-    assert (raised.value.code, raised.value.file) == ("bad-file", "-missing.toml")
+        millrace.train(Path("-missing.toml").absolute(), processes=processes)
+    assert (raised.value.code, raised.value.file) == ("bad-file", str(Path("-missing.toml").absolute()))
 
 
 @pytest.mark.parametrize("processes", [None, 2])
-def test_ctrl_c_saves_and_raises(processes):
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 42), (signal.SIGTERM, 143)])
+def test_a_signal_saves_and_raises(processes, number, status):
     code = f"""
 import signal, millrace
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -110,8 +111,8 @@ except KeyboardInterrupt:
             while not Path("run/checkpoints/latest").exists():
                 assert child.poll() is None and time.monotonic() < deadline
                 time.sleep(0.05)
-            child.send_signal(signal.SIGINT)
-            assert child.wait(60) == 42
+            child.send_signal(number)
+            assert child.wait(60) == status
         finally:
             child.kill()
     done = json.loads(Path("run/metrics.jsonl").read_text().splitlines()[-1])

@@ -7,7 +7,7 @@
 #include <new>
 #include <stdexcept>
 
-#include "tests/cli/cli_testing.h"
+#include "tests/support/files_and_output.h"
 
 namespace millrace {
 namespace {

@@ -35,7 +35,7 @@ thread_local bool in_operator = false;
 // Hands out addresses that may not be read or written, and knows what lies behind them.
 class FarMemory final : public c10::Allocator {
  public:
-  c10::DataPtr allocate(std::size_t bytes) const override {
+  c10::DataPtr allocate(std::size_t bytes) override {
     const std::size_t size = (bytes / kPage + 1) * kPage;
     void* address = ::mmap(nullptr, size, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (address == MAP_FAILED) {
@@ -46,6 +46,10 @@ class FarMemory final : public c10::Allocator {
     return {address, address, &FarMemory::free, c10::Device(kType, 0)};
   }
   c10::DeleterFnPtr raw_deleter() const override { return &FarMemory::free; }
+  void copy_data(void* to, const void* from, std::size_t bytes) const override {
+    TORCH_CHECK(false, "far device: storages are not cloned (", bytes, " bytes from ", from, " to ",
+                to, ")");
+  }
 
   std::byte* behind(const void* address) {
     const std::lock_guard lock(mutex_);
@@ -57,8 +61,8 @@ class FarMemory final : public c10::Allocator {
  private:
   static void free(void* address);
 
-  mutable std::mutex mutex_;
-  mutable std::map<std::byte*, std::vector<std::byte>> blocks_;
+  std::mutex mutex_;
+  std::map<std::byte*, std::vector<std::byte>> blocks_;
 };
 
 FarMemory& memory() {
@@ -111,17 +115,17 @@ at::Tensor copy_from_and_resize(const at::Tensor& from, const at::Tensor& to) {
   return copy_from(from, to, false);
 }
 
-at::Tensor empty(at::IntArrayRef sizes, c10::optional<at::ScalarType> dtype,
-                 c10::optional<at::Layout> /*layout*/, c10::optional<at::Device> /*device*/,
-                 c10::optional<bool> /*pin_memory*/, c10::optional<at::MemoryFormat> format) {
+at::Tensor empty(at::IntArrayRef sizes, std::optional<at::ScalarType> dtype,
+                 std::optional<at::Layout> /*layout*/, std::optional<at::Device> /*device*/,
+                 std::optional<bool> /*pin_memory*/, std::optional<at::MemoryFormat> format) {
   return at::Tensor(at::detail::empty_generic(sizes, &memory(),
                                               c10::DispatchKeySet(c10::DispatchKey::PrivateUse1),
                                               dtype.value_or(at::kFloat), format));
 }
 
 at::Tensor empty_strided(at::IntArrayRef sizes, at::IntArrayRef strides,
-                         c10::optional<at::ScalarType> dtype, c10::optional<at::Layout> /*layout*/,
-                         c10::optional<at::Device> /*device*/, c10::optional<bool> /*pin_memory*/) {
+                         std::optional<at::ScalarType> dtype, std::optional<at::Layout> /*layout*/,
+                         std::optional<at::Device> /*device*/, std::optional<bool> /*pin_memory*/) {
   return at::Tensor(at::detail::empty_strided_generic(
       sizes, strides, &memory(), c10::DispatchKeySet(c10::DispatchKey::PrivateUse1),
       dtype.value_or(at::kFloat)));

@@ -1,11 +1,13 @@
 // millrace train
 #include <csignal>
 #include <cstdlib>
+#include <optional>
 
 #include "millrace/api/trainer.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/train/membership.h"
 
 namespace millrace::cli {
 namespace {
@@ -17,31 +19,33 @@ int interrupted_status() { return 128 + (stop_signal() != 0 ? stop_signal() : SI
 
 int run_train(const TrainArgs& args, Output& output) {
   const Callback stop = stop_on_signals();
-  if (find_world({.engine = args.launch.backend}, std::getenv).process != 0) {
+  const WorldPlace place = find_world({.engine = args.launch.backend}, std::getenv);
+  if (place.process != 0) {
     output.silence();
   }
-  Trainer trainer(read_run_config(args.run.config, all_settings(args)),
-                  {.run_dir = args.run_dir,
-                   .resume = args.resume,
-                   .backend = args.launch.backend,
-                   .fresh = args.run.fresh});
-  trainer.add_callback(stop);
-  trainer.add_callback(print_progress(output));
+  std::optional<Trainer> trainer;
   try {
+    trainer.emplace(read_run_config(args.run.config, all_settings(args)),
+                    TrainerOptions{.run_dir = args.run_dir,
+                                   .resume = args.resume,
+                                   .backend = args.launch.backend,
+                                   .fresh = args.run.fresh});
+    trainer->add_callback(stop);
+    trainer->add_callback(print_progress(output));
     int status = 0;
     if (args.dry_run) {
-      output.document(to_value(trainer.plan()));
-    } else if (trainer.fit().interrupted) {
+      output.document(to_value(trainer->plan()));
+    } else if (trainer->fit().interrupted) {
       status = interrupted_status();
     }
-    trainer.close();
+    trainer->close();
     return status;
   } catch (const Error& error) {
     if (error.code() == ErrorCode::kInterrupted && stop.should_stop()) {
       output.text("interrupted before training: no run folder was made\n");
       return interrupted_status();
     }
-    if (trainer.has_launcher()) {
+    if (trainer ? trainer->launcher_has_error() : Membership(place).fail(error)) {
       return exit_status_of(error);
     }
     throw;

@@ -9,7 +9,7 @@
 #include "tests/base/caught.h"
 #include "tests/cli/cli_testing.h"
 
-namespace millrace {
+namespace millrace::cli {
 namespace {
 
 using ::testing::ElementsAre;
@@ -177,4 +177,4 @@ TEST_F(RunFolderTest, DrawsTheLanesAsAPicture) {
 }
 
 }  // namespace
-}  // namespace millrace
+}  // namespace millrace::cli
