@@ -69,5 +69,5 @@ set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${M
              ${Python_INCLUDE_DIRS} ${nvidia_includes})
 set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS> USE_C10D_NCCL)
 file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++20\n-Wshadow\n-I.
--isystem$<JOIN:$<FILTER:${includes},EXCLUDE,^${PROJECT_SOURCE_DIR}$>,\n-isystem>
+-isystem$<JOIN:$<FILTER:${includes},EXCLUDE,^(${PROJECT_SOURCE_DIR}|/usr/include)$>,\n-isystem>
 -D$<JOIN:${definitions},\n-D>\n")

@@ -26,7 +26,8 @@
 namespace millrace {
 
 // Reads and checks a run.toml, with overrides such as "train.lr=0.1". [model] and [data] may be
-// left out if the Trainer is given them.
+// left out if the Trainer is given them. Prefer overrides to editing the result: it already holds
+// the optimizer's defaults and records which keys were left to the planner.
 RunConfig load_config(const std::string& file, const std::vector<std::string>& overrides = {});
 
 // The training and test sets that [data] names.

@@ -99,7 +99,8 @@ double predict_run_s(const ResolvedRun& job) {
   const int64_t rest = steps % whole;
   double seconds = rest > 0 ? predict_epoch_s(job, rest) : 0;
   if (steps >= whole) {
-    seconds += static_cast<double>(steps / whole) * predict_epoch_s(job, whole);
+    const int64_t epochs = steps / whole;
+    seconds += static_cast<double>(epochs) * predict_epoch_s(job, whole);
   }
   return seconds;
 }

@@ -34,7 +34,7 @@ Forms expected_tensors(const Model& model, const TrainConfig& config) {
       const std::string form = form_of(config.dtype, parameter.shape);
       forms[name] = form;
       for (const std::string& buffer : state.buffers) {
-        forms[name + "/" + buffer] = form;
+        forms[fmt::format("{}/{}", name, buffer)] = form;
       }
       if (state.counts_updates) {
         forms[name + "/updates"] = form_of("float64", {});

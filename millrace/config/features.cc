@@ -69,7 +69,7 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   add(kOtherBackwardWeights, !policy.backward_as_forward, setting_text("policy", policy.name));
   add(kRuleOtherThanBsp, rule.name != "bsp", rule_text);
   add(kRuleWithoutSum, replicated && !rule.traits.sums_gradients, rule_text);
-  add(kLockstepRule, replicated && !rule.traits.any_pace, rule_text);
+  add(kEqualUpdatesRule, replicated && !rule.traits.any_pace, rule_text);
   add(kOrderDependentRule, replicated && is_order_dependent(rule, config.rule_options), rule_text);
   add(kReplicasWithProcesses, replicated && layout.several_processes, "--processes");
   add(kEmulation, config.emulate.has_value(), "[emulate]");
@@ -129,7 +129,8 @@ std::string compatibility_page() {
       "\n## Rules\n\n"
       "These apply when a stage has replicas. The last column is for the rule's default options; "
       "`density`\nbelow 1 selects elements.\n\n"
-      "| rule | sums gradients in every update | lockstep | depends on arrival order or selects "
+      "| rule | sums gradients in every update | needs equal update counts | depends on arrival "
+      "order or selects "
       "elements |\n| --- | --- | --- | --- |\n";
   for (const RuleEntry& entry : rules()) {
     page += fmt::format("| `{}` | {} | {} | {} |\n", entry.name,

@@ -39,7 +39,7 @@ const std::vector<Constraint>& constraints() {
       {kTensorParallel, kOrderDependentRule, "parallel.rule",
        "the ranks of one replica would end up with different copies of the unsplit layers",
        "set split = \"none\" or rule = \"bsp\""},
-      {kLoadBalancing, kLockstepRule, "parallel.deal",
+      {kLoadBalancing, kEqualUpdatesRule, "parallel.deal",
        "replicas would make different numbers of updates", "set deal = \"fixed\""},
       {kLoadBalancing, kReplicasWithProcesses, "parallel.deal",
        "the dispatcher serves the ranks of one process",
@@ -99,8 +99,8 @@ std::string describe(Feature feature) {
       return "a rule other than bsp";
     case Feature::kRuleWithoutSum:
       return "a rule that does not sum gradients in every update";
-    case Feature::kLockstepRule:
-      return "a rule that keeps replicas in lockstep";
+    case Feature::kEqualUpdatesRule:
+      return "a rule that needs equal update counts";
     case Feature::kOrderDependentRule:
       return "a rule that depends on arrival order or selects elements";
     case Feature::kReplicasWithProcesses:

@@ -28,7 +28,7 @@ enum class Feature {
   kOtherBackwardWeights,
   kRuleOtherThanBsp,
   kRuleWithoutSum,
-  kLockstepRule,
+  kEqualUpdatesRule,
   kOrderDependentRule,
   kReplicasWithProcesses,
   kEmulation,

@@ -51,7 +51,7 @@ bool take_board_line(std::string_view line, JobBoard& board, int process) {
     return false;
   }
   try {
-    const Document row = parse_json(std::string(line.substr(kMark.size())), "a job board entry");
+    const Document row = parse_json(line.substr(kMark.size()), "a job board entry");
     copy_row(Reader(row), board, process);
     return true;
   } catch (const Error&) {

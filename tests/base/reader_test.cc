@@ -102,7 +102,7 @@ TEST(ReaderTest, FinishRefusesUnknownKeysWithTheNearest) {
   Reader train = reader.object("train");
   train.number("momentum", 0.0);
   EXPECT_STREQ(caught([&] { train.finish(); }).what(),
-               "f.toml:4: train.learning_rte: unknown key; known here: momentum");
+               "f.toml:4: train.learning_rte: unknown key; valid keys: momentum");
   train.number("lr", 0.0);
   EXPECT_STREQ(caught([&] { train.finish(); }).what(),
                "f.toml:4: train.learning_rte: unknown key; did you mean `lr`?");

@@ -113,7 +113,7 @@ TEST_F(Resume, MomentumSwitchedOnOrOffIsADifference) {
 TEST_F(Resume, ALongListOfDifferencesIsCut) {
   CheckpointManifest manifest = saved(12);
   for (TensorEntry& tensor : manifest.tensors) {
-    tensor.name += "x";
+    tensor.name += 'x';
   }
   EXPECT_NE(refusal(manifest).find("and 20 more"), std::string::npos) << refusal(manifest);
 }

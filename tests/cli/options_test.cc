@@ -224,7 +224,6 @@ TEST(OptionsTest, OnlyWhatComputesOnTensorsNeedsTorch) {
   for (const std::string& command : kCommands) {
     const bool light = command == "list" || command == "plan" || command == "schedule" ||
                        command == "simulate" || command == "report";
-    const std::string help = parsed({command, "--help"}).printed.out;
     // Enough words for every subcommand: options it does not know are not given.
     std::vector<std::string> words = {command};
     if (command != "list" && command != "doctor") {

@@ -55,7 +55,7 @@ TEST(EmulateConfigTest, SaysWhatIsWrongAndWhere) {
   const char* profile = "profile = \"a\"\n";
   for (const Case& each : {
            Case{false, "", "", "model: this key is missing"},
-           Case{true, "profile = \"a\"", "model", "leave out one of the two"},
+           Case{true, "profile = \"a\"", "model", "remove [model] or emulate.profile"},
            Case{false, "profile = \"\"", "emulate.profile", "empty"},
            Case{true, "time_scale = 0", "emulate.time_scale", "above 0"},
            Case{true, "time_scale = -2.5", "emulate.time_scale", "-2.5"},

@@ -42,7 +42,7 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
       {{on_demand}, {}, {.tensor_parallel = 2}, "parallel.deal"},
       {{"emulate.time_scale=2"}, {}, {.tensor_parallel = 2}, "parallel.split"},
       {{"parallel.rule=asgd"}, {}, {.replicas = 2, .tensor_parallel = 2}, "parallel.rule"},
-      {{on_demand}, {}, {.replicas = 2}, "parallel.deal"},
+      {{on_demand}, {"parallel.rule=pipe-sgd"}, {.replicas = 2}, "parallel.deal"},
       {{on_demand, "parallel.rule=asgd"},
        {},
        {.replicas = 2, .several_processes = true},

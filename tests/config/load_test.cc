@@ -71,7 +71,7 @@ TEST(ReadRunConfigTest, RefusesWhatCannotBeEmulated) {
               HasSubstr("emulate.profile: there is no file `none.json`"));
   EXPECT_THAT(refused("emulate.profile=examples/cluster.toml"), HasSubstr("examples/cluster.toml"));
   EXPECT_THAT(refused("emulate.timescale=2"), HasSubstr("did you mean `time_scale`?"));
-  EXPECT_THAT(refused("model.name=lenet"), HasSubstr("leave out one of the two"));
+  EXPECT_THAT(refused("model.name=lenet"), HasSubstr("remove [model] or emulate.profile"));
   // A real model on the devices of a cluster file that are faster than this one.
   TemporaryFolder folder;
   const std::string fast = folder.write("fast.toml", R"([device]

@@ -215,7 +215,7 @@ TEST(RunConfigTest, SaysWhatIsOfferedInstead) {
 // A key that changes nothing would be believed in.
 TEST(RunConfigTest, KeysOfAnotherLearningRateScheduleAreRefused) {
   expect_refused("", "lr_decay = 0.5", "train.lr_decay",
-                 "lr_schedule `constant` does not use this; step does");
+                 "lr_schedule `constant` does not use this key; step does");
   expect_refused("", "lr_schedule = \"step\"\nlr_step_epochs = 1\nlr_end = 0.1", "train.lr_end",
                  "cosine or polynomial does");
   expect_refused("", "lr_schedule = \"cosine\"\nlr_power = 2", "train.lr_power", "polynomial does");
@@ -323,11 +323,11 @@ TEST(RunConfigTest, APlanFileExcludesWhatItFixes) {
   for (const char* plan : {"p.json", "p.toml", "plans/p", "./p"}) {
     const std::string key = "workers = 2\nplan = \"" + std::string(plan) + "\"\n";
     EXPECT_TRUE(read_parallel(key).parallel.plan_is_file()) << plan;
-    expect_refused(key + "stages = 2", "", "parallel.stages", "fixes this already");
-    expect_refused(key + "replicas = 1", "", "parallel.replicas", "fixes this already");
+    expect_refused(key + "stages = 2", "", "parallel.stages", "already sets this");
+    expect_refused(key + "replicas = 1", "", "parallel.replicas", "already sets this");
   }
   EXPECT_FALSE(read_parallel("plan = \"pipedream\"").parallel.plan_is_file());
-  EXPECT_FALSE(read_parallel("plan = \".json\"").parallel.plan_is_file());
+  EXPECT_FALSE(read_parallel("plan = \"json\"").parallel.plan_is_file());
 }
 
 }  // namespace

@@ -64,6 +64,7 @@ TEST(HostsTest, HostsAreFilledInOrder) {
 TEST(HostsTest, TheShellReadsWordsAsTheyWere) {
   for (const std::string word : {"plain", "", "it's", "a b\t$HOME `ls` \"x\" \\ * ;&|", "l1\nl2"}) {
     const std::string command = "printf %s " + shell_quoted(word);
+    // NOLINTNEXTLINE(bugprone-command-processor): the shell is what reads the quoting
     FILE* output = ::popen(command.c_str(), "r");
     ASSERT_NE(output, nullptr);
     std::array<char, 256> buffer = {};

@@ -29,7 +29,6 @@ namespace {
 namespace fs = std::filesystem;
 using ::testing::ContainsRegex;
 using ::testing::HasSubstr;
-using ::testing::Not;
 
 volatile std::sig_atomic_t helper_signal = 0;
 

@@ -25,6 +25,11 @@ train() {
 }
 
 train --run-dir "$work/threads" || complain "threads: $(cat "$work/out")"
+# The started process sees --hosts too, and must not start another.
+echo 127.0.0.1 > "$work/hosts"
+train --run-dir "$work/single" --hosts "$work/hosts" || complain "one host: $(cat "$work/out")"
+[[ $(wc -l < "$work/reached") == 1 ]] || complain "one host: started $(wc -l < "$work/reached") times"
+
 for engine in $(engines); do
   # Gloo's store must be reached by the first name; Open MPI starts no agent for this machine's own.
   if [[ $engine == gloo ]]; then

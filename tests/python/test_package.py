@@ -14,13 +14,15 @@ import pytest
 
 import millrace
 
-CONFIG = Path(__file__).parents[1] / "processes" / "run.toml"
+ROOT = Path(__file__).parents[2]
+CONFIG = "tests/processes/run.toml"
 COMMAND = Path(sys.executable).parent / "millrace"
 
 
 @pytest.fixture(autouse=True)
 def in_temporary_folder(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    Path("tests").symlink_to(ROOT / "tests")  # the configuration names its cluster file from the root
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path_factory.getbasetemp() / "cache"))
 
 
@@ -101,7 +103,7 @@ def test_a_signal_saves_and_raises(processes, number, status):
 import signal, millrace
 signal.signal(signal.SIGINT, signal.default_int_handler)
 try:
-    millrace.train({str(CONFIG)!r}, overrides={{"train.epochs": 10**6}}, processes={processes}, run_dir="run")
+    millrace.train({CONFIG!r}, overrides={{"train.epochs": 10**6}}, processes={processes}, run_dir="run")
 except KeyboardInterrupt:
     raise SystemExit(42)
 """

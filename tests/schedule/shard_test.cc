@@ -168,10 +168,10 @@ TEST(Shard, RefusesWhatKeepsSeveralCopies) {
     }
     return std::string("lowered");
   };
-  EXPECT_THAT(refusal(), ::testing::AllOf(HasSubstr("has none"), HasSubstr("1f1b")));
+  EXPECT_THAT(refusal(), ::testing::AllOf(HasSubstr("has no flush"), HasSubstr("1f1b")));
   plan.schedule = "1f1b";
   plan.rule = "easgd";
-  EXPECT_THAT(refusal(), HasSubstr("rule easgd"));
+  EXPECT_THAT(refusal(), HasSubstr("rule = \"easgd\""));
   plan.rule = "bsp";
   EXPECT_EQ(refusal(), "lowered");
 }

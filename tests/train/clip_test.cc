@@ -173,13 +173,11 @@ TEST(Clipping, AgreesWithOneProcessInEveryLayout) {
 
 TEST(Clipping, SeveralStagesWithoutAFlushAreRefused) {
   const Model model = testing::mlp4();
-  const testing::TensorData data = testing::mlp4_data(8);
-  Session session({.model = &model,
-                   .plan = plan_of(model, {3, 4}, 1, "pipedream"),
-                   .policy = "",
-                   .train = config_of(4, 1)});
   try {
-    session.train(data, SampleOrder(8, 4, 1), 0, 0, 2, {});
+    const Session session({.model = &model,
+                           .plan = plan_of(model, {3, 4}, 1, "pipedream"),
+                           .policy = "",
+                           .train = config_of(4, 1)});
     FAIL();
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kUnsupported) << error.what();

@@ -3,6 +3,7 @@
 // `millrace bench emulation`.
 #include "millrace/train/emulation.h"
 
+#include <fmt/format.h>
 #include <gmock/gmock.h>
 #include <unistd.h>
 
@@ -71,7 +72,7 @@ TEST_F(EmulationTest, AStepLastsNoLessThanItsSimulation) {
   for (const std::string scale : {"1", "2.5"}) {
     const ResolvedRun job =
         prepare(config_of("[parallel]\nworkers = 2\nplan = \"data-parallel\"",
-                          "time_scale = " + scale + "\nspeeds = [1.0, 0.5]\n" + link),
+                          fmt::format("time_scale = {}\nspeeds = [1.0, 0.5]\n{}", scale, link)),
                 {});
     // 16 samples on two replicas: the slower takes twice the profile's seconds, then both reduce
     // 16 032 bytes at 4 MB/s with two latencies, then the slower updates.

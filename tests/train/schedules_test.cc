@@ -21,6 +21,7 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/verify/verify.h"
 #include "tests/base/caught.h"
+#include "tests/support/files_and_output.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -70,7 +71,9 @@ RunConfig run_config(const std::string& schedule, int workers, int microbatches,
 }
 
 VerifyResult run(const RunConfig& config) {
-  return verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0}, {.steps = 3});
+  static const TemporaryFolder cache;  // most runs share their measurements
+  return verify(config, {.cache_dir = cache.path(), .fresh = false, .profile_s = 0.0},
+                {.steps = 3});
 }
 
 void expect_equal(const RunConfig& config) {

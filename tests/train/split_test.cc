@@ -292,7 +292,7 @@ TEST_F(SplitRuns, WhatDoesNotComposeIsRefusedByName) {
   EXPECT_THAT(refusal_of(config, "parallel.rule"), HasSubstr("easgd"));
   config = config_of("mlp", 2, 2);
   config.parallel.deal = "on-demand";
-  EXPECT_THAT(refusal_of(config, "parallel.deal"), HasSubstr("whole replicas"));
+  EXPECT_THAT(refusal_of(config, "parallel.deal"), HasSubstr("dynamic load balancing"));
   config = config_of("mlp", 2);
   config.parallel.split_parts = 2;
   config.parallel.workers = 3;
@@ -300,7 +300,7 @@ TEST_F(SplitRuns, WhatDoesNotComposeIsRefusedByName) {
   config = config_of("mlp", 2);
   config.parallel.split = "none";
   config.parallel.split_parts = 2;
-  EXPECT_THAT(refusal_of(config, "parallel.split_parts"), HasSubstr("no layer is split"));
+  EXPECT_THAT(refusal_of(config, "parallel.split_parts"), HasSubstr("split_parts needs split"));
   config = config_of("mlp", 2);
   config.parallel.split_parts = 64;
   config.parallel.workers = 64;

@@ -93,8 +93,8 @@ TEST(Meeting, UnlikeSequenceNumbersAreShownToAll) {
   for (const auto& error : errors) {
     ASSERT_TRUE(error.has_value());
     EXPECT_EQ(error->code(), ErrorCode::kInvalidArgument);
-    EXPECT_THAT(error->message(), HasSubstr("rank 0 float32 [4] as number 5; rank 1 float32 [4] "
-                                            "as number 6"));
+    EXPECT_THAT(error->message(), HasSubstr("rank 0 float32 [4] as operation 5; rank 1 float32 [4] "
+                                            "as operation 6"));
   }
 }
 

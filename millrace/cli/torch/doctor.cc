@@ -1,5 +1,6 @@
 // millrace doctor: what this machine offers.
 #include <ATen/Config.h>
+#include <ATen/Context.h>
 #include <ATen/Parallel.h>
 #include <ATen/Version.h>
 #include <fmt/format.h>
@@ -38,7 +39,7 @@ std::string blas_library() {
       }
     }
   }
-  return "none found";
+  return at::hasMKL() ? "MKL, inside libtorch" : "none found";
 }
 
 // Whether a dataset with its default options can be read here, in words.

@@ -168,6 +168,7 @@ void Worker::Training::measure_stash() {
     stage->executor.count_stash(bytes_by_storage);
   }
   int64_t sum = 0;
+  // NOLINTNEXTLINE(bugprone-nondeterministic-pointer-iteration-order): a sum of integers
   for (const auto& [storage, bytes] : bytes_by_storage) {
     sum += bytes;
   }

@@ -38,7 +38,7 @@ TOML
 
 "$MILLRACE" train emulated.toml --run-dir run --json > out 2> err || complain "train: $(tail -n 1 out err)"
 [[ $(grep -c '"event": "step"' out) == 20 ]] || complain "train: expected 20 steps"
-grep -q 'emulated devices and links' out || complain "train: no word that devices are emulated"
+grep -q 'devices and links are emulated' out || complain "train: no word that devices are emulated"
 [[ ! -e cache ]] || complain "something was measured"
 step_of() { grep -o '"step_s": [0-9.e-]*' "$1" | head -n 1 | grep -o '[0-9.e-]*$'; }
 # What is measured is told in the devices' own seconds: near the prediction and not near twice that.
@@ -69,5 +69,5 @@ refuses() {
 refuses "bench without a file" "needs a configuration" bench emulation
 refuses "bench of a real run" "expected a table \[emulate\]" bench emulation run.toml
 refuses "profiling a profile" "computes nothing" profile emulated.toml -o p.json
-refuses "a model beside a profile" "leave out one" train emulated.toml --set model.name=lenet
+refuses "a model beside a profile" "or emulate.profile" train emulated.toml --set model.name=lenet
 finish "emulated runs work"

@@ -18,7 +18,7 @@ stopped() {
   status=$?
   [[ $status == "$2" ]] || complain "$name: status $status, expected $2: $(cat err)"
   if [[ $1 != KILL ]]; then
-    grep -q "^interrupted: drained and saved; go on with .*--resume $dir" out || complain "$name: no message"
+    grep -q "^interrupted: drained and saved; resume with .*--resume $dir" out || complain "$name: no message"
   fi
   last=$(sed 's/step-0*//' "$dir/checkpoints/latest")
   local epochs=$((last / 100 + 2))
