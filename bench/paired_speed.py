@@ -18,8 +18,8 @@ WORKLOADS = {
     "lenet": f"{IMAGES} train.batch=128 train.max_steps=40",
     "mlp": f"{IMAGES} model.depth=8 model.width=2048 train.batch=128 train.max_steps=12",
     "resnet18": f"{IMAGES} train.batch=32 train.max_steps=6",
-    "gpt": f"{TEXT} data.length=128 model.length=128 model.layers=6 model.width=256 model.heads=4 train.batch=16 "
-    "train.max_steps=6",
+    "gpt": f"{TEXT} data.length=128 model.length=128 model.layers=6 model.width=256 model.heads=4 "
+    "train.batch=16 train.max_steps=6",
     "lstm-lm": f"{TEXT} data.length=64 model.layers=3 model.width=512 train.batch=32 train.max_steps=6",
 }
 LAYOUTS = {
