@@ -3,7 +3,7 @@
 // partition that planners make of its times; with --model of real models too. Writes what it
 // measured and learned.
 //
-// AccEPT (arXiv 2311.05827) is what it is about; see planner/latency_model.h.
+// AccEPT (arXiv 2311.05827) is what it is about; see cost_model/latency_model.h.
 #include <fmt/format.h>
 
 #include <algorithm>

@@ -1,5 +1,5 @@
 // The keys of [train] that belong to optimizers, and the check that the chosen one takes those that
-// are set. The light program checks with the texts of runtime/builtin.def, the runtime with the
+// are set. The light program checks with the texts of optim/builtin.def, the runtime with the
 // same ones. Pure functions.
 #pragma once
 

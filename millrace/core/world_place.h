@@ -21,7 +21,7 @@ struct WorldPlace {
   bool store_served = false;
   std::string job_id;      // two jobs never talk to each other: compared at join
   std::string started_by;  // "millrace", "torchrun", "mpirun", "slurm"; "": by hand. For messages
-  int board_fd = -1;       // the launcher's JobBoard, see base/job_board.h; -1: there is none
+  int board_fd = -1;       // the launcher's JobBoard, see launch/job_board.h; -1: there is none
 };
 
 // Which ranks a process hosts: blocks as even as possible, in order, the larger ones first (10

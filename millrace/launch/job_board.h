@@ -2,7 +2,7 @@
 // even when they end without a word: a page of shared anonymous memory, inherited over exec and
 // gone with its last process. Never a file.
 //
-// Written by the processes of a run, read by the launcher (cli/common/launch.h), which alone prints
+// Written by the processes of a run, read by the launcher (launch/launch.h), which alone prints
 // why a job ended. Any thread of any process may call anything: all fields are lock-free atomics,
 // and texts are written once, so that no reader sees half of one and no writer that was killed in
 // between blocks anybody.

@@ -28,7 +28,7 @@ using internal::Comparison;
 using internal::RecordedRun;
 using internal::relative_difference;
 
-// Equal sums in another order differ in the last bits only; DESIGN's bound for float64.
+// Equal sums in another order differ in the last bits only. This is the bound for float64.
 constexpr double kFlushTolerance = 1e-9;
 
 int weighted_layers(const Model& model, const std::vector<int>& layers) {

@@ -191,7 +191,7 @@ TEST_F(CheckpointOnDisk, MissingExtraAndMisshapenTensorsAreAllListedAndNothingIs
   EXPECT_TRUE(at::equal(session.state()[1].tensor, before));
 }
 
-// C11: saved at 2 stages x 2 replicas, gone on with at any other layout of the same batch.
+// Saved at 2 stages x 2 replicas, gone on with at any other layout of the same batch.
 TEST_F(CheckpointOnDisk, AnyStagesAndReplicasGoOnFromATwoByTwoCheckpoint) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(160);
@@ -237,7 +237,7 @@ TEST_F(CheckpointOnDisk, AnyStagesAndReplicasGoOnFromATwoByTwoCheckpoint) {
   }
 }
 
-// C36, C38 at one layout, and C11's key rule: names, not positions, so another cut loads too.
+// Resuming at one layout. Tensors are keyed by name, not position, so another cut loads too.
 TEST_F(CheckpointOnDisk, ResumedStepsEqualUninterruptedOnes) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(80);

@@ -227,7 +227,7 @@ PlanArgs planned(bool straight) {
 }
 
 TEST(PlanTest, AnEvenChainTakesOneLayerAWorker) {
-  // Case C46: four layers of 10 ms on four machines take about 10 ms a minibatch.
+  // Four layers of 10 ms on four machines take about 10 ms a minibatch.
   const Document answer = answer_of(run_plan, planned(true));
   Reader reader(answer);
   EXPECT_EQ(reader.text("planner"), "pipedream");

@@ -1,4 +1,4 @@
-// Case C45 and C44: what is wrong in run.toml is said with file, line, key and a suggestion, before
+// What is wrong in run.toml is said with file, line, key and a suggestion, before
 // anything is launched.
 #include "millrace/config/load.h"
 

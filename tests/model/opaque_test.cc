@@ -178,7 +178,7 @@ TEST(OpaqueLayer, EvaluationSavesNothing) {
   EXPECT_TRUE(saved.empty());
 }
 
-// C47: what a module cannot be used for is said with the layer's name and what to do instead.
+// What a module cannot be used for is said with the layer's name and what to do instead.
 TEST(OpaqueLayer, RefusalsNameTheLayerAndWhatToImplement) {
   EXPECT_THAT(message_of([] { opaque("norm", torch::nn::BatchNorm2d(3)); }),
               AllOf(HasSubstr("\"norm\""), HasSubstr("running_mean"), HasSubstr("batch_norm2d")));

@@ -24,7 +24,7 @@ std::vector<int64_t> ids(const Feed& feed, int64_t microbatch) {
   return result;
 }
 
-// Case C14: whatever the number of workers, an epoch is every sample once and each step the same
+// Whatever the number of workers, an epoch is every sample once and each step the same
 // set.
 TEST(Feed, StepsAreTheSameSetsForAnyNumberOfParts) {
   const testing::TensorData data = testing::count_to(100);

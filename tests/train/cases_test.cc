@@ -22,7 +22,7 @@ double scalar(Session& session, const std::string& name) {
   return state_of(session).at(name).item<double>();
 }
 
-// C01: x = 1..4, gradient 7.5, w = 1 - 0.1 * 7.5.
+// x = 1..4, gradient 7.5, w = 1 - 0.1 * 7.5.
 TEST(GradientScale, SplittingABatchIsInvisible) {
   const Model model = testing::lin();
   const testing::TensorData data = testing::count_to(4);
@@ -46,7 +46,7 @@ TEST(GradientScale, SplittingABatchIsInvisible) {
   }
 }
 
-// C04: x = 1..5 in two parts of 3 and 2: gradient 11, not the mean of part-means.
+// x = 1..5 in two parts of 3 and 2: gradient 11, not the mean of part-means.
 TEST(SmallLastParts, EveryPartWeighsByItsSamples) {
   const Model model = testing::lin();
   const testing::TensorData data = testing::count_to(5);
@@ -60,7 +60,7 @@ TEST(SmallLastParts, EveryPartWeighsByItsSamples) {
   }
 }
 
-// C04: 13 samples in batches of 5, 5, 3 over two epochs; also more parts than the last batch has
+// 13 samples in batches of 5, 5, 3 over two epochs; also more parts than the last batch has
 // samples.
 TEST(SmallLastParts, TheLastSmallerBatchIsUsedAndEqualsTheOracle) {
   const Model model = testing::mlp4();
@@ -119,7 +119,7 @@ std::vector<at::Tensor> weights_of(const StepFacts& facts) {
   return weights;
 }
 
-// C03: fewer microbatches than stages, every schedule with a flush.
+// Fewer microbatches than stages, every schedule with a flush.
 TEST(FewMicrobatches, AnyNumberFromOneWorksOnFourStages) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(12);
@@ -160,7 +160,7 @@ TEST(FewMicrobatches, AnyNumberFromOneWorksOnFourStages) {
   }
 }
 
-// C05: three minibatches of x = 1 through a stage of a * b and one of w.
+// Three minibatches of x = 1 through a stage of a * b and one of w.
 class WeightVersionsOfProd : public ::testing::Test {
  protected:
   std::map<std::string, at::Tensor> train(const std::vector<int>& stages,
@@ -197,7 +197,7 @@ TEST_F(WeightVersionsOfProd, OneStageIsPlainSgd) {
   }
 }
 
-// C05: on any straight pipeline, bit for bit, for many minibatches with momentum.
+// On any straight pipeline, bit for bit, for many minibatches with momentum.
 TEST(WeightStashing, EqualsDelayedSgdBitForBitOn200Minibatches) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(803);
@@ -233,7 +233,7 @@ TEST(WeightStashing, EqualsDelayedSgdBitForBitOn200Minibatches) {
   }
 }
 
-// C12: no layer vanishes in an uneven split.
+// No layer vanishes in an uneven split.
 TEST(UnevenSplit, EveryParameterIsTrainedWhateverTheCut) {
   const Model model = testing::mlp4();
   for (const std::vector<int>& stages : {std::vector<int>{7},
@@ -257,7 +257,7 @@ TEST(UnevenSplit, EveryParameterIsTrainedWhateverTheCut) {
   EXPECT_THROW(Session({.model = &model, .plan = gap, .policy = "", .train = config_of(4)}), Error);
 }
 
-// C16: 21 samples of which exactly 7 are classified right.
+// 21 samples of which exactly 7 are classified right.
 TEST(Evaluation, CountsEverySampleOnceWhateverTheLayout) {
   at::Tensor x = at::zeros({21, 3}, at::kDouble);
   at::Tensor y = at::zeros({21}, at::kLong);
@@ -293,7 +293,7 @@ TEST(Evaluation, CountsEverySampleOnceWhateverTheLayout) {
   }
 }
 
-// C17's kind: replicas are bit-equal after every step, with different parts on each.
+// Replicas are bit-equal after every step, with different parts on each.
 TEST(Replicas, HoldTheSameBitsAfterTraining) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(50);

@@ -1,4 +1,4 @@
-// C18: the gradient is clipped by its norm over all stages, replicas counted once.
+// The gradient is clipped by its norm over all stages, replicas counted once.
 #include <ATen/ops/equal.h>
 #include <ATen/ops/full.h>
 #include <ATen/ops/zeros.h>

@@ -23,7 +23,7 @@ Plan plan_with(const Model& model, const std::string& rule, int replicas, int mi
   return plan;
 }
 
-// C13: x = 1..5 in batches of 2 on two workers: worker 0 has 3 of them in an epoch, worker 1 has 2.
+// x = 1..5 in batches of 2 on two workers: worker 0 has 3 of them in an epoch, worker 1 has 2.
 TEST(UnequalBatches, EveryRuleGoesOnAndTheLastStepDividesByTheSamplesThatThereAre) {
   const Model model = testing::lin();
   const testing::TensorData data = testing::count_to(5);
@@ -68,7 +68,7 @@ TEST(UnequalBatches, EveryRuleGoesOnAndTheLastStepDividesByTheSamplesThatThereAr
   }
 }
 
-// C17: x = 1, 2 on worker 0 and 3, 4 on worker 1, two parts each: one reduction, after the last.
+// x = 1, 2 on worker 0 and 3, 4 on worker 1, two parts each: one reduction, after the last.
 TEST(WhenToReduce, AfterTheLastPartOfAStep) {
   const Model model = testing::lin();
   const testing::TensorData data = testing::count_to(4);
@@ -92,7 +92,7 @@ TEST(WhenToReduce, AfterTheLastPartOfAStep) {
   }
 }
 
-// C29: momentum 0.9, the batch 1..4 on 1, 2 and 4 workers, three steps, with and without a rate
+// Momentum 0.9, the batch 1..4 on 1, 2 and 4 workers, three steps, with and without a rate
 // that warms up.
 TEST(MomentumAndWorkers, TheNumberOfWorkersChangesNothing) {
   const Model model = testing::lin();

@@ -91,7 +91,7 @@ class Counted final : public Layer {
   mutable int peak_ = 0;
 };
 
-// C20: what a stage keeps depends on the depth below it, not on the number of microbatches or
+// What a stage keeps depends on the depth below it, not on the number of microbatches or
 // steps.
 TEST(Memory, InFlightMicrobatchesOf1f1bDoNotGrowWithMicrobatchesOrSteps) {
   for (const int stages : {1, 2, 4}) {

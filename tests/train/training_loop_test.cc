@@ -113,7 +113,7 @@ class TrainerRuns : public ::testing::Test {
 // 100 samples in steps of 8: thirteen an epoch, the last of four.
 int64_t samples_of(int64_t steps) { return steps / 13 * 100 + steps % 13 * 8; }
 
-// C36: 100 samples in steps of 8; stopped in the second epoch, by a step limit and by a request.
+// 100 samples in steps of 8; stopped in the second epoch, by a step limit and by a request.
 TEST_F(TrainerRuns, JoinedSampleIdsEqualAnUninterruptedRuns) {
   config_.epochs = 3;
   Told whole;
@@ -172,7 +172,7 @@ TEST_F(TrainerRuns, ResumeOnOtherWorkersKeepsTheGlobalOrder) {
   }
 }
 
-// C38: stopped at 5 of 10 during warm-up (the epoch's end: a pipeline without a flush is drained
+// Stopped at 5 of 10 during warm-up (the epoch's end: a pipeline without a flush is drained
 // there in the uninterrupted run too); lr trace and weights bit-equal.
 TEST_F(TrainerRuns, RateAndWeightsAfterAResumeAreBitForBitTheUninterruptedOnes) {
   for (const std::string optimizer : {"sgd", "adam", "adamw"}) {

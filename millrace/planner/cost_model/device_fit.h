@@ -3,10 +3,10 @@
 // them. For `millrace profile --predict MODEL`, with --observe N and --observe-run DIR. Not for two
 // threads at once.
 //
-// After AccEPT (see planner/latency_model.h), whose predictor goes on learning on the device; the
-// form is ours: t = x0 base + x1 FLOPs + x2 bytes + x3, no x below 0, least in relative error, the
-// last three drawn towards 0, then a factor for each kind of layer, drawn towards 1, both where few
-// were seen.
+// After AccEPT (see cost_model/latency_model.h), whose predictor goes on learning on the device;
+// the form is ours: t = x0 base + x1 FLOPs + x2 bytes + x3, no x below 0, least in relative error,
+// the last three drawn towards 0, then a factor for each kind of layer, drawn towards 1, both where
+// few were seen.
 #pragma once
 
 #include <array>

@@ -1,5 +1,5 @@
 // Fits one LatencyCurve: ridge on logarithms, then a Gaussian process on what the line leaves.
-// For planner/latency_model.cc. Pure functions.
+// For cost_model/latency_model.cc. Pure functions.
 #pragma once
 
 #include <vector>

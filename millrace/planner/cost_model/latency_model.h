@@ -5,7 +5,7 @@
 //
 // After AccEPT: An Acceleration Scheme for Speeding Up Edge Pipeline-Parallel Training, Chen et al.
 // (arXiv 2311.05827): a learned predictor over layer descriptors, refined for a device while it
-// runs (planner/device_fit.h), feeds the partition. The form of the predictor is ours: for each
+// runs (cost_model/device_fit.h), feeds the partition. The form of the predictor is ours: for each
 // kind of layer a time for a FLOP, a byte and a pass; a line in the logarithms of what is known of
 // the layer; and a Gaussian process on what these leave.
 #pragma once

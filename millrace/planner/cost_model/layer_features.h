@@ -1,5 +1,6 @@
 // What predictors of a layer's time know of it: numbers counted from a LayerProfile's shapes and
-// bytes, no time among them. For planner/latency_model.h and planner/device_fit.h. Pure functions.
+// bytes, no time among them. For cost_model/latency_model.h and cost_model/device_fit.h. Pure
+// functions.
 #pragma once
 
 #include <cstdint>

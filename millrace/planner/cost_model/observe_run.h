@@ -1,5 +1,5 @@
 // What a run measured of its stages, offered to a predictor: AccEPT's refinement by the training
-// itself (see planner/latency_model.h), in which no layer is measured on its own. For `millrace
+// itself (see cost_model/latency_model.h), in which no layer is measured on its own. For `millrace
 // profile --predict MODEL --observe-run DIR`; a run's own stage times serve as well.
 #pragma once
 
