@@ -7,11 +7,19 @@
 #include <future>
 #include <string>
 #include <thread>
-#include <torch/csrc/distributed/c10d/ProcessGroupNCCL.hpp>
 #include <utility>
 #include <vector>
 
 #include "millrace/base/clock.h"
+
+// Newer versions of PyTorch have the process group in another header and namespace.
+#if __has_include(<torch/csrc/distributed/c10d/nccl2/ProcessGroupNCCL.hpp>)
+#include <torch/csrc/distributed/c10d/nccl2/ProcessGroupNCCL.hpp>
+using NcclGroup = c10d::nccl2::ProcessGroupNCCL;
+#else
+#include <torch/csrc/distributed/c10d/ProcessGroupNCCL.hpp>
+using NcclGroup = c10d::ProcessGroupNCCL;
+#endif
 
 namespace millrace {
 namespace {
@@ -21,8 +29,7 @@ class NcclReduction final : public NativeReduction {
   NcclReduction(const c10::intrusive_ptr<c10d::Store>& store, int index, int size,
                 at::Device device)
       : device_(device),
-        group_(c10::make_intrusive<c10d::ProcessGroupNCCL>(
-            store, index, size, c10d::ProcessGroupNCCL::Options::create())) {}
+        group_(c10::make_intrusive<NcclGroup>(store, index, size, NcclGroup::Options::create())) {}
 
   // Looks whether the sum is there rather than wait for it: a wait for the device has no deadline.
   void all_reduce_sum(at::Tensor& tensor, double timeout_s) override {
@@ -57,7 +64,10 @@ class NcclReduction final : public NativeReduction {
   // The first sum connects, in a call that returns only once all members have made it.
   c10::intrusive_ptr<c10d::Work> begin_first(std::vector<at::Tensor> there, double timeout_s) {
     std::packaged_task<c10::intrusive_ptr<c10d::Work>()> call(
-        [group = group_, there = std::move(there)]() mutable { return group->allreduce(there); });
+        [group = group_, there = std::move(there)]() mutable {
+          group->setBoundDeviceId(there.front().device());
+          return group->allreduce(there);
+        });
     auto begun = call.get_future();
     std::thread(std::move(call)).detach();  // it cannot be interrupted, and owns all that it uses
     if (begun.wait_for(std::chrono::duration<double>(timeout_s)) != std::future_status::ready) {
@@ -72,13 +82,13 @@ class NcclReduction final : public NativeReduction {
 
   bool connected_ = false;
   at::Device device_;
-  c10::intrusive_ptr<c10d::ProcessGroupNCCL> group_;
+  c10::intrusive_ptr<NcclGroup> group_;
 };
 
 }  // namespace
 
 MakeReduction nccl_reductions(int local_process) {
-  const int num_devices = c10::cuda::device_count();
+  const int num_devices = static_cast<unsigned char>(c10::cuda::device_count());
   if (num_devices == 0) {
     throw Error(
         ErrorCode::kUnsupported,
