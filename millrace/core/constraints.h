@@ -37,6 +37,10 @@ enum class Feature {
   kFloat64,
   kOptimizerOtherThanSgd,
   kWrappedModule,
+  kTieAcrossStages,
+  kWholeBatchModel,
+  kDividedBatch,
+  kConvertedBatchNorm,
 };
 
 // The features that a run has, each with the setting that causes it, such as `schedule = "gpipe"`.

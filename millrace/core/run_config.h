@@ -18,6 +18,7 @@ namespace millrace {
 struct ModelConfig {
   std::string name;
   Value options = Value::map();  // the model's own keys, e.g. depth, width
+  std::string path{};            // a converted model's folder, in place of a name
   bool operator==(const ModelConfig&) const = default;
 };
 
@@ -72,6 +73,27 @@ struct ParallelConfig {
   bool operator==(const ParallelConfig&) const = default;
 };
 
+// The optimizer's keys for one group of parameters. Unset: those of [train].
+struct OptimizerSettings {
+  std::optional<double> lr{};
+  std::optional<double> momentum{};
+  std::optional<double> weight_decay{};
+  std::optional<double> beta1{};
+  std::optional<double> beta2{};
+  std::optional<double> epsilon{};
+  std::optional<double> alpha{};
+  std::optional<bool> nesterov{};
+  std::optional<bool> centered{};
+  bool operator==(const OptimizerSettings&) const = default;
+};
+
+// One [[train.groups]] table. A parameter belongs to the first group that matches its name.
+struct ParameterGroup {
+  std::vector<std::string> parameters;  // names, in which * stands for any text
+  OptimizerSettings settings;           // the learning rate schedule scales its `lr` like train.lr
+  bool operator==(const ParameterGroup&) const = default;
+};
+
 struct TrainConfig {
   int64_t epochs = 1;
   std::optional<int64_t> max_steps;  // stop after so many updates, whatever the epochs
@@ -84,6 +106,11 @@ struct TrainConfig {
   std::optional<double> beta2;
   std::optional<double> epsilon;
   std::optional<double> accumulate;  // a whole number
+  std::optional<double> alpha;
+  std::optional<bool> nesterov;
+  std::optional<bool> centered;
+  std::vector<ParameterGroup> groups;
+  std::string init_weights;  // a safetensors file; empty: the model's own initial values
   double lr = 0.05;
   // Keys of learning rate schedules (millrace/core/lr_schedule.h); each is used by some only.
   std::string lr_schedule = "constant";

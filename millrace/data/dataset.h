@@ -14,13 +14,9 @@
 
 #include "millrace/base/document.h"
 #include "millrace/model/layer.h"
+#include "millrace/model/batch.h"
 
 namespace millrace {
-
-struct Batch {
-  at::Tensor input;   // [B, sample_shape...] in the asked dtype; of int64 data, as it is
-  at::Tensor target;  // int64 [B], or [B, T] where every position of a sequence has a class
-};
 
 class Dataset {
  public:

@@ -15,6 +15,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
+#include <optional>
 
 namespace millrace {
 
@@ -22,6 +23,10 @@ namespace millrace {
 struct TensorSpec {
   std::vector<int64_t> sample_shape;
   at::ScalarType dtype = at::kFloat;
+  // Only the dtype is checked: sizes may change between steps, and the batch need not be dimension
+  // 0. `sample_shape` is then a typical one.
+  bool dynamic = false;
+  bool has_gradient = true;  // false for masks, indices and whatever else no gradient comes back for
   int64_t sample_elements() const;
   int64_t sample_bytes() const;
   bool operator==(const TensorSpec&) const = default;
@@ -29,6 +34,8 @@ struct TensorSpec {
 std::string to_string(const TensorSpec& spec);  // "float32 [20, 28, 28]"
 
 std::string dtype_name(at::ScalarType dtype);  // "float32", "float64", "int64", ...
+// The inverse of dtype_name(); nothing for an unknown name.
+std::optional<at::ScalarType> find_dtype(const std::string& name);
 // The dtype that [train] dtype names: float32 or float64, else Error(kInvalidArgument).
 at::ScalarType float_dtype(const std::string& name);
 
@@ -62,11 +69,12 @@ struct BorrowedParameter {
 };
 
 // One buffer of a layer: what a training forward updates and no gradient changes, such as running
-// statistics. Starts as `constant` everywhere.
+// statistics. Starts as `constant` everywhere, in the model's dtype, or as `initial` in its own.
 struct BufferSpec {
   std::string name;  // "running_mean"
   std::vector<int64_t> shape;
   double constant = 0;
+  at::Tensor initial = {};
 };
 
 using Tensors = std::vector<at::Tensor>;
@@ -121,6 +129,8 @@ class Layer {
 
   const std::string& name() const { return name_; }
   virtual const char* kind() const = 0;  // "linear", "conv2d", ...
+  // The name of one of its parameters or buffers in checkpoints and state dicts.
+  virtual std::string tensor_name(const std::string& own) const { return name_ + "." + own; }
 
   // Output spec for the inputs' specs. Throws Error(kInvalidArgument) naming the layer, the
   // expected and found number of inputs, shape or dtype.
@@ -174,8 +184,47 @@ class Layer {
   virtual void backward_weight(const LayerContext& context, const Tensors& kept,
                                const Tensors& sums) const = 0;
 
+  // What a stage calls. They pass one output to the functions above; see MultiOutputLayer.
+  virtual TensorSpecs outputs(const TensorSpecs& inputs) const { return {output(inputs)}; }
+  virtual Tensors forward_all(const LayerContext& context, at::TensorList inputs,
+                              const Tensors& weights, Tensors& saved) const {
+    return {forward(context, inputs, weights, saved)};
+  }
+  // `grads`: one per output, undefined where it has no gradient. An input without one may get an
+  // undefined tensor.
+  virtual Tensors backward_input_all(const LayerContext& context, Tensors& saved,
+                                     const Tensors& weights, at::TensorList grads,
+                                     bool need_input_gradient, Tensors& kept) const {
+    return backward_input(context, saved, weights, grads.front(), need_input_gradient, kept);
+  }
+
  private:
   std::string name_;
+};
+
+// The base of a layer with several outputs. Each layer that it feeds takes all of them, in order.
+class MultiOutputLayer : public Layer {
+ public:
+  using Layer::Layer;
+
+  TensorSpecs outputs(const TensorSpecs& inputs) const override = 0;
+  Tensors forward_all(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
+                      Tensors& saved) const override = 0;
+  Tensors backward_input_all(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                             at::TensorList grads, bool need_input_gradient,
+                             Tensors& kept) const override = 0;
+
+  // Of the first output.
+  TensorSpec output(const TensorSpecs& inputs) const final { return outputs(inputs).front(); }
+  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
+                     Tensors& saved) const final {
+    return forward_all(context, inputs, weights, saved).front();
+  }
+  Tensors backward_input(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                         const at::Tensor& grad, bool need_input_gradient,
+                         Tensors& kept) const final {
+    return backward_input_all(context, saved, weights, grad, need_input_gradient, kept);
+  }
 };
 
 using LayerPtr = std::unique_ptr<Layer>;

@@ -12,10 +12,23 @@ namespace millrace {
 
 struct LossSums {
   double loss = 0;  // sum over samples
-  // Classes told right: one a sample, or one a position of its sequence (Model::predictions());
+  // Classes told right: one a sample, or one a position of its sequence;
   // 0 when the task has no classes.
   int64_t correct = 0;
   int64_t samples = 0;
+  // Of an evaluation: what `correct` counts of, and what `loss` is divided by. A Loss with one
+  // output need not set them.
+  int64_t predictions = 0;
+  double weight = 0;
+
+  LossSums& operator+=(const LossSums& other) {
+    loss += other.loss;
+    correct += other.correct;
+    samples += other.samples;
+    predictions += other.predictions;
+    weight += other.weight;
+    return *this;
+  }
 };
 
 class Loss {
@@ -29,6 +42,10 @@ class Loss {
   // `gradient`, when not null, receives the gradient of the loss sum with respect to `output`.
   virtual LossSums evaluate(const at::Tensor& output, const at::Tensor& target,
                             at::Tensor* gradient) const = 0;
+  // What a stage calls, with all outputs of the last layer. The default evaluates the first.
+  // `gradients`, when not null, receives one tensor per output, undefined where there is none.
+  virtual LossSums evaluate_all(at::TensorList outputs, const at::Tensor& target,
+                                Tensors* gradients) const;
 };
 
 // -log softmax(x)[target]; output [B, C], target int64 [B]. Of sequences, output [B, T, C] and

@@ -11,11 +11,20 @@
 #include "millrace/core/profile.h"
 #include "millrace/model/layer.h"
 #include "millrace/model/loss.h"
+#include "millrace/model/batch.h"
+#include <optional>
+#include <map>
 
 namespace millrace {
 
 // The model's input, where a layer's index stands for what the layer makes.
 constexpr int kModelInput = -1;
+
+// Parameters and buffers by name, such as "fc1.weight" and "bn1.running_mean".
+using StateDict = std::map<std::string, at::Tensor>;
+
+// What a model that was converted from PyTorch has beside its layers (model/graph/converted.h).
+struct ConvertedParts;
 
 struct Model {
   std::string name;
@@ -28,6 +37,11 @@ struct Model {
   // list, takes the output of the layer before it, the first the model's input.
   std::vector<std::vector<int>> inputs;
   std::unique_ptr<Loss> loss;
+  // Inputs after the first, from Batch::extra. A layer that takes the model's input takes all.
+  TensorSpecs extra_inputs{};
+  // Of the parameters. Unset: that of the input or, if that is int64, of the first layer's output.
+  std::optional<at::ScalarType> parameter_dtype{};
+  std::shared_ptr<const ConvertedParts> converted{};  // null for a model written in C++
 
   // Adds a layer after the last one, or after those that it is to take its inputs from. Returns its
   // index.
@@ -35,17 +49,14 @@ struct Model {
 
   // The layers that make the inputs of a layer, kModelInput among them: never empty.
   std::vector<int> inputs_of(int layer) const;
-  // What the last layer makes; without layers, the model's input. Throws as check_model does.
+  TensorSpecs input_specs() const;  // `input`, then `extra_inputs`
+  // What the last layer makes first; without layers, the model's input. Throws as check_model does.
   TensorSpec output() const;
   // Of parameters, gradients and of what passes between layers.
   at::ScalarType dtype() const;
   // From each layer to each that it feeds, once, by producer and then consumer.
   std::vector<ProfileEdge> edges() const;
   bool mixes_samples() const;  // whether any layer does
-  // Classes that the loss asks of a sample: one, or one a position where the target is a sequence.
-  // What LossSums::correct counts of.
-  int64_t predictions() const { return target.dtype == at::kLong ? target.sample_elements() : 1; }
-
   std::vector<std::string> layer_names() const;
   int64_t num_parameters() const;
 };
@@ -53,12 +64,22 @@ struct Model {
 // A dry pass of shapes through all layers and the loss: throws the first mismatch, naming layer,
 // expected and found. Duplicate or empty layer names, a model without layers, inputs that do not
 // come before, outputs that nobody uses, and borrowed parameters that no layer before has are
-// refused too. Returns the output spec of each layer.
+// refused too. Returns the spec of each layer's first output.
 std::vector<TensorSpec> check_model(const Model& model);
 
-// Throws Error(kUnsupported) when one of these layers, ascending indices, borrows a parameter of a
-// layer that is not among them: a stage cannot share weights with another one.
-void check_ties(const Model& model, const std::vector<int>& layers);
+// All outputs of each layer. Throws as check_model does.
+std::vector<TensorSpecs> layer_outputs(const Model& model);
+// What `layer` takes, given layer_outputs().
+TensorSpecs layer_inputs(const Model& model, const std::vector<TensorSpecs>& outputs, int layer);
+
+// Samples [first, first + count) of a step's whole batch, as the layers and the loss take them. A
+// converted model adds values of the whole batch, such as its number of valid targets, and throws
+// Error(kInvalidArgument) for a batch that it cannot take.
+Batch microbatch_of(const Model& model, const Batch& whole, int64_t first, int64_t count);
+
+// Describes a tied parameter whose uses are both inside and outside `layers` (ascending indices),
+// as in `"head" uses "embed.weight"`; empty if there is none.
+std::string tie_across(const Model& model, const std::vector<int>& layers);
 
 // What a builtin gets: its own keys of [model] in run.toml, the data's sample shape and number of
 // classes, the dtype.

@@ -37,12 +37,15 @@ struct ParameterSlot {
   int64_t offset = 0;  // elements; each parameter starts at a multiple of 16 elements
   int64_t elements = 0;
   std::vector<RowRange> rows = {};  // of the whole parameter; empty: this is all of it
+  std::string name = {};            // in checkpoints: Layer::tensor_name() of its owner
+  bool is_copy = false;             // of a tied parameter whose owner is in another stage
 };
 
 // A buffer of a layer (batch norm's running statistics), in the order of Stage::new_buffers().
 struct BufferSlot {
   std::string layer;
   std::string buffer;  // "running_mean"
+  std::string name;    // in checkpoints
 };
 
 // A tensor between stages.
@@ -52,6 +55,7 @@ struct Border {
   // Whether a gradient of it comes back. False where no layer at or before the producer has
   // parameters: then an undefined tensor stands for the gradient.
   bool needs_gradient = false;
+  int output = 0;  // which of the producer's outputs, or of the model's inputs
 };
 
 // The gradient of one output, as one of its consumers made it.
@@ -73,17 +77,13 @@ struct Stash {
   bool keeps_inputs_only = false;
   LayerContext context;        // the forward's, without buffers
   std::vector<Tensors> saved;  // per layer
-  at::Tensor loss_gradient;    // last stage only
+  Tensors loss_gradients;      // last stage only; per output of the last layer
   std::vector<Tensors> kept;   // per layer, between I and W
 };
 
 // Told, while a backward runs, that it has added all it will to elements [begin, end) of the flat
 // gradient sums: one layer's, from the stage's last layer to its first.
 using LayerDone = std::function<void(int64_t begin, int64_t end)>;
-
-// What becomes of parameters that a stage's layers borrow from outside: they are refused, or a
-// stage of one layer has copies of its own, which is good for measuring only.
-enum class Ties { kRefused, kCopied };
 
 // The part of every layer that can be split which a stage has; by default all of it.
 struct StagePart {
@@ -94,17 +94,16 @@ struct StagePart {
 class Stage {
  public:
   // Layers of the model by index, ascending; need not be consecutive. The model must outlive the
-  // stage. Error(kUnsupported) when a layer borrows a parameter from outside. A borrowed parameter
-  // has one place in the flat buffer, its owner's; gradients of its uses are added there as
-  // backwards meet them, the last use's first.
+  // stage. A tied parameter has one place in the flat buffer: its owner's or, if the owner is in
+  // another stage, a copy with its first user here. Gradients of its uses are added there, the last
+  // use's first.
   //
   // With several `parts` each layer that Layer::split() splits in so many is that part of it, but
   // for layers that share a parameter with another; the others are whole. Passes then need
   // LayerContext::peers.
   //
   // With another `device` than the host's, passes take weights and sums from PassViews.
-  Stage(const Model& model, std::vector<int> layers, Ties ties = Ties::kRefused,
-        StagePart part = {}, at::Device device = at::kCPU);
+  Stage(const Model& model, std::vector<int> layers, StagePart part = {}, at::Device device = at::kCPU);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
   // What forward takes, by producer: tensors of other stages, and the model's input (producer
@@ -114,7 +113,10 @@ class Stage {
   // the model's last layer, what that makes.
   const std::vector<Border>& outputs() const { return outputs_; }
   bool is_last() const { return is_last_; }  // holds the model's last layer: computes the loss
-  bool takes_data() const;                   // the model's input is the first of inputs()
+  bool takes_data() const;                   // the model's inputs are the first of inputs()
+  bool has_backward() const;                 // false if no gradient reaches any of its layers
+  // Puts the batch's tensors into their places among `inputs`, if the stage takes them.
+  void set_data(const Batch& batch, Tensors& inputs) const;
 
   int num_layers() const { return static_cast<int>(layers_.size()); }
   const Layer& layer(int index) const;  // by place in this stage
@@ -141,7 +143,7 @@ class Stage {
   // output. The stash may share tensors with `inputs` and the result: nobody may write to those
   // before the backward. An input or gradient of another shape or dtype than the contract's is
   // Error(kInvalidArgument). `context.buffers` holds the stage's buffers.
-  // Outside training, a last stage without a target returns the model's output instead.
+  // Outside training, a last stage without a target returns the model's outputs instead.
   Tensors forward(const LayerContext& context, at::TensorList inputs, const WeightViews& weights,
                   const at::Tensor& target, Stash& stash, LossSums& sums) const;
 
@@ -167,11 +169,15 @@ class Stage {
     const Layer* layer = nullptr;
     at::Device device = at::kCPU;  // where it computes
     std::vector<int> sources;      // values it takes
+    std::size_t first_output = 0;  // value
+    std::size_t num_outputs = 0;
     std::vector<int> last_uses;    // values that it is the last to take, borders excepted
     std::vector<int> uses;         // per source: its place among all uses of this stage
     bool has_backward = false;     // something at or before it has parameters
     bool need_input_gradient = false;
-    std::vector<std::pair<std::size_t, std::size_t>> borrowed;  // step and parameter of the owner
+    // Per borrowed parameter: the step that holds it, and its place among that step's slots.
+    std::vector<std::pair<std::size_t, std::size_t>> borrowed;
+    std::size_t num_own = 0;  // parameters; copies of borrowed ones follow them in its slots
     int64_t flat_begin = 0;  // of its own parameters in the flat buffer
     int64_t flat_end = 0;
     std::size_t first_buffer = 0;
@@ -181,9 +187,12 @@ class Stage {
   };
 
   void take_part(StagePart part);
-  void compile(const std::vector<TensorSpec>& specs, const std::vector<bool>& needs_gradient);
+  std::map<int, std::size_t> find_borders(const std::vector<TensorSpecs>& specs,
+                                          const std::vector<bool>& has_backward);
+  void compile(const std::vector<TensorSpecs>& specs);
+  void number_uses();
   void lay_out();
-  void find_borrowed();
+  void place_parameters(std::size_t index);
   void find_devices();
   // What layer `step` is given of a flat buffer's views. Made in `own` where it borrows some.
   const Tensors& given(std::size_t step, const WeightViews& views, Tensors& own) const;
