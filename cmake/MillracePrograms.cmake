@@ -34,7 +34,9 @@ endif()
 
 if(MILLRACE_PYTHON)
   # pybind11's headers come with libtorch.
-  Python_add_library(_native MODULE WITH_SOABI "${PROJECT_SOURCE_DIR}/python/native.cc")
+  file(GLOB native_sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/python/native/*.cc")
+  Python_add_library(_native MODULE WITH_SOABI ${native_sources})
+  millrace_unity(_native ${native_sources})
   target_compile_options(_native PRIVATE -fvisibility=hidden -O1)
   target_link_libraries(_native PRIVATE millrace_torch millrace::millrace)
   add_dependencies(millrace_shipped _native)

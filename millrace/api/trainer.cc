@@ -13,6 +13,7 @@
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/report/run_metrics.h"
@@ -336,12 +337,13 @@ at::Tensor Trainer::predict(const at::Tensor& inputs) {
 
 StateDict Trainer::state_dict() {
   return impl_->guarded([this] {
-    const auto names = internal::state_names(impl_->run().model());
-    StateDict state;
+    StateDict trained;
     for (const NamedTensor& item : impl_->loop().session().state_everywhere()) {
-      if (names.contains(item.name)) {
-        state[item.name] = item.tensor.clone();
-      }
+      trained[item.name] = item.tensor;
+    }
+    StateDict state = public_state(impl_->run().model(), trained);
+    for (auto& [name, tensor] : state) {
+      tensor = tensor.clone();
     }
     return state;
   });

@@ -44,9 +44,6 @@ struct TrainerOptions {
   bool keep_freed_memory = true;
 };
 
-// Parameters and buffers by name, such as "fc1.weight" and "bn1.running_mean".
-using StateDict = std::map<std::string, at::Tensor>;
-
 class Trainer {
  public:
   // Trains the model and data that `config` names: builtin ones, or from add_model and add_dataset.

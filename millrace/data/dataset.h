@@ -13,8 +13,8 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/model/layer.h"
 #include "millrace/model/batch.h"
+#include "millrace/model/layer.h"
 
 namespace millrace {
 

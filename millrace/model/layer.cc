@@ -3,10 +3,28 @@
 #include <c10/core/ScalarType.h>
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <array>
+#include <utility>
+
 #include "millrace/model/internal/native.h"
 
 namespace millrace {
 namespace {
+
+using DtypeName = std::pair<at::ScalarType, const char*>;
+constexpr auto kDtypeNames = std::to_array<DtypeName>({{at::kFloat, "float32"},
+                                                       {at::kDouble, "float64"},
+                                                       {at::kHalf, "float16"},
+                                                       {at::kBFloat16, "bfloat16"},
+                                                       {at::kLong, "int64"},
+                                                       {at::kInt, "int32"},
+                                                       {at::kShort, "int16"},
+                                                       {at::kChar, "int8"},
+                                                       {at::kByte, "uint8"},
+                                                       {at::kBool, "bool"},
+                                                       {at::kComplexFloat, "complex64"},
+                                                       {at::kComplexDouble, "complex128"}});
 
 int64_t product(const std::vector<int64_t>& shape) {
   int64_t elements = 1;
@@ -19,20 +37,13 @@ int64_t product(const std::vector<int64_t>& shape) {
 }  // namespace
 
 std::string dtype_name(at::ScalarType dtype) {
-  switch (dtype) {
-    case at::kFloat:
-      return "float32";
-    case at::kDouble:
-      return "float64";
-    case at::kLong:
-      return "int64";
-    case at::kInt:
-      return "int32";
-    case at::kByte:
-      return "uint8";
-    default:
-      return c10::toString(dtype);
-  }
+  const auto* found = std::ranges::find(kDtypeNames, dtype, &DtypeName::first);
+  return found == kDtypeNames.end() ? c10::toString(dtype) : found->second;
+}
+
+std::optional<at::ScalarType> find_dtype(const std::string& name) {
+  const auto* found = std::ranges::find(kDtypeNames, name, &DtypeName::second);
+  return found == kDtypeNames.end() ? std::nullopt : std::optional(found->first);
 }
 
 at::ScalarType float_dtype(const std::string& name) {

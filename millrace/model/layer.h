@@ -10,12 +10,12 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
-#include <optional>
 
 namespace millrace {
 
@@ -26,7 +26,8 @@ struct TensorSpec {
   // Only the dtype is checked: sizes may change between steps, and the batch need not be dimension
   // 0. `sample_shape` is then a typical one.
   bool dynamic = false;
-  bool has_gradient = true;  // false for masks, indices and whatever else no gradient comes back for
+  bool has_gradient =
+      true;  // false for masks, indices and whatever else no gradient comes back for
   int64_t sample_elements() const;
   int64_t sample_bytes() const;
   bool operator==(const TensorSpec&) const = default;

@@ -134,6 +134,18 @@ class HalfSquaredError final : public Loss {
 
 }  // namespace
 
+LossSums Loss::evaluate_all(at::TensorList outputs, const at::Tensor& target,
+                            Tensors* gradients) const {
+  if (gradients != nullptr) {
+    gradients->assign(outputs.size(), {});
+  }
+  LossSums sums =
+      evaluate(outputs.front(), target, gradients == nullptr ? nullptr : &gradients->front());
+  sums.predictions = target.scalar_type() == at::kLong ? target.numel() : sums.samples;
+  sums.weight = static_cast<double>(sums.samples);
+  return sums;
+}
+
 std::unique_ptr<Loss> cross_entropy() { return std::make_unique<CrossEntropy>(); }
 std::unique_ptr<Loss> half_squared_error() { return std::make_unique<HalfSquaredError>(); }
 

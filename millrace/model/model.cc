@@ -6,6 +6,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/model/graph/converted.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace {
@@ -31,6 +32,9 @@ void check_names(const Model& model) {
 
 void check_input(const Model& model) {
   const TensorSpec& input = model.input;
+  if (input.dynamic) {
+    return;
+  }
   const bool positive = std::all_of(input.sample_shape.begin(), input.sample_shape.end(),
                                     [](int64_t size) { return size >= 1; });
   if (!positive ||
@@ -98,21 +102,6 @@ void check_borrowed(const Model& model) {
   }
 }
 
-// Output specs of all layers; throws a layer's own refusal.
-std::vector<TensorSpec> outputs_of(const Model& model) {
-  std::vector<TensorSpec> outputs;
-  outputs.reserve(model.layers.size());
-  TensorSpecs inputs;
-  for (std::size_t l = 0; l < model.layers.size(); ++l) {
-    inputs.clear();
-    for (const int from : model.inputs_of(static_cast<int>(l))) {
-      inputs.push_back(from == kModelInput ? model.input : outputs[static_cast<std::size_t>(from)]);
-    }
-    outputs.push_back(model.layers[l]->output(inputs));
-  }
-  return outputs;
-}
-
 }  // namespace
 
 int Model::append(LayerPtr layer, std::vector<int> from) {
@@ -134,14 +123,23 @@ TensorSpec Model::output() const {
   if (layers.empty()) {
     return input;
   }
-  check_inputs(*this);
-  return outputs_of(*this).back();
+  return layer_outputs(*this).back().front();
+}
+
+TensorSpecs Model::input_specs() const {
+  TensorSpecs specs = {input};
+  specs.insert(specs.end(), extra_inputs.begin(), extra_inputs.end());
+  return specs;
 }
 
 at::ScalarType Model::dtype() const {
+  if (parameter_dtype) {
+    return *parameter_dtype;
+  }
   // Nothing floating goes in: the first layer, an embedding, says what it makes of it.
-  return at::isFloatingType(input.dtype) || layers.empty() ? input.dtype
-                                                           : layers.front()->output({input}).dtype;
+  return at::isFloatingType(input.dtype) || layers.empty()
+             ? input.dtype
+             : layers.front()->output(input_specs()).dtype;
 }
 
 std::vector<ProfileEdge> Model::edges() const {
@@ -188,26 +186,30 @@ std::vector<TensorSpec> check_model(const Model& model) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("model \"{}\" has no layers; expected at least one", model.name));
   }
-  MILLRACE_CHECK(model.loss != nullptr, "model without a loss");
+  MILLRACE_CHECK(model.loss != nullptr || model.converted != nullptr, "model without a loss");
   check_names(model);
   check_input(model);
-  check_inputs(model);
   check_borrowed(model);
-  std::vector<TensorSpec> outputs = outputs_of(model);
   // Parameters of a stage share one buffer, so a model has one dtype.
+  const std::vector<TensorSpecs> all = layer_outputs(model);
   const at::ScalarType dtype = model.dtype();
-  for (std::size_t l = 0; l < outputs.size(); ++l) {
+  std::vector<TensorSpec> outputs;
+  for (std::size_t l = 0; l < all.size(); ++l) {
     const Layer& layer = *model.layers[l];
-    if (outputs[l].dtype != dtype) {
-      throw Error(
-          ErrorCode::kInvalidArgument,
-          fmt::format("layer \"{}\" ({}): expected an output of {}, the model's dtype, "
-                      "found {}",
-                      layer.name(), layer.kind(), dtype_name(dtype), to_string(outputs[l])));
+    for (const TensorSpec& output : all[l]) {
+      if (output.has_gradient && !output.dynamic && output.dtype != dtype) {
+        throw Error(ErrorCode::kInvalidArgument,
+                    fmt::format("layer \"{}\" ({}): expected an output of {}, the model's dtype, "
+                                "found {}",
+                                layer.name(), layer.kind(), dtype_name(dtype), to_string(output)));
+      }
     }
+    outputs.push_back(all[l].front());
   }
   try {
-    model.loss->check(outputs.back(), model.target);
+    if (model.loss != nullptr) {
+      model.loss->check(outputs.back(), model.target);
+    }
   } catch (const Error& error) {
     throw Error(error.code(), fmt::format("layer \"{}\", the last: {}", model.layers.back()->name(),
                                           error.message()));
@@ -215,22 +217,78 @@ std::vector<TensorSpec> check_model(const Model& model) {
   return outputs;
 }
 
-void check_ties(const Model& model, const std::vector<int>& layers) {
+std::vector<TensorSpecs> layer_outputs(const Model& model) {
+  check_inputs(model);
+  std::vector<TensorSpecs> outputs;
+  outputs.reserve(model.layers.size());
+  for (const LayerPtr& layer : model.layers) {
+    outputs.push_back(
+        layer->outputs(layer_inputs(model, outputs, static_cast<int>(outputs.size()))));
+    MILLRACE_CHECK(!outputs.back().empty(), "layer " + layer->name() + " has no output");
+  }
+  return outputs;
+}
+
+TensorSpecs layer_inputs(const Model& model, const std::vector<TensorSpecs>& outputs, int layer) {
+  TensorSpecs inputs;
+  for (const int from : model.inputs_of(layer)) {
+    const TensorSpecs specs =
+        from == kModelInput ? model.input_specs() : outputs[static_cast<std::size_t>(from)];
+    inputs.insert(inputs.end(), specs.begin(), specs.end());
+  }
+  return inputs;
+}
+
+std::vector<std::string> parameter_names(const Model& model) {
+  std::vector<std::string> names;
+  for (const LayerPtr& layer : model.layers) {
+    for (const ParameterSpec& parameter : layer->parameters()) {
+      names.push_back(layer->tensor_name(parameter.name));
+    }
+  }
+  return names;
+}
+
+std::vector<std::string> state_names(const Model& model) {
+  std::vector<std::string> names = parameter_names(model);
+  for (const LayerPtr& layer : model.layers) {
+    for (const BufferSpec& buffer : layer->buffers()) {
+      names.push_back(layer->tensor_name(buffer.name));
+    }
+  }
+  return names;
+}
+
+Batch microbatch_of(const Model& model, const Batch& whole, int64_t first, int64_t count) {
+  if (model.converted != nullptr) {
+    Batch part = model.converted->signature.microbatch(whole, first, count);
+    if (model.loss == nullptr) {
+      part.target.reset();
+    }
+    return part;
+  }
+  const auto rows = [&](const at::Tensor& tensor) {
+    return tensor.defined() ? tensor.narrow(0, first, count) : tensor;
+  };
+  Batch part{rows(whole.input), rows(whole.target), Tensors(whole.extra.size())};
+  std::ranges::transform(whole.extra, part.extra.begin(), rows);
+  return part;
+}
+
+std::string tie_across(const Model& model, const std::vector<int>& layers) {
+  std::set<std::string> inside;
   for (const int l : layers) {
-    const Layer& layer = *model.layers.at(static_cast<std::size_t>(l));
-    for (const BorrowedParameter& borrowed : layer.borrowed()) {
-      const bool inside = std::any_of(layers.begin(), layers.end(), [&](int other) {
-        return model.layers[static_cast<std::size_t>(other)]->name() == borrowed.layer;
-      });
-      if (!inside) {
-        throw Error(ErrorCode::kUnsupported,
-                    fmt::format("layers \"{}\" and \"{}\" share the parameter \"{}\", but a stage "
-                                "boundary separates them; set model.tied = false, or keep both in "
-                                "one stage (parallel.stages = 1)",
-                                borrowed.layer, layer.name(), borrowed.name));
+    inside.insert(model.layers.at(static_cast<std::size_t>(l))->name());
+  }
+  for (const LayerPtr& layer : model.layers) {
+    for (const BorrowedParameter& borrowed : layer->borrowed()) {
+      if (inside.contains(layer->name()) != inside.contains(borrowed.layer)) {
+        return fmt::format("layers \"{}\" and \"{}\" share \"{}\"", borrowed.layer, layer->name(),
+                           borrowed.name);
       }
     }
   }
+  return "";
 }
 
 }  // namespace millrace

@@ -3,17 +3,17 @@
 #pragma once
 
 #include <functional>
+#include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "millrace/base/document.h"
 #include "millrace/core/profile.h"
+#include "millrace/model/batch.h"
 #include "millrace/model/layer.h"
 #include "millrace/model/loss.h"
-#include "millrace/model/batch.h"
-#include <optional>
-#include <map>
 
 namespace millrace {
 
@@ -57,6 +57,8 @@ struct Model {
   // From each layer to each that it feeds, once, by producer and then consumer.
   std::vector<ProfileEdge> edges() const;
   bool mixes_samples() const;  // whether any layer does
+  // Classes that the loss asks of a sample: one, or one a position where the target is a sequence.
+  int64_t predictions() const { return target.dtype == at::kLong ? target.sample_elements() : 1; }
   std::vector<std::string> layer_names() const;
   int64_t num_parameters() const;
 };
@@ -72,13 +74,17 @@ std::vector<TensorSpecs> layer_outputs(const Model& model);
 // What `layer` takes, given layer_outputs().
 TensorSpecs layer_inputs(const Model& model, const std::vector<TensorSpecs>& outputs, int layer);
 
+// The names of all parameters, and of all parameters and buffers, as checkpoints have them.
+std::vector<std::string> parameter_names(const Model& model);
+std::vector<std::string> state_names(const Model& model);
+
 // Samples [first, first + count) of a step's whole batch, as the layers and the loss take them. A
 // converted model adds values of the whole batch, such as its number of valid targets, and throws
 // Error(kInvalidArgument) for a batch that it cannot take.
 Batch microbatch_of(const Model& model, const Batch& whole, int64_t first, int64_t count);
 
-// Describes a tied parameter whose uses are both inside and outside `layers` (ascending indices),
-// as in `"head" uses "embed.weight"`; empty if there is none.
+// Describes a tied parameter whose uses are both inside and outside `layers` (indices),
+// naming two of its layers; empty if there is none.
 std::string tie_across(const Model& model, const std::vector<int>& layers);
 
 // What a builtin gets: its own keys of [model] in run.toml, the data's sample shape and number of

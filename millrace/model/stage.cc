@@ -7,9 +7,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <functional>
-#include <numeric>
-#include <set>
 #include <utility>
 
 #include "millrace/base/random.h"
@@ -21,13 +18,6 @@ namespace millrace {
 namespace {
 
 using internal::NativeGuard;
-
-// 64 bytes of float32: a parameter starts on a cache line and on every vector register's boundary.
-constexpr int64_t kAlignElements = 16;
-
-int64_t aligned(int64_t elements) {
-  return (elements + kAlignElements - 1) / kAlignElements * kAlignElements;
-}
 
 template <typename T>
 void fill(T* out, const ParameterSpec& parameter, const RandomKey& key) {
@@ -52,8 +42,11 @@ void fill(T* out, const ParameterSpec& parameter, const RandomKey& key) {
 void check_border(const at::Tensor& tensor, const TensorSpec& expected, const char* what,
                   const Layer& layer) {
   MILLRACE_CHECK(tensor.defined(), fmt::format("no {} of layer {}", what, layer.name()));
-  if (tensor.scalar_type() == expected.dtype && tensor.dim() >= 1 &&
-      tensor.sizes().slice(1) == at::IntArrayRef(expected.sample_shape)) {
+  const bool has_dtype =
+      tensor.scalar_type() == expected.dtype || expected.dtype == at::ScalarType::Undefined;
+  if (has_dtype &&
+      (expected.dynamic ||
+       (tensor.dim() >= 1 && tensor.sizes().slice(1) == at::IntArrayRef(expected.sample_shape)))) {
     return;
   }
   throw Error(ErrorCode::kInvalidArgument,
@@ -83,218 +76,13 @@ void accumulate(at::Tensor& sum, bool& owned, at::Tensor part) {
   }
 }
 
-// Layers [first, last) by index.
-std::vector<int> range(const Model& model, int first, int last) {
-  const auto num_layers = static_cast<int>(model.layers.size());
-  if (first < 0 || first >= last || last > num_layers) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("a stage needs layers [first, last) of the model's {}, at least one; "
-                            "found [{}, {})",
-                            num_layers, first, last));
-  }
-  std::vector<int> layers(static_cast<std::size_t>(last - first));
-  std::iota(layers.begin(), layers.end(), first);
-  return layers;
-}
-
-void check_layers(const Model& model, const std::vector<int>& layers) {
-  const auto num_layers = static_cast<int>(model.layers.size());
-  if (layers.empty() || layers.front() < 0 || layers.back() >= num_layers ||
-      std::adjacent_find(layers.begin(), layers.end(), std::greater_equal<>()) != layers.end()) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("a stage needs ascending indices of the model's {} layers, at least one",
-                    num_layers));
-  }
-}
-
-// Per layer of the model: whether a parameter stands at or before it.
-std::vector<bool> layers_with_gradient(const Model& model) {
-  std::vector<bool> has(model.layers.size());
-  for (std::size_t l = 0; l < has.size(); ++l) {
-    const std::vector<int> inputs = model.inputs_of(static_cast<int>(l));
-    has[l] = !model.layers[l]->parameters().empty() || !model.layers[l]->borrowed().empty() ||
-             std::any_of(inputs.begin(), inputs.end(), [&](int from) {
-               return from != kModelInput && has[static_cast<std::size_t>(from)];
-             });
-  }
-  return has;
-}
-
 }  // namespace
-
-Stage::Stage(const Model& model, int first, int last) : Stage(model, range(model, first, last)) {}
-
-Stage::Stage(const Model& model, std::vector<int> layers, Ties ties, StagePart part,
-             at::Device device)
-    : model_(&model), layers_(std::move(layers)), device_(device) {
-  check_layers(model, layers_);
-  const std::vector<TensorSpec> specs = check_model(model);
-  if (ties == Ties::kRefused) {
-    check_ties(model, layers_);
-  }
-  take_part(part);
-  compile(specs, layers_with_gradient(model));
-  find_borrowed();
-  find_devices();
-  lay_out();
-}
-
-void Stage::take_part(StagePart part) {
-  const std::set<std::string> split = split_layers(*model_, part.parts);
-  for (const int l : layers_) {
-    const Layer& whole = *model_->layers[static_cast<std::size_t>(l)];
-    if (split.contains(whole.name())) {
-      parts_.emplace(l, whole.split(part.part, part.parts));
-    }
-  }
-}
-
-// Finds the borders, numbers the values, and notes for every layer what it takes and frees.
-void Stage::compile(const std::vector<TensorSpec>& specs, const std::vector<bool>& needs_gradient) {
-  const auto num_layers = static_cast<int>(model_->layers.size());
-  const auto inside = [&](int layer) {
-    return std::binary_search(layers_.begin(), layers_.end(), layer);
-  };
-  is_last_ = inside(num_layers - 1);
-  std::vector<bool> is_input(model_->layers.size() + 1);   // by producer + 1
-  std::vector<bool> is_output(model_->layers.size() + 1);  // likewise
-  for (int l = 0; l < num_layers; ++l) {
-    for (const int from : model_->inputs_of(l)) {
-      if (inside(l) && !inside(from)) {
-        is_input[static_cast<std::size_t>(from + 1)] = true;
-      } else if (!inside(l) && inside(from)) {
-        is_output[static_cast<std::size_t>(from + 1)] = true;
-      }
-    }
-  }
-  std::vector<int> value_of(model_->layers.size() + 1, -1);  // by producer + 1
-  for (int from = kModelInput; from < num_layers; ++from) {
-    if (is_input[static_cast<std::size_t>(from + 1)]) {
-      value_of[static_cast<std::size_t>(from + 1)] = static_cast<int>(inputs_.size());
-      const auto l = static_cast<std::size_t>(from);
-      inputs_.push_back(from == kModelInput ? Border{from, model_->input, false}
-                                            : Border{from, specs[l], needs_gradient[l]});
-    }
-  }
-  border_of_.assign(inputs_.size(), -1);
-  first_user_.assign(inputs_.size(), nullptr);
-  for (const int l : layers_) {
-    const auto at = static_cast<std::size_t>(l);
-    const bool leaves = is_output[at + 1] || l == num_layers - 1;
-    value_of[at + 1] = static_cast<int>(border_of_.size());
-    border_of_.push_back(leaves ? static_cast<int>(outputs_.size()) : -1);
-    if (leaves) {
-      outputs_.push_back({l, specs[at], is_output[at + 1] && needs_gradient[at]});
-    }
-  }
-  std::vector<std::size_t> num_uses(border_of_.size());
-  std::vector<int> last_user(border_of_.size(), -1);
-  for (const int l : layers_) {
-    Step step;
-    const auto split = parts_.find(l);
-    step.layer = split == parts_.end() ? model_->layers[static_cast<std::size_t>(l)].get()
-                                       : split->second.get();
-    step.has_backward = needs_gradient[static_cast<std::size_t>(l)];
-    for (const int from : model_->inputs_of(l)) {
-      const int value = value_of[static_cast<std::size_t>(from + 1)];
-      step.sources.push_back(value);
-      step.uses.push_back(static_cast<int>(num_uses[static_cast<std::size_t>(value)]++));
-      last_user[static_cast<std::size_t>(value)] = static_cast<int>(steps_.size());
-      if (static_cast<std::size_t>(value) < inputs_.size() &&
-          first_user_[static_cast<std::size_t>(value)] == nullptr) {
-        first_user_[static_cast<std::size_t>(value)] = step.layer;
-      }
-      step.need_input_gradient =
-          step.need_input_gradient ||
-          (from != kModelInput && needs_gradient[static_cast<std::size_t>(from)]);
-    }
-    steps_.push_back(std::move(step));
-  }
-  first_use_.push_back(0);
-  for (const std::size_t uses : num_uses) {
-    first_use_.push_back(first_use_.back() + uses);
-  }
-  for (Step& step : steps_) {
-    for (std::size_t k = 0; k < step.sources.size(); ++k) {
-      step.uses[k] += static_cast<int>(first_use_[static_cast<std::size_t>(step.sources[k])]);
-    }
-  }
-  for (std::size_t value = 0; value < border_of_.size(); ++value) {
-    if (last_user[value] >= 0 && border_of_[value] < 0) {
-      steps_[static_cast<std::size_t>(last_user[value])].last_uses.push_back(
-          static_cast<int>(value));
-    }
-  }
-}
-
-// Places of parameters in the flat buffer, and of buffers in their list.
-void Stage::lay_out() {
-  std::size_t num_accumulators = 0;
-  for (Step& step : steps_) {
-    std::vector<ParameterSpec> parameters = step.layer->parameters();
-    if (step.borrowed.empty()) {
-      for (const BorrowedParameter& copied : step.layer->borrowed()) {
-        parameters.push_back({copied.name, copied.shape});
-      }
-    }
-    step.flat_begin = flat_elements_;
-    for (const ParameterSpec& parameter : parameters) {
-      slots_.push_back({step.layer->name(), parameter.name, parameter.shape, flat_elements_,
-                        parameter.elements(), parameter.rows});
-      flat_elements_ += aligned(parameter.elements());
-    }
-    step.flat_end = flat_elements_;
-    step.first_buffer = buffer_slots_.size();
-    for (const BufferSpec& buffer : step.layer->buffers()) {
-      buffer_slots_.push_back({step.layer->name(), buffer.name});
-      ++step.num_buffers;
-    }
-    step.first_accumulator = num_accumulators;
-    step.num_accumulators = step.layer->accumulators().size();
-    num_accumulators += step.num_accumulators;
-  }
-}
-
-void Stage::find_borrowed() {
-  for (Step& step : steps_) {
-    for (const BorrowedParameter& borrowed : step.layer->borrowed()) {
-      const auto owner = std::find_if(steps_.begin(), steps_.end(), [&](const Step& other) {
-        return other.layer->name() == borrowed.layer;
-      });
-      if (owner == steps_.end()) {
-        continue;
-      }
-      const std::vector<ParameterSpec> own = owner->layer->parameters();
-      const auto parameter = std::find_if(own.begin(), own.end(), [&](const ParameterSpec& spec) {
-        return spec.name == borrowed.name;
-      });
-      step.borrowed.emplace_back(owner - steps_.begin(), parameter - own.begin());
-    }
-  }
-}
-
-// A parameter that layers share is in one place: the host, unless all of them can do without.
-void Stage::find_devices() {
-  for (Step& step : steps_) {
-    step.device = step.layer->runs_on_devices() ? device_ : at::Device(at::kCPU);
-  }
-  for (const bool owners : {true, false}) {
-    for (Step& step : steps_) {
-      for (const auto& [owner, parameter] : step.borrowed) {
-        at::Device& changed = owners ? steps_[owner].device : step.device;
-        const at::Device other = owners ? step.device : steps_[owner].device;
-        changed = other.is_cpu() ? other : changed;
-      }
-    }
-  }
-}
 
 const Tensors& Stage::given(std::size_t step, const WeightViews& views, Tensors& own) const {
   if (steps_[step].borrowed.empty()) {
     return views[step];
   }
-  own = views[step];
+  own = at::TensorList(views[step]).slice(0, steps_[step].num_own).vec();
   for (const auto& [owner, parameter] : steps_[step].borrowed) {
     own.push_back(views[owner][parameter]);
   }
@@ -303,6 +91,19 @@ const Tensors& Stage::given(std::size_t step, const WeightViews& views, Tensors&
 
 bool Stage::takes_data() const {
   return !inputs_.empty() && inputs_.front().producer == kModelInput;
+}
+bool Stage::has_backward() const { return std::ranges::any_of(steps_, &Step::has_backward); }
+void Stage::set_data(const Batch& batch, Tensors& inputs) const {
+  inputs.resize(inputs_.size());
+  if (!takes_data()) {
+    return;
+  }
+  if (batch.extra.size() != model_->extra_inputs.size()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("the model takes {} inputs, but the batch has {}",
+                            1 + model_->extra_inputs.size(), 1 + batch.extra.size()));
+  }
+  std::ranges::copy(batch.inputs(), inputs.begin());
 }
 const Layer& Stage::layer(int index) const {
   return *steps_.at(static_cast<std::size_t>(index)).layer;
@@ -323,8 +124,10 @@ Tensors Stage::new_buffers() const {
   Tensors buffers;
   for (const Step& step : steps_) {
     for (const BufferSpec& buffer : step.layer->buffers()) {
-      buffers.push_back(
-          at::full(buffer.shape, buffer.constant, at::TensorOptions().dtype(model_->dtype())));
+      buffers.push_back(buffer.initial.defined()
+                            ? buffer.initial.clone(at::MemoryFormat::Contiguous)
+                            : at::full(buffer.shape, buffer.constant,
+                                       at::TensorOptions().dtype(model_->dtype())));
     }
   }
   return buffers;
@@ -349,22 +152,20 @@ void Stage::commit(const Tensors& accumulators, const Tensors& buffers) const {
 }
 
 void Stage::initialize(at::Tensor& flat, uint64_t seed) const {
-  const WeightViews weights = views(flat);
+  const NativeGuard guard;
   const RandomKey key = RandomKey(seed).with("init");
-  for (int i = 0; i < num_layers(); ++i) {
-    const std::vector<ParameterSpec> parameters = layer(i).parameters();
-    for (std::size_t p = 0; p < parameters.size(); ++p) {
-      const at::Tensor& view = weights[static_cast<std::size_t>(i)][p];
-      if (parameters[p].initial.defined()) {
-        view.copy_(rows_of(parameters[p].initial, parameters[p].rows));
-        continue;
-      }
-      const RandomKey own = key.with(layer(i).name()).with(parameters[p].name);
-      internal::with_float_type(view.scalar_type(), [&](auto zero) {
-        using T = decltype(zero);
-        fill(view.data_ptr<T>(), parameters[p], own);
-      });
+  for (std::size_t s = 0; s < slots_.size(); ++s) {
+    const auto& [owner, parameter] = initial_[s];
+    const at::Tensor view =
+        flat.narrow(0, slots_[s].offset, slots_[s].elements).view(slots_[s].shape);
+    if (parameter.initial.defined()) {
+      view.copy_(rows_of(parameter.initial, parameter.rows));
+      continue;
     }
+    const RandomKey own = key.with(owner).with(parameter.name);
+    internal::with_float_type(view.scalar_type(), [&](auto zero) {
+      fill(view.data_ptr<decltype(zero)>(), initial_[s].second, own);
+    });
   }
 }
 
@@ -391,7 +192,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
                  context.buffers.size() == buffer_slots_.size());
   stash.saved.assign(steps_.size(), {});
   stash.kept.assign(steps_.size(), {});
-  stash.loss_gradient.reset();
+  stash.loss_gradients.clear();
   stash.context = context;
   stash.context.buffers = {};
   stash.context.accumulators = {};
@@ -420,10 +221,15 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
       }
       taken = gathered;
     }
-    values[inputs_.size() + i] =
-        step.layer->forward(own, taken, given(i, weights, shared), stash.saved[i]);
+    Tensors made = step.layer->forward_all(own, taken, given(i, weights, shared), stash.saved[i]);
+    MILLRACE_CHECK(made.size() == step.num_outputs,
+                   "layer " + step.layer->name() + " must return one tensor per output");
+    std::ranges::move(made, values.begin() + static_cast<std::ptrdiff_t>(step.first_output));
     if (stash.keeps_inputs_only) {
       stash.saved[i] = context.training ? taken.vec() : Tensors();
+    }
+    if (!step.has_backward) {
+      stash.saved[i].clear();
     }
     gathered.clear();
     // Drops what nobody saved and nobody is still to take: a ReLU's input dies here.
@@ -431,17 +237,16 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
       values[static_cast<std::size_t>(value)].reset();
     }
   }
-  if (is_last_ && !context.training && !target.defined()) {
-    return {values.back().to(at::kCPU)};
-  }
   if (is_last_) {
+    Tensors last(values.begin() + static_cast<std::ptrdiff_t>(steps_.back().first_output),
+                 values.end());
+    std::ranges::transform(last, last.begin(), on_host);
+    if (!context.training && !target.defined()) {
+      return last;
+    }
     MILLRACE_CHECK(target.defined(), "the last stage needs the target");
-    move_to(values.back(), at::kCPU);
-    const LossSums batch = model_->loss->evaluate(
-        values.back(), target, context.training ? &stash.loss_gradient : nullptr);
-    sums.loss += batch.loss;
-    sums.correct += batch.correct;
-    sums.samples += batch.samples;
+    sums += model_->loss->evaluate_all(last, target,
+                                       context.training ? &stash.loss_gradients : nullptr);
   }
   Tensors result(outputs_.size());
   for (std::size_t v = 0; v < values.size(); ++v) {
@@ -476,7 +281,7 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
                          const LayerDone& done) const {
   const NativeGuard guard;
   MILLRACE_CHECK(stash.saved.size() == steps_.size() && stash.kept.size() == steps_.size() &&
-                     (!is_last_ || stash.loss_gradient.defined()),
+                     (!is_last_ || !stash.loss_gradients.empty()),
                  "backward without its training forward");
   for (const BorderGradient& gradient : gradients) {
     const Border& border = outputs_.at(static_cast<std::size_t>(gradient.border));
@@ -490,20 +295,24 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
   for (std::size_t i = steps_.size(); i-- > 0;) {
     const Step& step = steps_[i];
     const bool makes_loss = is_last_ && i + 1 == steps_.size();
-    at::Tensor grad = makes_loss ? std::move(stash.loss_gradient)
-                                 : take_gradient(inputs_.size() + i, pending, gradients);
+    Tensors grads = makes_loss ? std::move(stash.loss_gradients) : Tensors();
+    for (std::size_t k = grads.size(); k < step.num_outputs; ++k) {
+      grads.push_back(take_gradient(step.first_output + k, pending, gradients));
+    }
     if (!step.has_backward) {
-      stash.saved[i].clear();
       continue;
     }
-    MILLRACE_CHECK(grad.defined(), "no gradient for layer " + step.layer->name());
-    move_to(grad, step.device);
+    MILLRACE_CHECK(grads.size() > 1 || grads.front().defined() || model_->converted != nullptr,
+                   "no gradient for layer " + step.layer->name());
+    for (at::Tensor& grad : grads) {
+      move_to(grad, step.device);
+    }
     const Tensors& own = given(i, weights, shared);
     if (stash.keeps_inputs_only) {
       recompute(i, stash, own);
     }
-    Tensors back = step.layer->backward_input(stash.context, stash.saved[i], own, grad,
-                                              step.need_input_gradient, stash.kept[i]);
+    Tensors back = step.layer->backward_input_all(stash.context, stash.saved[i], own, grads,
+                                                  step.need_input_gradient, stash.kept[i]);
     MILLRACE_CHECK(back.size() == (step.need_input_gradient ? step.sources.size() : 0),
                    "layer " + step.layer->name() + " must return one gradient per input");
     if (sums != nullptr) {
@@ -515,7 +324,7 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
       pending[static_cast<std::size_t>(step.uses[k])] = std::move(back[k]);
     }
   }
-  stash.loss_gradient.reset();
+  stash.loss_gradients.clear();
   stash.saved.clear();
   Tensors result(inputs_.size());
   for (std::size_t v = 0; v < inputs_.size(); ++v) {
@@ -558,7 +367,7 @@ void Stage::recompute(std::size_t index, Stash& stash, const Tensors& weights) c
   own.buffers = stash.context.buffers.slice(step.first_buffer, step.num_buffers);
   const Tensors inputs = std::move(stash.saved[index]);
   stash.saved[index] = {};
-  step.layer->forward(own, inputs, weights, stash.saved[index]);
+  step.layer->forward_all(own, inputs, weights, stash.saved[index]);
 }
 
 void Stage::backward_weight(c10::ArrayRef<Stash*> stashes, const WeightViews& sums,

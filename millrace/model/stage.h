@@ -103,7 +103,8 @@ class Stage {
   // LayerContext::peers.
   //
   // With another `device` than the host's, passes take weights and sums from PassViews.
-  Stage(const Model& model, std::vector<int> layers, StagePart part = {}, at::Device device = at::kCPU);
+  Stage(const Model& model, std::vector<int> layers, StagePart part = {},
+        at::Device device = at::kCPU);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
   // What forward takes, by producer: tensors of other stages, and the model's input (producer
@@ -171,14 +172,14 @@ class Stage {
     std::vector<int> sources;      // values it takes
     std::size_t first_output = 0;  // value
     std::size_t num_outputs = 0;
-    std::vector<int> last_uses;    // values that it is the last to take, borders excepted
-    std::vector<int> uses;         // per source: its place among all uses of this stage
-    bool has_backward = false;     // something at or before it has parameters
+    std::vector<int> last_uses;  // values that it is the last to take, borders excepted
+    std::vector<int> uses;       // per source: its place among all uses of this stage
+    bool has_backward = false;   // something at or before it has parameters
     bool need_input_gradient = false;
     // Per borrowed parameter: the step that holds it, and its place among that step's slots.
     std::vector<std::pair<std::size_t, std::size_t>> borrowed;
     std::size_t num_own = 0;  // parameters; copies of borrowed ones follow them in its slots
-    int64_t flat_begin = 0;  // of its own parameters in the flat buffer
+    int64_t flat_begin = 0;   // of its own parameters in the flat buffer
     int64_t flat_end = 0;
     std::size_t first_buffer = 0;
     std::size_t num_buffers = 0;
@@ -192,7 +193,10 @@ class Stage {
   void compile(const std::vector<TensorSpecs>& specs);
   void number_uses();
   void lay_out();
-  void place_parameters(std::size_t index);
+  // By owner and name: the step that holds a parameter, and its place among that step's slots.
+  using ParameterPlaces =
+      std::map<std::pair<std::string, std::string>, std::pair<std::size_t, std::size_t>>;
+  void place_parameters(std::size_t index, ParameterPlaces& places);
   void find_devices();
   // What layer `step` is given of a flat buffer's views. Made in `own` where it borrows some.
   const Tensors& given(std::size_t step, const WeightViews& views, Tensors& own) const;
@@ -216,6 +220,7 @@ class Stage {
   std::vector<std::size_t> first_use_;  // per value, and one past: its uses, in consumer order
   std::vector<int> border_of_;          // per value: its index in outputs_, or -1
   std::vector<ParameterSlot> slots_;
+  std::vector<std::pair<std::string, ParameterSpec>> initial_;  // per slot, with its owner's name
   std::vector<BufferSlot> buffer_slots_;
   int64_t flat_elements_ = 0;
 };

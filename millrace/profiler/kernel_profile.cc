@@ -62,12 +62,14 @@ class Steps {
         for (int64_t& index : indices_) {
           index = next_++ % request_.dataset->size();
         }
-        batch = request_.dataset->get(indices_.data(), request_.samples, dtype_);
+        batch = microbatch_of(*request_.model,
+                              request_.dataset->get(indices_.data(), request_.samples, dtype_), 0,
+                              request_.samples);
       }
       Stash stash;
       LossSums loss;
       const LayerContext context{.training = true, .buffers = buffers_};
-      stage_.forward(context, {batch.input}, weight_views_, batch.target, stash, loss);
+      stage_.forward(context, batch.inputs(), weight_views_, batch.target, stash, loss);
       stage_.backward(stash, weight_views_, {}, sum_views_);
     }
     if (optimizer_ != nullptr) {

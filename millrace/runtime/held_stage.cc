@@ -42,7 +42,7 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
       peers(setup.parts.size() > 1
                 ? std::make_unique<StagePeers>(communicator, setup.parts, setup.part, setup.stage)
                 : nullptr),
-      stage(*worker.model, setup.layers, Ties::kRefused,
+      stage(*worker.model, setup.layers,
             {setup.part, std::max(1, static_cast<int>(setup.parts.size()))}, worker.computes_on),
       borders(*worker.model, stage, worker.stage_of_layer),
       versions(stage, initial_weights(stage, worker.seed)),

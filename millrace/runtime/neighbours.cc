@@ -17,7 +17,9 @@ Fingerprint border_fingerprint(const TensorSpec& spec, int64_t samples) {
     fingerprint.dtype = static_cast<uint8_t>(spec.dtype);
     fingerprint.num_dimensions = static_cast<uint8_t>(spec.sample_shape.size() + 1);
     fingerprint.sizes[0] = samples;
-    std::copy(spec.sample_shape.begin(), spec.sample_shape.end(), fingerprint.sizes.begin() + 1);
+    std::copy_n(spec.sample_shape.begin(),
+                std::min(spec.sample_shape.size(), fingerprint.sizes.size() - 1),
+                fingerprint.sizes.begin() + 1);
   }
   return fingerprint;
 }
@@ -98,7 +100,11 @@ at::Tensor Neighbours::receive_one(const Action& action, const Border& border, b
                        .tensor = index,
                        .to_stage = action.stage};
   Transfer transfer;
-  at::Tensor tensor = communicator_.receive(action.peer, tag, &expected, &transfer);
+  // The stage checks what a fingerprint cannot.
+  const bool known = expected.dtype == Fingerprint::kNoTensor ||
+                     (!border.spec.dynamic && expected.num_dimensions <= expected.sizes.size());
+  at::Tensor tensor =
+      communicator_.receive(action.peer, tag, known ? &expected : nullptr, &transfer);
   add_transfer(total, transfer);
   return tensor;
 }

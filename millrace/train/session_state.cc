@@ -5,6 +5,7 @@
 #include <iterator>
 #include <map>
 #include <mutex>
+#include <set>
 #include <utility>
 
 #include "millrace/base/text.h"
@@ -35,7 +36,7 @@ void visit_tensors(const HeldStage& held, const ShardedState::Whole& whole, cons
   for (std::size_t l = 0; l < weights.size(); ++l) {
     for (std::size_t p = 0; p < weights[l].size(); ++p, ++slot) {
       const std::string& layer = slots[slot].layer;
-      const std::string name = layer + "." + slots[slot].parameter;
+      const std::string& name = slots[slot].name;
       const std::vector<RowRange>& rows = slots[slot].rows;
       visit(NamedTensor{name, layer, weights[l][p]}, rows);
       for (std::size_t i = 0; i < states.size(); ++i) {
@@ -63,7 +64,7 @@ void visit_shards(HeldStage& held, const std::string& name, const Take& take) {
   const std::vector<ParameterSlot>& slots = held.stage.slots();
   const at::ScalarType dtype = sharded.weights().scalar_type();
   for (std::size_t slot = 0; slot < slots.size(); ++slot) {
-    const std::string parameter = slots[slot].layer + "." + slots[slot].parameter;
+    const std::string& parameter = slots[slot].name;
     if (name == parameter) {
       take(slots[slot].shape, dtype,
            [&](const at::Tensor& value) { sharded.load_weights(slot, value); });
@@ -85,8 +86,7 @@ template <typename Visit>
 void visit_buffers(HeldStage& held, const Visit& visit) {
   const std::vector<BufferSlot>& slots = held.stage.buffer_slots();
   for (std::size_t b = 0; b < slots.size(); ++b) {
-    visit(NamedTensor{slots[b].layer + "." + slots[b].buffer, slots[b].layer, held.buffers[b]},
-          kWhole);
+    visit(NamedTensor{slots[b].name, slots[b].layer, held.buffers[b]}, kWhole);
   }
 }
 
@@ -117,13 +117,22 @@ std::vector<NamedTensor> Session::state() {
     if (!is_here(rank)) {
       continue;
     }
+    HeldStage& own = held(stage, 0, part);
+    std::set<std::string> copies;
+    for (const ParameterSlot& slot : own.stage.slots()) {
+      if (slot.is_copy) {
+        copies.insert(slot.name);
+      }
+    }
     const auto add = [&](NamedTensor tensor, const std::vector<RowRange>& rows) {
-      if (part == 0 || !rows.empty()) {
+      // A tied weight is listed by its owner's stage only.
+      const std::string parameter = tensor.name.substr(0, tensor.name.rfind('/'));
+      if ((part == 0 || !rows.empty()) && !copies.contains(tensor.name) &&
+          !copies.contains(parameter)) {
         lines.push_back(fmt::format("{}\t{}\t{}", p, tensor.name, tensor.layer));
         parts[static_cast<std::size_t>(p)].push_back(std::move(tensor));
       }
     };
-    HeldStage& own = held(stage, 0, part);
     if (p < num_stages * num_parts) {
       const auto found = settled.find({rank, stage});
       const auto collected = whole.find(stage);
@@ -183,10 +192,10 @@ void Session::join_parts(std::vector<std::vector<NamedTensor>>& parts) const {
     std::map<std::string, std::vector<PartialTensor>> pieces;  // by name, in order of parts
     for (int part = 0; part < num_parts; ++part) {
       // Which rows another process's part has, the model says.
-      const Stage own(*setup_.model, layers[stage], Ties::kRefused, {part, num_parts});
+      const Stage own(*setup_.model, layers[stage], {part, num_parts});
       std::map<std::string, std::vector<RowRange>> rows;
       for (const ParameterSlot& slot : own.slots()) {
-        rows[slot.layer + "." + slot.parameter] = slot.rows;
+        rows[slot.name] = slot.rows;
       }
       for (const NamedTensor& each : parts[first + static_cast<std::size_t>(part)]) {
         const std::vector<RowRange>& of = rows.at(each.name.substr(0, each.name.find('/')));

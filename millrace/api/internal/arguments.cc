@@ -79,17 +79,4 @@ void check_dataset(const Dataset* dataset, const Model& model, const std::string
   check_fit(model, *dataset);
 }
 
-std::set<std::string> state_names(const Model& model) {
-  std::set<std::string> names;
-  for (const LayerPtr& layer : model.layers) {
-    for (const ParameterSpec& parameter : layer->parameters()) {
-      names.insert(layer->name() + "." + parameter.name);
-    }
-    for (const BufferSpec& buffer : layer->buffers()) {
-      names.insert(layer->name() + "." + buffer.name);
-    }
-  }
-  return names;
-}
-
 }  // namespace millrace::internal

@@ -2,7 +2,6 @@
 #pragma once
 
 #include <memory>
-#include <set>
 
 #include "millrace/api/trainer.h"
 
@@ -13,8 +12,5 @@ std::unique_ptr<Dataset> dataset_of(const Batch& batch, const Model& model);
 
 // `what` names the data set in the error.
 void check_dataset(const Dataset* dataset, const Model& model, const std::string& what);
-
-// The names of all parameters and buffers.
-std::set<std::string> state_names(const Model& model);
 
 }  // namespace millrace::internal

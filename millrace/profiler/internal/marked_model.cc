@@ -5,12 +5,12 @@
 namespace millrace::internal {
 namespace {
 
-class MarkedLayer final : public Layer {
+class MarkedLayer final : public MultiOutputLayer {
  public:
-  explicit MarkedLayer(const Layer& layer) : Layer(layer.name()), layer_(layer) {}
+  explicit MarkedLayer(const Layer& layer) : MultiOutputLayer(layer.name()), layer_(layer) {}
 
   const char* kind() const override { return layer_.kind(); }
-  TensorSpec output(const TensorSpecs& inputs) const override { return layer_.output(inputs); }
+  TensorSpecs outputs(const TensorSpecs& inputs) const override { return layer_.outputs(inputs); }
   std::vector<ParameterSpec> parameters() const override { return layer_.parameters(); }
   double forward_flops(const TensorSpecs& inputs) const override {
     return layer_.forward_flops(inputs);
@@ -25,16 +25,16 @@ class MarkedLayer final : public Layer {
   bool needs_forward_weights() const override { return layer_.needs_forward_weights(); }
   bool joins_kept() const override { return layer_.joins_kept(); }
 
-  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
-                     Tensors& saved) const override {
+  Tensors forward_all(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
+                      Tensors& saved) const override {
     const KernelMark mark(KernelRowKind::kLayer, kind(), name());
-    return layer_.forward(context, inputs, weights, saved);
+    return layer_.forward_all(context, inputs, weights, saved);
   }
-  Tensors backward_input(const LayerContext& context, Tensors& saved, const Tensors& weights,
-                         const at::Tensor& grad, bool need_input_gradient,
-                         Tensors& kept) const override {
+  Tensors backward_input_all(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                             at::TensorList grads, bool need_input_gradient,
+                             Tensors& kept) const override {
     const KernelMark mark(KernelRowKind::kLayer, kind(), name());
-    return layer_.backward_input(context, saved, weights, grad, need_input_gradient, kept);
+    return layer_.backward_input_all(context, saved, weights, grads, need_input_gradient, kept);
   }
   void backward_weight(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const override {
@@ -71,6 +71,9 @@ Model marked_model(const Model& model) {
   marked.input = model.input;
   marked.target = model.target;
   marked.inputs = model.inputs;
+  marked.extra_inputs = model.extra_inputs;
+  marked.parameter_dtype = model.parameter_dtype;
+  marked.converted = model.converted;
   for (const LayerPtr& layer : model.layers) {
     marked.layers.push_back(std::make_unique<MarkedLayer>(*layer));
   }

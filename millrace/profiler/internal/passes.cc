@@ -35,6 +35,14 @@ int64_t bytes_of(const at::Tensor& tensor) {
   return tensor.defined() ? tensor.numel() * static_cast<int64_t>(tensor.element_size()) : 0;
 }
 
+int64_t bytes_of(const Tensors& tensors) {
+  int64_t bytes = 0;
+  for (const at::Tensor& tensor : tensors) {
+    bytes += bytes_of(tensor);
+  }
+  return bytes;
+}
+
 }  // namespace
 
 void UpdateBarrier::wait() {
@@ -54,18 +62,12 @@ Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting, at::Device
       meeting_(meeting),
       device_(device),
       dtype_(request.model->dtype()),
-      outputs_(check_model(*request.model)) {
+      outputs_(layer_outputs(*request.model)) {
   const auto num_layers = static_cast<int>(request.model->layers.size());
   last_user_.assign(request.model->layers.size(), num_layers);
   for (int l = 0; l < num_layers; ++l) {
     // Weights that it shares with another layer are a copy here: times and bytes are the same.
-    Part part{Stage(*request.model, std::vector<int>{l}, Ties::kCopied, {}, device),
-              {},
-              {},
-              {},
-              {},
-              {},
-              {}};
+    Part part{Stage(*request.model, std::vector<int>{l}, {}, device), {}, {}, {}, {}, {}, {}};
     for (const Border& border : part.stage.inputs()) {
       if (border.producer != kModelInput) {
         last_user_[static_cast<std::size_t>(border.producer)] = l;
@@ -100,23 +102,26 @@ void Passes::run(std::vector<LayerTimes>* times) {
     const double now = now_s();
     return now - std::exchange(mark, now);
   };
-  const Batch batch = request_.dataset->get(indices_.data(), request_.samples, dtype_);
+  const Batch batch = microbatch_of(
+      *request_.model, request_.dataset->get(indices_.data(), request_.samples, dtype_), 0,
+      request_.samples);
   LossSums sums;
-  Tensors made(parts_.size());  // what each layer made, until its last user has taken it
+  std::vector<Tensors> made(
+      parts_.size());  // what each layer made, until its last user has taken it
   Tensors inputs;
   for (std::size_t l = 0; l < parts_.size(); ++l) {
     const Part& part = parts_[l];
-    inputs.clear();
-    for (const Border& border : part.stage.inputs()) {
-      inputs.push_back(border.producer == kModelInput
-                           ? batch.input
-                           : made[static_cast<std::size_t>(border.producer)]);
+    part.stage.set_data(batch, inputs);
+    for (std::size_t k = 0; k < inputs.size(); ++k) {
+      if (const Border& border = part.stage.inputs()[k]; border.producer != kModelInput) {
+        inputs[k] = made[static_cast<std::size_t>(border.producer)]
+                        [static_cast<std::size_t>(border.output)];
+      }
     }
     const LayerContext context{.training = true, .buffers = part.buffers};
     lap();
-    made[l] = std::move(
-        part.stage.forward(context, inputs, part.weight_views.get(), batch.target, stashes[l], sums)
-            .front());
+    made[l] = part.stage.forward(context, inputs, part.weight_views.get(), batch.target, stashes[l],
+                                 sums);
     const double seconds = lap();
     if (times != nullptr) {
       (*times)[l].forward.push_back(seconds);
@@ -127,7 +132,7 @@ void Passes::run(std::vector<LayerTimes>* times) {
     for (const Border& border : part.stage.inputs()) {
       if (border.producer != kModelInput &&
           last_user_[static_cast<std::size_t>(border.producer)] == static_cast<int>(l)) {
-        made[static_cast<std::size_t>(border.producer)].reset();
+        made[static_cast<std::size_t>(border.producer)].clear();
       }
     }
   }
@@ -147,8 +152,9 @@ void Passes::run(std::vector<LayerTimes>* times) {
     back[l].clear();
     for (std::size_t k = 0; k < own.size(); ++k) {
       if (own[k].defined()) {
-        back[static_cast<std::size_t>(part.stage.inputs()[k].producer)].push_back(
-            {0, static_cast<int>(l), std::move(own[k])});
+        const Border& border = part.stage.inputs()[k];
+        back[static_cast<std::size_t>(border.producer)].push_back(
+            {border.output, static_cast<int>(l), std::move(own[k])});
       }
     }
     if (times != nullptr) {
@@ -183,13 +189,8 @@ void Passes::describe(std::size_t l, LayerProfile& layer) const {
   layer.shared_stash_bytes = part.shared_stash_bytes;
   const Model& model = *request_.model;
   layer.most_parts = most_parts(model, *model.layers[l]);
-  TensorSpecs own_inputs;
-  for (const int from : model.inputs_of(static_cast<int>(l))) {
-    own_inputs.push_back(from == kModelInput ? model.input
-                                             : outputs_[static_cast<std::size_t>(from)]);
-  }
-  describe_work(part.stage.layer(0), own_inputs, outputs_[l], needs_input_gradient(l),
-                request_.samples, layer);
+  describe_work(part.stage.layer(0), layer_inputs(model, outputs_, static_cast<int>(l)),
+                outputs_[l].front(), needs_input_gradient(l), request_.samples, layer);
 }
 
 bool Passes::needs_input_gradient(std::size_t l) const {
@@ -199,10 +200,10 @@ bool Passes::needs_input_gradient(std::size_t l) const {
 }
 
 // A saved tensor that a neighbour saved too is counted where it was made.
-void Passes::note_bytes(std::size_t l, const at::Tensor& output, const Stash& stash) {
+void Passes::note_bytes(std::size_t l, const Tensors& outputs, const Stash& stash) {
   Part& part = parts_[l];
-  part.output_bytes = bytes_of(output);
-  part.stash_bytes = bytes_of(stash.loss_gradient);
+  part.output_bytes = bytes_of(outputs);
+  part.stash_bytes = bytes_of(stash.loss_gradients);
   part.shared_stash_bytes = 0;
   for (const Tensors& tensors : stash.saved) {
     for (const at::Tensor& tensor : tensors) {

@@ -72,14 +72,14 @@ class Passes {
     int64_t shared_stash_bytes = 0;
   };
 
-  void note_bytes(std::size_t l, const at::Tensor& output, const Stash& stash);
+  void note_bytes(std::size_t l, const Tensors& outputs, const Stash& stash);
   void note_kept(std::size_t l, const Stash& stash);
 
   const ProfileRequest& request_;
   UpdateBarrier& meeting_;
   at::Device device_;
   at::ScalarType dtype_;
-  TensorSpecs outputs_;  // of each layer
+  std::vector<TensorSpecs> outputs_;  // of each layer
   std::vector<Part> parts_;
   std::vector<int> last_user_;  // per layer: the last one that takes its output
   std::vector<int64_t> indices_;

@@ -10,7 +10,7 @@ StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStr
     : held_(held),
       context_(context),
       update_(update),
-      recompute_(context.setup().recompute),
+      recompute_(held.stage.has_backward() ? context.setup().recompute : Recompute::kNothing),
       neighbours_(neighbours),
       before_backward_(std::move(before_backward)),
       slots_(flight_window(context.actions())),
@@ -109,7 +109,7 @@ void StageExecutor::count_stash(std::unordered_map<const void*, int64_t>& bytes_
     }
   };
   slots_.visit([&](const Slot& slot) {
-    count(slot.stash.loss_gradient);
+    std::ranges::for_each(slot.stash.loss_gradients, count);
     for (const std::vector<Tensors>* layers : {&slot.stash.saved, &slot.stash.kept}) {
       for (const Tensors& tensors : *layers) {
         std::for_each(tensors.begin(), tensors.end(), count);
@@ -130,13 +130,15 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
         run_layers(slot, held_.versions.read(version), held_.buffers, held_.accumulators, sums);
     held_.buffer_samples += slot.samples;
     if (held_.stage.is_last()) {
-      slot.outputs.back().reset();  // the model's output has no consumer
+      slot.outputs.clear();  // the model's output has no consumer
     }
   }
   if (recompute_ == Recompute::kStage) {
     slot.stash = Stash{};
-    if (held_.stage.takes_data() && !slot.inputs.empty()) {
-      slot.inputs.front().reset();  // reloaded for the recomputation
+    for (std::size_t i = 0; i < slot.inputs.size(); ++i) {
+      if (held_.stage.inputs()[i].producer == kModelInput) {
+        slot.inputs[i].reset();  // reloaded for the recomputation
+      }
     }
   } else {
     slot.inputs.clear();
@@ -156,11 +158,8 @@ Tensors StageExecutor::run_layers(Slot& slot, const WeightViews& weights, at::Te
                                   at::TensorList accumulators, LossSums& sums) {
   const Stage& stage = held_.stage;
   const int64_t index = context_.feed_index(held_.index, slot.microbatch);
-  Batch batch = context_.load(stage, index);
-  if (stage.takes_data()) {
-    slot.inputs.resize(stage.inputs().size());
-    slot.inputs.front() = std::move(batch.input);
-  }
+  const Batch batch = context_.load(stage, index);
+  stage.set_data(batch, slot.inputs);
   const LayerContext layer_context{.training = true,
                                    .seed = context_.setup().seed,
                                    .step = context_.segment().first_step + context_.step_of(index),

@@ -1,7 +1,4 @@
 // The extension module millrace._native.
-#include <pybind11/pybind11.h>
-#include <pybind11/stl.h>
-
 #include <exception>
 #include <string>
 #include <vector>
@@ -9,11 +6,10 @@
 #include "millrace/api/trainer.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_metrics.h"
+#include "python/native/bindings.h"
 
 namespace millrace {
 namespace {
-
-namespace py = pybind11;
 
 // Returns the `done` event or the error, as JSON. If a Python signal handler raises, as that of
 // Ctrl-C does, the run saves and stops, and that exception is raised.
@@ -46,7 +42,23 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
   return to_json(answer, -1);
 }
 
+// Raises millrace.Error, with the fields of the command line's JSON error.
+void raise_error(std::exception_ptr thrown) {  // NOLINT(performance-unnecessary-value-param)
+  try {
+    std::rethrow_exception(thrown);
+  } catch (const Error& error) {
+    const py::object type = py::module_::import("millrace._errors").attr("Error");
+    const py::object fields =
+        py::module_::import("json").attr("loads")(to_json(to_value(error), -1));
+    py::set_error(type, type(**py::dict(fields["error"])));
+  }
+}
+
 }  // namespace
 }  // namespace millrace
 
-PYBIND11_MODULE(_native, module) { module.def("train", &millrace::train); }
+PYBIND11_MODULE(_native, module) {
+  pybind11::register_local_exception_translator(&millrace::raise_error);
+  module.def("train", &millrace::train);
+  millrace::bind_model(module);
+}

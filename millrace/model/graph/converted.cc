@@ -1,0 +1,229 @@
+#include "millrace/model/graph/converted.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "millrace/base/text.h"
+#include "millrace/model/graph/graph_layer.h"
+#include "millrace/model/internal/native.h"
+
+namespace millrace {
+namespace {
+
+constexpr int kModelFolderVersion = 1;
+
+// The place of the member's text among `names`, which are in the order of the enumerators.
+template <typename Enum>
+Enum read_enum(Reader& reader, const char* key, const std::vector<std::string>& names) {
+  const std::string text = reader.text(key);
+  const auto found = std::ranges::find(names, text);
+  if (found == names.end()) {
+    throw reader.error(key,
+                       fmt::format("expected {}, found {}", join(names, " or "), in_quotes(text)));
+  }
+  return static_cast<Enum>(found - names.begin());
+}
+
+std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const StateDict& values) {
+  std::map<std::string, ConvertedTensor> tensors;
+  for (Reader& reader : manifest.objects("tensors")) {
+    const std::string name = reader.text("name");
+    const auto kind = read_enum<TensorKind>(reader, "kind", {"parameter", "buffer", "constant"});
+    const at::ScalarType dtype = read_dtype(reader);
+    const std::vector<int64_t> shape = reader.integers("shape");
+    const auto found = values.find(name);
+    if (found == values.end() || found->second.scalar_type() != dtype ||
+        !found->second.sizes().equals(shape)) {
+      throw reader.error("name",
+                         fmt::format("the weights have no tensor {} of {} {}", in_quotes(name),
+                                     dtype_name(dtype), internal::shape_text(shape)));
+    }
+    if (kind == TensorKind::kParameter && dtype != read_dtype(manifest)) {
+      throw reader.error("dtype", "all trained parameters must have the model's dtype");
+    }
+    tensors[name] = {kind, found->second, reader.texts("state_names")};
+    reader.finish();
+  }
+  return tensors;
+}
+
+// The last layer has computed the loss. The target is [samples, samples of the whole batch].
+class ConvertedLoss final : public Loss {
+ public:
+  const char* kind() const override { return "converted"; }
+  void check(const TensorSpec& output, const TensorSpec& /*target*/) const override {
+    if (output.sample_elements() != 1 || !at::isFloatingType(output.dtype)) {
+      throw Error(ErrorCode::kBadFile,
+                  "expected one number as the loss, found " + to_string(output));
+    }
+  }
+
+  // Gradients are sums over samples, so the share of the mean is multiplied by their number.
+  LossSums evaluate(const at::Tensor& output, const at::Tensor& target,
+                    at::Tensor* gradient) const override {
+    const int64_t* counts = target.const_data_ptr<int64_t>();
+    const auto all = static_cast<double>(counts[1]);
+    if (gradient != nullptr) {
+      *gradient = output.new_full(output.sizes(), all);
+    }
+    return {.loss = output.item<double>() * all,
+            .samples = counts[0],
+            .weight = static_cast<double>(counts[0])};
+  }
+
+  LossSums evaluate_all(at::TensorList outputs, const at::Tensor& target,
+                        Tensors* gradients) const override {
+    if (gradients != nullptr) {
+      gradients->assign(outputs.size(), {});
+      return evaluate(outputs.front(), target, &gradients->front());
+    }
+    LossSums sums = evaluate(outputs.front(), target, nullptr);
+    if (outputs.size() >= 2) {
+      sums.weight = outputs[1].item<double>();
+      sums.loss = sums.weight == 0 ? 0 : outputs[0].item<double>() * sums.weight;
+    }
+    if (outputs.size() >= 4) {
+      sums.correct = outputs[2].item<int64_t>();
+      sums.predictions = outputs[3].item<int64_t>();
+    }
+    return sums;
+  }
+};
+
+// What must agree for two layers to use the same flat buffer and buffers.
+std::vector<std::string> layout_names(const Model& model) {
+  std::vector<std::string> names;
+  for (const LayerPtr& layer : model.layers) {
+    names.push_back(layer->name());
+    const auto add = [&names](const auto& specs) {
+      for (const auto& spec : specs) {
+        names.push_back(spec.name + internal::shape_text(spec.shape));
+      }
+    };
+    add(layer->parameters());
+    add(layer->borrowed());
+    add(layer->buffers());
+  }
+  return names;
+}
+
+Model read_converted(const Document& manifest, const StateDict& tensors) {
+  Reader reader(manifest);
+  expect_artifact(reader, "model", kModelFolderVersion);
+  const auto parts = std::make_shared<ConvertedParts>(reader, tensors);
+  parts->manifest = to_json(manifest.root, -1);
+  Model model;
+  model.name = reader.text("name");
+  model.parameter_dtype = float_dtype(reader.text("dtype"));
+  const TensorSpecs inputs = parts->signature.specs();
+  model.input = inputs.front();
+  model.extra_inputs.assign(inputs.begin() + 1, inputs.end());
+  model.converted = parts;
+  if (parts->purpose != ModelPurpose::kPredict) {
+    model.loss = std::make_unique<ConvertedLoss>();
+  }
+  std::map<std::string, std::string> owners;
+  TensorSpecs previous;
+  for (Reader& layer : reader.objects("layers")) {
+    const int before = static_cast<int>(model.layers.size()) - 1;
+    model.append(internal::graph_layer(layer, *parts, previous, owners),
+                 before < 0 ? std::vector{kModelInput} : std::vector{before, kModelInput});
+    previous = model.layers.back()->outputs({});
+  }
+  reader.finish();
+  check_model(model);
+  return model;
+}
+
+}  // namespace
+
+ConvertedParts::ConvertedParts(Reader& reader, const StateDict& values)
+    : purpose(read_enum<ModelPurpose>(reader, "purpose", {"train", "evaluate", "predict"})),
+      tensors(read_tensor_list(reader, values)),
+      signature(reader, tensors_of_kind(TensorKind::kConstant)),
+      whole_batch(reader.text("whole_batch", "")) {}
+
+at::Tensor ConvertedParts::tensor(const std::string& name, TensorKind kind) const {
+  const auto found = tensors.find(name);
+  if (found == tensors.end() || found->second.kind != kind) {
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("no {} is called {}", kind == TensorKind::kParameter ? "parameter" : "buffer",
+                    in_quotes(name)));
+  }
+  return found->second.value;
+}
+
+StateDict ConvertedParts::tensors_of_kind(TensorKind kind) const {
+  StateDict found;
+  for (const auto& [name, tensor] : tensors) {
+    if (tensor.kind == kind) {
+      found[name] = tensor.value;
+    }
+  }
+  return found;
+}
+
+Model converted_model(const Document& manifest, const StateDict& tensors) {
+  try {
+    return read_converted(manifest, tensors);
+  } catch (Error& error) {
+    if (!error.file()) {
+      error.in_file(manifest.file);
+    }
+    throw;
+  }
+}
+
+const Model& model_for(const Model& model, ModelPurpose purpose) {
+  if (model.converted == nullptr || purpose == ModelPurpose::kTrain) {
+    return model;
+  }
+  const bool evaluates = purpose == ModelPurpose::kEvaluate;
+  const Model* found =
+      (evaluates ? model.converted->evaluation : model.converted->prediction).get();
+  const char* what = evaluates ? "evaluation" : "prediction";
+  if (found == nullptr) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("{} was converted without graphs for {}; millrace.convert reports why",
+                            model.name, what));
+  }
+  if (found->converted->purpose != purpose || layout_names(*found) != layout_names(model)) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("the {} graphs of {} do not belong to its training graphs; convert the "
+                            "model again",
+                            what, model.name));
+  }
+  return *found;
+}
+
+StateDict public_state(const Model& model, const StateDict& trained) {
+  StateDict state;
+  const auto add = [&](const std::string& key, const std::string& name) {
+    const auto found = trained.find(name);
+    if (found == trained.end()) {
+      throw Error(ErrorCode::kBadFile, fmt::format("the weights lack {}", in_quotes(name)));
+    }
+    state[key] = found->second;
+  };
+  if (model.converted == nullptr) {
+    for (const std::string& name : state_names(model)) {
+      add(name, name);
+    }
+    return state;
+  }
+  for (const auto& [name, tensor] : model.converted->tensors) {
+    for (const std::string& key : tensor.state_names) {
+      if (tensor.kind == TensorKind::kConstant) {
+        state[key] = tensor.value;
+      } else {
+        add(key, name);
+      }
+    }
+  }
+  return state;
+}
+
+}  // namespace millrace

@@ -1,0 +1,17 @@
+// The layer of a converted model: one graph each for the forward pass, the input gradient and the
+// weight gradient (docs/model-folder.md).
+#pragma once
+
+#include <map>
+#include <string>
+
+#include "millrace/model/graph/converted.h"
+
+namespace millrace::internal {
+
+// `previous`: the outputs of the layer before. `owners` has the first layer that lists each
+// parameter or buffer, and gains this layer's.
+LayerPtr graph_layer(Reader& reader, const ConvertedParts& parts, const TensorSpecs& previous,
+                     std::map<std::string, std::string>& owners);
+
+}  // namespace millrace::internal

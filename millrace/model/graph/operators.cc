@@ -1,0 +1,131 @@
+// The operators that converted graphs need beside libtorch's (docs/model-folder.md).
+#include <ATen/core/grad_mode.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/gru.h>
+#include <ATen/ops/lstm.h>
+#include <ATen/ops/rnn_relu.h>
+#include <ATen/ops/rnn_tanh.h>
+#include <c10/core/impl/LocalDispatchKeySet.h>
+#include <c10/util/accumulate.h>
+#include <torch/csrc/autograd/autograd.h>
+#include <torch/library.h>
+
+#include <algorithm>
+#include <string>
+
+#include "millrace/model/layer.h"
+
+namespace millrace {
+namespace {
+
+// 23 random bits, centred in their interval so that neither 0 nor 1 occurs.
+void fill_uniform(const RandomKey& key, float* out, int64_t count) {
+  constexpr int64_t kPerBlock = 4;
+  constexpr uint32_t kDroppedBits = 9;
+  for (int64_t first = 0; first < count; first += kPerBlock) {
+    const auto bits = key.block(static_cast<uint64_t>(first / kPerBlock));
+    for (int64_t i = 0; i < std::min(kPerBlock, count - first); ++i) {
+      const uint32_t draw = bits[static_cast<std::size_t>(i)] >> kDroppedBits;
+      out[first + i] = (static_cast<float>(draw) + 0.5F) * 0x1p-23F;
+    }
+  }
+}
+
+// Each sample has a key of its own, so its draws do not depend on how the batch is divided.
+at::Tensor keyed_uniform(at::IntArrayRef size, int64_t batch_dim, int64_t site,
+                         const at::Tensor& key) {
+  TORCH_CHECK(key.dim() == 1 && key.numel() == 4 && key.is_contiguous(), "expected a key of 4");
+  TORCH_CHECK(batch_dim >= -1 && batch_dim < std::ssize(size), "batch_dim is out of range");
+  const int64_t* parts = key.const_data_ptr<int64_t>();
+  const RandomKey of_site = RandomKey(static_cast<uint64_t>(parts[0]))
+                                .with("draw")
+                                .with(static_cast<uint64_t>(parts[1]))
+                                .with(static_cast<uint64_t>(site));
+  at::Tensor result = at::empty(size, at::kFloat);
+  auto* out = result.data_ptr<float>();
+  if (batch_dim < 0 || result.numel() == 0) {
+    fill_uniform(of_site, out, result.numel());
+    return result;
+  }
+  const int64_t first_sample = parts[2];
+  const int64_t samples = parts[3];
+  const auto dim = static_cast<std::size_t>(batch_dim);
+  TORCH_CHECK(samples > 0 && size[dim] % samples == 0, "batch_dim is no multiple of the batch");
+  const int64_t outer = c10::multiply_integers(size.slice(0, dim));
+  const int64_t inner = result.numel() / outer / samples;
+  for (int64_t row = 0; row < outer; ++row) {
+    const RandomKey of_row = of_site.with(static_cast<uint64_t>(row));
+    for (int64_t sample = 0; sample < samples; ++sample, out += inner) {
+      fill_uniform(of_row.with(static_cast<uint64_t>(first_sample + sample)), out, inner);
+    }
+  }
+  return result;
+}
+
+Tensors recurrent_layer(const std::string& mode, const at::Tensor& input, at::TensorList state,
+                        at::TensorList weights, bool has_biases, bool bidirectional) {
+  const bool train = at::GradMode::is_enabled();
+  TORCH_CHECK(state.size() == (mode == "lstm" ? 2U : 1U), "wrong number of state tensors");
+  if (mode == "lstm") {
+    const auto [output, h, c] =
+        at::lstm(input, state, weights, has_biases, 1, 0, train, bidirectional, false);
+    return {output.contiguous(), h.contiguous(), c.contiguous()};
+  }
+  TORCH_CHECK(mode == "gru" || mode == "rnn_tanh" || mode == "rnn_relu", "unknown mode ", mode);
+  const auto [output, h] =
+      mode == "gru"
+          ? at::gru(input, state[0], weights, has_biases, 1, 0, train, bidirectional, false)
+      : mode == "rnn_tanh"
+          ? at::rnn_tanh(input, state[0], weights, has_biases, 1, 0, train, bidirectional, false)
+          : at::rnn_relu(input, state[0], weights, has_biases, 1, 0, train, bidirectional, false);
+  return {output.contiguous(), h.contiguous()};
+}
+
+Tensors recurrent_forward(const std::string& mode, const at::Tensor& input, at::TensorList state,
+                          at::TensorList weights, bool has_biases, bool bidirectional) {
+  const at::NoGradGuard no_grad;
+  return recurrent_layer(mode, input, state, weights, has_biases, bidirectional);
+}
+
+// Tracing would unroll the backward pass to one length, so autograd derives it at run time.
+Tensors recurrent_backward(const std::string& mode, const at::Tensor& input, at::TensorList state,
+                           at::TensorList weights, bool has_biases, bool bidirectional,
+                           at::TensorList gradients) {
+  const c10::impl::ForceDispatchKeyGuard with_autograd(c10::default_included_set,
+                                                       c10::default_excluded_set);
+  const at::AutoGradMode grad_mode(true);
+  Tensors leaves;
+  for (const at::TensorList tensors : {at::TensorList(input), state, weights}) {
+    for (const at::Tensor& tensor : tensors) {
+      leaves.push_back(tensor.detach().requires_grad_(true));
+    }
+  }
+  const at::TensorList all = leaves;
+  const Tensors outputs = recurrent_layer(mode, all[0], all.slice(1, state.size()),
+                                          all.slice(1 + state.size()), has_biases, bidirectional);
+  Tensors result = torch::autograd::grad(outputs, leaves, gradients.vec());
+  for (at::Tensor& gradient : result) {
+    gradient = gradient.clone(at::MemoryFormat::Contiguous);  // the two biases share theirs
+  }
+  return result;
+}
+
+}  // namespace
+
+TORCH_LIBRARY(millrace, library) {
+  library.def("uniform(SymInt[] size, int batch_dim, int site, Tensor key) -> Tensor");
+  library.def(
+      "rnn(str mode, Tensor input, Tensor[] state, Tensor[] weights, bool has_biases, "
+      "bool bidirectional) -> Tensor[]");
+  library.def(
+      "rnn_backward(str mode, Tensor input, Tensor[] state, Tensor[] weights, bool has_biases, "
+      "bool bidirectional, Tensor[] gradients) -> Tensor[]");
+}
+
+TORCH_LIBRARY_IMPL(millrace, CompositeExplicitAutograd, library) {
+  library.impl("uniform", &keyed_uniform);
+  library.impl("rnn", &recurrent_forward);
+  library.impl("rnn_backward", &recurrent_backward);
+}
+
+}  // namespace millrace

@@ -1,0 +1,71 @@
+// BatchSignature: the batches that a converted model takes, and how one becomes the inputs of its
+// layers. Immutable; thread-safe.
+#pragma once
+
+#include <cstdint>
+#include <string>
+#include <vector>
+
+#include "millrace/model/batch.h"
+#include "millrace/model/graph/graph.h"
+#include "millrace/model/model.h"
+
+namespace millrace {
+
+// Reads the member "dtype" of a manifest's object.
+at::ScalarType read_dtype(Reader& reader);
+
+// A converted model's tensors in the manifest's order, as a batch: the first is its `input`, the
+// second its `target`. And the inverse, which leaves out a missing target.
+Batch batch_of(Tensors tensors);
+Tensors tensors_of(const Batch& batch);
+
+class BatchSignature {
+ public:
+  // Reads inputs, example, guards and statistics. `constants` are by name.
+  BatchSignature(Reader& manifest, const StateDict& constants);
+
+  const std::vector<std::string>& symbols() const { return symbols_; }
+  // The example's sizes for one sample.
+  SymbolValues sample_sizes() const { return sample_sizes_; }
+  std::vector<std::string> input_names() const;
+  // A layer takes these last: the inputs, the statistics, and then the value of each symbol.
+  const std::vector<std::string>& value_names() const { return value_names_; }
+  TensorSpecs specs() const;
+
+  // Throws Error(kInvalidArgument), naming the input, if the batch does not fit.
+  void check(const Batch& whole) const { sizes_of(tensors_of(whole)); }
+
+  // The inputs() of the result are the tensors of specs(). Its target is [count, whole's samples].
+  Batch microbatch(const Batch& whole, int64_t first, int64_t count) const;
+
+ private:
+  struct Dimension {
+    int64_t size = 0;
+    int symbol = -1;  // -1: `size` is fixed
+  };
+  struct Input {
+    std::string name;
+    at::ScalarType dtype;
+    std::vector<Dimension> shape;
+  };
+  struct Guard {
+    SizeExpression holds;
+    std::string text;
+  };
+
+  void read_input(Reader& reader);
+  std::vector<int64_t> sizes_of(const Tensors& tensors) const;
+  [[noreturn]] void reject(const Input& input, const at::Tensor& found,
+                           const std::vector<int64_t>& sizes) const;
+
+  std::vector<std::string> symbols_ = {"B", "N"};
+  std::vector<int64_t> sample_sizes_;
+  std::vector<Input> inputs_;
+  std::vector<Guard> guards_;
+  std::vector<std::string> value_names_;
+  Graph statistics_;
+  Tensors statistics_values_;  // the constants in their places; the inputs come first
+};
+
+}  // namespace millrace

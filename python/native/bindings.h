@@ -1,0 +1,44 @@
+// The parts of the extension module millrace._native. python/millrace/_native.pyi lists its names.
+#pragma once
+
+#include <ATen/DLConvertor.h>
+#include <ATen/core/Tensor.h>
+#include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
+
+namespace millrace {
+
+namespace py = pybind11;
+
+void bind_model(py::module_& module);
+
+}  // namespace millrace
+
+// Tensors cross through DLPack, which shares their memory. The C++ tensor then has no Python object,
+// so worker threads can free it without the GIL. None stands for an undefined tensor.
+template <>
+struct pybind11::detail::type_caster<at::Tensor> {
+  PYBIND11_TYPE_CASTER(at::Tensor, const_name("torch.Tensor"));
+
+  bool load(handle source, bool /*convert*/) {
+    if (source.is_none()) {
+      return true;
+    }
+    const module_ torch = module_::import("torch");
+    if (!isinstance(source, torch.attr("Tensor"))) {
+      return false;
+    }
+    auto shared = torch.attr("to_dlpack")(source.attr("detach")()).cast<capsule>();
+    value = at::fromDLPack(shared.get_pointer<DLManagedTensor>());
+    shared.set_name("used_dltensor");
+    return true;
+  }
+
+  static handle cast(const at::Tensor& tensor, return_value_policy /*policy*/, handle /*parent*/) {
+    if (!tensor.defined()) {
+      return none().release();
+    }
+    const capsule shared(at::toDLPack(tensor), "dltensor");
+    return module_::import("torch").attr("from_dlpack")(shared).release();
+  }
+};

@@ -1,0 +1,105 @@
+// _native.Model: a converted model, run layer by layer to compare it with its PyTorch module.
+#include <tuple>
+#include <utility>
+
+#include "millrace/model/graph/converted.h"
+#include "python/native/bindings.h"
+
+namespace millrace {
+namespace {
+
+struct Microbatch {
+  Tensors inputs;
+  int64_t first = 0;
+};
+
+struct SavedForward {
+  LayerContext context;
+  Tensors saved;
+};
+
+// The layer's initial weights with their names, in the order that its passes take them.
+std::pair<std::vector<std::string>, Tensors> weights_of(const Model& model, const Layer& layer) {
+  std::vector<std::string> names;
+  for (const ParameterSpec& own : layer.parameters()) {
+    names.push_back(own.name);
+  }
+  for (const BorrowedParameter& borrowed : layer.borrowed()) {
+    names.push_back(borrowed.name);
+  }
+  Tensors weights;
+  weights.reserve(names.size());
+  for (const std::string& name : names) {
+    weights.push_back(model.converted->tensor(name, TensorKind::kParameter).contiguous());
+  }
+  return {names, weights};
+}
+
+std::pair<Tensors, SavedForward> run_forward(const Model& model, std::size_t index,
+                                             const Microbatch& microbatch, Tensors inputs,
+                                             const StateDict& buffers, uint64_t seed,
+                                             int64_t step) {
+  const Layer& layer = *model.layers.at(index);
+  for (at::Tensor& input : inputs) {
+    input = input.contiguous();
+  }
+  inputs.insert(inputs.end(), microbatch.inputs.begin(), microbatch.inputs.end());
+  Tensors own;
+  for (const BufferSpec& buffer : layer.buffers()) {
+    own.push_back(buffers.at(buffer.name));
+  }
+  SavedForward pass{{.training = model.converted->purpose == ModelPurpose::kTrain,
+                     .seed = seed,
+                     .step = step,
+                     .first_place = microbatch.first},
+                    {}};
+  LayerContext context = pass.context;
+  context.buffers = own;
+  Tensors outputs = layer.forward_all(context, inputs, weights_of(model, layer).second, pass.saved);
+  return {std::move(outputs), std::move(pass)};
+}
+
+std::pair<Tensors, StateDict> run_backward(const Model& model, std::size_t index, SavedForward pass,
+                                           const Tensors& gradients) {
+  const Layer& layer = *model.layers.at(index);
+  const auto [names, weights] = weights_of(model, layer);
+  Tensors kept;
+  Tensors inputs =
+      layer.backward_input_all(pass.context, pass.saved, weights, gradients, true, kept);
+  inputs.resize(inputs.size() - model.input_specs().size());
+  Tensors sums;
+  StateDict named;
+  for (std::size_t w = 0; w < weights.size(); ++w) {
+    named[names[w]] = sums.emplace_back(weights[w].new_zeros(weights[w].sizes()));
+  }
+  layer.backward_weight(pass.context, kept, sums);
+  return {inputs, named};
+}
+
+}  // namespace
+
+void bind_model(py::module_& module) {
+  using WithoutGil = py::call_guard<py::gil_scoped_release>;
+  const py::class_<Microbatch> microbatch(module, "Microbatch");
+  const py::class_<SavedForward> saved(module, "Saved");
+  py::class_<Model, std::shared_ptr<Model>>(module, "Model")
+      .def(py::init([](const std::string& manifest, const StateDict& tensors) {
+        return converted_model(parse_json(manifest, "the converted model"), tensors);
+      }))
+      .def("check",
+           [](const Model& model, const Tensors& inputs) {
+             model.converted->signature.check(batch_of(inputs));
+           })
+      .def(
+          "microbatch",
+          [](const Model& model, const Tensors& inputs, int64_t first, int64_t count) {
+            return Microbatch{microbatch_of(model, batch_of(inputs), first, count).inputs(), first};
+          },
+          py::arg("inputs"), py::arg("first"), py::arg("count"), WithoutGil())
+      .def("forward", &run_forward, py::arg("layer"), py::arg("microbatch"), py::arg("previous"),
+           py::arg("buffers"), py::arg("seed"), py::arg("step"), WithoutGil())
+      .def("backward", &run_backward, py::arg("layer"), py::arg("saved"), py::arg("gradients"),
+           WithoutGil());
+}
+
+}  // namespace millrace
