@@ -18,8 +18,20 @@ struct OptimizerKey {
   const char* name;
   std::optional<double> TrainConfig::*member;
   Range range;
+  std::optional<double> OptimizerSettings::*group_member;  // null: a group cannot set it
 };
 const std::vector<OptimizerKey>& optimizer_keys();
+
+bool in_range(double value, OptimizerKey::Range range);
+const char* to_string(OptimizerKey::Range range);  // "0 or more"
+
+// A boolean key. Unset means false, and it stays unset, so config.toml lists it only if given.
+struct OptimizerFlag {
+  const char* name;
+  std::optional<bool> TrainConfig::*member;
+  std::optional<bool> OptimizerSettings::*group_member;
+};
+const std::vector<OptimizerFlag>& optimizer_flags();
 
 // An optimizer as its line in builtin.def says: its keys with their defaults, "momentum=0
 // beta=0.9".
@@ -31,9 +43,10 @@ struct OptimizerText {
 // Whether `keys` ("a=1 b c=2") names `key`.
 bool takes_key(std::string_view keys, std::string_view key);
 
-// Gives every unset key of the chosen optimizer its default. Throws Error(kInvalidArgument) at key
-// train.optimizer for a name that `offered` lacks, with the nearest; at the key for one that is set
-// and that the chosen optimizer does not take, naming those that do.
+// Gives every unset numeric key of the chosen optimizer its default. Throws Error(kInvalidArgument)
+// at key train.optimizer for a name that `offered` lacks, with the nearest; at the key for one that
+// is set and that the chosen optimizer does not take, naming those that do; and at `nesterov` if it
+// is true without momentum. Groups are checked likewise, at keys such as train.groups[1].beta1.
 void settle_optimizer(TrainConfig& config, const std::vector<OptimizerText>& offered);
 
 }  // namespace millrace

@@ -1,7 +1,10 @@
 #include "millrace/optim/optimizer.h"
 
 #include <ATen/ops/zeros.h>
+#include <fmt/format.h>
 
+#include <algorithm>
+#include <optional>
 #include <utility>
 
 #include "millrace/base/error.h"
@@ -16,17 +19,69 @@ namespace builtin_optimizers {
 #undef OPTIMIZER
 }  // namespace builtin_optimizers
 
+namespace {
+
+Hyperparameters overridden(const Hyperparameters& base, const OptimizerSettings& settings) {
+  return {.lr = settings.lr.value_or(base.lr),
+          .momentum = settings.momentum.value_or(base.momentum),
+          .weight_decay = settings.weight_decay.value_or(base.weight_decay),
+          .beta1 = settings.beta1.value_or(base.beta1),
+          .beta2 = settings.beta2.value_or(base.beta2),
+          .epsilon = settings.epsilon.value_or(base.epsilon),
+          .alpha = settings.alpha.value_or(base.alpha),
+          .nesterov = settings.nesterov.value_or(base.nesterov),
+          .centered = settings.centered.value_or(base.centered)};
+}
+
+// Settings that arrive with an update have not passed the checks of the configuration.
+void check_ranges(const OptimizerSettings& settings, std::size_t group) {
+  const auto check = [group](const char* key, std::optional<double> value,
+                             OptimizerKey::Range range) {
+    if (value && !in_range(*value, range)) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("expected {}, found {}", to_string(range), *value))
+          .at_key(fmt::format("train.groups[{}].{}", group, key));
+    }
+  };
+  check("lr", settings.lr, OptimizerKey::Range::kZeroOrMore);
+  for (const OptimizerKey& key : optimizer_keys()) {
+    if (key.group_member != nullptr) {
+      check(key.name, settings.*key.group_member, key.range);
+    }
+  }
+}
+
+}  // namespace
+
 FlatLayout flat_layout(const Stage& stage, at::ScalarType dtype) {
   FlatLayout layout{.elements = stage.flat_elements(), .offsets = {}, .dtype = dtype};
   for (const ParameterSlot& slot : stage.slots()) {
     layout.offsets.push_back(slot.offset);
+    layout.names.push_back(slot.name);
   }
   return layout;
 }
 
-Optimizer::Optimizer(FlatLayout layout) : layout_(std::move(layout)) {
+Optimizer::Optimizer(const TrainConfig& config, FlatLayout layout)
+    : layout_(std::move(layout)),
+      defaults_{.lr = config.lr,
+                .momentum = config.momentum.value_or(0),
+                .weight_decay = config.weight_decay.value_or(0),
+                .beta1 = config.beta1.value_or(0),
+                .beta2 = config.beta2.value_or(0),
+                .epsilon = config.epsilon.value_or(0),
+                .alpha = config.alpha.value_or(0),
+                .nesterov = config.nesterov.value_or(false),
+                .centered = config.centered.value_or(false)},
+      group_of_(groups_of(config, layout_.names)) {
   MILLRACE_CHECK(layout_.dtype == at::kFloat || layout_.dtype == at::kDouble,
                  "optimizers support only float32 and float64");
+  MILLRACE_CHECK(layout_.names.empty() || layout_.names.size() == layout_.offsets.size(),
+                 "a layout names all of its parameters or none");
+  group_of_.resize(layout_.offsets.size(), -1);
+  for (const ParameterGroup& group : config.groups) {
+    groups_.push_back(group.settings);
+  }
 }
 
 at::Tensor Optimizer::add_state(const char* name) {
@@ -38,8 +93,86 @@ void Optimizer::count_updates() {
   updates_ = at::zeros({static_cast<int64_t>(layout_.offsets.size())}, at::kDouble);
 }
 
-int64_t Optimizer::range_end(std::size_t index) const {
-  return index + 1 < layout_.offsets.size() ? layout_.offsets[index + 1] : layout_.elements;
+at::Tensor Optimizer::add_state_if(const char* name, const char* key, Condition needed) {
+  const auto group_needs = [&](const OptimizerSettings& group) {
+    return needed(overridden(defaults_, group));
+  };
+  if (needed(defaults_) || std::ranges::any_of(groups_, group_needs)) {
+    return add_state(name);
+  }
+  omitted_.push_back({name, key, needed});
+  return {};
+}
+
+std::vector<Hyperparameters> Optimizer::settings_for(const UpdateFactors& factors) const {
+  const bool has_overrides = factors.groups != nullptr && !factors.groups->empty();
+  if (has_overrides && factors.groups->size() != groups_.size()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("expected settings for {} parameter groups, found {}; groups cannot be "
+                            "added or removed during training",
+                            groups_.size(), factors.groups->size()))
+        .at_key("train.groups");
+  }
+  Hyperparameters ungrouped = defaults_;
+  ungrouped.lr = factors.lr;
+  std::vector<Hyperparameters> all = {ungrouped};
+  for (std::size_t g = 0; g < groups_.size(); ++g) {
+    Hyperparameters settings = overridden(ungrouped, groups_[g]);
+    if (groups_[g].lr) {
+      settings.lr = factors.lr * *groups_[g].lr / defaults_.lr;
+    }
+    if (has_overrides) {
+      check_ranges((*factors.groups)[g], g);
+      settings = overridden(settings, (*factors.groups)[g]);
+    }
+    for (const OmittedState& state : omitted_) {
+      if (state.needed(settings)) {
+        throw Error(ErrorCode::kInvalidArgument,
+                    fmt::format("{0} was turned on during training, but the optimizer was created "
+                                "without it and has no `{1}` state; set {0} before training starts",
+                                state.key, state.name))
+            .at_key(fmt::format("train.groups[{}].{}", g, state.key));
+      }
+    }
+    all.push_back(settings);
+  }
+  return all;
+}
+
+template <typename T>
+void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
+                                  at::Tensor& gradient_sum, const UpdateFactors& factors) {
+  const std::vector<Hyperparameters> settings = settings_for(factors);
+  const std::vector<int64_t>& offsets = layout_.offsets;
+  double* ages = updates_.defined() ? updates_.data_ptr<double>() : nullptr;
+  for (std::size_t p = 0; p < offsets.size(); ++p) {
+    const int64_t end = p + 1 < offsets.size() ? offsets[p + 1] : layout_.elements;
+    if (ages != nullptr) {
+      ages[p] += 1;
+    }
+    update_parameter(ParameterUpdate<T>{.current = current.data_ptr<T>() + offsets[p],
+                                        .target = target.data_ptr<T>() + offsets[p],
+                                        .gradient = gradient_sum.data_ptr<T>() + offsets[p],
+                                        .offset = offsets[p],
+                                        .count = end - offsets[p],
+                                        .samples = static_cast<T>(factors.samples),
+                                        .clip = static_cast<T>(factors.clip),
+                                        .kept = static_cast<T>(factors.delta_only ? 0 : 1),
+                                        .age = ages != nullptr ? ages[p] : 0,
+                                        .settings = settings[group_of_[p] + 1]});
+  }
+}
+
+void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                       const UpdateFactors& factors) {
+  MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
+  MILLRACE_CHECK(current.numel() == layout_.elements && target.numel() == layout_.elements &&
+                 gradient_sum.numel() == layout_.elements);
+  if (layout_.dtype == at::kDouble) {
+    update_parameters<double>(current, target, gradient_sum, factors);
+  } else {
+    update_parameters<float>(current, target, gradient_sum, factors);
+  }
 }
 
 const std::vector<OptimizerEntry>& optimizers() {

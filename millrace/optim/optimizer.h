@@ -20,8 +20,9 @@ namespace millrace {
 // How the parameters lie in the flat buffers.
 struct FlatLayout {
   int64_t elements = 0;
-  std::vector<int64_t> offsets;       // first element of each parameter, increasing
-  at::ScalarType dtype = at::kFloat;  // float32 or float64
+  std::vector<int64_t> offsets;         // first element of each parameter, increasing
+  at::ScalarType dtype = at::kFloat;    // float32 or float64
+  std::vector<std::string> names = {};  // one per parameter; empty: no parameter group applies
 };
 FlatLayout flat_layout(const Stage& stage, at::ScalarType dtype);
 
@@ -32,6 +33,42 @@ struct UpdateFactors {
   double lr = 0;
   double clip = 1;          // on the mean gradient: below 1 where its norm was too large
   bool delta_only = false;  // `target` gets what would be added to the weights; not `current` then
+  // Null or empty, or one entry per TrainConfig::groups. The keys that an entry sets replace its
+  // group's for this update. Its `lr` is used as it is, without scaling, and may be 0.
+  const std::vector<OptimizerSettings>* groups = nullptr;
+};
+
+// The settings of one parameter in one update. Keys that the optimizer does not take are unused.
+struct Hyperparameters {
+  double lr = 0;
+  double momentum = 0;
+  double weight_decay = 0;
+  double beta1 = 0;
+  double beta2 = 0;
+  double epsilon = 0;
+  double alpha = 0;
+  bool nesterov = false;
+  bool centered = false;
+};
+
+// One parameter's part of an update. The pointers are to its first element.
+template <typename T>
+struct ParameterUpdate {
+  const T* current;
+  T* target;  // may equal `current`
+  T* gradient;
+  int64_t offset;  // in the flat buffers
+  int64_t count;   // elements, including padding
+  T samples;
+  T clip;
+  T kept;      // factor on `current` in `target`: 1, or 0 to write only the delta
+  double age;  // the parameter's updates including this one; 0 unless the optimizer counts them
+  Hyperparameters settings;
+
+  // The parameter's part of a state buffer; null if the buffer is undefined.
+  T* part_of(const at::Tensor& state) const {
+    return state.defined() ? state.data_ptr<T>() + offset : nullptr;
+  }
 };
 
 // A flat buffer of state by its lasting name: "velocity", "m".
@@ -48,9 +85,11 @@ class Optimizer {
   // target = current + delta (or delta alone), gradient_sum = 0. The delta is rounded before it is
   // added: two programs that agree on it agree on the weights bit for bit. `target` may be
   // `current` itself.
-  // Padding is zero and stays so.
-  virtual void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
-                      const UpdateFactors& factors) = 0;
+  // Padding is zero and stays so. A group's learning rate is factors.lr x its lr / TrainConfig::lr.
+  // Throws Error(kInvalidArgument), and changes nothing, if `factors.groups` has the wrong size, is
+  // out of range or needs a state buffer that the configuration did not.
+  void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+              const UpdateFactors& factors);
 
   // Flat like the weights; they share memory with the optimizer.
   const std::vector<OptimizerBuffer>& state() const { return state_; }
@@ -60,17 +99,39 @@ class Optimizer {
   const at::Tensor& updates() const { return updates_; }
 
  protected:
-  explicit Optimizer(FlatLayout layout);
+  using Condition = bool (*)(const Hyperparameters&);
+
+  // `config` is settled: every numeric key of the optimizer has a value.
+  Optimizer(const TrainConfig& config, FlatLayout layout);
   at::Tensor add_state(const char* name);
+  // Adds the buffer if [train] or any group needs it, so all stages keep the same buffers.
+  // Otherwise returns an undefined tensor. `key` is the setting that `needed` tests, for error
+  // messages.
+  at::Tensor add_state_if(const char* name, const char* key, Condition needed);
   void count_updates();
 
-  // The end of parameter `index`'s range, which starts at its offset: the next one's offset.
-  int64_t range_end(std::size_t index) const;
-  const FlatLayout& layout() const { return layout_; }
-
  private:
+  struct OmittedState {
+    const char* name;
+    const char* key;
+    Condition needed;
+  };
+
+  virtual void update_parameter(const ParameterUpdate<float>& parameter) = 0;
+  virtual void update_parameter(const ParameterUpdate<double>& parameter) = 0;
+
+  // The settings of parameters without a group, then those of each group.
+  std::vector<Hyperparameters> settings_for(const UpdateFactors& factors) const;
+  template <typename T>
+  void update_parameters(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                         const UpdateFactors& factors);
+
   FlatLayout layout_;
+  Hyperparameters defaults_;
+  std::vector<OptimizerSettings> groups_;
+  std::vector<int> group_of_;  // per parameter; -1: none
   std::vector<OptimizerBuffer> state_;
+  std::vector<OmittedState> omitted_;
   at::Tensor updates_;
 };
 
@@ -95,5 +156,11 @@ struct OptimizerState {
   bool counts_updates = false;
 };
 OptimizerState optimizer_state(const TrainConfig& config);
+
+// For each name, the index of the first of `config.groups` that matches it, or -1.
+std::vector<int> groups_of(const TrainConfig& config, const std::vector<std::string>& names);
+
+// Throws Error(kInvalidArgument) at key train.groups if a pattern matches none of the names.
+void check_groups(const TrainConfig& config, const std::vector<std::string>& parameter_names);
 
 }  // namespace millrace

@@ -7,6 +7,7 @@
 #include <gtest/gtest.h>
 #include <torch/optim/adam.h>
 #include <torch/optim/adamw.h>
+#include <torch/optim/rmsprop.h>
 #include <torch/optim/sgd.h>
 
 #include <cmath>
@@ -26,7 +27,7 @@ TrainConfig config_of(const std::string& optimizer, double weight_decay) {
   TrainConfig config;
   config.optimizer = optimizer;
   config.weight_decay = weight_decay;
-  if (optimizer == "sgd") {
+  if (optimizer == "sgd" || optimizer == "rmsprop") {
     config.momentum = 0.9;
   } else {
     config.beta1 = 0.8;
@@ -44,7 +45,15 @@ std::unique_ptr<torch::optim::Optimizer> libtorch_optimizer(const TrainConfig& c
     return std::make_unique<torch::optim::SGD>(std::vector<at::Tensor>{weights},
                                                torch::optim::SGDOptions(lr)
                                                    .momentum(config.momentum.value_or(0))
+                                                   .nesterov(config.nesterov.value_or(false))
                                                    .weight_decay(*config.weight_decay));
+  }
+  if (config.optimizer == "rmsprop") {
+    return std::make_unique<torch::optim::RMSprop>(std::vector<at::Tensor>{weights},
+                                                   torch::optim::RMSpropOptions(lr)
+                                                       .momentum(*config.momentum)
+                                                       .centered(config.centered.value_or(false))
+                                                       .weight_decay(*config.weight_decay));
   }
   const std::tuple<double, double> betas{*config.beta1, *config.beta2};
   if (config.optimizer == "adam") {
@@ -61,6 +70,8 @@ struct Setting {
   std::string optimizer;
   double momentum;
   double weight_decay;
+  std::optional<bool> nesterov{};
+  std::optional<bool> centered{};
 };
 
 class AgainstLibtorch : public ::testing::TestWithParam<Setting> {};
@@ -70,6 +81,8 @@ TEST_P(AgainstLibtorch, FollowsItsTrajectoryFor20Steps) {
   if (config.momentum) {
     config.momentum = GetParam().momentum;
   }
+  config.nesterov = GetParam().nesterov;
+  config.centered = GetParam().centered;
   at::Tensor mine = at::randn({kElements}, at::kDouble);
   at::Tensor theirs = mine.clone().set_requires_grad(true);
   const auto reference = libtorch_optimizer(config, theirs, 0.1);
@@ -81,20 +94,22 @@ TEST_P(AgainstLibtorch, FollowsItsTrajectoryFor20Steps) {
     optimizer->update(mine, mine, gradient_sum, {.samples = 8, .lr = 0.1});
     EXPECT_EQ(gradient_sum.abs().max().item<double>(), 0)
         << "the sums are cleared for the next step";
-    // Same formula, other order of roundings.
+    // Same formula, other order of roundings. RMSprop amplifies them where a gradient is near 0.
+    const double tolerance = config.optimizer == "rmsprop" ? 1e-10 : 2e-14;
     const double difference = (mine - theirs.detach()).abs().max().item<double>();
-    EXPECT_LE(difference, 2e-14 * theirs.detach().abs().max().item<double>()) << step;
+    EXPECT_LE(difference, tolerance * theirs.detach().abs().max().item<double>()) << step;
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Settings, AgainstLibtorch,
-                         ::testing::Values(Setting{"sgd", 0, 0}, Setting{"sgd", 0, 0.01},
-                                           Setting{"sgd", 0.9, 0}, Setting{"sgd", 0.9, 0.01},
-                                           Setting{"adam", 0, 0}, Setting{"adam", 0, 0.1},
-                                           Setting{"adamw", 0, 0}, Setting{"adamw", 0, 0.1}),
-                         [](const auto& tested) {
-                           return tested.param.optimizer + std::to_string(tested.index);
-                         });
+INSTANTIATE_TEST_SUITE_P(
+    Settings, AgainstLibtorch,
+    ::testing::Values(Setting{"sgd", 0, 0}, Setting{"sgd", 0, 0.01}, Setting{"sgd", 0.9, 0},
+                      Setting{"sgd", 0.9, 0.01}, Setting{"adam", 0, 0}, Setting{"adam", 0, 0.1},
+                      Setting{"adamw", 0, 0}, Setting{"adamw", 0, 0.1},
+                      Setting{"sgd", 0.9, 0.01, true}, Setting{"rmsprop", 0, 0},
+                      Setting{"rmsprop", 0.9, 0.01}, Setting{"rmsprop", 0, 0.01, {}, true},
+                      Setting{"rmsprop", 0.9, 0, {}, true}),
+    [](const auto& tested) { return tested.param.optimizer + std::to_string(tested.index); });
 
 // The documented formulas, element by element, every intermediate rounded to T.
 template <typename T>
@@ -110,6 +125,14 @@ void plain_step(const TrainConfig& config, std::vector<T>& w, const std::vector<
       first[i] = static_cast<T>(*config.momentum) * first[i] + g;
       const T delta = -static_cast<T>(factors.lr) * first[i];
       w[i] = w[i] + delta;
+      continue;
+    }
+    if (config.optimizer == "rmsprop") {
+      g = g + decay * w[i];
+      first[i] = static_cast<T>(0.99) * first[i] + static_cast<T>(1 - 0.99) * g * g;
+      second[i] = static_cast<T>(*config.momentum) * second[i] +
+                  g / (std::sqrt(first[i]) + static_cast<T>(1e-8));
+      w[i] = w[i] - static_cast<T>(factors.lr) * second[i];
       continue;
     }
     const bool decoupled = config.optimizer == "adamw";
@@ -315,9 +338,119 @@ TEST(OptimizerTable, RefusesKeysOfOthersAndUnknownNames) {
   config.momentum = 0.9;
   const Error key = caught([&] { make_optimizer(config, {}); });
   EXPECT_EQ(key.key(), "train.momentum");
-  EXPECT_NE(key.message().find("sgd does"), std::string::npos) << key.message();
+  EXPECT_NE(key.message().find("sgd or rmsprop does"), std::string::npos) << key.message();
   config.optimizer = "adamv";
   EXPECT_EQ(caught([&] { make_optimizer(config, {}); }).key(), "train.optimizer");
+}
+
+TEST(EveryOptimizer, WritesTheDeltaThatItWouldAdd) {
+  for (const OptimizerEntry& entry : optimizers()) {
+    const TrainConfig config = config_of(entry.name, 0.01);
+    at::Tensor weights = at::randn({kElements}, at::kFloat);
+    const at::Tensor original = weights.clone();
+    at::Tensor delta = at::zeros({kElements}, at::kFloat);
+    at::Tensor sums = at::randn({kElements}, at::kFloat);
+    at::Tensor same_sums = sums.clone();
+    make_optimizer(config, layout_of(at::kFloat))
+        ->update(weights, delta, sums, {.lr = 0.1, .delta_only = true});
+    make_optimizer(config, layout_of(at::kFloat))->update(weights, weights, same_sums, {.lr = 0.1});
+    EXPECT_TRUE(at::equal(weights, original.add(delta))) << entry.name;
+  }
+}
+
+TEST(Rmsprop, KeepsOnlyTheStateThatItsKeysNeed) {
+  TrainConfig config;
+  config.optimizer = "rmsprop";
+  EXPECT_EQ(optimizer_state(config).buffers, std::vector<std::string>{"square_avg"});
+  config.groups = {{{"*"}, {.momentum = 0.5, .centered = true}}};
+  EXPECT_EQ(optimizer_state(config).buffers,
+            (std::vector<std::string>{"square_avg", "velocity", "grad_avg"}));
+}
+
+FlatLayout named_layout() {
+  return {kElements, {0, 20, 36}, at::kDouble, {"fc.weight", "fc.bias", "head.weight"}};
+}
+
+TEST(ParameterGroups, EachEqualsAnOptimizerOfItsOwn) {
+  for (const OptimizerEntry& entry : optimizers()) {
+    TrainConfig config = config_of(entry.name, 0.01);
+    config.lr = 0.5;
+    config.groups = {{{"*.bias"}, {.lr = 0.125, .weight_decay = 0.0}}, {{"head.*"}, {.lr = 0.0}}};
+    const auto grouped = make_optimizer(config, named_layout());
+    const auto first = make_optimizer(config_of(entry.name, 0.01), {20, {0}, at::kDouble});
+    const auto second = make_optimizer(config_of(entry.name, 0), {16, {0}, at::kDouble});
+    at::Tensor weights = at::randn({kElements}, at::kDouble);
+    const at::Tensor expected = weights.clone();
+    for (int step = 1; step <= 3; ++step) {
+      const double lr = 0.1 / step;
+      at::Tensor sums = at::randn({kElements}, at::kDouble);
+      const auto update_part = [&](Optimizer& optimizer, int64_t begin, int64_t end, double rate) {
+        at::Tensor part = expected.slice(0, begin, end);
+        at::Tensor part_sums = sums.slice(0, begin, end).clone();
+        optimizer.update(part, part, part_sums, {.lr = rate});
+      };
+      update_part(*first, 0, 20, lr);
+      update_part(*second, 20, 36, lr / 4);
+      grouped->update(weights, weights, sums, {.lr = lr});
+      EXPECT_TRUE(at::equal(weights, expected)) << entry.name << " step " << step;
+    }
+  }
+}
+
+TEST(ParameterGroups, OverridesLastForOneUpdate) {
+  TrainConfig config;
+  config.lr = 1;
+  config.groups = {{{"fc.weight"}, {.lr = 2.0, .momentum = 0.5}}};
+  const auto optimizer = make_optimizer(config, named_layout());
+  at::Tensor weights = at::zeros({kElements}, at::kDouble);
+  const auto step = [&](const std::vector<OptimizerSettings>& groups) {
+    at::Tensor sums = at::full({kElements}, 1.0, at::kDouble);
+    optimizer->update(weights, weights, sums, {.lr = 0.5, .groups = &groups});
+    return weights[0].item<double>();
+  };
+  EXPECT_EQ(step({{.lr = 0.0}}), 0);                     // v = 1
+  EXPECT_EQ(step({{.lr = 4.0, .momentum = 0.25}}), -5);  // v = 1.25
+  EXPECT_EQ(step({}), -6.625);                           // v = 1.625, lr = 0.5 x 2 / 1
+  EXPECT_EQ(weights[20].item<double>(), -1.5) << "other parameters follow [train]";
+}
+
+TEST(ParameterGroups, InvalidOverridesChangeNothing) {
+  TrainConfig config;
+  config.groups = {{{"head.weight"}, {}}};
+  const auto optimizer = make_optimizer(config, named_layout());
+  at::Tensor weights = at::zeros({kElements}, at::kDouble);
+  at::Tensor sums = at::full({kElements}, 1.0, at::kDouble);
+  const auto rejected_key = [&](const std::vector<OptimizerSettings>& groups) {
+    return caught([&] { optimizer->update(weights, weights, sums, {.lr = 1, .groups = &groups}); })
+        .key();
+  };
+  EXPECT_EQ(rejected_key({{.momentum = 0.9}}), "train.groups[0].momentum");
+  EXPECT_EQ(rejected_key({{.lr = -1.0}}), "train.groups[0].lr");
+  EXPECT_EQ(rejected_key(std::vector<OptimizerSettings>(2)), "train.groups");
+  EXPECT_EQ(weights.abs().max().item<double>(), 0);
+}
+
+TEST(ParameterGroups, TheFirstMatchWins) {
+  TrainConfig config;
+  config.groups = {{{"a.bias"}, {}},
+                   {{"*.bias", "h.*.ln*.weight", "ab*ba"}, {}},
+                   {{"a.bias", "b.bias", "b.weight"}, {}}};
+  EXPECT_EQ(groups_of(config, {"a.bias", "b.bias", "b.weight", "h.0.ln_1.weight", "h.0.fc.weight",
+                               "abba", "aba", "a.bias2"}),
+            (std::vector<int>{0, 1, 2, 1, -1, 1, -1, -1}));
+}
+
+TEST(ParameterGroups, APatternThatMatchesNothingIsRejectedWithASuggestion) {
+  TrainConfig config;
+  config.groups = {{{"*.bias", "head.weight"}, {}}};
+  check_groups(config, named_layout().names);
+  for (const auto& [wrong, right] :
+       {std::pair("head.wieght", "`head.weight`?"), std::pair("*.bais", "`*.bias`?")}) {
+    config.groups[0].parameters = {wrong};
+    const Error error = caught([&] { check_groups(config, named_layout().names); });
+    EXPECT_EQ(error.key(), "train.groups");
+    EXPECT_NE(error.message().find(right), std::string::npos) << error.message();
+  }
 }
 
 }  // namespace

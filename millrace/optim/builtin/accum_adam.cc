@@ -47,26 +47,30 @@ void update_moments(T* __restrict m, T* __restrict v, T* __restrict accumulated,
   }
 }
 
-class AccumAdam final : public internal::AdamBase<AccumAdam> {
+class AccumAdam final : public internal::AdamBase {
  public:
   AccumAdam(const TrainConfig& config, FlatLayout layout)
       : AdamBase(config, std::move(layout), internal::AdamDecay::kInGradient),
         accumulate_(config.accumulate.value()),
         accumulated_(add_state("accumulated")) {}
 
+ private:
+  void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
+  void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
+
   template <typename T>
-  void update_parameter(const internal::AdamRange<T>& range, double age,
-                        const UpdateFactors& factors) {
-    const internal::AdamFactors<T> f = factors_at<T>(std::ceil(age / accumulate_), factors);
-    T* accumulated = accumulated_.data_ptr<T>() + range.offset;
-    accum_adam_kernel<T>(range.current, range.target, range.gradient, range.m, range.v, accumulated,
-                         range.count, static_cast<T>(accumulate_), f);
-    if (std::fmod(age, accumulate_) == 0) {
-      update_moments<T>(range.m, range.v, accumulated, range.count, f);
+  void step(const ParameterUpdate<T>& p) {
+    const internal::AdamFactors<T> f = factors_at(std::ceil(p.age / accumulate_), p);
+    T* m = p.part_of(first_moment());
+    T* v = p.part_of(second_moment());
+    T* accumulated = p.part_of(accumulated_);
+    accum_adam_kernel<T>(p.current, p.target, p.gradient, m, v, accumulated, p.count,
+                         static_cast<T>(accumulate_), f);
+    if (std::fmod(p.age, accumulate_) == 0) {
+      update_moments<T>(m, v, accumulated, p.count, f);
     }
   }
 
- private:
   double accumulate_;
   at::Tensor accumulated_;
 };

@@ -22,15 +22,19 @@ void adam_kernel(const T* current, T* target, T* __restrict gradient, T* __restr
   }
 }
 
-class Adam final : public AdamBase<Adam> {
+class Adam final : public AdamBase {
  public:
   Adam(const TrainConfig& config, FlatLayout layout, AdamDecay decay)
       : AdamBase(config, std::move(layout), decay) {}
 
+ private:
+  void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
+  void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
+
   template <typename T>
-  void update_parameter(const AdamRange<T>& range, double age, const UpdateFactors& factors) {
-    adam_kernel<T>(range.current, range.target, range.gradient, range.m, range.v, range.count,
-                   factors_at<T>(age, factors));
+  void step(const ParameterUpdate<T>& p) {
+    adam_kernel<T>(p.current, p.target, p.gradient, p.part_of(first_moment()),
+                   p.part_of(second_moment()), p.count, factors_at(p.age, p));
   }
 };
 

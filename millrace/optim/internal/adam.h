@@ -1,11 +1,10 @@
-// The update loop, moments and bias corrections shared by adam, adamw and accum-adam.
+// The moments and bias corrections shared by adam, adamw and accum-adam.
 #pragma once
 
 #include <cmath>
 #include <memory>
 #include <utility>
 
-#include "millrace/base/error.h"
 #include "millrace/optim/optimizer.h"
 
 namespace millrace::internal {
@@ -32,83 +31,39 @@ struct AdamFactors {
   T kept;            // 1, or 0 to write only the delta
 };
 
-// One parameter's range of the flat buffers. `target` may equal `current`.
-template <typename T>
-struct AdamRange {
-  const T* current;
-  T* target;
-  T* gradient;
-  T* m;
-  T* v;
-  int64_t offset;
-  int64_t count;
-};
-
-// Calls Derived::update_parameter(range, age, factors) for each parameter. `age` is the number of
-// updates of that parameter including this one; parameters of one stage may differ in it.
 // Compile derived classes with -fno-math-errno, or their square roots are not vectorized.
-template <typename Derived>
 class AdamBase : public Optimizer {
- public:
-  void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
-              const UpdateFactors& factors) final {
-    MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
-    MILLRACE_CHECK(current.numel() == target.numel() && current.numel() == gradient_sum.numel());
-    Derived& self = static_cast<Derived&>(*this);
-    for (std::size_t p = 0; p < layout().offsets.size(); ++p) {
-      double& age = updates().template data_ptr<double>()[p];
-      age += 1;
-      if (layout().dtype == at::kDouble) {
-        self.update_parameter(range_of<double>(p, current, target, gradient_sum), age, factors);
-      } else {
-        self.update_parameter(range_of<float>(p, current, target, gradient_sum), age, factors);
-      }
-    }
-  }
-
  protected:
-  AdamBase(TrainConfig config, FlatLayout layout, AdamDecay decay)
-      : Optimizer(std::move(layout)), config_(std::move(config)), decay_(decay) {
-    m_ = add_state("m");
-    v_ = add_state("v");
+  AdamBase(const TrainConfig& config, FlatLayout layout, AdamDecay decay)
+      : Optimizer(config, std::move(layout)),
+        decay_(decay),
+        m_(add_state("m")),
+        v_(add_state("v")) {
     count_updates();
   }
 
   template <typename T>
-  AdamFactors<T> factors_at(double t, const UpdateFactors& factors) const {
-    const double beta1 = config_.beta1.value();
-    const double beta2 = config_.beta2.value();
-    const double weight_decay = config_.weight_decay.value();
+  AdamFactors<T> factors_at(double t, const ParameterUpdate<T>& p) const {
+    const Hyperparameters& s = p.settings;
     const bool in_gradient = decay_ == AdamDecay::kInGradient;
-    return {.samples = static_cast<T>(factors.samples),
-            .clip = static_cast<T>(factors.clip),
-            .beta1 = static_cast<T>(beta1),
-            .rest1 = static_cast<T>(1 - beta1),
-            .beta2 = static_cast<T>(beta2),
-            .rest2 = static_cast<T>(1 - beta2),
-            .root_correction2 = static_cast<T>(std::sqrt(1 - std::pow(beta2, t))),
-            .epsilon = static_cast<T>(config_.epsilon.value()),
-            .step_size = static_cast<T>(factors.lr / (1 - std::pow(beta1, t))),
-            .gradient_decay = static_cast<T>(in_gradient ? weight_decay : 0),
-            .weight_lr = static_cast<T>(in_gradient ? 0 : factors.lr * weight_decay),
-            .kept = static_cast<T>(factors.delta_only ? 0 : 1)};
+    return {.samples = p.samples,
+            .clip = p.clip,
+            .beta1 = static_cast<T>(s.beta1),
+            .rest1 = static_cast<T>(1 - s.beta1),
+            .beta2 = static_cast<T>(s.beta2),
+            .rest2 = static_cast<T>(1 - s.beta2),
+            .root_correction2 = static_cast<T>(std::sqrt(1 - std::pow(s.beta2, t))),
+            .epsilon = static_cast<T>(s.epsilon),
+            .step_size = static_cast<T>(s.lr / (1 - std::pow(s.beta1, t))),
+            .gradient_decay = static_cast<T>(in_gradient ? s.weight_decay : 0),
+            .weight_lr = static_cast<T>(in_gradient ? 0 : s.lr * s.weight_decay),
+            .kept = p.kept};
   }
+
+  const at::Tensor& first_moment() const { return m_; }
+  const at::Tensor& second_moment() const { return v_; }
 
  private:
-  template <typename T>
-  AdamRange<T> range_of(std::size_t index, const at::Tensor& current, at::Tensor& target,
-                        at::Tensor& gradient_sum) const {
-    const int64_t offset = layout().offsets[index];
-    return {.current = current.data_ptr<T>() + offset,
-            .target = target.data_ptr<T>() + offset,
-            .gradient = gradient_sum.data_ptr<T>() + offset,
-            .m = m_.data_ptr<T>() + offset,
-            .v = v_.data_ptr<T>() + offset,
-            .offset = offset,
-            .count = range_end(index) - offset};
-  }
-
-  TrainConfig config_;
   AdamDecay decay_;
   at::Tensor m_;
   at::Tensor v_;
