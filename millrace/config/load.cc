@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <filesystem>
 #include <optional>
+#include <string_view>
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
@@ -36,6 +37,7 @@ class Checker {
     if (!config_.model.name.empty()) {
       check_options("model", "models", config_.model.name, config_.model.options);
     }
+    check_model_folder();
     if (!config_.data.name.empty()) {
       check_options("data", "datasets", config_.data.name, config_.data.options);
     }
@@ -79,7 +81,17 @@ class Checker {
     if (root.raw(table) == nullptr) {  // the default was refused
       return root.error("", message).at_key(fmt::format("{}.{}", table, key));
     }
-    return root.object(table).error(key, message);
+    Reader reader = root.object(table);
+    if (reader.path() == "train" &&
+        key.starts_with("groups[")) {  // "groups[1].beta1" has a line of its own
+      for (const Reader& group : reader.objects("groups")) {
+        const std::string prefix = group.path().substr(reader.path().size() + 1) + ".";
+        if (key.starts_with(prefix)) {
+          return group.error(key.substr(prefix.size()), message);
+        }
+      }
+    }
+    return reader.error(key, message);
   }
 
   // The same refusal at the place of a key.
@@ -166,6 +178,9 @@ class Checker {
     for (const auto& [key, value] : options.object) {
       const auto found = std::find(known.begin(), known.end(), key);
       if (found == known.end()) {
+        if (std::string_view(table) == "model" && key == "path") {
+          throw error(table, key, "model.name and model.path exclude each other; give one");
+        }
         std::vector<std::string> names = known;
         names.emplace_back("name");
         throw error(table, key,
@@ -205,6 +220,21 @@ class Checker {
     if (!std::filesystem::is_regular_file(path)) {
       throw Error(ErrorCode::kBadFile, fmt::format("there is no file {}{}", in_quotes(path), hint));
     }
+  }
+
+  void check_model_folder() const {
+    if (config_.model.path.empty()) {
+      return;
+    }
+    at("model", "path", [&] {
+      std::error_code ignored;
+      if (!std::filesystem::is_regular_file(config_.model.path + "/model.json", ignored)) {
+        throw Error(ErrorCode::kBadFile,
+                    fmt::format("there is no model.json in {}; expected a folder that "
+                                "millrace.convert wrote",
+                                in_quotes(config_.model.path)));
+      }
+    });
   }
 
   void check_cluster() const {
@@ -327,13 +357,13 @@ class Checker {
   RunConfig& config_;  // unset keys get what the optimizer and the schedule say
 };
 
+}  // namespace
+
 RunConfig checked_document(const Document& document, WorkloadSource source) {
   RunConfig config = run_config_from(document, source);
   Checker(document, config).run();
   return config;
 }
-
-}  // namespace
 
 RunConfig read_run_config(const std::string& file, const std::vector<std::string>& settings,
                           WorkloadSource source) {

@@ -14,6 +14,9 @@ namespace millrace {
 RunConfig read_run_config(const std::string& file, const std::vector<std::string>& settings,
                           WorkloadSource source = WorkloadSource::kConfig);
 
+// The same checks and defaults for a parsed TOML or JSON document.
+RunConfig checked_document(const Document& document, WorkloadSource source);
+
 // The same checks and defaults for a configuration that was built or changed in code.
 RunConfig checked_config(const RunConfig& config, WorkloadSource source);
 

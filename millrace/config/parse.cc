@@ -50,6 +50,27 @@ Config named_from(Reader& root, const char* table) {
   return config;
 }
 
+// Beside a name, `path` is an ordinary option, which a user's registered model may declare. load.cc
+// rejects it for all other models.
+ModelConfig model_from(Reader& root) {
+  Reader reader = root.object("model");
+  if (reader.has("name") || !reader.has("path")) {
+    return named_from<ModelConfig>(root, "model");
+  }
+  ModelConfig config;
+  config.path = reader.text("path");
+  if (config.path.empty()) {
+    throw reader.error("path", "expected the folder of a converted model, found empty text");
+  }
+  for (const auto& member : root.raw("model")->object) {
+    if (member.first != "path") {
+      throw reader.error(member.first,
+                         "a converted model (model.path) has no options; remove this key");
+    }
+  }
+  return config;
+}
+
 // The data of an emulated model where none is named; samples cost no memory.
 DataConfig emulated_data(int64_t batch) {
   constexpr int64_t kSteps = 256;
@@ -310,7 +331,7 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
                                    in_quotes(config.emulate->profile)));
   }
   if (required || reader.raw("model") != nullptr) {
-    config.model = named_from<ModelConfig>(reader, "model");
+    config.model = model_from(reader);
   }
   if (required || reader.raw("data") != nullptr) {
     config.data = named_from<DataConfig>(reader, "data");
@@ -334,6 +355,13 @@ Value to_value(const RunConfig& config) {
   };
   if (!config.emulates_model() && !config.model.name.empty()) {
     add_named("model", config.model.name, config.model.options);
+  }
+  if (!config.emulates_model() && !config.model.path.empty()) {
+    // A name or options beside the path are kept, so that checked_config() reports them.
+    const Value* named = root.find("model");
+    Value model = named != nullptr ? *named : config.model.options;
+    model.set("path", Value::of(config.model.path));
+    root.set("model", std::move(model));
   }
   if (!config.data.name.empty()) {
     add_named("data", config.data.name, config.data.options);

@@ -303,5 +303,62 @@ TEST(ReadRunConfigTest, DamagedFilesNameTheirPlace) {
   EXPECT_THAT(large.what(), HasSubstr("model"));
 }
 
+RunConfig with_train_table(const std::string& text) {
+  return checked_document(parse_toml("[train]\n" + text, "run.toml"), WorkloadSource::kCaller);
+}
+
+TEST(CheckedDocumentTest, GroupsAndTheirKeysReadBackTheSame) {
+  const RunConfig config = with_train_table(
+      "optimizer = 'rmsprop'\ncentered = true\ninit_weights = 'start.safetensors'\n"
+      "[[train.groups]]\nparameters = ['*.bias', 'fc.weight']\nlr = 0\nalpha = 0.5\n"
+      "[[train.groups]]\nparameters = ['*']\nmomentum = 0.9\ncentered = false\n");
+  EXPECT_EQ(config.train.alpha, 0.99);
+  EXPECT_EQ(config.train.init_weights, "start.safetensors");
+  const std::vector<ParameterGroup> groups = {{{"*.bias", "fc.weight"}, {.lr = 0.0, .alpha = 0.5}},
+                                              {{"*"}, {.momentum = 0.9, .centered = false}}};
+  EXPECT_EQ(config.train.groups, groups);
+  const Value value = to_value(config);
+  EXPECT_EQ(checked_document(parse_toml(to_toml(value), "a"), WorkloadSource::kCaller), config);
+  EXPECT_EQ(checked_document(parse_json(to_json(value), "a"), WorkloadSource::kCaller), config);
+}
+
+TEST(CheckedDocumentTest, OptionalKeysAreWrittenOnlyIfSet) {
+  const Value value = to_value(with_train_table("momentum = 0.9"));
+  for (const char* key : {"nesterov", "centered", "alpha", "groups", "init_weights"}) {
+    EXPECT_EQ(value.find("train")->find(key), nullptr) << key;
+  }
+}
+
+TEST(CheckedDocumentTest, GroupKeysAreCheckedLikeThoseOfTrain) {
+  for (const std::string line : {"beta1 = 0.5", "centered = true", "lr = -1", "momentum = 1",
+                                 "nesterov = true", "accumulate = 2", "momentun = 0.5"}) {
+    const Error error = caught([&] {
+      with_train_table(
+          "[[train.groups]]\nparameters = ['a']\n[[train.groups]]\nparameters = ['b']\n" + line);
+    });
+    EXPECT_EQ(error.key(), "train.groups[1]." + line.substr(0, line.find(' ')));
+    EXPECT_EQ(error.line(), 6) << line;
+  }
+  EXPECT_EQ(caught([] { with_train_table("nesterov = true"); }).key(), "train.nesterov");
+  EXPECT_EQ(caught([] { with_train_table("centered = false"); }).key(), "train.centered");
+}
+
+TEST(CheckedDocumentTest, AModelPathStandsAloneAndNamesAConvertedModel) {
+  TemporaryFolder folder;
+  const auto read = [&](const std::string& more) {
+    const std::string text = "[model]\npath = '" + folder.path() + "'\n" + more;
+    return checked_document(parse_toml(text, "run.toml"), WorkloadSource::kCaller);
+  };
+  const Error missing = caught([&] { read(""); });
+  EXPECT_EQ(missing.key(), "model.path");
+  EXPECT_THAT(missing.message(), HasSubstr("model.json"));
+  folder.write("model.json", "{}");
+  const RunConfig config = read("");
+  EXPECT_EQ(config.model.path, folder.path());
+  EXPECT_EQ(checked_config(config, WorkloadSource::kCaller), config);
+  EXPECT_THAT(caught([&] { read("name = 'mlp'"); }).message(), HasSubstr("exclude each other"));
+  EXPECT_EQ(caught([&] { read("depth = 2"); }).key(), "model.depth");
+}
+
 }  // namespace
 }  // namespace millrace

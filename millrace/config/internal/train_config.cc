@@ -14,14 +14,6 @@
 namespace millrace::internal {
 namespace {
 
-double fraction(Reader& reader, const char* key, double fallback) {
-  const double value = reader.number(key, fallback);
-  if (value < 0 || value >= 1) {
-    throw reader.error(key, fmt::format("expected 0 or more and less than 1, found {}", value));
-  }
-  return value;
-}
-
 double positive(Reader& reader, const char* key, const char* what, double fallback) {
   const double value = reader.number(key, fallback);
   if (value <= 0) {
@@ -30,25 +22,80 @@ double positive(Reader& reader, const char* key, const char* what, double fallba
   return value;
 }
 
+std::optional<double> read_key(Reader& reader, const OptimizerKey& key) {
+  if (reader.raw(key.name) == nullptr) {
+    return std::nullopt;
+  }
+  const double value = key.range == OptimizerKey::Range::kCount
+                           ? static_cast<double>(reader.integer(key.name))
+                           : reader.number(key.name);
+  if (!in_range(value, key.range)) {
+    throw reader.error(key.name, fmt::format("expected {}, found {}", to_string(key.range), value));
+  }
+  return value;
+}
+
+std::optional<bool> read_flag(Reader& reader, const OptimizerFlag& flag) {
+  if (reader.raw(flag.name) == nullptr) {
+    return std::nullopt;
+  }
+  return reader.boolean(flag.name);
+}
+
+ParameterGroup read_group(Reader& reader) {
+  ParameterGroup group;
+  group.parameters = reader.texts("parameters");
+  if (reader.raw("lr") != nullptr) {
+    group.settings.lr = reader.quantity("lr");
+  }
+  for (const OptimizerKey& key : optimizer_keys()) {
+    if (key.group_member != nullptr) {
+      group.settings.*key.group_member = read_key(reader, key);
+    } else if (reader.has(key.name)) {
+      throw reader.error(key.name, "this key applies to all parameters; move it to [train]");
+    }
+  }
+  for (const OptimizerFlag& flag : optimizer_flags()) {
+    group.settings.*flag.group_member = read_flag(reader, flag);
+  }
+  reader.finish();
+  return group;
+}
+
+Value group_value(const ParameterGroup& group) {
+  Value table = Value::map();
+  Value& parameters = table.set("parameters", Value::list());
+  for (const std::string& pattern : group.parameters) {
+    parameters.push(Value::of(pattern));
+  }
+  const auto set_if_given = [&table](const char* key, const auto& value) {
+    if (value.has_value()) {
+      table.set(key, Value::of(*value));
+    }
+  };
+  set_if_given("lr", group.settings.lr);
+  for (const OptimizerKey& key : optimizer_keys()) {
+    if (key.group_member != nullptr) {
+      set_if_given(key.name, group.settings.*key.group_member);
+    }
+  }
+  for (const OptimizerFlag& flag : optimizer_flags()) {
+    set_if_given(flag.name, group.settings.*flag.group_member);
+  }
+  return table;
+}
+
 void read_optimizer(Reader& reader, TrainConfig& config) {
   config.optimizer = reader.text("optimizer", config.optimizer);
   for (const OptimizerKey& key : optimizer_keys()) {
-    if (reader.raw(key.name) == nullptr) {
-      continue;
-    }
-    switch (key.range) {
-      case OptimizerKey::Range::kFraction:
-        config.*key.member = fraction(reader, key.name, 0);
-        break;
-      case OptimizerKey::Range::kZeroOrMore:
-        config.*key.member = reader.quantity(key.name);
-        break;
-      case OptimizerKey::Range::kAboveZero:
-        config.*key.member = positive(reader, key.name, "a number", 0);
-        break;
-      case OptimizerKey::Range::kCount:
-        config.*key.member = static_cast<double>(reader.count(key.name, 1));
-        break;
+    config.*key.member = read_key(reader, key);
+  }
+  for (const OptimizerFlag& flag : optimizer_flags()) {
+    config.*flag.member = read_flag(reader, flag);
+  }
+  if (reader.raw("groups") != nullptr) {
+    for (Reader& group : reader.objects("groups")) {
+      config.groups.push_back(read_group(group));
     }
   }
 }
@@ -136,6 +183,7 @@ TrainConfig train_from(Reader& reader) {
   if (reader.raw("clip_norm") != nullptr) {
     config.clip_norm = positive(reader, "clip_norm", "a norm", 1);
   }
+  config.init_weights = reader.text("init_weights", config.init_weights);
   config.dtype = choice(reader, "dtype", {"float32", "float64"}, config.dtype);
   config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
@@ -167,6 +215,11 @@ Value to_value(const TrainConfig& config) {
                               : Value::of(*value));
     }
   }
+  for (const OptimizerFlag& flag : optimizer_flags()) {
+    if (const std::optional<bool>& value = config.*flag.member; value.has_value()) {
+      table.set(flag.name, Value::of(*value));
+    }
+  }
   table.set("lr", Value::of(config.lr));
   table.set("lr_schedule", Value::of(config.lr_schedule));
   table.set("warmup_steps", Value::of(config.warmup_steps));
@@ -191,6 +244,9 @@ Value to_value(const TrainConfig& config) {
   if (config.clip_norm) {
     table.set("clip_norm", Value::of(*config.clip_norm));
   }
+  if (!config.init_weights.empty()) {
+    table.set("init_weights", Value::of(config.init_weights));
+  }
   table.set("dtype", Value::of(config.dtype));
   table.set("device", Value::of(config.device));
   table.set("seed", Value::of(static_cast<int64_t>(config.seed)));
@@ -199,6 +255,12 @@ Value to_value(const TrainConfig& config) {
   table.set("eval_every_epochs", Value::of(config.eval_every_epochs));
   table.set("checkpoint_every_epochs", Value::of(config.checkpoint_every_epochs));
   table.set("keep_checkpoints", Value::of(config.keep_checkpoints));
+  if (!config.groups.empty()) {
+    Value& groups = table.set("groups", Value::list());
+    for (const ParameterGroup& group : config.groups) {
+      groups.push(group_value(group));
+    }
+  }
   return table;
 }
 
