@@ -17,6 +17,7 @@
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/replica_state.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/model/layer.h"
 
 namespace millrace {
 namespace {
@@ -29,13 +30,9 @@ constexpr const char* kLatest = "latest";
 constexpr const char* kPrefix = "step-";
 constexpr const char* kHiddenPrefix = ".step-";
 
-const char* dtype_name(const at::Tensor& tensor) {
-  return tensor.scalar_type() == at::kDouble ? "float64" : "float32";
-}
-
 TensorEntry entry_of(const NamedTensor& item) {
   const at::Tensor tensor = item.tensor.contiguous();
-  return {item.name, item.layer, dtype_name(tensor), tensor.sizes().vec(),
+  return {item.name, item.layer, dtype_name(tensor.scalar_type()), tensor.sizes().vec(),
           crc32_of(tensor.data_ptr(), tensor.nbytes())};
 }
 
@@ -171,7 +168,7 @@ LoadedCheckpoint read_checkpoint(const std::string& path) {
   const std::string payload_file = (fs::path(path) / kPayload).string();
   LoadedCheckpoint checkpoint;
   checkpoint.manifest = manifest_from(read_document(manifest_file));
-  checkpoint.tensors = decode_safetensors(read_file(payload_file), payload_file);
+  checkpoint.tensors = read_safetensors(payload_file);
   const std::vector<TensorEntry>& entries = checkpoint.manifest.tensors;
   if (entries.size() != checkpoint.tensors.size()) {
     throw Error(ErrorCode::kBadFile,

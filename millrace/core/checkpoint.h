@@ -16,7 +16,7 @@ namespace millrace {
 struct TensorEntry {
   std::string name;  // "conv1.weight"; optimizer state: "conv1.weight/velocity"
   std::string layer;
-  std::string dtype;  // "float32", "float64"
+  std::string dtype;  // PyTorch's name: "float32", "int64", "bool", ...
   std::vector<int64_t> shape;
   uint32_t crc32 = 0;  // of the tensor's bytes
   bool operator==(const TensorEntry&) const = default;
