@@ -20,6 +20,27 @@ std::string format_time_left(double seconds) {
 
 }  // namespace
 
+std::string describe(const StepEvent& event) {
+  const bool has_total = event.total_steps > 0;
+  return fmt::format(
+      "epoch {} step {}{}  loss {:.4f}  {:.0f} samples/s{}", event.epoch + 1, event.step,
+      has_total ? fmt::format("/{}", event.total_steps) : "", event.loss, event.samples_per_s,
+      has_total ? fmt::format("  {} left", format_time_left(event.time_left_s)) : "");
+}
+
+std::string describe(const EvalEvent& event) {
+  if (event.predictions == 0) {
+    return fmt::format("after epoch {}: test loss {:.4f}", event.epoch, event.loss);
+  }
+  return fmt::format("after epoch {}: test accuracy {:.2f}% ({} of {}), loss {:.4f}", event.epoch,
+                     100 * event.accuracy, format_count(event.correct),
+                     format_count(event.predictions), event.loss);
+}
+
+std::string describe(const CheckpointEvent& event) {
+  return fmt::format("checkpoint at step {}: {}", event.step, event.path);
+}
+
 Callback print_progress() {
   static Output output(false);
   return print_progress(output);
@@ -47,19 +68,15 @@ Callback print_progress(Output& output) {
   };
   callback.on_step = [&output](const StepEvent& event) {
     output.line(to_value(event));
-    output.progress(fmt::format("epoch {} step {}/{}  loss {:.4f}  {:.0f} samples/s  {} left",
-                                event.epoch + 1, event.step, event.total_steps, event.loss,
-                                event.samples_per_s, format_time_left(event.time_left_s)));
+    output.progress(describe(event));
   };
   callback.on_eval = [&output](const EvalEvent& event) {
     output.line(to_value(event));
-    output.text(fmt::format("after epoch {}: test accuracy {:.2f}% ({} of {}), loss {:.4f}\n",
-                            event.epoch, 100 * event.accuracy, format_count(event.correct),
-                            format_count(event.predictions), event.loss));
+    output.text(describe(event) + "\n");
   };
   callback.on_checkpoint = [&output](const CheckpointEvent& event) {
     output.line(to_value(event));
-    output.text(fmt::format("checkpoint at step {}: {}\n", event.step, event.path));
+    output.text(describe(event) + "\n");
   };
   callback.on_done = [&output](const DoneEvent& event) { output.line(to_value(event)); };
   // From every process. The launcher prefixes the line with the process's number.
