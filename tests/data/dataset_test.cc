@@ -81,6 +81,15 @@ TEST(FashionMnist, MissingFolderNamesThePackage) {
                     HasSubstr("train-images-idx3-ubyte.gz")));
 }
 
+TEST(FashionMnist, ClassesHaveNamesOnlyIfTheFolderSaysFashion) {
+  const TemporaryFolder folder;
+  folder.write_tiny_set();
+  const std::string named = folder.path() + "/Fashion";
+  std::filesystem::create_directory_symlink(".", named);
+  EXPECT_EQ(load_from(named).train->class_name(9), "Ankle boot");
+  EXPECT_EQ(load_from(folder.path()).train->class_name(9), "9");
+}
+
 TEST(FashionMnist, OneLabelForEachImage) {
   const TemporaryFolder folder;
   folder.write_tiny_set();

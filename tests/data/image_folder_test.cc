@@ -220,5 +220,21 @@ TEST_F(ImageFolder, DamagedImagesAreRefused) {
   }
 }
 
+TEST_F(ImageFolder, ANewImageIsPreparedLikeATrainingImageWithoutAugmentation) {
+  write_png("a.png", 3, 2, false, {0, 50, 100, 150, 200, 255});
+  write_png("b.png", 3, 2, false, Pixels(6, 255));
+  write_png("tall.png", 2, 3, false, Pixels(6, 255));
+  write("labels.csv", "a.png,dog\n");
+  write("test.csv", "b.png,cat\n");
+  const DataSplits splits = open(R"("test_labels": "test.csv", "augment": "crop-mirror")");
+  EXPECT_TRUE(
+      splits.train->read_input(path_ / "a.png").to(at::kFloat).equal(all_of(*splits.train).input));
+  EXPECT_EQ(splits.train->class_name(0), "cat");
+  EXPECT_EQ(splits.train->class_name(1), "dog");
+  EXPECT_THAT(
+      [&] { splits.train->read_input(path_ / "tall.png"); },
+      ::testing::ThrowsMessage<Error>(AllOf(HasSubstr("3x2 grey"), HasSubstr("found 2x3"))));
+}
+
 }  // namespace
 }  // namespace millrace

@@ -121,5 +121,15 @@ TEST_F(Text, TheDefaultIsOnEveryDebian) {
   EXPECT_EQ(splits.train->input(), (TensorSpec{{128}, at::kLong}));
 }
 
+TEST_F(Text, ANewFileGivesItsLastBytes) {
+  const DataSplits splits = load("abcdefghijkl", 3);
+  EXPECT_THAT(row(splits.train->read_input(write("wxy\xFF")), 0), ElementsAre('x', 'y', 255));
+  EXPECT_THAT(refusal([&] { splits.train->read_input(write("ab")); }, ErrorCode::kBadFile),
+              HasSubstr("at least data.length = 3 bytes"));
+  EXPECT_EQ(splits.train->class_name('a'), "a");
+  EXPECT_EQ(splits.train->class_name('\n'), "\\n");
+  EXPECT_EQ(splits.train->class_name(255), "\\xff");
+}
+
 }  // namespace
 }  // namespace millrace::testing

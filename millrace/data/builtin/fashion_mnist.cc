@@ -7,18 +7,24 @@
 #include <ATen/ops/empty.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <array>
+#include <cctype>
 #include <cstring>
 #include <filesystem>
 
 #include "millrace/data/dataset.h"
 #include "millrace/data/internal/crop_mirror.h"
 #include "millrace/data/internal/idx.h"
+#include "millrace/data/internal/image_file.h"
 
 namespace millrace {
 namespace {
 
 constexpr int kNumClasses = 10;
+constexpr std::array<const char*, kNumClasses> kClassNames = {
+    "T-shirt/top", "Trouser", "Pullover", "Dress", "Coat",
+    "Sandal",      "Shirt",   "Sneaker",  "Bag",   "Ankle boot"};
 constexpr double kMean = 0.2860;
 constexpr double kDeviation = 0.3530;
 constexpr double kBlack = -kMean / kDeviation;
@@ -43,8 +49,8 @@ void convert(const uint8_t* __restrict pixels, int64_t n, T* __restrict out) {
 
 class Images final : public Dataset {
  public:
-  Images(internal::IdxImages images, std::vector<uint8_t> labels)
-      : images_(std::move(images)), labels_(std::move(labels)) {}
+  Images(internal::IdxImages images, std::vector<uint8_t> labels, bool is_fashion)
+      : images_(std::move(images)), labels_(std::move(labels)), is_fashion_(is_fashion) {}
 
   int64_t size() const override { return images_.count; }
   TensorSpec input() const override { return {{1, images_.rows, images_.columns}, at::kFloat}; }
@@ -73,10 +79,31 @@ class Images final : public Dataset {
     return batch;
   }
 
+  at::Tensor read_input(const std::string& file) const override {
+    const internal::Image image = internal::read_image(file, input().sample_shape);
+    at::Tensor sample = at::empty({1, image.channels, image.height, image.width}, at::kDouble);
+    convert(image.pixels.data(), sample.numel(), sample.data_ptr<double>());
+    return sample;
+  }
+
+  std::string class_name(int64_t index) const override {
+    return is_fashion_ && index >= 0 && index < kNumClasses
+               ? kClassNames[static_cast<std::size_t>(index)]
+               : Dataset::class_name(index);
+  }
+
  private:
   internal::IdxImages images_;
   std::vector<uint8_t> labels_;
+  bool is_fashion_;
 };
+
+// IDX files hold no class names, and MNIST's files have the same names, so only the folder tells.
+bool names_fashion(std::string folder) {
+  std::ranges::transform(folder, folder.begin(),
+                         [](unsigned char c) { return static_cast<char>(std::tolower(c)); });
+  return folder.find("fashion") != std::string::npos;
+}
 
 // `stem` with the ending of the package, or uncompressed.
 std::string find_file(const std::string& folder, const std::string& stem) {
@@ -105,7 +132,7 @@ std::unique_ptr<Images> read_split(const std::string& folder, const std::string&
                                       images.count, images_path, labels.size()))
                         .in_file(labels_path));
   }
-  return std::make_unique<Images>(std::move(images), std::move(labels));
+  return std::make_unique<Images>(std::move(images), std::move(labels), names_fashion(folder));
 }
 
 }  // namespace

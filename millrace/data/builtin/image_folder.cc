@@ -106,6 +106,11 @@ class Classes {
   int64_t of(const std::string& label) const {
     return all_numbers_ ? *class_number(label) : std::distance(names_.begin(), names_.find(label));
   }
+  // By class; empty if the labels are numbers.
+  std::vector<std::string> names() const {
+    return all_numbers_ ? std::vector<std::string>()
+                        : std::vector<std::string>(names_.begin(), names_.end());
+  }
 
  private:
   std::set<std::string> names_;
@@ -123,7 +128,8 @@ struct Form {
 
 class Images final : public Dataset {
  public:
-  Images(Form form, int64_t num_classes) : form_(std::move(form)), num_classes_(num_classes) {}
+  Images(Form form, const Classes& classes)
+      : form_(std::move(form)), num_classes_(classes.count()), class_names_(classes.names()) {}
 
   void add(const internal::Image& image, int64_t label) {
     pixels_.insert(pixels_.end(), image.pixels.begin(), image.pixels.end());
@@ -159,6 +165,19 @@ class Images final : public Dataset {
     return batch;
   }
 
+  at::Tensor read_input(const std::string& file) const override {
+    const internal::Image image = internal::read_image(file, input().sample_shape);
+    at::Tensor sample = at::empty({1, image.channels, image.height, image.width}, at::kDouble);
+    convert(image.pixels.data(), sample.numel(), sample.data_ptr<double>());
+    return sample;
+  }
+
+  std::string class_name(int64_t index) const override {
+    return index >= 0 && index < std::ssize(class_names_)
+               ? class_names_[static_cast<std::size_t>(index)]
+               : Dataset::class_name(index);
+  }
+
  private:
   template <typename T>
   static void convert(const uint8_t* pixels, int64_t n, T* out) {
@@ -170,6 +189,7 @@ class Images final : public Dataset {
 
   Form form_;
   int64_t num_classes_;
+  std::vector<std::string> class_names_;
   std::vector<uint8_t> pixels_;
   std::vector<int64_t> labels_;
 };
@@ -201,7 +221,7 @@ class Folder {
                 .in_file(csv, row.line));
       }
       if (!images) {
-        images = std::make_unique<Images>(form_, classes.count());
+        images = std::make_unique<Images>(form_, classes);
       }
       images->add(image, classes.of(row.label));
     }

@@ -50,6 +50,32 @@ class Windows final : public Dataset {
     return batch;
   }
 
+  // The last `length` bytes, from which a model predicts the byte that would follow the file.
+  at::Tensor read_input(const std::string& file) const override {
+    const std::string bytes = read_file(file, kLargestFile);
+    if (std::ssize(bytes) < length_) {
+      throw Error(ErrorCode::kBadFile,
+                  fmt::format("expected at least data.length = {} bytes of text, found {}", length_,
+                              bytes.size()))
+          .in_file(file);
+    }
+    at::Tensor sample = at::empty({1, length_}, at::kLong);
+    std::transform(bytes.end() - length_, bytes.end(), sample.data_ptr<int64_t>(),
+                   [](char byte) { return static_cast<unsigned char>(byte); });
+    return sample;
+  }
+
+  // The character if it is printable ASCII, else an escape sequence.
+  std::string class_name(int64_t index) const override {
+    if (index < 0 || index >= kNumBytes) {
+      return Dataset::class_name(index);
+    }
+    if (index >= ' ' && index <= '~') {
+      return {static_cast<char>(index)};
+    }
+    return index == '\n' ? "\\n" : fmt::format("\\x{:02x}", index);
+  }
+
  private:
   std::shared_ptr<const std::string> text_;  // shared by the two splits
   int64_t length_;

@@ -99,6 +99,10 @@ class Changing final : public Dataset {
     const RandomKey key = RandomKey(seed).with("crop-mirror").with(static_cast<uint64_t>(epoch));
     return std::make_unique<CropMirror>(*images_, key, black_);
   }
+  at::Tensor read_input(const std::string& file) const override {
+    return images_->read_input(file);
+  }
+  std::string class_name(int64_t index) const override { return images_->class_name(index); }
 
  private:
   std::unique_ptr<Dataset> images_;

@@ -148,4 +148,19 @@ Image read_image(const std::string& path) {
   refuse(path, "expected a PNG or JPEG image, found a file with neither signature");
 }
 
+Image read_image(const std::string& path, const std::vector<int64_t>& shape) {
+  Image image = read_image(path);
+  const std::vector<int64_t> found = {image.channels, image.height, image.width};
+  if (found != shape) {
+    const auto text = [](const std::vector<int64_t>& sizes) {
+      return fmt::format("{}x{} {}", sizes.at(2), sizes.at(1),
+                         sizes.at(0) == 1 ? "grey" : "colour");
+    };
+    refuse(path, fmt::format("expected a {} image like those of the training set, found {}; resize "
+                             "or convert it",
+                             text(shape), text(found)));
+  }
+  return image;
+}
+
 }  // namespace millrace::internal

@@ -1,5 +1,4 @@
-// Reads PNG and JPEG files into bytes. Free of libtorch. Used by builtin/image_folder.cc; any
-// thread.
+// Reads PNG and JPEG files into bytes. Free of libtorch. Thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -20,5 +19,8 @@ struct Image {
 // Throws Error(kBadFile) naming the file when it is missing, damaged, larger than 16,384 pixels a
 // side, or neither PNG nor JPEG.
 Image read_image(const std::string& path);
+
+// The same, but the image must have `shape`: the channels, height and width of the training images.
+Image read_image(const std::string& path, const std::vector<int64_t>& shape);
 
 }  // namespace millrace::internal
