@@ -24,12 +24,21 @@ using millrace::cli::Options;
 
 constexpr const char* kTorchProgram = "millrace-torch";
 
+void check_exists(const std::string& path, const char* expected) {
+  std::error_code ignored;
+  if (!fs::exists(path, ignored)) {
+    throw Error(ErrorCode::kBadFile, fmt::format("expected {}, found nothing there", expected))
+        .in_file(path);
+  }
+}
+
+void check_run_exists(const std::string& path) {
+  check_exists(path, "a run folder or a checkpoint");
+}
+
 // What can be refused without libtorch is refused before it is loaded.
 void check_input(const Options& options) {
   switch (options.command) {
-    case Command::kVerify:
-      millrace::read_run_config(options.verify.run.config, options.verify.run.set);
-      break;
     case Command::kCompare:
       millrace::read_run_config(options.compare.run.config, options.compare.run.set);
       break;
@@ -37,10 +46,15 @@ void check_input(const Options& options) {
       millrace::read_run_config(options.profile.run.config, options.profile.run.set);
       break;
     case Command::kEval:
-      if (!fs::exists(options.eval.dir)) {
-        throw Error(ErrorCode::kBadFile,
-                    "expected a run folder or a checkpoint, found nothing there")
-            .in_file(options.eval.dir);
+      check_run_exists(options.eval.dir);
+      break;
+    case Command::kExport:
+      check_run_exists(options.export_weights.dir);
+      break;
+    case Command::kPredict:
+      check_run_exists(options.predict.dir);
+      for (const std::string& file : options.predict.files) {
+        check_exists(file, "an input file");
       }
       break;
     default:

@@ -11,9 +11,9 @@ using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 using ::testing::StartsWith;
 
-const std::vector<std::string> kCommands = {"list",   "plan",   "schedule", "simulate",
-                                            "report", "train",  "verify",   "profile",
-                                            "eval",   "doctor", "bench"};
+const std::vector<std::string> kCommands = {"list",  "plan",   "schedule", "simulate", "report",
+                                            "train", "verify", "profile",  "eval",     "doctor",
+                                            "bench", "export", "predict"};
 
 TEST(OptionsTest, NoArgumentsShowTheCommandsAndWhatToTryFirst) {
   const Parsed result = parsed({});
@@ -259,6 +259,34 @@ TEST(OptionsTest, AProfileIsMeasuredOrRead) {
             std::string::npos);
   EXPECT_NE(parsed({"profile", "--from", "g.txt", "--fresh"}).printed.err.find("require RUN"),
             std::string::npos);
+}
+
+TEST(OptionsTest, ExportTakesItsFileByPositionOrByFlag) {
+  EXPECT_EQ(parsed({"export", "run"}).options.export_weights.output, "");
+  EXPECT_EQ(parsed({"export", "run", "a"}).options.export_weights.output, "a");
+  EXPECT_EQ(parsed({"export", "run", "-o", "a"}).options.export_weights.output, "a");
+  EXPECT_EQ(parsed({"export", "--out", "a", "run"}).options.export_weights.output, "a");
+  EXPECT_EQ(parsed({"export", "run", "a", "--out", "b"}).printed.status, 2);
+}
+
+TEST(OptionsTest, PredictTakesOneOrMoreFiles) {
+  const PredictArgs args = parsed({"predict", "run", "a", "b", "--out", "c"}).options.predict;
+  EXPECT_EQ(args.dir, "run");
+  EXPECT_THAT(args.files, ElementsAre("a", "b"));
+  EXPECT_EQ(args.output, "c");
+  EXPECT_THAT(parsed({"predict", "run"}).printed.err, HasSubstr("FILE is missing"));
+}
+
+TEST(OptionsTest, VerifyTakesTheLaunchOptionsOfTrain) {
+  const VerifyArgs args = parsed({"verify", "run.toml", "-n", "4", "--processes", "2", "--backend",
+                                  "gloo", "--hosts", "hosts", "--as-configured"})
+                              .options.verify;
+  EXPECT_THAT(args.run.set, ElementsAre("parallel.workers=4"));
+  EXPECT_EQ(args.launch.processes, 2);
+  EXPECT_EQ(args.launch.backend, "gloo");
+  EXPECT_EQ(args.launch.hosts, "hosts");
+  EXPECT_TRUE(args.as_configured);
+  EXPECT_EQ(parsed({"verify", "run.toml", "--backend", "glue"}).printed.status, 2);
 }
 
 }  // namespace

@@ -144,6 +144,17 @@ void add_run(Subcommand& command, RunArgs& run, bool required = true) {
       .flag("--fresh", run.fresh, "ignore cached measurements and measure again");
 }
 
+void add_launch(Subcommand& command, LaunchOptions& launch) {
+  command
+      .count("--processes", launch.processes,
+             "number of processes to divide the workers among; default: 1, or the world size set "
+             "by torchrun, mpirun or Slurm")
+      .text("--backend,--engine", launch.backend, "NAME",
+            "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
+      .text("--hosts", launch.hosts, "FILE",
+            "start the processes over ssh; one host per line, with slots=N for several processes");
+}
+
 // The whole command line. Built anew for each parse; refers into `options`.
 class Parser {
  public:
@@ -189,6 +200,19 @@ class Parser {
     }
     if (options_.command == Command::kTrain && !options_.train.launch.backend.empty()) {
       check_engine(options_.train.launch.backend);
+    }
+    if (options_.command == Command::kVerify && !options_.verify.launch.backend.empty()) {
+      check_engine(options_.verify.launch.backend);
+    }
+    if (verify_workers_) {
+      options_.verify.run.set.push_back(fmt::format("parallel.workers={}", *verify_workers_));
+    }
+    if (options_.command == Command::kExport && command->count_of("FILE") > 0 &&
+        command->count_of("--out") > 0) {
+      throw command->refusal("FILE and --out both name the output file; give one");
+    }
+    if (options_.command == Command::kPredict && options_.predict.files.empty()) {
+      throw command->refusal("FILE is missing");
     }
   }
 
@@ -315,16 +339,10 @@ class Parser {
             "millrace train examples/fashion_mnist.toml --set train.epochs=1\n  millrace train "
             "examples/fashion_mnist.toml -n 4 --processes 4 --backend gloo");
     add_run(train_command, train.run);
-    train_command
-        .count("-n,--workers", train.workers, "number of workers; overrides [parallel] workers")
-        .count("--processes", train.launch.processes,
-               "number of processes to divide the workers among; default: 1, or the world size set "
-               "by torchrun, mpirun or Slurm")
-        .text("--backend,--engine", train.launch.backend, "NAME",
-              "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
-        .text("--hosts", train.launch.hosts, "FILE",
-              "start the processes over ssh; one host per line, with slots=N for several processes")
-        .text("--plan", train.plan, "FILE", "plan file; overrides [parallel] plan")
+    train_command.count("-n,--workers", train.workers,
+                        "number of workers; overrides [parallel] workers");
+    add_launch(train_command, train.launch);
+    train_command.text("--plan", train.plan, "FILE", "plan file; overrides [parallel] plan")
         .text("--resume", train.resume, "DIR", "resume training from a run directory or checkpoint")
         .text("--run-dir", train.run_dir, "DIR", "output directory; default: runs/NAME")
         .flag("--dry-run", train.dry_run, "show the plan and its prediction without training");
@@ -332,7 +350,7 @@ class Parser {
     Subcommand& verify =
         add(Command::kVerify, "verify",
             "Compare loss, gradients and weights with a sequential reference implementation.\n"
-            "Ranks run as threads of one process in float64, and codecs are ignored.\n"
+            "By default, ranks run as threads of one process in float64, and codecs are ignored.\n"
             "The reference shares its layers and optimizers with the runtime, so errors in those "
             "are not detected.",
             "millrace verify examples/fashion_mnist.toml --steps 4");
@@ -340,7 +358,11 @@ class Parser {
     verify
         .text("--break", options_.verify.fault, "WHAT",
               "inject a fault (stash or scale) to check that it is detected")
-        .count("--steps", options_.verify.steps, "number of steps to compare");
+        .count("--steps", options_.verify.steps, "number of steps to compare")
+        .flag("--as-configured", options_.verify.as_configured,
+              "use the configured dtype and codec instead of float64 without a codec")
+        .count("-n,--workers", verify_workers_, "number of workers; overrides [parallel] workers");
+    add_launch(verify, options_.verify.launch);
 
     Subcommand& compare =
         add(Command::kCompare, "compare",
@@ -381,6 +403,29 @@ class Parser {
     add(Command::kEval, "eval", "Evaluate a checkpoint on its whole test set",
         "millrace eval runs/fashion_mnist")
         .positional("DIR", options_.eval.dir, "run directory or checkpoint");
+
+    ExportArgs& exported = options_.export_weights;
+    add(Command::kExport, "export",
+        "Write a checkpoint's weights as a PyTorch state dict in safetensors format",
+        "millrace export runs/fashion_mnist --out model.safetensors")
+        .positional("RUN", exported.dir, "run directory or checkpoint")
+        .positional("FILE", exported.output, "the same as --out", false)
+        .text("-o,--out,--output", exported.output, "FILE",
+              "output file; default: RUN/model.safetensors");
+
+    PredictArgs& predict = options_.predict;
+    Subcommand& predict_command =
+        add(Command::kPredict, "predict", "Run a trained model on new files",
+            "millrace predict runs/fashion_mnist shoe.png shirt.png\n  "
+            "millrace predict runs/fashion_mnist inputs.safetensors --out outputs.safetensors");
+    predict_command.positional("RUN", predict.dir, "run directory or checkpoint")
+        .text("-o,--out,--output", predict.output, "FILE",
+              "write all outputs to this safetensors file");
+    predict_command.app()
+        .add_option("FILE", predict.files,
+                    "a .safetensors file with a batch of the model's inputs, or one sample of the "
+                    "run's dataset: a PNG or JPEG image, or a text")
+        ->type_name("");
 
     add(Command::kDoctor, "doctor",
         "Show this machine's communication backends, threads, BLAS and datasets",
@@ -476,6 +521,7 @@ class Parser {
   }
 
   Options& options_;
+  std::optional<int> verify_workers_;  // verify -n, which becomes a --set
   CLI::App root_;
   std::deque<std::pair<Subcommand, Command>> commands_;
 };
@@ -500,6 +546,8 @@ Train and analyze
   verify     compare loss and gradients with a sequential reference
   compare    compare predicted and measured performance of schedules
   eval       evaluate a checkpoint on its test set
+  predict    run a trained model on new files
+  export     write a checkpoint's weights as a PyTorch state dict
   report     rebuild the HTML report of a run
   replay     find a run's critical path and estimate the effect of changes
   bench      run a benchmark
@@ -572,6 +620,8 @@ bool needs_torch(const Options& options) {
     case Command::kVerify:
     case Command::kCompare:
     case Command::kEval:
+    case Command::kExport:
+    case Command::kPredict:
     case Command::kDoctor:
     case Command::kBench:
       return true;

@@ -93,6 +93,8 @@ struct VerifyArgs {
   RunArgs run;
   std::string fault;  // --break
   int64_t steps = 8;
+  LaunchOptions launch{};
+  bool as_configured = false;  // use the configured dtype and codec
 };
 
 struct ProfileArgs {
@@ -108,6 +110,17 @@ struct ProfileArgs {
 
 struct EvalArgs {
   std::string dir;  // run folder or checkpoint
+};
+
+struct ExportArgs {
+  std::string dir;     // run folder or checkpoint
+  std::string output;  // empty: model.safetensors in `dir`
+};
+
+struct PredictArgs {
+  std::string dir;  // run folder or checkpoint
+  std::vector<std::string> files;
+  std::string output;  // --out; empty: the outputs are not saved
 };
 
 struct DoctorArgs {
@@ -130,7 +143,9 @@ enum class Command {
   kProfile,
   kEval,
   kDoctor,
-  kBench
+  kBench,
+  kExport,
+  kPredict
 };
 
 struct Options {
@@ -150,6 +165,8 @@ struct Options {
   EvalArgs eval;
   DoctorArgs doctor;
   BenchArgs bench;
+  ExportArgs export_weights;
+  PredictArgs predict;
 };
 
 // Parses the command line. When help or the version was asked for, or the arguments are wrong,

@@ -10,6 +10,8 @@ int run_train(const TrainArgs& args, Output& output);
 int run_verify(const VerifyArgs& args, Output& output);
 int run_profile(const ProfileArgs& args, Output& output);
 int run_eval(const EvalArgs& args, Output& output);
+int run_export(const ExportArgs& args, Output& output);
+int run_predict(const PredictArgs& args, Output& output);
 int run_doctor(const DoctorArgs& args, Output& output);
 
 }  // namespace millrace::cli

@@ -28,6 +28,10 @@ int run_with_torch(const cli::Options& options, Output& output) {
       return run_profile(options.profile, output);
     case Command::kEval:
       return run_eval(options.eval, output);
+    case Command::kExport:
+      return run_export(options.export_weights, output);
+    case Command::kPredict:
+      return run_predict(options.predict, output);
     case Command::kDoctor:
       return run_doctor(options.doctor, output);
     case Command::kBench:

@@ -1,0 +1,47 @@
+// Reads the result of training from a run folder or a checkpoint: its weights, or its predictions.
+// A run folder stands for its latest checkpoint. Failures throw millrace::Error.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstdint>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "millrace/core/run_config.h"
+#include "millrace/data/dataset.h"
+#include "millrace/model/model.h"
+
+namespace millrace {
+
+struct SavedWeights {
+  std::string checkpoint;  // the folder that was read
+  int64_t step = 0;
+  StateDict tensors;  // parameters and buffers, without optimizer state
+};
+SavedWeights read_weights(const std::string& run_or_checkpoint);
+
+// A trained model in evaluation mode. Use one from one thread.
+class Predictor {
+ public:
+  explicit Predictor(const std::string& run_or_checkpoint);
+  ~Predictor();
+  Predictor(Predictor&&) noexcept;
+  Predictor& operator=(Predictor&&) noexcept;
+
+  const RunConfig& config() const;
+  // The run's training set; null for a run from Python.
+  const Dataset* dataset() const;
+  // The model's inputs, in the order that predict() takes them.
+  std::vector<std::string> input_names() const;
+
+  // The model's outputs for a batch of any size. Dimension 0 is the batch.
+  std::vector<at::Tensor> predict(const std::vector<at::Tensor>& inputs);
+
+ private:
+  class Impl;
+  std::unique_ptr<Impl> impl_;
+};
+
+}  // namespace millrace
