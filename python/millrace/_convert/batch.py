@@ -1,0 +1,127 @@
+"""The structure of a batch, and how the model is called with it."""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .rejection import invalid, unsupported
+
+Loss = Callable[[Any, Any], Tensor]
+
+
+@dataclass(frozen=True)
+class _Place:
+    name: str
+
+
+class Signature:
+    """The example batch with a name in place of each tensor. ``names`` is the manifest's order."""
+
+    def __init__(self, model: torch.nn.Module, batch: Any, has_target: bool) -> None:
+        self._has_target = has_target
+        self._order = [getattr(model, "main_input_name", ""), *inspect.signature(model.forward).parameters]
+        self.names: list[str] = []
+        inputs, target = self._split(batch)
+        self._inputs = self._describe(inputs, "" if isinstance(inputs, Mapping) else "input")
+        count = len(self.names)
+        self._target = self._describe(target, "target")
+        targets = self.names[count : count + 1] or [name for name in self.names[1:] if name == "labels"]
+        if count == 0:
+            raise invalid("the batch holds no input tensor")
+        self.names = list(dict.fromkeys([self.names[0], *targets, *self.names]))
+
+    def flatten(self, batch: Any) -> list[Tensor]:
+        found: dict[str, Tensor] = {}
+        inputs, target = self._split(batch)
+        _collect(self._inputs, inputs, "the inputs", found)
+        _collect(self._target, target, "the target", found)
+        return [found[name] for name in self.names]
+
+    def call(self, model: torch.nn.Module, tensors: Sequence[Tensor]) -> Any:
+        inputs = self._fill(self._inputs, tensors)
+        if isinstance(inputs, dict):
+            return model(**inputs)
+        return model(*inputs) if isinstance(inputs, tuple | list) else model(inputs)
+
+    def loss(self, output: Any, loss: Loss | None, tensors: Sequence[Tensor]) -> Tensor:
+        if loss is not None:
+            output = loss(output, self._fill(self._target, tensors))
+        elif hasattr(output, "loss"):
+            output = output.loss
+        elif isinstance(output, Mapping):
+            output = output.get("loss")
+        elif isinstance(output, tuple | list) and output:
+            output = output[0]
+        is_scalar = isinstance(output, Tensor) and all(str(size) == "1" for size in output.shape)
+        if is_scalar and output.is_floating_point():
+            return output.reshape(())  # type: ignore[no-any-return]
+        if loss is not None:
+            raise unsupported("loss", "it does not return one floating-point number", "reduce it to a mean")
+        raise unsupported("", "it returns no scalar loss", "put the labels into the batch, or pass loss=")
+
+    def _split(self, batch: Any) -> tuple[Any, Any]:
+        if not self._has_target:
+            return batch, None
+        if not isinstance(batch, tuple | list) or len(batch) != 2:
+            raise invalid(f"with a loss function, a batch is (inputs, target); this is {_kind(batch)}")
+        return batch[0], batch[1]
+
+    def _describe(self, part: Any, name: str) -> Any:
+        if isinstance(part, Tensor):
+            if part.device.type != "cpu" or part.layout != torch.strided or part.is_nested:
+                raise invalid(f"'{name}' in the batch must be a dense tensor on the CPU")
+            while name in self.names:
+                name += "_"
+            self.names.append(name)
+            return _Place(name)
+        if isinstance(part, Mapping):
+            keys = [key for key in self._order if key in part] + sorted(part, key=str)
+            keys = sorted(dict.fromkeys(keys), key=lambda key: key == "labels")
+            return {key: self._describe(part[key], f"{name}.{key}".lstrip(".")) for key in keys}
+        if isinstance(part, tuple | list):
+            return _like(part, [self._describe(item, f"{name}.{index}") for index, item in enumerate(part)])
+        if part is None or isinstance(part, bool | int | float | str):
+            return part
+        raise invalid(f"'{name}' in the batch is {_kind(part)}; convert it to a tensor")
+
+    def _fill(self, part: Any, tensors: Sequence[Tensor]) -> Any:
+        if isinstance(part, dict):
+            return {key: self._fill(item, tensors) for key, item in part.items()}
+        if isinstance(part, tuple | list):
+            return _like(part, [self._fill(item, tensors) for item in part])
+        return tensors[self.names.index(part.name)] if isinstance(part, _Place) else part
+
+
+def _like(sequence: Any, items: list[Any]) -> Any:
+    return type(sequence)(*items) if hasattr(sequence, "_fields") else type(sequence)(items)
+
+
+def _kind(part: Any) -> str:
+    if isinstance(part, Tensor | _Place):
+        return "a tensor"
+    if isinstance(part, Mapping):
+        return f"a dict with the keys {sorted(part, key=str)}"
+    if isinstance(part, tuple | list):
+        return f"a sequence of {len(part)}"
+    plain = part is None or isinstance(part, bool | int | float | str)
+    return repr(part) if plain else f"of type {type(part).__name__}"
+
+
+def _collect(expected: Any, part: Any, place: str, found: dict[str, Tensor]) -> None:
+    if isinstance(expected, _Place) and isinstance(part, Tensor):
+        found[expected.name] = part
+    elif isinstance(expected, dict) and isinstance(part, Mapping) and expected.keys() == set(part):
+        for key, item in expected.items():
+            _collect(item, part[key], f"{place}[{key!r}]", found)
+    elif isinstance(expected, tuple | list) and isinstance(part, tuple | list) and len(part) == len(expected):
+        for index, item in enumerate(expected):
+            _collect(item, part[index], f"{place}[{index}]", found)
+    elif type(part) is not type(expected) or isinstance(part, dict | tuple | list) or part != expected:
+        raise invalid(
+            f"{place}: expected {_kind(expected)}, as in the first batch, but got {_kind(part)}; "
+            "only the tensors may change between batches"
+        )

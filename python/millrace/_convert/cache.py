@@ -1,0 +1,61 @@
+"""Checked manifests, stored under a hash of the trace that they were made from."""
+
+import contextlib
+import hashlib
+import json
+import os
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from .graph import Json, to_json
+from .trace import Task, Trace
+
+
+def _digest(content: Any) -> str:
+    return hashlib.sha256(json.dumps(content, default=str).encode()).hexdigest()
+
+
+def key(task: Task, trace: Trace, training: Json | None) -> str:
+    """The trace holds the model's behaviour: operators, constants, and the branches that it took."""
+    state = task.model.state_dict(keep_vars=True)
+    names = {id(tensor): name for name, tensor in trace.tensors.items()}
+    return _digest(
+        [
+            torch.__version__,
+            [file.read_text() for file in sorted(Path(__file__).parent.glob("*.py"))],
+            [type(task.model).__name__, task.purpose, task.signature.names, sorted(task.trained)],
+            to_json(trace.nodes, [*trace.outputs, *trace.updates.values()], {}),
+            [(node.scope, node.function) for node in trace.nodes],
+            [list(trace.updates), sorted(trace.weights), list(trace.guards.items())],
+            [(value.dtype, value.shape) for value in trace.inputs],
+            [(name, tensor.dtype, tensor.shape) for name, tensor in trace.tensors.items()],
+            [(name, names.get(id(tensor))) for name, tensor in state.items()],
+            training and [training["layers"], training["tensors"]],
+        ]
+    )
+
+
+def _file(name: str) -> Path:
+    shared = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return Path(os.environ.get("MILLRACE_CACHE") or shared / "millrace") / "conversions" / f"{name}.json"
+
+
+def load(name: str) -> Json | None:
+    with contextlib.suppress(OSError, RuntimeError, ValueError, LookupError, TypeError):
+        entry = json.loads(_file(name).read_text())
+        if entry["digest"] == _digest([name, entry["manifest"]]):
+            return dict(entry["manifest"])
+    return None
+
+
+def store(name: str, manifest: Json) -> None:
+    with contextlib.suppress(OSError, RuntimeError):
+        file = _file(name)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=file.parent) as folder:
+            draft = Path(folder) / file.name
+            draft.write_text(json.dumps({"digest": _digest([name, manifest]), "manifest": manifest}))
+            draft.replace(file)

@@ -1,0 +1,296 @@
+"""Compares a conversion, run by the native interpreter, with autograd and with the eager module."""
+
+import contextlib
+import itertools
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._errors import Error
+from . import eager, sizes
+from .cuts import Layer
+from .eager import Result
+from .graph import Json, Value, needed, replay
+from .rejection import invalid
+from .shares import Program
+from .trace import Task, Trace
+
+# Relative to the largest element of a tensor or, for gradients, of the layer's gradients.
+_TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9}
+_SHORT_LENGTH = 12
+
+
+class Mismatch(Exception):
+    def __init__(self, path: str, what: str) -> None:
+        super().__init__(what)
+        self.path = path
+
+
+@dataclass
+class _Compared:
+    """One tensor of a comparison. Those of one ``group`` are measured on one scale."""
+
+    path: str
+    what: str
+    group: str
+    tensor: Tensor
+
+
+def _distance(left: Tensor, right: Tensor) -> float:
+    if left.shape != right.shape or left.dtype != right.dtype:
+        return math.inf
+    if torch.equal(left, right):
+        return 0.0
+    if not left.is_floating_point():
+        left, right = left.to(torch.complex128), right.to(torch.complex128)
+    largest = float((left - right).abs_().max())
+    if math.isnan(largest):
+        same = (left == right) | (left.isnan() & right.isnan())
+        largest = float((left - right).abs_().masked_fill_(same, 0).max())
+    return math.inf if math.isnan(largest) else largest
+
+
+def _compare(actual: Sequence[Tensor], reference: Callable[[int], list[_Compared]], tolerance: float) -> None:
+    """Allows, beyond the tolerance, what rounding does to the reference: it can flip a ReLU."""
+    expected = reference(0)
+    distances = [_distance(left, right.tensor) for left, right in zip(actual, expected, strict=True)]
+    if not any(distances):
+        return
+    scales: dict[str, float] = {}
+    for entry in expected:
+        largest = float(entry.tensor.abs().nan_to_num_(0, 0, 0).max()) if _is_real(entry.tensor) else 0.0
+        scales[entry.group] = max(scales.get(entry.group, 0.0), largest)
+    allowed = {group: tolerance * scale for group, scale in scales.items()}
+    for sign in (1, -1, 0):
+        failures = [
+            (d, entry) for d, entry in zip(distances, expected, strict=True) if d > allowed[entry.group]
+        ]
+        if not failures:
+            return
+        for entry, other in zip(expected, reference(sign), strict=True) if sign else ():
+            noise = _distance(entry.tensor, other.tensor)
+            if math.isfinite(noise):
+                allowed[entry.group] = max(allowed[entry.group], 4 * noise)
+    distance, entry = failures[0]
+    raise Mismatch(
+        entry.path, f"{entry.what} differs by {distance / (scales[entry.group] or 1):.2g} of its size"
+    )
+
+
+def _is_real(tensor: Tensor) -> bool:
+    return tensor.numel() > 0 and (tensor.is_floating_point() or tensor.is_complex())
+
+
+def _resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) -> Tensor:
+    """Takes evenly spaced samples and positions, so that padding and ignored labels occur."""
+    for dim, symbol in enumerate(shape):
+        if isinstance(symbol, str):
+            available = tensor.shape[dim]
+            tensor = tensor.index_select(dim, torch.linspace(0, available - 1, wanted[symbol]).round().long())
+            if symbol == "B" and dim == 0 and available < len(tensor) and tensor.dim() > 1:
+                tensor = torch.stack([sample.roll(index, -1) for index, sample in enumerate(tensor)])
+    return tensor.detach().contiguous()
+
+
+class Checker:
+    def __init__(
+        self, task: Task, trace: Trace, example: Mapping[str, int], manifest: Json, native: Any
+    ) -> None:
+        self._task, self._trace, self._example = task, trace, example
+        self._manifest, self._native = manifest, native
+        self._batch_dims = [node.named["batch_dim"] for node in trace.draws]
+        dtype = getattr(torch, manifest["dtype"])
+        casts = [
+            node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64
+        ]
+        rounds = any(node.results[0].dtype == torch.float32 for node in casts)
+        self._tolerance = _TOLERANCE[torch.float32 if rounds else dtype]
+
+    def check(self, program: Program, layers: Sequence[Layer]) -> None:
+        """Raises ``Mismatch``, on a batch of other sizes than the example's where the model has such."""
+        failure: Exception | None = None
+        trials = list(self._trials())
+        for wanted in trials:
+            inputs, parts = self._batch(wanted), self._parts(wanted["B"])
+            try:
+                expected = self._eager(inputs, parts, 0)
+            except Exception as error:
+                failure = error
+                continue
+            loss = expected.outputs[0]
+            if self._task.purpose == "predict" or wanted is trials[-1] or (loss.isfinite() and loss != 0):
+                if self._task.training:
+                    self._check_layers(program, layers, inputs, wanted, parts[0])
+                self._check_whole(inputs, parts, expected)
+                return
+        raise invalid(f"the model fails on the batch with {type(failure).__name__}: {failure}") from failure
+
+    def agrees_at_one(self, symbol: str) -> bool:
+        """Whether the graphs are right where ``symbol`` is 1, although the model branches there."""
+        wanted = {**next(self._trials()), symbol: 1}
+        inputs, parts = self._batch(wanted), [wanted["B"]]
+        try:
+            self._check_whole(inputs, parts, self._eager(inputs, parts, 0))
+        except Exception:
+            return False
+        return True
+
+    def _trials(self) -> Iterator[dict[str, int]]:
+        example, guards = dict(self._example), self._trace.guards
+        lengths = [symbol for symbol in example if symbol != "B"]
+        least = 5 if any(layer["mixes_samples"] for layer in self._manifest["layers"]) else 3
+        counts = [count for count in (least, least + 1) if count != self._trace.hints["B"]][:1]
+        counts += [example["B"] + 1, example["B"] - 1, example["B"]]
+        longest = max((example[symbol] for symbol in lengths), default=0)
+        families = [
+            [
+                {s: size + index for index, s in enumerate(lengths)}
+                for size in range(7, min(longest, _SHORT_LENGTH))
+            ]
+            + [{s: example[s] - longest + size for s in lengths} for size in range(7, longest)]
+            + [{s: example[s] + step for s in lengths} for step in (1, 2, -1, -2)],
+            [{s: example[s] // divisor for s in lengths} for divisor in (4, 2)],
+            [{s: example[s] for s in lengths}],
+        ]
+        for family in families:
+            options = ({"B": count, **option} for count in counts for option in family)
+            other = (option for option in options if all(option[s] > 1 for s in lengths) and option["B"] > 0)
+            yield from itertools.islice((option for option in other if sizes.holds(guards, option)), 1)
+        yield example
+
+    def _batch(self, wanted: Mapping[str, int]) -> list[Tensor]:
+        pairs = zip(self._task.example, self._trace.inputs, strict=True)
+        return [_resized(tensor, value.shape, wanted) for tensor, value in pairs]
+
+    def _parts(self, count: int) -> list[int]:
+        first = 2 if any(layer["mixes_samples"] for layer in self._manifest["layers"]) else 1
+        divisible = self._task.training and not self._manifest["whole_batch"] and count >= 2 * first
+        return [first, count - first] if divisible else [count]
+
+    def _eager(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            return eager.run(self._task, inputs, self._batch_dims, parts, jitter=jitter)
+
+    def _buffers(self) -> dict[str, Tensor]:
+        names = [name for layer in self._manifest["layers"] for name in layer["buffers"]]
+        return {name: self._trace.tensors[name].detach().clone() for name in names}
+
+    @contextlib.contextmanager
+    def _running(self, path: str) -> Iterator[None]:
+        try:
+            yield
+        except Error as error:
+            raise Mismatch(path, f"its graphs fail ({error})") from error
+
+    def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
+        layers, native = self._manifest["layers"], self._native
+        actual = Result([], buffers=self._buffers())
+        for first, count in zip(itertools.accumulate([0, *parts]), parts, strict=False):
+            with self._running(""):
+                microbatch = native.microbatch(inputs, first, count)
+                outputs: list[Tensor] = []
+                stash = []
+                for index in range(len(layers)):
+                    outputs, saved = native.forward(index, microbatch, outputs, actual.buffers, 0, 0)
+                    stash.append(saved)
+                actual.outputs = [actual.outputs[0] + outputs[0]] if first else outputs
+                flowing = [torch.ones_like(outputs[0])]
+                for index in reversed(range(len(layers) if self._task.training else 0)):
+                    flowing, gradients = native.backward(index, stash.pop(), flowing)
+                    for name, gradient in gradients.items():
+                        known = actual.gradients.get(name)
+                        actual.gradients[name] = gradient if known is None else known + gradient
+        for name in expected.gradients.keys() ^ actual.gradients.keys():
+            raise Mismatch(name.rpartition(".")[0], f"only one side has a gradient for '{name}'")
+        groups = {name: layer["name"] for layer in layers for name in layer["parameters"]}
+        # Batch normalization counts microbatches, and the reference counts batches.
+        buffers = [
+            name for name in actual.buffers if len(parts) == 1 or actual.buffers[name].is_floating_point()
+        ]
+        count = len(expected.outputs)
+
+        def listed(result: Result) -> list[_Compared]:
+            what = "its output" if self._task.purpose == "predict" else "the loss"
+            entries = [_Compared("", what, f"output {i}", result.outputs[i]) for i in range(count)]
+            for name in actual.gradients:
+                path = name.rpartition(".")[0]
+                entries.append(
+                    _Compared(path, f"the gradient of '{name}'", groups[name], result.gradients[name])
+                )
+            for name in buffers:
+                entries.append(_Compared(name.rpartition(".")[0], f"'{name}'", name, result.buffers[name]))
+            return entries
+
+        _compare(
+            [entry.tensor for entry in listed(actual)],
+            lambda jitter: listed(self._eager(inputs, parts, jitter) if jitter else expected),
+            self._tolerance,
+        )
+
+    def _check_layers(
+        self,
+        program: Program,
+        layers: Sequence[Layer],
+        inputs: list[Tensor],
+        wanted: dict[str, int],
+        count: int,
+    ) -> None:
+        """On the first ``count`` samples, with random gradients, and one layer's weights at a time."""
+        trace = self._trace
+        whole = wanted | {"N": wanted["B"]}
+        given = {value: trace.tensors[name].detach() for name, value in trace.sources.items()}
+        given |= dict(zip(trace.inputs, inputs, strict=True))
+        replay(needed(program.nodes, program.statistics), given, lambda expr: sizes.evaluate(expr, whole))
+        given |= {value: given[value][:count] for value in trace.inputs if value.shape[:1] == ("B",)}
+        given[trace.key] = torch.tensor([0, 0, 0, count])
+        with self._running(""):
+            microbatch = self._native.microbatch(inputs, 0, count)
+        previous: list[Tensor] = []
+        for index, layer in enumerate(layers):
+            values = given | dict(zip(layer.previous, previous, strict=True))
+            previous = self._check_layer(index, layer, microbatch, values, whole | {"B": count})
+
+    def _check_layer(
+        self, index: int, layer: Layer, microbatch: Any, given: dict[Value, Tensor], symbols: dict[str, int]
+    ) -> list[Tensor]:
+        entry, buffers = self._manifest["layers"][index], self._buffers()
+        previous = [given[value] for value in layer.previous]
+        generator = torch.Generator().manual_seed(index)
+        with self._running(layer.name):
+            outputs, saved = self._native.forward(index, microbatch, previous, buffers, 0, 0)
+            seeds = [
+                torch.randn(output.shape, dtype=output.dtype, generator=generator)
+                if kind["gradient"]
+                else None
+                for output, kind in zip(outputs, entry["outputs"], strict=True)
+            ]
+            flowing, weights = self._native.backward(index, saved, seeds)
+        gradients = {value: g for value, g in zip(layer.previous, flowing, strict=True) if g is not None}
+        gradients |= {layer.reads[name]: gradient for name, gradient in weights.items()}
+
+        def reference(jitter: int) -> list[_Compared]:
+            leaves = {value: given[value].detach().requires_grad_() for value in gradients}
+            values = given | leaves
+            with torch.enable_grad(), eager.Jitter(jitter) if jitter else contextlib.nullcontext():
+                replay(layer.nodes, values, lambda expr: sizes.evaluate(expr, symbols))
+                pairs = [(values[value], seed) for value, seed in zip(layer.outputs, seeds, strict=True)]
+                roots = [(root, seed) for root, seed in pairs if seed is not None and root.requires_grad]
+                found: Sequence[Tensor] = ()
+                if leaves:
+                    tensors, cotangents = zip(*roots, strict=True)
+                    found = torch.autograd.grad(tensors, list(leaves.values()), cotangents)
+            results = [values[value].detach() for value in (*layer.outputs, *layer.updates.values())]
+            entries = [_Compared(layer.name, "an output", str(i), result) for i, result in enumerate(results)]
+            return entries + [
+                _Compared(layer.name, "a gradient", "gradients", gradient) for gradient in found
+            ]
+
+        actual = [*outputs, *(buffers[name] for name in layer.updates), *gradients.values()]
+        _compare(actual, reference, self._tolerance)
+        return list(outputs)

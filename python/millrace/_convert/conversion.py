@@ -1,0 +1,187 @@
+"""The steps of a conversion, from a module to a checked manifest."""
+
+import json
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+
+from .. import _native
+from . import cache, cuts, dimensions, eager, manifest, shares, sizes, state
+from .batch import Loss, Signature
+from .check import Checker, Mismatch
+from .graph import Json
+from .rejection import invalid, module_name, unsupported
+from .trace import Task, Trace, TraceError
+
+
+@dataclass
+class Conversion:
+    """A manifest, its tensors, which share the module's storage, and its native interpreter."""
+
+    manifest: Json = field(repr=False)
+    tensors: dict[str, Tensor] = field(repr=False)
+    native: Any
+    _signature: Signature
+    _structure: Any
+    _batch_dims: list[int]
+
+    def flatten(self, batch: Any) -> list[Tensor]:
+        """The batch's tensors in the order of the manifest's inputs."""
+        return self._signature.flatten(batch)
+
+    def unflatten(self, tensors: Sequence[Tensor]) -> Any:
+        """The last layer's outputs in the structure that the model returns."""
+        tree, parts = self._structure
+        remaining = iter(tensors)
+        return pytree.tree_unflatten([next(remaining) if part is ... else part for part in parts], tree)
+
+
+def convert_training(
+    model: torch.nn.Module, batch: Any, loss: Loss | None, trained: Collection[str] | None = None
+) -> Conversion:
+    """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient."""
+    task = _task(model, batch, loss, "train")
+    names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
+    every = dict(model.named_parameters(remove_duplicate=False))
+    for name in set(trained or ()) - every.keys():
+        raise invalid(f"the model has no parameter '{name}'")
+    held = every if trained is None else trained
+    task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
+    return _convert(task, None)
+
+
+def convert_evaluation(
+    model: torch.nn.Module, batch: Any, loss: Loss | None, training: Conversion
+) -> Conversion:
+    return _convert(_task(model, batch, loss, "evaluate", training), training)
+
+
+def convert_prediction(model: torch.nn.Module, inputs: Any, training: Conversion) -> Conversion:
+    return _convert(_task(model, inputs, None, "predict", training), training)
+
+
+def eager_step(
+    model: torch.nn.Module,
+    batch: Any,
+    loss: Loss | None,
+    conversion: Conversion,
+    *,
+    seed: int,
+    step: int,
+    part_sizes: Sequence[int],
+) -> tuple[float, dict[str, Tensor]]:
+    """PyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
+
+    Batch normalization in training mode normalizes each part separately. The module stays unchanged.
+    """
+    inputs = conversion.flatten(batch)
+    task = Task(model, loss, "train", conversion._signature, inputs, _parameters(conversion))
+    result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step)
+    return float(result.outputs[0]), result.gradients
+
+
+def _parameters(training: Conversion) -> set[str]:
+    return {name for layer in training.manifest["layers"] for name in layer["parameters"]}
+
+
+def _task(
+    model: torch.nn.Module, batch: Any, loss: Loss | None, purpose: str, training: Conversion | None = None
+) -> Task:
+    if not isinstance(model, torch.nn.Module):
+        raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
+    state.reject_unsupported_state(model, purpose == "train")
+    signature = Signature(model, batch, has_target=loss is not None)
+    task = Task(model, loss, purpose, signature, signature.flatten(batch))
+    if training:  # Python may not read what training changes
+        task.trained = {
+            tensor["name"] for tensor in training.manifest["tensors"] if tensor["kind"] != "constant"
+        }
+    return task
+
+
+def _convert(task: Task, training: Conversion | None) -> Conversion:
+    """Falls back to fixed lengths for a model that cannot be traced with symbolic ones."""
+    with torch.inference_mode(False), torch.autocast("cpu", enabled=False):
+        try:
+            return _attempt(task, training, dynamic=True)
+        except (TraceError, Mismatch):
+            pass
+        try:
+            return _attempt(task, training, dynamic=False)
+        except TraceError as error:
+            _reject_batch(task)
+            raise error.rejection from error.__cause__
+        except Mismatch as error:
+            reason = f"converted, it does not compute what PyTorch does: {error}"
+            advice = (
+                "look for state or random numbers outside PyTorch, and for code that treats tracing specially"
+            )
+            raise unsupported(error.path, reason, advice) from error.__cause__
+
+
+def _reject_batch(task: Task) -> None:
+    """Raises if PyTorch itself cannot run the example."""
+    try:
+        eager.run(task, task.example, [], [len(task.example[0])])
+    except Exception as error:
+        raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
+
+
+def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversion:
+    with state.borrowed(task.model, task.training), state.quiet():
+        trace = dimensions.trace_dynamic(task, dynamic)
+    example = dimensions.example_sizes(task, [value.shape for value in trace.inputs])
+    tensors = {name: tensor.detach() for name, tensor in trace.tensors.items()}
+    key = cache.key(task, trace, training and training.manifest)
+    result = cache.load(key)
+    if result is None:
+        result = _build(task, trace, example, tensors, training)
+        cache.store(key, result)
+    result["example"] = example
+    batch_dims = [node.named["batch_dim"] for node in trace.draws]
+    native = _native.Model(json.dumps(result), tensors)
+    return Conversion(result, tensors, native, task.signature, trace.structure, batch_dims)
+
+
+def _build(
+    task: Task, trace: Trace, example: dict[str, int], tensors: dict[str, Tensor], training: Conversion | None
+) -> Json:
+    def checked(program: shares.Program) -> Json:
+        if training is None:
+            layers = cuts.cut(trace, program)
+            entries = manifest.training_layers(task, trace, program, layers)
+        else:
+            layers = cuts.cut_like(trace, program, training.manifest["layers"])
+            entries = manifest.forward_layers(program, layers, training.manifest["layers"])
+        result = manifest.assemble(task, trace, program, entries, trace.tensors)
+        checker = Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
+        checker.check(program, layers)
+        result["guards"] = manifest.guards(trace.guards, _needless_guards(trace, checker))
+        return dict(json.loads(json.dumps(result)))
+
+    if task.purpose != "train":
+        return checked(
+            shares.for_evaluation(trace) if task.purpose == "evaluate" else shares.undivided(trace)
+        )
+    program = shares.for_training(trace)
+    try:
+        return checked(program)
+    except Mismatch as error:
+        if program.whole_batch:
+            raise
+        reason = f"{module_name(error.path)} depends on other samples: when the batch is divided, {error}"
+        return checked(shares.undivided(trace, reason))
+
+
+def _needless_guards(trace: Trace, checker: Checker) -> set[sizes.Expr]:
+    """Branches that single out a size of 1, where both sides compute the same."""
+    needless = set()
+    for symbol in trace.hints:
+        special = trace.guards.keys() & {("ne", symbol, 1), ("lt", 1, symbol), ("le", 2, symbol)}
+        if special and checker.agrees_at_one(symbol):
+            needless.update(special)
+    return needless

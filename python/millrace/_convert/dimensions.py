@@ -1,0 +1,160 @@
+"""Finds the input dimensions that may change between batches, by tracing with symbols for them."""
+
+import contextlib
+import itertools
+from collections.abc import Mapping
+from typing import Any
+
+from torch._dispatch.python import enable_python_dispatcher
+
+from .._errors import Error
+from . import sizes
+from .graph import Size, map_leaves, size_argument
+from .rejection import invalid, unsupported
+from .sizes import Expr
+from .trace import Task, Trace, TraceError, trace
+
+Shapes = list[tuple[Expr, ...]]
+
+_PER_TOKEN = {"input_ids", "attention_mask", "token_type_ids", "position_ids"}
+
+
+def example_sizes(task: Task, shapes: Shapes) -> dict[str, int]:
+    pairs = (
+        zip(shape, tensor.shape, strict=True) for shape, tensor in zip(shapes, task.example, strict=True)
+    )
+    return {symbol: size for symbol, size in itertools.chain(*pairs) if isinstance(symbol, str)}
+
+
+def _candidates(task: Task, dynamic: bool) -> Shapes:
+    """Sequences get symbols; images, and the features of floating-point inputs, do not."""
+    first = task.example[0]
+    if first.dim() == 0 or len(first) == 0:
+        raise invalid(f"dimension 0 of '{task.signature.names[0]}' must hold at least one sample")
+    config = getattr(task.model, "config", None)
+    per_token = _PER_TOKEN | (set() if getattr(config, "is_encoder_decoder", True) else {"labels"})
+    has_images = any(tensor.dim() > 3 and tensor.is_floating_point() for tensor in task.example)
+    features = {
+        size
+        for name, tensor in task.model.named_parameters()
+        if tensor.dim() > 1
+        for size in tensor.shape[1:2]
+    }
+    names: dict[Any, str] = {}
+    shapes = []
+    for name, tensor in zip(task.signature.names, task.example, strict=True):
+        shape: list[Expr] = list(tensor.shape)
+        if shape and shape[0] == len(first):
+            shape[0] = "B"
+        is_image = has_images and tensor.dim() > 2
+        for dim, size in enumerate(shape):
+            is_feature = tensor is first and tensor.is_floating_point() and dim == tensor.dim() - 1
+            if dynamic and size not in ("B", 0, 1) and not is_image and not (is_feature and size in features):
+                group = ("tokens" if name in per_token else name, dim, size)
+                shape[dim] = names.setdefault(group, f"S{len(names)}")
+        shapes.append(tuple(shape))
+    return shapes
+
+
+def _attempt(task: Task, shapes: Shapes, hints: Mapping[str, int]) -> tuple[Trace, dict[str, Expr]]:
+    """The trace, and the symbols that its guards equate with a number or with an earlier symbol."""
+    result = trace(task, shapes, hints)
+
+    def varies(group: list[str]) -> bool:
+        hint = hints[group[0]]
+        others = [*range(max(2, hint - 8), hint), *range(hint + 1, hint + 9), 2 * hint, hint // 2 or 2]
+        equations = [guard for guard in result.guards if isinstance(guard, tuple) and guard[0] == "eq"]
+        trials = ({**hints, **dict.fromkeys(group, other)} for other in others if other != hint)
+        return any(sizes.holds(equations, trial) for trial in trials)
+
+    found: dict[str, Expr] = {}
+    for symbol in hints:
+        if symbol in found or varies([symbol]):
+            continue
+        equal = [other for other in hints if other != symbol and hints[other] == hints[symbol]]
+        groups = (group for count in range(len(equal)) for group in itertools.combinations(equal, count + 1))
+        tied = next((group for group in itertools.islice(groups, 256) if varies([symbol, *group])), None)
+        if tied:
+            found.update(dict.fromkeys(tied, symbol))
+        elif not any(_vary_together(result, symbol, other) for other in hints if other != symbol):
+            found[symbol] = hints[symbol]
+    return result, found
+
+
+def _vary_together(result: Trace, symbol: str, other: str) -> bool:
+    """Whether the guards let two sizes change in step, as with labels one shorter than the input."""
+    hints = result.hints
+    trials = [{symbol: hints[symbol] + step, other: hints[other] + step} for step in (-1, 1)] + [
+        {symbol: 2 * hints[symbol], other: 2 * hints[other]}
+    ]
+    return any(sizes.holds(result.guards, hints | trial) for trial in trials)
+
+
+def _distinct(hints: Mapping[str, int], symbols: list[str]) -> dict[str, int]:
+    """Nearby odd hints for ``symbols``, equal to no other and unlikely to equal a size of the model."""
+    result = dict(hints)
+    for symbol in symbols:
+        options = itertools.chain(range(hints[symbol] - 1, 4, -1), itertools.count(hints[symbol] + 1))
+        result[symbol] = next(size for size in options if size % 2 and size not in result.values())
+    return result
+
+
+def _trace_open(task: Task, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
+    example = example_sizes(task, shapes)
+    hints = example | {"B": max(example["B"], 2)}
+    result, found = _attempt(task, shapes, hints)
+    # A size may have been fixed only because it happened to equal another one.
+    if found:
+        with contextlib.suppress(TraceError, Error):
+            other, fewer = _attempt(task, shapes, _distinct(hints, list(found)))
+            if len(fewer) < len(found) and sizes.holds(other.guards, hints):
+                return other, fewer
+    return result, found
+
+
+def trace_dynamic(task: Task, dynamic: bool) -> Trace:
+    """A trace in the symbols ``B``, ``T``, ``T2``, ...; without ``dynamic``, in ``B`` alone."""
+    shapes = _candidates(task, dynamic)
+    result, found = _trace_open(task, shapes)
+    if not result.fixed.keys().isdisjoint(found):
+        # Some composite operators keep their sizes symbolic only in their Python form.
+        with contextlib.suppress(TraceError), enable_python_dispatcher():
+            other, fewer = _trace_open(task, shapes)
+            if len(fewer) < len(found):
+                result, found = other, fewer
+    if "B" in found:
+        lines = [line for guard, line in result.guards.items() if line and "B" in sizes.symbols(guard)]
+        reason = f"it works only for batches of {found['B']} samples"
+        advice = "take the batch size from x.shape[0], and do not convert it to a number or loop over it"
+        raise TraceError(unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1])))
+    kept = [symbol for symbol in result.hints if symbol not in found and symbol != "B"]
+    names = {"B": "B"} | {symbol: f"T{index + 1}" if index else "T" for index, symbol in enumerate(kept)}
+    _rename(result, names | {symbol: sizes.substitute(expr, names) for symbol, expr in found.items()})
+    result.hints = {names[symbol]: result.hints[symbol] for symbol in names}
+    return result
+
+
+def _rename(result: Trace, names: Mapping[str, Expr]) -> None:
+    def argument(leaf: Any) -> Any:
+        return size_argument(sizes.substitute(leaf.expr, names)) if isinstance(leaf, Size) else leaf
+
+    values = list(result.inputs)
+    for node in dict.fromkeys([*result.nodes, *result.draws]):
+        node.args = map_leaves(node.args, argument)
+        values += node.results
+    for value in values:
+        value.shape = tuple(sizes.substitute(size, names) for size in value.shape)
+    for node in result.draws:
+        dim = sizes.batch_dim(node.results[0].shape)
+        node.set("batch_dim", -1 if dim is None else dim)
+    guards = {sizes.substitute(guard, names): line for guard, line in result.guards.items()}
+    result.guards = {guard: line for guard, line in guards.items() if not _always_holds(guard)}
+
+
+def _always_holds(guard: Expr) -> bool:
+    """Recognizes the trivial conditions: on no symbol, between equal sides, or that a size is positive."""
+    if not isinstance(guard, tuple):
+        return True
+    if guard[0] in ("eq", "le") and guard[1] == guard[2]:
+        return True
+    return guard[:2] in (("lt", 0), ("le", 0), ("le", 1)) and isinstance(guard[2], str)

@@ -1,0 +1,108 @@
+"""The user's module run by PyTorch, with Millrace's random numbers: the reference for all checks."""
+
+import contextlib
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from . import randomness, state
+from .operators import millrace
+from .trace import Task
+
+_PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
+
+
+@dataclass
+class Result:
+    outputs: list[Tensor]
+    gradients: dict[str, Tensor] = field(default_factory=dict)
+    buffers: dict[str, Tensor] = field(default_factory=dict)
+
+
+class _Draws(TorchDispatchMode):
+    def __init__(self, batch_dims: Sequence[int], key: Tensor) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._batch_dims, self._key = batch_dims, key
+        self._sites = itertools.count()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if randomness.is_random(func) and randomness.is_supported(func):
+            return randomness.draw(func, args, kwargs or {}, self._uniform)
+        return func(*args, **(kwargs or {}))
+
+    def _uniform(self, shape: Any) -> Any:
+        site = next(self._sites)
+        batch_dim = self._batch_dims[site] if site < len(self._batch_dims) else -1
+        return millrace.uniform(list(shape), batch_dim, site, self._key)
+
+
+class Jitter(TorchDispatchMode):
+    """Disturbs every product by a few units in the last place, to show what rounding can cause."""
+
+    def __init__(self, sign: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._sign = sign
+        self._generator = torch.Generator().manual_seed(0)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func._opname in _PRODUCTS and result.is_floating_point():
+            noise = torch.randn(result.shape, dtype=result.dtype, generator=self._generator)
+            scale = 4 * self._sign * torch.finfo(result.dtype).eps
+            result.addcmul_(noise, result.abs() + result.abs().mean(), value=scale)
+        return result
+
+
+class _NormalizeParts(TorchFunctionMode):
+    def __init__(self, part_sizes: Sequence[int]) -> None:
+        super().__init__()
+        self._part_sizes = part_sizes
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.nn.functional.batch_norm and kwargs["training"] and len(self._part_sizes) > 1:
+            rows, rest = divmod(len(args[0]), sum(self._part_sizes))
+            if rest == 0:
+                parts = args[0].split([rows * size for size in self._part_sizes])
+                return torch.cat([func(part, *args[1:], **kwargs) for part in parts])
+        return func(*args, **kwargs)
+
+
+def run(
+    task: Task,
+    inputs: Sequence[Tensor],
+    batch_dims: Sequence[int],
+    part_sizes: Sequence[int],
+    seed: int = 0,
+    step: int = 0,
+    jitter: int = 0,
+) -> Result:
+    """``batch_dims`` has the batch dimension of each random site."""
+    model = task.model
+    inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
+    with state.borrowed(model, task.training), contextlib.ExitStack() as stack:
+        clones = {id(buffer): buffer.clone() for buffer in model.buffers()}
+        for module in model.modules():
+            for name, buffer in module._buffers.items():
+                module._buffers[name] = clones.get(id(buffer), buffer)
+        if jitter:
+            stack.enter_context(Jitter(jitter))
+        with _Draws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])), _NormalizeParts(part_sizes):
+            output = task.signature.call(model, inputs)
+            if task.purpose != "predict":
+                output = task.signature.loss(output, task.loss, inputs)
+        result = Result([part.detach() for part in pytree.tree_leaves(output) if isinstance(part, Tensor)])
+        if task.training:
+            trained = {name: tensor for name, tensor in model.named_parameters() if name in task.trained}
+            gradients = torch.autograd.grad(output, list(trained.values()), allow_unused=True)
+            pairs = zip(trained, gradients, strict=True)
+            result.gradients = {name: gradient.to_dense() for name, gradient in pairs if gradient is not None}
+            result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
+    return result

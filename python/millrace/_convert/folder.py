@@ -1,0 +1,108 @@
+"""Writes model folders."""
+
+import json
+import os
+import tempfile
+import warnings
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+
+from .._errors import Error
+from .batch import Loss
+from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
+from .rejection import invalid
+
+_MANIFESTS = ("model.json", "evaluate.json", "predict.json")
+_WEIGHTS = "weights.safetensors"
+
+
+def convert(
+    model: torch.nn.Module, example_batch: Any, path: str | os.PathLike[str], loss: Loss | None = None
+) -> None:
+    """Converts a PyTorch model into a folder that ``[model] path`` trains without Python.
+
+    The conversion is compared with the module before it is written, and leaves the module unchanged.
+    If only evaluation or prediction cannot be converted, the folder lacks it and a warning says why.
+
+    Args:
+        model: The module. Its parameters and buffers become the initial state.
+        example_batch: ``(inputs, target)``, or the model's keyword arguments if ``loss`` is ``None``.
+            Later batches may have other sizes and sequence lengths.
+        path: The folder to write. An earlier model folder there is replaced.
+        loss: ``loss(output, target)``. With ``None``, the model returns its loss.
+
+    Raises:
+        millrace.Error: The model cannot be converted, or ``path`` holds something else.
+    """
+    _reject_occupied(Path(path))
+    training = convert_training(model, example_batch, loss)
+    inputs = example_batch if loss is None else example_batch[0]
+    if loss is None and isinstance(inputs, Mapping):
+        inputs = {key: value for key, value in inputs.items() if key != "labels"}
+    evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))
+    prediction = _optional("prediction", lambda: convert_prediction(model, inputs, training))
+    write_folder(path, training, evaluation, prediction)
+
+
+def _optional(purpose: str, make: Callable[[], Conversion]) -> Conversion | None:
+    try:
+        return make()
+    except Error as error:
+        warnings.warn(f"the model folder will not support {purpose}: {error}", stacklevel=3)
+        return None
+
+
+def _reject_occupied(folder: Path) -> None:
+    if not folder.exists():
+        return
+    if folder.is_dir():
+        names = {file.name for file in folder.iterdir()}
+        if not names or (names <= {*_MANIFESTS, _WEIGHTS} and _is_manifest(folder / _MANIFESTS[0])):
+            return
+    raise invalid(f"{folder} exists and is not a model folder; choose another path")
+
+
+def _is_manifest(file: Path) -> bool:
+    try:
+        return bool(json.loads(file.read_text())["artifact"] == "model")
+    except (OSError, ValueError, LookupError, TypeError):
+        return False
+
+
+def write_folder(
+    path: str | os.PathLike[str],
+    training: Conversion,
+    evaluation: Conversion | None = None,
+    prediction: Conversion | None = None,
+) -> None:
+    """Writes beside ``path`` and renames, so that a failure leaves no partial folder."""
+    folder = Path(path).resolve()
+    _reject_occupied(folder)
+    conversions = {
+        name: c for name, c in zip(_MANIFESTS, (training, evaluation, prediction), strict=True) if c
+    }
+    tensors, storages = {}, set()
+    for conversion in conversions.values():
+        for name, tensor in conversion.tensors.items():
+            if name not in tensors:
+                storage = tensor.untyped_storage().data_ptr()  # safetensors refuses shared memory
+                tensors[name] = (tensor.clone() if storage in storages else tensor).contiguous()
+                storages.add(storage)
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as aside:
+            draft = Path(aside) / "new"
+            draft.mkdir()
+            for name, conversion in conversions.items():
+                (draft / name).write_text(json.dumps(conversion.manifest) + "\n")
+            save_file(tensors, draft / _WEIGHTS)
+            (draft / _WEIGHTS).chmod((draft / _MANIFESTS[0]).stat().st_mode)
+            if folder.exists():
+                folder.rename(Path(aside) / "old")
+            draft.rename(folder)
+    except OSError as error:
+        raise Error(f"cannot write {folder}: {error.strerror}", code="bad-file") from error

@@ -1,0 +1,120 @@
+"""Writes layers in the format of docs/model-folder.md."""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+
+import torch
+
+from . import sizes
+from .backward import Differentiator
+from .cuts import Layer
+from .graph import Json, Value, dependents, flops, needed, to_json, torch_name
+from .rejection import unsupported
+from .shares import Program, carries_gradient, mixes_samples
+from .sizes import Expr
+from .trace import Task, Trace
+
+
+def _type(value: Value | torch.Tensor) -> Json:
+    return {"dtype": torch_name(value.dtype), "shape": list(value.shape)}
+
+
+def _given(layer: Layer, program: Program) -> dict[Value, str]:
+    names = {value: f"statistic.{index}" for index, value in enumerate(program.statistics)}
+    return names | {value: f"previous.{index}" for index, value in enumerate(layer.previous)}
+
+
+def _entry(layer: Layer, parameters: Sequence[str], buffers: Sequence[str], flows: Sequence[bool]) -> Json:
+    elements = [sizes.product(node.results[0].shape) for node in layer.nodes if not node.op.is_view]
+    return {
+        "name": layer.name,
+        "parameters": list(parameters),
+        "buffers": list(buffers),
+        "mixes_samples": any(map(mixes_samples, layer.nodes)),
+        "flops": sizes.total([*map(flops, layer.nodes), *elements]),
+        "outputs": [
+            _type(value) | {"gradient": flow} for value, flow in zip(layer.outputs, flows, strict=True)
+        ],
+    }
+
+
+def training_layers(task: Task, trace: Trace, program: Program, layers: Sequence[Layer]) -> list[Json]:
+    trained = {value: name for name, value in trace.sources.items() if name in task.trained}
+    reached = dependents(program.nodes, trained, carries_gradient)
+    varying = {value for value in reached if value.dtype.is_floating_point or value.dtype.is_complex}
+    differentiator = Differentiator(trace.hints)
+    entries, flows, learning = [], [True], set()
+    for layer in reversed(layers):
+        graphs, weights = differentiator.graphs(layer, _given(layer, program), varying, flows)
+        names = [trained[value] for value in weights]
+        entry = _entry(layer, names, list(layer.updates), flows)
+        entries.append(
+            entry | dict(zip(("forward", "input_gradient", "weight_gradient"), graphs, strict=True))
+        )
+        learning.update(name for name, gradient in zip(names, graphs[2]["outputs"], strict=True) if gradient)
+        flows = [gradient is not None for gradient in graphs[1]["outputs"]]
+    if not learning:
+        reason = "the loss depends on no trainable parameter"
+        raise unsupported("", reason, "check requires_grad and the optimizer's parameters")
+    for entry in entries:
+        pairs = zip(entry["parameters"], entry["weight_gradient"]["outputs"], strict=True)
+        kept = {name: gradient for name, gradient in pairs if name in learning}
+        entry["parameters"], entry["weight_gradient"]["outputs"] = list(kept), list(kept.values())
+    return entries[::-1]
+
+
+def forward_layers(program: Program, layers: Sequence[Layer], training: Sequence[Json]) -> list[Json]:
+    entries = []
+    for layer, trained in zip(layers, training, strict=True):
+        entry = _entry(layer, trained["parameters"], trained["buffers"], [False] * len(layer.outputs))
+        entries.append(entry | {"forward": to_json(layer.nodes, layer.outputs, _given(layer, program))})
+    return entries
+
+
+def guards(conditions: Mapping[Expr, str], skipped: Collection[Expr] = ()) -> list[Json]:
+    """The model saw the whole batch, so its conditions are on ``N``."""
+    entries = []
+    for condition, line in conditions.items():
+        if condition not in skipped:
+            whole = sizes.substitute(condition, {"B": "N"})
+            text = sizes.describe(whole) + (f", the branch that was converted at {line}" if line else "")
+            entries.append({"holds": whole, "text": text})
+    return entries
+
+
+def assemble(
+    task: Task, trace: Trace, program: Program, layers: list[Json], tensors: Mapping[str, torch.Tensor]
+) -> Json:
+    kinds = {name: "parameter" for layer in layers for name in layer["parameters"]}
+    kinds |= {name: "buffer" for layer in layers for name in layer["buffers"]}
+    state_names = defaultdict(list)
+    first = {id(tensor): name for name, tensor in tensors.items()}
+    for key, tensor in task.model.state_dict(keep_vars=True).items():
+        if isinstance(tensor, torch.Tensor):
+            state_names[first.get(id(tensor), key)].append(key)
+    parameter = next(name for name, kind in kinds.items() if kind == "parameter")
+    return {
+        "artifact": "model",
+        "version": 1,
+        "name": type(task.model).__name__,
+        "dtype": torch_name(tensors[parameter].dtype),
+        "purpose": task.purpose,
+        "inputs": [
+            {"name": name} | _type(value)
+            for name, value in zip(task.signature.names, trace.inputs, strict=True)
+        ],
+        "example": trace.hints,
+        "guards": [],
+        "tensors": [
+            {
+                "name": name,
+                "kind": kinds.get(name, "constant"),
+                **_type(tensor),
+                "state_names": state_names[name],
+            }
+            for name, tensor in tensors.items()
+        ],
+        "whole_batch": program.whole_batch,
+        "statistics": to_json(needed(program.nodes, program.statistics), program.statistics, {}),
+        "layers": layers,
+    }

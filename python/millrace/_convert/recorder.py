@@ -1,0 +1,281 @@
+"""Records the operators that reach the dispatcher below autograd, as a graph without mutation."""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._dispatch.python import enable_python_dispatcher
+from torch._subclasses import fake_tensor
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+
+from .._errors import Error
+from . import randomness
+from .graph import Call, Node, Value, aten, bind, invoke, leaves, map_leaves, shape_argument, size_argument
+from .operators import millrace
+from .rejection import source_line, unsupported
+from .symbolic import Symbols
+
+# A view's validity depends on strides, and a squeeze's result on sizes that were not 1 when traced.
+_RESHAPES = {"view", "_unsafe_view", "_reshape_alias", "squeeze"}
+_ALIASES = {"alias", "detach", "lift_fresh"}
+
+
+@dataclass(eq=False)
+class _Slot:
+    """A traced tensor's current value. A view is output ``index`` of ``view`` applied to ``parent``."""
+
+    tensor: Tensor  # held, so that its id stays unique
+    fake: Tensor
+    value: Value
+    parent: "_Slot | None" = None
+    view: Node | None = None
+    index: int = 0
+
+
+class Recorder(TorchDispatchMode):
+    """Runs operators on fake tensors. Real tensors are only read: ``adopt`` gives each its value.
+
+    ``decide`` answers when the code asks for a tensor's number. With ``keeps_detach`` the graph
+    stops gradients where the code does.
+    """
+
+    def __init__(
+        self,
+        symbols: Symbols,
+        *,
+        keeps_detach: bool = False,
+        adopt: Callable[[Tensor], Value] | None = None,
+        decide: Callable[[Value], Any] = lambda _: None,
+    ) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.symbols = symbols
+        self.nodes: list[Node] = []
+        self.scope: tuple[Call, ...] = ()
+        self.function = 0
+        self.draws: list[Node] = []
+        self.key = Value(torch.int64, (4,), name="key")
+        self._keeps_detach = keeps_detach
+        self._adopt = adopt
+        self._decide = decide
+        self._slots: dict[int, _Slot] = {}
+        self._key = self.given(self.key)
+
+    @property
+    def path(self) -> str:
+        return self.scope[-1].path if self.scope else ""
+
+    def reject(self, reason: str, advice: str) -> Error:
+        return unsupported(self.path, reason, advice, source_line())
+
+    def given(self, value: Value) -> Tensor:
+        """A fake tensor that stands for an input of the graph."""
+        fake = self.symbols.empty(value.shape, value.dtype)
+        self._slots[id(fake)] = _Slot(fake, fake, value)
+        return fake
+
+    def knows(self, tensor: Tensor) -> bool:
+        return id(tensor) in self._slots
+
+    def value(self, tensor: Tensor) -> Value:
+        return self._current(self._slot(tensor))
+
+    def emit(self, op: Any, like: Value, *args: Any, **kwargs: Any) -> Value:
+        """Appends a node whose one result has the dtype and shape of ``like``."""
+        result = Value(like.dtype, like.shape)
+        self.nodes.append(Node(op, bind(op, args, kwargs), [result], self.scope, self.function))
+        return result
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func.namespace == "prim":
+            return args[0].fake_device if func is torch.ops.prim.device.default else func(*args)
+        if func.namespace == "profiler":
+            return func(*args, **(kwargs or {}))
+        if func.namespace not in ("aten", "millrace"):
+            raise self.reject(f"{func.name()} is not one of PyTorch's own operators", "use those instead")
+        if randomness.is_random(func):
+            if not randomness.is_supported(func):
+                advice = "derive the numbers from torch.rand, or draw them in the data set"
+                raise self.reject(f"Millrace's generator has no {func._opname}", advice)
+            with self:
+                return randomness.draw(func, args, kwargs or {}, self._uniform)
+        args = bind(func, args, kwargs or {})
+        if func is aten._local_scalar_dense.default:
+            return self._number(args[0])
+        if func is aten.native_batch_norm.default:
+            return self._batch_norm(*args)
+        return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
+
+    def _uniform(self, shape: Any) -> Any:
+        values = millrace.uniform(list(shape), -1, len(self.draws), self._key)
+        self.draws.append(next(node for node in reversed(self.nodes) if node.name == "uniform"))
+        return values
+
+    def _number(self, tensor: Tensor) -> Any:
+        number = self._decide(self.value(tensor))
+        if number is None:
+            raise self._reads_data()
+        return number
+
+    def _reads_data(self) -> Error:
+        reason = "Python reads a tensor's value, as `if`, `.item()` and `.tolist()` do"
+        return self.reject(reason, "keep the computation in tensors, for example with torch.where")
+
+    def _slot(self, tensor: Tensor) -> _Slot:
+        if id(tensor) not in self._slots:
+            assert self._adopt is not None
+            value = self._adopt(tensor)
+            fake = tensor
+            if not isinstance(tensor, fake_tensor.FakeTensor):
+                with _disable_current_modes(), self.symbols.mode:
+                    fake = torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype)
+            self._slots[id(tensor)] = _Slot(tensor, fake, value)
+        return self._slots[id(tensor)]
+
+    def _current(self, slot: _Slot) -> Value:
+        """Takes a view again if its parent has been written since."""
+        if slot.parent is not None and slot.view is not None:
+            parent = self._current(slot.parent)
+            if parent is not slot.view.args[0]:
+                slot.view = slot.view.copy({slot.view.args[0]: parent})
+                slot.view.scope = self.scope
+                slot.value = self._append(slot.view)[slot.index]
+        return slot.value
+
+    def _append(self, node: Node) -> list[Value]:
+        if node.name in _ALIASES and not (node.name == "detach" and self._keeps_detach):
+            return [node.args[0]]
+        self.nodes.append(node)
+        return node.results
+
+    def _run(self, op: Any, args: list[Any]) -> Any:
+        fakes = map_leaves(args, lambda leaf: self._slot(leaf).fake if isinstance(leaf, Tensor) else leaf)
+        guards: Any = contextlib.nullcontext()
+        if op is aten.convolution.default:  # its other guards only choose a backend
+            x, weight, transposed, groups = fakes[0], fakes[1], fakes[6], fakes[8]
+            torch._check(x.shape[1] == (weight.shape[0] if transposed else weight.shape[1] * groups))
+            guards = self.symbols.suppress_guards()
+        try:
+            with self.symbols.mode, enable_python_dispatcher(), guards:
+                return invoke(aten.alias.default if op is aten.lift_fresh.default else op, fakes)
+        except fake_tensor.DataDependentOutputException:
+            raise self._reads_data() from None
+        except fake_tensor.DynamicOutputShapeException:
+            reason = f"the size of {op._opname}'s result depends on the data"
+            advice = "keep all elements, and use a mask, torch.where or ignore_index"
+            raise self.reject(reason, advice) from None
+
+    def _argument(self, leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):
+            return self.value(leaf)
+        return leaf if isinstance(leaf, str) else size_argument(self.symbols.expr(leaf))
+
+    def _describe(self, fake: Tensor) -> Value:
+        return Value(fake.dtype, tuple(map(self.symbols.expr, fake.shape)))
+
+    def _record(self, op: Any, args: list[Any]) -> Any:
+        result = self._run(op, args)
+        fakes = list(leaves(result))
+        if not any(isinstance(fake, Tensor) for fake in fakes):
+            return result
+        outputs = [None if fake is None else self._describe(fake) for fake in fakes]
+        recorded = map_leaves(args, self._argument)
+        parent = self._slot(args[0]) if op.is_view else None
+        if op._opname in _RESHAPES and op is not aten.view.dtype:
+            op, recorded = aten.reshape.default, [recorded[0], shape_argument(self._describe(result).shape)]
+        node = Node(op, recorded, outputs, self.scope, self.function)
+        values = self._append(node)
+        stops_gradient = self._keeps_detach and not torch.is_grad_enabled()
+        for index, fake in enumerate(fake for fake in fakes if fake is not None):
+            value = values[index]
+            if stops_gradient and value.dtype.is_floating_point:
+                value = self.emit(aten.detach.default, value, value)
+            self._slots[id(fake)] = _Slot(fake, fake, value, parent, node, index)
+        return result
+
+    def _batch_norm(self, *args: Any) -> Any:
+        """``native_batch_norm`` updates its running statistics without declaring so."""
+        *tensors, mean, variance, training, momentum, eps = args
+        if mean is None:
+            return self._record(aten._native_batch_norm_legit.no_stats, [*tensors, training, momentum, eps])
+        if not training:
+            op = aten._native_batch_norm_legit_no_training.default
+            return self._record(op, [*tensors, mean, variance, momentum, eps])
+        *results, new_mean, new_variance = self._record(
+            aten._native_batch_norm_legit_functional.default, list(args)
+        )
+        self._write(self._slot(mean), self.value(new_mean))
+        self._write(self._slot(variance), self.value(new_variance))
+        return tuple(results)
+
+    def _mutate(self, op: Any, args: list[Any]) -> Any:
+        target = args[0]
+        if op._opname == "copy_":
+            op, args = aten.expand.default, [args[1], list(target.shape), False]
+            if args[0].dim() > target.dim():
+                args[0] = self._record(aten.view.default, [args[0], list(target.shape)])
+            source = self._record(op, args)
+            new = source if source.is_contiguous() else self._record(aten.clone.default, [source, None])
+        elif op._opname == "zero_":
+            new = self._record(aten.zeros_like.default, bind(aten.zeros_like.default, args, {}))
+        else:
+            new = self._record(self._functional(op), args)
+        if torch.Tag.inplace_view in op.tags:
+            slot, taken = self._slot(target), self._slot(new)
+            taken.parent = _Slot(**vars(slot))
+            self._run(op, args)
+            self._slots[id(target)] = _Slot(**{**vars(taken), "tensor": target, "fake": slot.fake})
+            return target
+        if new.dtype != target.dtype:
+            new = self._record(
+                aten._to_copy.default, bind(aten._to_copy.default, [new], {"dtype": target.dtype})
+            )
+        self._write(self._slot(target), self.value(new), self._keeps_detach and not torch.is_grad_enabled())
+        return target
+
+    def _functional(self, op: Any) -> Any:
+        def signature(overload: Any) -> list[str]:
+            return [str(formal.type) for formal in overload._schema.arguments]
+
+        packet = getattr(aten, op._opname[:-1], None) if op._opname.endswith("_") else None
+        for name in packet.overloads() if packet else ():
+            overload = getattr(packet, name)
+            if not overload._schema.is_mutable and signature(overload) == signature(op):
+                return overload
+        raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
+
+    def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
+        """``hidden`` writes escape autograd: under ``no_grad``, or through ``detach`` or ``data``."""
+        if hidden and slot.tensor.requires_grad:
+            reason = "it overwrites a parameter or an activation behind autograd's back"
+            raise self.reject(reason, "compute a new tensor instead")
+        if slot.parent is not None and slot.view is not None:
+            hidden |= self._keeps_detach and slot.view.name == "detach"
+            self._write(slot.parent, self._scatter(slot, self._current(slot.parent), value), hidden)
+        else:
+            slot.value = value
+
+    def _scatter(self, slot: _Slot, base: Value, part: Value) -> Value:
+        """``base`` with ``part`` in place of the slot's view."""
+        assert slot.view is not None
+        name = slot.view.name
+        rest: Sequence[Any] = slot.view.args[1:]
+        if name in _ALIASES:
+            return part
+        if name in ("reshape", "unsqueeze", "expand"):
+            return self.emit(aten.reshape.default, base, part, shape_argument(base.shape))
+        if name in ("t", "transpose"):
+            return self.emit(slot.view.op, base, part, *rest)
+        if name == "permute":
+            order = [dim % len(rest[0]) for dim in rest[0]]
+            return self.emit(aten.permute.default, base, part, [order.index(dim) for dim in sorted(order)])
+        if name == "unbind":
+            name, rest = "select", [rest[0], slot.index]
+        elif name in ("split", "split_with_sizes"):
+            widths = [piece.shape[rest[1]] for piece in slot.view.results[: slot.index + 1]]
+            name, rest = "slice", [rest[1], *shape_argument([("add", 0, *widths[:-1]), ("add", *widths)])]
+        if name not in ("slice", "select", "diagonal"):
+            raise self.reject(f"it writes into a view made by {name}", "compute a new tensor instead")
+        return self.emit(getattr(aten, f"{name}_scatter").default, base, base, part, *rest)

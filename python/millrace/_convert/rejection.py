@@ -1,0 +1,37 @@
+"""The errors of a conversion."""
+
+import linecache
+import traceback
+from collections.abc import Iterable
+from pathlib import Path
+from types import FrameType
+
+import torch
+
+from .._errors import Error
+
+_LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parent}/", "<")
+
+
+def module_name(path: str) -> str:
+    return {"": "the model's forward", "loss": "the loss"}.get(path, f"submodule '{path}'")
+
+
+def unsupported(path: str, reason: str, advice: str, line: str = "") -> Error:
+    place = module_name(path) + (f" ({line})" if line else "")
+    return Error(f"cannot convert {place}: {reason}; {advice}", code="unsupported")
+
+
+def invalid(message: str) -> Error:
+    return Error(message, code="invalid-argument")
+
+
+def source_line(frames: Iterable[tuple[FrameType, int]] | None = None) -> str:
+    """The innermost line of the model's own code, by default in the current call stack."""
+    for frame, number in traceback.walk_stack(None) if frames is None else frames:
+        file = frame.f_code.co_filename
+        if file == str(Path(__file__).with_name("batch.py")):
+            break  # what follows called the converter
+        if not file.startswith(_LIBRARIES):
+            return f"{Path(file).name}:{number}: `{linecache.getline(file, number).strip()}`"
+    return ""

@@ -1,0 +1,311 @@
+"""Rewrites the loss so that the shares of a batch's parts add up to the loss of the whole.
+
+Every value is of one of three kinds. One with ``B`` in its shape belongs to the part's samples. A
+*partial* value is the part's term of a sum over the batch. Any other value is the same in all parts;
+among those, a *statistic* reduces the whole batch, and so must not depend on a weight.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from . import sizes
+from .graph import Node, Size, Value, aten, bind, needed, size_argument
+from .rejection import module_name
+from .sizes import Expr
+from .trace import Trace
+
+_MEAN, _SUM = 1, 2
+_NLL = {"nll_loss_forward", "nll_loss2d_forward"}
+_ELEMENTWISE_LOSSES = {
+    "binary_cross_entropy",
+    "binary_cross_entropy_with_logits",
+    "huber_loss",
+    "mse_loss",
+    "smooth_l1_loss",
+    "soft_margin_loss",
+}
+_ROW_LOSSES = {"multi_margin_loss", "multilabel_margin_loss_forward"}
+_LINEAR = {
+    "_to_copy",
+    "cat",
+    "clone",
+    "detach",
+    "expand",
+    "mean",
+    "neg",
+    "permute",
+    "reshape",
+    "select",
+    "slice",
+    "stack",
+    "sum",
+    "t",
+    "transpose",
+    "unbind",
+    "unsqueeze",
+}
+_ALONG_DIM = {
+    "_log_softmax",
+    "_safe_softmax",
+    "_softmax",
+    "cummax",
+    "cummin",
+    "cumprod",
+    "cumsum",
+    "flip",
+    "logcumsumexp",
+    "roll",
+    "sort",
+}
+_SHAPE_ONLY = {
+    "empty_like",
+    "full_like",
+    "ones_like",
+    "zeros_like",
+    "new_empty",
+    "new_full",
+    "new_ones",
+    "new_zeros",
+}
+
+
+class _Indivisible(Exception):
+    def __init__(self, node: Node, what: str) -> None:
+        super().__init__(f"{module_name(node.path)} {what} ({node.name})")
+
+
+@dataclass
+class Program:
+    """The graph to cut into layers. It reads ``statistics`` instead of computing them."""
+
+    nodes: list[Node]
+    outputs: list[Value]
+    updates: dict[str, Value] = field(default_factory=dict)
+    statistics: list[Value] = field(default_factory=list)
+    whole_batch: str = ""
+
+
+def carries_gradient(node: Node) -> bool:
+    is_float = any(result.dtype.is_floating_point or result.dtype.is_complex for result in node.results)
+    return is_float and node.name != "detach" and node.name not in _SHAPE_ONLY
+
+
+def mixes_samples(node: Node) -> bool:
+    """Batch normalization in training mode. Instance normalization has the batch in its channels."""
+    is_norm = node.name.startswith("_native_batch_norm_legit") and node.named.get("training", False)
+    return bool(is_norm) and not sizes.has_batch(node.args[0].shape[1:2])
+
+
+def _whole(expr: Expr) -> Any:
+    return size_argument(sizes.substitute(expr, {"B": "N"}))
+
+
+class _Rewriter:
+    def __init__(self, trace: Trace) -> None:
+        self.nodes: list[Node] = []
+        self.values: dict[Value, Value] = {}
+        self.partial: set[Value] = set()
+        self.statistics: list[Value] = []
+        self.denominators: dict[int, Any] = {}  # by function call: label smoothing divides twice
+        changing = [
+            value for name, value in trace.sources.items() if name in {*trace.weights, *trace.updates}
+        ]
+        self._weighted = {trace.key, *changing}
+        self._derived: set[Value] = set()  # computed from statistics
+        self._origin = Node(aten.alias.default, [None], [])
+
+    def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
+        result = Value(dtype, tuple(shape))
+        self._append(Node(op, bind(op, args, kwargs), [result], self._origin.scope, self._origin.function))
+        return result
+
+    def share(self, value: Any) -> Any:
+        """A term that is the same in all parts counts in proportion to their samples."""
+        fraction = ("truediv", "B", "N")
+        if isinstance(value, Value):
+            if value in self.partial:
+                return value
+            return self.emit(aten.mul.Tensor, value.dtype, value.shape, value, Size(fraction))
+        return value and Size(("mul", value.expr if isinstance(value, Size) else value, fraction))
+
+    def add(self, original: Node) -> None:
+        node = self._origin = original.copy(self.values)
+        per_sample = [value for value in node.inputs if sizes.has_batch(value.shape)]
+        for value in node.results:
+            if sizes.has_batch(value.shape) and sizes.batch_dim(value.shape) is None:
+                raise _Indivisible(node, "pairs or selects samples of the batch")
+        if node.name != "arange":
+            for index, formal in enumerate(node.op._schema.arguments):
+                if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
+                    node.args[index] = _whole(node.args[index].expr)
+        if node.name in _SHAPE_ONLY:
+            self._append(node)
+        elif not self.partial.isdisjoint(node.inputs):
+            self._combine(node)
+        elif per_sample and not sizes.has_batch(node.results[0].shape):
+            self._reduce(node, original)
+        elif per_sample and _mixes(node):
+            raise _Indivisible(node, "combines different samples")
+        else:
+            self._append(node)
+
+    def _append(self, node: Node) -> None:
+        self.nodes.append(node)
+        if not self._weighted.isdisjoint(node.inputs) and node.name not in _SHAPE_ONLY:
+            self._weighted.update(node.results)
+        if not self._derived.isdisjoint(node.inputs):
+            self._derived.update(node.results)
+
+    def _statistic(self, values: Iterable[Value]) -> None:
+        for value in values:
+            self.statistics.append(value)
+            self._derived.add(value)
+
+    def _reduce(self, node: Node, original: Node) -> None:
+        if self._weighted.isdisjoint(node.inputs):
+            self._append(node)
+            self._statistic(node.results)
+            return
+        result, count = node.results[0], None
+        reduction = node.named.get("reduction")
+        if node.name == "mean":
+            shape = node.args[0].shape
+            dims = node.named.get("dim") or range(len(shape))
+            count = _whole(sizes.product(shape[dim] for dim in dims))
+            node.op = aten.sum.dim_IntList if "dim" in node.named else aten.sum.default
+        elif node.name in _NLL | _ELEMENTWISE_LOSSES | _ROW_LOSSES:
+            node.set("reduction", _SUM)
+            if reduction == _MEAN and node.name in _NLL:
+                count = self._valid_targets(node)
+            elif reduction == _MEAN:
+                shape = node.args[0].shape
+                count = _whole(sizes.product(shape[:1] if node.name in _ROW_LOSSES else shape))
+        elif node.name not in ("sum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
+            raise _Indivisible(node, "reduces over the batch, and not by a sum or a mean")
+        self._append(node)
+        self.partial.add(result)
+        if count is not None:
+            mean = self.emit(aten.div.Tensor, result.dtype, result.shape, result, count)
+            self.values[original.results[0]] = mean
+            self.partial.add(mean)
+            self.denominators.setdefault(node.function, count)
+
+    def _valid_targets(self, node: Node) -> Value:
+        target, weight, dtype = node.args[1], node.args[2], node.results[0].dtype
+        if target in self._weighted:
+            raise _Indivisible(node, "counts targets that the model computes")
+        valid = self.emit(aten.ne.Scalar, torch.bool, target.shape, target, node.named["ignore_index"])
+        if weight is not None:
+            classes = self.emit(aten.mul.Tensor, target.dtype, target.shape, target, valid)
+            weights = self.emit(aten.index.Tensor, dtype, target.shape, weight, [classes])
+            valid = self.emit(aten.mul.Tensor, dtype, target.shape, weights, valid)
+        count = self.emit(aten.sum.default, dtype, (), valid, dtype=dtype)
+        if count in self._weighted:
+            raise _Indivisible(node, "uses class weights that the model computes")
+        self._statistic([count])
+        return count
+
+    def _combine(self, node: Node) -> None:
+        """An operator on partial values must be linear in them."""
+        if any(sizes.has_batch(value.shape) for value in (*node.inputs, *node.results)):
+            source = next(value for value in node.inputs if value in self.partial)
+            raise _Indivisible(self._reduction(source), "applies a sum or mean over the batch to each sample")
+        is_partial = [isinstance(arg, Value) and arg in self.partial for arg in node.args]
+        divides = node.name == "div" and not is_partial[1] and node.named.get("rounding_mode") is None
+        if node.name in ("add", "sub", "rsub"):
+            node.args[:2] = map(self.share, node.args[:2])
+        elif node.name in ("cat", "stack"):
+            node.args[0] = [self.share(value) for value in node.args[0]]
+        elif divides:
+            divisor = node.args[1]
+            counts = (
+                "N" in sizes.symbols(divisor.expr) if isinstance(divisor, Size) else divisor in self._derived
+            )
+            if counts:
+                self.denominators.setdefault(node.function, divisor)
+        elif node.name == "where" and not is_partial[0]:
+            node.args[1:] = map(self.share, node.args[1:])
+        elif not (node.name in _LINEAR or (node.name in ("mul", "dot") and sum(is_partial) == 1)):
+            raise _Indivisible(node, "applies a nonlinear function to a sum or mean over the batch")
+        self._append(node)
+        self.partial.update(node.results)
+
+    def _reduction(self, value: Value) -> Node:
+        assert value.node is not None
+        earlier = [source for source in value.node.inputs if source in self.partial]
+        return self._reduction(earlier[0]) if earlier else value.node
+
+
+def _mixes(node: Node) -> bool:
+    """Whether the operator works along the batch dimension and keeps it."""
+    if node.name == "rnn":
+        return sizes.batch_dim(node.args[1].shape) != 1
+    if node.name == "_scaled_dot_product_flash_attention_for_cpu":
+        return sizes.has_batch(node.args[1].shape[-2:])
+    if node.name in ("mm", "bmm", "addmm", "baddbmm"):
+        return sizes.has_batch(node.args["add" in node.name].shape[-1:])
+    if node.name in _ALONG_DIM:
+        shape, dims = node.args[0].shape, node.named.get("dim", node.named.get("dims"))
+        dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
+        return sizes.has_batch(shape[dim] for dim in dims)
+    return False
+
+
+def _batch_norm_state(trace: Trace) -> set[str]:
+    """The buffers that only batch normalization changes, which it may do once per microbatch."""
+    names = set()
+    for name, value in trace.updates.items():
+        node = value.node
+        if node and (mixes_samples(node) or (node.name == "add" and name.endswith("num_batches_tracked"))):
+            names.add(name)
+    return names
+
+
+def _rewrite(trace: Trace) -> tuple[_Rewriter, Value]:
+    rewriter = _Rewriter(trace)
+    for name in trace.updates.keys() - _batch_norm_state(trace):
+        node = trace.updates[name].node or trace.nodes[-1]
+        raise _Indivisible(node, f"changes the buffer '{name}' in every forward pass")
+    for node in trace.nodes:
+        rewriter.add(node)
+    return rewriter, rewriter.share(rewriter.values.get(trace.outputs[0], trace.outputs[0]))
+
+
+def undivided(trace: Trace, reason: str = "") -> Program:
+    return Program(trace.nodes, trace.outputs, trace.updates, whole_batch=reason)
+
+
+def for_training(trace: Trace) -> Program:
+    try:
+        rewriter, loss = _rewrite(trace)
+    except _Indivisible as reason:
+        return undivided(trace, str(reason))
+    updates = {name: rewriter.values[value] for name, value in trace.updates.items()}
+    nodes = needed(rewriter.nodes, [loss, *updates.values()])
+    return Program(nodes, [loss], updates, rewriter.statistics)
+
+
+def for_evaluation(trace: Trace) -> Program:
+    """The loss, its weight in a mean over batches and, for one classification term, the accuracy."""
+    try:
+        rewriter, loss = _rewrite(trace)
+    except _Indivisible:
+        rewriter, loss = _Rewriter(trace), trace.outputs[0]
+        rewriter.nodes = list(trace.nodes)
+    terms = [node for node in rewriter.nodes if node.name in _NLL]
+    emit = rewriter.emit
+    counts = [count for count in rewriter.denominators.values() if not getattr(count, "shape", ())]
+    weight = counts[0] if len(counts) == len(rewriter.denominators) == 1 else Size("B")
+    op = aten._to_copy.default if isinstance(weight, Value) else aten.scalar_tensor.default
+    outputs = [loss, emit(op, torch.float64, (), weight, dtype=torch.float64)]
+    if len(terms) == 1:
+        scores, target = terms[0].args[:2]
+        valid = emit(aten.ne.Scalar, torch.bool, target.shape, target, terms[0].named["ignore_index"])
+        chosen = emit(aten.argmax.default, torch.int64, target.shape, scores, min(1, len(scores.shape) - 1))
+        equal = emit(aten.eq.Tensor, torch.bool, target.shape, chosen, target)
+        correct = emit(aten.logical_and.default, torch.bool, target.shape, equal, valid)
+        outputs += [emit(aten.sum.default, torch.int64, (), flags) for flags in (correct, valid)]
+    return Program(needed(rewriter.nodes, outputs), outputs)

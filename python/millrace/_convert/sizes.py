@@ -1,0 +1,126 @@
+"""Size expressions: a number, a symbol, or a tuple of an operation and its operands."""
+
+import functools
+import math
+import operator
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+Expr = Any
+
+_OPERATIONS: dict[str, Callable[..., Any]] = {
+    "add": lambda *terms: functools.reduce(operator.add, terms),
+    "mul": lambda *factors: functools.reduce(operator.mul, factors),
+    "min": min,
+    "max": max,
+    "and": lambda *conditions: all(conditions),
+    "or": lambda *conditions: any(conditions),
+    "floordiv": operator.floordiv,
+    "mod": operator.mod,
+    "truediv": operator.truediv,
+    "pow": operator.pow,
+    "eq": operator.eq,
+    "ne": operator.ne,
+    "lt": operator.lt,
+    "le": operator.le,
+    "floor": math.floor,
+    "ceil": math.ceil,
+    "trunc": math.trunc,
+    "float": float,
+    "not": operator.not_,
+}
+
+_INFIX = {
+    "add": "+",
+    "mul": "*",
+    "and": "and",
+    "or": "or",
+    "floordiv": "//",
+    "mod": "%",
+    "truediv": "/",
+    "pow": "**",
+    "eq": "==",
+    "ne": "!=",
+    "lt": "<",
+    "le": "<=",
+}
+
+
+def evaluate(expr: Expr, values: Mapping[str, Any], **overrides: Callable[..., Any]) -> Any:
+    if isinstance(expr, str):
+        return values[expr]
+    if not isinstance(expr, tuple | list):
+        return expr
+    operation = overrides.get(expr[0]) or _OPERATIONS[expr[0]]
+    return operation(*(evaluate(operand, values, **overrides) for operand in expr[1:]))
+
+
+def holds(conditions: Iterable[Expr], values: Mapping[str, int]) -> bool:
+    """Whether all conditions hold for an undivided batch."""
+    try:
+        return all(evaluate(condition, {**values, "N": values["B"]}) for condition in conditions)
+    except ZeroDivisionError:
+        return False
+
+
+def symbols(expr: Expr) -> set[str]:
+    if isinstance(expr, tuple | list):
+        return set().union(*map(symbols, expr[1:]))
+    return {expr} if isinstance(expr, str) else set()
+
+
+def substitute(expr: Expr, replacements: Mapping[str, Expr]) -> Expr:
+    if isinstance(expr, str):
+        return replacements.get(expr, expr)
+    if not isinstance(expr, tuple):
+        return expr
+    result = (expr[0], *(substitute(operand, replacements) for operand in expr[1:]))
+    if not symbols(result):
+        return evaluate(result, {})
+    return product(result[1:]) if result[0] == "mul" else result
+
+
+def product(factors: Iterable[Expr]) -> Expr:
+    number, rest = 1, []
+    for factor in factors:
+        for part in factor[1:] if isinstance(factor, tuple) and factor[0] == "mul" else [factor]:
+            if isinstance(part, int | float):
+                number *= part  # type: ignore[assignment]
+            else:
+                rest.append(part)
+    parts = ([number] if number != 1 or not rest else []) + sorted(rest, key=str)
+    return parts[0] if len(parts) == 1 else ("mul", *parts)
+
+
+def total(terms: Iterable[Expr]) -> Expr:
+    parts = [product([count, term]) for term, count in Counter(terms).items() if term != 0]
+    return ("add", *parts) if len(parts) > 1 else parts[0] if parts else 0
+
+
+def has_batch(shape: Iterable[Expr]) -> bool:
+    return any("B" in symbols(size) for size in shape)
+
+
+def batch_dim(shape: Iterable[Expr]) -> int | None:
+    """The only dimension that depends on ``B``, if its size is a multiple of ``B``."""
+    found = [(dim, size) for dim, size in enumerate(shape) if "B" in symbols(size)]
+    if len(found) != 1:
+        return None
+    dim, size = found[0]
+    others = dict.fromkeys(symbols(size), 960)
+    one = evaluate(size, others | {"B": 1})
+    return (
+        dim
+        if all(evaluate(size, others | {"B": count}) == count * one for count in (2, 3, 1 << 20))
+        else None
+    )
+
+
+def describe(expr: Expr, nested: bool = False) -> str:
+    if not isinstance(expr, tuple):
+        return str(expr)
+    if expr[0] not in _INFIX:
+        return f"{expr[0]}({', '.join(map(describe, expr[1:]))})"
+    text = f" {_INFIX[expr[0]]} ".join(describe(operand, nested=True) for operand in expr[1:])
+    return f"({text})" if nested else text

@@ -1,0 +1,145 @@
+"""Runs a user's module, and leaves it and the global generators as they were."""
+
+import contextlib
+import logging
+import pickle
+import random
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+import torch.utils.checkpoint
+from torch.nn.modules import transformer
+
+from .rejection import unsupported
+
+
+@contextlib.contextmanager
+def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
+    original = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
+@contextlib.contextmanager
+def quiet() -> Iterator[None]:
+    """PyTorch logs a traceback for each exception on fake tensors, also for the expected ones."""
+    with patched(logging.getLogger("torch._subclasses.fake_tensor"), "disabled", True):
+        yield
+
+
+class Snapshot:
+    """The attributes of every submodule, with the contents of their lists, sets and dicts."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._modules = [
+            (path, module, dict(vars(module)), _contents(module)) for path, module in model.named_modules()
+        ]
+
+    def changes(self) -> Iterator[tuple[str, str, Any]]:
+        """The submodule, name and value of each attribute that was assigned something else."""
+        for path, module, attributes, _ in self._modules:
+            for name, value in vars(module).items():
+                old = attributes.get(name)
+                if value is not old and not (isinstance(value, int | float | str) and _equal(value, old)):
+                    yield path, name, value
+
+    def grown(self) -> bool:
+        return any(len(now) != len(old) for *_, contents in self._modules for now, old in contents)
+
+    def restore(self) -> None:
+        for _, module, attributes, contents in self._modules:
+            vars(module).clear()
+            vars(module).update(attributes)
+            for container, items in contents:
+                container.clear()
+                (container.extend if isinstance(container, list) else container.update)(items)
+
+
+def _equal(value: Any, other: Any) -> bool:
+    return type(value) is type(other) and bool(value == other)
+
+
+def _contents(module: torch.nn.Module) -> list[tuple[Any, Any]]:
+    kinds = ("list", "set", "dict", "OrderedDict", "defaultdict")
+    return [(value, value.copy()) for value in vars(module).values() if type(value).__name__ in kinds]
+
+
+def generator_states(model: torch.nn.Module) -> dict[tuple[str, str], Any]:
+    """The states of Python's and NumPy's generators, global or held by a submodule, by path and name."""
+    states: dict[tuple[str, str], Any] = {("", "Python's random module"): random.getstate()}
+    if numpy := sys.modules.get("numpy"):
+        _, words, *position = numpy.random.get_state()
+        states["", "NumPy's random generator"] = (words.tobytes(), position)
+    for path, module in model.named_modules():
+        for name, value in vars(module).items():
+            if isinstance(value, random.Random):
+                states[path, f"the generator '{name}'"] = value.getstate()
+            elif numpy and isinstance(value, numpy.random.Generator | numpy.random.RandomState):
+                states[path, f"the generator '{name}'"] = pickle.dumps(value)
+    return states
+
+
+class _Direct:
+    @staticmethod
+    def apply(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
+        return function(*args)
+
+
+def _no_checkpoint(*args: Any, **kwargs: Any) -> Iterator[None]:
+    yield
+
+
+@contextlib.contextmanager
+def borrowed(model: torch.nn.Module, training: bool) -> Iterator[None]:
+    """Puts the model into the given mode, without key-value caches and activation checkpoints."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(torch.random.fork_rng(devices=[]))
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.set_grad_enabled(training))
+        stack.callback(Snapshot(model).restore)
+        if not training or not model.training:
+            stack.callback(model.train, model.training)  # an override may do more than set flags
+            model.train(training)
+        for module in model.modules():
+            if getattr(vars(module).get("config"), "use_cache", False):
+                stack.enter_context(patched(module.config, "use_cache", False))
+        checkpoint = torch.utils.checkpoint
+        stack.enter_context(patched(checkpoint, "CheckpointFunction", _Direct))
+        stack.enter_context(
+            patched(checkpoint, "_checkpoint_without_reentrant_generator_impl", _no_checkpoint)
+        )
+        # Both shortcuts inspect a mask's values to choose between equivalent kernels.
+        stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
+        stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))
+        yield
+
+
+def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
+    dtypes = set()
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        path, _, leaf = name.rpartition(".")
+        if torch.nn.parameter.is_lazy(tensor):
+            raise unsupported(path, f"'{leaf}' is not initialized", "call the model once first")
+        if tensor.device.type != "cpu":
+            raise unsupported(path, f"'{leaf}' is on {tensor.device}", "call model.cpu() first")
+        if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
+            raise unsupported(
+                path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"
+            )
+        if isinstance(tensor, torch.nn.Parameter) and (tensor.is_floating_point() or tensor.is_complex()):
+            dtypes.add(tensor.dtype)
+            if tensor.dtype not in (torch.float32, torch.float64) or len(dtypes) > 1:
+                reason = f"'{leaf}' is {tensor.dtype}, but parameters must all be float32 or all be float64"
+                raise unsupported(path, reason, "call model.float() first")
+        if training and (tensor._backward_hooks or tensor._post_accumulate_grad_hooks):
+            raise unsupported(path, f"'{leaf}' has a gradient hook, which would not run", "remove the hook")
+    for path, module in model.named_modules():
+        if isinstance(module, torch.jit.ScriptModule) or hasattr(module, "_orig_mod"):
+            raise unsupported(path, "it is compiled", "pass the module without torch.compile or TorchScript")
+        if training and any((*module._get_backward_hooks(), module._get_backward_pre_hooks())):
+            raise unsupported(path, "it has a backward hook, which would not run", "remove the hook")

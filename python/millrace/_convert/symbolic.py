@@ -1,0 +1,128 @@
+"""Fake tensors with symbolic sizes, and the conditions that tracing puts on those sizes."""
+
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch._guards import Source
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.fx.experimental.symbolic_shapes import DimDynamic, ShapeEnv
+
+from . import sizes
+from .rejection import source_line
+from .sizes import Expr
+
+_OPERATIONS = {
+    "Add": "add",
+    "Mul": "mul",
+    "Min": "min",
+    "Max": "max",
+    "And": "and",
+    "Or": "or",
+    "Not": "not",
+    "FloorDiv": "floordiv",
+    "CleanDiv": "floordiv",
+    "Mod": "mod",
+    "PythonMod": "mod",
+    "IntTrueDiv": "truediv",
+    "FloatTrueDiv": "truediv",
+    "Pow": "pow",
+    "PowByNatural": "pow",
+    "FloatPow": "pow",
+    "Equality": "eq",
+    "Unequality": "ne",
+    "StrictLessThan": "lt",
+    "LessThan": "le",
+    "floor": "floor",
+    "FloorToInt": "floor",
+    "ceiling": "ceil",
+    "CeilToInt": "ceil",
+    "TruncToInt": "trunc",
+    "ToFloat": "float",
+}
+_REVERSED = {"StrictGreaterThan": "lt", "GreaterThan": "le"}
+
+
+class _Named(Source):
+    def __init__(self, symbol: str) -> None:
+        object.__setattr__(self, "symbol", symbol)
+
+    @property
+    def _name_template(self) -> str:
+        return str(vars(self)["symbol"])
+
+
+class Symbols(ShapeEnv):
+    """Each symbol is traced at its hint.
+
+    PyTorch assumes that no symbol is 1 and keeps no guard for ``if size == 1``, so ``branches``
+    collects every decision made while ``in_model_code``, with its source line.
+    """
+
+    def __init__(self, hints: Mapping[str, int]) -> None:
+        super().__init__(duck_shape=False)
+        self.mode = FakeTensorMode(shape_env=self)
+        self.in_model_code = False
+        self.branches: dict[Expr, str] = {}
+        self.fixed: dict[str, str] = {}  # symbols that were read as plain numbers, and where
+        self.values: dict[str, Any] = {}
+        self._names: dict[Any, str] = {}
+        self._convert = functools.cache(self._from_sympy)
+        self.size = functools.cache(self._size)
+        for name, hint in hints.items():
+            symbol = self.create_symbol(hint, _Named(name), DimDynamic.DYNAMIC)
+            self._names[symbol] = name
+            self.values[name] = self.create_symintnode(symbol, hint=hint)
+
+    def evaluate_sym_node(self, sym_node: Any, *args: Any, **kwargs: Any) -> Any:
+        asked = sym_node.expr
+        answer = super().evaluate_sym_node(sym_node, *args, **kwargs)
+        if asked.free_symbols and sym_node.pytype is not bool:
+            for symbol in asked.free_symbols:
+                self.fixed.setdefault(self._names[symbol], source_line())
+        elif asked.free_symbols and self.in_model_code:
+            self.branches.setdefault(self._convert(asked if answer else ~asked), source_line())
+        return answer
+
+    def conditions(self) -> list[Expr]:
+        """What the operators assumed. An inequation only chooses between equivalent ways."""
+        found = (guard.expr for guard in self.guards if type(guard.expr).__name__ != "Unequality")
+        return [self._convert(condition) for condition in found]
+
+    def expr(self, size: Any) -> Expr:
+        symbolic = isinstance(size, torch.SymInt | torch.SymFloat | torch.SymBool)
+        return self._convert(size.node.expr) if symbolic else size
+
+    def empty(self, shape: Sequence[Expr], dtype: torch.dtype) -> torch.Tensor:
+        with self.mode:
+            return torch.empty([self.size(size) for size in shape], dtype=dtype)
+
+    def _size(self, expr: Expr) -> Any:
+        return sizes.evaluate(
+            expr,
+            self.values,
+            min=lambda *operands: functools.reduce(torch.sym_min, operands),
+            max=lambda *operands: functools.reduce(torch.sym_max, operands),
+            float=torch.sym_float,
+        )
+
+    def _from_sympy(self, expr: Any) -> Expr:
+        kind = type(expr).__name__
+        if expr.is_Symbol:
+            return self._names[expr]
+        if kind in ("BooleanTrue", "BooleanFalse"):
+            return bool(expr)
+        if expr.is_Number:
+            return int(expr) if expr.is_Integer else float(expr)
+        operands = [self._convert(operand) for operand in expr.args]
+        if kind == "Mul" and expr.args[0].is_Rational and not expr.args[0].is_Integer:
+            numerator = sizes.product([expr.args[0].p, *operands[1:]])
+            return ("floordiv" if expr.is_integer else "truediv", numerator, expr.args[0].q)
+        if kind in _REVERSED:
+            return (_REVERSED[kind], *reversed(operands))
+        if kind == "OpaqueUnaryFn_sqrt":
+            return ("pow", operands[0], 0.5)
+        if kind not in _OPERATIONS:
+            raise NotImplementedError(f"the size {expr} has no expression in a model folder")
+        return sizes.product(operands) if kind == "Mul" else (_OPERATIONS[kind], *operands)
