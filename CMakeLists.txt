@@ -55,7 +55,7 @@ millrace_folder(runtime TORCH VECTORIZE DEPS transport schedule comm exchange mo
 millrace_folder(profiler TORCH DEPS collective sim report model data optim comm runtime)
 millrace_folder(checkpoint TORCH DEPS model data optim)
 millrace_folder(train TORCH DEPS collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
-millrace_folder(verify TORCH DEPS schedule rule model data optim runtime train)
+millrace_folder(verify TORCH DEPS collective schedule rule model data optim comm runtime checkpoint train)
 millrace_folder(bench TORCH DEPS transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
 millrace_folder(api TORCH DEPS schedule replay report config launch model data checkpoint train)
 

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 #include <limits>
+#include <map>
 
 namespace millrace::internal {
 
@@ -45,6 +46,34 @@ void Comparison::flat(int64_t step, int stage, const std::vector<ParameterSlot>&
     what += behind;
     tensor(step, stage, slot.layer, what, run.narrow(0, slot.offset, slot.elements),
            oracle.narrow(0, slot.offset, slot.elements));
+  }
+}
+
+void Comparison::by_layer(int64_t step, int stage, const std::vector<ParameterSlot>& slots,
+                          const std::string& before, const std::string& behind,
+                          const at::Tensor& run, const at::Tensor& oracle, const at::Tensor& scale,
+                          const at::Tensor& allowance) {
+  const auto largest = [](const at::Tensor& flat, const ParameterSlot& slot) {
+    return slot.elements == 0
+               ? 0.0
+               : flat.narrow(0, slot.offset, slot.elements).abs().max().item<double>();
+  };
+  std::map<std::string, double> scales;
+  for (const ParameterSlot& slot : slots) {
+    scales[slot.layer] = std::max(scales[slot.layer], largest(scale, slot));
+  }
+  at::Tensor excess = run.to(at::kDouble).sub(oracle).abs_();
+  if (allowance.defined()) {
+    excess.sub_(allowance).clamp_min_(0);
+  }
+  for (const ParameterSlot& slot : slots) {
+    const double divisor = scales[slot.layer];
+    const double relative = largest(excess, slot) / (divisor > 0 ? divisor : 1);
+    std::string what = before;
+    what += slot.parameter;
+    what += behind;
+    note(step, stage, slot.layer, what,
+         std::isfinite(relative) ? relative : std::numeric_limits<double>::infinity());
   }
 }
 

@@ -35,6 +35,13 @@ class Comparison {
   void flat(int64_t step, int stage, const std::vector<ParameterSlot>& slots,
             const std::string& before, const std::string& behind, const at::Tensor& run,
             const at::Tensor& oracle);
+  // Like flat(), for float32. Counts what each element's difference exceeds `allowance` by (flat;
+  // undefined: zero), relative to the largest magnitude of `scale` in the parameter's layer. A
+  // parameter's own values are no scale: where its true gradient is zero, they are rounding errors.
+  void by_layer(int64_t step, int stage, const std::vector<ParameterSlot>& slots,
+                const std::string& before, const std::string& behind, const at::Tensor& run,
+                const at::Tensor& oracle, const at::Tensor& scale,
+                const at::Tensor& allowance = {});
 
  private:
   VerifyResult& result_;

@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <map>
 #include <numeric>
 #include <utility>
 
@@ -27,7 +26,8 @@ using internal::or_constant;
 
 WholeBatchOracle::WholeBatchOracle(const Model& model, const TrainConfig& config, int parts,
                                    LrOfStep lr)
-    : stage_(model, 0, static_cast<int>(model.layers.size())),
+    : model_(&model),
+      stage_(model, 0, static_cast<int>(model.layers.size())),
       optimizer_(make_optimizer(config, flat_layout(stage_, model.dtype()))),
       buffers_(stage_.new_buffers()),
       seed_(config.seed),
@@ -37,14 +37,9 @@ WholeBatchOracle::WholeBatchOracle(const Model& model, const TrainConfig& config
 
 StepFacts WholeBatchOracle::step(const std::vector<at::Tensor>& weights, const Dataset& dataset,
                                  const int64_t* indices, int64_t count, int64_t step) {
-  at::Tensor flat = stage_.new_flat();
+  at::Tensor flat = internal::flat_of(stage_, weights);
   const WeightViews views = stage_.views(flat);
-  std::size_t next = 0;
-  for (const Tensors& layer : views) {
-    for (const at::Tensor& parameter : layer) {
-      parameter.copy_(weights.at(next++));
-    }
-  }
+  const Batch whole = dataset.get(indices, count, model_->dtype());
   at::Tensor sums = stage_.new_flat();
   const WeightViews sum_views = stage_.views(sums);
   LossSums loss;
@@ -53,12 +48,11 @@ StepFacts WholeBatchOracle::step(const std::vector<at::Tensor>& weights, const D
     if (size == 0) {
       continue;
     }
-    const Batch batch = dataset.get(indices + place, size, flat.scalar_type());
+    internal::MicrobatchPass pass(microbatch_of(*model_, whole, place, size));
     const LayerContext context{
         .training = true, .seed = seed_, .step = step, .first_place = place, .buffers = buffers_};
-    Stash stash;
-    stage_.forward(context, batch.input, views, batch.target, stash, loss);
-    stage_.backward(stash, views, {}, sum_views);
+    pass.forward(stage_, context, views, loss);
+    pass.backward(stage_, views, sum_views);
     place += size;
   }
   StepFacts facts;
@@ -74,7 +68,8 @@ StepFacts WholeBatchOracle::step(const std::vector<at::Tensor>& weights, const D
 
 DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool vertical_sync,
                                    const TrainConfig& config, LrOfStep lr)
-    : vertical_sync_(vertical_sync),
+    : model_(&model),
+      vertical_sync_(vertical_sync),
       seed_(config.seed),
       clip_norm_(config.clip_norm),
       lr_(or_constant(std::move(lr), config)) {
@@ -114,8 +109,9 @@ int64_t DelayedSgdOracle::version_of(const Part& part) const {
 }
 
 void DelayedSgdOracle::update(Part& part, StageFacts& facts) {
-  at::Tensor sum = internal::take_sum(part.sums, part.order);
   const auto samples = static_cast<double>(part.samples);
+  facts.magnitude = internal::magnitude_of(part.sums, samples);
+  at::Tensor sum = internal::take_sum(part.sums, part.order);
   append_parameters(part.stage, sum, samples, facts.gradients);
   at::Tensor next = at::empty_like(part.versions.back());
   const double clip = clip_of(clip_norm_, sum, samples);
@@ -128,26 +124,24 @@ void DelayedSgdOracle::update(Part& part, StageFacts& facts) {
 
 StepFacts DelayedSgdOracle::step(const Dataset& dataset, const int64_t* indices, int64_t count,
                                  bool last, int64_t step) {
-  const Batch batch = dataset.get(indices, count, parts_.front().versions.front().scalar_type());
+  const Batch whole = dataset.get(indices, count, model_->dtype());
+  internal::MicrobatchPass pass(microbatch_of(*model_, whole, 0, count));
   std::vector<WeightViews> views;
-  std::vector<Stash> stashes(parts_.size());
   StepFacts facts;
   LossSums loss;
-  std::map<int, at::Tensor> made = {{kModelInput, batch.input}};  // by producer
   for (std::size_t s = 0; s < parts_.size(); ++s) {
     const Part& part = parts_[s];
     const int64_t version = version_of(vertical_sync_ ? parts_.front() : part);
     views.push_back(part.stage.views(part.versions.at(static_cast<std::size_t>(version))));
     const LayerContext context{
         .training = true, .seed = seed_, .step = step, .first_place = 0, .buffers = part.buffers};
-    internal::run_forward(part.stage, context, views.back(), batch.target, made, stashes[s], loss);
+    pass.forward(part.stage, context, views.back(), loss);
   }
   facts.loss_sum = loss.loss;
-  std::map<int, Tensors> back;  // by producer: its consumers' gradients, the last consumer first
   for (std::size_t s = parts_.size(); s-- > 0;) {
     const Part& part = parts_[s];
     const at::Tensor& sum = part.sums[static_cast<std::size_t>(minibatch_ % part.replicas)];
-    internal::run_backward(part.stage, views[s], part.stage.views(sum), back, stashes[s]);
+    pass.backward(part.stage, views[s], part.stage.views(sum));
   }
   for (std::size_t s = 0; s < parts_.size(); ++s) {
     Part& part = parts_[s];

@@ -25,6 +25,9 @@ namespace millrace {
 struct StageFacts {
   std::vector<at::Tensor> gradients;  // of the mean loss over the samples of the update, unclipped
   std::vector<at::Tensor> weights;    // after it
+  // Flat: the sum over the replicas of the absolute value of each one's term of `gradients`. It
+  // bounds every partial sum of an all-reduce. WholeBatchOracle leaves it undefined.
+  at::Tensor magnitude;
 };
 
 // The learning rate of an oracle's step, from 0.
@@ -53,6 +56,7 @@ class WholeBatchOracle {
                  const int64_t* indices, int64_t count, int64_t step = 0);
 
  private:
+  const Model* model_;
   Stage stage_;
   std::unique_ptr<Optimizer> optimizer_;
   Tensors buffers_;
@@ -82,6 +86,11 @@ class DelayedSgdOracle {
   StepFacts step(const Dataset& dataset, const int64_t* indices, int64_t count, bool last,
                  int64_t step = 0);
 
+  // Replaces a stage's newest version, so that later steps start from the run's weights.
+  void set_newest(int stage, const at::Tensor& flat) {
+    parts_.at(static_cast<std::size_t>(stage)).versions.back() = flat;
+  }
+
  private:
   struct Part {
     Part(Stage own_stage, std::unique_ptr<Optimizer> own_optimizer)
@@ -100,6 +109,7 @@ class DelayedSgdOracle {
   int64_t version_of(const Part& part) const;
   void update(Part& part, StageFacts& facts);
 
+  const Model* model_;
   std::vector<Part> parts_;
   bool vertical_sync_;
   uint64_t seed_;

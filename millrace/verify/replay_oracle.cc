@@ -17,7 +17,8 @@ ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule&
                            int64_t num_steps, const std::string& policy,
                            const MethodOptions& policy_options, const TrainConfig& config,
                            LrOfStep lr)
-    : num_steps_(num_steps),
+    : model_(&model),
+      num_steps_(num_steps),
       microbatches_(schedule.num_microbatches),
       blends_(policy == "blend"),
       blend_lambda_(with_defaults(policy_options, {{"blend_lambda", 1}}).at("blend_lambda")),
@@ -127,8 +128,9 @@ at::Tensor ReplayOracle::backward_weights(const Part& part, const Seen& seen) co
 }
 
 void ReplayOracle::update(Part& part, StageFacts& facts) {
-  at::Tensor sum = internal::take_sum(part.sums, part.order);
   const auto samples = static_cast<double>(part.samples);
+  facts.magnitude = internal::magnitude_of(part.sums, samples);
+  at::Tensor sum = internal::take_sum(part.sums, part.order);
   internal::append_parameters(part.stage, sum, samples, facts.gradients);
   at::Tensor next = at::empty_like(part.versions.back());
   part.optimizer->update(part.versions.back(), next, sum,
@@ -142,14 +144,12 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
                              int64_t step) {
   StepFacts facts;
   std::vector<LossSums> loss(parts_.back().sums.size());  // of each replica, as a run adds them up
+  const Batch whole = dataset.get(indices, count, model_->dtype());
   int64_t place = 0;
   int64_t microbatch = minibatch_ * microbatches_;
   for (const int64_t size : split_evenly(count, microbatches_)) {
     if (size > 0) {
-      const Batch batch =
-          dataset.get(indices + place, size, parts_.front().versions.front().scalar_type());
-      std::vector<Stash> stashes(parts_.size());
-      std::map<int, at::Tensor> made = {{kModelInput, batch.input}};  // by producer
+      internal::MicrobatchPass pass(microbatch_of(*model_, whole, place, size));
       for (std::size_t s = 0; s < parts_.size(); ++s) {
         const Part& part = parts_[s];
         const Seen& seen = part.seen.at(microbatch);
@@ -158,17 +158,15 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
                                    .step = step,
                                    .first_place = place,
                                    .buffers = part.buffers};
-        internal::run_forward(
-            part.stage, context,
-            part.stage.views(part.versions.at(static_cast<std::size_t>(seen.forward))),
-            batch.target, made, stashes[s], loss[parts_.back().seen.at(microbatch).replica]);
+        pass.forward(part.stage, context,
+                     part.stage.views(part.versions.at(static_cast<std::size_t>(seen.forward))),
+                     loss[parts_.back().seen.at(microbatch).replica]);
       }
-      std::map<int, Tensors> back;
       for (std::size_t s = parts_.size(); s-- > 0;) {
         const Part& part = parts_[s];
         const Seen& seen = part.seen.at(microbatch);
-        internal::run_backward(part.stage, part.stage.views(backward_weights(part, seen)),
-                               part.stage.views(part.sums[seen.replica]), back, stashes[s]);
+        pass.backward(part.stage, part.stage.views(backward_weights(part, seen)),
+                      part.stage.views(part.sums[seen.replica]));
       }
     }
     place += size;

@@ -27,6 +27,11 @@ class ReplayOracle {
   // Step b, called in order from 0. `step` is the run's number of it, which keys random draws.
   StepFacts step(const Dataset& dataset, const int64_t* indices, int64_t count, int64_t step = 0);
 
+  // Replaces a stage's newest version, so that later steps start from the run's weights.
+  void set_newest(int stage, const at::Tensor& flat) {
+    parts_.at(static_cast<std::size_t>(stage)).versions.back() = flat;
+  }
+
  private:
   // Weights that a microbatch sees on a stage: those after so many of its updates.
   struct Seen {
@@ -51,6 +56,7 @@ class ReplayOracle {
   at::Tensor backward_weights(const Part& part, const Seen& seen) const;
   void update(Part& part, StageFacts& facts);
 
+  const Model* model_;
   std::vector<Part> parts_;
   int64_t num_steps_;
   int64_t microbatches_;  // of a step

@@ -2,13 +2,11 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <limits>
 #include <map>
 #include <utility>
 
-#include "millrace/core/lr_schedule.h"
-#include "millrace/runtime/dealer.h"
-#include "millrace/schedule/lower.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace {
@@ -16,14 +14,12 @@ namespace millrace {
 using internal::Comparison;
 using internal::StageRun;
 
-RuleOracle::RuleOracle(const ResolvedRun& job, const Schedule& schedule, const SampleOrder& order,
-                       int64_t first_step, int64_t num_steps)
-    : job_(job),
-      order_(order),
-      law_(internal::find_law(job.plan.rule)),
-      traits_(find_rule(job.plan.rule).traits),
-      samples_(order.epoch(0)),
-      num_parts_(schedule.num_microbatches) {
+RuleOracle::RuleOracle(const internal::VerifiedRun& verified)
+    : verified_(verified),
+      job_(verified.job),
+      law_(internal::find_law(job_.plan.rule)),
+      traits_(find_rule(job_.plan.rule).traits) {
+  const ResolvedRun& job = job_;
   if (law_ == nullptr) {
     throw Error(ErrorCode::kUnsupported,
                 fmt::format("verify has no reference implementation of rule {}; write one "
@@ -31,54 +27,73 @@ RuleOracle::RuleOracle(const ResolvedRun& job, const Schedule& schedule, const S
                             job.plan.rule))
         .at_key("parallel.rule");
   }
-  const LrSchedule lr(job.config.train, order.steps_per_epoch());
   const RuleOptions options = settle_rule(find_rule(job.plan.rule), job.plan.rule_options);
-  const std::vector<std::vector<int>> layers = stage_layers(job.plan, job.model());
-  for (const std::vector<int>& own : layers) {
-    stages_.emplace_back(job.model(), own);
-  }
-  for (std::size_t s = 0; s < stages_.size(); ++s) {
-    const std::size_t replicas = job.plan.stages[s].ranks.size();
+  for (int s = 0; s < job.plan.num_stages(); ++s) {
+    const Stage& stage = verified.stage(s);
+    const std::size_t replicas = job.plan.stages[static_cast<std::size_t>(s)].ranks.size();
     StageRun& run = runs_.emplace_back();
-    run.stage = static_cast<int>(s);
-    run.layout = &stages_[s];
+    run.stage = s;
+    run.layout = &stage;
     run.train = &job.config.train;
     run.options = options;
-    run.first_step = first_step;
-    run.initial = stages_[s].new_flat();
-    stages_[s].initialize(run.initial, job.config.train.seed);
-    const double no_loss = stages_[s].is_last() ? 0 : std::numeric_limits<double>::quiet_NaN();
-    for (int64_t step = 0; step < num_steps; ++step) {
-      run.samples.push_back(static_cast<double>(order.step_size(first_step + step)));
-      run.lr.push_back(lr.at(first_step + step));
+    run.first_step = verified.first_step;
+    const std::vector<int> counts = verified.ranks_per_process(s);
+    run.replicas_per_process =
+        std::ranges::min(counts) == std::ranges::max(counts) ? counts.front() : 0;
+    run.dtype = job.model().dtype();
+    run.codec = verified.codec_error(s);
+    at::Tensor initial = stage.new_flat();
+    stage.initialize(initial, job.config.train.seed);
+    run.initial = initial.to(at::kDouble);
+    const double no_loss = stage.is_last() ? 0 : std::numeric_limits<double>::quiet_NaN();
+    for (int64_t step = 0; step < verified.num_steps; ++step) {
+      run.samples.push_back(static_cast<double>(verified.step_size(step)));
+      run.lr.push_back(verified.lr(step));
       run.own_samples.emplace_back(replicas, 0);
       run.own_losses.emplace_back(replicas, no_loss);
       std::vector<at::Tensor>& gradients = run.gradients.emplace_back();
-      for (std::size_t r = 0; r < replicas; ++r) {
-        gradients.push_back(stages_[s].new_flat());
+      for (std::size_t r = 0; r < replicas && verified.leads(); ++r) {
+        gradients.push_back(stage.new_flat());
       }
     }
     std::vector<Tensors>& buffers = buffers_.emplace_back();
     for (std::size_t r = 0; r < replicas; ++r) {
-      buffers.push_back(stages_[s].new_buffers());
+      buffers.push_back(stage.new_buffers());
     }
+    replica_of_.push_back(
+        internal::replica_of_microbatch(job.model(), job.plan, verified.schedule, s));
   }
-  find_parts(schedule);
+  check_supported();
 }
 
-void RuleOracle::find_parts(const Schedule& schedule) {
-  const std::vector<StageLink> links = stage_links(job_.plan, job_.model().edges());
-  const LoweredSchedule lowered = lower(schedule, job_.plan, 1, links, false);
-  for (std::size_t s = 0; s < stages_.size(); ++s) {
-    std::vector<std::size_t>& own =
-        replica_of_.emplace_back(static_cast<std::size_t>(num_parts_), 0);
-    const auto blocks = microbatches_by_replica(lowered, static_cast<int>(s));
-    // Laws number replicas as rules do their members: by rank, whatever the plan's order.
-    const std::vector<std::size_t> places = internal::by_rank(job_.plan.stages[s].ranks);
-    for (std::size_t r = 0; r < blocks.size(); ++r) {
-      for (const int64_t part : blocks[places[r]]) {
-        own.at(static_cast<std::size_t>(part)) = r;
-      }
+void RuleOracle::check_supported() const {
+  const std::string& rule = job_.plan.rule;
+  const auto reject = [&](const std::string& text) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("verify does not support rule {} {}", rule, text))
+        .at_key("parallel.rule");
+  };
+  const RuleOptions& options = runs_.front().options;
+  const bool sparse = rule == "slim" || (rule == "gradient-flow" && options.number("density") < 1);
+  if (!verified_.is_float64() && (traits_.ordered || sparse)) {
+    reject(fmt::format(
+        "in float32: rounding hides {}; verify a float64 model, without --as-configured",
+        sparse ? "which elements the rule selects" : "the order in which its messages arrived"));
+  }
+  const bool reduces_gradients = rule == "pipe-sgd" || rule == "gradient-flow";
+  const bool uses_nodes =
+      rule == "daso" || (rule == "decentralized" && options.word("topology") == "alternating");
+  for (const StageRun& run : runs_) {
+    if (std::ranges::any_of(run.layout->slots(), &ParameterSlot::is_copy)) {
+      reject("with a weight that is tied across stages; set rule = \"bsp\"");
+    }
+    if (run.codec.encodings > 0 && !reduces_gradients) {
+      reject(
+          "with a codec: the error bound is for all-reduced gradients; set codec = \"none\", or "
+          "leave out --as-configured");
+    }
+    if (uses_nodes && options.integer("node_size") == 0 && run.replicas_per_process == 0) {
+      reject("on processes with unequal numbers of replicas; set rule.node_size");
     }
   }
 }
@@ -88,76 +103,82 @@ std::string RuleOracle::text() const {
                      law_->rule, law_->text);
 }
 
-void RuleOracle::record(Session& session, const internal::RecordedRun& recorded) {
+void RuleOracle::record(const internal::RecordedRun& recorded,
+                        const std::vector<NamedTensor>& state) {
   std::map<std::string, at::Tensor> settled;
-  for (const NamedTensor& tensor : session.state()) {
-    settled[tensor.name] = tensor.tensor.clone();
+  for (const NamedTensor& tensor : state) {
+    settled[tensor.name] = tensor.tensor;
   }
   for (StageRun& run : runs_) {
     const std::vector<int>& ranks = job_.plan.stages[static_cast<std::size_t>(run.stage)].ranks;
+    if (run.layout->slots().empty()) {
+      run.after.assign(run.lr.size(), Tensors(ranks.size(), run.initial));
+      continue;
+    }
     run.after.assign(run.lr.size(), {});
     for (const std::size_t place : internal::by_rank(ranks)) {
       const auto replica = static_cast<int>(place);
       run.calls.push_back(&recorded.calls(run.stage, replica));
-      run.last.push_back(session.held(run.stage, replica).versions.newest().clone());
+      run.last.push_back(recorded.last(run.stage, replica).to(at::kDouble));
       for (std::size_t step = 0; step < run.after.size(); ++step) {
         run.after[step].push_back(
-            recorded.after(run.stage, replica).at(static_cast<int64_t>(step)));
+            recorded.after(run.stage, replica).at(static_cast<int64_t>(step)).to(at::kDouble));
       }
     }
-    run.settled = run.layout->new_flat();
+    Tensors parameters;
     for (const ParameterSlot& slot : run.layout->slots()) {
-      run.settled.narrow(0, slot.offset, slot.elements)
-          .copy_(settled.at(slot.layer + "." + slot.parameter).reshape({-1}));
+      parameters.push_back(settled.at(slot.name));
     }
+    run.settled = internal::flat_of(*run.layout, parameters).to(at::kDouble);
   }
 }
 
 // Forward and backward of one part through all stages, on the weights of those replicas that run
 // it.
-void RuleOracle::run_part(int64_t step, int64_t part, const Batch& batch, int64_t place,
-                          LossSums& loss) {
+void RuleOracle::run_part(int64_t step, int64_t part, const Batch& whole, int64_t place,
+                          int64_t size, LossSums& loss) {
   const auto t = static_cast<std::size_t>(step);
   std::vector<WeightViews> views;
-  std::vector<Stash> stashes(stages_.size());
-  std::map<int, at::Tensor> made = {{kModelInput, batch.input}};
-  for (std::size_t s = 0; s < stages_.size(); ++s) {
+  internal::MicrobatchPass pass(microbatch_of(job_.model(), whole, place, size));
+  for (std::size_t s = 0; s < runs_.size(); ++s) {
     const std::size_t r = replica_of_[s][static_cast<std::size_t>(part)];
     StageRun& run = runs_[s];
-    views.push_back(stages_[s].views(run.weights_before(step, static_cast<int>(r))));
+    views.push_back(run.layout->views(run.weights_before(step, static_cast<int>(r)).to(run.dtype)));
     const LayerContext context{.training = true,
                                .seed = job_.config.train.seed,
                                .step = run.first_step + step,
                                .first_place = place,
                                .buffers = buffers_[s][r]};
     LossSums own;
-    internal::run_forward(stages_[s], context, views.back(), batch.target, made, stashes[s], own);
-    run.own_samples[t][r] += static_cast<double>(batch.input.size(0));
+    pass.forward(*run.layout, context, views.back(), own);
+    run.own_samples[t][r] += static_cast<double>(size);
     run.own_losses[t][r] += own.loss;
     loss.loss += own.loss;
   }
-  std::map<int, Tensors> back;
-  for (std::size_t s = stages_.size(); s-- > 0;) {
+  for (std::size_t s = runs_.size(); s-- > 0;) {
     const std::size_t r = replica_of_[s][static_cast<std::size_t>(part)];
-    internal::run_backward(stages_[s], views[s], stages_[s].views(runs_[s].gradients[t][r]), back,
-                           stashes[s]);
+    const Stage& stage = *runs_[s].layout;
+    pass.backward(stage, views[s], stage.views(runs_[s].gradients[t][r]));
   }
 }
 
 LossSums RuleOracle::run_step(int64_t step) {
-  const int64_t number = runs_.front().first_step + step;
-  const int64_t begin = order_.step_begin(number);
+  const Batch whole = verified_.batch(step);
   LossSums loss;
   int64_t place = 0;
   int64_t part = 0;
-  for (const int64_t size : split_evenly(order_.step_size(number), num_parts_)) {
+  for (const int64_t size :
+       split_evenly(verified_.step_size(step), verified_.schedule.num_microbatches)) {
     if (size > 0) {
-      const Batch batch =
-          job_.data().train->get(samples_.data() + begin + place, size, at::kDouble);
-      run_part(step, part, batch, place, loss);
+      run_part(step, part, whole, place, size, loss);
     }
     place += size;
     ++part;
+  }
+  for (StageRun& run : runs_) {
+    for (at::Tensor& gradient : run.gradients[static_cast<std::size_t>(step)]) {
+      gradient = gradient.to(at::kDouble);
+    }
   }
   return loss;
 }
@@ -181,6 +202,9 @@ void RuleOracle::check(const std::vector<LossSums>& losses, Comparison& compare,
                                                run_step(step).loss));
   }
   for (const StageRun& run : runs_) {
+    if (run.layout->slots().empty()) {
+      continue;
+    }
     internal::Judge judge(run, compare);
     (run.num_replicas() == 1 ? internal::check_alone : law_->check)(run, judge);
     judge.expect_no_more_steps();

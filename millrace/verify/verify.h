@@ -1,9 +1,10 @@
-// Verify: runs some steps of a configuration on the real runtime in float64 and compares loss,
-// every gradient and every weight with one process. Says what differs first, and where. Under other
-// rules than bsp the process follows every replica by the rule's law (rule_oracle.h).
+// Verify: runs some steps of a configuration on the real runtime and compares the loss, every
+// gradient and every weight with a sequential reference implementation. Reports the first
+// difference, and what the comparison did and did not cover.
 #pragma once
 
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -11,6 +12,8 @@
 #include "millrace/train/prepare.h"
 
 namespace millrace {
+
+class Membership;
 
 // Deliberate faults. They change the run, never the oracle, and must be caught.
 enum class Break {
@@ -28,6 +31,12 @@ struct VerifyOptions {
   // [rule] keys of the run that the oracle is not told of, in place of the configuration's: a fault
   // too, for tests of the oracles of rules.
   std::optional<Value> run_rule_options{};
+  // Run in the configured dtype and with the configured codec. Otherwise: float64, and no codec.
+  bool as_configured = false;
+  // Also check the backward pass of every layer, and the loss's gradient, by finite differences.
+  bool check_backward = false;
+  // The joined processes, which all call verify() with equal arguments. Null: one process.
+  Membership* membership = nullptr;
 };
 
 struct Difference {
@@ -51,16 +60,22 @@ struct VerifyResult {
   int64_t steps = 0;
   std::string oracle;                  // in words
   double tolerance = 0;                // 0: bit for bit
-  double max_relative_difference = 0;  // max|a-b| / max|b| over all tensors compared
+  double max_relative_difference = 0;  // over all tensors compared
   std::optional<Difference> first_difference;
   int64_t compared = 0;  // tensors
   std::vector<std::string> notes;
   std::vector<VerifiedMemory> memory;  // of ranks that hold a stage
+  std::string scale;                   // what `tolerance` is relative to, in words
+  std::vector<std::string> covered;
+  std::vector<std::string> not_covered;
 };
 
-// `config` is prepared by the caller's means (plan from a planner or a file), in float64 whatever
-// its dtype. Throws kInvalidArgument when the fault needs what the configuration lacks.
+// Without a `workload`, the one that `config` names is loaded. A given or converted model keeps its
+// own dtype. Process 0 compares; in the others, only `equal` and `steps` of the result are valid.
+// Throws kInvalidArgument when the fault needs what the configuration lacks, and kUnsupported when
+// there is no reference for the configuration.
 VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_options,
-                    const VerifyOptions& options);
+                    const VerifyOptions& options,
+                    const std::shared_ptr<const Workload>& workload = nullptr);
 
 }  // namespace millrace

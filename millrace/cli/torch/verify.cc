@@ -4,11 +4,16 @@
 #include <fmt/format.h>
 
 #include <array>
+#include <cstdlib>
+#include <exception>
 
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/config/load.h"
+#include "millrace/config/parse.h"
+#include "millrace/launch/find_world.h"
 #include "millrace/report/progress.h"
+#include "millrace/train/membership.h"
 
 namespace millrace::cli {
 namespace {
@@ -21,6 +26,14 @@ constexpr std::array<Part, 4> kParts = {{{"weight", &MemoryUse::weight_bytes},
                                          {"gradient", &MemoryUse::gradient_bytes},
                                          {"optimizer", &MemoryUse::optimizer_bytes},
                                          {"stash", &MemoryUse::stash_bytes}}};
+
+Value text_list(const std::vector<std::string>& texts) {
+  Value list = Value::list();
+  for (const std::string& text : texts) {
+    list.push(Value::of(text));
+  }
+  return list;
+}
 
 Value to_value(const VerifyResult& result) {
   Value value = Value::map();
@@ -42,11 +55,9 @@ Value to_value(const VerifyResult& result) {
     first.set("what", Value::of(difference.what));
   }
   value.set("first_difference", first);
-  Value notes = Value::list();
-  for (const std::string& note : result.notes) {
-    notes.push(Value::of(note));
-  }
-  value.set("notes", notes);
+  value.set("notes", text_list(result.notes));
+  value.set("covered", text_list(result.covered));
+  value.set("not_covered", text_list(result.not_covered));
   Value memory = Value::list();
   for (const VerifiedMemory& rank : result.memory) {
     Value item = Value::map();
@@ -76,35 +87,27 @@ std::string memory_table(const VerifyResult& result) {
   return table.str();
 }
 
-}  // namespace
-
-int run_verify(const VerifyArgs& args, Output& output) {
-  const RunConfig config = read_run_config(args.run.config, args.run.set);
-  VerifyOptions options;
-  options.steps = args.steps;
-  if (!args.fault.empty()) {
-    options.fault = parse_break(args.fault);
-  }
-  const VerifyResult result = verify(config,
-                                     {.cache_dir = default_cache_dir(),
-                                      .fresh = args.run.fresh,
-                                      .callback = print_progress(output)},
-                                     options);
+void print_result(const VerifyResult& result, Output& output) {
   output.end_progress();
   output.document(to_value(result));
   for (const std::string& note : result.notes) {
     output.text("note: " + note + "\n");
   }
-  output.text(fmt::format(
-      "reference: {}; {}\n", result.oracle,
-      result.tolerance == 0
-          ? std::string("bit for bit")
-          : fmt::format("within {:g} of the largest value of a tensor", result.tolerance)));
+  output.text(fmt::format("reference: {}; {}\n", result.oracle,
+                          result.tolerance == 0
+                              ? std::string("bit for bit")
+                              : fmt::format("within {:g} of {}", result.tolerance, result.scale)));
   output.text(memory_table(result));
+  for (const std::string& text : result.covered) {
+    output.text("covered: " + text + "\n");
+  }
+  for (const std::string& text : result.not_covered) {
+    output.text("not covered: " + text + "\n");
+  }
   if (result.equal) {
     output.text(fmt::format("equal: {} steps, {} comparisons, largest difference {:.3g}\n",
                             result.steps, result.compared, result.max_relative_difference));
-    return 0;
+    return;
   }
   const Difference& first = *result.first_difference;
   output.text(
@@ -113,7 +116,56 @@ int run_verify(const VerifyArgs& args, Output& output) {
                   "largest over {} steps {:.3g}\n",
                   first.what, first.layer, first.stage, first.step, first.relative, result.steps,
                   result.max_relative_difference));
-  return 1;
+}
+
+// Joins the other processes, verifies, and prints in process 0.
+bool join_and_verify(const VerifyArgs& args, Membership& membership, Output& output) {
+  const RunConfig config = read_run_config(args.run.config, args.run.set);
+  const VerifyOptions options{
+      .steps = args.steps,
+      .fault = args.fault.empty() ? Break::kNothing : parse_break(args.fault),
+      .as_configured = args.as_configured,
+      .check_backward = true,
+      .membership = &membership};
+  const std::string flags = fmt::format("--steps {}\n--break {}\n--as-configured {}\n", args.steps,
+                                        args.fault, args.as_configured);
+  membership.join(config.parallel.workers, config.parallel.timeout_s,
+                  flags + to_toml(millrace::to_value(config)), config.parallel.link_delay_s);
+  membership.at(JobPhase::kPreparing);
+  Callback callback = print_progress(output);
+  callback.on_heartbeat = [&membership](RunPhase /*phase*/, int64_t step) {
+    membership.at_step(step);
+    membership.at(JobPhase::kTraining);
+  };
+  const VerifyResult result = verify(
+      config, {.cache_dir = default_cache_dir(), .fresh = args.run.fresh, .callback = callback},
+      options);
+  if (membership.leads()) {
+    print_result(result, output);
+  }
+  return result.equal;
+}
+
+}  // namespace
+
+int run_verify(const VerifyArgs& args, Output& output) {
+  const WorldPlace place = find_world({.engine = args.launch.backend}, std::getenv);
+  if (place.process != 0) {
+    output.silence();
+  }
+  Membership membership(place);
+  try {
+    const bool equal = join_and_verify(args, membership, output);
+    membership.leave();
+    // Launchers end all processes when one fails, so only the one that printed reports it.
+    return equal || !membership.leads() ? 0 : 1;
+  } catch (const std::exception& exception) {
+    const Error error = as_error(exception);
+    if (membership.fail(error)) {
+      return exit_status_of(error);
+    }
+    throw;
+  }
 }
 
 }  // namespace millrace::cli

@@ -7,6 +7,8 @@
 #include <algorithm>
 #include <limits>
 
+#include "millrace/verify/internal/oracle_parts.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -72,28 +74,50 @@ const RuleLaw* find_law(const std::string& rule) {
 Judge::Judge(const StageRun& run, Comparison& compare)
     : run_(run), compare_(compare), num_calls_(run.calls.size()) {
   for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    optimizers_.push_back(make_optimizer(*run.train, flat_layout(*run.layout, at::kDouble)));
+    optimizers_.push_back(make_optimizer(*run.train, flat_layout(*run.layout, run.dtype)));
+  }
+}
+
+void Judge::compare_flat(int64_t step, const std::string& before, const std::string& behind,
+                         const at::Tensor& run, const at::Tensor& oracle,
+                         const at::Tensor& allowance) {
+  const std::vector<ParameterSlot>& slots = run_.layout->slots();
+  if (run_.dtype == at::kDouble) {
+    compare_.flat(step, run_.stage, slots, before, behind, run, oracle);
+  } else {
+    compare_.by_layer(step, run_.stage, slots, before, behind, run, oracle, oracle, allowance);
   }
 }
 
 at::Tensor Judge::optimize(int replica, int64_t step, const at::Tensor& weights,
-                           const at::Tensor& gradient, double samples, double lr) {
+                           const at::Tensor& gradient, double samples, double lr,
+                           std::optional<int64_t> reduced_step) {
   const auto r = static_cast<std::size_t>(replica);
   const std::vector<RecordedRun::OptimizerCall>& calls = *run_.calls[r];
   const std::size_t call = num_calls_[r]++;
+  at::Tensor current = weights.to(run_.dtype);
+  at::Tensor sum = gradient.to(run_.dtype).clone();
   if (call >= calls.size() || calls[call].step != step) {
     compare_.note(step, run_.stage, first_layer(run_),
                   fmt::format("replica {}'s optimizer step, which is missing", replica),
                   std::numeric_limits<double>::infinity());
   } else {
-    compare_.flat(step, run_.stage, run_.layout->slots(),
-                  fmt::format("replica {}'s gradient of ", replica), "", calls[call].mean_gradient,
-                  gradient.div(samples));
+    at::Tensor allowance;
+    if (reduced_step && run_.codec.encodings > 0) {
+      const Tensors& terms = run_.gradients[static_cast<std::size_t>(*reduced_step)];
+      allowance = run_.codec.of_mean(magnitude_of(terms, samples), samples);
+    }
+    compare_flat(step, fmt::format("replica {}'s gradient of ", replica), "",
+                 calls[call].mean_gradient, gradient.div(samples), allowance);
+    if (run_.dtype != at::kDouble) {
+      current = calls[call].before;
+      sum = calls[call].gradient_sum.clone();
+      samples = calls[call].samples;
+    }
   }
-  at::Tensor sum = gradient.clone();
   at::Tensor delta = at::empty_like(sum);
-  optimizers_[r]->update(weights, delta, sum, {.samples = samples, .lr = lr, .delta_only = true});
-  return delta;
+  optimizers_[r]->update(current, delta, sum, {.samples = samples, .lr = lr, .delta_only = true});
+  return delta.to(at::kDouble);
 }
 
 at::Tensor Judge::optimize_own(int replica, int64_t step) {
@@ -107,8 +131,7 @@ at::Tensor Judge::optimize_own(int replica, int64_t step) {
 
 void Judge::expect(int replica, int64_t step, const std::string& when, const at::Tensor& run,
                    const at::Tensor& oracle) {
-  compare_.flat(step, run_.stage, run_.layout->slots(), fmt::format("replica {}'s ", replica),
-                " " + when, run, oracle);
+  compare_flat(step, fmt::format("replica {}'s ", replica), " " + when, run, oracle);
 }
 
 void Judge::expect_after(int64_t step, int replica, const at::Tensor& oracle) {
@@ -127,8 +150,7 @@ void Judge::expect_last(int replica, const at::Tensor& oracle) {
 }
 
 void Judge::expect_settled(const at::Tensor& oracle) {
-  compare_.flat(last_step(run_), run_.stage, run_.layout->slots(), "the replicas' common ", "",
-                run_.settled, oracle);
+  compare_flat(last_step(run_), "the replicas' common ", "", run_.settled, oracle);
 }
 
 void Judge::expect_no_more_steps() {

@@ -10,6 +10,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -18,6 +19,7 @@
 #include "millrace/optim/optimizer.h"
 #include "millrace/rule/rule.h"
 #include "millrace/verify/comparison.h"
+#include "millrace/verify/internal/codec_error.h"
 #include "millrace/verify/recorded_run.h"
 
 namespace millrace::internal {
@@ -29,7 +31,10 @@ struct StageRun {
   const Stage* layout = nullptr;
   const TrainConfig* train = nullptr;
   RuleOptions options;
-  int64_t first_step = 0;  // the run's number of step 0
+  int64_t first_step = 0;              // the run's number of step 0
+  int replicas_per_process = 0;        // 0 if the processes hold unequal numbers
+  at::ScalarType dtype = at::kDouble;  // of the model and of `calls`
+  CodecError codec;                    // of an all-reduce over the replicas
 
   // The oracle's: gradient sums of each replica's own samples at the weights that the run had
   // there, and the losses of these on the last stage (NaN elsewhere).
@@ -70,9 +75,12 @@ class Judge {
   Judge(const StageRun& run, Comparison& compare);
 
   // What the replica's next step of the optimizer must add to `weights`; the run's must have been
-  // given this gradient, in this update. `gradient` stays as it is.
+  // given this gradient, in this update. `gradient` stays as it is. If it is the all-reduced
+  // gradient of a step, `reduced_step` names that step, which allows for a codec's error. In
+  // float32 the delta is computed from the run's own gradient and weights.
   at::Tensor optimize(int replica, int64_t step, const at::Tensor& weights,
-                      const at::Tensor& gradient, double samples, double lr);
+                      const at::Tensor& gradient, double samples, double lr,
+                      std::optional<int64_t> reduced_step = {});
   // The same of the replica's own samples, on the weights that it has before the update; zeros, and
   // no step, without samples.
   at::Tensor optimize_own(int replica, int64_t step);
@@ -89,6 +97,10 @@ class Judge {
   void say(const std::string& note) { compare_.say(note); }
 
  private:
+  void compare_flat(int64_t step, const std::string& before, const std::string& behind,
+                    const at::Tensor& run, const at::Tensor& oracle,
+                    const at::Tensor& allowance = {});
+
   const StageRun& run_;
   Comparison& compare_;
   std::vector<std::unique_ptr<Optimizer>> optimizers_;

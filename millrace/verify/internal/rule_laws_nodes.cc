@@ -12,10 +12,10 @@
 namespace millrace::internal {
 namespace {
 
-// In one process all replicas are on one node, unless the rule is told otherwise.
+// A node is a process, unless the rule is told otherwise.
 int size_of_node(const StageRun& run) {
   const auto given = static_cast<int>(run.options.integer("node_size"));
-  return given == 0 ? run.num_replicas() : given;
+  return given == 0 ? run.replicas_per_process : given;
 }
 
 at::Tensor mean_of(const std::vector<at::Tensor>& all) {

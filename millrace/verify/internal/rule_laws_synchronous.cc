@@ -117,7 +117,7 @@ void check_gradient_sum(const StageRun& run, Judge& judge) {
     for (int replica = 0; replica < run.num_replicas(); ++replica) {
       weights[static_cast<std::size_t>(replica)].add_(
           judge.optimize(replica, step, run.weights_before(step, replica), gradient, run.all(step),
-                         run.rate(step)));
+                         run.rate(step), step));
     }
     judge.expect_all_after(step, weights);
   }
@@ -177,6 +177,7 @@ void check_pipe_sgd(const StageRun& run, Judge& judge) {
   struct Sum {
     at::Tensor gradient;
     double samples;
+    int64_t step;
   };
   std::deque<Sum> under_way;
   std::vector<at::Tensor> weights(static_cast<std::size_t>(run.num_replicas()));
@@ -185,12 +186,12 @@ void check_pipe_sgd(const StageRun& run, Judge& judge) {
     for (int replica = 0; replica < run.num_replicas(); ++replica) {
       at::Tensor& own = weights[static_cast<std::size_t>(replica)];
       own.add_(judge.optimize(replica, step, own, under_way.front().gradient,
-                              under_way.front().samples, run.rate(step)));
+                              under_way.front().samples, run.rate(step), under_way.front().step));
     }
     under_way.pop_front();
   };
   for (int64_t step = 0; step < run.num_steps(); ++step) {
-    under_way.push_back({sum_of_gradients(run, step), run.all(step)});
+    under_way.push_back({sum_of_gradients(run, step), run.all(step), step});
     if (under_way.size() == width) {
       apply(step);
     }

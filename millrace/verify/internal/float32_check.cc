@@ -1,0 +1,171 @@
+#include "millrace/verify/internal/float32_check.h"
+
+#include <ATen/ops/empty_like.h>
+#include <ATen/ops/zeros_like.h>
+
+#include <cmath>
+#include <limits>
+#include <map>
+#include <string>
+
+#include "millrace/optim/clip.h"
+#include "millrace/verify/internal/oracle_parts.h"
+
+namespace millrace::internal {
+namespace {
+
+// Gives every holder of a tied weight the sum over all holders. `flats`: one per update.
+void add_tied(const VerifiedRun& run, const std::vector<RunUpdate>& updates, const Tensors& flats) {
+  std::map<std::string, Tensors> holders;
+  for (std::size_t u = 0; u < updates.size(); ++u) {
+    for (const ParameterSlot& slot : run.stage(updates[u].stage).slots()) {
+      holders[slot.name].push_back(parameter_view(flats[u], slot));
+    }
+  }
+  for (const auto& [name, views] : holders) {
+    for (std::size_t i = 1; i < views.size(); ++i) {
+      views.front().add_(views[i]);
+    }
+    for (std::size_t i = 1; i < views.size(); ++i) {
+      views[i].copy_(views.front());
+    }
+  }
+}
+
+}  // namespace
+
+Float32Check::Float32Check(const VerifiedRun& run, Comparison& compare)
+    : run_(run), compare_(compare) {
+  const TrainConfig& train = run.job.config.train;
+  for (int s = 0; s < run.job.plan.num_stages(); ++s) {
+    const Stage& stage = run.stage(s);
+    optimizers_.push_back(make_optimizer(train, flat_layout(stage, run.job.model().dtype())));
+    stage.initialize(weights_.emplace_back(stage.new_flat()), train.seed);
+  }
+}
+
+void Float32Check::step(int64_t step, const std::vector<RunUpdate>& updates,
+                        const StepFacts& facts) {
+  check_gradients(step, updates, facts);
+  const double clip = clip_of(updates);
+  for (const RunUpdate& update : updates) {
+    check_update(step, update, clip);
+  }
+}
+
+void Float32Check::check_gradients(int64_t step, const std::vector<RunUpdate>& updates,
+                                   const StepFacts& facts) {
+  Tensors expected;
+  Tensors allowed;
+  for (const RunUpdate& update : updates) {
+    const StageFacts& own = facts.stages.at(update.stage);
+    expected.push_back(flat_of(run_.stage(update.stage), own.gradients));
+    allowed.push_back(run_.codec_error(update.stage).of_mean(own.magnitude, update.call.samples));
+  }
+  add_tied(run_, updates, expected);
+  add_tied(run_, updates, allowed);
+  for (std::size_t u = 0; u < updates.size(); ++u) {
+    const RunUpdate& update = updates[u];
+    compare_.by_layer(step, update.stage, run_.stage(update.stage).slots(), "gradient of ", "",
+                      update.call.mean_gradient, expected[u], expected[u], allowed[u]);
+  }
+}
+
+double Float32Check::clip_of(const std::vector<RunUpdate>& updates) const {
+  const std::optional<double>& clip_norm = run_.job.config.train.clip_norm;
+  if (!clip_norm || updates.empty()) {
+    return 1;
+  }
+  double squares = 0;
+  for (const RunUpdate& update : updates) {
+    for (const ParameterSlot& slot : run_.stage(update.stage).slots()) {
+      if (!slot.is_copy) {
+        squares += squared_norm(update.call.gradient_sum.narrow(0, slot.offset, slot.elements));
+      }
+    }
+  }
+  return clip_factor(std::sqrt(squares) / updates.front().call.samples, *clip_norm);
+}
+
+void Float32Check::check_update(int64_t step, const RunUpdate& update, double clip) {
+  const auto s = static_cast<std::size_t>(update.stage);
+  at::Tensor sum = update.call.gradient_sum.clone();
+  at::Tensor expected = at::empty_like(sum);
+  optimizers_[s]->update(weights_[s], expected, sum,
+                         {.samples = update.call.samples, .lr = run_.lr(step), .clip = clip});
+  // An update may be far smaller than its weight, whose last bit it is rounded to.
+  const at::Tensor last_bit = expected.abs().mul_(std::numeric_limits<float>::epsilon());
+  compare_.by_layer(step, update.stage, run_.stage(update.stage).slots(), "", " after the update",
+                    update.after, expected, expected.sub(weights_[s]), last_bit);
+  weights_[s] = update.after;
+}
+
+StepFacts flush_step_by_stages(const VerifiedRun& run, int64_t step,
+                               const std::vector<RunUpdate>& updates,
+                               const std::vector<Tensors>& buffers) {
+  struct StageInStep {
+    const Stage* stage = nullptr;
+    WeightViews weights;
+    Tensors sums;                         // by replica
+    std::vector<std::size_t> replica_of;  // by microbatch
+  };
+  const Model& model = run.job.model();
+  std::vector<StageInStep> states;
+  for (int s = 0; s < run.job.plan.num_stages(); ++s) {
+    const Stage& stage = run.stage(s);
+    StageInStep& state = states.emplace_back();
+    state.stage = &stage;
+    state.weights = stage.views(stage.new_flat());
+    // Only a codec's error bound needs each replica's own sum.
+    const bool encodes = run.codec_error(s).encodings > 0;
+    for (int replica = 0; replica < (encodes ? run.num_replicas(s) : 1); ++replica) {
+      state.sums.push_back(stage.new_flat());
+    }
+    state.replica_of.resize(static_cast<std::size_t>(run.schedule.num_microbatches));
+    if (encodes) {
+      state.replica_of = replica_of_microbatch(model, run.shard_plan, run.schedule, s);
+    }
+  }
+  for (const RunUpdate& update : updates) {
+    states[static_cast<std::size_t>(update.stage)].weights =
+        run.stage(update.stage).views(update.call.before);
+  }
+
+  const Batch whole = run.batch(step);
+  LossSums loss;
+  int64_t place = 0;
+  const std::vector<int64_t> sizes =
+      split_evenly(run.step_size(step), run.schedule.num_microbatches);
+  for (std::size_t m = 0; m < sizes.size() && sizes[m] > 0; ++m) {
+    MicrobatchPass pass(microbatch_of(model, whole, place, sizes[m]));
+    for (std::size_t s = 0; s < states.size(); ++s) {
+      const LayerContext context{.training = true,
+                                 .seed = run.job.config.train.seed,
+                                 .step = run.first_step + step,
+                                 .first_place = place,
+                                 .buffers = buffers[s]};
+      pass.forward(*states[s].stage, context, states[s].weights, loss);
+    }
+    for (auto state = states.rbegin(); state != states.rend(); ++state) {
+      const at::Tensor& sum = state->sums.at(state->replica_of[m]);
+      pass.backward(*state->stage, state->weights, state->stage->views(sum));
+    }
+    place += sizes[m];
+  }
+
+  StepFacts facts;
+  facts.loss_sum = loss.loss;
+  const auto samples = static_cast<double>(run.step_size(step));
+  for (std::size_t s = 0; s < states.size(); ++s) {
+    StageFacts& own = facts.stages[static_cast<int>(s)];
+    own.magnitude = magnitude_of(states[s].sums, samples);
+    const at::Tensor total = at::zeros_like(states[s].sums.front());
+    for (const at::Tensor& sum : states[s].sums) {
+      total.add_(sum);
+    }
+    append_parameters(*states[s].stage, total, samples, own.gradients);
+  }
+  return facts;
+}
+
+}  // namespace millrace::internal

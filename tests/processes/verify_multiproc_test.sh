@@ -1,0 +1,33 @@
+#!/usr/bin/env bash
+# verify over two processes: each kind of reference, float32, codecs, and a difference's status.
+set -uo pipefail
+source "$(dirname "$0")/common.sh"
+
+# ends NAME STATUS PATTERN ARGUMENTS...
+ends() {
+  local name=$1 expected=$2 pattern=$3 status
+  shift 3
+  "$MILLRACE" verify "$config" --processes 2 --backend "$engine" --steps 4 "$@" > "$work/out" 2>&1
+  status=$?
+  [[ $status == "$expected" && $(grep -c "$pattern" "$work/out") == 1 ]] ||
+    complain "$name over $engine: status $status: $(cat "$work/out")"
+  check_nobody_left "$name"
+}
+
+replicas=(--set parallel.stages=1 --set parallel.replicas=3)
+for engine in $(engines); do
+  ends "flush" 0 "^covered: 2 processes over $engine"
+  ends "no flush" 0 '^reference: .*bit for bit' --set parallel.schedule=pipedream --set parallel.microbatches=1
+  ends "a rule" 0 '^equal' "${replicas[@]}" --set parallel.rule=easgd --set rule.tau=2
+  ends "float32" 0 '^covered: .* in float32' "${replicas[@]}" --as-configured
+  for codec in bf16 quantize8; do
+    ends "$codec" 0 "^covered: codec $codec" "${replicas[@]}" --as-configured --set parallel.codec=$codec
+  done
+  ends "a fault under a codec" 1 '^NOT equal' "${replicas[@]}" --as-configured \
+    --set parallel.codec=quantize8 --break scale
+  ends "a codec on weights" 2 'does not support rule local-sgd with a codec' "${replicas[@]}" \
+    --as-configured --set parallel.codec=bf16 --set parallel.rule=local-sgd
+done
+
+((failed == 0)) || { echo "$failed checks failed" >&2; exit 1; }
+echo "verify works across processes"
