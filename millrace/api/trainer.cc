@@ -5,6 +5,7 @@
 
 #include <cstdlib>
 #include <exception>
+#include <set>
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
@@ -14,10 +15,13 @@
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/report/run_metrics.h"
+#include "millrace/report/tensorboard.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/train/between_processes.h"
 #include "millrace/train/membership.h"
 #include "millrace/train/training_loop.h"
 
@@ -37,14 +41,29 @@ RunConfig config_of_registered(const RunConfig& config) {
 }
 
 // The stored configuration then names no model or data, since no registry could make these.
-RunConfig config_of_given(RunConfig config) {
+RunConfig config_of_given(RunConfig config, const Model& model) {
   if (config.emulates_model()) {
     throw Error(ErrorCode::kInvalidArgument, "a model was given, but [emulate] builds its own")
         .at_key("emulate.profile");
   }
   config.model = {};
   config.data = {};
+  config.train.dtype = model.dtype() == at::kDouble ? "float64" : "float32";
   return checked_config(config, WorkloadSource::kCaller);
+}
+
+Batch training_batch(const Batch& batch, const Model& model) {
+  if (!batch.target.defined() && model.converted == nullptr) {
+    throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
+  }
+  return internal::checked_batch(batch, model);
+}
+
+EvalEvent unless_interrupted(const std::optional<EvalEvent>& event) {
+  if (!event) {
+    throw Error(ErrorCode::kInterrupted, "the evaluation was interrupted");
+  }
+  return *event;
 }
 
 }  // namespace
@@ -61,11 +80,12 @@ DataSplits load_dataset(const RunConfig& config) { return make_data(config); }
 class Trainer::Impl {
  public:
   // `workload`: null if `config` names it.
-  Impl(RunConfig config, std::shared_ptr<const Workload> workload, TrainerOptions options)
+  Impl(RunConfig config, std::shared_ptr<Workload> workload, TrainerOptions options)
       : config_(std::move(config)),
         workload_(std::move(workload)),
         options_(std::move(options)),
-        membership_(find_world({.engine = options_.backend}, std::getenv)) {
+        membership_(options_.place ? *options_.place
+                                   : find_world({.engine = options_.backend}, std::getenv)) {
     if (options_.keep_freed_memory) {
       keep_freed_memory();
     }
@@ -92,6 +112,8 @@ class Trainer::Impl {
   Impl& operator=(const Impl&) = delete;
 
   bool launcher_has_error() const { return launcher_has_error_; }
+  bool is_closed() const { return closed_; }
+  bool streamed() const { return workload_ != nullptr && workload_->streamed; }
 
   void add_callback(const Callback& callback) {
     callback_.append(membership_.leads() ? callback
@@ -147,11 +169,24 @@ class Trainer::Impl {
     return *loop_;
   }
 
-  DoneEvent fit() {
-    if (!started_) {
+  // A run on streams logs its single steps too, if it was given a folder.
+  double step(const StepInput& input) {
+    if (run().workload->streamed && !options_.run_dir.empty()) {
       start();
     }
-    const TrainResult result = loop().fit(run_dir_);
+    return loop().step(input);
+  }
+
+  void save(const std::string& run_dir) {
+    if (run_dir.empty()) {
+      start();
+    }
+    loop().save(run_dir.empty() ? run_dir_ : run_dir);
+  }
+
+  DoneEvent fit(const EpochStreams* streams) {
+    start();
+    const TrainResult result = loop().fit(run_dir_, streams);
     if (membership_.leads()) {
       internal::finish_run(run(), result, callback_);
     }
@@ -165,6 +200,13 @@ class Trainer::Impl {
         membership_.leave();
       });
       release();
+    }
+  }
+
+  void fail(const Error& error) {
+    if (!closed_) {
+      release();
+      launcher_has_error_ = membership_.fail(error);
     }
   }
 
@@ -185,14 +227,25 @@ class Trainer::Impl {
       manifest = read_checkpoint(resolve_checkpoint(options_.resume)).manifest;
       resumed_step_ = manifest->step;
     }
+    if (workload_ != nullptr && workload_->model.converted != nullptr &&
+        membership_.world() != nullptr) {
+      broadcast_initial_weights(*membership_.world(), workload_->model);
+    }
+    if (!options_.optimizer_state.empty()) {
+      workload_ =
+          workload_ != nullptr ? workload_ : std::make_shared<Workload>(load_workload(config_));
+      workload_->initial = options_.optimizer_state;
+    }
     const ResolvedRun& run = prepared_.emplace(prepare(config_,
                                                        {.cache_dir = default_cache_dir(),
                                                         .fresh = options_.fresh,
+                                                        .profile_s = options_.profile_s,
                                                         .callback = callback_,
                                                         .world = membership_.joined()},
                                                        workload_));
     if (manifest) {
-      check_resume(*manifest, run.model(), run.config.train, run.data().train->size(),
+      check_resume(*manifest, run.model(), run.config.train,
+                   run.workload->streamed ? std::nullopt : std::optional(run.data().train->size()),
                    options_.resume);
     }
     callback_.on_summary(describe(run));
@@ -200,6 +253,9 @@ class Trainer::Impl {
 
   // Makes the run folder and starts its log.
   void start() {
+    if (started_) {
+      return;
+    }
     join();
     if (membership_.leads()) {
       run_dir_ = internal::choose_run_dir(options_, config_);
@@ -216,6 +272,7 @@ class Trainer::Impl {
         rewind_metrics(metrics_file, *resumed_step_);
       }
       Callback logged = write_metrics(metrics_file);
+      logged.append(write_tensorboard(run_dir_, resumed_step_));
       logged.append(callback_);
       callback_ = std::move(logged);
       callback_.on_start({run_dir_, run().notes});
@@ -234,13 +291,6 @@ class Trainer::Impl {
     }
   }
 
-  void fail(const Error& error) {
-    if (!closed_) {
-      release();
-      launcher_has_error_ = membership_.fail(error);
-    }
-  }
-
   void release() {
     closed_ = true;
     loop_.reset();
@@ -249,7 +299,7 @@ class Trainer::Impl {
   }
 
   const RunConfig config_;
-  const std::shared_ptr<const Workload> workload_;
+  std::shared_ptr<Workload> workload_;
   const TrainerOptions options_;
   const int caller_threads_ = at::get_num_threads();
   Membership membership_;
@@ -272,11 +322,20 @@ Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerO
   if (data.test != nullptr) {
     internal::check_dataset(data.test.get(), model, "the test set");
   }
-  RunConfig own = config;
-  own.train.dtype = model.dtype() == at::kDouble ? "float64" : "float32";
+  RunConfig own = config_of_given(config, model);
   impl_ = std::make_unique<Impl>(
-      config_of_given(std::move(own)),
-      std::make_shared<Workload>(Workload{std::move(data), std::move(model)}), std::move(options));
+      std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model)}),
+      std::move(options));
+}
+
+Trainer::Trainer(const RunConfig& config, Model model, const Batch& example,
+                 TrainerOptions options) {
+  check_model(model);
+  RunConfig own = config_of_given(config, model);
+  DataSplits data{internal::dataset_of(example, model), nullptr};
+  impl_ = std::make_unique<Impl>(
+      std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model), true}),
+      std::move(options));
 }
 
 Trainer::~Trainer() = default;
@@ -289,11 +348,33 @@ Plan Trainer::plan() {
   return impl_->guarded([this] { return impl_->run().plan; });
 }
 
-DoneEvent Trainer::fit() {
-  return impl_->guarded([this] { return impl_->fit(); });
+Trace Trainer::prediction() {
+  return impl_->guarded([this] { return impl_->run().predicted.trace; });
 }
 
-double Trainer::step(const Batch& batch) {
+int64_t Trainer::steps_done() {
+  return impl_->guarded([this] { return impl_->loop().steps_done(); });
+}
+
+DoneEvent Trainer::fit() {
+  if (impl_->streamed()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "this trainer has no training set; pass streams to fit()");
+  }
+  return impl_->guarded([this] { return impl_->fit(nullptr); });
+}
+
+DoneEvent Trainer::fit(BatchStream& train, BatchStream* test, int64_t epochs) {
+  if (!impl_->streamed() || epochs < 1) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        "fit() on streams needs at least one epoch, and a trainer that was given an example batch");
+  }
+  const EpochStreams streams{train, test, epochs};
+  return impl_->guarded([&] { return impl_->fit(&streams); });
+}
+
+double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
   const std::string schedule = plan().schedule;
   if (!has_flush(*find_schedule(schedule).builtin)) {
     throw Error(ErrorCode::kUnsupported,
@@ -302,11 +383,17 @@ double Trainer::step(const Batch& batch) {
                             schedule))
         .at_key("parallel.schedule");
   }
-  if (!batch.target.defined()) {
-    throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
+  const StepInput input{training_batch(batch, impl_->run().model()), groups};
+  return impl_->guarded([&] { return impl_->step(input); });
+}
+
+TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
+  if (plan().split_parts > 1) {
+    throw Error(ErrorCode::kUnsupported,
+                "try_step() does not support tensor parallelism; use `millrace verify`");
   }
-  const std::unique_ptr<Dataset> samples = internal::dataset_of(batch, impl_->run().model());
-  return impl_->guarded([&] { return impl_->loop().step(*samples); });
+  const StepInput input{training_batch(batch, impl_->run().model()), groups};
+  return impl_->guarded([&] { return impl_->loop().try_step(input); });
 }
 
 EvalEvent Trainer::evaluate() {
@@ -321,27 +408,30 @@ EvalEvent Trainer::evaluate() {
 EvalEvent Trainer::evaluate(const Dataset& dataset) {
   plan();
   internal::check_dataset(&dataset, impl_->run().model(), "the data set");
-  const auto event = impl_->guarded([&] { return impl_->loop().evaluate(dataset); });
-  if (!event) {
-    throw Error(ErrorCode::kInterrupted, "the evaluation was interrupted");
-  }
-  return *event;
+  return unless_interrupted(impl_->guarded([&] { return impl_->loop().evaluate(dataset); }));
 }
 
-at::Tensor Trainer::predict(const at::Tensor& inputs) {
+EvalEvent Trainer::evaluate(BatchStream& stream) {
+  return unless_interrupted(impl_->guarded([&] { return impl_->loop().evaluate(stream); }));
+}
+
+at::Tensor Trainer::predict(const at::Tensor& inputs) { return predict_all({inputs}).front(); }
+
+Tensors Trainer::predict_all(const Tensors& inputs) {
   plan();
-  const std::unique_ptr<Dataset> samples = internal::dataset_of({inputs, {}}, impl_->run().model());
+  BatchList batches =
+      internal::prediction_batches(inputs, impl_->run().model(), impl_->run().config.train.batch);
   return impl_->guarded(
-      [&] { return impl_->loop().session().predict(*samples, impl_->run().config.train.batch); });
+      [&] { return internal::joined_outputs(impl_->loop().session().predict(batches)); });
 }
 
 StateDict Trainer::state_dict() {
   return impl_->guarded([this] {
-    StateDict trained;
-    for (const NamedTensor& item : impl_->loop().session().state_everywhere()) {
-      trained[item.name] = item.tensor;
-    }
-    StateDict state = public_state(impl_->run().model(), trained);
+    const Model& model = impl_->run().model();
+    const std::vector<std::string> names = state_names(model);
+    const StateDict all =
+        by_name(impl_->loop().session().state_everywhere({names.begin(), names.end()}));
+    StateDict state = public_state(model, all);
     for (auto& [name, tensor] : state) {
       tensor = tensor.clone();
     }
@@ -349,11 +439,33 @@ StateDict Trainer::state_dict() {
   });
 }
 
-void Trainer::save_checkpoint(const std::string& run_dir) {
-  impl_->guarded([&] { impl_->loop().save(run_dir); });
+StateDict Trainer::optimizer_state() {
+  return impl_->guarded([this] {
+    const OptimizerState kept = millrace::optimizer_state(impl_->run().config.train);
+    std::set<std::string> names;
+    for (const std::string& parameter : parameter_names(impl_->run().model())) {
+      for (const std::string& buffer : kept.buffers) {
+        names.insert(fmt::format("{}/{}", parameter, buffer));
+      }
+      names.insert(parameter + "/updates");
+    }
+    StateDict state;
+    for (const NamedTensor& item : impl_->loop().session().state_everywhere(names)) {
+      state[item.name] = item.tensor.clone();
+    }
+    return state;
+  });
 }
 
+void Trainer::save_checkpoint(const std::string& run_dir) {
+  impl_->guarded([&] { impl_->save(run_dir); });
+}
+
+void Trainer::abort(const Error& error) { impl_->fail(error); }
+
 void Trainer::close() { impl_->close(); }
+
+bool Trainer::is_closed() const { return impl_->is_closed(); }
 
 bool Trainer::launcher_has_error() const { return impl_->launcher_has_error(); }
 

@@ -18,10 +18,13 @@
 #include "millrace/core/events.h"
 #include "millrace/core/run_config.h"
 #include "millrace/core/trace.h"
+#include "millrace/core/world_place.h"
 #include "millrace/data/dataset.h"
+#include "millrace/data/stream.h"
 #include "millrace/launch/stop_signal.h"
 #include "millrace/model/model.h"
 #include "millrace/report/progress.h"
+#include "millrace/train/trial_step.h"
 
 namespace millrace {
 
@@ -42,6 +45,12 @@ struct TrainerOptions {
   // Makes glibc keep freed memory, for the whole process. Otherwise every step pays page faults for
   // its activations.
   bool keep_freed_memory = true;
+  double profile_s = 1.5;  // spent on each profile, at least
+  // This process's place among several, for a program that starts them itself. Default: what the
+  // launcher's environment variables say.
+  std::optional<WorldPlace> place{};
+  // The optimizer's initial state, named as in optimizer_state().
+  StateDict optimizer_state{};
 };
 
 class Trainer {
@@ -50,6 +59,8 @@ class Trainer {
   explicit Trainer(const RunConfig& config, TrainerOptions options = {});
   // Trains these. The training set is also what is profiled; the test set may be null.
   Trainer(const RunConfig& config, Model model, DataSplits data, TrainerOptions options = {});
+  // Trains on the batches and streams that later calls pass. `example` is what is profiled.
+  Trainer(const RunConfig& config, Model model, const Batch& example, TrainerOptions options = {});
   ~Trainer();  // calls close() and ignores its errors
   Trainer(Trainer&&) noexcept;
   Trainer& operator=(Trainer&&) noexcept;
@@ -58,30 +69,49 @@ class Trainer {
 
   // Profiles and plans, once. The functions below do that first if it has not been done.
   Plan plan();
+  // The simulated steps of that plan.
+  Trace prediction();
+  int64_t steps_done();  // including those before a resume
 
   // Trains to the last step of [train], evaluates, and writes the run folder. The result is
   // complete in process 0 only.
   DoneEvent fit();
+  // The same for `epochs` more epochs, on a trainer that was given an example; after a resume, up
+  // to that many. `test` may be null. Of several processes only process 0 reads its streams.
+  DoneEvent fit(BatchStream& train, BatchStream* test, int64_t epochs);
 
   // One optimizer step on a global batch of any size; returns its mean loss. Needs a schedule with
   // a flush. To an exchange rule each call is a whole epoch.
-  double step(const Batch& batch);
+  // `groups`: see StepInput.
+  double step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
+  // The same step under rule bsp, with its gradients. The trainer's state does not change.
+  TrialStep try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
 
   // Loss and accuracy, counting every sample once. Throws kInterrupted after a stop request.
   EvalEvent evaluate();  // on the test set
   EvalEvent evaluate(const Dataset& dataset);
+  EvalEvent evaluate(BatchStream& stream);
 
   // The model's output in evaluation mode. Dimension 0 is the batch.
   at::Tensor predict(const at::Tensor& inputs);
+  // The same for a model with several inputs or outputs.
+  Tensors predict_all(const Tensors& inputs);
 
   // A copy of the weights; where replicas differ, their consensus.
   StateDict state_dict();
+  // A copy of the optimizer's state, such as "fc1.weight/m".
+  StateDict optimizer_state();
 
-  // Writes a checkpoint below `run_dir`, from which TrainerOptions::resume continues.
-  void save_checkpoint(const std::string& run_dir);
+  // Writes a checkpoint below `run_dir`, from which TrainerOptions::resume continues. Empty: the
+  // trainer's own run folder.
+  void save_checkpoint(const std::string& run_dir = "");
 
   // Frees the weights and waits until the other processes close too.
   void close();
+  // Closes without waiting. The other processes fail with this error.
+  void abort(const Error& error);
+
+  bool is_closed() const;
 
   // True after a failure that Millrace's launcher will print, so that this process need not.
   bool launcher_has_error() const;

@@ -124,7 +124,7 @@ void run(const ResolvedRun& job, Contender& contender) {
   if (!config.emulates_model()) {
     const LossSums sums = session.evaluate(*job.data().test, config.train.batch);
     contender.accuracies.push_back(static_cast<double>(sums.correct) /
-                                   static_cast<double>(sums.samples * job.model().predictions()));
+                                   static_cast<double>(std::max<int64_t>(1, sums.predictions)));
   }
 }
 

@@ -2,7 +2,9 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <map>
 #include <string>
+#include <vector>
 
 namespace millrace {
 
@@ -13,5 +15,13 @@ struct NamedTensor {
   std::string layer;
   at::Tensor tensor;  // shares memory with the session's buffers
 };
+
+inline std::map<std::string, at::Tensor> by_name(const std::vector<NamedTensor>& tensors) {
+  std::map<std::string, at::Tensor> named;
+  for (const NamedTensor& each : tensors) {
+    named[each.name] = each.tensor;
+  }
+  return named;
+}
 
 }  // namespace millrace

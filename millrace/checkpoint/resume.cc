@@ -30,7 +30,7 @@ Forms expected_tensors(const Model& model, const TrainConfig& config) {
   Forms forms;
   for (const auto& layer : model.layers) {
     for (const ParameterSpec& parameter : layer->parameters()) {
-      const std::string name = layer->name() + "." + parameter.name;
+      const std::string name = layer->tensor_name(parameter.name);
       const std::string form = form_of(config.dtype, parameter.shape);
       forms[name] = form;
       for (const std::string& buffer : state.buffers) {
@@ -41,7 +41,9 @@ Forms expected_tensors(const Model& model, const TrainConfig& config) {
       }
     }
     for (const BufferSpec& buffer : layer->buffers()) {
-      forms[layer->name() + "." + buffer.name] = form_of(config.dtype, buffer.shape);
+      forms[layer->tensor_name(buffer.name)] = form_of(
+          buffer.initial.defined() ? dtype_name(buffer.initial.scalar_type()) : config.dtype,
+          buffer.shape);
     }
   }
   return forms;
@@ -94,12 +96,17 @@ class Differences {
 }  // namespace
 
 void check_resume(const CheckpointManifest& checkpoint, const Model& model,
-                  const TrainConfig& config, int64_t num_samples, const std::string& path) {
+                  const TrainConfig& config, std::optional<int64_t> num_samples,
+                  const std::string& path) {
   Differences differences;
   differences.compare("model", checkpoint.model, model.name);
-  differences.compare("batch", checkpoint.batch, config.batch);
+  if (num_samples || checkpoint.step_in_epoch > 0) {
+    differences.compare("batch", checkpoint.batch, config.batch);
+  }
   differences.compare("seed", checkpoint.seed, config.seed);
-  differences.compare("training samples", checkpoint.samples, num_samples);
+  if (num_samples) {
+    differences.compare("training samples", checkpoint.samples, *num_samples);
+  }
   differences.compare("optimizer", checkpoint.optimizer, config.optimizer);
   Forms saved;
   for (const TensorEntry& tensor : checkpoint.tensors) {
@@ -107,8 +114,11 @@ void check_resume(const CheckpointManifest& checkpoint, const Model& model,
   }
   differences.compare_tensors(saved, expected_tensors(model, config));
   differences.refuse_any(path);
+  if (!num_samples) {
+    return;
+  }
 
-  const int64_t steps_per_epoch = SampleOrder(num_samples, config.batch, 0).steps_per_epoch();
+  const int64_t steps_per_epoch = SampleOrder(*num_samples, config.batch, 0).steps_per_epoch();
   if (checkpoint.epoch != checkpoint.step / steps_per_epoch ||
       checkpoint.step_in_epoch != checkpoint.step % steps_per_epoch) {
     throw Error(

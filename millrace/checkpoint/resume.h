@@ -2,6 +2,7 @@
 // A pure function.
 #pragma once
 
+#include <optional>
 #include <string>
 
 #include "millrace/core/checkpoint.h"
@@ -14,7 +15,9 @@ namespace millrace {
 // dtypes; stages, replicas, schedule, rule, microbatches, learning rate and epochs may differ.
 // Throws Error naming `path`: kInvalidArgument with every difference, kBadFile for a position in
 // the data that cannot be.
+// `num_samples` is unset for a run on streams.
 void check_resume(const CheckpointManifest& checkpoint, const Model& model,
-                  const TrainConfig& config, int64_t num_samples, const std::string& path);
+                  const TrainConfig& config, std::optional<int64_t> num_samples,
+                  const std::string& path);
 
 }  // namespace millrace

@@ -24,6 +24,12 @@ namespace millrace {
 struct Transfer {
   double wait_s = 0;
   int64_t bytes = 0;
+
+  Transfer& operator+=(const Transfer& other) {
+    wait_s += other.wait_s;
+    bytes += other.bytes;
+    return *this;
+  }
 };
 
 // A message as receive_any() finds it.

@@ -77,7 +77,20 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   add(kNativeCollective, parallel.collective == "native",
       setting_text("collective", parallel.collective));
   add(kFloat64, train.dtype == "float64", setting_text("dtype", train.dtype));
+  add(kOptimizerOtherThanSgd, train.nesterov.value_or(false), "nesterov");
+  add(kOptimizerOtherThanSgd,
+      train.groups.size() > 1 ||
+          (train.groups.size() == 1 && train.groups[0].settings != OptimizerSettings{}),
+      "parameter groups");
   add(kOptimizerOtherThanSgd, train.optimizer != "sgd", setting_text("optimizer", train.optimizer));
+  add(kTieAcrossStages, !layout.tie_across_stages.empty(), layout.tie_across_stages);
+  add(kWholeBatchModel, !layout.whole_batch.empty(), layout.whole_batch);
+  // Without a flush, each replica takes whole batches.
+  add(kDividedBatch, replicated && flush, fmt::format("{} replicas", layout.replicas));
+  add(kDividedBatch, parallel.microbatches > 1,
+      fmt::format("{} microbatches", parallel.microbatches));
+  add(kConvertedBatchNorm, !layout.converted_batch_norm.empty(),
+      "layer " + in_quotes(layout.converted_batch_norm));
   add(kWrappedModule, !layout.wrapped_layer.empty(), "layer " + in_quotes(layout.wrapped_layer));
   return features;
 }
@@ -85,6 +98,7 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
 Features run_features(RunConfig config, RunLayout layout, const Plan& plan) {
   config.parallel.schedule = plan.schedule;
   config.parallel.rule = plan.rule;
+  config.parallel.microbatches = plan.microbatches;
   config.parallel.recompute = plan.recompute;
   config.parallel.shard = plan.shard;
   config.rule_options = plan.rule_options;

@@ -61,6 +61,21 @@ const std::vector<Constraint>& constraints() {
        "set dtype = \"float32\" or codec = \"none\""},
       {kSparseGradientFlow, kOptimizerOtherThanSgd, "train.optimizer",
        "the rule applies SGD with momentum itself", "set optimizer = \"sgd\" or density = 1"},
+      {kTieAcrossStages, kNoFlush, "parallel.schedule",
+       "the stages add up its gradients at the flush that ends a step",
+       "use a schedule with a flush such as 1f1b, gpipe or zb-h1, set stages = 1, or untie the "
+       "weight"},
+      {kTieAcrossStages, kRuleWithoutSum, "parallel.rule",
+       "its copies stay equal only if each takes the gradient summed over all replicas",
+       "set rule = \"bsp\", stages = 1 or replicas = 1"},
+      {kWholeBatchModel, kDividedBatch, "parallel.microbatches",
+       "the parts would not add up to the whole batch's loss and gradient",
+       "set microbatches = 1 and replicas = 1, or change the model"},
+      {kWholeBatchModel, kRecompute, "parallel.recompute",
+       "its forward may read buffers that the first one changed", "set recompute = \"none\""},
+      {kConvertedBatchNorm, kDeferredBatchNorm, "train.batch_norm",
+       "its graphs update the running statistics in every forward",
+       "set batch_norm = \"per_microbatch\""},
   };
   return table;
 }
@@ -114,9 +129,17 @@ std::string describe(Feature feature) {
     case Feature::kFloat64:
       return "double precision";
     case Feature::kOptimizerOtherThanSgd:
-      return "an optimizer other than SGD";
+      return "an optimizer other than plain SGD";
     case Feature::kWrappedModule:
       return "a wrapped autograd module";
+    case Feature::kTieAcrossStages:
+      return "a weight that is tied across stages";
+    case Feature::kWholeBatchModel:
+      return "a model that needs the whole batch";
+    case Feature::kDividedBatch:
+      return "dividing the batch";
+    case Feature::kConvertedBatchNorm:
+      return "batch norm in a converted model";
   }
   return "";
 }

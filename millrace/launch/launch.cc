@@ -335,7 +335,13 @@ class Launcher {
     } else if (end.how == How::kStatus && is_drained_status(end.value)) {
       drained_status_ = passed_on_ != 0 ? 128 + passed_on_ : end.value;
     }
-    if (ended_badly(end)) {
+    // A command may finish and answer with status 1, as `verify` does for a difference.
+    const bool answered = end.how == How::kStatus && end.value == 1 &&
+                          board_.phase(end.process) == JobPhase::kDone &&
+                          !board_.failure(end.process);
+    if (answered) {
+      drained_status_ = end.value;
+    } else if (ended_badly(end)) {
       failed_ = true;
     }
     if (failed_ || by_passed_on) {  // others would wait for one that had no time to drain

@@ -107,6 +107,9 @@ class Stage {
         at::Device device = at::kCPU);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
+  // The same layers, part and device of a model with the same parameters and buffers.
+  Stage with_model(const Model& model) const { return {model, layers_, part_, device_}; }
+
   // What forward takes, by producer: tensors of other stages, and the model's input (producer
   // kModelInput), which comes from the data, on whichever stage uses it.
   const std::vector<Border>& inputs() const { return inputs_; }
@@ -211,6 +214,7 @@ class Stage {
   const Model* model_;
   std::vector<int> layers_;
   std::map<int, std::shared_ptr<const Layer>> parts_;  // of layers that are split, by index
+  StagePart part_;
   at::Device device_;
   bool is_last_ = false;
   std::vector<Border> inputs_;

@@ -72,7 +72,7 @@ std::vector<bool> layers_with_backward(const Model& model, const std::vector<Ten
 Stage::Stage(const Model& model, int first, int last) : Stage(model, range(model, first, last)) {}
 
 Stage::Stage(const Model& model, std::vector<int> layers, StagePart part, at::Device device)
-    : model_(&model), layers_(std::move(layers)), device_(device) {
+    : model_(&model), layers_(std::move(layers)), part_(part), device_(device) {
   check_layers(model, layers_);
   check_model(model);
   take_part(part);

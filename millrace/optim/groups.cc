@@ -44,7 +44,7 @@ std::vector<std::string> suggestions_for(const std::string& pattern,
     for (std::size_t dot = name.find('.'); dot != std::string::npos;
          dot = name.find('.', dot + 1)) {
       if (pattern.starts_with('*')) {
-        candidates.push_back("*" + name.substr(dot));
+        candidates.push_back(fmt::format("*{}", name.substr(dot)));
       }
       if (pattern.ends_with('*')) {
         candidates.push_back(name.substr(0, dot + 1) + "*");

@@ -112,7 +112,7 @@ std::vector<LayerTimes> time_passes(Measuring& measuring, Passes& passes) {
     }
     const bool enough = passed >= kLeastPasses && spent_s >= request.seconds &&
                         (has_undisturbed(times) || spent_s >= request.patience * request.seconds);
-    if (enough || passed >= kMostPasses) {
+    if (enough || passed >= kMostPasses || spent_s >= request.limit_s) {
       break;
     }
   }
@@ -129,8 +129,12 @@ Passes own_passes(Measuring& measuring) {
 std::vector<LayerProfile> measure(Measuring& measuring) {
   const bool timed = measuring.request.timed;
   Passes passes = own_passes(measuring);
+  const double begin_s = monotonic_s();
   for (int i = 0; i < (timed ? kWarmUpPasses : 1); ++i) {
     passes.run(nullptr);
+    if (monotonic_s() - begin_s >= measuring.request.limit_s / kWarmUpPasses) {
+      break;
+    }
   }
   std::vector<LayerProfile> layers(passes.num_layers());
   for (std::size_t l = 0; l < layers.size(); ++l) {

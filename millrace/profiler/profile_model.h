@@ -7,6 +7,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <limits>
 #include <string>
 
 #include "millrace/core/profile.h"
@@ -26,9 +27,11 @@ struct ProfileRequest {
   int place = 0;         // of the first of these ranks among those of the host, for the device
   double seconds = 1.5;  // spent measuring layers, at least; and at least 7 repeats
   double patience = 3;   // so many times `seconds` at most, where passes differ much
-  bool timed = true;     // false: one pass, which counts bytes; all seconds are 0
-  bool peak = true;      // whether the peak of products is measured too, where times are
-  std::string machine;   // recorded in the profile
+  // Once warming up or measuring has taken this long, its fewest repeats no longer apply.
+  double limit_s = std::numeric_limits<double>::infinity();
+  bool timed = true;    // false: one pass, which counts bytes; all seconds are 0
+  bool peak = true;     // whether the peak of products is measured too, where times are
+  std::string machine;  // recorded in the profile
   std::function<void(double fraction)> progress;  // may be empty; called from the measuring thread
 };
 

@@ -19,6 +19,7 @@ inline constexpr const char* kTraceFile = "trace.json";            // Trace, mea
 inline constexpr const char* kPerfettoFile = "trace.perfetto.json";
 inline constexpr const char* kMetricsFile = "metrics.jsonl";  // what `train --json` prints
 inline constexpr const char* kReportFile = "report.html";
+inline constexpr const char* kModelFolder = "model";  // of a run from Python: its converted model
 inline constexpr const char* kCheckpointsFolder = "checkpoints";
 
 // What the folder holds. config.toml and plan.json must be there; a trace or metrics that are

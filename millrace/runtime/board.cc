@@ -4,23 +4,13 @@
 
 namespace millrace {
 
-namespace {
-
-void add_loss_sums(LossSums& to, const LossSums& sums) {
-  to.loss += sums.loss;
-  to.correct += sums.correct;
-  to.samples += sums.samples;
-}
-
-}  // namespace
-
 void StepBoard::report(int64_t step, int reporter, const LossSums& sums) {
   bool is_complete = false;
   {
     const std::lock_guard<std::mutex> lock(mutex_);
     Pending& pending = pending_[step];
     pending.by_reporter.resize(static_cast<std::size_t>(num_reporters_));
-    add_loss_sums(pending.by_reporter.at(static_cast<std::size_t>(reporter)), sums);
+    pending.by_reporter.at(static_cast<std::size_t>(reporter)) += sums;
     pending.samples += sums.samples;
     is_complete = complete(step, pending);
     num_complete_ += is_complete ? 1 : 0;
@@ -58,7 +48,7 @@ std::optional<StepSums> StepBoard::next(double timeout_s) {
   const auto it = pending_.find(next_step_);
   StepSums result{next_step_, {}, it->second.gradient_norm};
   for (const LossSums& sums : it->second.by_reporter) {
-    add_loss_sums(result.sums, sums);
+    result.sums += sums;
   }
   pending_.erase(it);
   ++next_step_;

@@ -1,50 +1,83 @@
-// Feed: which samples each microbatch part of a segment uses. One global order, cut the same way
-// for any layout.
+// Feed: the samples of a segment's steps, cut the same way for any layout.
 //
 // A step's samples are split into as many parts as it has microbatches (larger first): microbatch m
-// of a feed of p parts is part m mod p of step m / p. Immutable; shared by all ranks of a process.
+// of a feed of p parts is part m mod p of step m / p. Shared by all ranks of a process; const
+// methods are thread-safe.
 #pragma once
 
 #include <cstdint>
+#include <mutex>
 #include <vector>
 
+#include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
+#include "millrace/model/model.h"
 
 namespace millrace {
 
 class Feed {
  public:
-  // Steps `first_step`.. of an epoch, step 0 of the feed being `first_step`. `order` are the
-  // epoch's sample indices.
-  Feed(const Dataset& dataset, std::vector<int64_t> order, int64_t batch, int64_t first_step,
-       int64_t parts, at::ScalarType dtype);
+  explicit Feed(int64_t parts) : parts_(parts) {}
+  virtual ~Feed() = default;
 
-  int64_t num_steps() const;
-  int64_t step_samples(int64_t step) const;  // over all parts: what the update divides by
+  // Over all parts: what the update divides by. 0 past the end of the data.
+  virtual int64_t step_samples(int64_t step) const = 0;
+  // `microbatch` counts through all steps, and must have samples.
+  virtual Batch part(int64_t microbatch) const = 0;
+  // True if part() does no work that is worth a thread of its own.
+  virtual bool is_prefetched() const { return false; }
+  // The optimizer's settings that came with a step's batch; empty if none did.
+  virtual std::vector<OptimizerSettings> groups(int64_t /*step*/) const { return {}; }
+  // A stage of a rank will ask for no step before `step` any more.
+  virtual void release(int /*rank*/, int /*stage*/, int64_t /*step*/) const {}
 
-  // Samples of one part; 0 when the step has fewer samples than parts. `microbatch` counts through
-  // all steps.
-  int64_t part_samples(int64_t microbatch) const;
-  // What the dataset throws, with the sample's index where one sample alone is at fault.
-  Batch part(int64_t microbatch) const;
+  // Samples of one part; 0 when the step has fewer samples than parts.
+  int64_t part_samples(int64_t microbatch) const { return find(microbatch).size; }
   // Place of the part's first sample in the minibatch of its step: what keys random draws.
-  int64_t first_place(int64_t microbatch) const;
+  int64_t first_place(int64_t microbatch) const { return find(microbatch).first; }
 
- private:
+ protected:
   struct Part {
-    int64_t begin;  // position in order_
+    int64_t step;
+    int64_t first;  // within the step
     int64_t size;
   };
   Part find(int64_t microbatch) const;
-  void blame_sample(const Part& part) const;
+  void set_parts(int64_t parts) { parts_ = parts; }
+
+ private:
+  int64_t parts_;
+};
+
+// Samples by index, in one global order.
+class DatasetFeed final : public Feed {
+ public:
+  // Steps `first_step`.. of an epoch, step 0 of the feed being `first_step`. `order` are the
+  // epoch's sample indices. `model` is needed if it is a converted one, and outlives the feed.
+  DatasetFeed(const Dataset& dataset, std::vector<int64_t> order, int64_t batch, int64_t first_step,
+              int64_t parts, at::ScalarType dtype, const Model* model = nullptr);
+
+  int64_t num_steps() const;
+  int64_t step_samples(int64_t step) const override;
+  // Throws what the dataset throws, with the sample's index where one sample alone is at fault.
+  Batch part(int64_t microbatch) const override;
+
+ private:
+  Batch load(const Part& part) const;
+  void blame_sample(const int64_t* indices, int64_t count) const;
 
   const Dataset* dataset_;
   std::vector<int64_t> order_;
   int64_t batch_;
   int64_t first_step_;
-  int64_t parts_;
   at::ScalarType dtype_;
+  const Model* model_;
+
+  // The last whole batch that a converted model asked for.
+  mutable std::mutex mutex_;
+  mutable int64_t whole_step_ = -1;
+  mutable Batch whole_;
 };
 
 }  // namespace millrace

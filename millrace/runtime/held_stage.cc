@@ -97,14 +97,24 @@ void HeldStage::collect_gradient() {
   }
 }
 
+std::pair<at::Tensor, int64_t> HeldStage::reduced_gradient() const {
+  if (sharded == nullptr) {
+    return {gradient, 0};
+  }
+  return {sharded->gradient(), sharded->group().own().begin};
+}
+
 double HeldStage::squared_gradient_norm() const {
-  if (part == 0) {
-    return squared_norm(gradient);
+  const auto [sums, first] = reduced_gradient();
+  if (part == 0 && std::ranges::none_of(stage.slots(), &ParameterSlot::is_copy)) {
+    return squared_norm(sums);
   }
   double sum = 0;
   for (const ParameterSlot& slot : stage.slots()) {
-    if (!slot.rows.empty()) {
-      sum += squared_norm(gradient.narrow(0, slot.offset, slot.elements));
+    const int64_t begin = std::max<int64_t>(slot.offset - first, 0);
+    const int64_t end = std::min(slot.offset + slot.elements - first, sums.numel());
+    if (begin < end && !slot.is_copy && (part == 0 || !slot.rows.empty())) {
+      sum += squared_norm(sums.narrow(0, begin, end - begin));
     }
   }
   return sum;
@@ -119,11 +129,15 @@ void HeldStage::average_buffers() {
   buffer_group->all_reduce_sum(all);
   const double samples = *all.data_ptr<double>();
   for (at::Tensor& buffer : buffers) {
-    if (samples > 0) {
-      at::Tensor share = buffer.mul(own / samples);
-      buffer_group->all_reduce_sum(share);
-      buffer.copy_(share);
+    if (samples == 0) {
+      break;
     }
+    // Counters and flags have no mean: they come from replica 0.
+    const double weight = buffer.is_floating_point() ? own / samples : replica == 0 ? 1 : 0;
+    const bool summable = buffer.scalar_type() == at::kFloat;
+    at::Tensor share = buffer.to(summable ? at::kFloat : at::kDouble).mul(weight);
+    buffer_group->all_reduce_sum(share);
+    buffer.copy_(share);
   }
 }
 

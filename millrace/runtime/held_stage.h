@@ -5,6 +5,7 @@
 #pragma once
 
 #include <memory>
+#include <utility>
 #include <vector>
 
 #include "millrace/comm/communicator.h"
@@ -39,7 +40,10 @@ struct HeldStage {
   // All that backwards added is in `gradient`.
   void collect_gradient();
 
-  // The squared norm of the gradient sums, of what only this part has: part 0 counts what all have.
+  // The gradient sums that this rank updates, and the place of their first in the flat buffer.
+  std::pair<at::Tensor, int64_t> reduced_gradient() const;
+  // Their squared norm. Part 0 counts what all parts have, and a tied parameter counts at its
+  // owner.
   double squared_gradient_norm() const;
   // Where split layers meet; null where none are.
   LayerPeers* layer_peers() const { return peers.get(); }

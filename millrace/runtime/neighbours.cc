@@ -24,11 +24,6 @@ Fingerprint border_fingerprint(const TensorSpec& spec, int64_t samples) {
   return fingerprint;
 }
 
-void add_transfer(Transfer& total, const Transfer& transfer) {
-  total.wait_s += transfer.wait_s;
-  total.bytes += transfer.bytes;
-}
-
 }  // namespace
 
 StageBorders::StageBorders(const Model& model, const Stage& stage,
@@ -80,8 +75,7 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
   for (const int index : forward ? borders_.to(other) : borders_.from(other)) {
     at::Tensor& tensor = tensors[static_cast<std::size_t>(index)];
     const bool kept = forward && borders_.last_user(index) != other;
-    add_transfer(total,
-                 communicator_.send(action.peer, tag, on_host(kept ? tensor : std::move(tensor))));
+    total += communicator_.send(action.peer, tag, on_host(kept ? tensor : std::move(tensor)));
     ++tag.tensor;
   }
   if (recorder_ != nullptr) {
@@ -105,7 +99,7 @@ at::Tensor Neighbours::receive_one(const Action& action, const Border& border, b
                      (!border.spec.dynamic && expected.num_dimensions <= expected.sizes.size());
   at::Tensor tensor =
       communicator_.receive(action.peer, tag, known ? &expected : nullptr, &transfer);
-  add_transfer(total, transfer);
+  total += transfer;
   return tensor;
 }
 

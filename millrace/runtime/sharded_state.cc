@@ -27,6 +27,7 @@ ShardLayout shard_layout(const Stage& stage, ShardRange range, at::ScalarType dt
     const int64_t end = s + 1 < slots.size() ? slots[s + 1].offset : stage.flat_elements();
     if (slots[s].offset < range.end && end > range.begin) {
       layout.slots.push_back(s);
+      layout.flat.names.push_back(slots[s].name);
       layout.flat.offsets.push_back(std::max<int64_t>(slots[s].offset - range.begin, 0));
     }
   }

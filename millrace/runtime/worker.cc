@@ -20,9 +20,24 @@ std::vector<int> numbers_of(const std::vector<StageSetup>& stages) {
 
 }  // namespace
 
+StepSettings step_settings(const TrainSegment& segment, int64_t step, double base_lr) {
+  StepSettings settings{segment.lr->at(segment.first_step + step), segment.feed->groups(step)};
+  const double scale = settings.lr / base_lr;
+  for (OptimizerSettings& group : settings.groups) {
+    if (group.lr) {
+      *group.lr *= scale;
+    }
+  }
+  if (!settings.groups.empty()) {
+    settings.lr = settings.groups.front().lr.value_or(settings.lr);
+  }
+  return settings;
+}
+
 Worker::Worker(const WorkerSetup& setup, Communicator& communicator)
     : setup_(setup),
       communicator_(&communicator),
+      ties_(setup, communicator),
       recorder_(communicator.rank(), numbers_of(setup.stages), setup.trace_origin_s,
                 setup.max_trace_events) {
   for (const StageSetup& stage : setup_.stages) {
@@ -67,8 +82,9 @@ int64_t Worker::train(const TrainSegment& segment) {
   return steps;
 }
 
-LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed, Tensors* outputs) {
-  Evaluation handler(*this, lowered, feed, outputs);
+LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed, const Model& model,
+                          std::vector<Tensors>* outputs) {
+  Evaluation handler(*this, lowered, feed, model, outputs);
   interpret(lowered, communicator_->rank(), 1, handler);
   return handler.sums();
 }

@@ -23,6 +23,7 @@
 #include "millrace/runtime/gate.h"
 #include "millrace/runtime/held_stage.h"
 #include "millrace/runtime/recorder.h"
+#include "millrace/runtime/tied_gradients.h"
 #include "millrace/schedule/interpret.h"
 
 namespace millrace {
@@ -43,8 +44,10 @@ struct WorkerSetup {
   const Model* model = nullptr;     // outlives the worker
   std::vector<StageSetup> stages;   // that the rank holds, ascending
   std::vector<int> stage_of_layer;  // of every layer of the model
-  std::vector<int> used_ranks;      // of all stages, ascending; needed for train.clip_norm
-  MethodOptions policy_options;     // those that are set
+  // Of every stage: its ranks that have this rank's part, ascending. Needed for tied weights.
+  std::vector<std::vector<int>> stage_replicas;
+  std::vector<int> used_ranks;   // of all stages, ascending; needed for train.clip_norm
+  MethodOptions policy_options;  // those that are set
   std::string rule = "bsp";
   Value rule_options = Value::map();
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
@@ -78,6 +81,14 @@ struct TrainSegment {
   UpdateObserver* observer = nullptr;
 };
 
+// The optimizer's settings in a segment's step: those that came with its batch, with their rates
+// scaled as the learning rate schedule scales `base_lr`. `lr` is the first group's rate.
+struct StepSettings {
+  double lr = 0;
+  std::vector<OptimizerSettings> groups{};
+};
+StepSettings step_settings(const TrainSegment& segment, int64_t step, double base_lr);
+
 class Worker {
  public:
   // Collective over the replicas of each stage that has several, over a replica's parts, and over
@@ -90,9 +101,11 @@ class Worker {
   int64_t train(const TrainSegment& segment);
 
   // Forward-only on the newest weights over microbatches 0..num_microbatches-1 of the feed; sums of
-  // the last stage's rank, zeros elsewhere. With `outputs` the feed has no targets, and the last
-  // stage stores the model's output for each microbatch that it ran there instead.
-  LossSums evaluate(const LoweredSchedule& lowered, const Feed& feed, Tensors* outputs = nullptr);
+  // the last stage's rank, zeros elsewhere. `model` is the setup's, or its form for evaluation or
+  // prediction. With `outputs` the feed has no targets, and the last
+  // stage stores the model's outputs for each microbatch that it ran there instead.
+  LossSums evaluate(const LoweredSchedule& lowered, const Feed& feed, const Model& model,
+                    std::vector<Tensors>* outputs = nullptr);
 
   // One of the rank's stages. Throws kInternal for another one.
   HeldStage& held(int stage);
@@ -116,6 +129,7 @@ class Worker {
   Communicator* communicator_;
   std::vector<std::unique_ptr<HeldStage>> stages_;
   std::unique_ptr<Group> norm_group_;  // null without clipping or for a single rank
+  TiedGradients ties_;
   Recorder recorder_;
   int64_t peak_stash_bytes_ = 0;
   MemoryUse peak_memory_;

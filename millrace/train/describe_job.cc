@@ -46,6 +46,15 @@ std::string describe_optimizer(const TrainConfig& config) {
       keys.push_back(fmt::format("{} {}", key.name, *(config.*key.member)));
     }
   }
+  if (config.nesterov.value_or(false)) {
+    keys.emplace_back("Nesterov");
+  }
+  if (config.centered.value_or(false)) {
+    keys.emplace_back("centered");
+  }
+  if (config.groups.size() > 1) {
+    keys.push_back(fmt::format("{} parameter groups", config.groups.size()));
+  }
   if (config.clip_norm) {
     keys.push_back(fmt::format("clipped at norm {}", *config.clip_norm));
   }
@@ -60,10 +69,12 @@ std::string describe(const ResolvedRun& job) {
   text += fmt::format("model     {}: {} layers, {} parameters, {}\n", job.model().name,
                       job.model().layers.size(), format_count(job.model().num_parameters()),
                       config.train.dtype);
-  text += fmt::format("data      {}: {} training and {} test samples\n",
-                      config.data.name.empty() ? "given in code" : config.data.name,
-                      format_count(job.data().train->size()),
-                      format_count(job.data().test == nullptr ? 0 : job.data().test->size()));
+  text += job.workload->streamed
+              ? ""
+              : fmt::format("data      {}: {} training and {} test samples\n",
+                            config.data.name.empty() ? "given in code" : config.data.name,
+                            format_count(job.data().train->size()),
+                            format_count(job.data().test == nullptr ? 0 : job.data().test->size()));
   text += fmt::format(
       "batch     {}\n",
       batch_equation(config.train.batch, config.parallel.microbatches, job.num_split_replicas));

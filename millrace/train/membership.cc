@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
+#include <map>
 #include <set>
 #include <vector>
 
@@ -69,7 +70,13 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
   JoinedOptions options;
   options.num_ranks = num_ranks;
   options.timeout_s = timeout_s;
-  world_ = join_world(place_, ports, std::move(options), link_delay_s);
+  // A launcher's store keeps the keys of this program's earlier trainers.
+  static std::map<std::string, int> joins_of_job;
+  WorldPlace place = place_;
+  if (const int earlier = joins_of_job[place.job_id]++; earlier > 0 && place.store_served) {
+    place.job_id += fmt::format("+{}", earlier);
+  }
+  world_ = join_world(place, ports, std::move(options), link_delay_s);
   const std::vector<std::string> configs = world_->exchange(config, timeout_s);
   if (configs.front() != config) {
     throw Error(ErrorCode::kInvalidArgument,

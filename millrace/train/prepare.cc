@@ -10,6 +10,7 @@
 #include "millrace/base/text.h"
 #include "millrace/core/world_place.h"
 #include "millrace/model/device.h"
+#include "millrace/train/init_weights.h"
 #include "millrace/train/internal/measurements.h"
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
@@ -31,11 +32,22 @@ class Preparation {
     job_.config = config;
   }
 
-  ResolvedRun run(std::shared_ptr<const Workload> workload) {
+  ResolvedRun run(std::shared_ptr<Workload> workload) {
     internal::check_names(job_.config);
     compute_device(train().device, 0);  // refuses one that is not there
-    job_.workload = workload != nullptr ? std::move(workload)
-                                        : std::make_shared<Workload>(load_workload(job_.config));
+    if (workload == nullptr) {
+      workload = std::make_shared<Workload>(load_workload(job_.config));
+    }
+    if (workload->model.converted != nullptr && train().device != "cpu") {
+      throw Error(ErrorCode::kUnsupported,
+                  "a converted model computes on the CPU only; set device = \"cpu\"")
+          .at_key("train.device");
+    }
+    if (!train().init_weights.empty()) {
+      job_.notes.push_back(apply_init_weights(*workload, train().init_weights));
+    }
+    job_.config.train.dtype = dtype_name(workload->model.dtype());
+    job_.workload = std::move(workload);
     planning_.check();
     make_cluster();
     make_reductions();
@@ -164,7 +176,7 @@ std::string default_cache_dir() {
 }
 
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
-                    std::shared_ptr<const Workload> workload) {
+                    std::shared_ptr<Workload> workload) {
   return Preparation(config, options).run(std::move(workload));
 }
 

@@ -69,9 +69,9 @@ struct ResolvedRun {
 std::string default_cache_dir();
 
 // Measures, plans and predicts. Errors come before the first measurement where they can. Without a
-// `workload`, the one that `config` names is loaded.
+// `workload`, the one that `config` names is loaded. [train] init_weights is applied to it.
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
-                    std::shared_ptr<const Workload> workload = nullptr);
+                    std::shared_ptr<Workload> workload = nullptr);
 
 // The setup that executes `run`, which must outlive the session. `world`: null for one process.
 SessionSetup session_setup(const ResolvedRun& run, World* world = nullptr);

@@ -1,14 +1,11 @@
 #include "millrace/train/session.h"
 
-#include <ATen/ops/cat.h>
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <atomic>
 #include <exception>
 #include <map>
-#include <mutex>
-#include <numeric>
 #include <optional>
 #include <thread>
 #include <utility>
@@ -17,7 +14,6 @@
 #include "millrace/base/document.h"
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/safetensors.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
 #include "millrace/config/features.h"
@@ -35,28 +31,18 @@
 namespace millrace {
 namespace {
 
-// Microbatches of an evaluation that run between two joins: long enough to fill the pipeline, short
-// enough that a fast first stage does not pile up activations before a slow one.
-constexpr int64_t kEvaluationWindow = 16;
 constexpr double kPollS = 0.1;
 // Who has waited so long for a message is told, and again after as long.
 constexpr double kLongWaitS = 10;
 // After the last step, until its report is here.
 constexpr double kReportS = 30;
 
-std::vector<int64_t> all_samples(const Dataset& dataset) {
-  std::vector<int64_t> indices(static_cast<std::size_t>(dataset.size()));
-  std::iota(indices.begin(), indices.end(), 0);
-  return indices;
-}
-
-// `step` counts from 0 over the whole run.
-StepEvent step_event(const StepSums& sums, int64_t step, int64_t steps_per_epoch, double lr) {
+StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr) {
   StepEvent event;
-  event.step = step + 1;
-  event.epoch = step / steps_per_epoch;
-  event.step_in_epoch = step % steps_per_epoch + 1;
-  event.steps_in_epoch = steps_per_epoch;
+  event.step = start.step + sums.step + 1;
+  event.epoch = start.epoch;
+  event.step_in_epoch = start.step_in_epoch + sums.step + 1;
+  event.steps_in_epoch = start.steps_per_epoch;
   event.loss_sum = sums.sums.loss;
   event.samples = sums.sums.samples;
   event.loss = event.loss_sum / static_cast<double>(event.samples);
@@ -119,7 +105,8 @@ Session::Session(const SessionSetup& setup)
   config.parallel.policy = schedule_.policy;
   config.parallel.deal = setup.on_demand ? "on-demand" : "fixed";
   config.train = setup.train;
-  check_constraints(run_features(config, internal::layout_of(*setup.model, world_), setup.plan));
+  check_constraints(
+      run_features(config, internal::layout_of(*setup.model, world_, &setup.plan), setup.plan));
   MILLRACE_CHECK(
       world_->num_ranks() == setup.plan.workers,
       fmt::format("a world of {} ranks for {} workers", world_->num_ranks(), setup.plan.workers));
@@ -166,6 +153,10 @@ Session::Session(const SessionSetup& setup)
       worker.stages.push_back(std::move(held));
     }
     worker.stage_of_layer = stage_of_layer;
+    for (PlanStage& stage : plan_of_part(setup_.plan, worker.stages.front().part).stages) {
+      std::ranges::sort(stage.ranks);
+      worker.stage_replicas.push_back(std::move(stage.ranks));
+    }
     worker.recompute = setup_.plan.recompute;
     worker.measures_stash = setup_.measures_stash;
     if (setup_.before_action) {
@@ -246,32 +237,36 @@ int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t
     return 0;
   }
   const std::unique_ptr<Dataset> augmented = dataset.in_epoch(setup_.train.seed, epoch);
-  return train_steps(augmented ? *augmented : dataset, order.epoch(epoch), setup_.train.batch,
-                     first_step, epoch * order.steps_per_epoch() + first_step, num_steps,
-                     order.steps_per_epoch(), callback, observer);
+  const DatasetFeed feed(augmented ? *augmented : dataset, order.epoch(epoch), setup_.train.batch,
+                         first_step, num_parts(), setup_.model->dtype(), setup_.model);
+  const int64_t steps_per_epoch = order.steps_per_epoch();
+  return train_steps(feed, nullptr,
+                     {epoch * steps_per_epoch + first_step, epoch, first_step, steps_per_epoch},
+                     num_steps, LrSchedule(setup_.train, steps_per_epoch), callback, observer);
 }
 
-void Session::step(const Dataset& batch, int64_t step, int64_t steps_per_epoch,
-                   const Callback& callback) {
-  MILLRACE_CHECK(schedule_.flush);
-  train_steps(batch, all_samples(batch), batch.size(), 0, step, 1, steps_per_epoch, callback,
-              nullptr);
+int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
+                       const LrSchedule& lr, const Callback& callback, UpdateObserver* observer) {
+  std::size_t num_readers = 0;
+  for (const int rank : ranks_) {
+    num_readers += setup_.plan.stages_of_rank(rank).size();
+  }
+  // Without a flush, a rank of another process may be a whole pipeline ahead of those here.
+  feed.begin_segment(num_parts(), num_readers, schedule_.flush ? 2 : 2 * (setup_.plan.workers + 1));
+  const int64_t steps = train_steps(feed, &feed, position, num_steps, lr, callback, observer);
+  feed.advance(steps);
+  return steps;
 }
 
-// `order` is cut into steps of `batch` samples. Its step `first_in_order` is the run's
-// `first_step`.
-int64_t Session::train_steps(const Dataset& dataset, std::vector<int64_t> order, int64_t batch,
-                             int64_t first_in_order, int64_t first_step, int64_t num_steps,
-                             int64_t steps_per_epoch, const Callback& callback,
+// `stream`: the feed itself, if this thread must read its batches.
+int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosition& position,
+                             int64_t num_steps, const LrSchedule& lr, const Callback& callback,
                              UpdateObserver* observer) {
   const Plan& plan = setup_.plan;
   const bool clips = setup_.train.clip_norm.has_value();
   const Schedule& schedule = schedule_;
   LoweredSchedule lowered = lower(schedule, plan, schedule.flush ? 1 : num_steps, links_, clips);
   internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
-  const Feed feed(dataset, std::move(order), batch, first_in_order, schedule.num_microbatches,
-                  setup_.model->dtype());
-  const LrSchedule lr(setup_.train, steps_per_epoch);
   StepGate gate(lowered.round_steps, [this] { return world_->first_cause().has_value(); });
   StepBoard board([&feed](int64_t step) { return feed.step_samples(step); },
                   num_replicas(plan.num_stages() - 1), clips);
@@ -280,7 +275,7 @@ int64_t Session::train_steps(const Dataset& dataset, std::vector<int64_t> order,
   segment.feed = &feed;
   segment.num_steps = num_steps;
   segment.lr = &lr;
-  segment.first_step = first_step;
+  segment.first_step = position.step;
   segment.gate = &gate;
   std::optional<Dealer> dealer;
   if (setup_.on_demand) {
@@ -302,35 +297,11 @@ int64_t Session::train_steps(const Dataset& dataset, std::vector<int64_t> order,
       failure = std::current_exception();
     }
     board.close();
-  });
-  const auto serve = [&] {
-    while (true) {
-      const bool closed = board.closed();
-      const std::optional<StepSums> step = board.next(kPollS);
-      if (step) {
-        const int64_t number = first_step + step->step;
-        callback.on_step(step_event(*step, number, steps_per_epoch, lr.at(number)));
-      }
-      if (!step && closed) {
-        break;
-      }
-      if (callback.should_stop()) {
-        coordination_->request_stop();
-      }
-      callback.on_heartbeat(RunPhase::kTraining,
-                            first_step + std::max<int64_t>(gate.furthest(), 0));
-      report_stalls(callback);
+    if (stream != nullptr) {
+      stream->end_segment();
     }
-  };
-  std::exception_ptr hook_failure;
-  try {
-    serve();
-  } catch (...) {
-    // A listener failed (a full disk, say): the ranks stop at the next step, then the failure goes
-    // on.
-    hook_failure = std::current_exception();
-    coordination_->request_stop();
-  }
+  });
+  const std::exception_ptr hook_failure = serve_segment(segment, board, stream, position, callback);
   team.join();
   coordination_->end();
   if (failure) {
@@ -341,6 +312,50 @@ int64_t Session::train_steps(const Dataset& dataset, std::vector<int64_t> order,
   }
   steps_done_ += steps_done;
   return steps_done;
+}
+
+// The calling thread's part of train(), until the ranks are done. If a callback or the stream
+// fails, they stop at the next step, and that failure is returned.
+std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard& board,
+                                          StreamFeed* stream, const RunPosition& position,
+                                          const Callback& callback) {
+  std::exception_ptr failure;
+  int64_t reported = 0;
+  for (bool closed = false; !closed;) {
+    closed = board.closed();
+    try {
+      if (stream != nullptr) {
+        if (ranks_.empty()) {
+          stream->follow(world_->leads() ? reported : stream->num_loaded());
+        }
+        stream->serve(kPollS);
+      }
+      for (auto step = board.next(stream == nullptr ? kPollS : 0); step; step = board.next(0)) {
+        ++reported;
+        if (!failure) {
+          callback.on_step(
+              step_event(*step, position, step_settings(segment, step->step, setup_.train.lr).lr));
+          if (callback.should_stop()) {
+            coordination_->request_stop();
+          }
+        }
+      }
+      if (!failure && !closed) {
+        if (callback.should_stop()) {
+          coordination_->request_stop();
+        }
+        callback.on_heartbeat(RunPhase::kTraining,
+                              position.step + std::max<int64_t>(segment.gate->furthest(), 0));
+        report_stalls(callback);
+      }
+    } catch (...) {
+      if (!failure) {
+        failure = std::current_exception();
+        coordination_->request_stop();
+      }
+    }
+  }
+  return failure;
 }
 
 // The ranks' part of train(): their steps, which all processes then know, and in the leading one
@@ -355,6 +370,9 @@ int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
   });
   if (segment.dealer != nullptr) {
     own_steps = segment.gate->furthest() + 1;  // replicas do different numbers of their own
+  }
+  while (own_steps > 0 && segment.feed->step_samples(own_steps - 1) == 0) {
+    --own_steps;  // empty steps that completed a round
   }
   int64_t steps = 0;
   // A process all of whose ranks are idle knows of none.
@@ -387,161 +405,6 @@ void Session::report_stalls(const Callback& callback) {
             ? ""
             : fmt::format(", whose process was last heard {:.0f} s ago", wait.last_heard_s)));
   }
-}
-
-// What replicas agree on where their weights differ, for the stages that ranks of this process
-// hold.
-std::map<std::pair<int, int>, at::Tensor> Session::settle() {
-  std::map<std::pair<int, int>, at::Tensor> settled;  // by rank and stage
-  std::mutex mutex;
-  run([&](int rank) {
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      at::Tensor weights = workers_[static_cast<std::size_t>(rank)]->held(stage).settled();
-      if (weights.defined()) {
-        const std::lock_guard<std::mutex> lock(mutex);
-        settled[{rank, stage}] = std::move(weights);
-      }
-    }
-  });
-  return settled;
-}
-
-// While it lives the ranks' newest weights are those that replicas agree on.
-class Session::SettledWeights {
- public:
-  explicit SettledWeights(Session& session) : session_(session), weights_(session.settle()) {
-    swap();
-  }
-  ~SettledWeights() { swap(); }
-  SettledWeights(const SettledWeights&) = delete;
-  SettledWeights& operator=(const SettledWeights&) = delete;
-
- private:
-  void swap() {
-    for (auto& [key, weights] : weights_) {
-      at::Tensor& newest = session_.workers_[static_cast<std::size_t>(key.first)]
-                               ->held(key.second)
-                               .versions.newest();
-      const at::Tensor own = newest.clone();
-      newest.copy_(weights);
-      weights = own;
-    }
-  }
-
-  Session& session_;
-  std::map<std::pair<int, int>, at::Tensor> weights_;
-};
-
-// While it lives the weights of stages that replicas hold in shards between steps are whole.
-class Session::WholeWeights {
- public:
-  explicit WholeWeights(Session& session) : session_(session) {
-    session_.run(
-        [this](int rank) { visit_freed(rank, [](ShardedState& sharded) { sharded.gather(); }); });
-  }
-  ~WholeWeights() {
-    for (const int rank : session_.ranks_) {
-      visit_freed(rank, [](ShardedState& sharded) { sharded.free(); });
-    }
-  }
-  WholeWeights(const WholeWeights&) = delete;
-  WholeWeights& operator=(const WholeWeights&) = delete;
-
- private:
-  template <typename Visit>
-  void visit_freed(int rank, const Visit& visit) {
-    for (const int stage : session_.setup_.plan.stages_of_rank(rank)) {
-      HeldStage& held = session_.workers_[static_cast<std::size_t>(rank)]->held(stage);
-      if (held.sharded != nullptr && held.sharded->frees()) {
-        visit(*held.sharded);
-      }
-    }
-  }
-
-  Session& session_;
-};
-
-// The sums of this process's ranks. `outputs`, if given, receives the model's output for each batch
-// that ended on one of them.
-LossSums Session::run_forward(const Dataset& dataset, int64_t batch,
-                              const std::function<bool()>& stop_requested, Tensors* outputs) {
-  average_buffers();
-  const WholeWeights whole(*this);
-  const SettledWeights settled(*this);
-  LossSums total;
-  const std::vector<int64_t> order = all_samples(dataset);
-  const int64_t num_batches = (dataset.size() + batch - 1) / batch;
-  const int64_t window = kEvaluationWindow * setup_.plan.max_replicas();
-  for (int64_t first = 0; first < num_batches; first += window) {
-    if (stop_requested && stop_requested()) {
-      break;
-    }
-    const int64_t count = std::min(window, num_batches - first);
-    const LoweredSchedule lowered = lower_evaluation(setup_.plan, count, links_);
-    const Feed feed(dataset, order, batch, first, 1, setup_.model->dtype());
-    std::vector<LossSums> sums(workers_.size());
-    Tensors window_outputs(static_cast<std::size_t>(count));
-    run([&](int rank) {
-      const auto r = static_cast<std::size_t>(rank);
-      sums[r] =
-          workers_[r]->evaluate(lowered, feed, outputs == nullptr ? nullptr : &window_outputs);
-    });
-    if (outputs != nullptr) {
-      outputs->insert(outputs->end(), window_outputs.begin(), window_outputs.end());
-    }
-    for (const LossSums& part : sums) {
-      total.loss += part.loss;
-      total.correct += part.correct;
-      total.samples += part.samples;
-    }
-  }
-  return total;
-}
-
-at::Tensor Session::predict(const Dataset& inputs, int64_t batch) {
-  Tensors outputs;
-  run_forward(inputs, batch, {}, &outputs);
-  if (world_->spans_processes()) {
-    std::vector<NamedTensor> own;
-    for (std::size_t i = 0; i < outputs.size(); ++i) {
-      if (outputs[i].defined()) {
-        own.push_back({std::to_string(i), "", outputs[i]});
-      }
-    }
-    for (const std::string& bytes : world_->exchange(encode_safetensors(own), kPatienceS)) {
-      for (const NamedTensor& output : decode_safetensors(bytes, "predictions")) {
-        outputs.at(std::stoul(output.name)) = output.tensor;
-      }
-    }
-  }
-  return at::cat(outputs);
-}
-
-LossSums Session::evaluate(const Dataset& dataset, int64_t batch,
-                           const std::function<bool()>& stop_requested) {
-  const LossSums total = run_forward(dataset, batch, stop_requested, nullptr);
-  if (!world_->spans_processes()) {
-    return total;
-  }
-  LossSums all;
-  const std::string own = fmt::format("{:a} {} {}", total.loss, total.correct, total.samples);
-  for (const std::string& text : world_->exchange(own, kPatienceS)) {
-    const std::vector<std::string> parts = split(text, ' ');
-    all.loss += std::strtod(parts.at(0).c_str(), nullptr);
-    all.correct += std::stoll(parts.at(1));
-    all.samples += std::stoll(parts.at(2));
-  }
-  return all;
-}
-
-// Replicas see different samples, so their running statistics differ. Each weighs by what it saw
-// since the last time; one that saw nothing since, by nothing.
-void Session::average_buffers() {
-  run([this](int rank) {
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      workers_[static_cast<std::size_t>(rank)]->held(stage).average_buffers();
-    }
-  });
 }
 
 Trace Session::trace() const {

@@ -6,10 +6,12 @@
 // before a call returns.
 #pragma once
 
+#include <exception>
 #include <functional>
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
@@ -24,6 +26,7 @@
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
 #include "millrace/model/model.h"
+#include "millrace/runtime/stream_feed.h"
 #include "millrace/runtime/worker.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/emulation.h"
@@ -52,6 +55,14 @@ struct SessionSetup {
 // made from this.
 SessionSetup session_setup(const Model& model, const Plan& plan, const RunConfig& config);
 
+// Where a segment begins in its run.
+struct RunPosition {
+  int64_t step = 0;  // updates done
+  int64_t epoch = 0;
+  int64_t step_in_epoch = 0;
+  int64_t steps_per_epoch = 0;  // 0: unknown
+};
+
 class Session {
  public:
   explicit Session(const SessionSetup& setup);
@@ -64,17 +75,21 @@ class Session {
   int64_t train(const Dataset& dataset, const SampleOrder& order, int64_t epoch, int64_t first_step,
                 int64_t num_steps, const Callback& callback, UpdateObserver* observer = nullptr);
 
-  // One update on all of `batch`, in its order, as step `step` (from 0) of a run with epochs of
-  // `steps_per_epoch` steps. Needs a schedule with a flush.
-  void step(const Dataset& batch, int64_t step, int64_t steps_per_epoch, const Callback& callback);
+  // The same for the next steps of a stream, at most `num_steps`. Advances the feed past them.
+  int64_t train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
+                const LrSchedule& lr, const Callback& callback, UpdateObserver* observer = nullptr);
+  // Into how many parts a step's batch is cut.
+  int64_t num_parts() const { return schedule_.num_microbatches; }
 
   // Every sample exactly once, `batch` at a time, through the pipeline, on the weights that the
   // replicas agree on; sums over all, in every process. Training then goes on from its own.
   LossSums evaluate(const Dataset& dataset, int64_t batch,
                     const std::function<bool()>& stop_requested = {});
+  // The same for the rest of a stream's epoch.
+  LossSums evaluate(BatchStream& stream, const std::function<bool()>& stop_requested = {});
 
-  // The model's output for every sample of a data set without targets, in every process.
-  at::Tensor predict(const Dataset& inputs, int64_t batch);
+  // The model's outputs for each batch of a stream without targets, in every process.
+  std::vector<Tensors> predict(BatchStream& stream);
 
   // Collective: returns the logical OR of `flag` over all processes.
   bool all_reduce_or(bool flag);
@@ -84,12 +99,11 @@ class Session {
   // hold the average of their buffers afterwards. In a process that does not lead: what its ranks
   // bring, parts by themselves.
   std::vector<NamedTensor> state();
-  // The same, all of it in every process.
-  std::vector<NamedTensor> state_everywhere();
-  // Copies one tensor into every replica of this process, each part taking its own rows; false when
-  // no stage here knows the name.
-  // Shape and dtype must fit.
-  bool load(const std::string& name, const at::Tensor& value);
+  // The same in every process; with `names`, only those tensors.
+  std::vector<NamedTensor> state_everywhere(const std::set<std::string>& names = {});
+  // Copies tensors into every replica of this process, each part taking its own rows, and returns
+  // how many of the names a stage here knows. Shapes and dtypes must fit.
+  std::size_t load(const StateDict& values);
 
   // What replicas have beside state(), in the leading process of all; in others of their own.
   // Called everywhere at once, between segments.
@@ -116,11 +130,19 @@ class Session {
  private:
   void run(const std::function<void(int)>& work);
   int64_t run_segment(const TrainSegment& segment, StepBoard& board);
-  int64_t train_steps(const Dataset& dataset, std::vector<int64_t> order, int64_t batch,
-                      int64_t first_in_order, int64_t first_step, int64_t num_steps,
-                      int64_t steps_per_epoch, const Callback& callback, UpdateObserver* observer);
-  LossSums run_forward(const Dataset& dataset, int64_t batch,
-                       const std::function<bool()>& stop_requested, Tensors* outputs);
+  int64_t train_steps(const Feed& feed, StreamFeed* stream, const RunPosition& position,
+                      int64_t num_steps, const LrSchedule& lr, const Callback& callback,
+                      UpdateObserver* observer);
+  std::exception_ptr serve_segment(const TrainSegment& segment, StepBoard& board,
+                                   StreamFeed* stream, const RunPosition& position,
+                                   const Callback& callback);
+  // Returns the feed of the next batches, at most so many, and their number; 0 at the end.
+  using NextWindow = std::function<std::pair<const Feed*, int64_t>(int64_t max_batches)>;
+  LossSums run_forward(const Model& model, const NextWindow& next_window,
+                       const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
+  LossSums run_forward(const Model& model, BatchStream& stream,
+                       const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
+  LossSums sum_over_processes(const LossSums& own);
   void report_stalls(const Callback& callback);
   void average_buffers();
   class SettledWeights;

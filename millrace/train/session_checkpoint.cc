@@ -180,9 +180,7 @@ void load_into(const LoadedCheckpoint& checkpoint, Session& session) {
                     "tensors [{}], shape or dtype mismatch [{}]",
                     fmt::join(missing, ", "), fmt::join(extra, ", "), fmt::join(different, ", ")));
   }
-  for (const NamedTensor& tensor : checkpoint.tensors) {
-    session.load(tensor.name, tensor.tensor);
-  }
+  session.load(by_name(checkpoint.tensors));
 }
 
 }  // namespace millrace

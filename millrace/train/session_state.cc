@@ -10,6 +10,7 @@
 
 #include "millrace/base/text.h"
 #include "millrace/model/split.h"
+#include "millrace/train/between_processes.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
@@ -56,27 +57,23 @@ ShardedState::Whole all_of(const HeldStage& held) {
   return {held.versions.newest(), held.optimizer->state(), held.optimizer->updates()};
 }
 
-// Calls `take` with the shape and dtype of the tensor that visit_tensors would name `name`, if
-// there is one, and with what puts this replica's part of a value in place.
+// Calls `take` with the name, shape, dtype and rows of each tensor of visit_tensors, and with what
+// puts this replica's part of a value in place.
 template <typename Take>
-void visit_shards(HeldStage& held, const std::string& name, const Take& take) {
+void visit_shards(HeldStage& held, const Take& take) {
   ShardedState& sharded = *held.sharded;
   const std::vector<ParameterSlot>& slots = held.stage.slots();
   const at::ScalarType dtype = sharded.weights().scalar_type();
   for (std::size_t slot = 0; slot < slots.size(); ++slot) {
     const std::string& parameter = slots[slot].name;
-    if (name == parameter) {
-      take(slots[slot].shape, dtype,
-           [&](const at::Tensor& value) { sharded.load_weights(slot, value); });
-    }
+    take(parameter, slots[slot].shape, dtype, kWhole,
+         [&](const at::Tensor& value) { sharded.load_weights(slot, value); });
     for (const OptimizerBuffer& buffer : held.optimizer->state()) {
-      if (name == parameter + "/" + buffer.name) {
-        take(slots[slot].shape, dtype,
-             [&](const at::Tensor& value) { sharded.load_state(slot, value, buffer.tensor); });
-      }
+      take(parameter + "/" + buffer.name, slots[slot].shape, dtype, kWhole,
+           [&](const at::Tensor& value) { sharded.load_state(slot, value, buffer.tensor); });
     }
-    if (held.optimizer->updates().defined() && name == parameter + "/updates") {
-      take(at::IntArrayRef{}, at::kDouble,
+    if (held.optimizer->updates().defined()) {
+      take(parameter + "/updates", at::IntArrayRef{}, at::kDouble, kWhole,
            [&](const at::Tensor& value) { sharded.load_updates(slot, *value.data_ptr<double>()); });
     }
   }
@@ -88,14 +85,6 @@ void visit_buffers(HeldStage& held, const Visit& visit) {
   for (std::size_t b = 0; b < slots.size(); ++b) {
     visit(NamedTensor{slots[b].name, slots[b].layer, held.buffers[b]}, kWhole);
   }
-}
-
-int first_rank_of(const World& world, int process) {
-  int rank = 0;
-  while (world.process_of(rank) != process) {
-    ++rank;
-  }
-  return rank;
 }
 
 }  // namespace
@@ -245,76 +234,46 @@ void Session::gather_state(std::vector<std::vector<NamedTensor>>& parts, const s
   }
 }
 
-std::vector<NamedTensor> Session::state_everywhere() {
+std::vector<NamedTensor> Session::state_everywhere(const std::set<std::string>& names) {
   std::vector<NamedTensor> tensors = state();
-  if (!world_->spans_processes()) {
-    return tensors;
-  }
-  std::vector<std::string> lines;
-  for (const NamedTensor& tensor : tensors) {
-    lines.push_back(tensor.name + "\t" + tensor.layer);
-  }
-  const std::string names =
-      world_->exchange(world_->leads() ? join(lines, "\n") : "", kPatienceS).front();
-  const std::unique_ptr<Communicator> own = world_->communicator(world_->local_ranks().front());
-  int64_t number = 0;
-  if (world_->leads()) {
-    for (const NamedTensor& tensor : tensors) {
-      const at::Tensor copy = tensor.tensor.clone();  // training may go on before it has left
-      for (int process = 1; process < world_->num_processes(); ++process) {
-        own->send(first_rank_of(*world_, process), {kStateMessage, 0, number}, copy);
-      }
-      ++number;
-    }
-    return tensors;
-  }
-  tensors.clear();
-  for (const std::string& line : split(names, '\n')) {
-    const std::vector<std::string> words = split(line, '\t');
-    tensors.push_back({words.at(0), words.at(1),
-                       own->receive(0, {kStateMessage, 0, number++}, nullptr, nullptr)});
-  }
-  return tensors;
+  std::erase_if(tensors, [&](const NamedTensor& each) {
+    return !world_->leads() || (!names.empty() && !names.contains(each.name));
+  });
+  return all_gather(*world_, tensors);
 }
 
-bool Session::load(const std::string& name, const at::Tensor& value) {
-  bool found = false;
-  const auto check = [&name](const at::Tensor& given, at::IntArrayRef shape, at::ScalarType dtype) {
-    if (!given.sizes().equals(shape) || given.scalar_type() != dtype) {
+std::size_t Session::load(const StateDict& values) {
+  std::set<std::string> found;
+  const auto take = [&](const std::string& name, at::IntArrayRef shape, at::ScalarType dtype,
+                        const std::vector<RowRange>& rows, const auto& put) {
+    const auto value = values.find(name);
+    if (value == values.end()) {
+      return;
+    }
+    const at::Tensor own = rows_of(value->second, rows);
+    if (!own.sizes().equals(shape) || own.scalar_type() != dtype) {
       throw Error(ErrorCode::kBadFile,
                   "tensor " + name + " has another shape or dtype than this model's");
     }
+    put(own);
+    found.insert(name);
   };
-  const auto take = [&](at::IntArrayRef shape, at::ScalarType dtype, const auto& put) {
-    check(value, shape, dtype);
-    put(value);
-    found = true;
+  const auto copy = [&](const NamedTensor& target, const std::vector<RowRange>& rows) {
+    take(target.name, target.tensor.sizes(), target.tensor.scalar_type(), rows,
+         [&](const at::Tensor& value) { target.tensor.copy_(value); });
   };
-  const auto copy = [&](const NamedTensor& tensor, const std::vector<RowRange>& rows) {
-    if (tensor.name == name) {
-      const at::Tensor own = rows_of(value, rows);
-      check(own, tensor.tensor.sizes(), tensor.tensor.scalar_type());
-      tensor.tensor.copy_(own);
-      found = true;
-    }
-  };
-  for (int stage = 0; stage < setup_.plan.num_stages(); ++stage) {
-    for (int replica = 0; replica < num_replicas(stage); ++replica) {
-      for (int part = 0; part < setup_.plan.split_parts; ++part) {
-        if (!is_here(rank_of(stage, replica, part))) {
-          continue;
-        }
-        HeldStage& own = held(stage, replica, part);
-        if (own.sharded != nullptr) {
-          visit_shards(own, name, take);
-        } else {
-          visit_tensors(own, all_of(own), copy);
-        }
-        visit_buffers(own, copy);
+  for (const int rank : ranks_) {
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      HeldStage& own = workers_[static_cast<std::size_t>(rank)]->held(stage);
+      if (own.sharded != nullptr) {
+        visit_shards(own, take);
+      } else {
+        visit_tensors(own, all_of(own), copy);
       }
+      visit_buffers(own, copy);
     }
   }
-  return found;
+  return found.size();
 }
 
 }  // namespace millrace

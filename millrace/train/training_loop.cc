@@ -6,6 +6,7 @@
 #include <cmath>
 #include <cstdlib>
 #include <filesystem>
+#include <limits>
 #include <numeric>
 #include <utility>
 
@@ -13,6 +14,8 @@
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/core/lr_schedule.h"
+#include "millrace/model/graph/signature.h"
+#include "millrace/train/between_processes.h"
 #include "millrace/train/replan.h"
 
 namespace millrace {
@@ -23,19 +26,24 @@ namespace {
 constexpr int64_t kReplanInterval = 200;
 constexpr int64_t kReplanMeasuredSteps = 20;
 
+// A schedule without a flush is lowered for all steps of a segment, so a stream of unknown length
+// drains after this many.
+constexpr int64_t kStreamSegmentSteps = 4096;
+
 std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/checkpoints"; }
 
 }  // namespace
 
-EvalEvent eval_event(const LossSums& sums, const Model& model, int64_t epoch, int64_t step) {
+EvalEvent eval_event(const LossSums& sums, int64_t epoch, int64_t step) {
   EvalEvent event;
   event.epoch = epoch;
   event.step = step;
   event.samples = sums.samples;
   event.correct = sums.correct;
-  event.loss = sums.loss / static_cast<double>(sums.samples);
-  event.predictions = sums.samples * model.predictions();
-  event.accuracy = static_cast<double>(sums.correct) / static_cast<double>(event.predictions);
+  event.loss = sums.loss / sums.weight;
+  event.predictions = sums.predictions;
+  event.accuracy = static_cast<double>(sums.correct) /
+                   static_cast<double>(std::max<int64_t>(1, sums.predictions));
   return event;
 }
 
@@ -46,13 +54,18 @@ TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callba
       order_(run_.data().train->size(), run_.config.train.batch, run_.config.train.seed),
       session_(std::make_unique<Session>(session_setup(run_, world))),
       time_scale_(run_.emulation ? run_.emulation->time_scale : 1),
-      speed_(time_scale_),
-      total_steps_(total_steps(run_.config.train, order_.steps_per_epoch())) {}
+      speed_(time_scale_) {
+  session_->load(run_.workload->initial);
+  position_.steps_per_epoch = streamed() ? 0 : order_.steps_per_epoch();
+  total_steps_ = streamed() ? run_.config.train.max_steps.value_or(0)
+                            : total_steps(run_.config.train, order_.steps_per_epoch());
+}
 
 void TrainingLoop::resume(const std::string& where) {
   const std::string path = resolve_checkpoint(where);
   const LoadedCheckpoint checkpoint = read_checkpoint(path);
-  check_resume(checkpoint.manifest, run_.model(), run_.config.train, order_.num_samples(), path);
+  check_resume(checkpoint.manifest, run_.model(), run_.config.train,
+               streamed() ? std::nullopt : std::optional(order_.num_samples()), path);
   load_into(checkpoint, *session_);
   std::optional<ReplicaState> replicas = read_replica_state(path);
   // If one host's copy lacks the replicas' state, no process uses it.
@@ -66,36 +79,46 @@ void TrainingLoop::resume(const std::string& where) {
         "all "
         "replicas start from the consensus weights");
   }
-  step_ = plan_step_ = saved_at_ = checkpoint.manifest.step;
+  position_.step = plan_step_ = saved_at_ = checkpoint.manifest.step;
+  position_.epoch = checkpoint.manifest.epoch;
+  position_.step_in_epoch = checkpoint.manifest.step_in_epoch;
   saved_in_ = std::filesystem::path(path).parent_path().string();
-  callback_.on_note(fmt::format("resumed from {} at step {}", path, step_));
-  if (step_ >= total_steps_) {
+  callback_.on_note(fmt::format("resumed from {} at step {}", path, position_.step));
+  if (reached_last_step()) {
     callback_.on_note("nothing is left to train: the checkpoint is at this run's last step");
   }
 }
 
-TrainResult TrainingLoop::fit(const std::string& run_dir) {
-  const int64_t first_step = step_;
+TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* streams) {
+  MILLRACE_CHECK(streamed() == (streams != nullptr));
+  const int64_t first_step = position_.step;
   const int64_t first_samples = samples_;
   stopped_ = false;
   replan_interval_ = kReplanInterval;
   if (run_.config.parallel.replan != "never") {
-    next_replan_ = step_ + in_whole_rounds(Recorder::kFirstSteps);
+    next_replan_ = position_.step + in_whole_rounds(Recorder::kFirstSteps);
   }
   TrainResult result;
   int64_t evaluated_at = -1;
   const auto evaluate_test_set = [&] {
-    if (stopped_ || evaluated_at == step_ || run_.data().test == nullptr) {
+    const bool has_test =
+        streams != nullptr ? streams->test != nullptr : run_.data().test != nullptr;
+    if (stopped_ || evaluated_at == position_.step || !has_test) {
       return;
     }
-    evaluated_at = step_;
-    if (const std::optional<EvalEvent> event = evaluate(*run_.data().test)) {
-      result.done.accuracy = event->accuracy;
-    }
+    evaluated_at = position_.step;
+    result.evaluation = streams != nullptr ? evaluate(*streams->test) : evaluate(*run_.data().test);
+    result.done.accuracy = result.evaluation ? result.evaluation->accuracy : result.done.accuracy;
   };
   const double start_s = monotonic_s();
-  while (step_ < total_steps_ && !stopped_) {
-    train_segment();
+  last_epoch_ = fitted_epochs_ + (streams != nullptr ? streams->epochs : 0);
+  while (!reached_last_step() && !stopped_ &&
+         (streams == nullptr || position_.epoch < last_epoch_)) {
+    if (streams != nullptr) {
+      train_stream_epoch(streams->train);
+    } else {
+      train_dataset_segment();
+    }
     if (due(run_.config.train.eval_every_epochs)) {
       evaluate_test_set();
     }
@@ -104,28 +127,42 @@ TrainResult TrainingLoop::fit(const std::string& run_dir) {
     }
   }
   evaluate_test_set();
+  fitted_epochs_ = stopped_ ? fitted_epochs_ : position_.epoch;
   std::error_code ignored;
-  const bool saved = session_->world().leads() && saved_at_ == step_ &&
+  const bool saved = session_->world().leads() && saved_at_ == position_.step &&
                      std::filesystem::equivalent(saved_in_, checkpoints_of(run_dir), ignored);
   if (!session_->all_reduce_or(saved)) {
     save(run_dir);
   }
   result.measured = session_->trace();
   result.done.run_dir = run_dir;
-  result.done.steps = step_ - first_step;
+  result.done.steps = position_.step - first_step;
   result.done.samples = samples_ - first_samples;
   result.done.train_s = (monotonic_s() - start_s) / time_scale_;
   result.done.interrupted = std::exchange(stopped_, false);
   return result;
 }
 
-double TrainingLoop::step(const Dataset& batch) {
-  double loss = 0;
+double TrainingLoop::step(const StepInput& input) {
   Callback callback = step_callback();
   callback.stop_requested = nullptr;  // the caller's loop decides when to stop
+  const double loss = run_step(input, std::move(callback), nullptr);
+  advance(1);
+  return loss;
+}
+
+double TrainingLoop::run_step(const StepInput& input, Callback callback, UpdateObserver* observer) {
+  if (world_ != nullptr && !equal_everywhere(*world_, tensors_of(input.batch))) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "the processes were given different batches; pass the same global batch in every "
+                "process, and Millrace divides it");
+  }
+  double loss = 0;
   callback.on_step.append([&loss](const StepEvent& event) { loss = event.loss; });
-  session_->step(batch, step_, order_.steps_per_epoch(), callback);
-  ++step_;
+  BatchList batches({input});
+  StreamFeed feed(batches, run_.model());
+  feed.load(1);
+  session_->train(feed, position_, 1, lr_schedule(), callback, observer);
   if (world_ != nullptr) {
     const std::string text = world_->exchange(fmt::format("{:a}", loss), kPatienceS).front();
     loss = std::strtod(text.c_str(), nullptr);
@@ -134,43 +171,100 @@ double TrainingLoop::step(const Dataset& batch) {
 }
 
 std::optional<EvalEvent> TrainingLoop::evaluate(const Dataset& dataset) {
-  callback_.on_heartbeat(RunPhase::kEvaluating, step_);
+  callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
   stopped_ = false;
   const LossSums sums =
       session_->evaluate(dataset, run_.config.train.batch, [this] { return agree_to_stop(); });
   if (sums.samples != dataset.size()) {
     return std::nullopt;
   }
-  const EvalEvent event = eval_event(sums, run_.model(), epoch(), step_);
+  const EvalEvent event = eval_event(sums, position_.epoch, position_.step);
+  callback_.on_eval(event);
+  return event;
+}
+
+std::optional<EvalEvent> TrainingLoop::evaluate(BatchStream& stream) {
+  callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
+  stopped_ = false;
+  SharedEpoch shared(stream, world_);
+  shared.begin(0, 0);
+  const LossSums sums = session_->evaluate(shared, [this] { return agree_to_stop(); });
+  shared.finish();
+  if (agree_to_stop()) {  // which may be why the stream ended
+    return std::nullopt;
+  }
+  if (sums.samples == 0) {
+    throw Error(ErrorCode::kInvalidArgument, "the data to evaluate has no batch");
+  }
+  const EvalEvent event = eval_event(sums, position_.epoch, position_.step);
   callback_.on_eval(event);
   return event;
 }
 
 void TrainingLoop::save(const std::string& run_dir) {
-  callback_.on_heartbeat(RunPhase::kSaving, step_);
+  callback_.on_heartbeat(RunPhase::kSaving, position_.step);
   const TrainConfig& config = run_.config.train;
   CheckpointManifest manifest;
   manifest.model = run_.model().name;
-  manifest.step = step_;
-  manifest.epoch = epoch();
-  manifest.step_in_epoch = step_in_epoch();
+  manifest.step = position_.step;
+  manifest.epoch = position_.epoch;
+  manifest.step_in_epoch = position_.step_in_epoch;
   manifest.batch = config.batch;
-  manifest.samples = order_.num_samples();
+  manifest.samples = streamed() ? 0 : order_.num_samples();
   manifest.seed = config.seed;
   manifest.optimizer = config.optimizer;
   const std::vector<NamedTensor> state = session_->state();
   const ReplicaState replicas = session_->replica_state();
   if (session_->world().leads()) {
-    saved_at_ = step_;
+    saved_at_ = position_.step;
     saved_in_ = checkpoints_of(run_dir);
     const std::string path =
         save_checkpoint(saved_in_, manifest, state, config.keep_checkpoints, &replicas);
-    callback_.on_checkpoint({path, step_});
+    callback_.on_checkpoint({path, position_.step});
   }
 }
 
+void TrainingLoop::advance(int64_t steps) {
+  position_.step += steps;
+  position_.step_in_epoch += steps;
+  if (!streamed()) {
+    position_.epoch = position_.step / position_.steps_per_epoch;
+    position_.step_in_epoch = position_.step % position_.steps_per_epoch;
+  }
+}
+
+// The length of a stream is only an estimate.
+bool TrainingLoop::reached_last_step() const {
+  const std::optional<int64_t> last = streamed() ? run_.config.train.max_steps : total_steps_;
+  return last && position_.step >= *last;
+}
+
+LrSchedule TrainingLoop::lr_schedule() const {
+  TrainConfig config = run_.config.train;
+  if (position_.steps_per_epoch > 0) {
+    config.epochs = streamed() ? last_epoch_ : config.epochs;
+    return {config, position_.steps_per_epoch};
+  }
+  if (config.lr_schedule != "constant" && (!config.max_steps || config.lr_schedule == "step")) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("lr_schedule {} needs the length of the run; use data that has a "
+                            "length, or set max_steps",
+                            in_quotes(config.lr_schedule)))
+        .at_key("train.lr_schedule");
+  }
+  config.epochs = 1;
+  return {config, config.max_steps.value_or(std::numeric_limits<int32_t>::max())};
+}
+
+// Only one session may listen to the other processes.
+void TrainingLoop::restart_session(const SessionSetup& setup, const StateDict& state) {
+  session_.reset();
+  session_ = std::make_unique<Session>(setup);
+  session_->load(state);
+}
+
 bool TrainingLoop::due(int64_t epochs) const {
-  return epochs > 0 && step_in_epoch() == 0 && epoch() % epochs == 0;
+  return epochs > 0 && position_.step_in_epoch == 0 && position_.epoch % epochs == 0;
 }
 
 bool TrainingLoop::agree_to_stop() {
@@ -206,18 +300,58 @@ void TrainingLoop::report_step(StepEvent event) {
 }
 
 // Trains to the end of the epoch or the run, or to the next replanning, and drains.
-void TrainingLoop::train_segment() {
-  int64_t steps = std::min(order_.steps_per_epoch() - step_in_epoch(), total_steps_ - step_);
-  if (next_replan_) {
-    steps = std::min(steps, *next_replan_ - step_);
+void TrainingLoop::train_dataset_segment() {
+  const int64_t steps = begin_segment(
+      std::min(order_.steps_per_epoch() - position_.step_in_epoch, total_steps_ - position_.step));
+  end_segment(session_->train(*run_.data().train, order_, position_.epoch, position_.step_in_epoch,
+                              steps, step_callback()));
+}
+
+// Trains to the end of the epoch, or until the run ends or is stopped.
+void TrainingLoop::train_stream_epoch(BatchStream& stream) {
+  SharedEpoch shared(stream, world_);
+  shared.begin(position_.epoch, position_.step_in_epoch);
+  const int64_t length = position_.steps_per_epoch = shared.length();
+  const int64_t max_steps =
+      run_.config.train.max_steps.value_or(std::numeric_limits<int64_t>::max());
+  if (length > 0) {
+    total_steps_ = std::min(max_steps, position_.step + (last_epoch_ - position_.epoch) * length -
+                                           position_.step_in_epoch);
   }
+  StreamFeed feed(shared, run_.model());
+  bool has_more = feed.load(1) > 0;
+  while (has_more && !agree_to_stop() && !reached_last_step()) {
+    const int64_t left = length > position_.step_in_epoch ? length - position_.step_in_epoch
+                                                          : in_whole_rounds(kStreamSegmentSteps);
+    const int64_t steps = begin_segment(std::min(left, max_steps - position_.step));
+    end_segment(session_->train(feed, position_, steps, lr_schedule(), step_callback()));
+    has_more = feed.load(1) > 0;
+  }
+  shared.finish();
+  // A stream may end early because the run does.
+  if (agree_to_stop() || has_more || (reached_last_step() && position_.step_in_epoch != length)) {
+    return;
+  }
+  if (position_.step_in_epoch == 0) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("the training data has no batch in epoch {}", position_.epoch + 1));
+  }
+  ++position_.epoch;
+  position_.step_in_epoch = 0;
+}
+
+// Returns the segment's number of steps.
+int64_t TrainingLoop::begin_segment(int64_t max_steps) {
   speed_.restart();
-  step_ +=
-      session_->train(*run_.data().train, order_, epoch(), step_in_epoch(), steps, step_callback());
-  if (!reported_first_steps_ && step_ - plan_step_ >= Recorder::kFirstSteps) {
+  return next_replan_ ? std::min(max_steps, *next_replan_ - position_.step) : max_steps;
+}
+
+void TrainingLoop::end_segment(int64_t steps) {
+  advance(steps);
+  if (!reported_first_steps_ && position_.step - plan_step_ >= Recorder::kFirstSteps) {
     report_first_steps(session_->all_recent_steps());
   }
-  if (!agree_to_stop() && step_ < total_steps_ && next_replan_ && step_ >= *next_replan_) {
+  if (!agree_to_stop() && !reached_last_step() && next_replan_ && position_.step >= *next_replan_) {
     consider_replanning();
   }
 }
@@ -246,9 +380,9 @@ void TrainingLoop::consider_replanning() {
     next_replan_.reset();
   } else if (changed) {
     replan_interval_ = kReplanInterval;
-    next_replan_ = step_ + in_whole_rounds(Recorder::kFirstSteps);
+    next_replan_ = position_.step + in_whole_rounds(Recorder::kFirstSteps);
   } else {
-    next_replan_ = step_ + in_whole_rounds(replan_interval_);
+    next_replan_ = position_.step + in_whole_rounds(replan_interval_);
     session_->look_anew(replan_interval_ - kReplanMeasuredSteps, replan_interval_);
     replan_interval_ *= 2;
   }
@@ -267,18 +401,14 @@ bool TrainingLoop::change_plan(const Trace& measured) {
     return false;
   }
   callback_.on_note(fmt::format(
-      "after step {} the plan becomes {}, and was {}: predicted {} per step instead of {}", step_,
-      describe(found->run.plan), describe(run_.plan), format_seconds(found->run.predicted.step_s),
-      format_seconds(found->before_s)));
-  const std::vector<NamedTensor> state = session_->state_everywhere();
-  session_.reset();  // only one session may listen to the other processes
+      "after step {} the plan becomes {}, and was {}: predicted {} per step instead of {}",
+      position_.step, describe(found->run.plan), describe(run_.plan),
+      format_seconds(found->run.predicted.step_s), format_seconds(found->before_s)));
+  const StateDict state = by_name(session_->state_everywhere());
   run_ = std::move(found->run);
   callback_.on_replan(run_.plan);
-  session_ = std::make_unique<Session>(session_setup(run_, world_));
-  for (const NamedTensor& tensor : state) {
-    session_->load(tensor.name, tensor.tensor);
-  }
-  plan_step_ = step_;
+  restart_session(session_setup(run_, world_), state);
+  plan_step_ = position_.step;
   reported_first_steps_ = false;
   return true;
 }

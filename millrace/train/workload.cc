@@ -2,8 +2,12 @@
 
 #include <fmt/format.h>
 
+#include <filesystem>
+
 #include "millrace/base/error.h"
+#include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/emulated.h"
+#include "millrace/model/graph/converted.h"
 
 namespace millrace {
 
@@ -27,6 +31,11 @@ Workload load_workload(const RunConfig& config) {
     check_model(workload.model);
     return workload;
   }
+  if (!config.model.path.empty()) {
+    workload.model = read_model_folder(config.model.path);
+    check_fit(workload.model, *workload.data.train);
+    return workload;
+  }
   const ModelEntry& model = find_model(config.model.name);
   Document model_options{"[model]", config.model.options};
   Reader model_reader(model_options);
@@ -43,8 +52,39 @@ Workload load_workload(const RunConfig& config) {
   return workload;
 }
 
+Model read_model_folder(const std::string& folder) {
+  const Document training = read_document(folder + "/model.json");
+  const StateDict tensors = by_name(read_safetensors(folder + "/weights.safetensors"));
+  const auto read_optional = [&](const char* name) -> std::shared_ptr<const Model> {
+    const std::string file = fmt::format("{}/{}", folder, name);
+    return std::filesystem::exists(file)
+               ? std::make_shared<Model>(converted_model(read_document(file), tensors))
+               : nullptr;
+  };
+  Model model = converted_model(training, tensors);
+  if (model.converted->purpose != ModelPurpose::kTrain) {
+    throw Error(ErrorCode::kBadFile, "expected the graphs for training")
+        .in_file(training.file)
+        .at_key("purpose");
+  }
+  model.converted->evaluation = read_optional("evaluate.json");
+  model.converted->prediction = read_optional("predict.json");
+  return model;
+}
+
 void check_fit(const Model& model, const Dataset& data) {
   check_model(model);
+  if (model.converted != nullptr) {
+    const int64_t first = 0;
+    const Batch sample = data.get(&first, 1, model.dtype());
+    try {
+      model.converted->signature.check_inputs(sample);
+    } catch (const Error& error) {
+      throw Error(error.code(), "the data does not fit the model: " + error.message())
+          .at_key("data");
+    }
+    return;
+  }
   // Floating-point targets are delivered in the model's dtype.
   TensorSpec target = data.target();
   if (at::isFloatingType(target.dtype) && at::isFloatingType(model.target.dtype)) {

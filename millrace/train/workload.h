@@ -1,6 +1,8 @@
 // The model and data of a run, made by the registries from [model] and [data].
 #pragma once
 
+#include <string>
+
 #include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/model/model.h"
@@ -10,12 +12,19 @@ namespace millrace {
 struct Workload {
   DataSplits data;
   Model model;
+  // The batches come from the caller's streams, and data.train holds only an example to profile.
+  bool streamed = false;
+  StateDict
+      initial{};  // by checkpoint name: replaces the model's and the optimizer's initial values
 };
 
 DataSplits make_data(const RunConfig& config);
 
 // Measures nothing. With [emulate] profile, the model is made from that profile.
 Workload load_workload(const RunConfig& config);
+
+// Reads a folder that millrace.convert wrote (docs/model-folder.md).
+Model read_model_folder(const std::string& folder);
 
 // Throws Error(kInvalidArgument) if the model's shapes do not fit each other or the data.
 void check_fit(const Model& model, const Dataset& data);

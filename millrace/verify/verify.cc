@@ -222,7 +222,7 @@ Break parse_break(const std::string& name) {
 }
 
 VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_options,
-                    const VerifyOptions& options, const std::shared_ptr<const Workload>& workload) {
+                    const VerifyOptions& options, const std::shared_ptr<Workload>& workload) {
   if (options.steps < 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("--steps {}: expected at least 1", options.steps));

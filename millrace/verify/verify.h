@@ -76,6 +76,6 @@ struct VerifyResult {
 // there is no reference for the configuration.
 VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_options,
                     const VerifyOptions& options,
-                    const std::shared_ptr<const Workload>& workload = nullptr);
+                    const std::shared_ptr<Workload>& workload = nullptr);
 
 }  // namespace millrace

@@ -11,6 +11,7 @@ namespace millrace {
 namespace py = pybind11;
 
 void bind_model(py::module_& module);
+void bind_trainer(py::module_& module);
 
 }  // namespace millrace
 

@@ -61,4 +61,5 @@ PYBIND11_MODULE(_native, module) {
   pybind11::register_local_exception_translator(&millrace::raise_error);
   module.def("train", &millrace::train);
   millrace::bind_model(module);
+  millrace::bind_trainer(module);
 }

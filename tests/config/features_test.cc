@@ -66,6 +66,14 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
        {"train.optimizer=adam"},
        {},
        "train.optimizer"},
+      {{no_flush}, {}, {.stages = 2, .tie_across_stages = "embedding"}, "parallel.schedule"},
+      {{"parallel.rule=easgd"},
+       {},
+       {.stages = 2, .replicas = 2, .tie_across_stages = "embedding"},
+       "parallel.rule"},
+      {{"parallel.microbatches=2"}, {}, {.whole_batch = "mean"}, "parallel.microbatches"},
+      {{"parallel.recompute=layer"}, {}, {.whole_batch = "mean"}, "parallel.recompute"},
+      {{"train.batch_norm=deferred"}, {}, {.converted_batch_norm = "bn"}, "train.batch_norm"},
   };
   std::set<std::string> messages;
   for (const Case& each : cases) {

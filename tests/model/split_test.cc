@@ -260,7 +260,7 @@ void compare_models(const Model& model, int parts, double bound) {
     int64_t elements = 0;
   };
   const auto run = [&](StagePart part, LayerPeers* peers) {
-    const Stage stage(model, layers, Ties::kRefused, part);
+    const Stage stage(model, layers, part);
     Run result;
     result.slots = stage.slots();
     at::Tensor flat = stage.new_flat();
@@ -333,7 +333,7 @@ TEST(SplitModelTest, APartHasItsShareOfTheParameters) {
   model.loss = half_squared_error();
   const Stage whole(model, 0, 2);
   for (const int parts : {2, 4}) {
-    const Stage part(model, {0, 1}, Ties::kRefused, {parts - 1, parts});
+    const Stage part(model, {0, 1}, {parts - 1, parts});
     EXPECT_NEAR(static_cast<double>(part.flat_elements()) * parts,
                 static_cast<double>(whole.flat_elements()), 0.05 * whole.flat_elements());
   }

@@ -363,7 +363,7 @@ TEST(Stage, KeepsOnlyWhatABackwardNeedsAndFreesItAsItGoes) {
     }
     EXPECT_TRUE(recorder.output_->expired());
     EXPECT_EQ(input.use_count(), owners);
-    EXPECT_FALSE(worker.stash.loss_gradient.defined());
+    EXPECT_TRUE(worker.stash.loss_gradients.empty());
     EXPECT_TRUE(worker.stash.saved.empty());
     EXPECT_TRUE(worker.stash.kept.empty());
   }

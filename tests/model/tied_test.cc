@@ -94,15 +94,20 @@ TEST(TiedWeights, AWeightUsedTwiceCountsBothUses) {
   }
 }
 
-TEST(TiedWeights, ACutBetweenTheUsesIsRefused) {
+TEST(TiedWeights, AStageWithoutTheOwnerStartsFromAnEqualCopy) {
   const Model model = tied_model(at::kFloat);
-  for (const int cut : {1, 2}) {
-    EXPECT_NO_THROW(Stage(model, 0, cut));
-    EXPECT_THAT(message_of([&] { Stage(model, cut, 3); }, ErrorCode::kUnsupported),
-                AllOf(HasSubstr("\"tokens\""), HasSubstr("\"projection\""),
-                      HasSubstr("model.tied = false")));
-  }
-  EXPECT_NO_THROW(Stage(model, {0, 2}));
+  const Stage first(model, 0, 2);
+  const Stage second(model, 2, 3);
+  ASSERT_EQ(second.slots().size(), 1U);
+  EXPECT_TRUE(second.slots()[0].is_copy);
+  EXPECT_EQ(second.slots()[0].name, first.slots()[0].name);
+  at::Tensor owner = first.new_flat();
+  at::Tensor copy = second.new_flat();
+  first.initialize(owner, 3);
+  second.initialize(copy, 3);
+  EXPECT_TRUE(same_bits(second.views(copy)[0][0], first.views(owner)[0][0]));
+  EXPECT_THAT(tie_across(model, {2}), AllOf(HasSubstr("\"tokens\""), HasSubstr("\"projection\"")));
+  EXPECT_EQ(tie_across(model, {0, 2}), "");
 }
 
 TEST(TiedWeights, TheOwnerMustStandBeforeAndFit) {

@@ -32,7 +32,7 @@ TEST(Feed, StepsAreTheSameSetsForAnyNumberOfParts) {
   for (int64_t epoch = 0; epoch < 3; ++epoch) {
     const std::vector<int64_t> all = order.epoch(epoch);
     for (const int64_t parts : {1, 2, 3, 4, 6, 8, 32}) {
-      const Feed feed(data, all, 8, 0, parts, at::kDouble);
+      const DatasetFeed feed(data, all, 8, 0, parts, at::kDouble);
       ASSERT_EQ(feed.num_steps(), 13);
       std::multiset<int64_t> seen;
       for (int64_t step = 0; step < feed.num_steps(); ++step) {
@@ -59,7 +59,7 @@ TEST(Feed, StepsAreTheSameSetsForAnyNumberOfParts) {
 
 TEST(Feed, StartsInsideAnEpoch) {
   const testing::TensorData data = testing::count_to(13);
-  const Feed feed(data, SampleOrder(13, 5, 1).epoch(0), 5, 1, 2, at::kDouble);
+  const DatasetFeed feed(data, SampleOrder(13, 5, 1).epoch(0), 5, 1, 2, at::kDouble);
   EXPECT_EQ(feed.num_steps(), 2);
   EXPECT_EQ(feed.step_samples(0), 5);
   EXPECT_EQ(feed.step_samples(1), 3);
@@ -76,7 +76,7 @@ TEST(Feed, StartsInsideAnEpoch) {
 
 TEST(Feed, MorePartsThanSamplesLeavesEmptyParts) {
   const testing::TensorData data = testing::count_to(3);
-  const Feed feed(data, {0, 1, 2}, 8, 0, 8, at::kDouble);
+  const DatasetFeed feed(data, {0, 1, 2}, 8, 0, 8, at::kDouble);
   int64_t total = 0;
   for (int m = 0; m < 8; ++m) {
     total += feed.part_samples(m);

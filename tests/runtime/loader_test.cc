@@ -100,11 +100,13 @@ constexpr double kAlways = 0;
 constexpr double kNever = 1e9;
 
 // Parts of two samples each, three a step.
-Feed feed_of(const Watched& data) { return {data, in_order(data.size()), 6, 0, 3, at::kDouble}; }
+DatasetFeed feed_of(const Watched& data) {
+  return {data, in_order(data.size()), 6, 0, 3, at::kDouble};
+}
 
 TEST(Loader, HandsOverWhatTheFeedHoldsInTheOrderAskedFor) {
   const Watched data(29);
-  const Feed feed(data, SampleOrder(29, 8, 5).epoch(0), 8, 0, 4, at::kDouble);
+  const DatasetFeed feed(data, SampleOrder(29, 8, 5).epoch(0), 8, 0, 4, at::kDouble);
   for (const int depth : {1, 2, 5}) {
     Loader loader(feed, {{3, 0, 2, 1, 0}, 4, feed.num_steps()}, {}, depth, kAlways);
     for (int64_t step = 0; step < feed.num_steps(); ++step) {
@@ -121,7 +123,7 @@ TEST(Loader, HandsOverWhatTheFeedHoldsInTheOrderAskedFor) {
 
 TEST(Loader, LeavesOutEmptyParts) {
   const Watched data(3);
-  const Feed feed(data, in_order(3), 8, 0, 8, at::kDouble);
+  const DatasetFeed feed(data, in_order(3), 8, 0, 8, at::kDouble);
   Loader loader(feed, {{7, 0, 5, 1, 2, 6}, 8, 1}, {}, Loader::kDepth, kAlways);
   for (const int64_t m : {0, 1, 2}) {
     EXPECT_EQ(loader.take(m).input.item<double>(), static_cast<double>(m + 1));
@@ -131,7 +133,7 @@ TEST(Loader, LeavesOutEmptyParts) {
 
 TEST(Loader, RefusesAnOrderOtherThanTheOneTold) {
   const Watched data(12);
-  const Feed feed = feed_of(data);
+  const DatasetFeed feed = feed_of(data);
   const LoadOrder order = {{0, 1, 2}, 3, 1};
   for (const double worth_s : {kAlways, kNever}) {
     Loader loader(feed, order, {}, Loader::kDepth, worth_s);
@@ -151,7 +153,7 @@ TEST(Loader, IsNoFurtherAheadThanItsDepth) {
   for (const int depth : {1, 2, 4}) {
     Watched data(12);
     data.slow = true;
-    const Feed feed = feed_of(data);
+    const DatasetFeed feed = feed_of(data);
     {
       Loader loader(feed, {{0}, 0, 1 << 20}, {}, depth);
       for (int taken = 0; taken < 3; ++taken) {
@@ -166,7 +168,7 @@ TEST(Loader, IsNoFurtherAheadThanItsDepth) {
 TEST(Loader, IsAThreadOnlyWhereAPartIsWorthIt) {
   for (const double worth_s : {kAlways, kNever}) {
     const Watched data(12);
-    const Feed feed = feed_of(data);
+    const DatasetFeed feed = feed_of(data);
     Loader loader(feed, {{0, 1, 2}, 3, 2}, {}, Loader::kDepth, worth_s);
     for (int64_t m = 0; m < 6; ++m) {
       loader.take(m);
@@ -179,7 +181,7 @@ TEST(Loader, IsAThreadOnlyWhereAPartIsWorthIt) {
 TEST(Loader, GoesBackToTheRankAfterManyFastParts) {
   Watched data(12);
   data.first_s = 0.05;
-  const Feed feed = feed_of(data);
+  const DatasetFeed feed = feed_of(data);
   Loader loader(feed, {{0, 1, 2}, 0, 200}, {}, Loader::kDepth, data.first_s);
   for (int64_t i = 0; i < 600; ++i) {
     const Batch batch = loader.take(i % 3);
@@ -193,7 +195,7 @@ TEST(Loader, GoesBackToTheRankAfterManyFastParts) {
 TEST(Loader, CountsTheWaitOfARankThatIsFaster) {
   Watched data(12);
   data.allow(1);
-  const Feed feed = feed_of(data);
+  const DatasetFeed feed = feed_of(data);
   // Asked only while the rank waits.
   Loader loader(
       feed, {{0, 1, 2}, 3, 2},
@@ -213,7 +215,7 @@ TEST(Loader, TellsOfAFailureWhereItIsAndNamesTheSample) {
   for (const double worth_s : {kAlways, kNever}) {
     Watched data(12);
     data.refused = 5;
-    const Feed feed = feed_of(data);
+    const DatasetFeed feed = feed_of(data);
     Loader loader(feed, {{0, 1, 2}, 3, 2}, {}, Loader::kDepth, worth_s);
     loader.take(0);
     loader.take(1);
@@ -225,7 +227,7 @@ TEST(Loader, TellsOfAFailureWhereItIsAndNamesTheSample) {
 TEST(Loader, EndsTheWaitOfARankWhenTheRunIsBroken) {
   Watched data(12);
   data.allow(1);
-  const Feed feed = feed_of(data);
+  const DatasetFeed feed = feed_of(data);
   std::atomic<int> asked{0};
   Loader loader(
       feed, {{0, 1, 2}, 3, 2}, [&] { return ++asked > 1; }, Loader::kDepth, kAlways);
@@ -236,7 +238,7 @@ TEST(Loader, EndsTheWaitOfARankWhenTheRunIsBroken) {
 
 TEST(Loader, LeavesAtAnyTime) {
   Watched data(12);
-  const Feed feed = feed_of(data);
+  const DatasetFeed feed = feed_of(data);
   for (const int64_t refused : {-1, 5, 2}) {
     data.refused = refused;
     for (int num_taken = 0; num_taken <= 6; ++num_taken) {

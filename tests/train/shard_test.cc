@@ -158,8 +158,8 @@ TEST(ShardedTraining, GoesOnFromAnyLayoutBitForBit) {
     for (const auto& [name, tensor] : testing::state_of(first)) {
       ASSERT_TRUE(second.load(name, tensor)) << name;
     }
-    EXPECT_FALSE(second.load("linear9.weight", expected.begin()->second));
-    EXPECT_THROW(second.load("linear2.weight/m", at::zeros({3}, at::kDouble)), Error);
+    EXPECT_EQ(second.load({{"linear9.weight", expected.begin()->second}}), 0U);
+    EXPECT_THROW(second.load({{"linear2.weight/m", at::zeros({3}, at::kDouble)}}), Error);
     second.train(data, order, 0, 10, 10, {});
     for (const auto& [name, tensor] : testing::state_of(second)) {
       EXPECT_TRUE(at::equal(tensor, expected.at(name))) << name;

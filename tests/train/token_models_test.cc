@@ -75,22 +75,22 @@ TEST_F(TokenModels, PipedreamAgreesBitForBit) {
   }
 }
 
-TEST_F(TokenModels, TiedWeightsAgreeInOneStageAndAreRefusedInTwo) {
+TEST_F(TokenModels, TiedWeightsNeedAFlushOrOneStage) {
   for (const char* schedule : {"1f1b", "pipedream"}) {
     RunConfig config = config_of("gpt", schedule, 1, 2, 1);
     config.model.options.set("tied", Value::of(true));
     const VerifyResult result = run(config);
     EXPECT_TRUE(result.equal) << schedule << " " << result.max_relative_difference;
   }
-  RunConfig cut = config_of("gpt", "1f1b", 2, 1, 1);
+  RunConfig cut = config_of("gpt", "pipedream", 2, 1, 1);
   cut.model.options.set("tied", Value::of(true));
   try {
     run(cut);
     FAIL() << "not refused";
   } catch (const Error& error) {
     EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-    EXPECT_THAT(error.message(), AllOf(HasSubstr("\"tokens\""), HasSubstr("\"projection\""),
-                                       HasSubstr("model.tied = false")));
+    EXPECT_THAT(error.message(),
+                AllOf(HasSubstr("\"tokens\""), HasSubstr("\"projection\""), HasSubstr("1f1b")));
   }
 }
 

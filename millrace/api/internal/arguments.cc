@@ -1,10 +1,13 @@
 #include "millrace/api/internal/arguments.h"
 
+#include <ATen/ops/cat.h>
 #include <ATen/ops/from_blob.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <utility>
 
+#include "millrace/model/graph/converted.h"
 #include "millrace/train/workload.h"
 
 namespace millrace::internal {
@@ -16,25 +19,35 @@ TensorSpec sample_spec(const at::Tensor& tensor) {
 
 class BatchDataset final : public Dataset {
  public:
-  explicit BatchDataset(Batch batch) : batch_(std::move(batch)) {}
+  BatchDataset(Batch batch, const BatchSignature* signature)
+      : batch_(std::move(batch)), signature_(signature) {}
 
   int64_t size() const override { return batch_.input.size(0); }
   TensorSpec input() const override { return sample_spec(batch_.input); }
-  TensorSpec target() const override { return sample_spec(batch_.target); }
+  TensorSpec target() const override {
+    return batch_.target.defined() ? sample_spec(batch_.target) : TensorSpec();
+  }
   int64_t num_classes() const override { return 0; }
   Batch get(const int64_t* indices, int64_t count, at::ScalarType /*dtype*/) const override {
     const at::Tensor rows = at::from_blob(const_cast<int64_t*>(indices), {count}, at::kLong);
-    return {batch_.input.index_select(0, rows),
-            batch_.target.defined() ? batch_.target.index_select(0, rows) : at::Tensor()};
+    Tensors tensors = {batch_.input, batch_.target};
+    tensors.insert(tensors.end(), batch_.extra.begin(), batch_.extra.end());
+    for (std::size_t i = 0; i < tensors.size(); ++i) {
+      if (tensors[i].defined() && (signature_ == nullptr || signature_->has_samples(i))) {
+        tensors[i] = tensors[i].index_select(0, rows);
+      }
+    }
+    return batch_of(std::move(tensors));
   }
 
  private:
   Batch batch_;
+  const BatchSignature* signature_;  // of a converted model; else null
 };
 
 // Floating-point types convert into each other.
 bool fits(const TensorSpec& given, const TensorSpec& expected) {
-  return given.sample_shape == expected.sample_shape &&
+  return (expected.dynamic || given.sample_shape == expected.sample_shape) &&
          (given.dtype == expected.dtype ||
           (at::isFloatingType(given.dtype) && at::isFloatingType(expected.dtype)));
 }
@@ -54,24 +67,76 @@ at::Tensor converted(const at::Tensor& tensor, const TensorSpec& expected, const
 
 }  // namespace
 
-std::unique_ptr<Dataset> dataset_of(const Batch& batch, const Model& model) {
-  Batch checked{converted(batch.input, model.input, "inputs"), {}};
-  if (batch.target.defined()) {
-    checked.target = converted(batch.target, model.target, "targets");
-    if (checked.target.size(0) != checked.input.size(0)) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("the batch has {} inputs but {} targets", checked.input.size(0),
-                              checked.target.size(0)));
-    }
+Batch checked_batch(const Batch& batch, const Model& model) {
+  if (model.converted != nullptr) {
+    model.converted->signature.check(batch);
+    return batch;
   }
-  return std::make_unique<BatchDataset>(std::move(checked));
+  if (batch.extra.size() != model.extra_inputs.size()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("the model takes {} inputs, but the batch has {}",
+                            1 + model.extra_inputs.size(), 1 + batch.extra.size()));
+  }
+  Batch checked{converted(batch.input, model.input, "inputs"), {}};
+  const auto beside_input = [&](const at::Tensor& tensor, const TensorSpec& spec,
+                                const char* what) {
+    at::Tensor result = converted(tensor, spec, what);
+    if (result.size(0) != checked.samples()) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("the batch has {} inputs but {} {}", checked.samples(),
+                              result.size(0), what));
+    }
+    return result;
+  };
+  if (batch.target.defined()) {
+    checked.target = beside_input(batch.target, model.target, "targets");
+  }
+  for (std::size_t i = 0; i < batch.extra.size(); ++i) {
+    checked.extra.push_back(beside_input(batch.extra[i], model.extra_inputs[i], "extra inputs"));
+  }
+  return checked;
+}
+
+BatchList prediction_batches(const Tensors& inputs, const Model& model, int64_t batch) {
+  if (inputs.empty()) {
+    throw Error(ErrorCode::kInvalidArgument, "expected at least one input tensor");
+  }
+  if (model.converted != nullptr) {
+    return BatchList({{checked_batch(batch_of(inputs), model_for(model, ModelPurpose::kPredict))}});
+  }
+  const Batch whole =
+      checked_batch({inputs.front(), {}, {inputs.begin() + 1, inputs.end()}}, model);
+  std::vector<StepInput> batches;
+  for (int64_t first = 0; first < whole.samples(); first += batch) {
+    batches.push_back(
+        {microbatch_of(model, whole, first, std::min(batch, whole.samples() - first))});
+  }
+  return BatchList(std::move(batches));
+}
+
+Tensors joined_outputs(const std::vector<Tensors>& outputs) {
+  Tensors joined = outputs.front();
+  for (std::size_t k = 0; k < joined.size(); ++k) {
+    Tensors parts;
+    for (const Tensors& of_batch : outputs) {
+      parts.push_back(of_batch[k]);
+    }
+    joined[k] = parts.size() == 1 ? parts.front().clone() : at::cat(parts);
+  }
+  return joined;
+}
+
+std::unique_ptr<Dataset> dataset_of(const Batch& batch, const Model& model) {
+  return std::make_unique<BatchDataset>(
+      checked_batch(batch, model),
+      model.converted == nullptr ? nullptr : &model.converted->signature);
 }
 
 void check_dataset(const Dataset* dataset, const Model& model, const std::string& what) {
   if (dataset == nullptr || dataset->size() < 1) {
     throw Error(ErrorCode::kInvalidArgument, what + " is missing or empty");
   }
-  if (!fits(dataset->input(), model.input)) {
+  if (model.converted == nullptr && !fits(dataset->input(), model.input)) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("the model expects inputs of {}, but {} has {}", to_string(model.input),
                             what, to_string(dataset->input())));

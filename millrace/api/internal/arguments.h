@@ -7,7 +7,15 @@
 
 namespace millrace::internal {
 
-// A data set of the batch's samples, converted to the model's dtype. The target may be undefined.
+// The batch in the model's dtypes.
+Batch checked_batch(const Batch& batch, const Model& model);
+
+// The inputs as batches of at most `batch` samples, and the outputs of those batches as one. A
+// converted model takes them all at once, because its outputs need not be batch-first.
+BatchList prediction_batches(const Tensors& inputs, const Model& model, int64_t batch);
+Tensors joined_outputs(const std::vector<Tensors>& outputs);
+
+// A data set of the batch's samples.
 std::unique_ptr<Dataset> dataset_of(const Batch& batch, const Model& model);
 
 // `what` names the data set in the error.

@@ -111,13 +111,16 @@ void finish_run(const ResolvedRun& run, const TrainResult& result, const Callbac
 
   std::string text = stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
                      prediction_advice(run, result.measured);
-  if (done.interrupted) {
+  if (done.interrupted && run.workload->streamed) {
+    text += fmt::format("interrupted: drained and saved; continue with resume={}",
+                        in_quotes(done.run_dir));
+  } else if (done.interrupted) {
     text +=
         fmt::format("interrupted: drained and saved; resume with `millrace train {} --resume {}`",
                     (fs::path(done.run_dir) / kConfigFile).string(), done.run_dir);
   } else {
     text += fmt::format("{} steps in {}", done.steps, format_seconds(done.train_s));
-    if (run.data().test != nullptr) {
+    if (result.evaluation && result.evaluation->predictions > 0) {
       text += fmt::format(", test accuracy {:.2f}%", 100 * done.accuracy);
     }
   }

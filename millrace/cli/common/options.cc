@@ -351,8 +351,7 @@ class Parser {
         add(Command::kVerify, "verify",
             "Compare loss, gradients and weights with a sequential reference implementation.\n"
             "By default, ranks run as threads of one process in float64, and codecs are ignored.\n"
-            "The reference shares its layers and optimizers with the runtime, so errors in those "
-            "are not detected.",
+            "Backward passes are checked by finite differences. It prints what it did not cover.",
             "millrace verify examples/fashion_mnist.toml --steps 4");
     add_run(verify, options_.verify.run);
     verify

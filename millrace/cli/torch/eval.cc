@@ -11,6 +11,11 @@ namespace millrace::cli {
 int run_eval(const EvalArgs& args, Output& output) {
   const auto [checkpoint, event] = evaluate_checkpoint(args.dir);
   output.document(to_value(event));
+  if (event.predictions == 0) {
+    output.text(
+        fmt::format("{} at step {}: test loss {:.4f}\n", checkpoint, event.step, event.loss));
+    return 0;
+  }
   output.text(fmt::format("{} at step {}: test accuracy {:.2f}% ({} of {}), loss {:.4f}\n",
                           checkpoint, event.step, 100 * event.accuracy, format_count(event.correct),
                           format_count(event.predictions), event.loss));

@@ -51,8 +51,7 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
   for (Reader& input : manifest.objects("inputs")) {
     read_input(input);
   }
-  if (inputs_.empty() || inputs_[0].shape.empty() ||
-      inputs_[0].shape[0].symbol != kMicrobatchSymbol) {
+  if (inputs_.empty() || !has_samples(0)) {
     throw manifest.error("inputs", "expected a first input whose shape starts with B");
   }
   Reader example = manifest.object("example");
@@ -117,6 +116,11 @@ std::vector<std::string> BatchSignature::input_names() const {
   return names;
 }
 
+bool BatchSignature::has_samples(std::size_t input) const {
+  const std::vector<Dimension>& shape = inputs_.at(input).shape;
+  return !shape.empty() && shape[0].symbol == kMicrobatchSymbol;
+}
+
 TensorSpecs BatchSignature::specs() const {
   TensorSpecs specs(value_names_.size(), {{}, at::ScalarType::Undefined, true, false});
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
@@ -146,7 +150,7 @@ void BatchSignature::reject(const Input& input, const at::Tensor& found,
                           dtype_name(found.scalar_type()), internal::shape_text(found.sizes())));
 }
 
-std::vector<int64_t> BatchSignature::sizes_of(const Tensors& tensors) const {
+std::vector<int64_t> BatchSignature::bind(const Tensors& tensors) const {
   if (tensors.size() != inputs_.size() || !std::ranges::all_of(tensors, &at::Tensor::defined)) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("the model takes {} tensors ({}), but the batch has {}", inputs_.size(),
@@ -172,6 +176,11 @@ std::vector<int64_t> BatchSignature::sizes_of(const Tensors& tensors) const {
     }
   }
   sizes[kWholeBatchSymbol] = sizes[kMicrobatchSymbol];
+  return sizes;
+}
+
+std::vector<int64_t> BatchSignature::sizes_of(const Tensors& tensors) const {
+  std::vector<int64_t> sizes = bind(tensors);
   for (const Guard& guard : guards_) {
     if (!guard.holds.evaluate(sizes).toBool()) {
       std::vector<std::string> found;
@@ -195,9 +204,7 @@ Batch BatchSignature::microbatch(const Batch& whole, int64_t first, int64_t coun
   Tensors values = statistics_values_;
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
     values[i] = tensors[i].to(inputs_[i].dtype).contiguous();
-    const std::vector<Dimension>& shape = inputs_[i].shape;
-    const bool divided = !shape.empty() && shape[0].symbol == kMicrobatchSymbol;
-    tensors[i] = divided ? values[i].narrow(0, first, count) : values[i];
+    tensors[i] = has_samples(i) ? values[i].narrow(0, first, count) : values[i];
   }
   for (at::Tensor& statistic : statistics_.run(values, sizes)) {
     tensors.push_back(std::move(statistic));

@@ -29,12 +29,16 @@ class BatchSignature {
   // The example's sizes for one sample.
   SymbolValues sample_sizes() const { return sample_sizes_; }
   std::vector<std::string> input_names() const;
+  // Whether dimension 0 of that input is the batch.
+  bool has_samples(std::size_t input) const;
   // A layer takes these last: the inputs, the statistics, and then the value of each symbol.
   const std::vector<std::string>& value_names() const { return value_names_; }
   TensorSpecs specs() const;
 
   // Throws Error(kInvalidArgument), naming the input, if the batch does not fit.
   void check(const Batch& whole) const { sizes_of(tensors_of(whole)); }
+  // The same without the guards, which may depend on the number of samples.
+  void check_inputs(const Batch& batch) const { bind(tensors_of(batch)); }
 
   // The inputs() of the result are the tensors of specs(). Its target is [count, whole's samples].
   Batch microbatch(const Batch& whole, int64_t first, int64_t count) const;
@@ -55,6 +59,7 @@ class BatchSignature {
   };
 
   void read_input(Reader& reader);
+  std::vector<int64_t> bind(const Tensors& tensors) const;
   std::vector<int64_t> sizes_of(const Tensors& tensors) const;
   [[noreturn]] void reject(const Input& input, const at::Tensor& found,
                            const std::vector<int64_t>& sizes) const;

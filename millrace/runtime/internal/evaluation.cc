@@ -4,8 +4,14 @@
 
 namespace millrace {
 
+Worker::Evaluation::Lane::Lane(const Worker& worker, HeldStage& own, const Model& model)
+    : held(&own),
+      stage(own.stage.with_model(model)),
+      borders(model, stage, worker.setup_.stage_of_layer),
+      neighbours(stage, borders, *worker.communicator_, nullptr) {}
+
 Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed,
-                               Tensors* outputs)
+                               const Model& model, std::vector<Tensors>* outputs)
     : worker_(worker), feed_(feed), model_outputs_(outputs) {
   for (const Action& action :
        lowered.ranks[static_cast<std::size_t>(worker.communicator_->rank())]) {
@@ -14,23 +20,20 @@ Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, c
     }
   }
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
-    lanes_.emplace(held->index,
-                   Lane{held.get(),
-                        Neighbours(held->stage, held->borders, *worker.communicator_, nullptr),
-                        {}});
+    lanes_.try_emplace(held->index, worker, *held, model);
   }
 }
 
 Tensors& Worker::Evaluation::inputs(int stage, int64_t microbatch) {
   Tensors& found = inputs_[{stage, microbatch}];
-  found.resize(lanes_.at(stage).held->stage.inputs().size());
+  found.resize(lanes_.at(stage).stage.inputs().size());
   return found;
 }
 
 void Worker::Evaluation::forward(const Action& action) {
   const double start_s = monotonic_s();
   Lane& own = lane(action);
-  const Stage& stage = own.held->stage;
+  const Stage& stage = own.stage;
   const int64_t samples = feed_.part_samples(action.first);
   own.outputs.assign(stage.outputs().size(), at::Tensor());
   Tensors taken = std::move(inputs(action.stage, action.first));
@@ -40,9 +43,7 @@ void Worker::Evaluation::forward(const Action& action) {
     if (stage.takes_data() || stage.is_last()) {
       batch = feed_.part(action.first);
     }
-    if (stage.takes_data()) {
-      taken.front() = std::move(batch.input);
-    }
+    stage.set_data(batch, taken);
     Stash stash;
     LossSums sums;
     own.outputs = stage.forward(
@@ -50,20 +51,18 @@ void Worker::Evaluation::forward(const Action& action) {
             .training = false, .buffers = own.held->buffers, .peers = own.held->layer_peers()},
         taken, own.held->versions.newest_views(), batch.target, stash, sums);
     if (own.held->part == 0) {  // all parts see the same samples
-      sums_.loss += sums.loss;
-      sums_.correct += sums.correct;
-      sums_.samples += sums.samples;
+      sums_ += sums;
       if (model_outputs_ != nullptr && stage.is_last()) {
-        model_outputs_->at(static_cast<std::size_t>(action.first)) = own.outputs.back();
+        model_outputs_->at(static_cast<std::size_t>(action.first)) = own.outputs;
       }
     }
   }
   // To stages that this rank runs on the microbatch; the others are sent it.
   for (auto& [index, user] : lanes_) {
-    const std::vector<int>& made = own.held->borders.to(index);
+    const std::vector<int>& made = own.borders.to(index);
     const bool here = runs_.contains({index, action.first});
     for (std::size_t k = 0; here && k < made.size(); ++k) {
-      const auto input = static_cast<std::size_t>(user.held->borders.from(action.stage)[k]);
+      const auto input = static_cast<std::size_t>(user.borders.from(action.stage)[k]);
       inputs(index, action.first)[input] = own.outputs[static_cast<std::size_t>(made[k])];
     }
   }

@@ -12,7 +12,8 @@ namespace millrace {
 
 class Worker::Evaluation final : public ActionHandler {
  public:
-  Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed, Tensors* outputs);
+  Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed, const Model& model,
+             std::vector<Tensors>* outputs);
 
   const LossSums& sums() const { return sums_; }
 
@@ -32,7 +33,11 @@ class Worker::Evaluation final : public ActionHandler {
 
  private:
   struct Lane {
+    Lane(const Worker& worker, HeldStage& own, const Model& model);
+
     HeldStage* held;
+    Stage stage;  // the held one's layers of the model that is evaluated
+    StageBorders borders;
     Neighbours neighbours;
     Tensors outputs;  // of the forward that ran last
   };
@@ -43,7 +48,7 @@ class Worker::Evaluation final : public ActionHandler {
 
   Worker& worker_;
   const Feed& feed_;
-  Tensors* model_outputs_;                             // by microbatch; null unless predicting
+  std::vector<Tensors>* model_outputs_;                // by microbatch; null unless predicting
   std::map<int, Lane> lanes_;                          // by stage
   std::set<std::pair<int, int64_t>> runs_;             // stages and microbatches of this rank
   std::map<std::pair<int, int64_t>, Tensors> inputs_;  // by stage and microbatch

@@ -21,16 +21,20 @@ SegmentContext::SegmentContext(const WorkerSetup& setup, const TrainSegment& seg
     num_list_indices_ = std::max(num_list_indices_, static_cast<std::size_t>(action.last + 1));
   }
   std::vector<bool> loads(microbatches_.size());
+  const bool reloads = setup.recompute == Recompute::kStage;
+  bool prefetches = setup.train.loading == "parallel";
   for (const std::unique_ptr<HeldStage>& held : stages) {
+    // A stage without a backward pass would not take the second copy that the loader prepares.
+    prefetches = prefetches && (!reloads || held->stage.has_backward());
     microbatches_[static_cast<std::size_t>(held->index)] = microbatches_of(*held);
     loads[static_cast<std::size_t>(held->index)] = needs_batch(held->stage);
   }
-  if (segment.dealer != nullptr) {
-    return;  // dynamic assignments are known too late to prefetch
+  // Dynamic assignments are known too late to prefetch.
+  if (segment.dealer != nullptr || segment.feed->is_prefetched()) {
+    return;
   }
-  LoadOrder order = load_order(*segment.lowered, rank, segment.num_steps, loads,
-                               setup.recompute == Recompute::kStage);
-  if (setup.train.loading == "parallel" && !order.list.empty()) {
+  LoadOrder order = load_order(*segment.lowered, rank, segment.num_steps, loads, reloads);
+  if (prefetches && !order.list.empty()) {
     loader_ = std::make_unique<Loader>(*segment.feed, std::move(order),
                                        [gate = segment.gate] { return gate->broken(); });
   }
@@ -57,10 +61,12 @@ SegmentContext::StageMicrobatches SegmentContext::microbatches_of(const HeldStag
 
 bool SegmentContext::enter_step(int replica, int64_t step) {
   if (segment_.dealer == nullptr) {
-    return segment_.gate->enter(step);
+    // A round of replicas is completed with empty steps if a stream ends within it.
+    const int64_t first_of_round = step - step % segment_.lowered->round_steps;
+    return segment_.feed->step_samples(first_of_round) > 0 && segment_.gate->enter(step);
   }
   const std::optional<Dealer::Part> part = segment_.dealer->part(replica, step);
-  if (!part || !segment_.gate->enter(part->step)) {
+  if (!part || segment_.feed->step_samples(part->step) == 0 || !segment_.gate->enter(part->step)) {
     return false;
   }
   assignment_ = *part;
@@ -77,12 +83,10 @@ int64_t SegmentContext::feed_index(int stage, int64_t microbatch) const {
          own.blocks[static_cast<std::size_t>(assignment_.slot)][position];
 }
 
-Update SegmentContext::describe_update(int stage, int64_t first_step, int64_t last_step) const {
-  const auto feed_step = [this](int64_t step) {
-    return segment_.dealer == nullptr ? step : assignment_.step;
-  };
-  const int64_t run_step = segment_.first_step + feed_step(last_step);
-  Update update{.step = run_step, .samples = 0, .own_samples = 0, .lr = segment_.lr->at(run_step)};
+std::pair<Update, std::vector<OptimizerSettings>> SegmentContext::describe_update(
+    int stage, int64_t first_step, int64_t last_step) const {
+  StepSettings settings = step_settings(segment_, feed_step(last_step), setup_.train.lr);
+  Update update{.step = segment_.first_step + feed_step(last_step), .lr = settings.lr};
   for (int64_t step = first_step; step <= last_step; ++step) {
     update.samples += static_cast<double>(segment_.feed->step_samples(feed_step(step)));
     for (int64_t m = step * microbatches_per_step_; m < (step + 1) * microbatches_per_step_; ++m) {
@@ -91,7 +95,7 @@ Update SegmentContext::describe_update(int stage, int64_t first_step, int64_t la
       }
     }
   }
-  return update;
+  return {update, std::move(settings.groups)};
 }
 
 Batch SegmentContext::load(const Stage& stage, int64_t index) {

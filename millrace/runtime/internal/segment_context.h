@@ -6,6 +6,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <utility>
 #include <vector>
 
 #include "millrace/runtime/loader.h"
@@ -48,8 +49,13 @@ class SegmentContext {
   int64_t samples(int stage, int64_t microbatch) const {
     return segment_.feed->part_samples(feed_index(stage, microbatch));
   }
-  // Step number, sample counts and learning rate of the update that applies the given steps.
-  Update describe_update(int stage, int64_t first_step, int64_t last_step) const;
+  int64_t feed_step(int64_t step) const {
+    return segment_.dealer == nullptr ? step : assignment_.step;
+  }
+  // Step number, sample counts and learning rate of the update that applies the given steps, and
+  // the settings of its parameter groups.
+  std::pair<Update, std::vector<OptimizerSettings>> describe_update(int stage, int64_t first_step,
+                                                                    int64_t last_step) const;
 
   // The batch with the feed's number `index`; empty if the stage needs neither inputs nor targets.
   Batch load(const Stage& stage, int64_t index);

@@ -10,7 +10,7 @@ StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStr
     : held_(held),
       context_(context),
       update_(update),
-      recompute_(held.stage.has_backward() ? context.setup().recompute : Recompute::kNothing),
+      recompute_(context.setup().recompute),
       neighbours_(neighbours),
       before_backward_(std::move(before_backward)),
       slots_(flight_window(context.actions())),
@@ -40,7 +40,9 @@ int64_t StageExecutor::backward(const Action& action) {
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = slots_.at(m);
     samples += slot.samples;
-    if (slot.samples > 0) {
+    if (!held_.stage.has_backward()) {
+      slot.input_gradients.resize(held_.stage.inputs().size());
+    } else if (slot.samples > 0) {
       prepare_backward(slot, weights);
       before_backward_();
       slot.input_gradients =
@@ -62,7 +64,7 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = slots_.at(m);
     samples += slot.samples;
-    if (slot.samples > 0) {
+    if (slot.samples > 0 && held_.stage.has_backward()) {
       stashes.push_back(&slot.stash);
     }
   }
@@ -133,7 +135,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
       slot.outputs.clear();  // the model's output has no consumer
     }
   }
-  if (recompute_ == Recompute::kStage) {
+  if (recompute_ == Recompute::kStage && held_.stage.has_backward()) {
     slot.stash = Stash{};
     for (std::size_t i = 0; i < slot.inputs.size(); ++i) {
       if (held_.stage.inputs()[i].producer == kModelInput) {

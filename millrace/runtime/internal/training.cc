@@ -76,6 +76,7 @@ void Worker::Training::reduce(const Action& action) {
 
 void Worker::Training::norm(const Action& action) {
   const double start_s = start(action);
+  Transfer transfer = sum_tied_gradients(action);
   at::Tensor sum = at::zeros({1}, at::kDouble);
   bool reports = false;
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
@@ -84,9 +85,8 @@ void Worker::Training::norm(const Action& action) {
     *sum.data_ptr<double>() += stage->update->squared_gradient_norm();
     reports = reports || (held.replica == 0 && held.index == 0 && held.part == 0);
   }
-  Transfer transfer;
   if (worker_.norm_group_ != nullptr) {
-    transfer = worker_.norm_group_->all_reduce_sum(sum);
+    transfer += worker_.norm_group_->all_reduce_sum(sum);
   }
   const int64_t first_step = context_.step_of(action.first);
   const int64_t last_step = context_.step_of(action.last);
@@ -97,7 +97,9 @@ void Worker::Training::norm(const Action& action) {
   const double norm = std::sqrt(*sum.data_ptr<double>()) / static_cast<double>(samples);
   context_.set_clip(clip_factor(norm, worker_.setup_.train.clip_norm.value()));
   for (int64_t step = first_step; reports && step <= last_step; ++step) {
-    context_.segment().board->report_norm(step, norm);
+    if (context_.segment().feed->step_samples(step) > 0) {
+      context_.segment().board->report_norm(step, norm);
+    }
   }
   record(action, start_s, transfer);
 }
@@ -106,8 +108,11 @@ void Worker::Training::step(const Action& action) {
   const double start_s = start(action);
   LocalStage& stage = stage_of(action);
   stage.held.collect_gradient();
-  const Transfer transfer = stage.update->step(action);
+  Transfer transfer = sum_tied_gradients(action);
+  transfer += stage.update->step(action);
   const int64_t last_step = context_.step_of(action.last);
+  context_.segment().feed->release(worker_.communicator_->rank(), action.stage,
+                                   context_.feed_step(last_step));
   if (!stage.update->emulates_step_time()) {
     worker_.finish(action, last_step, 0, start_s);
   }
@@ -128,6 +133,13 @@ void Worker::Training::free(const Action& action) {
   const double start_s = start(action);
   stage_of(action).update->free();
   record(action, start_s);
+}
+
+// Part of a step's first NORM or STEP, which a flush puts after all of the rank's reductions.
+Transfer Worker::Training::sum_tied_gradients(const Action& action) {
+  const int64_t step = context_.step_of(action.last);
+  return std::exchange(ties_summed_for_, step) == step ? Transfer{}
+                                                       : worker_.ties_.sum(worker_.stages_);
 }
 
 void Worker::Training::prepare_gradient(const Action& action) {

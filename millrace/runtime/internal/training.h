@@ -62,6 +62,7 @@ class Worker::Training final : public ActionHandler {
     notify(action);
     return monotonic_s();
   }
+  Transfer sum_tied_gradients(const Action& action);
   void prepare_gradient(const Action& action);
   void finish_pass(const Action& action, int64_t samples, double start_s);
   void record(const Action& action, double start_s, const Transfer& transfer = {});
@@ -72,6 +73,7 @@ class Worker::Training final : public ActionHandler {
   internal::SegmentContext context_;
   std::vector<std::unique_ptr<LocalStage>> stages_;  // ascending
   std::vector<LocalStage*> by_index_;                // null for stages of other ranks
+  int64_t ties_summed_for_ = kNone;                  // a step
 };
 
 }  // namespace millrace

@@ -1,9 +1,9 @@
 #include "millrace/runtime/internal/update_strategy.h"
 
+#include <tuple>
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/optim/clip.h"
 
 namespace millrace::internal {
 namespace {
@@ -22,8 +22,9 @@ class UpdateBase : public UpdateStrategy {
  protected:
   // Makes the update of a REDUCE or STEP, shifted by `step_offset` steps, the current one.
   void select_update(const Action& action, int64_t step_offset = 0) {
-    update_ = context_.describe_update(held_.index, context_.step_of(action.first) + step_offset,
-                                       context_.step_of(action.last) + step_offset);
+    std::tie(update_, groups_) =
+        context_.describe_update(held_.index, context_.step_of(action.first) + step_offset,
+                                 context_.step_of(action.last) + step_offset);
   }
 
   // Fault injection for `verify --break scale`: divides elements [begin, end) a second time.
@@ -35,14 +36,21 @@ class UpdateBase : public UpdateStrategy {
 
   void run_optimizer(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient,
                      double samples, bool delta_only) {
+    if (samples == 0) {  // a round past the end of a stream
+      delta_only ? target.zero_() : target.copy_(current);
+      return;
+    }
     if (observer_ != nullptr) {
       const int64_t segment_step = update_.step - context_.segment().first_step;
       observer_->before_update(held_.index, observer_replica(), segment_step, full(gradient),
                                samples, full(current));
     }
-    held_.optimizer->update(
-        current, target, gradient,
-        {.samples = samples, .lr = update_.lr, .clip = context_.clip(), .delta_only = delta_only});
+    held_.optimizer->update(current, target, gradient,
+                            {.samples = samples,
+                             .lr = update_.lr,
+                             .clip = context_.clip(),
+                             .delta_only = delta_only,
+                             .groups = &groups_});
   }
 
   // Publishes the new weight version and the deferred batch norm statistics.
@@ -69,6 +77,7 @@ class UpdateBase : public UpdateStrategy {
 
  private:
   UpdateObserver* observer_;
+  std::vector<OptimizerSettings> groups_;  // of `update_`
 };
 
 class LocalUpdate final : public UpdateBase {
@@ -223,7 +232,7 @@ class ShardedUpdate final : public UpdateBase {
   }
 
   void free() override { state_.free(); }
-  double squared_gradient_norm() override { return squared_norm(state_.gradient()); }
+  double squared_gradient_norm() override { return held_.squared_gradient_norm(); }
 
  private:
   at::Tensor weights() override { return state_.weights(); }

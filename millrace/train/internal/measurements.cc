@@ -31,11 +31,24 @@ std::string optimizer_key(const TrainConfig& config) {
 // A model that was passed in code has no options that tell its size.
 std::string model_key(const Model& model, const Value& options) {
   std::string key = to_json(options, -1);
+  if (model.converted != nullptr) {
+    key += model.converted->manifest;
+  }
   const TensorSpecs outputs = check_model(model);
   for (std::size_t l = 0; l < outputs.size(); ++l) {
     key += fmt::format(" {} {}", model.layers[l]->kind(), to_string(outputs[l]));
   }
   return fmt::format("{} {}", key, model.num_parameters());
+}
+
+// Converted models can take many seconds per microbatch, so they are profiled on fewer samples.
+int64_t affordable_samples(const Model& model, int64_t samples) {
+  constexpr double kMaxForwardFlops = 1e10;
+  double flops = 1;
+  for (const LayerPtr& layer : model.layers) {
+    flops += model.converted == nullptr ? 0 : layer->forward_flops({});
+  }
+  return std::clamp(static_cast<int64_t>(kMaxForwardFlops / flops), int64_t{1}, samples);
 }
 
 uint32_t crc32_of(const std::string& text) { return millrace::crc32_of(text.data(), text.size()); }
@@ -179,31 +192,38 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
 }
 
 Profile Measurements::profile(int64_t samples) {
+  if (const int64_t measured = affordable_samples(job_.model(), samples); measured < samples) {
+    return with_samples(profile(measured), samples);
+  }
+  if (const auto known = profiles_.find(samples);
+      known != profiles_.end() && job_.model().converted != nullptr) {
+    return known->second;
+  }
   const int busy_ranks = busy_here();
   const std::string file = profile_file(samples, busy_ranks);
-  return profile_from(shared(
-      [&]() -> std::optional<Value> {
-        Profile profile;
-        const bool cached = from_cache(file, [&](const Document& document) {
-          profile = profile_from(document);
-          std::vector<std::string> names;
-          for (const LayerProfile& layer : profile.layers) {
-            names.push_back(layer.name);
-          }
-          if (names != job_.model().layer_names()) {
-            throw Error(ErrorCode::kBadFile, "cached profile of another model");
-          }
-        });
-        if (!cached) {
-          return std::nullopt;
-        }
-        note_(fmt::format("profile of {} at {} samples: cached in {}", job_.model().name, samples,
-                          file));
-        return to_value(profile);
-      },
-      // All processes measure at the same time, each with its own ranks, so that those that share a
-      // machine are busy as in training; the leading one's figures hold.
-      [&] { return measure_profile(file, samples, busy_ranks); }));
+  return profiles_[samples] = profile_from(shared(
+             [&]() -> std::optional<Value> {
+               Profile profile;
+               const bool cached = from_cache(file, [&](const Document& document) {
+                 profile = profile_from(document);
+                 std::vector<std::string> names;
+                 for (const LayerProfile& layer : profile.layers) {
+                   names.push_back(layer.name);
+                 }
+                 if (names != job_.model().layer_names()) {
+                   throw Error(ErrorCode::kBadFile, "cached profile of another model");
+                 }
+               });
+               if (!cached) {
+                 return std::nullopt;
+               }
+               note_(fmt::format("profile of {} at {} samples: cached in {}", job_.model().name,
+                                 samples, file));
+               return to_value(profile);
+             },
+             // All processes measure at the same time, each with its own ranks, so that those that
+             // share a machine are busy as in training; the leading one's figures hold.
+             [&] { return measure_profile(file, samples, busy_ranks); }));
 }
 
 Value Measurements::measure_profile(const std::string& file, int64_t samples, int busy_ranks) {
@@ -221,6 +241,10 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   }
   request.machine = machine_;
   request.seconds = options_.profile_s;
+  if (job_.model().converted != nullptr) {
+    constexpr double kLimitS = 5;
+    request.limit_s = kLimitS;
+  }
   if (spans_processes()) {
     request.patience = 1;  // who goes on alone measures a machine that is no longer busy
     for (const int rank : job_.cores.ranks) {

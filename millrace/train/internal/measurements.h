@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -52,6 +53,7 @@ class Measurements {
   const PrepareOptions& options_;
   TellNote note_;
   std::string machine_;
+  std::map<int64_t, Profile> profiles_;  // by samples; a converted model is measured once for each
 };
 
 }  // namespace millrace::internal

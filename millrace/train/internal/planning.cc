@@ -30,6 +30,25 @@ AllReduceSeconds all_reduce_s(const std::shared_ptr<const Reductions>& reduction
   };
 }
 
+// Describes a weight that the first and the last layer with weights share, so that every useful
+// pipeline separates them; empty if there is none.
+std::string tie_of_both_ends(const Model& model) {
+  std::vector<int> weighted;
+  for (std::size_t l = 0; l < model.layers.size(); ++l) {
+    if (!model.layers[l]->parameters().empty() || !model.layers[l]->borrowed().empty()) {
+      weighted.push_back(static_cast<int>(l));
+    }
+  }
+  if (weighted.empty()) {
+    return "";
+  }
+  const std::string& first = model.layers[static_cast<std::size_t>(weighted.front())]->name();
+  const std::vector<BorrowedParameter> borrowed =
+      model.layers[static_cast<std::size_t>(weighted.back())]->borrowed();
+  const bool tied = std::ranges::find(borrowed, first, &BorrowedParameter::layer) != borrowed.end();
+  return tied ? tie_across(model, {weighted.back()}) : "";
+}
+
 }  // namespace
 
 Planning::Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note)
@@ -45,7 +64,7 @@ std::optional<Error> Planning::conflict_at(int tensor_parallel) const {
 }
 
 Features Planning::features_of(const Plan& plan) const {
-  return run_features(job_.config, layout_of(job_.model(), world_), plan);
+  return run_features(job_.config, layout_of(job_.model(), world_, &plan), plan);
 }
 
 void Planning::check() {
@@ -82,6 +101,8 @@ void Planning::check() {
     throw Error(*conflict);
   }
   check_split(job_);
+  restrict_layout();
+  check_groups(train(), parameter_names(job_.model()));
 }
 
 // A plan file says layers and ranks; schedule, rule and microbatches are run.toml's.
@@ -94,14 +115,40 @@ void Planning::adopt_plan_file() {
                             parallel().workers))
         .in_file(parallel().plan);
   }
-  check_stages();
   plan.workers = parallel().workers;
   apply_config(plan);
 }
 
-void Planning::check_stages() const {
-  for (const std::vector<int>& layers : stage_layers(job_.plan, job_.model())) {
-    (void)layers;
+// Keeps the planner from layouts that the model cannot have, where the configuration leaves it the
+// choice, and rejects them before profiling where it does not.
+void Planning::restrict_layout() {
+  ParallelConfig& config = job_.config.parallel;
+  if (config.plan_is_file()) {
+    check_constraints(features_of(job_.plan));
+    return;
+  }
+  RunLayout layout = layout_of(job_.model(), world_);
+  const bool one_stage = planner_traits(config.plan).single_stage;
+  if (!layout.whole_batch.empty() && config.replicas.empty() && config.workers > 1 && !one_stage) {
+    config.replicas = {1};
+    job_.notes.push_back("no stage gets replicas, because the batch cannot be divided: " +
+                         layout.whole_batch);
+  }
+  for (const int replicas : config.replicas) {
+    layout.replicas = std::max(layout.replicas, replicas);
+  }
+  layout.stages = config.stages.value_or(std::max(1, static_cast<int>(config.replicas.size())));
+  const std::string tie = tie_of_both_ends(job_.model());
+  if (!tie.empty() && layout.stages > 1) {
+    layout.tie_across_stages = tie;
+  } else if (!tie.empty() && !config.stages && config.workers > 1 && !one_stage && deals() &&
+             !has_flush(*find_schedule(config.schedule).builtin)) {
+    config.stages = 1;
+    job_.notes.push_back(fmt::format(
+        "the plan has one stage, because {} and schedule {} has no flush", tie, config.schedule));
+  }
+  if (!layout.tie_across_stages.empty() || !layout.whole_batch.empty()) {
+    check_constraints(run_features(job_.config, layout));
   }
 }
 
@@ -172,6 +219,11 @@ void Planning::plan() {
   if (job_.plan.split_parts > 1) {
     job_.notes.push_back(split_note());
   }
+  if (const std::string tie = layout_of(job_.model(), world_, &job_.plan).tie_across_stages;
+      !tie.empty()) {
+    job_.notes.push_back(
+        tie + "; their stages add up its gradient in every step, which the prediction leaves out");
+  }
   note_memory();
 }
 
@@ -213,7 +265,6 @@ void Planning::make_stages(const PlanRequest& whole) {
     choose_run(request);
   } else if (deals()) {
     job_.plan = make_plan(parallel().plan, request);
-    check_stages();
     apply_config(job_.plan);
   } else {
     request.stages.reset();
@@ -221,7 +272,6 @@ void Planning::make_stages(const PlanRequest& whole) {
     job_.plan = make_placed_plan(parallel().plan, request, parallel().schedule,
                                  schedule_config(parallel_of_part(job_)));
     apply_config(job_.plan);
-    check_stages();
   }
   if (parts > 1) {
     job_.plan = split_plan(job_.plan, parts);
@@ -308,7 +358,6 @@ void Planning::choose_run(PlanRequest& request) {
   config.microbatches = job_.plan.microbatches;
   config.recompute = job_.plan.recompute;
   config.free.clear();
-  check_stages();
   note_batch_norm(job_, note_);
   apply_config(job_.plan);
 }
@@ -333,9 +382,6 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
                 parallel().microbatch_size ? std::optional<int64_t>(*parallel().microbatch_size)
                                            : std::nullopt,
                 plan.microbatches, shape.num_parts() / plan.microbatches);
-    for (const std::vector<int>& layers : stage_layers(plan, job_.model())) {
-      (void)layers;
-    }
   } catch (const Error& error) {
     return error.message();
   }

@@ -44,7 +44,7 @@ class Planning {
   void weigh_sizes();
 
   void adopt_plan_file();
-  void check_stages() const;
+  void restrict_layout();
   void apply_config(Plan& plan) const;
   int64_t samples_per_part(int64_t replicas) const;
   PlanRequest whole_request() const;

@@ -9,8 +9,10 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/runtime/dealer.h"
 #include "millrace/schedule/policy.h"
+#include "millrace/train/session.h"
 
 namespace millrace::internal {
 
@@ -86,11 +88,23 @@ void check_on_demand(const LoweredSchedule& lowered) {
   }
 }
 
-RunLayout layout_of(const Model& model, const World* world) {
+RunLayout layout_of(const Model& model, const World* world, const Plan* plan) {
   RunLayout layout{.several_processes = world != nullptr && world->spans_processes()};
   const auto found = std::ranges::find_if(model.layers, &Layer::needs_forward_weights);
   if (found != model.layers.end()) {
     layout.wrapped_layer = (*found)->name();
+  }
+  if (model.converted != nullptr) {
+    layout.whole_batch = model.converted->whole_batch;
+    const auto mixing = std::ranges::find_if(model.layers, &Layer::mixes_samples);
+    layout.converted_batch_norm = mixing == model.layers.end() ? "" : (*mixing)->name();
+  }
+  if (plan != nullptr) {
+    for (const std::vector<int>& layers : stage_layers(*plan, model)) {
+      if (layout.tie_across_stages.empty()) {
+        layout.tie_across_stages = tie_across(model, layers);
+      }
+    }
   }
   return layout;
 }

@@ -22,6 +22,6 @@ void check_backward_weights(const Model& model, const std::vector<std::vector<in
 void check_on_demand(const LoweredSchedule& lowered);
 
 // What the constraint table needs to know of the model and of `world`, which may be null.
-RunLayout layout_of(const Model& model, const World* world);
+RunLayout layout_of(const Model& model, const World* world, const Plan* plan = nullptr);
 
 }  // namespace millrace::internal

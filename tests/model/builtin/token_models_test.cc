@@ -158,8 +158,8 @@ TEST(Gpt, TiedSavesTheProjection) {
   EXPECT_EQ(free.num_parameters() - tied.num_parameters(), 8 * kClasses);
   EXPECT_EQ(free.layer_names(), tied.layer_names());
   const auto num_layers = static_cast<int>(tied.layers.size());
-  EXPECT_NO_THROW(Stage(tied, 0, num_layers));
-  EXPECT_THAT(message_of([&] { Stage(tied, 5, num_layers); }, ErrorCode::kUnsupported),
+  EXPECT_EQ(tie_across(tied, {0, num_layers - 1}), "");
+  EXPECT_THAT(tie_across(tied, {num_layers - 1}),
               AllOf(HasSubstr("\"tokens\""), HasSubstr("\"projection\"")));
 }
 

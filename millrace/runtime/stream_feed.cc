@@ -1,0 +1,128 @@
+#include "millrace/runtime/stream_feed.h"
+
+#include <algorithm>
+#include <chrono>
+#include <optional>
+#include <ranges>
+
+namespace millrace {
+
+void StreamFeed::read_one(std::optional<double> timeout_s) {
+  const auto add = [this](std::optional<StepInput> input) {
+    const std::lock_guard lock(mutex_);
+    if (input) {
+      const int64_t step = std::ssize(steps_);
+      steps_.push_back({input->batch.samples(), std::move(input->groups)});
+      held_[step] = std::move(input->batch);
+    } else {
+      ended_ = true;
+    }
+    arrived_.notify_all();
+  };
+  try {
+    if (!timeout_s || stream_.ready(*timeout_s)) {
+      add(stream_.next());
+    }
+  } catch (...) {
+    add(std::nullopt);
+    throw;
+  }
+}
+
+int64_t StreamFeed::load(int64_t count) {
+  while (!ended_ && num_loaded() < count) {
+    read_one();
+  }
+  return std::min(count, num_loaded());
+}
+
+void StreamFeed::advance(int64_t count) {
+  load(count);  // a process without ranks may be behind
+  const std::lock_guard lock(mutex_);
+  steps_.erase(steps_.begin(), steps_.begin() + std::min(count, std::ssize(steps_)));
+  std::map<int64_t, Batch> later;
+  for (auto& [step, input] : held_) {
+    if (step >= count) {
+      later[step - count] = std::move(input);
+    }
+  }
+  held_ = std::move(later);
+}
+
+void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead) {
+  const std::lock_guard lock(mutex_);
+  set_parts(parts);
+  num_readers_ = num_readers;
+  steps_ahead_ = steps_ahead;
+  released_.clear();
+  furthest_ = 0;
+  segment_ended_ = false;
+}
+
+void StreamFeed::serve(double timeout_s) {
+  std::unique_lock lock(mutex_);
+  const bool woken = wanted_.wait_for(lock, std::chrono::duration<double>(timeout_s), [this] {
+    return segment_ended_ || (!ended_ && std::ssize(steps_) <= furthest_ + steps_ahead_);
+  });
+  if (!woken || segment_ended_) {
+    return;
+  }
+  lock.unlock();
+  // Short, because the end of the segment does not interrupt this wait.
+  constexpr double kReadyS = 0.005;
+  read_one(kReadyS);
+}
+
+void StreamFeed::follow(int64_t step) {
+  const std::lock_guard lock(mutex_);
+  furthest_ = std::max(furthest_, step);
+  // A new plan may give this process ranks, which then start at one of the latest steps.
+  held_.erase(held_.begin(), held_.lower_bound(step - 2 * (steps_ahead_ + 1)));
+}
+
+int64_t StreamFeed::num_loaded() const {
+  const std::lock_guard lock(mutex_);
+  return std::ssize(steps_);
+}
+
+void StreamFeed::end_segment() const {
+  const std::lock_guard lock(mutex_);
+  segment_ended_ = true;
+  wanted_.notify_all();
+}
+
+int64_t StreamFeed::step_samples(int64_t step) const {
+  std::unique_lock lock(mutex_);
+  if (step > furthest_) {
+    furthest_ = step;
+    wanted_.notify_all();
+  }
+  // Lasts as long as the stream's next(), which ends when it fails or another process does.
+  arrived_.wait(lock, [&] { return step < std::ssize(steps_) || ended_; });
+  return step < std::ssize(steps_) ? steps_[static_cast<std::size_t>(step)].samples : 0;
+}
+
+Batch StreamFeed::part(int64_t microbatch) const {
+  const Part part = find(microbatch);
+  std::unique_lock lock(mutex_);
+  const Batch whole = held_.at(part.step);
+  lock.unlock();
+  return microbatch_of(model_, whole, part.first, part.size);
+}
+
+// A round of replicas that the end of the stream cuts short takes the last settings.
+std::vector<OptimizerSettings> StreamFeed::groups(int64_t step) const {
+  step_samples(step);
+  const std::lock_guard lock(mutex_);
+  return steps_.at(std::min(static_cast<std::size_t>(step), steps_.size() - 1)).groups;
+}
+
+void StreamFeed::release(int rank, int stage, int64_t step) const {
+  const std::lock_guard lock(mutex_);
+  released_[{rank, stage}] = step;
+  if (released_.size() == num_readers_) {
+    held_.erase(held_.begin(), held_.lower_bound(std::ranges::min(released_ | std::views::values)));
+  }
+}
+
+}  // namespace millrace

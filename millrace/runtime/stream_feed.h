@@ -1,0 +1,72 @@
+// StreamFeed: the Feed of one epoch of a BatchStream, over one or more segments.
+//
+// The thread that owns the stream calls the methods that are not const: it reads batches a little
+// ahead of the ranks. A rank that asks for a step that has not arrived waits for it.
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+#include "millrace/data/stream.h"
+#include "millrace/runtime/feed.h"
+
+namespace millrace {
+
+class StreamFeed final : public Feed {
+ public:
+  // The stream has begun its epoch. It and the model outlive the feed.
+  StreamFeed(BatchStream& stream, const Model& model) : Feed(1), stream_(stream), model_(model) {}
+
+  // Between segments: reads until `count` steps are here or the epoch ends, and returns how many
+  // of them are.
+  int64_t load(int64_t count);
+  // Makes step `count` the next segment's step 0.
+  void advance(int64_t count);
+
+  // `num_readers`: the stages of all ranks here, which each call release().
+  void begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead);
+  // Reads one batch if one is wanted within `timeout_s`. If the stream throws, the epoch ends there
+  // and the exception is passed on.
+  void serve(double timeout_s);
+  // For a process without ranks: reads as if one of them were at `step`.
+  void follow(int64_t step);
+  int64_t num_loaded() const;
+  // Ends the wait in serve(). From any thread.
+  void end_segment() const;
+
+  int64_t step_samples(int64_t step) const override;
+  Batch part(int64_t microbatch) const override;
+  bool is_prefetched() const override { return true; }
+  std::vector<OptimizerSettings> groups(int64_t step) const override;
+  void release(int rank, int stage, int64_t step) const override;
+
+ private:
+  struct ArrivedStep {
+    int64_t samples;
+    std::vector<OptimizerSettings> groups;
+  };
+
+  void read_one(std::optional<double> timeout_s = {});
+
+  BatchStream& stream_;
+  const Model& model_;
+
+  mutable std::mutex mutex_;
+  mutable std::condition_variable arrived_;
+  mutable std::condition_variable wanted_;
+  std::deque<ArrivedStep> steps_;          // from step 0
+  mutable std::map<int64_t, Batch> held_;  // by step: those that a rank may still ask for
+  bool ended_ = false;
+  std::size_t num_readers_ = 0;
+  int64_t steps_ahead_ = 0;
+  mutable std::map<std::pair<int, int>, int64_t> released_;  // by rank and stage
+  mutable int64_t furthest_ = 0;                             // step that a rank has asked for
+  mutable bool segment_ended_ = false;
+};
+
+}  // namespace millrace

@@ -1,0 +1,233 @@
+#include "millrace/train/between_processes.h"
+
+#include <ATen/ops/empty.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <cstring>
+#include <limits>
+#include <utility>
+
+#include "millrace/base/file.h"
+#include "millrace/checkpoint/safetensors.h"
+#include "millrace/model/graph/converted.h"
+#include "millrace/train/coordination.h"
+
+namespace millrace {
+namespace {
+
+constexpr uint8_t kGatherMessage = 121;
+constexpr uint8_t kBatchMessage = 122;
+constexpr uint16_t kBatchLane = std::numeric_limits<uint16_t>::max();
+
+// The settings that can change between steps.
+constexpr std::array kStepSettings = {
+    &OptimizerSettings::lr,    &OptimizerSettings::momentum, &OptimizerSettings::weight_decay,
+    &OptimizerSettings::beta1, &OptimizerSettings::beta2,    &OptimizerSettings::epsilon,
+    &OptimizerSettings::alpha};
+
+// A safetensors file: the groups' settings, NaN where unset, and then the batch.
+at::Tensor encode_step(const StepInput& input) {
+  const at::Tensor settings =
+      at::empty({std::ssize(input.groups), std::ssize(kStepSettings)}, at::kDouble);
+  auto* next = settings.data_ptr<double>();
+  for (const OptimizerSettings& group : input.groups) {
+    for (const auto member : kStepSettings) {
+      *next++ = (group.*member).value_or(std::nan(""));
+    }
+  }
+  std::vector<NamedTensor> tensors = {{"0", "", settings}};
+  for (const at::Tensor& tensor : tensors_of(input.batch)) {
+    tensors.push_back({std::to_string(tensors.size()), "", tensor});
+  }
+  const std::string bytes = encode_safetensors(tensors);
+  at::Tensor message = at::empty({std::ssize(bytes)}, at::kByte);
+  std::memcpy(message.data_ptr(), bytes.data(), bytes.size());
+  return message;
+}
+
+StepInput decode_step(const at::Tensor& message) {
+  const std::vector<NamedTensor> named = decode_safetensors(
+      {static_cast<const char*>(message.data_ptr()), message.nbytes()}, "a batch of process 0");
+  Tensors tensors(named.size());
+  for (const NamedTensor& each : named) {
+    tensors.at(std::stoul(each.name)) = each.tensor;
+  }
+  StepInput input{batch_of({tensors.begin() + 1, tensors.end()})};
+  input.groups.resize(static_cast<std::size_t>(tensors.front().size(0)));
+  const auto* next = tensors.front().const_data_ptr<double>();
+  for (OptimizerSettings& group : input.groups) {
+    for (const auto member : kStepSettings) {
+      if (const double value = *next++; !std::isnan(value)) {
+        group.*member = value;
+      }
+    }
+  }
+  return input;
+}
+
+bool same_text_everywhere(World& world, const std::string& own) {
+  const std::vector<std::string> all = world.exchange(own, kPatienceS);
+  return std::ranges::count(all, own) == std::ssize(all);
+}
+
+}  // namespace
+
+int first_rank_of(const World& world, int process) {
+  int rank = 0;
+  while (world.process_of(rank) != process) {
+    ++rank;
+  }
+  return rank;
+}
+
+std::vector<NamedTensor> all_gather(World& world, const std::vector<NamedTensor>& own) {
+  if (!world.spans_processes()) {
+    return own;
+  }
+  Value names = Value::map();
+  for (const NamedTensor& tensor : own) {
+    names.set(tensor.name, Value::of(tensor.layer));
+  }
+  const std::vector<std::string> all_names = world.exchange(to_json(names, -1), kPatienceS);
+  const std::unique_ptr<Communicator> communicator =
+      world.communicator(world.local_ranks().front());
+  int64_t number = 0;
+  for (const NamedTensor& tensor : own) {
+    const at::Tensor copy = tensor.tensor.clone();  // training may go on before it has left
+    for (int process = 0; process < world.num_processes(); ++process) {
+      if (process != world.process()) {
+        communicator->send(first_rank_of(world, process), {kGatherMessage, 0, number}, copy);
+      }
+    }
+    ++number;
+  }
+  std::vector<NamedTensor> all;
+  for (int process = 0; process < world.num_processes(); ++process) {
+    if (process == world.process()) {
+      all.insert(all.end(), own.begin(), own.end());
+      continue;
+    }
+    const Document listed =
+        parse_json(all_names[static_cast<std::size_t>(process)], "tensor names");
+    number = 0;
+    for (const auto& [name, layer] : listed.root.object) {
+      all.push_back({name, layer.string,
+                     communicator->receive(first_rank_of(world, process),
+                                           {kGatherMessage, 0, number++}, nullptr, nullptr)});
+    }
+  }
+  return all;
+}
+
+bool equal_everywhere(World& world, const Tensors& tensors) {
+  if (!world.spans_processes()) {
+    return true;
+  }
+  uint32_t sum = 0;
+  for (const at::Tensor& tensor : tensors) {
+    const at::Tensor dense = tensor.contiguous();
+    if (dense.numel() > 0) {
+      sum = crc32_of(dense.sizes().data(), dense.sizes().size() * sizeof(int64_t), sum);
+      sum = crc32_of(dense.data_ptr(), dense.nbytes(), sum);
+    }
+  }
+  return same_text_everywhere(world, std::to_string(sum));
+}
+
+void broadcast_initial_weights(World& world, const Model& model) {
+  std::vector<NamedTensor> named;
+  Tensors tensors;
+  std::string shapes;
+  for (const auto& [name, tensor] : model.converted->tensors) {
+    named.push_back({name, "", tensor.value});
+    tensors.push_back(tensor.value);
+    shapes += fmt::format("{} {} {}\n", name, static_cast<int>(tensor.kind),
+                          fmt::join(tensor.value.sizes(), " "));
+  }
+  if (!same_text_everywhere(world, std::to_string(crc32_of(shapes.data(), shapes.size())))) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "the processes were given models with different parameters; build the same model "
+                "in every process");
+  }
+  if (equal_everywhere(world, tensors)) {
+    return;
+  }
+  const std::vector<NamedTensor> received =
+      all_gather(world, world.leads() ? named : std::vector<NamedTensor>());
+  for (std::size_t i = 0; !world.leads() && i < tensors.size(); ++i) {
+    if (!tensors[i].equal(received[i].tensor)) {  // a constant may be an expanded view
+      tensors[i].copy_(received[i].tensor);
+    }
+  }
+}
+
+SharedEpoch::SharedEpoch(BatchStream& stream, World* world)
+    : stream_(stream), world_(world), length_(stream.length()) {
+  if (world_ != nullptr) {
+    length_ = std::stoll(world_->exchange(std::to_string(length_), kPatienceS).front());
+    communicator_ = world_->communicator(world_->local_ranks().front())->on_lane(kBatchLane);
+  }
+}
+
+void SharedEpoch::begin(int64_t epoch, int64_t skipped) {
+  if (!follows()) {
+    stream_.begin(epoch, skipped);
+  }
+}
+
+// An undefined tensor ends the epoch.
+void SharedEpoch::send(const at::Tensor& message) {
+  ended_ = !message.defined();
+  for (int process = 1; world_ != nullptr && process < world_->num_processes(); ++process) {
+    communicator_->send(first_rank_of(*world_, process),
+                        {.kind = kBatchMessage, .lane = kBatchLane}, message);
+  }
+}
+
+bool SharedEpoch::ready(double timeout_s) {
+  if (Arrived arrived; follows() && !arrived_ &&
+                       communicator_->receive_any(kBatchLane, timeout_s, arrived, nullptr)) {
+    arrived_ = std::move(arrived);
+  }
+  return !follows() || arrived_.has_value();
+}
+
+std::optional<StepInput> SharedEpoch::next() {
+  if (world_ == nullptr) {
+    return stream_.next();
+  }
+  if (follows()) {
+    if (!ready(kPatienceS) || !arrived_) {
+      throw Error(ErrorCode::kTimeout, "process 0 has sent no batch for a day");
+    }
+    const at::Tensor message = std::move(arrived_->tensor);
+    arrived_.reset();
+    ended_ = !message.defined();
+    return ended_ ? std::nullopt : std::optional(decode_step(message));
+  }
+  std::optional<StepInput> input;
+  try {
+    input = stream_.next();
+  } catch (...) {
+    send({});
+    throw;
+  }
+  send(input ? encode_step(*input) : at::Tensor());
+  return input;
+}
+
+void SharedEpoch::finish() {
+  while (!ended_) {
+    if (follows()) {
+      next();
+    } else {
+      send({});
+    }
+  }
+}
+
+}  // namespace millrace

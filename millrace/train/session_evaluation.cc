@@ -1,0 +1,201 @@
+// A session's forward-only passes: evaluation and prediction, on the replicas' consensus weights.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cstdlib>
+#include <map>
+#include <mutex>
+#include <numeric>
+#include <optional>
+#include <utility>
+
+#include "millrace/base/text.h"
+#include "millrace/model/graph/converted.h"
+#include "millrace/schedule/lower.h"
+#include "millrace/train/between_processes.h"
+#include "millrace/train/session.h"
+
+namespace millrace {
+namespace {
+
+// Microbatches of an evaluation that run between two joins: long enough to fill the pipeline, short
+// enough that a fast first stage does not pile up activations before a slow one.
+constexpr int64_t kEvaluationWindow = 16;
+
+}  // namespace
+
+// What replicas agree on where their weights differ, for the stages that ranks of this process
+// hold.
+std::map<std::pair<int, int>, at::Tensor> Session::settle() {
+  std::map<std::pair<int, int>, at::Tensor> settled;  // by rank and stage
+  std::mutex mutex;
+  run([&](int rank) {
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      at::Tensor weights = workers_[static_cast<std::size_t>(rank)]->held(stage).settled();
+      if (weights.defined()) {
+        const std::lock_guard<std::mutex> lock(mutex);
+        settled[{rank, stage}] = std::move(weights);
+      }
+    }
+  });
+  return settled;
+}
+
+// While it lives the ranks' newest weights are those that replicas agree on.
+class Session::SettledWeights {
+ public:
+  explicit SettledWeights(Session& session) : session_(session), weights_(session.settle()) {
+    swap();
+  }
+  ~SettledWeights() { swap(); }
+  SettledWeights(const SettledWeights&) = delete;
+  SettledWeights& operator=(const SettledWeights&) = delete;
+
+ private:
+  void swap() {
+    for (auto& [key, weights] : weights_) {
+      at::Tensor& newest = session_.workers_[static_cast<std::size_t>(key.first)]
+                               ->held(key.second)
+                               .versions.newest();
+      const at::Tensor own = newest.clone();
+      newest.copy_(weights);
+      weights = own;
+    }
+  }
+
+  Session& session_;
+  std::map<std::pair<int, int>, at::Tensor> weights_;
+};
+
+// While it lives the weights of stages that replicas hold in shards between steps are whole.
+class Session::WholeWeights {
+ public:
+  explicit WholeWeights(Session& session) : session_(session) {
+    session_.run(
+        [this](int rank) { visit_freed(rank, [](ShardedState& sharded) { sharded.gather(); }); });
+  }
+  ~WholeWeights() {
+    for (const int rank : session_.ranks_) {
+      visit_freed(rank, [](ShardedState& sharded) { sharded.free(); });
+    }
+  }
+  WholeWeights(const WholeWeights&) = delete;
+  WholeWeights& operator=(const WholeWeights&) = delete;
+
+ private:
+  template <typename Visit>
+  void visit_freed(int rank, const Visit& visit) {
+    for (const int stage : session_.setup_.plan.stages_of_rank(rank)) {
+      HeldStage& held = session_.workers_[static_cast<std::size_t>(rank)]->held(stage);
+      if (held.sharded != nullptr && held.sharded->frees()) {
+        visit(*held.sharded);
+      }
+    }
+  }
+
+  Session& session_;
+};
+
+// The sums of this process's ranks. `outputs`, if given, receives the model's outputs for each
+// batch; they are empty where it ended in another process.
+LossSums Session::run_forward(const Model& model, const NextWindow& next_window,
+                              const std::function<bool()>& stop_requested,
+                              std::vector<Tensors>* outputs) {
+  average_buffers();
+  const WholeWeights whole(*this);
+  const SettledWeights settled(*this);
+  LossSums total;
+  while (true) {
+    const auto window = next_window(kEvaluationWindow * setup_.plan.max_replicas());
+    if (window.second == 0 || (stop_requested && stop_requested())) {
+      return total;
+    }
+    const LoweredSchedule lowered = lower_evaluation(setup_.plan, window.second, links_);
+    std::vector<LossSums> sums(workers_.size());
+    std::vector<Tensors> window_outputs(static_cast<std::size_t>(window.second));
+    run([&](int rank) {
+      const auto r = static_cast<std::size_t>(rank);
+      sums[r] = workers_[r]->evaluate(lowered, *window.first, model,
+                                      outputs == nullptr ? nullptr : &window_outputs);
+    });
+    if (outputs != nullptr) {
+      outputs->insert(outputs->end(), window_outputs.begin(), window_outputs.end());
+    }
+    for (const LossSums& part : sums) {
+      total += part;
+    }
+  }
+}
+
+LossSums Session::run_forward(const Model& model, BatchStream& stream,
+                              const std::function<bool()>& stop_requested,
+                              std::vector<Tensors>* outputs) {
+  StreamFeed feed(stream, model);
+  int64_t count = 0;
+  const auto next_window = [&](int64_t max_batches) {
+    feed.advance(count);
+    count = feed.load(max_batches);
+    return std::pair(&feed, count);
+  };
+  return run_forward(model, next_window, stop_requested, outputs);
+}
+
+LossSums Session::evaluate(const Dataset& dataset, int64_t batch,
+                           const std::function<bool()>& stop_requested) {
+  const Model& model = model_for(*setup_.model, ModelPurpose::kEvaluate);
+  std::vector<int64_t> order(static_cast<std::size_t>(dataset.size()));
+  std::iota(order.begin(), order.end(), 0);
+  std::optional<DatasetFeed> feed;
+  int64_t first = 0;
+  const auto next_window = [&](int64_t max_batches) {
+    const DatasetFeed& rest = feed.emplace(dataset, order, batch, first, 1, model.dtype(), &model);
+    first += max_batches;
+    return std::pair(&rest, std::min(max_batches, rest.num_steps()));
+  };
+  return sum_over_processes(run_forward(model, next_window, stop_requested, nullptr));
+}
+
+LossSums Session::evaluate(BatchStream& stream, const std::function<bool()>& stop_requested) {
+  const Model& model = model_for(*setup_.model, ModelPurpose::kEvaluate);
+  return sum_over_processes(run_forward(model, stream, stop_requested, nullptr));
+}
+
+std::vector<Tensors> Session::predict(BatchStream& stream) {
+  std::vector<Tensors> outputs;
+  run_forward(model_for(*setup_.model, ModelPurpose::kPredict), stream, {}, &outputs);
+  std::vector<NamedTensor> own;  // each with its batch's number in place of a layer
+  for (std::size_t batch = 0; batch < outputs.size(); ++batch) {
+    for (const at::Tensor& output : std::exchange(outputs[batch], {})) {
+      own.push_back({std::to_string(own.size()), std::to_string(batch), output});
+    }
+  }
+  for (const NamedTensor& output : all_gather(*world_, own)) {
+    outputs.at(std::stoul(output.layer)).push_back(output.tensor);
+  }
+  return outputs;
+}
+
+LossSums Session::sum_over_processes(const LossSums& own) {
+  LossSums all;
+  const std::string sent = fmt::format("{:a} {} {} {} {:a}", own.loss, own.correct, own.samples,
+                                       own.predictions, own.weight);
+  for (const std::string& text : world_->exchange(sent, kPatienceS)) {
+    const std::vector<std::string> parts = split(text, ' ');
+    all += {std::strtod(parts.at(0).c_str(), nullptr), std::stoll(parts.at(1)),
+            std::stoll(parts.at(2)), std::stoll(parts.at(3)),
+            std::strtod(parts.at(4).c_str(), nullptr)};
+  }
+  return all;
+}
+
+// Replicas see different samples, so their running statistics differ. Each weighs by what it saw
+// since the last time; one that saw nothing since, by nothing.
+void Session::average_buffers() {
+  run([this](int rank) {
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      workers_[static_cast<std::size_t>(rank)]->held(stage).average_buffers();
+    }
+  });
+}
+
+}  // namespace millrace
