@@ -8,7 +8,7 @@ import torch
 
 from .._errors import Error
 from .cuts import Layer
-from .graph import Json, Node, Value, aten, bind, dependents, needed, replay, shape_argument, to_json
+from .graph import Call, Json, Node, Value, aten, bind, dependents, needed, replay, shape_argument, to_json
 from .recorder import Recorder
 from .rejection import unsupported
 from .symbolic import Symbols
@@ -81,6 +81,7 @@ class Differentiator:
     ) -> _Graphs:
         symbols = self._symbols
         recorder = Recorder(symbols)
+        recorder.scope = (Call(layer.name, "", 0),)
         own = [Value(value.dtype, value.shape) for value in sources]
         fakes = {
             value: recorder.given(copy).requires_grad_(value in varying)
@@ -108,8 +109,8 @@ class Differentiator:
                     found = {
                         t: recorder.value(g) for t, g in zip(targets, gradients, strict=True) if g is not None
                     }
-        except Error as error:
-            raise unsupported(layer.name, f"its backward pass cannot be traced ({error})", _ADVICE) from error
+        except Error:
+            raise
         except Exception as error:
             reason = f"tracing its backward pass raised {type(error).__name__}: {str(error).splitlines()[0]}"
             raise TraceError(unsupported(layer.name, reason, _ADVICE)) from error

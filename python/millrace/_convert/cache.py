@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import tempfile
@@ -28,7 +29,8 @@ def key(task: Task, trace: Trace, training: Json | None) -> str:
             [file.read_text() for file in sorted(Path(__file__).parent.glob("*.py"))],
             [type(task.model).__name__, task.purpose, task.signature.names, sorted(task.trained)],
             to_json(trace.nodes, [*trace.outputs, *trace.updates.values()], {}),
-            [(node.scope, node.function) for node in trace.nodes],
+            [node.scope for node in trace.nodes],
+            [one.function == other.function for one, other in itertools.pairwise(trace.nodes)],
             [list(trace.updates), sorted(trace.weights), list(trace.guards.items())],
             [(value.dtype, value.shape) for value in trace.inputs],
             [(name, tensor.dtype, tensor.shape) for name, tensor in trace.tensors.items()],

@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import math
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -41,49 +40,65 @@ class _Compared:
     tensor: Tensor
 
 
+def _pieces(tensor: Tensor) -> Sequence[Tensor]:
+    """Temporaries of this size are reused, whereas those of a whole embedding are mapped afresh."""
+    tensor = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    return torch.split(tensor.reshape(-1), 1 << 18) if tensor.numel() else ()
+
+
 def _distance(left: Tensor, right: Tensor) -> float:
     if left.shape != right.shape or left.dtype != right.dtype:
         return math.inf
-    if torch.equal(left, right):
-        return 0.0
-    if not left.is_floating_point():
-        left, right = left.to(torch.complex128), right.to(torch.complex128)
-    largest = float((left - right).abs_().max())
-    if math.isnan(largest):
-        same = (left == right) | (left.isnan() & right.isnan())
-        largest = float((left - right).abs_().masked_fill_(same, 0).max())
-    return math.inf if math.isnan(largest) else largest
+    if not (left.is_floating_point() or left.is_complex()):
+        left, right = left.double(), right.double()
+    largest = 0.0
+    for ours, theirs in zip(_pieces(left), _pieces(right), strict=True):
+        difference = (ours - theirs).abs_()
+        if difference.max().isnan():
+            difference[(ours == theirs) | (ours.isnan() & theirs.isnan())] = 0
+            difference.nan_to_num_(math.inf, math.inf)
+        largest = max(largest, float(difference.max()))
+    return largest
 
 
-def _compare(actual: Sequence[Tensor], reference: Callable[[int], list[_Compared]], tolerance: float) -> None:
-    """Allows, beyond the tolerance, what rounding does to the reference: it can flip a ReLU."""
-    expected = reference(0)
+def _magnitude(tensor: Tensor) -> float:
+    """The largest finite element; 0 for integers, which must be equal."""
+    pieces = _pieces(tensor) if tensor.is_floating_point() or tensor.is_complex() else ()
+    return max((float(piece.abs().nan_to_num_(0, 0, 0).max()) for piece in pieces), default=0.0)
+
+
+def _compare(
+    actual: Sequence[Tensor],
+    expected: list[_Compared],
+    repeat: Callable[[int], list[_Compared]],
+    tolerance: float,
+) -> None:
+    """Allows, beyond the tolerance, what rounding does to the reference: it can flip a ReLU.
+
+    ``repeat`` computes the reference again, with jitter of the given sign or with none.
+    """
     distances = [_distance(left, right.tensor) for left, right in zip(actual, expected, strict=True)]
     if not any(distances):
         return
     scales: dict[str, float] = {}
     for entry in expected:
-        largest = float(entry.tensor.abs().nan_to_num_(0, 0, 0).max()) if _is_real(entry.tensor) else 0.0
-        scales[entry.group] = max(scales.get(entry.group, 0.0), largest)
+        scales[entry.group] = max(scales.get(entry.group, 0.0), _magnitude(entry.tensor))
     allowed = {group: tolerance * scale for group, scale in scales.items()}
-    for sign in (1, -1, 0):
-        failures = [
-            (d, entry) for d, entry in zip(distances, expected, strict=True) if d > allowed[entry.group]
-        ]
+    for sign in (0, 1, -1, None):
+        pairs = zip(distances, expected, strict=True)
+        failures = [(distance, entry) for distance, entry in pairs if distance > allowed[entry.group]]
         if not failures:
             return
-        for entry, other in zip(expected, reference(sign), strict=True) if sign else ():
+        for entry, other in () if sign is None else zip(expected, repeat(sign), strict=True):
             noise = _distance(entry.tensor, other.tensor)
-            if math.isfinite(noise):
+            if sign == 0 and noise > allowed[entry.group]:
+                raise Mismatch(entry.path, f"{entry.what} changes between two equal calls of the model")
+            if sign and math.isfinite(noise):
                 allowed[entry.group] = max(allowed[entry.group], 4 * noise)
     distance, entry = failures[0]
     raise Mismatch(
         entry.path, f"{entry.what} differs by {distance / (scales[entry.group] or 1):.2g} of its size"
     )
-
-
-def _is_real(tensor: Tensor) -> bool:
-    return tensor.numel() > 0 and (tensor.is_floating_point() or tensor.is_complex())
 
 
 def _resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) -> Tensor:
@@ -173,9 +188,7 @@ class Checker:
         return [first, count - first] if divisible else [count]
 
     def _eager(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            return eager.run(self._task, inputs, self._batch_dims, parts, jitter=jitter)
+        return eager.run(self._task, inputs, self._batch_dims, parts, jitter=jitter)
 
     def _buffers(self) -> dict[str, Tensor]:
         names = [name for layer in self._manifest["layers"] for name in layer["buffers"]]
@@ -204,15 +217,16 @@ class Checker:
                 for index in reversed(range(len(layers) if self._task.training else 0)):
                     flowing, gradients = native.backward(index, stash.pop(), flowing)
                     for name, gradient in gradients.items():
-                        known = actual.gradients.get(name)
-                        actual.gradients[name] = gradient if known is None else known + gradient
+                        if name in actual.gradients:
+                            actual.gradients[name] += gradient
+                        else:
+                            actual.gradients[name] = gradient.clone()
         for name in expected.gradients.keys() ^ actual.gradients.keys():
             raise Mismatch(name.rpartition(".")[0], f"only one side has a gradient for '{name}'")
         groups = {name: layer["name"] for layer in layers for name in layer["parameters"]}
         # Batch normalization counts microbatches, and the reference counts batches.
-        buffers = [
-            name for name in actual.buffers if len(parts) == 1 or actual.buffers[name].is_floating_point()
-        ]
+        counted = [name for name, buffer in actual.buffers.items() if not buffer.is_floating_point()]
+        buffers = [name for name in actual.buffers if len(parts) == 1 or name not in counted]
         count = len(expected.outputs)
 
         def listed(result: Result) -> list[_Compared]:
@@ -223,13 +237,14 @@ class Checker:
                 entries.append(
                     _Compared(path, f"the gradient of '{name}'", groups[name], result.gradients[name])
                 )
-            for name in buffers:
+            for name in buffers if self._task.training else ():
                 entries.append(_Compared(name.rpartition(".")[0], f"'{name}'", name, result.buffers[name]))
             return entries
 
         _compare(
             [entry.tensor for entry in listed(actual)],
-            lambda jitter: listed(self._eager(inputs, parts, jitter) if jitter else expected),
+            listed(expected),
+            lambda jitter: listed(self._eager(inputs, parts, jitter)),
             self._tolerance,
         )
 
@@ -292,5 +307,5 @@ class Checker:
             ]
 
         actual = [*outputs, *(buffers[name] for name in layer.updates), *gradients.values()]
-        _compare(actual, reference, self._tolerance)
+        _compare(actual, reference(0), reference, self._tolerance)
         return list(outputs)

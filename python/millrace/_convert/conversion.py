@@ -136,7 +136,7 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
         trace = dimensions.trace_dynamic(task, dynamic)
     example = dimensions.example_sizes(task, [value.shape for value in trace.inputs])
     tensors = {name: tensor.detach() for name, tensor in trace.tensors.items()}
-    key = cache.key(task, trace, training and training.manifest)
+    key = cache.key(task, trace, training.manifest if training else None)
     result = cache.load(key)
     if result is None:
         result = _build(task, trace, example, tensors, training)

@@ -82,14 +82,7 @@ class _Cutter:
             inner = {call for node in members for call in node.scope[depth + 1 :]}
             share = _cost(members) / (total or 1)
             if _is_numbered(scope[0]):
-                parents = {
-                    call
-                    for node in members
-                    for call in node.scope[depth + 1 : depth + 2]
-                    if node.scope[-1] != call
-                }
-                kinds = Counter(call.kind for call in parents if _is_numbered(call))
-                splits = share > 1 / 16 and max(kinds.values(), default=0) > 1
+                splits = share > 1 / 16 and _repeats_blocks(members, depth + 1)
             else:
                 splits = any(map(_is_numbered, inner)) or share > 1 / 16
             if splits and inner:
@@ -167,7 +160,8 @@ class _Cutter:
 
     def layers(self, names: Sequence[str], places: dict[Node, int]) -> list[Layer]:
         """Built from the last layer, since each one must supply what later layers read."""
-        program, result = self.program, []
+        program = self.program
+        result: list[Layer] = []
         order = {value: index for index, value in enumerate(leaves([node.results for node in self.nodes]))}
         outputs = program.outputs
         for index in reversed(range(len(names))):
@@ -201,7 +195,14 @@ class _Cutter:
 
 
 def _is_numbered(call: Call) -> bool:
-    return call.path[-1].isdigit()
+    return any(character.isdigit() for character in call.path.rpartition(".")[2])
+
+
+def _repeats_blocks(nodes: Sequence[Node], depth: int) -> bool:
+    """Whether the outermost numbered calls below ``depth`` include two alike with several products."""
+    products = Counter(next(filter(_is_numbered, node.scope[depth:]), None) for node in nodes if flops(node))
+    kinds = Counter(call.kind for call, count in products.items() if call and count > 1)
+    return max(kinds.values(), default=0) > 1
 
 
 def _tensors_read(layer: Json) -> set[str]:

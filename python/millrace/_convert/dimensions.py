@@ -104,7 +104,7 @@ def _trace_open(task: Task, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
     hints = example | {"B": max(example["B"], 2)}
     result, found = _attempt(task, shapes, hints)
     # A size may have been fixed only because it happened to equal another one.
-    if found:
+    if found.keys() - result.fixed.keys():
         with contextlib.suppress(TraceError, Error):
             other, fewer = _attempt(task, shapes, _distinct(hints, list(found)))
             if len(fewer) < len(found) and sizes.holds(other.guards, hints):
@@ -116,7 +116,7 @@ def trace_dynamic(task: Task, dynamic: bool) -> Trace:
     """A trace in the symbols ``B``, ``T``, ``T2``, ...; without ``dynamic``, in ``B`` alone."""
     shapes = _candidates(task, dynamic)
     result, found = _trace_open(task, shapes)
-    if not result.fixed.keys().isdisjoint(found):
+    if result.fixed_by_operator:
         # Some composite operators keep their sizes symbolic only in their Python form.
         with contextlib.suppress(TraceError), enable_python_dispatcher():
             other, fewer = _trace_open(task, shapes)

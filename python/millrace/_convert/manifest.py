@@ -43,7 +43,7 @@ def training_layers(task: Task, trace: Trace, program: Program, layers: Sequence
     reached = dependents(program.nodes, trained, carries_gradient)
     varying = {value for value in reached if value.dtype.is_floating_point or value.dtype.is_complex}
     differentiator = Differentiator(trace.hints)
-    entries, flows, learning = [], [True], set()
+    entries, flows, learning = [], [True], set[str]()
     for layer in reversed(layers):
         graphs, weights = differentiator.graphs(layer, _given(layer, program), varying, flows)
         names = [trained[value] for value in weights]

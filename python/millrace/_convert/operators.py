@@ -59,6 +59,7 @@ def recurrent(path: str, mode: str, x: Tensor, state: Any, weights: Any, *option
             x = torch.dropout(x, dropout, training)
         initial = [part[layer * directions : (layer + 1) * directions] for part in states]
         own = list(weights[layer * count : (layer + 1) * count])
-        x, *final = millrace.rnn(mode, x, initial, own, has_biases, bidirectional)
+        results = millrace.rnn(mode, x, initial, own, has_biases, bidirectional)
+        x, *final = results if torch.is_grad_enabled() else (result.detach() for result in results)
         finals.append(final)
     return x.transpose(0, 1) if batch_first else x, *(torch.cat(parts) for parts in zip(*finals, strict=True))

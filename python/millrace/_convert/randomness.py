@@ -38,7 +38,7 @@ def draw(op: Any, args: Sequence[Any], kwargs: dict[str, Any], uniform: Callable
     tensors = [arg for arg in args if isinstance(arg, Tensor)]
     dtype = named.get("dtype") or (tensors[0].dtype if tensors else torch.get_default_dtype())
     if name == "normal" and "self" not in named and tensors:
-        values = uniform(torch.broadcast_shapes(*(tensor.shape for tensor in tensors)))
+        values = uniform(aten.add(tensors[0], tensors[-1]).shape)
     else:
         values = uniform(tensors[0].shape if tensors else named["size"])
 

@@ -21,6 +21,12 @@ from .symbolic import Symbols
 # A view's validity depends on strides, and a squeeze's result on sizes that were not 1 when traced.
 _RESHAPES = {"view", "_unsafe_view", "_reshape_alias", "squeeze"}
 _ALIASES = {"alias", "detach", "lift_fresh"}
+# These read only a tensor's shape, and become ``full`` with this number or their own argument.
+_FILLS = {
+    **dict.fromkeys(["empty_like", "new_empty", "new_empty_strided", "zero", "zeros_like", "new_zeros"], 0),
+    **dict.fromkeys(["ones_like", "new_ones"], 1),
+    **dict.fromkeys(["fill", "full_like", "new_full"], None),
+}
 
 
 @dataclass(eq=False)
@@ -35,10 +41,25 @@ class _Slot:
     index: int = 0
 
 
+def _is_same_layout(tensor: Tensor, shape: Sequence[Any], strides: Sequence[Any]) -> bool:
+    layouts = [(tensor.shape, tensor.stride()), (shape, strides)]
+    old, new = (
+        [(str(n), str(n) == "1" or str(step)) for n, step in zip(*pair, strict=True)] for pair in layouts
+    )
+    return old == new
+
+
+def _is_whole_view(op: Any, args: Sequence[Any], result: Value | None) -> bool:
+    """Such a view changes nothing, but a slice's backward pass would copy the gradient."""
+    return (
+        op._opname in ("expand", "reshape", "slice") and result is not None and result.shape == args[0].shape
+    )
+
+
 class Recorder(TorchDispatchMode):
     """Runs operators on fake tensors. Real tensors are only read: ``adopt`` gives each its value.
 
-    ``decide`` answers when the code asks for a tensor's number. With ``keeps_detach`` the graph
+    ``decide`` gives a tensor's contents if they are known. With ``keeps_detach`` the graph
     stops gradients where the code does.
     """
 
@@ -48,7 +69,7 @@ class Recorder(TorchDispatchMode):
         *,
         keeps_detach: bool = False,
         adopt: Callable[[Tensor], Value] | None = None,
-        decide: Callable[[Value], Any] = lambda _: None,
+        decide: Callable[[Value], Tensor | None] = lambda _: None,
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.symbols = symbols
@@ -82,6 +103,15 @@ class Recorder(TorchDispatchMode):
     def value(self, tensor: Tensor) -> Value:
         return self._current(self._slot(tensor))
 
+    def read(self, tensor: Tensor) -> Tensor:
+        """A real tensor with the contents, for code that asks for them."""
+        value = self.value(tensor)
+        with _disable_current_modes():
+            contents = self._decide(value)
+        if contents is None:
+            raise self._reads_data()
+        return contents
+
     def emit(self, op: Any, like: Value, *args: Any, **kwargs: Any) -> Value:
         """Appends a node whose one result has the dtype and shape of ``like``."""
         result = Value(like.dtype, like.shape)
@@ -102,8 +132,10 @@ class Recorder(TorchDispatchMode):
             with self:
                 return randomness.draw(func, args, kwargs or {}, self._uniform)
         args = bind(func, args, kwargs or {})
+        if func in (aten.embedding.default, aten._embedding_bag.default):
+            args[[formal.name for formal in func._schema.arguments].index("sparse")] = False
         if func is aten._local_scalar_dense.default:
-            return self._number(args[0])
+            return self.read(args[0]).item()
         if func is aten.native_batch_norm.default:
             return self._batch_norm(*args)
         return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
@@ -112,12 +144,6 @@ class Recorder(TorchDispatchMode):
         values = millrace.uniform(list(shape), -1, len(self.draws), self._key)
         self.draws.append(next(node for node in reversed(self.nodes) if node.name == "uniform"))
         return values
-
-    def _number(self, tensor: Tensor) -> Any:
-        number = self._decide(self.value(tensor))
-        if number is None:
-            raise self._reads_data()
-        return number
 
     def _reads_data(self) -> Error:
         reason = "Python reads a tensor's value, as `if`, `.item()` and `.tolist()` do"
@@ -160,6 +186,11 @@ class Recorder(TorchDispatchMode):
         try:
             with self.symbols.mode, enable_python_dispatcher(), guards:
                 return invoke(aten.alias.default if op is aten.lift_fresh.default else op, fakes)
+        except fake_tensor.UnsupportedOperatorException:
+            if not op._opname.endswith("_backward") or op._schema.arguments[1].name != "self":
+                raise
+            with self.symbols.mode:  # a gradient has the shape of its input
+                return torch.empty_like(fakes[1])
         except fake_tensor.DataDependentOutputException:
             raise self._reads_data() from None
         except fake_tensor.DynamicOutputShapeException:
@@ -185,9 +216,20 @@ class Recorder(TorchDispatchMode):
         parent = self._slot(args[0]) if op.is_view else None
         if op._opname in _RESHAPES and op is not aten.view.dtype:
             op, recorded = aten.reshape.default, [recorded[0], shape_argument(self._describe(result).shape)]
+        if _is_whole_view(op, recorded, outputs[0]):
+            op, recorded = aten.alias.default, recorded[:1]
+        if op._opname in _FILLS and not (op._opname == "fill" and isinstance(args[1], Tensor)):
+            fill = _FILLS[op._opname]
+            number = recorded[2 if op._opname == "new_full" else 1] if fill is None else fill
+            shape = shape_argument(self._describe(result).shape)
+            op, recorded = (
+                aten.full.default,
+                bind(aten.full.default, [shape, number], {"dtype": result.dtype}),
+            )
         node = Node(op, recorded, outputs, self.scope, self.function)
         values = self._append(node)
-        stops_gradient = self._keeps_detach and not torch.is_grad_enabled()
+        # The autograd rule of a recurrent layer calls it without gradients.
+        stops_gradient = self._keeps_detach and not torch.is_grad_enabled() and node.name != "rnn"
         for index, fake in enumerate(fake for fake in fakes if fake is not None):
             value = values[index]
             if stops_gradient and value.dtype.is_floating_point:
@@ -212,14 +254,18 @@ class Recorder(TorchDispatchMode):
 
     def _mutate(self, op: Any, args: list[Any]) -> Any:
         target = args[0]
+        if op._opname == "as_strided_" and _is_same_layout(target, *args[1:3]):
+            return target  # pooling marks its result as channels-last
         if op._opname == "copy_":
             op, args = aten.expand.default, [args[1], list(target.shape), False]
             if args[0].dim() > target.dim():
                 args[0] = self._record(aten.view.default, [args[0], list(target.shape)])
             source = self._record(op, args)
             new = source if source.is_contiguous() else self._record(aten.clone.default, [source, None])
-        elif op._opname == "zero_":
-            new = self._record(aten.zeros_like.default, bind(aten.zeros_like.default, args, {}))
+        elif op._schema.arguments[-1].is_out:
+            target, new = args[-1], self._record(self._functional(op), args[:-1])
+            if self._describe(new).shape != self._describe(target).shape:
+                raise self.reject(f"{op.name()} resizes its out= argument", "use the returned tensor instead")
         else:
             new = self._record(self._functional(op), args)
         if torch.Tag.inplace_view in op.tags:
@@ -237,9 +283,10 @@ class Recorder(TorchDispatchMode):
 
     def _functional(self, op: Any) -> Any:
         def signature(overload: Any) -> list[str]:
-            return [str(formal.type) for formal in overload._schema.arguments]
+            return [str(formal.type) for formal in overload._schema.arguments if not formal.is_out]
 
-        packet = getattr(aten, op._opname[:-1], None) if op._opname.endswith("_") else None
+        single = sum(formal.is_write for formal in op._schema.arguments) == 1
+        packet = getattr(aten, op._opname.removesuffix("_"), None) if single else None
         for name in packet.overloads() if packet else ():
             overload = getattr(packet, name)
             if not overload._schema.is_mutable and signature(overload) == signature(op):
@@ -247,13 +294,14 @@ class Recorder(TorchDispatchMode):
         raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
 
     def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
-        """``hidden`` writes escape autograd: under ``no_grad``, or through ``detach`` or ``data``."""
-        if hidden and slot.tensor.requires_grad:
-            reason = "it overwrites a parameter or an activation behind autograd's back"
-            raise self.reject(reason, "compute a new tensor instead")
+        """Gradients pass unchanged through ``hidden`` writes: under ``no_grad``, or into ``data``."""
         if slot.parent is not None and slot.view is not None:
             hidden |= self._keeps_detach and slot.view.name == "detach"
             self._write(slot.parent, self._scatter(slot, self._current(slot.parent), value), hidden)
+        elif hidden and slot.tensor.requires_grad:
+            old = slot.value
+            zero = self.emit(aten.sub.Tensor, old, old, self.emit(aten.detach.default, old, old))
+            slot.value = self.emit(aten.add.Tensor, old, self.emit(aten.detach.default, old, value), zero)
         else:
             slot.value = value
 
@@ -264,7 +312,7 @@ class Recorder(TorchDispatchMode):
         rest: Sequence[Any] = slot.view.args[1:]
         if name in _ALIASES:
             return part
-        if name in ("reshape", "unsqueeze", "expand"):
+        if name in ("reshape", "unsqueeze"):
             return self.emit(aten.reshape.default, base, part, shape_argument(base.shape))
         if name in ("t", "transpose"):
             return self.emit(slot.view.op, base, part, *rest)

@@ -30,7 +30,7 @@ def source_line(frames: Iterable[tuple[FrameType, int]] | None = None) -> str:
     """The innermost line of the model's own code, by default in the current call stack."""
     for frame, number in traceback.walk_stack(None) if frames is None else frames:
         file = frame.f_code.co_filename
-        if file == str(Path(__file__).with_name("batch.py")):
+        if file.startswith(_LIBRARIES[1]) and file.endswith(("batch.py", "conversion.py")):
             break  # what follows called the converter
         if not file.startswith(_LIBRARIES):
             return f"{Path(file).name}:{number}: `{linecache.getline(file, number).strip()}`"

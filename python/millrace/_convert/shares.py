@@ -60,16 +60,6 @@ _ALONG_DIM = {
     "roll",
     "sort",
 }
-_SHAPE_ONLY = {
-    "empty_like",
-    "full_like",
-    "ones_like",
-    "zeros_like",
-    "new_empty",
-    "new_full",
-    "new_ones",
-    "new_zeros",
-}
 
 
 class _Indivisible(Exception):
@@ -90,7 +80,7 @@ class Program:
 
 def carries_gradient(node: Node) -> bool:
     is_float = any(result.dtype.is_floating_point or result.dtype.is_complex for result in node.results)
-    return is_float and node.name != "detach" and node.name not in _SHAPE_ONLY
+    return is_float and node.name != "detach"
 
 
 def mixes_samples(node: Node) -> bool:
@@ -115,6 +105,7 @@ class _Rewriter:
         ]
         self._weighted = {trace.key, *changing}
         self._derived: set[Value] = set()  # computed from statistics
+        self._reductions: dict[Node, Node] = {}  # as the model wrote them
         self._origin = Node(aten.alias.default, [None], [])
 
     def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
@@ -141,9 +132,7 @@ class _Rewriter:
             for index, formal in enumerate(node.op._schema.arguments):
                 if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
                     node.args[index] = _whole(node.args[index].expr)
-        if node.name in _SHAPE_ONLY:
-            self._append(node)
-        elif not self.partial.isdisjoint(node.inputs):
+        if not self.partial.isdisjoint(node.inputs):
             self._combine(node)
         elif per_sample and not sizes.has_batch(node.results[0].shape):
             self._reduce(node, original)
@@ -154,7 +143,7 @@ class _Rewriter:
 
     def _append(self, node: Node) -> None:
         self.nodes.append(node)
-        if not self._weighted.isdisjoint(node.inputs) and node.name not in _SHAPE_ONLY:
+        if not self._weighted.isdisjoint(node.inputs):
             self._weighted.update(node.results)
         if not self._derived.isdisjoint(node.inputs):
             self._derived.update(node.results)
@@ -187,6 +176,7 @@ class _Rewriter:
             raise _Indivisible(node, "reduces over the batch, and not by a sum or a mean")
         self._append(node)
         self.partial.add(result)
+        self._reductions[node] = original
         if count is not None:
             mean = self.emit(aten.div.Tensor, result.dtype, result.shape, result, count)
             self.values[original.results[0]] = mean
@@ -236,7 +226,7 @@ class _Rewriter:
     def _reduction(self, value: Value) -> Node:
         assert value.node is not None
         earlier = [source for source in value.node.inputs if source in self.partial]
-        return self._reduction(earlier[0]) if earlier else value.node
+        return self._reduction(earlier[0]) if earlier else self._reductions[value.node]
 
 
 def _mixes(node: Node) -> bool:
@@ -266,7 +256,7 @@ def _batch_norm_state(trace: Trace) -> set[str]:
 
 def _rewrite(trace: Trace) -> tuple[_Rewriter, Value]:
     rewriter = _Rewriter(trace)
-    for name in trace.updates.keys() - _batch_norm_state(trace):
+    for name in sorted(trace.updates.keys() - _batch_norm_state(trace)):
         node = trace.updates[name].node or trace.nodes[-1]
         raise _Indivisible(node, f"changes the buffer '{name}' in every forward pass")
     for node in trace.nodes:

@@ -5,6 +5,7 @@ import logging
 import pickle
 import random
 import sys
+import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -27,8 +28,10 @@ def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """PyTorch logs a traceback for each exception on fake tensors, also for the expected ones."""
-    with patched(logging.getLogger("torch._subclasses.fake_tensor"), "disabled", True):
+    """Traces try sizes that the model rejects, and PyTorch logs or warns about each."""
+    logger = logging.getLogger("torch._subclasses.fake_tensor")
+    with patched(logger, "disabled", True), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
         yield
 
 

@@ -61,11 +61,12 @@ class Symbols(ShapeEnv):
     """
 
     def __init__(self, hints: Mapping[str, int]) -> None:
-        super().__init__(duck_shape=False)
+        super().__init__(duck_shape=False, allow_scalar_outputs=False, allow_dynamic_output_shape_ops=False)
         self.mode = FakeTensorMode(shape_env=self)
         self.in_model_code = False
         self.branches: dict[Expr, str] = {}
         self.fixed: dict[str, str] = {}  # symbols that were read as plain numbers, and where
+        self.fixed_by_operator = False
         self.values: dict[str, Any] = {}
         self._names: dict[Any, str] = {}
         self._convert = functools.cache(self._from_sympy)
@@ -79,6 +80,7 @@ class Symbols(ShapeEnv):
         asked = sym_node.expr
         answer = super().evaluate_sym_node(sym_node, *args, **kwargs)
         if asked.free_symbols and sym_node.pytype is not bool:
+            self.fixed_by_operator |= not self.in_model_code
             for symbol in asked.free_symbols:
                 self.fixed.setdefault(self._names[symbol], source_line())
         elif asked.free_symbols and self.in_model_code:

@@ -51,6 +51,7 @@ class Trace:
 
     ``updates`` has the new value of each changed buffer, ``draws`` the node of each random site, and
     ``guards`` the conditions on sizes, with the source line of those that are Python branches.
+    ``fixed`` has the symbols that were read as plain numbers, by the model or by an operator.
     """
 
     nodes: list[Node]
@@ -66,6 +67,7 @@ class Trace:
     hints: dict[str, int]
     guards: dict[Expr, str]
     fixed: dict[str, str]
+    fixed_by_operator: bool
 
 
 class TraceError(Exception):
@@ -102,6 +104,10 @@ class _Functions(TorchFunctionMode):
             raise recorder.reject("it passes a tensor to NumPy", "compute with PyTorch's operators")
         if func in (Tensor.backward, torch.autograd.grad, torch.autograd.backward):
             raise recorder.reject("it differentiates inside the forward pass", "remove that term")
+        if func == Tensor.data.__set__:  # type: ignore[attr-defined]
+            raise recorder.reject("it assigns to a tensor's data", "update a buffer with copy_")
+        if func is Tensor.tolist:
+            return recorder.read(args[0]).tolist()
         recorder.function += 1
         with state.patched(symbols, "in_model_code", False):
             if func in operators.RECURRENT:
@@ -116,7 +122,7 @@ class _Tracer:
         self.sources: dict[str, Value] = {}
         self.leftovers: dict[Value, Tensor] = {}  # fake tensors that an earlier pass left in the model
         self.decided: dict[str, Error] = {}  # constants whose values Python has read
-        self.recorder = Recorder(symbols, keeps_detach=task.training, adopt=self._adopt, decide=self._decide)
+        self.recorder = Recorder(symbols, keeps_detach=task.training, adopt=self.adopt, decide=self._decide)
         self._names = {id(tensor): name for name, tensor in tensors.items()}
         self._entries: list[tuple[int, str]] = [(-1, "")]  # autograd's node count at each change of scope
 
@@ -124,12 +130,12 @@ class _Tracer:
         task, recorder = self.task, self.recorder
         fakes = [recorder.given(value) for value in inputs]
         try:
-            with self._scopes(), recorder, _Functions(recorder, task.training):
-                with state.patched(recorder.symbols, "in_model_code", True):
-                    output = task.signature.call(task.model, fakes)
-                    if task.purpose != "predict":
-                        self._enter((Call("loss", "", 0),))
-                        output = task.signature.loss(output, task.loss, fakes)
+            in_model_code = state.patched(recorder.symbols, "in_model_code", True)
+            with self._scopes(), recorder, _Functions(recorder, task.training), in_model_code:
+                output = task.signature.call(task.model, fakes)
+                if task.purpose != "predict":
+                    self._enter((Call("loss", "", 0),))
+                    output = task.signature.loss(output, task.loss, fakes)
         except Error:
             raise
         except Exception as error:
@@ -168,7 +174,7 @@ class _Tracer:
         with modules.register_module_forward_pre_hook(before), modules.register_module_forward_hook(after):
             yield
 
-    def _adopt(self, tensor: Tensor) -> Value:
+    def adopt(self, tensor: Tensor) -> Value:
         value = Value(tensor.dtype, tuple(map(self.recorder.symbols.expr, tensor.shape)))
         if isinstance(tensor, FakeTensor):
             self.leftovers[value] = tensor
@@ -184,15 +190,15 @@ class _Tracer:
         value.name = f"tensor.{name}"
         return self.sources.setdefault(name, value)
 
-    def _decide(self, value: Value) -> Any:
-        """The number in a tensor, if it is the same in every step."""
+    def _decide(self, value: Value) -> Tensor | None:
+        """A tensor's contents, if they are the same in every step."""
         node = value.node
         if node and node.name == "_is_all_true":  # only assertions use it
-            return True
+            return torch.tensor(True)
         if node and node.name == "lt" and isinstance(node.args[1], int | float) and node.args[1] <= 0:
             drawn = needed(self.recorder.nodes, [node.args[0]])
             if {step.name for step in drawn} - {"detach", "_to_copy"} == {"uniform"}:
-                return False  # LayerDrop with probability 0
+                return torch.tensor(False)  # LayerDrop with probability 0
         nodes = needed(self.recorder.nodes, [value])
         arguments = [value, *leaves([step.args for step in nodes])]
         read = {leaf.name for leaf in arguments if isinstance(leaf, Value) and leaf.node is None}
@@ -207,7 +213,7 @@ class _Tracer:
             )
         values = {self.sources[name]: self.tensors[name] for name in names}
         replay(nodes, values, int)
-        return values[value].item()
+        return values[value]
 
     def _reject_custom_functions(self, loss: Tensor) -> None:
         pending: list[Any] = [loss.grad_fn]
@@ -245,6 +251,7 @@ def trace(task: Task, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, in
     tracer = _Tracer(task, symbols, tensors)
     with contextlib.ExitStack() as stack:
         stack.callback(before.restore)
+        stack.callback(_forget_history, [tensor for tensor in tensors.values() if not tensor.requires_grad])
         stack.enter_context(state.patched(builtins, "len", _symbolic_len))
         outputs, structure = tracer.run(inputs)
         for (path, name), now in state.generator_states(model).items():
@@ -276,7 +283,15 @@ def trace(task: Task, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, in
         hints=dict(hints),
         guards=dict.fromkeys(symbols.conditions(), "") | symbols.branches,
         fixed=symbols.fixed,
+        fixed_by_operator=symbols.fixed_by_operator,
     )
+
+
+def _forget_history(buffers: Sequence[Tensor]) -> None:
+    """Autograd notes a traced write on the real buffer, although its contents stay."""
+    for buffer in buffers:
+        if buffer.grad_fn is not None:
+            buffer.detach_()
 
 
 def _updates(tracer: _Tracer, tensors: dict[str, Tensor]) -> dict[str, Value]:
@@ -287,7 +302,7 @@ def _updates(tracer: _Tracer, tensors: dict[str, Tensor]) -> dict[str, Value]:
     for name, original in tensors.items():
         if current[name] is original and not recorder.knows(original):
             continue
-        old, new = tracer._adopt(original), recorder.value(current[name])
+        old, new = tracer.adopt(original), recorder.value(current[name])
         if new is old:
             continue
         path, _, leaf = name.rpartition(".")
