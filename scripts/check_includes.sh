@@ -40,6 +40,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
     /^ *# *include *"/ {
       split($0, quoted, "\""); n = split(quoted[2], part, "/"); target = part[2]
       if (part[1] == "tests" && !ours) next
+      if (part[1] == "python" && top == "python") next
       if (part[1] != "millrace" || n < 3) { report("name it from the repository root: " $0); next }
       if (folder == "config" && quoted[2] ~ /\.def$/) next  # names and text only: config lists them without libtorch
       if (part[3] == "internal" && target != folder) report("private to " target ": " $0)

@@ -147,7 +147,11 @@ double TrainingLoop::step(const StepInput& input) {
   Callback callback = step_callback();
   callback.stop_requested = nullptr;  // the caller's loop decides when to stop
   const double loss = run_step(input, std::move(callback), nullptr);
-  advance(1);
+  if (streamed()) {
+    ++position_.step;  // the batch is no part of an epoch
+  } else {
+    advance(1);
+  }
   return loss;
 }
 

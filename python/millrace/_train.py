@@ -9,41 +9,22 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 from . import _installation
 from ._errors import Error
+from ._signals import on_stop_signal
 
 _PR_SET_PDEATHSIG = 1
 
 
-@contextlib.contextmanager
-def _exit_on_termination() -> Iterator[None]:
-    """Makes the signals with which schedulers stop a job raise SystemExit, so that the run can save."""
-
-    def leave(number: int, frame: FrameType | None) -> None:
-        raise SystemExit(128 + signal.SIGTERM)
-
-    in_main_thread = threading.current_thread() is threading.main_thread()
-    unhandled = [
-        number
-        for number in (signal.SIGTERM, signal.SIGUSR1)
-        if in_main_thread and signal.getsignal(number) == signal.SIG_DFL
-    ]
-    for number in unhandled:
-        signal.signal(number, leave)
-    try:
-        yield
-    finally:
-        for number in unhandled:
-            signal.signal(number, signal.SIG_DFL)
+def _raise(error: BaseException) -> None:
+    raise error
 
 
-@_exit_on_termination()
+@on_stop_signal(_raise)
 def train(
     config: str | os.PathLike[str],
     *,

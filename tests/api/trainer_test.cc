@@ -113,6 +113,22 @@ TEST_F(TrainerTest, StepPredictAndEvaluateEqualAutogradInEveryLayout) {
   }
 }
 
+TEST_F(TrainerTest, FitOnAStreamEqualsAutograd) {
+  const std::vector<StepInput> steps = {{batch_of(8)}, {batch_of(3)}, {batch_of(11)}};
+  Trainer trainer(load_config(dir_ / "run.toml", {"parallel.workers=2", "parallel.stages=2",
+                                                  "parallel.microbatches=4"}),
+                  two_layers(), batch_of(8), {.run_dir = dir_ / "run", .profile_s = 0.01});
+  StateDict expected = trainer.state_dict();
+  BatchList stream(steps);
+  EXPECT_EQ(trainer.fit(stream, nullptr, 2).samples, 44);
+  for (std::size_t i = 0; i < 2 * steps.size(); ++i) {
+    reference_step(expected, steps[i % steps.size()].batch);
+  }
+  for (const auto& [name, tensor] : trainer.state_dict()) {
+    EXPECT_LT(testing::max_difference(tensor, expected.at(name)), kRounding) << name;
+  }
+}
+
 TEST_F(TrainerTest, FitCallsEveryCallbackAndWritesTheRunFolder) {
   Trainer trainer = make({"train.momentum=0.9"}, {.run_dir = dir_ / "run"});
   std::string events;

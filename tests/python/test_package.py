@@ -40,7 +40,8 @@ def test_versions_agree():
     printed = subprocess.run([COMMAND, "--version"], capture_output=True, text=True, check=True).stdout
     assert millrace.__version__ == importlib.metadata.version("millrace") == printed.split()[-1]
     minor = ".".join(importlib.metadata.version("torch").split(".")[:2])
-    assert importlib.metadata.requires("millrace") == [f"torch=={minor}.*"]
+    required = [line for line in importlib.metadata.requires("millrace") if "extra" not in line]
+    assert required == [f"torch=={minor}.*", "numpy", "safetensors"]
 
 
 def test_cmake_prefix_path_holds_the_package():

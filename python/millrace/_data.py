@@ -1,0 +1,148 @@
+"""Turns the user's data into the batch streams that the native trainer reads."""
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
+
+from ._errors import Error
+from ._events import Listener
+from ._optimizer import Settings
+
+Collate = Callable[[list[Any]], Any]
+DEFAULT_BATCH = 128
+
+
+class Batches:
+    """The batches of each epoch.
+
+    A ``DataLoader`` is used as it is. A map-style data set is shuffled by seed and epoch, if it has a
+    seed. Any other iterable holds samples if there is a batch size, and batches if there is none.
+    """
+
+    def __init__(
+        self,
+        data: Any,
+        batch_size: int | None,
+        collate_fn: Collate | None,
+        default_size: int | None,
+        seed: int | None,
+    ) -> None:
+        if batch_size is not None and (type(batch_size) is not int or batch_size < 1):
+            raise _invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
+        if isinstance(data, Tensor | Mapping | str) or not (isinstance(data, Iterable) or _is_indexed(data)):
+            raise _invalid(
+                f"expected a Dataset, an IterableDataset or a DataLoader, found a {type(data).__name__}; "
+                "TensorDataset(inputs, targets) wraps tensors"
+            )
+        if isinstance(data, DataLoader):
+            _check_loader(data, batch_size, collate_fn)
+        elif batch_size is None and (collate_fn or not isinstance(data, list | tuple | Iterator)):
+            batch_size = default_size or DEFAULT_BATCH
+        self._data, self._seed = data, seed
+        self._size = None if isinstance(data, DataLoader) else batch_size
+        self._collate = collate_fn or default_collate
+        self._peeked: Iterator[Any] | None = None
+
+    def length(self) -> int:
+        """Batches per epoch; 0 if unknown."""
+        try:
+            count = len(self._data)
+        except TypeError:
+            return 0
+        return count if self._size is None else -(-count // self._size)
+
+    def peek(self) -> Any:
+        """The first batch of epoch 0, which that epoch still yields."""
+        batches = self.epoch(0, 0)
+        for first in batches:
+            self._peeked = itertools.chain([first], batches)
+            return first
+        raise _invalid("the data has no batch")
+
+    def epoch(self, epoch: int, skipped: int) -> Iterator[Any]:
+        peeked, self._peeked = self._peeked, None
+        if peeked is not None and (epoch == 0 or isinstance(self._data, Iterator)):
+            return itertools.islice(peeked, skipped, None)
+        data, size = self._data, self._size
+        for part in (data, *(getattr(data, name, None) for name in ("dataset", "sampler", "batch_sampler"))):
+            if part is not None and hasattr(part, "set_epoch"):
+                part.set_epoch(epoch)
+        if size is None:
+            return itertools.islice(data, skipped, None)
+        if _is_indexed(data):
+            order = list(range(len(data)))
+            if self._seed is not None:
+                generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
+                order = torch.randperm(len(data), generator=generator).tolist()
+            indices = [order[first : first + size] for first in range(skipped * size, len(order), size)]
+            return iter(DataLoader(data, batch_sampler=indices, collate_fn=self._collate))
+        samples = itertools.islice(data, skipped * size, None)
+        return map(self._collate, iter(lambda: list(itertools.islice(samples, size)), []))
+
+
+def _is_indexed(data: Any) -> bool:
+    return not isinstance(data, IterableDataset) and hasattr(data, "__getitem__") and isinstance(data, Sized)
+
+
+def _check_loader(loader: DataLoader[Any], batch_size: int | None, collate_fn: Collate | None) -> None:
+    if collate_fn is not None or batch_size not in (None, loader.batch_size):
+        raise _invalid("a DataLoader has its own batch_size and collate_fn; leave out these arguments")
+    for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
+        if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
+            raise _invalid(
+                "with a DistributedSampler, only a part of the data would be used; remove it and give the "
+                "DataLoader the global batch size, which Millrace divides"
+            )
+
+
+def _invalid(message: str) -> Error:
+    return Error(message, code="invalid-argument")
+
+
+class Stream:
+    """What the native trainer reads. An exception ends the epoch, and ``listener`` keeps it.
+
+    ``prepare`` gets a batch and its number among those read, which are at most ``limit``.
+    """
+
+    def __init__(
+        self,
+        batches: Batches,
+        prepare: Callable[[Any, int], tuple[list[Tensor], list[Settings]]],
+        listener: Listener,
+        limit: int | None = None,
+    ) -> None:
+        self._batches, self._prepare, self._listener, self._limit = batches, prepare, listener, limit
+        self._iterator: Iterator[Any] = iter(())
+        self._count = 0
+        self._expects_batch = False
+
+    def length(self) -> int:
+        with self._listener.keeping_errors():
+            return self._batches.length()
+        return 0
+
+    def begin(self, epoch: int, skipped: int) -> None:
+        self._iterator, self._expects_batch = iter(()), skipped == 0
+        with self._listener.keeping_errors():
+            self._iterator = self._batches.epoch(epoch, skipped)
+
+    def next(self) -> tuple[list[Tensor], list[Settings]] | None:
+        if self._limit is not None and self._count >= self._limit:
+            return None
+        with self._listener.keeping_errors():
+            for batch in self._iterator:
+                item = self._prepare(batch, self._count)
+                self._count += 1
+                self._expects_batch = False
+                return item
+            if self._expects_batch:
+                raise _invalid(
+                    "the data has no batch for this epoch; a generator can be read only once, so pass an "
+                    "IterableDataset or a DataLoader"
+                )
+        return None

@@ -1,0 +1,34 @@
+"""The result of ``Trainer.plan``."""
+
+import html
+import json
+from typing import Any
+
+
+class Plan:
+    """A plan and its prediction. Prints as a table, and draws its schedule in a notebook.
+
+    Attributes:
+        stages: Per stage, a dict with its ``layers`` and ``ranks``.
+        schedule: The schedule's name.
+        microbatches: Microbatches per step and replica.
+        step_s: The predicted seconds per step.
+    """
+
+    def __init__(self, document: str, step_s: float, drawing: str, table: str) -> None:
+        self._document, self._drawing, self._table = document, drawing, table
+        fields = self.to_dict()
+        self.stages: list[dict[str, Any]] = fields["stages"]
+        self.schedule: str = fields["schedule"]
+        self.microbatches: int = fields["microbatches"]
+        self.step_s = step_s
+
+    def to_dict(self) -> dict[str, Any]:
+        """The contents of a plan file (docs/formats.md)."""
+        return dict(json.loads(self._document))
+
+    def __repr__(self) -> str:
+        return self._table
+
+    def _repr_html_(self) -> str:
+        return f"<pre>{html.escape(self._table)}</pre>{self._drawing}"

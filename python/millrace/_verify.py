@@ -1,0 +1,201 @@
+"""Compares one step of the configured run with the eager module and PyTorch's optimizer."""
+
+import contextlib
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from . import _native
+from ._convert import Conversion, eager_step
+from ._engine import Engine
+from ._optimizer import OptimizerReader
+
+TOLERANCES = {"float32": 1e-4, "float64": 1e-9}
+
+
+@dataclass
+class Verification:
+    """The result of ``Trainer.verify``. It is true if ``equal`` is.
+
+    Attributes:
+        tolerance: Relative to the loss, or to the largest gradient or update of a layer.
+        max_relative_difference: The largest difference found.
+        first_difference: The first that exceeds the tolerance, in words; None if there is none.
+        covered: What was compared.
+        not_covered: What of this configuration was not.
+    """
+
+    tolerance: float
+    max_relative_difference: float = 0.0
+    first_difference: str | None = None
+    covered: list[str] = field(default_factory=list)
+    not_covered: list[str] = field(default_factory=list)
+
+    @property
+    def equal(self) -> bool:
+        return self.first_difference is None
+
+    def __bool__(self) -> bool:
+        return self.equal
+
+    def __str__(self) -> str:
+        verdict = "equal" if self.equal else f"NOT equal: {self.first_difference}"
+        lines = [
+            f"{verdict}; largest difference {self.max_relative_difference:.3g}, tolerance {self.tolerance:g}"
+        ]
+        lines += [f"  covered: {text}" for text in self.covered]
+        return "\n".join(lines + [f"  not covered: {text}" for text in self.not_covered])
+
+    def _note(self, what: str, difference: float, scale: float) -> None:
+        relative = difference / (scale or 1.0)
+        relative = math.inf if math.isnan(relative) else relative
+        self.max_relative_difference = max(self.max_relative_difference, relative)
+        if relative > self.tolerance and self.equal:
+            self.first_difference = f"{what} differs by {relative:.3g}"
+
+
+@dataclass
+class Verifier:
+    model: torch.nn.Module
+    loss: Any
+    optimizer: OptimizerReader
+    training: Conversion
+    engine: Engine
+    config: Mapping[str, Any]
+    processes: int
+
+    def run(self, batch: Any, tensors: list[Tensor], plan: Mapping[str, Any], step: int) -> Verification:
+        result = Verification(TOLERANCES[self.training.manifest["dtype"]])
+        state = self.engine.call("state_dict")
+        optimizer_state = self.engine.call("optimizer_state")
+        loss, gradients, updated, lr_scale, part_sizes = self.engine.call(
+            "try_step", tensors, self.optimizer.current(step)
+        )
+        seed = self.config["train"].get("seed", 1)
+        with self._module_with(state):
+            expected_loss, expected = eager_step(
+                self.model, batch, self.loss, self.training, seed=seed, step=step, part_sizes=part_sizes
+            )
+            slack = self._codec_error(tensors, part_sizes, seed, step) if self._encodes(plan) else {}
+            before = {name: self.training.tensors[name].clone() for name in gradients}
+        result._note("the loss", abs(loss - expected_loss), abs(expected_loss))
+        self._compare(result, "gradient", gradients, expected, slack)
+        after = self._updated_by_pytorch(before, gradients, optimizer_state, step, lr_scale)
+        # Each side rounds the new weight, which may be far larger than its change.
+        rounding = {name: 2 * torch.finfo(value.dtype).eps * value.abs() for name, value in after.items()}
+        changes = [{name: side[name] - before[name] for name in before} for side in (updated, after)]
+        self._compare(result, "update", changes[0], changes[1], rounding)
+        self._describe(result, plan, len(part_sizes))
+        return result
+
+    @contextlib.contextmanager
+    def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[None]:
+        """The module temporarily holds the trainer's weights."""
+        changing = [
+            t for t in self.training.manifest["tensors"] if t["kind"] != "constant" and t["state_names"]
+        ]
+        saved = {entry["name"]: self.training.tensors[entry["name"]].clone() for entry in changing}
+        try:
+            for entry in changing:
+                self.training.tensors[entry["name"]].copy_(state[entry["state_names"][0]])
+            yield
+        finally:
+            for name, value in saved.items():
+                self.training.tensors[name].copy_(value)
+
+    def _compare(
+        self,
+        result: Verification,
+        what: str,
+        found: Mapping[str, Tensor],
+        expected: Mapping[str, Tensor],
+        slack: Mapping[str, Tensor],
+    ) -> None:
+        for layer in self.training.manifest["layers"]:
+            names = [name for name in layer["parameters"] if found[name].numel()]
+            scale = max(
+                (float(expected[name].abs().max()) for name in names if name in expected), default=0.0
+            )
+            for name in names:
+                excess = (found[name] - expected.get(name, 0)).abs() - slack.get(name, 0)
+                result._note(f"the {what} of {name}", float(excess.clamp(min=0).max()), scale)
+
+    def _updated_by_pytorch(
+        self,
+        before: Mapping[str, Tensor],
+        gradients: Mapping[str, Tensor],
+        state: Mapping[str, Tensor],
+        step: int,
+        lr_scale: float,
+    ) -> dict[str, Tensor]:
+        """Starts from the run's own gradients: Adam would magnify their rounding errors."""
+        weights = {name: value.clone() for name, value in before.items()}
+        optimizer = self.optimizer.copy_for(weights, step)
+        for group in optimizer.param_groups:
+            group["lr"] *= lr_scale
+        norm = math.hypot(*(float(gradient.double().norm()) for gradient in gradients.values()))
+        clip = min(1.0, self.config["train"].get("clip_norm", math.inf) / norm) if norm else 1.0
+        for name, weight in weights.items():
+            weight.grad = gradients[name] * clip
+            optimizer.state[weight] = self.optimizer.state_of(name, state, step)
+        optimizer.step()
+        return weights
+
+    def _encodes(self, plan: Mapping[str, Any]) -> bool:
+        replicated = any(len(stage["ranks"]) > 1 for stage in plan["stages"])
+        return self.config["parallel"].get("codec", "none") != "none" and self.processes > 1 and replicated
+
+    def _codec_error(
+        self, tensors: list[Tensor], part_sizes: list[int], seed: int, step: int
+    ) -> dict[str, Tensor]:
+        """The codec's bound for each element, which an all-reduce encodes once per process."""
+        relative, of_largest, absolute = _native.codec_bound(json.dumps(self.config))
+        native, layers = self.training.native, range(len(self.training.manifest["layers"]))
+        buffers = [name for layer in self.training.manifest["layers"] for name in layer["buffers"]]
+        magnitude: dict[str, Tensor] = {}
+        for index, count in enumerate(part_sizes):
+            microbatch = native.microbatch(tensors, sum(part_sizes[:index]), count)
+            scratch = {name: self.training.tensors[name].clone() for name in buffers}
+            values: list[Tensor] = []
+            passes = []
+            for layer in layers:
+                values, saved = native.forward(layer, microbatch, values, scratch, seed, step)
+                passes.append(saved)
+            back = [torch.ones_like(values[0])]
+            for layer in reversed(layers):
+                back, terms = native.backward(layer, passes.pop(), back)
+                for name, term in terms.items():
+                    magnitude[name] = term.abs() + magnitude.get(name, 0)
+        error = {name: torch.zeros_like(value) for name, value in magnitude.items()}
+        for _ in range(self.processes):
+            largest = max(float((value + error[name]).max()) for name, value in magnitude.items())
+            for name, value in magnitude.items():
+                error[name] += relative * (value + error[name]) + of_largest * largest + absolute
+        return error
+
+    def _describe(self, result: Verification, plan: Mapping[str, Any], num_parts: int) -> None:
+        manifest, parallel = self.training.manifest, self.config["parallel"]
+        layout = "-".join(str(len(stage["ranks"])) for stage in plan["stages"])
+        result.covered += [
+            f"one step in {manifest['dtype']}: the loss and all gradients against the eager module, "
+            f"and the update against torch.optim.{type(self.optimizer.optimizer).__name__}",
+            f"schedule {plan['schedule']}, replicas per stage {layout}, "
+            + (f"{self.processes} processes" if self.processes > 1 else "threads of one process"),
+        ]
+        if self._encodes(plan):
+            result.covered.append(f"codec {parallel['codec']}: differences within its error bound")
+        if num_parts > 1 and any(layer["mixes_samples"] for layer in manifest["layers"]):
+            result.not_covered.append(
+                f"batch norm over the whole batch: both sides normalize each of its {num_parts} parts"
+            )
+        advice = "run `millrace verify` on a folder from millrace.convert"
+        if plan["rule"] != "bsp":
+            result.not_covered.append(f"rule {plan['rule']}: this step ran under bsp; {advice}")
+        if not _native.has_flush(plan["schedule"]):
+            result.not_covered.append(f"the stale weights of later steps; {advice}")
+        result.not_covered.append("buffer updates and evaluation mode, which conversion checks")

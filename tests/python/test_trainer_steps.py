@@ -1,0 +1,277 @@
+"""Trainer.step against PyTorch's own loop."""
+
+import copy
+import math
+import os
+
+import pytest
+import torch
+from architectures import ARCHITECTURES
+from torch import nn
+from torch.nn import functional as F
+from torch.optim import SGD, Adam, AdamW, RMSprop, lr_scheduler
+from training import (
+    DATA_PARALLEL,
+    LAYOUTS,
+    TOKEN_BATCHES,
+    TWO_BY_TWO,
+    TWO_STAGES,
+    TiedModel,
+    assert_same_weights,
+    assert_steps_match,
+    flat,
+    mlp,
+    points,
+    sgd,
+    token_loss,
+    train_eagerly,
+)
+
+import millrace
+
+FULL = os.environ.get("MILLRACE_FULL") == "1"
+POINTS = [points(8, 0), points(5, 1), points(6, 2)]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS if FULL else ["two-by-two"])
+@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["gpt2", "unet", "lstm"])
+def test_architecture_follows_eager_pytorch(name, layout):
+    case, expected = ARCHITECTURES[name](), ARCHITECTURES[name]().model
+    batches = [case.batch(6, 9, 0), case.batch(3, 12, 1), case.batch(5, 7, 2)]
+    initial = flat(expected)
+    losses = train_eagerly(expected, SGD(expected.parameters(), lr=0.01, momentum=0.9), case.loss, batches)
+    optimizer = SGD(case.model.parameters(), lr=0.01, momentum=0.9)
+    with millrace.Trainer(case.model, optimizer, loss=case.loss, parallel=LAYOUTS[layout]) as trainer:
+        assert [trainer.step(batch) for batch in batches] == pytest.approx(losses, abs=1e-4)
+    assert (flat(case.model) - flat(expected)).norm() <= 2e-3 * (flat(expected) - initial).norm()
+
+
+def decay_groups(model):
+    named = dict(model.named_parameters())
+    biases = [named.pop(name) for name in list(named) if name.endswith("bias")]
+    return [{"params": list(named.values())}, {"params": biases, "lr": 0.003, "weight_decay": 0.0}]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda model: SGD(decay_groups(model), lr=0.1, momentum=0.8, nesterov=True, weight_decay=0.1),
+        lambda model: Adam(model.parameters(), lr=0.01, weight_decay=0.1),
+        lambda model: AdamW(decay_groups(model), lr=0.01, betas=(0.8, 0.9), weight_decay=0.1),
+        lambda model: RMSprop(decay_groups(model), lr=0.01, momentum=0.5, centered=True, weight_decay=0.1),
+    ],
+    ids=["nesterov", "adam", "adamw", "rmsprop"],
+)
+def test_optimizer(make):
+    assert_steps_match(TiedModel(), token_loss, TOKEN_BATCHES, make, parallel=TWO_BY_TWO)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda optimizer: lr_scheduler.OneCycleLR(optimizer, [0.1, 0.02], total_steps=4, pct_start=0.5),
+        lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: step / 3),
+    ],
+    ids=["one-cycle", "from-zero"],
+)
+def test_scheduler(make):
+    def adamw(model):
+        return AdamW(decay_groups(model), lr=0.01)
+
+    assert_steps_match(TiedModel(), token_loss, TOKEN_BATCHES, adamw, make, parallel=TWO_STAGES)
+
+
+@pytest.mark.parametrize(
+    "parallel",
+    [
+        TWO_STAGES | {"recompute": "stage"},
+        TWO_STAGES | {"recompute": "layer", "schedule": "gpipe"},
+        TWO_BY_TWO | {"shard": "zero-1", "schedule": "1f1b"},
+        TWO_BY_TWO | {"shard": "zero-3", "schedule": "1f1b"},
+        {"workers": 3, "replicas": [2, 1], "microbatches": 2},
+        {"workers": 2, "stages": 2, "microbatches": 2, "schedule": "1f1b-interleaved", "chunks": 2},
+        {"workers": 2},
+    ],
+    ids=str,
+)
+def test_tied_weight_counts_once_in_the_clipped_norm(parallel):
+    assert_steps_match(TiedModel(), token_loss, TOKEN_BATCHES, parallel=parallel, train={"clip_norm": 0.1})
+
+
+def test_tied_weight_without_a_flush_is_rejected_before_profiling(capsys):
+    model = TiedModel()
+    parallel = {"workers": 2, "stages": 2, "schedule": "pipedream"}
+    with (
+        millrace.Trainer(model, sgd(model), loss=token_loss, parallel=parallel) as trainer,
+        pytest.raises(millrace.Error, match=r"embedding\.weight.*1f1b") as raised,
+    ):
+        trainer.fit(TOKEN_BATCHES)
+    assert raised.value.key == "parallel.schedule"
+    assert "profil" not in capsys.readouterr().out
+
+
+def test_loss_is_the_mean_over_valid_targets():
+    """The three microbatches have one target of loss 4, nine of loss 1, and none."""
+    logits = torch.zeros(3, 9, 2, dtype=torch.float64)
+    logits[0, :, 1], logits[1, :, 1] = math.log(math.exp(4) - 1), math.log(math.e - 1)
+    labels = torch.full((3, 9), -100)
+    labels[0, 0], labels[1] = 0, 0
+    model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False)).double()
+    for layer in model:
+        nn.init.eye_(layer.weight)
+    with millrace.Trainer(
+        model, sgd(model), loss=token_loss, parallel=TWO_STAGES | {"microbatches": 3}
+    ) as trainer:
+        assert trainer.step((logits, labels)) == pytest.approx(1.3, abs=1e-12)
+
+
+class Branches(nn.Module):
+    """Two inputs, a frozen first layer, an unused layer, and a loss term from the middle."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.frozen = nn.Linear(4, 8).requires_grad_(False)
+        self.unused = nn.Linear(3, 3)
+        self.layers = nn.ModuleList(nn.Linear(8, 8) for _ in range(3))
+        self.head = nn.Linear(8, 3)
+        self.double()
+
+    def forward(self, x, keep):
+        x = self.frozen(x)
+        positive, penalty = x > 0, 0
+        for layer in self.layers:
+            x = layer(x).tanh() * keep
+            penalty = penalty + x.square().mean()
+        return self.head(x * positive), penalty
+
+
+@pytest.mark.parametrize(
+    "parallel", [TWO_BY_TWO, {"workers": 4, "stages": 4, "plan": "equal-layers", "microbatches": 4}]
+)
+def test_frozen_and_unused_parameters_and_a_middle_loss(parallel):
+    def loss(output, target):
+        return F.cross_entropy(output[0], target) + 0.3 * output[1]
+
+    def adamw(model):
+        return AdamW(model.parameters(), lr=0.01, weight_decay=0.5)
+
+    batches = [((x, (x[:, :1] > -1)), y) for x, y in POINTS]
+    assert_steps_match(Branches(), loss, batches, adamw, parallel=parallel)
+
+
+class Centered(nn.Module):
+    def forward(self, x):
+        return x - x.mean(0)
+
+
+def test_model_that_needs_the_whole_batch_trains_undivided_or_is_rejected():
+    def make():
+        model = mlp()
+        model.insert(2, Centered())
+        return model
+
+    assert_steps_match(make(), F.cross_entropy, POINTS, parallel={"workers": 2})
+    with pytest.raises(millrace.Error, match=r"whole batch.*'2'.*microbatches = 1"):
+        assert_steps_match(make(), F.cross_entropy, POINTS, parallel=TWO_STAGES)
+
+
+def test_batch_norm_updates_its_buffers():
+    model = mlp()
+    model.insert(1, nn.BatchNorm1d(8).double())
+    assert_steps_match(model, F.cross_entropy, POINTS, parallel={"workers": 2, "stages": 2})
+    assert model[1].num_batches_tracked == len(POINTS)
+
+
+def test_dropout_is_the_same_on_every_layout():
+    def trained(parallel):
+        model = mlp()
+        model.insert(2, nn.Dropout(0.5))
+        with millrace.Trainer(model, sgd(model), loss=F.cross_entropy, parallel=parallel) as trainer:
+            for batch in POINTS:
+                trainer.step(batch)
+        return model
+
+    assert_same_weights(trained(TWO_BY_TWO), trained({"workers": 1}))
+
+
+def test_optimizer_state_passes_in_both_directions():
+    model, expected = mlp(), mlp()
+    train_eagerly(expected, Adam(expected.parameters(), lr=0.01), F.cross_entropy, POINTS)
+    optimizer = Adam(model.parameters(), lr=0.01)
+    train_eagerly(model, optimizer, F.cross_entropy, POINTS[:1])
+    with millrace.Trainer(model, optimizer, loss=F.cross_entropy, parallel=DATA_PARALLEL) as trainer:
+        trainer.step(POINTS[1])
+    train_eagerly(model, optimizer, F.cross_entropy, POINTS[2:])
+    assert_same_weights(model, expected)
+
+
+def test_evaluate_predict_state_dict_and_plan():
+    model = TiedModel()
+    with millrace.Trainer(model, sgd(model), loss=token_loss, parallel=TWO_BY_TWO) as trainer:
+        plan = trainer.plan(TOKEN_BATCHES[0])
+        assert [len(stage["ranks"]) for stage in plan.stages] == [2, 2]
+        assert plan.step_s > 0 and "zb-h1" in str(plan) and "<svg" in plan._repr_html_()
+        trainer.step(TOKEN_BATCHES[0])
+        current = copy.deepcopy(model)
+        current.load_state_dict(trainer.state_dict(), strict=True)
+        assert not torch.equal(flat(current), flat(model))
+        tokens = TOKEN_BATCHES[1][0]
+        torch.testing.assert_close(trainer.predict(tokens), current(tokens).detach())
+        result = trainer.evaluate(TOKEN_BATCHES)
+    logits = torch.cat([current(tokens).flatten(0, 1) for tokens, _ in TOKEN_BATCHES])
+    labels = torch.cat([labels.flatten() for _, labels in TOKEN_BATCHES])
+    accuracy = (logits.argmax(1) == labels).sum().item() / (labels >= 0).sum().item()
+    assert result == pytest.approx({"loss": F.cross_entropy(logits, labels).item(), "accuracy": accuracy})
+
+
+def test_verify_leaves_the_run_unchanged_and_finds_a_changed_module():
+    model, expected = TiedModel(), TiedModel()
+    train_eagerly(expected, Adam(expected.parameters()), token_loss, TOKEN_BATCHES[:2], clip_norm=0.1)
+    options = {"loss": token_loss, "parallel": TWO_BY_TWO, "train": {"clip_norm": 0.1}}
+    with millrace.Trainer(model, Adam(model.parameters()), **options) as trainer:
+        trainer.step(TOKEN_BATCHES[0])
+        result = trainer.verify(TOKEN_BATCHES[2])
+        assert result.equal and result.max_relative_difference < 1e-9 and result.first_difference is None
+        trainer.step(TOKEN_BATCHES[1])
+        model.blocks[1][1] = nn.Sigmoid()
+        result = trainer.verify(TOKEN_BATCHES[2])
+        assert not result.equal and "loss" in result.first_difference
+    assert_same_weights(model, expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"optimizer": torch.optim.Adagrad}, "Adagrad is not supported"),
+        ({"optimizer": lambda parameters: Adam(parameters, amsgrad=True)}, "amsgrad"),
+        ({"optimizer": lambda _: SGD(mlp().parameters())}, "not in the model"),
+        ({"parallel": {"worker": 2}}, "parallel.worker.*workers"),
+        ({"parallel": {"workers": "two"}}, "parallel.workers"),
+        ({"parallel": {"schedule": "1f1bb"}}, "1f1b"),
+        ({"train": {"lr": 0.1}}, "train.lr.*optimizer"),
+        ({"processes": 0}, "processes"),
+        ({"callbacks": [3]}, "callback"),
+    ],
+)
+def test_wrong_arguments_are_rejected_at_once(options, text):
+    model, options = mlp(), dict(options)
+    optimizer = options.pop("optimizer", SGD)(model.parameters())
+    with pytest.raises(millrace.Error, match=text):
+        millrace.Trainer(model, optimizer, loss=F.cross_entropy, **options)
+
+
+def test_wrong_batch_leaves_the_trainer_usable():
+    model, expected = mlp(), mlp()
+    train_eagerly(expected, sgd(expected), F.cross_entropy, POINTS[:2])
+    x, y = POINTS[0]
+    with millrace.Trainer(model, sgd(model), loss=F.cross_entropy, parallel=TWO_STAGES) as trainer:
+        trainer.step(POINTS[0])
+        for batch in [(x[:, :3], y), (x, y[:2]), (x[:0], y[:0]), x, (x, y.double())]:
+            with pytest.raises(millrace.Error) as raised:
+                trainer.step(batch)
+            assert raised.value.code == "invalid-argument"
+        trainer.step(POINTS[1])
+    assert_same_weights(model, expected)
+    with pytest.raises(millrace.Error, match="closed"):
+        trainer.step(POINTS[0])
