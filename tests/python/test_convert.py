@@ -3,6 +3,7 @@
 import copy
 import itertools
 import json
+import math
 import os
 import random
 import re
@@ -307,6 +308,13 @@ def written_views(self, hidden):
     return result + early.sum(1, keepdim=True)
 
 
+def filled_output(self, hidden):
+    result = torch.zeros(len(hidden), 8)
+    result[:, :4] = hidden[:, 4:]
+    result[:, 2:] += hidden[:, :6].sin()
+    return result + torch.empty_like(hidden).index_copy_(1, torch.arange(8).flip(0), hidden)
+
+
 def cached_table(self, hidden):
     if self.table is None:
         self.table = torch.arange(8.0)
@@ -317,6 +325,7 @@ FORWARDS = {
     "no_grad": lambda: Net(without_gradient),
     "detach": lambda: Net(lambda self, h: 2 * h.detach() - h),
     "written views": lambda: Net(written_views),
+    "filled output": lambda: Net(filled_output),
     "squeeze": lambda: Net(lambda self, h: h[:, None].squeeze().view(-1, 8)),
     "len": lambda: Net(lambda self, h: h.view(len(h), 2, 4).softmax(1).view(len(h), -1) / len(h)),
     "row indices": lambda: Net(lambda self, h: h * h[torch.arange(h.shape[0]), h.argmax(1)][:, None]),
@@ -589,6 +598,26 @@ def test_a_convolution_accepts_any_batch_and_length():
     converted = convert_training(model, numbers(2, 5), F.mse_loss)
     assert converted.manifest["guards"] == []
     assert_trains_like_pytorch(converted, model, numbers(40, 33), F.mse_loss, [39, 1])
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda self, h: F.max_pool1d(h.mT, 2).mT,
+        lambda self, h: F.max_pool1d(h.mT, h.shape[1]).mT,
+        lambda self, h: h / math.sqrt(h.shape[1]) / torch.tensor(h.shape[0]),
+        lambda self, h: h[:, :-1].reshape(-1, 8),
+        lambda self, h: torch.cdist(h, torch.eye(8)),
+    ],
+)
+def test_the_length_stays_open(function):
+    def loss(output, target):
+        return output.square().mean()
+
+    model = Net(function)
+    converted = convert_training(model, numbers(3, 9), loss)
+    for length in (2, 30):
+        assert_trains_like_pytorch(converted, model, numbers(4, length), loss, [1, 3])
 
 
 def test_a_loop_over_positions_fixes_the_length():

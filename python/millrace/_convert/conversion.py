@@ -105,7 +105,7 @@ def _task(
 
 def _convert(task: Task, training: Conversion | None) -> Conversion:
     """Falls back to fixed lengths for a model that cannot be traced with symbolic ones."""
-    with torch.inference_mode(False), torch.autocast("cpu", enabled=False):
+    with torch.inference_mode(False), torch.autocast("cpu", enabled=False, cache_enabled=False):
         try:
             return _attempt(task, training, dynamic=True)
         except (TraceError, Mismatch):

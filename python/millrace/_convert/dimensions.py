@@ -157,4 +157,5 @@ def _always_holds(guard: Expr) -> bool:
         return True
     if guard[0] in ("eq", "le") and guard[1] == guard[2]:
         return True
-    return guard[:2] in (("lt", 0), ("le", 0), ("le", 1)) and isinstance(guard[2], str)
+    is_size = isinstance(guard[-1], str) or guard[-1] in [("float", name) for name in sizes.symbols(guard)]
+    return is_size and guard[:2] in (("lt", 0), ("le", 0), ("le", 1))

@@ -27,13 +27,19 @@ class Result:
 
 
 class _Draws(TorchDispatchMode):
+    supports_higher_order_operators = True
+
     def __init__(self, batch_dims: Sequence[int], key: Tensor) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._batch_dims, self._key = batch_dims, key
         self._sites = itertools.count()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if randomness.is_random(func) and randomness.is_supported(func):
+        if (
+            isinstance(func, torch._ops.OpOverload)
+            and randomness.is_random(func)
+            and randomness.is_supported(func)
+        ):
             return randomness.draw(func, args, kwargs or {}, self._uniform)
         return func(*args, **(kwargs or {}))
 

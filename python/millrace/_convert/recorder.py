@@ -295,15 +295,19 @@ class Recorder(TorchDispatchMode):
 
     def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
         """Gradients pass unchanged through ``hidden`` writes: under ``no_grad``, or into ``data``."""
-        if slot.parent is not None and slot.view is not None:
-            hidden |= self._keeps_detach and slot.view.name == "detach"
-            self._write(slot.parent, self._scatter(slot, self._current(slot.parent), value), hidden)
-        elif hidden and slot.tensor.requires_grad:
+        parent, view = slot.parent, slot.view
+        if parent is not None and view is not None:
+            is_detached = self._keeps_detach and view.name == "detach"
+            self._write(parent, self._scatter(slot, self._current(parent), value), hidden or is_detached)
+            if not is_detached:
+                return
+            # A detached tensor shares its parent's memory, but has a gradient history of its own.
+            slot.view = view.copy({view.args[0]: self._current(parent)})
+        if hidden and slot.tensor.requires_grad:
             old = slot.value
             zero = self.emit(aten.sub.Tensor, old, old, self.emit(aten.detach.default, old, old))
-            slot.value = self.emit(aten.add.Tensor, old, self.emit(aten.detach.default, old, value), zero)
-        else:
-            slot.value = value
+            value = self.emit(aten.add.Tensor, old, self.emit(aten.detach.default, old, value), zero)
+        slot.value = value
 
     def _scatter(self, slot: _Slot, base: Value, part: Value) -> Value:
         """``base`` with ``part`` in place of the slot's view."""

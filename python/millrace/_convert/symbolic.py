@@ -44,6 +44,20 @@ _OPERATIONS = {
 _REVERSED = {"StrictGreaterThan": "lt", "GreaterThan": "le"}
 
 
+def _chooses_layout(condition: Expr) -> bool:
+    """Operators ask whether two sizes differ, and whether one is above 1, to reason about strides."""
+    if not isinstance(condition, tuple) or condition[0] == "ne":
+        return True
+    if condition[0] == "eq":
+        return bool(condition[1] == ("max", 1, condition[2]) or condition[2] == ("max", 1, condition[1]))
+    if condition[0] not in ("lt", "le") or sizes.symbols(condition[1]):
+        return False
+    smallest = dict.fromkeys(sizes.symbols(condition) | {"B"}, 3)  # a shifted sequence has one element less
+    larger = dict.fromkeys(smallest, 1 << 20)
+    is_lower_bound = sizes.holds([condition], smallest) and sizes.holds([condition], larger)
+    return is_lower_bound or condition[:2] in (("lt", 1), ("le", 2))
+
+
 class _Named(Source):
     def __init__(self, symbol: str) -> None:
         object.__setattr__(self, "symbol", symbol)
@@ -79,7 +93,10 @@ class Symbols(ShapeEnv):
     def evaluate_sym_node(self, sym_node: Any, *args: Any, **kwargs: Any) -> Any:
         asked = sym_node.expr
         answer = super().evaluate_sym_node(sym_node, *args, **kwargs)
-        if asked.free_symbols and sym_node.pytype is not bool:
+        if sym_node.pytype is not bool:
+            doubled = {name: 2 * value.node.hint for name, value in self.values.items()}
+            if sizes.evaluate(self._convert(asked), doubled) == answer:
+                return answer  # such as the number of chunks
             self.fixed_by_operator |= not self.in_model_code
             for symbol in asked.free_symbols:
                 self.fixed.setdefault(self._names[symbol], source_line())
@@ -88,9 +105,8 @@ class Symbols(ShapeEnv):
         return answer
 
     def conditions(self) -> list[Expr]:
-        """What the operators assumed. An inequation only chooses between equivalent ways."""
-        found = (guard.expr for guard in self.guards if type(guard.expr).__name__ != "Unequality")
-        return [self._convert(condition) for condition in found]
+        """What the operators assumed, apart from what only chooses between equivalent ways."""
+        return [c for guard in self.guards if not _chooses_layout(c := self._convert(guard.expr))]
 
     def expr(self, size: Any) -> Expr:
         symbolic = isinstance(size, torch.SymInt | torch.SymFloat | torch.SymBool)

@@ -5,6 +5,7 @@ import builtins
 import contextlib
 import hashlib
 import itertools
+import math
 import threading
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,12 +16,11 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn.modules import module as modules
-from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._errors import Error
-from . import operators, state
+from . import functions, state
 from .batch import Loss, Signature
 from .graph import Call, Node, Size, Value, dependents, leaves, needed, replay
 from .recorder import Recorder
@@ -88,33 +88,6 @@ def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
     return dict(first.values())
 
 
-class _Functions(TorchFunctionMode):
-    """Tells the model's code from PyTorch's, and replaces functions that cannot be traced."""
-
-    def __init__(self, recorder: Recorder, training: bool) -> None:
-        super().__init__()
-        self._recorder = recorder
-        self._training = training
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        recorder, symbols = self._recorder, self._recorder.symbols
-        if func is Tensor.register_hook and self._training:
-            raise recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
-        if func in (Tensor.numpy, Tensor.__array__):
-            raise recorder.reject("it passes a tensor to NumPy", "compute with PyTorch's operators")
-        if func in (Tensor.backward, torch.autograd.grad, torch.autograd.backward):
-            raise recorder.reject("it differentiates inside the forward pass", "remove that term")
-        if func == Tensor.data.__set__:  # type: ignore[attr-defined]
-            raise recorder.reject("it assigns to a tensor's data", "update a buffer with copy_")
-        if func is Tensor.tolist:
-            return recorder.read(args[0]).tolist()
-        recorder.function += 1
-        with state.patched(symbols, "in_model_code", False):
-            if func in operators.RECURRENT:
-                return operators.recurrent(recorder.path, operators.RECURRENT[func], *args)
-            return func(*args, **(kwargs or {}))
-
-
 class _Tracer:
     def __init__(self, task: Task, symbols: Symbols, tensors: dict[str, Tensor]) -> None:
         self.task = task
@@ -131,7 +104,7 @@ class _Tracer:
         fakes = [recorder.given(value) for value in inputs]
         try:
             in_model_code = state.patched(recorder.symbols, "in_model_code", True)
-            with self._scopes(), recorder, _Functions(recorder, task.training), in_model_code:
+            with self._scopes(), recorder, functions.Functions(recorder, task.training), in_model_code:
                 output = task.signature.call(task.model, fakes)
                 if task.purpose != "predict":
                     self._enter((Call("loss", "", 0),))
@@ -234,11 +207,6 @@ class _Tracer:
                 raise unsupported(self._entries[place - 1][1], reason, advice)
 
 
-def _symbolic_len(sized: Any, original: Any = len) -> Any:
-    """The builtin would turn the batch size into a plain number."""
-    return sized.shape[0] if type(sized) is FakeTensor and sized.dim() else original(sized)
-
-
 def trace(task: Task, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> Trace:
     """Traces the task on inputs of these shapes. The model must be ``state.borrowed``."""
     model, symbols = task.model, Symbols(hints)
@@ -252,7 +220,8 @@ def trace(task: Task, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, in
     with contextlib.ExitStack() as stack:
         stack.callback(before.restore)
         stack.callback(_forget_history, [tensor for tensor in tensors.values() if not tensor.requires_grad])
-        stack.enter_context(state.patched(builtins, "len", _symbolic_len))
+        stack.enter_context(state.patched(builtins, "len", functions.symbolic_len))
+        stack.enter_context(state.patched(math, "sqrt", functions.symbolic_sqrt))
         outputs, structure = tracer.run(inputs)
         for (path, name), now in state.generator_states(model).items():
             if now != generators.get((path, name), now):
