@@ -155,7 +155,7 @@ def kinds(converted):
 # Architectures
 
 
-@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["convnext", "unet", "gpt2", "t5", "lstm"])
+@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["unet", "gpt2", "lstm"])
 def test_architecture(name):
     case = ARCHITECTURES[name]()
     model, loss = case.model, case.loss
