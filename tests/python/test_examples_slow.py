@@ -1,0 +1,68 @@
+"""Runs the examples that download a pretrained model, for a few steps each."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import timm
+import torch
+from peft import PeftModel
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples" / "python"
+GPL = Path("/usr/share/common-licenses/GPL-3")
+
+
+def run(script, *arguments):
+    command = [sys.executable, "-I", script, *map(str, arguments)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def tune_briefly(script):
+    Path("text.txt").write_text(GPL.read_text()[:6000])
+    output = run(EXAMPLES / script, "text.txt", "--steps=4", "--batch=4", "--length=32")
+    before, after = map(float, re.search(r"test loss: (\S+) -> (\S+)", output).groups())
+    assert after < before
+
+
+def accuracy_in(output):
+    return float(re.search(r"test accuracy: (\S+)%", output)[1]) / 100
+
+
+def test_the_readme_example():
+    Path("readme.py").write_text(re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[1])
+    run("readme.py")
+    AutoModelForCausalLM.from_pretrained("tuned")
+
+
+def test_finetune_gpt2():
+    tune_briefly("finetune_gpt2.py")
+    AutoTokenizer.from_pretrained("tuned")
+    tuned = AutoModelForCausalLM.from_pretrained("tuned")
+    initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
+
+
+def test_lora_gpt2():
+    tune_briefly("lora_gpt2.py")
+    base = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    adapted = PeftModel.from_pretrained(base, "adapter")
+    zero_at_first = [value for name, value in adapted.named_parameters() if "lora_B" in name]
+    assert len(zero_at_first) == 6
+    assert all(value.any() for value in zero_at_first)
+
+
+def test_resnet_fashion_mnist():
+    output = run(EXAMPLES / "resnet_fashion_mnist.py", "--steps=30", "--batch=32", "--test-samples=200")
+    assert accuracy_in(output) > 0.3  # guessing gives 0.1
+    timm.create_model("resnet18", in_chans=1, num_classes=10).load_state_dict(torch.load("resnet18.pt"))
+
+
+def test_classify_distilbert():
+    output = run(EXAMPLES / "classify_distilbert.py", "--steps=3", "--batch=4", "--length=48")
+    assert 0 < accuracy_in(output) <= 1
+    assert re.search(r"^(Apache|GFDL|GPL|MPL)\S+: You may", output, re.M)
