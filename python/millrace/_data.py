@@ -1,5 +1,6 @@
 """Turns the user's data into the batch streams that the native trainer reads."""
 
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from typing import Any
@@ -54,6 +55,17 @@ class Batches:
         except TypeError:
             return 0
         return count if self._size is None else -(-count // self._size)
+
+    @contextlib.contextmanager
+    def explaining_errors(self) -> Iterator[None]:
+        """Adds the usual cause to the rejection of a list's first batch."""
+        try:
+            yield
+        except Error as error:
+            assumed = self._size is None and not isinstance(self._data, DataLoader)
+            if assumed and error.code == "invalid-argument" and error.key is None and error.file is None:
+                error.message += " (each item was read as a batch; pass batch_size if the items are samples)"
+            raise
 
     def peek(self) -> Any:
         """The first batch of epoch 0, which that epoch still yields."""

@@ -169,7 +169,8 @@ class Trainer:
             raise _invalid(f"epochs must be a whole number from 1, not {epochs!r}")
         train = self._batches(train_data, batch_size, collate_fn, self._config.train.get("seed", 1))
         example = train.peek()
-        graphs = self._start(example)
+        with train.explaining_errors():
+            graphs = self._start(example)
         self._optimizer.check_unchanged()
         test = None
         if test_data is not None:
@@ -315,7 +316,8 @@ class Trainer:
 
     def _evaluation_stream(self, batches: Batches) -> Stream:
         example = batches.peek()
-        conversion = self._start(example).for_evaluation(example)
+        with batches.explaining_errors():
+            conversion = self._start(example).for_evaluation(example)
 
         def prepare(batch: Any, number: int) -> tuple[list[Tensor], list[Settings]]:
             return Graphs.checked_tensors(conversion, batch), []

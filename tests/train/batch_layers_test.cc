@@ -139,7 +139,7 @@ TEST(BatchLayers, BuffersAreSavedAndLoadedByName) {
   trained.train(data, order, 0, 0, 1, {});
   Session loaded(setup({2, 6}, 2));
   for (const NamedTensor& tensor : trained.state()) {
-    EXPECT_TRUE(loaded.load(tensor.name, tensor.tensor)) << tensor.name;
+    EXPECT_EQ(loaded.load({{tensor.name, tensor.tensor}}), 1U) << tensor.name;
   }
   const LossSums a = trained.evaluate(data, 3);
   const LossSums b = loaded.evaluate(data, 3);

@@ -156,7 +156,7 @@ TEST(ShardedTraining, GoesOnFromAnyLayoutBitForBit) {
     first.train(data, order, 0, 0, 10, {});
     Session second = session_of(to);
     for (const auto& [name, tensor] : testing::state_of(first)) {
-      ASSERT_TRUE(second.load(name, tensor)) << name;
+      ASSERT_EQ(second.load({{name, tensor}}), 1U) << name;
     }
     EXPECT_EQ(second.load({{"linear9.weight", expected.begin()->second}}), 0U);
     EXPECT_THROW(second.load({{"linear2.weight/m", at::zeros({3}, at::kDouble)}}), Error);

@@ -9,6 +9,7 @@
 
 #include <algorithm>
 #include <charconv>
+#include <cmath>
 #include <filesystem>
 #include <map>
 #include <optional>
@@ -258,7 +259,7 @@ std::vector<Row> take_share(std::vector<Row>& rows, double share, uint64_t seed,
                           "one; or name a second CSV as data.test_labels")
                         .in_file(csv));
   }
-  const auto wanted = static_cast<int64_t>(share * static_cast<double>(size) + 0.5);
+  const int64_t wanted = std::llround(share * static_cast<double>(size));
   const int64_t num_test = std::clamp<int64_t>(wanted, 1, size - 1);
   const std::vector<int64_t> order = permutation(RandomKey(seed).with("image-folder"), size);
   const std::set<int64_t> is_test(order.begin(), order.begin() + num_test);

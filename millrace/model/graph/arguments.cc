@@ -147,7 +147,7 @@ struct ArgumentParser {
       for (const GraphArgument& item : items) {
         list.push_back(item(values, sizes));
       }
-      return c10::IValue(std::move(list));
+      return c10::IValue(list);
     };
   }
 

@@ -179,6 +179,7 @@ Model converted_model(const Document& manifest, const StateDict& tensors) {
 
 const Model& model_for(const Model& model, ModelPurpose purpose) {
   if (model.converted == nullptr || purpose == ModelPurpose::kTrain) {
+    // NOLINTNEXTLINE(bugprone-return-const-ref-from-parameter): no model is a temporary
     return model;
   }
   const bool evaluates = purpose == ModelPurpose::kEvaluate;

@@ -147,7 +147,10 @@ void Planning::restrict_layout() {
     job_.notes.push_back(fmt::format(
         "the plan has one stage, because {} and schedule {} has no flush", tie, config.schedule));
   }
-  if (!layout.tie_across_stages.empty() || !layout.whole_batch.empty()) {
+  // A planner that searches would only report that it found no plan.
+  const bool decided =
+      chooses_run() && layout.replicas > 1 && !config.leaves("rule") && !config.leaves("schedule");
+  if (decided || !layout.tie_across_stages.empty() || !layout.whole_batch.empty()) {
     check_constraints(run_features(job_.config, layout));
   }
 }

@@ -82,6 +82,10 @@ void check_split(const ResolvedRun& job) {
                        "workers = replicas x stages x split_parts",
                        parallel.workers, parts));
   }
+  if (job.model().converted != nullptr) {
+    refuse(ErrorCode::kUnsupported, "split",
+           "tensor parallelism cannot split the layers of a converted model; set split = \"none\"");
+  }
   if (split_layers(job.model(), parts).empty()) {
     refuse(ErrorCode::kUnsupported, "split",
            fmt::format(
