@@ -1,6 +1,7 @@
 // The extension module millrace._native.
 #include <exception>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/api/trainer.h"
@@ -43,9 +44,9 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
 }
 
 // Raises millrace.Error, with the fields of the command line's JSON error.
-void raise_error(std::exception_ptr thrown) {  // NOLINT(performance-unnecessary-value-param)
+void raise_error(std::exception_ptr thrown) {
   try {
-    std::rethrow_exception(thrown);
+    std::rethrow_exception(std::move(thrown));
   } catch (const Error& error) {
     const py::object type = py::module_::import("millrace._errors").attr("Error");
     const py::object fields =

@@ -11,6 +11,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_collectives.h"

@@ -305,7 +305,7 @@ void check_decentralized(const StageRun& run, Judge& judge) {
       }
       mixed[r].div_(static_cast<double>(taken.size() + 1));
     }
-    weights = mixed;
+    weights = std::move(mixed);
   };
   for (int64_t step = 0; step < run.num_steps(); ++step) {
     mix(step);

@@ -151,7 +151,7 @@ void check_local_sgd(const StageRun& run, Judge& judge) {
     for (std::size_t r = 0; r < replicas && all > 0; ++r) {
       mean.add_(moved[r], samples[r] / all);
     }
-    common = mean;
+    common = std::move(mean);
     std::fill(moved.begin(), moved.end(), at::zeros_like(run.initial));
     std::fill(samples.begin(), samples.end(), 0.0);
   };
