@@ -229,6 +229,9 @@ TEST(OptionsTest, OnlyWhatComputesOnTensorsNeedsTorch) {
     if (command != "list" && command != "doctor") {
       words.emplace_back("x");
     }
+    if (command == "predict") {
+      words.emplace_back("file");
+    }
     if (command == "plan") {
       words.insert(words.end(), {"--cluster", "c"});
     }
