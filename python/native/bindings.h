@@ -15,8 +15,8 @@ void bind_trainer(py::module_& module);
 
 }  // namespace millrace
 
-// Tensors cross through DLPack, which shares their memory. The C++ tensor then has no Python object,
-// so worker threads can free it without the GIL. None stands for an undefined tensor.
+// Tensors cross through DLPack, which shares their memory. The C++ tensor then has no Python
+// object, so worker threads can free it without the GIL. None stands for an undefined tensor.
 template <>
 struct pybind11::detail::type_caster<at::Tensor> {
   PYBIND11_TYPE_CASTER(at::Tensor, const_name("torch.Tensor"));
