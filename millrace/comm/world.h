@@ -46,6 +46,15 @@ class World {
   // Everybody's text, by process. Blocks until all have called, at most `timeout_s`: kTimeout names
   // who is missing. What is gathered this way is small; tensors go between ranks.
   virtual std::vector<std::string> exchange(const std::string& own, double timeout_s) = 0;
+  // The same, but only process 0 receives the texts, which may be large. The others get none.
+  virtual std::vector<std::string> gather(const std::string& own, double timeout_s) {
+    std::vector<std::string> all = exchange(own, timeout_s);
+    return leads() ? all : std::vector<std::string>();
+  }
+  // Process 0's text, in every process.
+  virtual std::string broadcast(const std::string& text, double timeout_s) {
+    return exchange(leads() ? text : "", timeout_s).front();
+  }
 
   // At any time, from any thread: a note that the other process's listener gets, in the order of
   // sending. Notes that come before a listener is set wait for it. The listener is called on

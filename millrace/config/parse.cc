@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <limits>
 #include <utility>
 
 #include "millrace/base/error.h"
@@ -191,6 +192,16 @@ MethodOptions policy_options_from(Reader& reader) {
   return options;
 }
 
+void read_recovery(Reader& reader, ParallelConfig& config) {
+  config.max_restarts = static_cast<int>(
+      std::min<int64_t>(reader.count("max_restarts", 0, 0), std::numeric_limits<int>::max()));
+  if (reader.raw("min_workers") != nullptr) {
+    config.min_workers = static_cast<int>(bounded(reader, "min_workers", config.workers, 1));
+  }
+  config.chain_replication_steps = reader.count("chain_replication_steps", 0, 0);
+  config.global_replication_steps = reader.count("global_replication_steps", 0, 0);
+}
+
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
   config.workers = static_cast<int>(bounded(reader, "workers", kMostWorkers, config.workers));
@@ -234,6 +245,7 @@ ParallelConfig parallel_from(Reader& reader) {
   }
   config.replan = internal::choice(reader, "replan", {"never", "once", "online"}, config.replan);
   config.link_delay_s = reader.quantity("link_delay_s", config.link_delay_s);
+  read_recovery(reader, config);
   const PlannerTraits planner = planner_traits(config.plan);
   if (planner.chooses_run) {
     for (const char* key : {"schedule", "rule", "microbatches", "recompute"}) {
@@ -417,6 +429,12 @@ Value to_value(const RunConfig& config) {
   p.set("timeout_s", Value::of(parallel.timeout_s));
   p.set("replan", Value::of(parallel.replan));
   p.set("link_delay_s", Value::of(parallel.link_delay_s));
+  p.set("max_restarts", Value::of(parallel.max_restarts));
+  if (parallel.min_workers) {
+    p.set("min_workers", Value::of(*parallel.min_workers));
+  }
+  p.set("chain_replication_steps", Value::of(parallel.chain_replication_steps));
+  p.set("global_replication_steps", Value::of(parallel.global_replication_steps));
 
   if (!config.rule_options.object.empty()) {
     root.set("rule", config.rule_options);

@@ -12,6 +12,7 @@ void Callback::append(const Callback& other) {
   on_replan.append(other.on_replan);
   on_eval.append(other.on_eval);
   on_checkpoint.append(other.on_checkpoint);
+  on_recovery.append(other.on_recovery);
   on_done.append(other.on_done);
   on_stall.append(other.on_stall);
   on_heartbeat.append(other.on_heartbeat);

@@ -27,6 +27,7 @@ struct StepEvent {
   double time_left_s = 0;
   double lr = 0;
   std::optional<double> gradient_norm;  // of the mean gradient before clipping, with clip_norm
+  bool skipped = false;                 // no update was made: on_nonfinite = "skip"
 };
 
 struct EvalEvent {
@@ -57,6 +58,15 @@ struct DoneEvent {
 struct StartEvent {
   std::string run_dir;
   std::vector<std::string> notes;  // the planner's remarks on this run
+};
+
+// The run continues after a lost or frozen process.
+struct RecoveryEvent {
+  std::string method;  // "restart": from a checkpoint; "regroup": from replicas in memory
+  std::string cause;
+  int64_t step = 0;        // from which training continues
+  int64_t steps_lost = 0;  // that had been done after it
+  int workers = 0;         // from now on
 };
 
 enum class RunPhase { kTraining, kEvaluating, kSaving };
@@ -100,6 +110,7 @@ struct Callback {
   Handlers<const Plan&> on_replan{};  // before the first step of a new plan
   Handlers<const EvalEvent&> on_eval{};
   Handlers<const CheckpointEvent&> on_checkpoint{};
+  Handlers<const RecoveryEvent&> on_recovery{};
   Handlers<const DoneEvent&> on_done{};
 
   Handlers<const std::string&> on_stall{};     // a rank of this process has long been waiting

@@ -62,6 +62,16 @@ struct ParallelConfig {
   std::string replan = "never";
   // Added to the time of everything that passes between processes, to try a slower network.
   double link_delay_s = 0;
+  // How often the launcher starts the run again after a lost or frozen process.
+  int max_restarts = 0;
+  // A restart plans for the workers that are left, if they are at least so many. Unset: it keeps
+  // the plan and replaces the lost process.
+  std::optional<int> min_workers;
+  // Steps between copies of each process's state in the memory of the next process (chain) and of
+  // process 0 (global). 0: never. With either, survivors of a lost process regroup and continue.
+  int64_t chain_replication_steps = 0;
+  int64_t global_replication_steps = 0;
+  bool replicates() const { return chain_replication_steps > 0 || global_replication_steps > 0; }
   // Which of schedule, rule, microbatches, recompute and split the file does not name and so leaves
   // to a planner that chooses them; empty where the planner does not, and once it has chosen.
   std::vector<std::string> free;
@@ -138,7 +148,13 @@ struct TrainConfig {
   uint64_t seed = 1;
   int64_t eval_every_epochs = 1;        // 0: only at the end
   int64_t checkpoint_every_epochs = 1;  // 0: only at the end or when interrupted
+  int64_t checkpoint_every_steps = 0;   // 0: never
+  double checkpoint_every_s = 0;        // 0: never
   int64_t keep_checkpoints = 3;         // the newest so many stay; 0: all
+  // After a loss or gradient that is NaN or infinite: "stop" the run, "skip" the update, or
+  // "continue".
+  std::string on_nonfinite = "stop";
+  bool drop_last = false;  // leave out an epoch's last batch if it is not full
   bool operator==(const TrainConfig&) const = default;
 };
 

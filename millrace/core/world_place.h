@@ -8,6 +8,14 @@
 
 namespace millrace {
 
+// What Millrace's launcher tells the processes that it starts under [parallel] max_restarts.
+struct LaunchAttempt {
+  std::string launch_id;  // the same in every attempt; empty: no such launcher
+  int restarts = 0;       // before this attempt
+  std::string cause;      // of the last restart, in one line
+  int workers = 0;        // that are left under min_workers; 0: as configured
+};
+
 struct WorldPlace {
   int process = 0;
   int num_processes = 1;
@@ -22,6 +30,7 @@ struct WorldPlace {
   std::string job_id;      // two jobs never talk to each other: compared at join
   std::string started_by;  // "millrace", "torchrun", "mpirun", "slurm"; "": by hand. For messages
   int board_fd = -1;       // the launcher's JobBoard, see launch/job_board.h; -1: there is none
+  LaunchAttempt attempt{};
 };
 
 // Which ranks a process hosts: blocks as even as possible, in order, the larger ones first (10

@@ -43,11 +43,17 @@ class Dataset {
         .in_file(file);
   }
   virtual std::string class_name(int64_t index) const { return std::to_string(index); }
+  // A digest of the samples and their order, equal wherever the data is stored. Processes and
+  // resumed runs compare it. Empty: a few samples are read and digested instead.
+  virtual std::string fingerprint() const { return ""; }
+  // Samples per class, of num_classes() entries. Empty: unknown, or the targets are no classes.
+  virtual std::vector<int64_t> class_counts() const { return {}; }
 };
 
 struct DataSplits {
   std::unique_ptr<Dataset> train;
   std::unique_ptr<Dataset> test;
+  std::vector<std::string> notes{};  // lines for the user about what was read
 };
 
 struct DataEntry {

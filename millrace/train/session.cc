@@ -11,8 +11,6 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
-#include "millrace/base/document.h"
-#include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
@@ -404,75 +402,6 @@ void Session::report_stalls(const Callback& callback) {
         wait.last_heard_s < 0
             ? ""
             : fmt::format(", whose process was last heard {:.0f} s ago", wait.last_heard_s)));
-  }
-}
-
-Trace Session::trace() const {
-  std::vector<const Recorder*> recorders;
-  for (const int rank : ranks_) {
-    recorders.push_back(&workers_[static_cast<std::size_t>(rank)]->recorder());
-  }
-  Trace trace = join_traces(recorders, segment_starts_);
-  for (RankTrace& rank : trace.ranks) {
-    rank.process = world_->process();
-    rank.host = own_host_name();
-  }
-  if (world_->spans_processes()) {
-    std::vector<Trace> parts;
-    for (const std::string& text : world_->exchange(to_json(to_value(trace), -1), kPatienceS)) {
-      parts.push_back(trace_from(parse_json(text, "trace")));
-    }
-    trace = merge_traces(parts);
-  }
-  if (emulation_) {
-    emulation_->unscale(trace);
-  }
-  return trace;
-}
-
-std::optional<Trace> Session::recent_steps() const {
-  Trace trace;
-  trace.num_steps = 1;
-  for (const int rank : ranks_) {
-    const std::optional<RankSteps> steps =
-        workers_[static_cast<std::size_t>(rank)]->recorder().recent_steps();
-    if (!steps) {
-      return std::nullopt;
-    }
-    trace.ranks.push_back(steps->times);
-    if (!steps->times.stages.empty() && steps->times.stages.front() == 0) {
-      trace.step_s = std::max(trace.step_s, steps->step_s(segment_starts_));
-    }
-  }
-  if (emulation_) {
-    emulation_->unscale(trace);
-  }
-  return trace;
-}
-
-std::optional<Trace> Session::all_recent_steps() const {
-  std::optional<Trace> own = recent_steps();
-  if (!world_->spans_processes()) {
-    return own;
-  }
-  Trace all;
-  all.num_steps = 1;
-  bool known = true;
-  for (const std::string& text :
-       world_->exchange(own ? to_json(to_value(*own), -1) : "", kPatienceS)) {
-    known = known && !text.empty();
-    if (known) {
-      const Trace part = trace_from(parse_json(text, "recent steps"));
-      all.ranks.insert(all.ranks.end(), part.ranks.begin(), part.ranks.end());
-      all.step_s = std::max(all.step_s, part.step_s);
-    }
-  }
-  return known ? std::optional<Trace>(std::move(all)) : std::nullopt;
-}
-
-void Session::look_anew(int64_t skipped, int64_t until) {
-  for (const int rank : ranks_) {
-    workers_[static_cast<std::size_t>(rank)]->recorder().look_anew(skipped, until);
   }
 }
 

@@ -193,6 +193,12 @@ TrainConfig train_from(Reader& reader) {
   config.eval_every_epochs = reader.count("eval_every_epochs", 0, config.eval_every_epochs);
   config.checkpoint_every_epochs =
       reader.count("checkpoint_every_epochs", 0, config.checkpoint_every_epochs);
+  config.checkpoint_every_steps =
+      reader.count("checkpoint_every_steps", 0, config.checkpoint_every_steps);
+  config.checkpoint_every_s = reader.quantity("checkpoint_every_s", config.checkpoint_every_s);
+  config.on_nonfinite =
+      choice(reader, "on_nonfinite", {"stop", "skip", "continue"}, config.on_nonfinite);
+  config.drop_last = reader.boolean("drop_last", config.drop_last);
   config.keep_checkpoints = reader.count("keep_checkpoints", 0, config.keep_checkpoints);
   reader.finish();
   return config;
@@ -254,7 +260,11 @@ Value to_value(const TrainConfig& config) {
   table.set("loading", Value::of(config.loading));
   table.set("eval_every_epochs", Value::of(config.eval_every_epochs));
   table.set("checkpoint_every_epochs", Value::of(config.checkpoint_every_epochs));
+  table.set("checkpoint_every_steps", Value::of(config.checkpoint_every_steps));
+  table.set("checkpoint_every_s", Value::of(config.checkpoint_every_s));
   table.set("keep_checkpoints", Value::of(config.keep_checkpoints));
+  table.set("on_nonfinite", Value::of(config.on_nonfinite));
+  table.set("drop_last", Value::of(config.drop_last));
   if (!config.groups.empty()) {
     Value& groups = table.set("groups", Value::list());
     for (const ParameterGroup& group : config.groups) {
