@@ -97,7 +97,6 @@ TEST(Decentralized, MixesWhileItTrains) {
           }
           x = next;
         }
-        x = mixed(mixing, round++, x);
         Values mean(2, 0);
         for (std::size_t member = 0; member < x.size(); ++member) {
           EXPECT_LT(distance(world.weights(static_cast<int>(member)), x[member]), 1e-13) << c.name;

@@ -81,7 +81,10 @@ class Decentralized final : public Rule {
     send_weights(port);
   }
 
+  // Members that continue have taken this one's last weights, so it takes theirs to keep the mean.
+  // If all end together, that round is undone, and the end of a segment changes nothing.
   Task finish(Port& port) override {
+    copy(port, *delta_, port.weights());
     co_await take_in(port);
     ++round_;
     int64_t last_round = round_;
@@ -101,8 +104,14 @@ class Decentralized final : public Rule {
         }
       }
     }
+    bool together = true;
     for (const int64_t round : goodbye_rounds_) {
       last_round = std::max(last_round, round);
+      together = together && round == round_;
+    }
+    if (together) {
+      copy(port, port.weights(), *delta_);
+      --last_round;
     }
     goodbye_rounds_.clear();
     round_ = last_round;
