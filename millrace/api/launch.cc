@@ -1,15 +1,24 @@
 #include "millrace/api/launch.h"
 
 #include <cstdlib>
+#include <string>
 
+#include "millrace/launch/child.h"
 #include "millrace/launch/plan_launch.h"
+#include "millrace/launch/restart.h"
 
 namespace millrace {
 
 std::optional<int> launch_processes(const RunConfig& config, const LaunchOptions& options, int argc,
                                     char** argv) {
-  const std::optional<LaunchPlan> plan = plan_launch(options, config.parallel.workers, std::getenv);
+  const std::optional<LaunchPlan> plan =
+      plan_launch(options, config.parallel.workers, std::getenv, restart_policy(config.parallel));
   if (!plan) {
+    const std::string note = foreign_launcher_note(
+        find_world({.engine = options.backend}, std::getenv), config.parallel);
+    if (!note.empty()) {
+      print_launcher_line(note);
+    }
     return std::nullopt;
   }
   return launch_command_line(*plan, kThisProgram, argc, argv);

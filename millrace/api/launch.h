@@ -15,9 +15,10 @@
 namespace millrace {
 
 // Starts this program once per process with the same arguments, waits, and returns the run's exit
-// status; throws the first error of a failed run. Returns nothing where this process is to train:
-// in the started processes, under another launcher, and if one process was asked for. Call it from
-// the main thread before other threads exist.
+// status; throws the first error of a failed run. After a lost process it starts the program again,
+// up to `parallel.max_restarts` times. Returns nothing where this process is to train: in the
+// started processes, under another launcher, and if one process without restarts was asked for.
+// Call it from the main thread before other threads exist.
 std::optional<int> launch_processes(const RunConfig& config, const LaunchOptions& options, int argc,
                                     char** argv);
 

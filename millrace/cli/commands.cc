@@ -5,6 +5,7 @@
 #include "millrace/base/error.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/plan_launch.h"
+#include "millrace/launch/restart.h"
 
 namespace millrace::cli {
 
@@ -14,7 +15,8 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
   }
   if (options.command == Command::kTrain) {
     const RunConfig config = read_run_config(options.train.run.config, all_settings(options.train));
-    return plan_launch(options.train.launch, config.parallel.workers, std::getenv);
+    return plan_launch(options.train.launch, config.parallel.workers, std::getenv,
+                       options.train.dry_run ? RestartPolicy() : restart_policy(config.parallel));
   }
   if (options.command == Command::kVerify) {
     const RunConfig config = read_run_config(options.verify.run.config, options.verify.run.set);

@@ -43,7 +43,10 @@ void write_all(int fd, std::string_view text) {
 
 void reset_signals() {
   for (int signal = 1; signal < NSIG; ++signal) {
-    ::signal(signal, SIG_DFL);  // fails for those that cannot be, and is right for them
+    // Fails for those that cannot be handled, and is right for them.
+    if (::signal(signal, SIG_DFL) == SIG_IGN && signal == SIGHUP) {
+      ::signal(signal, SIG_IGN);  // under nohup
+    }
   }
   // A process group of the background may write to the terminal whatever its settings.
   ::signal(SIGTTOU, SIG_IGN);
@@ -158,6 +161,11 @@ bool is_stopped(pid_t pid) {
 bool has_ended(pid_t pid) {
   const char state = state_of(pid);
   return state == 'Z' || state == 'X' || state == kNoState;
+}
+
+void print_launcher_line(std::string_view text) {
+  const char* clear_progress = ::isatty(STDERR_FILENO) != 0 ? "\r\x1b[K" : "";
+  write_all(STDERR_FILENO, fmt::format("{}millrace: {}\n", clear_progress, text));
 }
 
 LineForwarder::LineForwarder(Descriptor source, std::string prefix,

@@ -49,7 +49,8 @@ struct ChildRequest {
   int inherited_fd = -1;  // stays open over exec
 };
 
-// Starts it in a process group of its own, with no signal blocked and all handled by default. It
+// Starts it in a process group of its own, with no signal blocked and all handled by default,
+// except that an ignored SIGHUP stays ignored. It
 // dies with this process (and with the thread that calls this, which therefore must be the main
 // one). Throws Error(kInternal) that names the program when it cannot be started.
 pid_t start_child(const ChildRequest& request);
@@ -58,6 +59,9 @@ pid_t start_child(const ChildRequest& request);
 bool is_stopped(pid_t pid);
 // Whether it has ended, reaped or not; of any process of this machine.
 bool has_ended(pid_t pid);
+
+// Prints "millrace: TEXT" on standard error. A failure to print is ignored.
+void print_launcher_line(std::string_view text);
 
 // Passes on what comes out of a pipe to our standard error, line by line, each behind a prefix.
 class LineForwarder {

@@ -8,25 +8,44 @@
 #include <string_view>
 
 #include "millrace/base/error.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/launch/mpirun.h"
+#include "millrace/launch/threads.h"
 
 namespace millrace {
+namespace {
 
-std::vector<std::string> environment_with(const std::vector<std::string>& variables) {
-  std::vector<std::string> environment = variables;
+// `variables`, and those of our environment that have other names and pass the filter.
+std::vector<std::string> with_inherited(const std::vector<std::string>& variables,
+                                        bool (*is_inherited)(std::string_view name)) {
+  std::vector<std::string> all = variables;
   for (char** entry = environ; *entry != nullptr; ++entry) {
-    const std::string_view text = *entry;
-    const std::string_view name = text.substr(0, text.find('=') + 1);
-    const bool replaced =
-        text.substr(0, 9) == "MILLRACE_" &&
-        (name == "MILLRACE_BOARD_FD=" || name == "MILLRACE_BOARD_PATH=" ||
-         std::any_of(variables.begin(), variables.end(), [&](const std::string& variable) {
-           return std::string_view(variable).substr(0, name.size()) == name;
-         }));
-    if (!replaced) {
-      environment.emplace_back(text);
+    const std::string_view name = variable_name(*entry);
+    const auto replaces = [name](const std::string& other) { return variable_name(other) == name; };
+    if (is_inherited(name) && std::none_of(variables.begin(), variables.end(), replaces)) {
+      all.emplace_back(*entry);
     }
   }
-  return environment;
+  return all;
+}
+
+}  // namespace
+
+std::string_view variable_name(std::string_view variable) {
+  return variable.substr(0, variable.find('='));
+}
+
+std::vector<std::string> environment_with(const std::vector<std::string>& variables) {
+  return with_inherited(variables, [](std::string_view name) {
+    return name != kBoardVariable && name != kBoardPathVariable;
+  });
+}
+
+std::vector<std::string> forwarded_variables(const std::vector<std::string>& chosen) {
+  return with_inherited(chosen, [](std::string_view name) {
+    return name.starts_with("GLOO_") || name.starts_with("NCCL_") ||
+           name.starts_with("TORCH_NCCL_") || is_thread_variable(name);
+  });
 }
 
 std::string find_in_path(const std::string& program) {

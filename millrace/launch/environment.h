@@ -2,6 +2,7 @@
 #pragma once
 
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace millrace {
@@ -9,6 +10,13 @@ namespace millrace {
 // Our environment with some variables of its own ("NAME=value"), and without a board of another
 // launcher.
 std::vector<std::string> environment_with(const std::vector<std::string>& variables);
+
+// What processes on other hosts get: `chosen` ("NAME=value"), and our variables that configure
+// Gloo, NCCL and the number of BLAS threads.
+std::vector<std::string> forwarded_variables(const std::vector<std::string>& chosen);
+
+// NAME of "NAME=value".
+std::string_view variable_name(std::string_view variable);
 
 // The path of a program by PATH; one with a slash is a path. Throws Error(kUnsupported) that says
 // what to install.

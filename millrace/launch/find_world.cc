@@ -4,11 +4,13 @@
 
 #include <algorithm>
 #include <charconv>
+#include <limits>
 #include <utility>
 #include <vector>
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/launch/first_cause.h"
 
 namespace millrace {
 namespace {
@@ -33,6 +35,7 @@ constexpr Names kMillrace = {"millrace", kProcessVariable, kProcessesVariable,
 constexpr Names kTorch = {"torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK"};
 constexpr Names kOpenMpi = {"mpirun", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE",
                             "OMPI_COMM_WORLD_LOCAL_RANK"};
+constexpr Names kMpich = {"mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"};
 constexpr Names kSlurm = {"slurm", "SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID"};
 constexpr Names kSlurmStep = {"slurm", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"};
 
@@ -44,20 +47,72 @@ class Finder {
     if (!request_.engine.empty()) {
       check_engine(request_.engine);
     }
+    WorldPlace place = find_place();
+    if (has(kLaunchIdVariable)) {
+      place.attempt = {.launch_id = text(kLaunchIdVariable),
+                       .restarts = count(kRestartsVariable, "the number of restarts"),
+                       .cause = text(kRestartCauseVariable),
+                       .workers = count(kWorkersLeftVariable, "the number of workers")};
+    }
+    return place;
+  }
+
+  // Empty unless another launcher's variables are set.
+  std::string origin() const {
+    const Names* names = launcher();
+    if (names == nullptr || has(kJobVariable)) {
+      return "";
+    }
+    return fmt::format(
+        "{0}={1} and {2}={3} make this process part of a distributed job; to run it alone, put "
+        "`env -u {0} -u {2}` before the command",
+        names->process, text(names->process), names->processes, text(names->processes));
+  }
+
+ private:
+  // Null if there is none.
+  const Names* launcher() const {
     if (any(kMillrace)) {
-      return of_millrace();
+      return &kMillrace;
     }
     if (has(kTorch.process)) {
-      return of_torch();
+      return &kTorch;
     }
     if (any(kOpenMpi)) {
-      return of_open_mpi();
+      return &kOpenMpi;
     }
     const Names& slurm = has(kSlurmStep.processes) ? kSlurmStep : kSlurm;
     // sbatch calls its script task 0 of all that were asked for, and starts no other.
     const bool is_script = text("ENVIRONMENT") == "BATCH" && !has("SLURM_STEP_ID");
-    if (has(slurm.process) && has(slurm.processes) && !is_script) {
-      return of_slurm(slurm);
+    const bool is_task = has(slurm.process) && has(slurm.processes) && !is_script;
+    // `srun --mpi=pmi2` sets PMI_RANK too, and in an allocation MPICH's processes inherit the Slurm
+    // variables of their host's proxy. Only MPICH sets the local index.
+    if (any(kMpich) && (has(kMpich.local) || !is_task)) {
+      return &kMpich;
+    }
+    return is_task ? &slurm : nullptr;
+  }
+
+  WorldPlace find_place() const {
+    const Names* names = launcher();
+    if (names == &kMillrace) {
+      return of_millrace();
+    }
+    if (names == &kTorch) {
+      return of_torch();
+    }
+    if (names == &kOpenMpi) {
+      return of_open_mpi();
+    }
+    if (names == &kMpich) {
+      return of_mpich();
+    }
+    if (has("PMI_PORT") && has(kMpich.local)) {
+      throw wrong("PMI_PORT",
+                  "`mpiexec -pmi-port` does not tell a process its rank; remove that option");
+    }
+    if (names != nullptr) {
+      return of_slurm(*names);
     }
     if (has(kTorch.processes)) {
       throw missing(kTorch.process, kTorch.processes);
@@ -65,7 +120,6 @@ class Finder {
     return {};
   }
 
- private:
   // An empty variable counts as none.
   std::string text(const char* variable) const {
     const char* value = get_(variable);
@@ -97,6 +151,12 @@ class Finder {
                                         meaning, least, most, in_quotes(text)));
     }
     return value;
+  }
+
+  int count(const char* variable, const char* meaning) const {
+    return has(variable)
+               ? number(variable, text(variable), 0, std::numeric_limits<int>::max(), meaning)
+               : 0;
   }
 
   // Process, number of processes and local process; one process, and nothing else of the place is
@@ -143,6 +203,10 @@ class Finder {
 
   WorldPlace of_millrace() const {
     WorldPlace place = place_of(kMillrace);
+    if (has(kBoardVariable)) {
+      place.board_fd =
+          number(kBoardVariable, text(kBoardVariable), 0, 1 << 20, "a file descriptor");
+    }
     if (place.num_processes == 1) {
       return place;
     }
@@ -160,10 +224,7 @@ class Finder {
     }
     place.store_host = store.substr(0, colon);
     place.store_port = port(kStoreVariable, store.substr(colon + 1), 0);
-    if (has(kBoardVariable)) {
-      place.board_fd =
-          number(kBoardVariable, text(kBoardVariable), 0, 1 << 20, "a file descriptor");
-    } else if (place.store_port == 0) {
+    if (place.board_fd < 0 && place.store_port == 0) {
       throw missing(kBoardVariable, kStoreVariable);
     }
     return place;
@@ -205,6 +266,29 @@ class Finder {
     return place;
   }
 
+  // Hydra, the launcher of MPICH, Intel MPI and MVAPICH. The mpi backend is Open MPI's.
+  WorldPlace of_mpich() const {
+    WorldPlace place = place_of(kMpich);
+    if (place.num_processes == 1) {
+      return place;
+    }
+    choose_engine(place, kGloo);
+    if (place.engine == kMpi) {
+      throw wrong(kMpich.process,
+                  "the mpi backend needs Open MPI's mpirun, but MPICH's mpiexec started this "
+                  "process; use --backend gloo");
+    }
+    for (const char* variable : {"MASTER_ADDR", "MASTER_PORT"}) {
+      if (!has(variable)) {
+        throw wrong(variable, fmt::format("under MPICH's mpiexec, set MASTER_ADDR to the host of "
+                                          "process 0 and MASTER_PORT to a free port there ({})",
+                                          origin()));
+      }
+    }
+    set_master(place, kMpich.process);
+    return place;
+  }
+
   WorldPlace of_slurm(const Names& names) const {
     WorldPlace place = place_of(names);
     if (place.num_processes == 1) {
@@ -232,15 +316,13 @@ class Finder {
     return place;
   }
 
-  // The same on every host, another for jobs and steps that follow each other; below the ports that
-  // the system gives to outgoing connections.
+  // The same on every host, another for jobs and steps that follow each other.
   static int slurm_port(const std::string& job, const std::string& step) {
-    constexpr int kFirst = 20000;
-    constexpr int kPorts = 12000;
+    constexpr int kPorts = kLastStorePort - kFirstStorePort + 1;
     constexpr int kMost = 2147483647;
     const int64_t job_number = number("SLURM_JOB_ID", job, 0, kMost, "the job");
     const int64_t step_number = number("SLURM_STEP_ID", step, 0, kMost, "the step");
-    return kFirst + static_cast<int>((job_number + 7 * step_number) % kPorts);
+    return kFirstStorePort + static_cast<int>((job_number + 7 * step_number) % kPorts);
   }
 
   const WorldRequest& request_;
@@ -251,6 +333,13 @@ class Finder {
 
 WorldPlace find_world(const WorldRequest& request, const GetVariable& get) {
   return Finder(request, get).find();
+}
+
+Error with_world_origin(const Error& error, const GetVariable& get) {
+  const WorldRequest request;
+  const std::string origin = Finder(request, get).origin();
+  return origin.empty() ? error
+                        : with_message(error, fmt::format("{} ({})", error.message(), origin));
 }
 
 void check_engine(const std::string& engine) {

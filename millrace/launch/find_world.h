@@ -1,12 +1,14 @@
 // Reads off the environment which process of which world this one is. Used by both programs before
-// anything else of a `train`; the variables are those of our launcher, torchrun, mpirun and Slurm,
-// looked for in that order (docs/processes.md lists them). Pure but for the function it is given.
+// anything else of a `train`; the variables are those of our launcher, torchrun, Open MPI, MPICH
+// and Slurm, looked for in that order (docs/processes.md lists them). Pure but for the function it
+// is given.
 #pragma once
 
 #include <functional>
 #include <string>
 #include <string_view>
 
+#include "millrace/base/error.h"
 #include "millrace/core/world_place.h"
 
 namespace millrace {
@@ -25,6 +27,16 @@ inline constexpr const char* kBoardVariable = "MILLRACE_BOARD_FD";
 inline constexpr const char* kJobVariable = "MILLRACE_JOB";
 inline constexpr const char* kStoreVariable = "MILLRACE_STORE";  // host:port
 inline constexpr const char* kEngineVariable = "MILLRACE_ENGINE";
+// The fields of LaunchAttempt.
+inline constexpr const char* kLaunchIdVariable = "MILLRACE_LAUNCH_ID";
+inline constexpr const char* kRestartsVariable = "MILLRACE_RESTARTS";
+inline constexpr const char* kRestartCauseVariable = "MILLRACE_RESTART_CAUSE";
+inline constexpr const char* kWorkersLeftVariable = "MILLRACE_WORKERS_LEFT";
+
+// The ports that Millrace chooses for a store: below those that Linux gives to outgoing
+// connections.
+inline constexpr int kFirstStorePort = 20000;
+inline constexpr int kLastStorePort = 31999;
 
 using GetVariable = std::function<const char*(const char*)>;  // std::getenv
 
@@ -32,6 +44,11 @@ using GetVariable = std::function<const char*(const char*)>;  // std::getenv
 // Throws Error(kInvalidArgument) with the variable as key where variables are missing, not numbers,
 // out of range, or contradict each other or the request.
 WorldPlace find_world(const WorldRequest& request, const GetVariable& get);
+
+// Adds to an error which variables of another launcher made this process part of a world, and how
+// to run alone. They may be left over, as in the shell of `srun --pty`. Unchanged if there are
+// none.
+Error with_world_origin(const Error& error, const GetVariable& get);
 
 // The engine's name, or Error(kInvalidArgument) with the nearest one.
 void check_engine(const std::string& engine);

@@ -28,9 +28,7 @@ std::string when(const ProcessEnd& end) {
 }
 
 // What a person can do about a cause that is not in the program's input.
-std::string go_on(const ProcessEnd& end) {
-  return end.step ? "; resume from the last checkpoint with --resume" : "";
-}
+std::string_view go_on(const ProcessEnd& end) { return end.step ? kResumeAdvice : ""; }
 
 bool is_about_others(ErrorCode code) {
   return code == ErrorCode::kPeerLost || code == ErrorCode::kTimeout ||
@@ -69,43 +67,25 @@ Error killed(const ProcessEnd& end) {
 
 Error told(const ProcessEnd& end) {
   const Error& its = end.failure->error;
-  Error error(its.code(), fmt::format("{} failed{}: {}", describe(end), when(end), its.message()));
-  if (its.file()) {
-    error.in_file(*its.file(), its.line().value_or(0));
-  }
-  if (its.key()) {
-    error.at_key(*its.key());
-  }
-  if (its.rank()) {
-    error.at_rank(*its.rank());
-  }
-  if (its.stage()) {
-    error.at_stage(*its.stage());
-  }
-  if (its.microbatch()) {
-    error.at_microbatch(*its.microbatch());
-  }
-  if (its.action()) {
-    error.at_action(*its.action());
-  }
-  return error;
+  return with_message(its, fmt::format("{} failed{}: {}", describe(end), when(end), its.message()));
 }
 
 Error stopped(const ProcessEnd& end) {
+  const char* wait =
+      end.frozen ? "did not continue within parallel.timeout_s" : "others waited for it";
   return at_its_rank(
-      {ErrorCode::kPeerLost, fmt::format("{} is stopped by a signal{}, and others waited for it{}",
-                                         describe(end), when(end), go_on(end))},
+      {ErrorCode::kPeerLost, fmt::format("{} is stopped by a signal{}, and {}{}", describe(end),
+                                         when(end), wait, go_on(end))},
       end);
 }
 
 // Status 2 means that the input is wrong, and so it stays.
 Error silent(const ProcessEnd& end) {
   const ErrorCode code = end.value == 2 ? ErrorCode::kInvalidArgument : ErrorCode::kInternal;
-  const bool no_connection = end.by_ssh && end.value == 255;
   return at_its_rank(
       {code, fmt::format(
                  "{} ended with status {}{}; {}", describe(end), end.value, when(end),
-                 no_connection
+                 lost_connection(end)
                      ? "this status comes from ssh, which could not connect or lost the connection"
                      : "see its output above for the cause")},
       end);
@@ -120,6 +100,14 @@ bool ended_badly(const ProcessEnd& end) {
     return !end.ended_by_us;
   }
   return end.how == How::kStatus && end.value != 0 && !is_drained_status(end.value);
+}
+
+bool reported_own_error(const ProcessEnd& end) {
+  return end.failure && !is_about_others(end.failure->error.code());
+}
+
+bool lost_connection(const ProcessEnd& end) {
+  return end.by_ssh && end.how == How::kStatus && end.value == 255;
 }
 
 std::string describe(const ProcessEnd& end) {
@@ -150,14 +138,13 @@ std::optional<Error> first_cause(const std::vector<ProcessEnd>& ends) {
   if (const ProcessEnd* end = first_of(ends, is_killed, seen_order)) {
     return killed(*end);
   }
-  const auto own = with_code([](ErrorCode code) { return !is_about_others(code); });
-  if (const ProcessEnd* end = first_of(ends, own, told_order)) {
+  if (const ProcessEnd* end = first_of(ends, reported_own_error, told_order)) {
     return told(*end);
   }
   const auto waited = with_code([](ErrorCode code) { return code == ErrorCode::kTimeout; });
   const auto lost = with_code([](ErrorCode code) { return code == ErrorCode::kPeerLost; });
   const bool in_vain = std::any_of(ends.begin(), ends.end(), [&](const ProcessEnd& end) {
-    return waited(end) || lost(end) || ended_badly(end);
+    return waited(end) || lost(end) || ended_badly(end) || end.frozen;
   });
   const auto is_stopped = [](const ProcessEnd& end) { return end.how == How::kStopped; };
   if (const ProcessEnd* end = first_of(ends, is_stopped, seen_order); end != nullptr && in_vain) {
@@ -179,6 +166,38 @@ std::optional<Error> first_cause(const std::vector<ProcessEnd>& ends) {
     return end->how == How::kSignal ? killed(*end) : silent(*end);
   }
   return std::nullopt;
+}
+
+std::string cause_line(const Error& cause) {
+  std::string line = cause.what();
+  line.resize(std::min(line.find('\n'), line.size()));
+  if (const std::size_t advice = line.find(kResumeAdvice); advice != std::string::npos) {
+    line.erase(advice, kResumeAdvice.size());
+  }
+  return line;
+}
+
+Error with_message(const Error& error, std::string message) {
+  Error result(error.code(), std::move(message));
+  if (error.file()) {
+    result.in_file(*error.file(), error.line().value_or(0));
+  }
+  if (error.key()) {
+    result.at_key(*error.key());
+  }
+  if (error.rank()) {
+    result.at_rank(*error.rank());
+  }
+  if (error.stage()) {
+    result.at_stage(*error.stage());
+  }
+  if (error.microbatch()) {
+    result.at_microbatch(*error.microbatch());
+  }
+  if (error.action()) {
+    result.at_action(*error.action());
+  }
+  return result;
 }
 
 }  // namespace millrace

@@ -3,6 +3,7 @@
 
 #include <optional>
 #include <string>
+#include <vector>
 
 namespace millrace {
 
@@ -11,6 +12,8 @@ struct LaunchOptions {
   std::optional<int> processes{};
   std::string backend{};  // "gloo", "mpi" or "nccl". Default: mpi under mpirun, else gloo
   std::string hosts{};    // a file with one host per line, reached by ssh. Default: this machine
+  // With `hosts`: variables for every process, as "NAME=value", or "NAME" for this process's value.
+  std::vector<std::string> env{};
 };
 
 }  // namespace millrace

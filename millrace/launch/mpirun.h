@@ -24,7 +24,7 @@ struct MpirunPlan {
   std::vector<Host> hosts;             // empty: this one
   std::string remote_shell = "ssh";    // starts mpirun's daemons there
   bool as_root = false;                // mpirun refuses root unless told
-  std::vector<std::string> variables;  // names, passed on to processes on every host
+  std::vector<std::string> variables;  // "NAME" or "NAME=value", for every host
   std::string program;
   std::vector<std::string> arguments;  // of the program, without its name
 };

@@ -2,8 +2,9 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <cctype>
 #include <charconv>
-#include <random>
 #include <string>
 #include <system_error>
 #include <utility>
@@ -11,6 +12,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/launch/environment.h"
 
 namespace millrace {
 namespace {
@@ -27,11 +29,10 @@ void check_workers(int num_workers, int num_processes) {
   }
 }
 
-// The port of a store on another host, which cannot be asked for a free one.
+// 0 if none was chosen.
 int remote_port(const std::string& chosen) {
   if (chosen.empty()) {
-    std::random_device random;
-    return std::uniform_int_distribution<int>(20000, 59999)(random);
+    return 0;
   }
   int port = 0;
   const char* end = chosen.data() + chosen.size();
@@ -41,6 +42,24 @@ int remote_port(const std::string& chosen) {
         .at_key("MASTER_PORT");
   }
   return port;
+}
+
+// "NAME=value" for an argument of --env.
+std::string chosen_variable(const std::string& argument, const GetVariable& get) {
+  const std::string name(variable_name(argument));
+  const auto is_letter = [](unsigned char c) { return std::isalnum(c) != 0 || c == '_'; };
+  if (name.empty() || std::isdigit(static_cast<unsigned char>(name[0])) != 0 ||
+      !std::all_of(name.begin(), name.end(), is_letter)) {
+    throw wrong(fmt::format("--env: expected NAME or NAME=VALUE, found {}", in_quotes(argument)));
+  }
+  if (name != argument) {
+    return argument;
+  }
+  const char* value = get(name.c_str());
+  if (value == nullptr) {
+    throw wrong(fmt::format("--env: {0} is not set here; export it, or pass {0}=VALUE", name));
+  }
+  return fmt::format("{}={}", name, value);
 }
 
 // mpirun takes hosts' names alone, in a list of its own form.
@@ -66,22 +85,32 @@ void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& fi
 }  // namespace
 
 std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers,
-                                      const GetVariable& get) {
+                                      const GetVariable& get, const RestartPolicy& restart) {
+  if (get(kJobVariable) != nullptr) {
+    // Started by our launcher. After a restart the world may be smaller than `args` says.
+    return std::nullopt;
+  }
+  if (!args.env.empty() && args.hosts.empty()) {
+    throw wrong("--env needs --hosts; local processes inherit the whole environment");
+  }
   const WorldPlace place = find_world({args.backend, args.processes.value_or(0)}, get);
   if (place.num_processes > 1) {
-    if (!args.hosts.empty() && place.started_by != "millrace") {
+    if (!args.hosts.empty()) {
       throw wrong(fmt::format(
           "--hosts starts processes, but this is already one of {} that {} started; use either "
           "--hosts or that launcher",
           place.num_processes, place.started_by.empty() ? "somebody" : place.started_by));
     }
-    check_workers(num_workers, place.num_processes);
+    try {
+      check_workers(num_workers, place.num_processes);
+    } catch (const Error& error) {
+      throw with_world_origin(error, get);
+    }
     return std::nullopt;
   }
-  if (get(kJobVariable) != nullptr) {
-    return std::nullopt;  // the only process that our launcher started
-  }
   LaunchPlan plan;
+  plan.num_workers = num_workers;
+  plan.restart = restart;
   if (!args.hosts.empty()) {
     plan.hosts = parse_hosts(read_file(args.hosts), args.hosts);
     plan.num_processes = args.processes.value_or(total_slots(plan.hosts));
@@ -94,13 +123,16 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers
     if (const char* shell = get("MILLRACE_SSH"); shell != nullptr && *shell != '\0') {
       plan.remote_shell = shell;
     }
+    for (const std::string& argument : args.env) {
+      plan.variables.push_back(chosen_variable(argument, get));
+    }
   } else {
     plan.num_processes = args.processes.value_or(1);
     if (plan.num_processes == 1) {
       if (!args.backend.empty() && !args.processes) {
         throw wrong("--backend needs more than one process; add --processes N");
       }
-      return std::nullopt;
+      return restart.max_restarts > 0 ? std::optional(plan) : std::nullopt;
     }
   }
   check_workers(num_workers, plan.num_processes);

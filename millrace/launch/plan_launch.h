@@ -12,8 +12,9 @@ namespace millrace {
 // Nothing where this process is to train itself: alone, or as part of a world that it finds. Else
 // the plan, but for the program and its arguments. Reads the file of hosts; throws what find_world
 // and parse_hosts do, and Error(kInvalidArgument) for fewer workers than processes, an engine
-// without processes, hosts within a world, and mpi without mpirun.
+// without processes, hosts within a world, and variables without hosts. With restarts there is a
+// plan for a single process too.
 std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers,
-                                      const GetVariable& get);
+                                      const GetVariable& get, const RestartPolicy& restart = {});
 
 }  // namespace millrace

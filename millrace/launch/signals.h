@@ -1,55 +1,43 @@
-// The signals that a launcher waits for, as a descriptor. One thread, the process's main one.
+// The signals that stop a run, and a descriptor from which the launcher reads them.
 #pragma once
 
-#include <sys/signalfd.h>
-#include <unistd.h>
-
+#include <array>
 #include <csignal>
 
 #include "millrace/launch/child.h"
 
 namespace millrace {
 
-// Blocks the signals that a launcher waits for and offers them as a descriptor; as before when it
-// goes.
+inline constexpr std::array<int, 4> kStopSignals = {SIGINT, SIGTERM, SIGUSR1, SIGHUP};
+
+// The signal that the exit status shows: SIGUSR1 and SIGHUP count as SIGTERM.
+constexpr int reported_signal(int signal) { return signal == SIGINT ? SIGINT : SIGTERM; }
+
+// A second one of these ends a run without saving. The other two never do: a closing terminal sends
+// SIGHUP twice, and a scheduler sends SIGTERM after its SIGUSR1.
+constexpr bool can_force_exit(int signal) { return signal == SIGINT || signal == SIGTERM; }
+
+bool is_signal_ignored(int signal);
+
+// While it exists, SIGCHLD and the stop signals that are not ignored are blocked and can be read
+// here, and SIGPIPE is ignored. Main thread only.
 class Signals {
  public:
-  Signals() {
-    ::sigemptyset(&set_);
-    ::sigaddset(&set_, SIGCHLD);
-    for (int signal : {SIGINT, SIGTERM}) {
-      struct sigaction action = {};
-      ::sigaction(signal, nullptr, &action);
-      if (action.sa_handler != SIG_IGN) {  // such as SIGINT of a job in the background
-        ::sigaddset(&set_, signal);
-      }
-    }
-    // Where it is ignored, ends of children are not kept.
-    struct sigaction standard = {};
-    standard.sa_handler = SIG_DFL;
-    ::sigaction(SIGCHLD, &standard, &old_child_);
-    ::sigprocmask(SIG_BLOCK, &set_, &old_mask_);
-    fd_ = Descriptor(::signalfd(-1, &set_, SFD_CLOEXEC | SFD_NONBLOCK));
-  }
-  ~Signals() {
-    ::sigaction(SIGCHLD, &old_child_, nullptr);
-    ::sigprocmask(SIG_SETMASK, &old_mask_, nullptr);
-  }
+  Signals();
+  ~Signals();
   Signals(const Signals&) = delete;
   Signals& operator=(const Signals&) = delete;
 
   int fd() const { return fd_.get(); }
-  // The next one that arrived, 0 for none.
-  int next() const {
-    signalfd_siginfo info = {};
-    return ::read(fd_.get(), &info, sizeof info) == sizeof info ? static_cast<int>(info.ssi_signo)
-                                                                : 0;
-  }
+  // The next stop signal that has arrived, or 0. Discards SIGCHLD, which only wakes a poll().
+  int next() const;
+  // The same, but waits for one for up to `seconds`.
+  int wait(double seconds) const;
 
  private:
-  sigset_t set_ = {};
   sigset_t old_mask_ = {};
   struct sigaction old_child_ = {};
+  struct sigaction old_pipe_ = {};
   Descriptor fd_;
 };
 

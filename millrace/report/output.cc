@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <poll.h>
 #include <sys/ioctl.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -18,6 +19,13 @@ namespace {
 
 constexpr double kPlainProgressSeconds = 5;
 
+// A closed pipe, socket or terminal. For a file, EIO is a failure of the disk.
+bool reader_went_away(int fd, int error_number) {
+  struct stat file = {};
+  return error_number == EPIPE || error_number == ECONNRESET ||
+         (error_number == EIO && ::fstat(fd, &file) == 0 && S_ISCHR(file.st_mode));
+}
+
 // Straight to the descriptor, so that a failure is known when it happens and not at exit. Returns 0
 // or the errno of what failed; a reader that went away is no failure.
 int write_to(int fd, std::string_view text) {
@@ -32,7 +40,8 @@ int write_to(int fd, std::string_view text) {
         ::poll(&wait, 1, -1);
         continue;
       }
-      return errno == EPIPE ? 0 : errno;
+      const int error_number = errno;
+      return reader_went_away(fd, error_number) ? 0 : error_number;
     }
     text.remove_prefix(static_cast<std::size_t>(written));
   }
@@ -97,6 +106,11 @@ void Output::document(const Value& value) {
 void Output::answer(const std::string& raw) {
   end_progress();
   write(STDOUT_FILENO, raw);
+}
+
+void Output::warning(const std::string& text) {
+  end_progress();
+  write_or_throw(STDERR_FILENO, text);
 }
 
 void Output::progress(const std::string& text) {

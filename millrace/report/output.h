@@ -1,8 +1,8 @@
 // What the programs print, and how they end. Human text goes to stdout, or to stderr with --json,
 // when stdout holds JSON only.
 //
-// A reader that went away (`millrace list | head -1`) ends the printing, not the command. Any other
-// failure to print is an error: kNoSpace on a full disk.
+// A reader that went away (`millrace list | head -1`, a closed terminal) ends the printing, not the
+// command. Any other failure to print is an error: kNoSpace on a full disk.
 #pragma once
 
 #include <functional>
@@ -22,6 +22,7 @@ class Output {
   void line(const Value& value);        // one JSON object a line; only with --json
   void document(const Value& value);    // the one JSON answer of a command; only with --json
   void answer(const std::string& raw);  // to stdout whatever the mode: a drawing that was asked for
+  void warning(const std::string& text);  // to stderr, even after silence()
 
   // A line that replaces itself on a terminal (progress); plain lines, at most one a few seconds,
   // elsewhere. The other calls end it first.

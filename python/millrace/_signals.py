@@ -9,18 +9,25 @@ from types import FrameType
 
 @contextlib.contextmanager
 def on_stop_signal(handle: Callable[[BaseException], None]) -> Iterator[None]:
-    """Passes KeyboardInterrupt for Ctrl-C, and SystemExit for SIGTERM and SIGUSR1, to ``handle``.
+    """Passes KeyboardInterrupt for Ctrl-C, and SystemExit for SIGTERM, SIGUSR1 and SIGHUP, to ``handle``.
 
-    A signal for which the program has installed a handler is left alone.
+    A signal that the program ignores or handles is left alone. SIGUSR1 and SIGHUP count only as the first
+    signal, because a second one may interrupt the save, and a closing terminal sends SIGHUP twice.
     """
+    received = False
 
     def receive(number: int, frame: FrameType | None) -> None:
+        nonlocal received
+        if received and number in (signal.SIGUSR1, signal.SIGHUP):
+            return
+        received = True
         handle(KeyboardInterrupt() if number == signal.SIGINT else SystemExit(128 + signal.SIGTERM))
 
     defaults = {
         signal.SIGINT: signal.default_int_handler,
         signal.SIGTERM: signal.SIG_DFL,
         signal.SIGUSR1: signal.SIG_DFL,
+        signal.SIGHUP: signal.SIG_DFL,
     }
     in_main_thread = threading.current_thread() is threading.main_thread()
     taken = [number for number in defaults if in_main_thread and signal.getsignal(number) == defaults[number]]

@@ -38,6 +38,11 @@ const Variables kMpirun = {{"OMPI_COMM_WORLD_RANK", "1"},
                            {"OMPI_COMM_WORLD_SIZE", "2"},
                            {"OMPI_COMM_WORLD_LOCAL_RANK", "0"},
                            {"PMIX_NAMESPACE", "1234"}};
+const Variables kHydra = {{"PMI_RANK", "2"},
+                          {"PMI_SIZE", "3"},
+                          {"MPI_LOCALRANKID", "0"},
+                          {"MASTER_ADDR", "node1"},
+                          {"MASTER_PORT", "4000"}};
 const Variables kSrun = {{"SLURM_PROCID", "5"},
                          {"SLURM_NTASKS", "8"},
                          {"SLURM_LOCALID", "1"},
@@ -144,6 +149,38 @@ TEST(FindWorldTest, Mpirun) {
   EXPECT_EQ(ours.engine, "mpi");
 }
 
+TEST(FindWorldTest, MpichAlsoInsideASlurmAllocation) {
+  for (const Variables& variables : {kHydra, with(kSrun, kHydra)}) {
+    const WorldPlace place = find(variables);
+    EXPECT_EQ(place.started_by, "mpiexec");
+    EXPECT_EQ(place.process, 2);
+    EXPECT_EQ(place.num_processes, 3);
+    EXPECT_EQ(place.engine, "gloo");
+    EXPECT_EQ(place.store_host, "node1");
+    EXPECT_EQ(place.store_port, 4000);
+  }
+  EXPECT_EQ(find(with(kSrun, {{"PMI_RANK", "5"}, {"PMI_SIZE", "8"}})).started_by, "slurm");
+}
+
+TEST(FindWorldTest, TheAttemptIsReadForOneProcessAndUnderMpirunToo) {
+  const Variables attempt = {{"MILLRACE_LAUNCH_ID", "f00"},
+                             {"MILLRACE_RESTARTS", "2"},
+                             {"MILLRACE_RESTART_CAUSE", "process 1 was killed"},
+                             {"MILLRACE_WORKERS_LEFT", "3"}};
+  const Variables alone = with(
+      kOurs,
+      {{"MILLRACE_PROCESS", "0"}, {"MILLRACE_PROCESSES", "1"}, {"MILLRACE_LOCAL_PROCESS", "0"}});
+  for (const Variables& variables : {kOurs, alone, kMpirun}) {
+    const LaunchAttempt found = find(with(variables, attempt)).attempt;
+    EXPECT_EQ(found.launch_id, "f00");
+    EXPECT_EQ(found.restarts, 2);
+    EXPECT_EQ(found.cause, "process 1 was killed");
+    EXPECT_EQ(found.workers, 3);
+  }
+  EXPECT_EQ(find(alone).board_fd, 5);
+  EXPECT_EQ(find(kOurs).attempt.launch_id, "");
+}
+
 TEST(FindWorldTest, Slurm) {
   const WorldPlace place = find(kSrun);
   EXPECT_EQ(place.process, 5);
@@ -232,6 +269,10 @@ INSTANTIATE_TEST_SUITE_P(
         Refused{without(kMpirun, "OMPI_COMM_WORLD_SIZE"), "OMPI_COMM_WORLD_SIZE", "found none"},
         Refused{kMpirun, "MASTER_ADDR", "found none", {"gloo", 0}},
         Refused{with(kMpirun, {{"MASTER_ADDR", "h"}}), "MASTER_PORT", "found none", {"gloo", 0}},
+        Refused{without(kHydra, "MASTER_ADDR"), "MASTER_ADDR", "PMI_RANK=2 and PMI_SIZE=3"},
+        Refused{without(kHydra, "PMI_SIZE"), "PMI_SIZE", "found none"},
+        Refused{kHydra, "PMI_RANK", "use --backend gloo", {"mpi", 0}},
+        Refused{{{"PMI_PORT", "h:1"}, {"MPI_LOCALRANKID", "0"}}, "PMI_PORT", "-pmi-port"},
         Refused{without(kSrun, "SLURM_JOB_ID"), "SLURM_JOB_ID", "found none"},
         Refused{without(kSrun, "SLURM_JOB_NODELIST"), "SLURM_JOB_NODELIST", "found none"},
         Refused{with(kSrun, {{"SLURM_JOB_NODELIST", "node[1-"}}), "SLURM_JOB_NODELIST",

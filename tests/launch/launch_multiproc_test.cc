@@ -1,27 +1,12 @@
-// The processes that these tests launch are this very program: with MILLRACE_TEST_HELPER set it
-// does what its arguments say, before any test runs. An argument is "PROCESS:WORD:WORD..." or
-// "*:..." for all of them.
-#include <fcntl.h>
 #include <gmock/gmock.h>
-#include <signal.h>  // kill
-#include <sys/prctl.h>
-#include <sys/wait.h>
-#include <unistd.h>
 
 #include <algorithm>
-#include <cerrno>
 #include <csignal>
-#include <cstdlib>
-#include <fstream>
 #include <random>
 #include <thread>
 
 #include "millrace/base/text.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/launch/job_board.h"
-#include "millrace/launch/launch.h"
-#include "millrace/report/output.h"
-#include "tests/support/files_and_output.h"
+#include "tests/launch/launch_testing.h"
 
 namespace millrace {
 namespace {
@@ -29,242 +14,6 @@ namespace {
 namespace fs = std::filesystem;
 using ::testing::ContainsRegex;
 using ::testing::HasSubstr;
-
-volatile std::sig_atomic_t helper_signal = 0;
-
-void nap() { std::this_thread::sleep_for(std::chrono::milliseconds(1)); }
-
-// What a helper can do; see the cases below.
-class Helper {
- public:
-  explicit Helper(const WorldPlace& place) : place_(place), process_(place.process) {
-    if (place.board_fd >= 0) {
-      board_ = JobBoard::attach(place.board_fd);
-      board_->set_pid(process_, ::getpid());
-    }
-  }
-
-  void run(const std::string& words) {
-    for (const std::string& word : split(words, ':')) {
-      const std::size_t equals = word.find('=');
-      run(word.substr(0, equals), equals == std::string::npos ? "" : word.substr(equals + 1));
-    }
-  }
-
- private:
-  void run(const std::string& word, const std::string& value) {
-    const auto on_signal = [](int signal) { helper_signal = signal; };
-    if (word == "train") {  // tells all that a process tells
-      board_->set_ranks(process_, 2 * process_, 2 * process_ + 1);
-      board_->set_stages(process_, "stage " + std::to_string(process_) + " of 3");
-      board_->set_phase(process_, JobPhase::kTraining);
-      board_->set_step(process_, std::stoi(value));
-    } else if (word == "steps") {
-      for (int64_t step = 1;; ++step) {
-        board_->set_step(process_, step);
-        nap();
-        if (board_->stop_requested()) {
-          fail(ErrorCode::kPeerLost, "lost my peer");
-        }
-      }
-    } else if (word == "ready") {  // a file that holds the pid
-      write_file_atomically(value + "/" + std::to_string(process_), std::to_string(::getpid()));
-    } else if (word == "await_stop") {
-      while (!board_->stop_requested()) {
-        nap();
-      }
-    } else if (word == "lose") {
-      fail(ErrorCode::kPeerLost, "lost my peer");
-    } else if (word == "fail") {
-      fail(ErrorCode::kInvalidArgument, value);
-    } else if (word == "tell") {  // but linger
-      board_->set_failure(process_, Error(ErrorCode::kInternal, value));
-    } else if (word == "await_peer_failure") {
-      while (!board_->failure(std::stoi(value))) {
-        nap();
-      }
-    } else if (word == "out") {
-      std::printf("%s", value.c_str());
-      std::fflush(stdout);
-    } else if (word == "err") {
-      std::fprintf(stderr, "%s\n", value.c_str());
-    } else if (word == "stop_text") {
-      std::printf("told: %s\n", board_->stop_text().c_str());
-      std::fflush(stdout);
-    } else if (word == "place") {
-      std::printf("%d of %d local %d store %s:%d engine %s job %zu\n", process_,
-                  place_.num_processes, place_.local_process, place_.store_host.c_str(),
-                  place_.store_port, place_.engine.c_str(), place_.job_id.size());
-      std::fflush(stdout);
-    } else if (word == "fds") {
-      std::string names;
-      for (int fd = 0; fd < 256; ++fd) {
-        names += ::fcntl(fd, F_GETFD) >= 0 ? std::to_string(fd) + " " : "";
-      }
-      std::printf("fds %sboard %d group %d\n", names.c_str(), place_.board_fd,
-                  ::getpgrp() == ::getpid() ? 1 : 0);
-      std::fflush(stdout);
-    } else if (word == "fork") {  // a process of its own that outlives it
-      if (::fork() == 0) {
-        write_file_atomically(value + "/grandchild", std::to_string(::getpid()));
-        sleep_forever();
-      }
-      while (!fs::exists(value + "/grandchild")) {
-        nap();
-      }
-    } else if (word == "drain") {
-      std::signal(SIGINT, on_signal);
-      std::signal(SIGTERM, on_signal);
-    } else if (word == "await_signal") {
-      while (helper_signal == 0) {
-        nap();
-      }
-      ::_exit(128 + helper_signal);
-    } else if (word == "await_stop_of_peer") {
-      while (helper_signal == 0) {
-        nap();
-      }
-    } else if (word == "deaf") {
-      std::signal(SIGINT, SIG_IGN);
-      std::signal(SIGTERM, SIG_IGN);
-    } else if (word == "sleep") {
-      sleep_forever();
-    } else if (word == "raise") {
-      ::raise(std::stoi(value));
-    } else if (word == "exit") {
-      ::_exit(std::stoi(value));
-    } else {
-      ::_exit(99);
-    }
-  }
-
-  [[noreturn]] static void sleep_forever() {
-    for (;;) {
-      ::pause();
-    }
-  }
-  [[noreturn]] void fail(ErrorCode code, const std::string& message) {
-    const Error error = Error(code, message).at_rank(2 * process_);
-    board_->set_failure(process_, error);
-    ::_exit(exit_status_of(error));
-  }
-
-  WorldPlace place_;
-  int process_;
-  std::optional<JobBoard> board_;
-};
-
-int run_as_helper(int argc, char** argv) {
-  Helper helper(find_world({}, [](const char* name) { return std::getenv(name); }));
-  const std::string process = std::getenv(kProcessVariable);
-  for (int i = 1; i < argc; ++i) {
-    const std::string word = argv[i];
-    const std::string who = word.substr(0, word.find(':'));
-    if (who == "*" || who == process) {
-      helper.run(word.substr(who.size() + 1));
-    }
-  }
-  return 0;
-}
-
-__attribute__((constructor)) void become_helper(int argc, char** argv) {
-  if (std::getenv("MILLRACE_TEST_HELPER") != nullptr && std::getenv(kProcessVariable) != nullptr) {
-    ::_exit(guarded(false, [&] { return run_as_helper(argc, argv); }));
-  }
-}
-
-class LaunchTest : public ::testing::Test {
- protected:
-  // So that what a killed launcher leaves is ours to reap and to look at.
-  static void SetUpTestSuite() {
-    ::prctl(PR_SET_CHILD_SUBREAPER, 1);
-    ::setenv("MILLRACE_TEST_HELPER", "1", 1);
-  }
-  static void TearDownTestSuite() { ::unsetenv("MILLRACE_TEST_HELPER"); }
-
-  LaunchPlan plan_of(int num_processes, const std::vector<std::string>& words) const {
-    LaunchPlan plan;
-    plan.program = fs::read_symlink("/proc/self/exe");
-    plan.argv = {"helper"};
-    plan.argv.insert(plan.argv.end(), words.begin(), words.end());
-    plan.num_processes = num_processes;
-    return plan;
-  }
-
-  // The launcher in a process of its own, printing into files.
-  void start(const LaunchPlan& plan, bool json = false) {
-    launcher_ = ::fork();
-    ASSERT_GE(launcher_, 0);
-    if (launcher_ == 0) {
-      for (const auto& [name, fd] : {std::pair("out", 1), std::pair("err", 2)}) {
-        const int file =
-            ::open(folder_.path(name).c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
-        ::dup2(file, fd);
-      }
-      ::_exit(guarded(json, [&] { return launch(plan); }));
-    }
-  }
-  Printed finish() {
-    Printed printed = result();
-    EXPECT_EQ(::waitpid(-1, nullptr, WNOHANG), -1) << "a process stayed behind";
-    EXPECT_EQ(errno, ECHILD);
-    return printed;
-  }
-  // The same where processes may become ours, since they outlive the launcher by a moment.
-  Printed finish_and_reap() {
-    Printed printed = result();
-    while (::waitpid(-1, nullptr, 0) > 0) {
-    }
-    return printed;
-  }
-  Printed run(const LaunchPlan& plan, bool json = false) {
-    start(plan, json);
-    return finish();
-  }
-
-  std::string ready() const { return "ready=" + folder_.path(); }
-  int pid_of(const std::string& process) const {
-    while (!fs::exists(folder_.path(process))) {
-      nap();
-    }
-    return std::stoi(read_file(folder_.path(process)));
-  }
-  int pid_of(int process) const { return pid_of(std::to_string(process)); }
-  void await_all(int num_processes) const {
-    for (int process = 0; process < num_processes; ++process) {
-      pid_of(process);
-    }
-  }
-  Printed result() {
-    int status = 0;
-    EXPECT_EQ(::waitpid(launcher_, &status, 0), launcher_);
-    Printed printed;
-    printed.status = WIFEXITED(status) ? WEXITSTATUS(status) : -WTERMSIG(status);
-    printed.out = read_file(folder_.path("out"));
-    printed.err = read_file(folder_.path("err"));
-    return printed;
-  }
-  static std::vector<int> children_of(int parent) {
-    std::vector<int> children;
-    for (const auto& entry : fs::directory_iterator("/proc")) {
-      const std::string name = entry.path().filename();
-      std::ifstream file(entry.path() / "stat");
-      std::string stat;
-      std::getline(file, stat);
-      const std::size_t end = stat.rfind(") ");
-      if (end != std::string::npos && name.find_first_not_of("0123456789") == std::string::npos &&
-          std::stoi(stat.substr(end + 4)) == parent) {
-        children.push_back(std::stoi(name));
-      }
-    }
-    return children;
-  }
-  // Ended and reaped by whom it belongs to.
-  static bool gone(int pid) { return ::kill(pid, 0) != 0 && errno == ESRCH; }
-
-  TemporaryFolder folder_;
-  pid_t launcher_ = 0;
-};
 
 TEST_F(LaunchTest, AllEndWellAndEachKnowsItsPlace) {
   const Printed printed = run(plan_of(3, {"*:place"}));
@@ -473,6 +222,39 @@ TEST_F(LaunchTest, ASignalIsPassedOnAndAllDrain) {
   }
 }
 
+TEST_F(LaunchTest, UserSignalAndHangupDrainLikeTermAndNeverForceAnExit) {
+  for (const int signal : {SIGUSR1, SIGHUP}) {
+    const std::string saved = folder_.path("saved" + std::to_string(signal));
+    const TemporaryFolder draining;
+    start(plan_of(2, {"*:drain:" + ready() + ":await_stop_of_peer:ready=" + draining.path() +
+                      ":await_file=" + saved + ":out=saved\n:await_signal"}));
+    await_all(2);
+    ::kill(launcher_, signal);
+    while (!fs::exists(draining.path("0"))) {
+      nap();
+    }
+    for (const int later : {SIGHUP, SIGUSR1, SIGTERM}) {
+      ::kill(launcher_, later);
+    }
+    write_file_atomically(saved, "");
+    const Printed printed = finish();
+    EXPECT_EQ(printed.status, 143);
+    EXPECT_EQ(printed.out, "saved\n");
+    fs::remove(folder_.path("0"));
+    fs::remove(folder_.path("1"));
+  }
+}
+
+TEST_F(LaunchTest, AnIgnoredHangupStaysIgnoredInAllProcesses) {
+  on_hangup_ = SIG_IGN;
+  start(plan_of(2, {"*:" + ready() + ":await_file=" + folder_.path("go")}));
+  for (const int pid : {pid_of(0), pid_of(1), launcher_}) {
+    ::kill(pid, SIGHUP);
+  }
+  folder_.write("go", "");
+  EXPECT_EQ(finish().status, 0);
+}
+
 TEST_F(LaunchTest, AnInterruptBeforeTheyListenEndsThemWithoutAParagraph) {
   start(plan_of(2, {"0:drain:" + ready() + ":await_signal", "1:" + ready() + ":sleep"}));
   await_all(2);
@@ -514,34 +296,6 @@ TEST_F(LaunchTest, WhatAProcessStartedGoesWithIt) {
   EXPECT_TRUE(WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL);
 }
 
-// A stand-in for ssh that runs the command here, in a session of its own as sshd would.
-class LaunchOverSshTest : public LaunchTest {
- protected:
-  LaunchPlan remote_plan(const std::vector<std::string>& words) {
-    const std::string shell = folder_.write("ssh",
-                                            "#!/bin/sh\n"
-                                            "[ \"$1 $2\" = '-o BatchMode=yes' ] || exit 98\n"
-                                            "[ \"$3\" != unreachable ] || exit 255\n"
-                                            "unset MILLRACE_PROCESS\n"
-                                            "echo \"on $3\" >> " +
-                                                shell_quoted(folder_.path("log")) +
-                                                "\n"
-                                                "exec setsid -w sh -c \"$4\"\n");
-    fs::permissions(shell, fs::perms::owner_all);
-    LaunchPlan plan = plan_of(3, words);
-    plan.hosts = {{"me@node1", 2}, {"node2", 1}};
-    plan.remote_shell = shell;
-    plan.store_port = 23456;
-    plan.grace_s = 0.2;
-    plan.term_s = 0.2;
-    return plan;
-  }
-  Printed run_and_reap(const LaunchPlan& plan) {
-    start(plan);
-    return finish_and_reap();
-  }
-};
-
 TEST_F(LaunchOverSshTest, ProcessesRunOnTheirHostsAndKnowTheStore) {
   const Printed printed = run_and_reap(remote_plan({"*:place", "*:out=it's $HOME\n"}));
   EXPECT_EQ(printed.status, 0) << printed.err;
@@ -551,6 +305,40 @@ TEST_F(LaunchOverSshTest, ProcessesRunOnTheirHostsAndKnowTheStore) {
   std::vector<std::string> log = split(read_file(folder_.path("log")), '\n');
   std::sort(log.begin(), log.end());
   EXPECT_THAT(log, ::testing::ElementsAre("", "on me@node1", "on me@node1", "on node2"));
+}
+
+TEST_F(LaunchOverSshTest, BackendVariablesAndChosenOnesReachTheHosts) {
+  const std::vector<const char*> names = {"GLOO_SOCKET_IFNAME", "NCCL_DEBUG", "NOT_CHOSEN"};
+  for (const char* name : names) {
+    ::setenv(name, "here", 1);
+  }
+  LaunchPlan plan = remote_plan(
+      {"0:variable=GLOO_SOCKET_IFNAME:variable=NCCL_DEBUG:variable=NOT_CHOSEN:variable=CHOSEN"});
+  plan.variables = {"NCCL_DEBUG=INFO", "CHOSEN=it's $HOME; `x`", "MILLRACE_PROCESS=7"};
+  const Printed printed = run_and_reap(plan);
+  for (const char* name : names) {
+    ::unsetenv(name);
+  }
+  EXPECT_EQ(printed.out,
+            "GLOO_SOCKET_IFNAME=here\nNCCL_DEBUG=INFO\nNOT_CHOSEN=unset\nCHOSEN=it's $HOME; `x`\n");
+}
+
+TEST_F(LaunchOverSshTest, ARandomPortIsBelowTheEphemeralOnesAndReplacedIfTaken) {
+  LaunchPlan plan = remote_plan({"0:place:port_taken=" + folder_.path("tried")});
+  plan.store_port = 0;
+  const Printed printed = run_and_reap(plan);
+  EXPECT_EQ(printed.status, 0) << printed.err;
+  const std::vector<std::string> lines = split(trim(printed.out), '\n');
+  ASSERT_EQ(lines.size(), 2U);
+  for (const std::string& line : lines) {
+    const int port = std::stoi(line.substr(line.find(':') + 1));
+    EXPECT_GE(port, 20000);
+    EXPECT_LT(port, 32768);
+  }
+
+  fs::remove(folder_.path("tried"));
+  plan.store_port = 23456;  // the user's
+  EXPECT_EQ(run_and_reap(plan).status, 2);
 }
 
 TEST_F(LaunchOverSshTest, AFailureEndsAll) {

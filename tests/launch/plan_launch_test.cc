@@ -15,11 +15,15 @@ using ::testing::HasSubstr;
 using Variables = std::map<std::string, std::string>;
 
 std::optional<LaunchPlan> planned(const LaunchOptions& args, int num_workers,
-                                  const Variables& variables = {}) {
-  return plan_launch(args, num_workers, [&](const char* name) -> const char* {
-    const auto found = variables.find(name);
-    return found == variables.end() ? nullptr : found->second.c_str();
-  });
+                                  const Variables& variables = {},
+                                  const RestartPolicy& restart = {}) {
+  return plan_launch(
+      args, num_workers,
+      [&](const char* name) -> const char* {
+        const auto found = variables.find(name);
+        return found == variables.end() ? nullptr : found->second.c_str();
+      },
+      restart);
 }
 
 std::string refusal(const LaunchOptions& args, int num_workers, const Variables& variables = {}) {
@@ -78,8 +82,7 @@ TEST(PlanLaunchTest, HostsGiveTheNumberOfProcessesAndThePort) {
   ASSERT_EQ(plan.hosts.size(), 2U);
   EXPECT_EQ(plan.hosts[0].name, "a");
   EXPECT_EQ(plan.remote_shell, "ssh");
-  EXPECT_GE(plan.store_port, 20000);
-  EXPECT_LE(plan.store_port, 59999);
+  EXPECT_EQ(plan.store_port, 0);
   const LaunchPlan other =
       planned(args, 3, {{"MASTER_PORT", "4000"}, {"MILLRACE_SSH", "/bin/fake"}}).value();
   EXPECT_EQ(other.store_port, 4000);
@@ -100,6 +103,41 @@ TEST(PlanLaunchTest, HostsGiveTheNumberOfProcessesAndThePort) {
   args.backend.clear();
   args.hosts = folder.write("one", "localhost");  // one process, but there
   EXPECT_EQ(planned(args, 1)->num_processes, 1);
+}
+
+TEST(PlanLaunchTest, WithRestartsOneProcessIsSupervisedUnlessAnotherLauncherIs) {
+  const LaunchPlan plan = planned({}, 4, {}, {.max_restarts = 2}).value();
+  EXPECT_EQ(plan.num_processes, 1);
+  EXPECT_EQ(plan.num_workers, 4);
+  EXPECT_EQ(plan.restart.max_restarts, 2);
+  EXPECT_FALSE(planned({}, 4, kTorchrun, {.max_restarts = 2}).has_value());
+}
+
+TEST(PlanLaunchTest, AProcessOfASmallerRestartAcceptsTheOriginalOptions) {
+  const Variables started = {
+      {"MILLRACE_JOB", "abc"}, {"MILLRACE_PROCESS", "0"}, {"MILLRACE_PROCESSES", "1"}};
+  EXPECT_FALSE(planned({.processes = 2}, 2, started, {.max_restarts = 2}).has_value());
+}
+
+TEST(PlanLaunchTest, TooFewWorkersInAShellOfSrunNameItsVariables) {
+  const Variables shell = {{"SLURM_PROCID", "0"},
+                           {"SLURM_NTASKS", "2"},
+                           {"SLURM_JOB_ID", "7"},
+                           {"SLURM_JOB_NODELIST", "node1"}};
+  EXPECT_THAT(refusal({}, 1, shell), HasSubstr("`env -u SLURM_PROCID -u SLURM_NTASKS`"));
+}
+
+TEST(PlanLaunchTest, VariablesForHostsAreGivenOrTakenFromHere) {
+  const TemporaryFolder folder;
+  LaunchOptions args{.hosts = folder.write("hosts", "a\n"), .env = {"A=1=2", "B", "C="}};
+  EXPECT_THAT(planned(args, 1, {{"B", "x y"}})->variables,
+              testing::ElementsAre("A=1=2", "B=x y", "C="));
+  EXPECT_THAT(refusal(args, 1), HasSubstr("B is not set here"));
+  for (const char* bad : {"", "=1", "-i", "A B=1", "1A=1"}) {
+    args.env = {bad};
+    EXPECT_THAT(refusal(args, 1), HasSubstr("expected NAME or NAME=VALUE")) << bad;
+  }
+  EXPECT_THAT(refusal({.processes = 2, .env = {"A=1"}}, 2), HasSubstr("--env needs --hosts"));
 }
 
 TEST(PlanLaunchTest, WhatCannotBeIsRefusedWithWhatToDo) {

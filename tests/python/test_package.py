@@ -98,11 +98,14 @@ def test_bad_input_raises_with_its_fields(processes):
 
 
 @pytest.mark.parametrize("processes", [None, 2])
-@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 42), (signal.SIGTERM, 143)])
+@pytest.mark.parametrize(
+    ("number", "status"), [(signal.SIGINT, 42), (signal.SIGTERM, 143), (signal.SIGHUP, 143)]
+)
 def test_a_signal_saves_and_raises(processes, number, status):
     code = f"""
 import signal, millrace
 signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
 try:
     millrace.train({CONFIG!r}, overrides={{"train.epochs": 10**6}}, processes={processes}, run_dir="run")
 except KeyboardInterrupt:

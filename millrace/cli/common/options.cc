@@ -152,7 +152,9 @@ void add_launch(Subcommand& command, LaunchOptions& launch) {
       .text("--backend,--engine", launch.backend, "NAME",
             "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
       .text("--hosts", launch.hosts, "FILE",
-            "start the processes over ssh; one host per line, with slots=N for several processes");
+            "start the processes over ssh; one host per line, with slots=N for several processes")
+      .texts("--env", launch.env, "NAME[=VALUE]",
+             "with --hosts: pass an environment variable to every process; may be repeated");
 }
 
 // The whole command line. Built anew for each parse; refers into `options`.
@@ -343,7 +345,9 @@ class Parser {
                         "number of workers; overrides [parallel] workers");
     add_launch(train_command, train.launch);
     train_command.text("--plan", train.plan, "FILE", "plan file; overrides [parallel] plan")
-        .text("--resume", train.resume, "DIR", "resume training from a run directory or checkpoint")
+        .text("--resume", train.resume, "DIR|auto",
+              "resume training from a run directory or checkpoint; auto: resume the run in "
+              "--run-dir if it has a checkpoint, else start it")
         .text("--run-dir", train.run_dir, "DIR", "output directory; default: runs/NAME")
         .flag("--dry-run", train.dry_run, "show the plan and its prediction without training");
 

@@ -83,8 +83,8 @@ struct TrainArgs {
   RunArgs run;
   std::optional<int> workers;  // -n
   LaunchOptions launch;
-  std::string plan;  // --plan plan.json
-  std::string resume;
+  std::string plan;     // --plan plan.json
+  std::string resume;   // a folder, or "auto"
   std::string run_dir;  // --run-dir; default runs/NAME, or runs/NAME-2 when it exists
   bool dry_run = false;
 };

@@ -15,9 +15,9 @@
 
 namespace millrace {
 
-// Runs the command line and returns the exit status; errors are printed. With --processes or
-// --hosts it starts this program again for each process, so do nothing before it but add models and
-// datasets. Call it from the main thread.
+// Runs the command line and returns the exit status; errors are printed. With --processes,
+// --hosts or parallel.max_restarts it starts this program again for each process, so do nothing
+// before it but add models and datasets. Call it from the main thread.
 int run_program(int argc, char** argv);
 
 }  // namespace millrace

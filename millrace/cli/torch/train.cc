@@ -1,12 +1,16 @@
 // millrace train
 #include <csignal>
 #include <cstdlib>
+#include <exception>
 #include <optional>
+#include <string>
 
 #include "millrace/api/trainer.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/launch/restart.h"
+#include "millrace/launch/threads.h"
 #include "millrace/train/membership.h"
 
 namespace millrace::cli {
@@ -14,6 +18,14 @@ namespace {
 
 // A process that got no signal itself was stopped by the others.
 int interrupted_status() { return 128 + (stop_signal() != 0 ? stop_signal() : SIGTERM); }
+
+void check_threads_of_ranks(const RunConfig& config, const WorldPlace& place, bool dry_run) {
+  if (dry_run && config.emulates_model()) {
+    return;  // nothing is measured, so no thread is started
+  }
+  const int workers = place.attempt.workers > 0 ? place.attempt.workers : config.parallel.workers;
+  check_thread_limit((workers + place.num_processes - 1) / place.num_processes);
+}
 
 }  // namespace
 
@@ -23,15 +35,22 @@ int run_train(const TrainArgs& args, Output& output) {
   if (place.process != 0) {
     output.silence();
   }
+  bool training_began = false;
   std::optional<Trainer> trainer;
   try {
-    trainer.emplace(read_run_config(args.run.config, all_settings(args)),
-                    TrainerOptions{.run_dir = args.run_dir,
-                                   .resume = args.resume,
-                                   .backend = args.launch.backend,
-                                   .fresh = args.run.fresh});
+    const RunConfig config = read_run_config(args.run.config, all_settings(args));
+    check_threads_of_ranks(config, place, args.dry_run);
+    if (const std::string note = foreign_launcher_note(place, config.parallel); !note.empty()) {
+      output.text(note + "\n");
+    }
+    trainer.emplace(config, TrainerOptions{.run_dir = args.run_dir,
+                                           .resume = args.resume,
+                                           .backend = args.launch.backend,
+                                           .fresh = args.run.fresh});
     trainer->add_callback(stop);
     trainer->add_callback(print_progress(output));
+    trainer->add_callback(
+        {.on_heartbeat = [&training_began](RunPhase, int64_t) { training_began = true; }});
     int status = 0;
     if (args.dry_run) {
       output.document(to_value(trainer->plan()));
@@ -40,13 +59,20 @@ int run_train(const TrainArgs& args, Output& output) {
     }
     trainer->close();
     return status;
-  } catch (const Error& error) {
+  } catch (const std::exception& exception) {
+    const Error error = as_error(exception);
     if (error.code() == ErrorCode::kInterrupted && stop.should_stop()) {
       output.text("interrupted before training: no run folder was made\n");
       return interrupted_status();
     }
+    if (trainer) {
+      trainer->abort(error);  // the launcher would take an unreported error for a crash
+    }
     if (trainer ? trainer->launcher_has_error() : Membership(place).fail(error)) {
       return exit_status_of(error);
+    }
+    if (error.code() == ErrorCode::kTimeout && !training_began && place.num_processes > 1) {
+      throw with_world_origin(error, std::getenv);
     }
     throw;
   }

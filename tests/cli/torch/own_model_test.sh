@@ -21,6 +21,11 @@ grep -q '"bend"' run/plan.json || complain "the plan does not name the example's
 "$own" eval run --json > out 2> err || complain "eval: $(tail -n 1 err)"
 grep -qE '"accuracy": (0\.9|1)' out || complain "the model does not learn: $(cat out)"
 "$own" report run > out 2> err || complain "report: $(tail -n 1 err)"
+"$own" train "$run" --processes 2 --dry-run > out 2> err || complain "--processes: $(tail -n 1 err)"
+grep -q 'between processes' out || complain "--processes 2 ran in one process"
+echo node1 > hosts
+MILLRACE_SSH=false "$own" train "$run" --hosts hosts > out 2> err
+grep -q 'process 0 (host node1) ended with status 1' err || complain "--hosts did not start ssh: $(cat err)"
 "$own" verify "$run" --steps 5 > out 2> err || complain "verify: $(tail -n 1 err)"
 "$own" verify "$run" --steps 8 --set parallel.schedule=pipedream --set parallel.microbatches=1 \
   > out 2> err || complain "verify without a flush: $(tail -n 1 err)"
