@@ -3,13 +3,18 @@
 #include <fmt/format.h>
 
 #include <filesystem>
+#include <string_view>
+#include <utility>
 
 #include "millrace/api/internal/arguments.h"
+#include "millrace/api/internal/run_directory.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/api/trainer.h"
+#include "millrace/checkpoint/resume.h"
 #include "millrace/config/load.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/report/run_folder.h"
+#include "millrace/train/identity.h"
 #include "millrace/train/init_weights.h"
 #include "millrace/train/training_loop.h"
 
@@ -30,13 +35,45 @@ std::filesystem::path run_dir_of(const std::string& path) {
       .in_file(path);
 }
 
+// The run's configuration. A relative path that does not exist from here is taken from the folder
+// in which the run was started.
+RunConfig stored_config(const std::filesystem::path& dir) {
+  const std::optional<internal::RunStart> start = internal::read_run_start(dir);
+  const Document document = read_document(dir / kConfigFile);
+  std::vector<std::string> settings;
+  for (const auto& [table, key] : {std::pair("data", "path"),
+                                   {"model", "path"},
+                                   {"train", "init_weights"},
+                                   {"emulate", "profile"},
+                                   {"parallel", "plan"},
+                                   {"parallel", "cluster"},
+                                   {"parallel", "schedule"}}) {
+    const Value* keys = document.root.find(table);
+    const Value* value = keys != nullptr ? keys->find(key) : nullptr;
+    if (!start || value == nullptr || value->string.empty()) {
+      continue;
+    }
+    // A method's name is no path, even if a folder has it.
+    const bool is_name = std::string_view(table) == "parallel" &&
+                         value->string.find_first_of("./") == std::string::npos;
+    const std::filesystem::path there = std::filesystem::path(start->working_dir) / value->string;
+    std::error_code ignored;
+    if (!is_name && !std::filesystem::exists(value->string, ignored) &&
+        std::filesystem::exists(there, ignored)) {
+      settings.push_back(fmt::format("{}.{}={}", table, key, to_json(Value::of(there.string()))));
+    }
+  }
+  return read_run_config(dir / kConfigFile, settings, WorkloadSource::kCaller);
+}
+
 // A checkpoint with the model, data and plan of its run.
 struct SavedRun {
   explicit SavedRun(const std::string& path)
-      : checkpoint_path(resolve_checkpoint(path)), dir(run_dir_of(path)) {
+      : checkpoint(*find_resume_point(nullptr, resolve_checkpoint(path), true)),
+        dir(run_dir_of(path)) {
     update_catalog();
-    config = read_run_config(dir / kConfigFile, {}, WorkloadSource::kCaller);
-    checkpoint = read_checkpoint(checkpoint_path);
+    config = stored_config(dir);
+    inherit_split(checkpoint.manifest, config);
     if (std::filesystem::exists(dir / kModelFolder)) {
       workload.model = read_model_folder(dir / kModelFolder);
     } else if (config.data.name.empty()) {
@@ -49,19 +86,49 @@ struct SavedRun {
         apply_init_weights(workload, config.train.init_weights);  // checkpoints hold no constants
       }
     }
+    config.train.dtype = dtype_name(workload.model.dtype());
+  }
+
+  // How the data has changed since the checkpoint. Throws if its classes are numbered otherwise.
+  std::vector<std::string> data_changes() const {
+    if (checkpoint.manifest.identity.values.empty() || workload.data.train == nullptr) {
+      return {};
+    }
+    std::vector<IdentityDifference> changes =
+        compare_identities(checkpoint.manifest.identity, run_identity(config, workload));
+    std::erase_if(changes, [](const IdentityDifference& change) {
+      return change.key != "data.classes" && change.key != "data.train" &&
+             change.key != "data.test";
+    });
+    if (changes.size() > 1 && changes.front().key == "data.classes") {
+      throw Error(
+          ErrorCode::kInvalidArgument,
+          fmt::format(
+              "the classes are not those that the model was trained on: {}; restore their names",
+              describe({changes.front()})))
+          .in_file(checkpoint.path);
+    }
+    return changes.empty()
+               ? std::vector<std::string>()
+               : std::vector{"the data has changed since the checkpoint: " + describe(changes)};
   }
 
   std::unique_ptr<Session> session() const {
-    auto made = std::make_unique<Session>(
-        session_setup(workload.model, plan_from(read_document(dir / kPlanFile)), config));
-    load_into(checkpoint, *made);
+    check_tensors(checkpoint.manifest, workload.model, config.train, checkpoint.path);
+    Plan plan = plan_from(read_document(dir / kPlanFile));
+    if (config.parallel.schedule.ends_with("/" + plan.schedule)) {
+      plan.schedule = config.parallel.schedule;  // a file, as stored_config() found it
+    }
+    auto made = std::make_unique<Session>(session_setup(workload.model, plan, config));
+    for (const auto& [name, load] : made->loaders()) {
+      load(checkpoint.reader->read(name));
+    }
     return made;
   }
 
-  std::string checkpoint_path;
+  ResumePoint checkpoint;
   std::filesystem::path dir;
   RunConfig config;
-  LoadedCheckpoint checkpoint;
   Workload workload;
 };
 
@@ -74,20 +141,26 @@ CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
                 "this run's data was passed in code; evaluate it there, with Trainer(resume=...)")
         .in_file(run.dir);
   }
+  std::vector<std::string> notes = run.data_changes();
   const LossSums sums = run.session()->evaluate(*run.workload.data.test, run.config.train.batch);
   const CheckpointManifest& manifest = run.checkpoint.manifest;
-  return {run.checkpoint_path, eval_event(sums, manifest.epoch, manifest.step)};
+  return {run.checkpoint.path, eval_event(sums, manifest.epoch, manifest.step), std::move(notes)};
 }
 
 SavedWeights read_weights(const std::string& run_or_checkpoint) {
   const SavedRun run(run_or_checkpoint);
-  return {run.checkpoint_path, run.checkpoint.manifest.step,
-          public_state(run.workload.model, by_name(run.checkpoint.tensors))};
+  check_tensors(run.checkpoint.manifest, run.workload.model, run.config.train, run.checkpoint.path);
+  StateDict state;
+  for (const std::string& name : state_names(run.workload.model)) {
+    state[name] = run.checkpoint.reader->read(name);
+  }
+  return {run.checkpoint.path, run.checkpoint.manifest.step,
+          public_state(run.workload.model, state)};
 }
 
 class Predictor::Impl {
  public:
-  explicit Impl(const std::string& path) : run(path), session(run.session()) {}
+  explicit Impl(const std::string& path) : run(path), session(run.session()) { run.data_changes(); }
 
   SavedRun run;
   std::unique_ptr<Session> session;

@@ -3,15 +3,18 @@
 #include <ATen/Parallel.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cstdlib>
 #include <exception>
+#include <filesystem>
 #include <set>
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/run_records.h"
+#include "millrace/api/internal/run_setup.h"
 #include "millrace/api/process_setup.h"
-#include "millrace/checkpoint/resume.h"
+#include "millrace/base/file.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/model/graph/converted.h"
@@ -21,7 +24,6 @@
 #include "millrace/report/run_metrics.h"
 #include "millrace/report/tensorboard.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/train/between_processes.h"
 #include "millrace/train/membership.h"
 #include "millrace/train/training_loop.h"
 
@@ -81,22 +83,28 @@ class Trainer::Impl {
  public:
   // `workload`: null if `config` names it.
   Impl(RunConfig config, std::shared_ptr<Workload> workload, TrainerOptions options)
-      : config_(std::move(config)),
-        workload_(std::move(workload)),
+      : workload_(std::move(workload)),
         options_(std::move(options)),
-        membership_(options_.place ? *options_.place
-                                   : find_world({.engine = options_.backend}, std::getenv)) {
+        place_(options_.place ? *options_.place
+                              : find_world({.engine = options_.backend}, std::getenv)),
+        config_(place_.attempt.workers > 0
+                    ? with_fewer_workers(std::move(config), place_.attempt.workers)
+                    : std::move(config)),
+        membership_(place_) {
     if (options_.keep_freed_memory) {
       keep_freed_memory();
     }
-    callback_.on_heartbeat = [this](RunPhase phase, int64_t step) {
-      membership_.at_step(step);
-      membership_.at(job_phase(phase));
-    };
-    callback_.on_replan = [this](const Plan& /*plan*/) { adopt_new_plan(); };
-    callback_.on_first_steps = [this](const Trace& measured, int64_t first, int64_t last) {
-      internal::compare_first_steps(run(), measured, first, last, callback_);
-    };
+    handlers_ = callback_ =
+        Callback{.on_first_steps =
+                     [this](const Trace& measured, int64_t first, int64_t last) {
+                       internal::compare_first_steps(run(), measured, first, last, callback_);
+                     },
+                 .on_replan = [this](const Plan& /*plan*/) { adopt_new_plan(); },
+                 .on_heartbeat =
+                     [this](RunPhase phase, int64_t step) {
+                       membership_.at_step(step);
+                       membership_.at(job_phase(phase));
+                     }};
   }
   ~Impl() {
     if (std::uncaught_exceptions() > 0) {
@@ -116,10 +124,11 @@ class Trainer::Impl {
   bool streamed() const { return workload_ != nullptr && workload_->streamed; }
 
   void add_callback(const Callback& callback) {
-    callback_.append(membership_.leads() ? callback
+    handlers_.append(membership_.leads() ? callback
                                          : Callback{.on_stall = callback.on_stall,
                                                     .on_heartbeat = callback.on_heartbeat,
                                                     .stop_requested = callback.stop_requested});
+    set_logs(logs_);
   }
 
   // Runs `work`. If it fails, the other processes and the launcher are told, and the trainer
@@ -161,10 +170,13 @@ class Trainer::Impl {
     if (!loop_) {
       run();
       membership_.planned(prepared_->plan, prepared_->reductions);
-      loop_.emplace(*prepared_, membership_.world(), callback_);
-      if (!options_.resume.empty()) {
-        loop_->resume(options_.resume);
+      loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks());
+      if (resume_) {
+        loop_->resume(*std::exchange(resume_, std::nullopt));
+      } else if (membership_.world() != nullptr && run().model().converted == nullptr) {
+        check_equal_weights(loop_->session(), run().plan);
       }
+      first_step_ = loop_->steps_done();
     }
     return *loop_;
   }
@@ -181,11 +193,18 @@ class Trainer::Impl {
     if (run_dir.empty()) {
       start();
     }
+    std::optional<internal::FolderLock> lock;
+    std::error_code ignored;
+    if (membership_.leads() && !run_dir.empty() &&
+        !std::filesystem::equivalent(run_dir, run_dir_, ignored)) {
+      make_directories(run_dir);
+      lock.emplace(run_dir);
+    }
     loop().save(run_dir.empty() ? run_dir_ : run_dir);
   }
 
   DoneEvent fit(const EpochStreams* streams) {
-    start();
+    start([&] { return loop().is_finished(streams); });
     const TrainResult result = loop().fit(run_dir_, streams);
     if (membership_.leads()) {
       internal::finish_run(run(), result, callback_);
@@ -216,68 +235,128 @@ class Trainer::Impl {
       membership_.join(config_.parallel.workers, config_.parallel.timeout_s,
                        to_toml(to_value(config_)), config_.parallel.link_delay_s);
       membership_.at(JobPhase::kPreparing);
+      if (membership_.leads()) {
+        directory_.emplace(options_, config_.name, place_.attempt);
+      }
     }
   }
 
   void prepare_run() {
     join();
-    // A damaged checkpoint is reported before anything is measured or written.
-    std::optional<CheckpointManifest> manifest;
-    if (!options_.resume.empty()) {
-      manifest = read_checkpoint(resolve_checkpoint(options_.resume)).manifest;
-      resumed_step_ = manifest->step;
-    }
-    if (workload_ != nullptr && workload_->model.converted != nullptr &&
-        membership_.world() != nullptr) {
-      broadcast_initial_weights(*membership_.world(), workload_->model);
-    }
-    if (!options_.optimizer_state.empty()) {
-      workload_ =
-          workload_ != nullptr ? workload_ : std::make_shared<Workload>(load_workload(config_));
-      workload_->initial = options_.optimizer_state;
-    }
-    const ResolvedRun& run = prepared_.emplace(prepare(config_,
-                                                       {.cache_dir = default_cache_dir(),
-                                                        .fresh = options_.fresh,
-                                                        .profile_s = options_.profile_s,
-                                                        .callback = callback_,
-                                                        .world = membership_.joined()},
-                                                       workload_));
-    if (manifest) {
-      check_resume(*manifest, run.model(), run.config.train,
-                   run.workload->streamed ? std::nullopt : std::optional(run.data().train->size()),
-                   options_.resume);
-    }
-    callback_.on_summary(describe(run));
+    internal::PreparedRun prepared =
+        internal::set_up_run({.config = config_,
+                              .workload = workload_,
+                              .optimizer_state = options_.optimizer_state,
+                              .options = {.cache_dir = default_cache_dir(),
+                                          .fresh = options_.fresh,
+                                          .profile_s = options_.profile_s,
+                                          .callback = callback_,
+                                          .world = membership_.joined()},
+                              .directory = directory_ ? &*directory_ : nullptr,
+                              .resume = options_.resume});
+    resume_ = std::move(prepared.resume);
+    callback_.on_summary(describe(prepared_.emplace(std::move(prepared.run))));
   }
 
-  // Makes the run folder and starts its log.
-  void start() {
+  // Makes the run folder and starts its log, once nothing can reject the run any more.
+  void start(const std::function<bool()>& is_finished = {}) {
     if (started_) {
+      if (keeps_records_ && !(is_finished && is_finished())) {
+        keeps_records_ = false;
+        write_inputs(false);
+        start_logs(first_step_, true);
+      }
       return;
     }
     join();
-    if (membership_.leads()) {
-      run_dir_ = internal::choose_run_dir(options_, config_);
+    if (directory_) {
+      directory_->claim();
     }
     run();
     // Several processes see a stop request together, before their first step.
     if (!loop_ && membership_.world() == nullptr && callback_.should_stop()) {
       throw Error(ErrorCode::kInterrupted, "interrupted");
     }
-    if (membership_.leads()) {
-      internal::write_run_inputs(run_dir_, run());
-      const std::string metrics_file = run_dir_ + "/" + kMetricsFile;
-      if (resumed_step_) {
-        rewind_metrics(metrics_file, *resumed_step_);
-      }
-      Callback logged = write_metrics(metrics_file);
-      logged.append(write_tensorboard(run_dir_, resumed_step_));
-      logged.append(callback_);
-      callback_ = std::move(logged);
-      callback_.on_start({run_dir_, run().notes});
-    }
+    loop();
     started_ = true;
+    if (!directory_) {
+      return;
+    }
+    const bool is_new = directory_->create();
+    run_dir_ = directory_->path();
+    // The records of a finished run stay as they are.
+    keeps_records_ = directory_->continues() && is_finished && is_finished() &&
+                     std::filesystem::exists(run_dir_ + "/" + kTraceFile);
+    int64_t last_logged = first_step_;
+    if (keeps_records_) {
+      set_logs({.on_recovery = write_metrics(run_dir_ + "/" + kMetricsFile).on_recovery});
+    } else {
+      write_inputs(is_new);
+      last_logged = start_logs(first_step_, directory_->continues());
+    }
+    callback_.on_start({run_dir_, run().notes});
+    if (place_.attempt.restarts > 0) {
+      callback_.on_recovery({"restart", place_.attempt.cause, first_step_,
+                             std::max<int64_t>(0, last_logged - first_step_),
+                             config_.parallel.workers});
+    }
+  }
+
+  void write_inputs(bool folder_is_new) {
+    try {
+      directory_->record_start("");
+      internal::write_run_inputs(run_dir_, run());
+      directory_->record_start(internal::settings_digest(run().identity));
+    } catch (const Error&) {
+      if (folder_is_new) {
+        std::error_code ignored;
+        std::filesystem::remove_all(run_dir_, ignored);
+      }
+      throw;
+    }
+  }
+
+  // With `rewinds`, drops what was logged after `step`. Returns the last step that was logged.
+  int64_t start_logs(int64_t step, bool rewinds) {
+    set_logs({});
+    const std::string metrics_file = run_dir_ + "/" + kMetricsFile;
+    const int64_t last = rewinds ? rewind_metrics(metrics_file, step) : step;
+    Callback logs = write_metrics(metrics_file);
+    logs.append(write_tensorboard(run_dir_, rewinds ? std::optional(step) : std::nullopt));
+    set_logs(std::move(logs));
+    return last;
+  }
+
+  void set_logs(Callback logs) {
+    callback_ = logs_ = std::move(logs);
+    callback_.append(handlers_);
+  }
+
+  RecoveryHooks recovery_hooks() {
+    return {.regroup =
+                [this](const Error& failure, const ResolvedRun& before) {
+                  const int num_processes = membership_.world()->num_processes();
+                  regrouped_ = false;
+                  const Regrouping regrouping = membership_.regroup(failure);
+                  regrouped_ = true;
+                  std::vector<int> ranks;
+                  for (const int process : regrouping.survivors) {
+                    const std::vector<int> own =
+                        ranks_of_process(before.config.parallel.workers, num_processes, process);
+                    ranks.insert(ranks.end(), own.begin(), own.end());
+                  }
+                  ResolvedRun after =
+                      internal::replan_for_survivors(before, ranks, membership_.joined());
+                  membership_.planned(after.plan, after.reductions);
+                  return Survivors{membership_.world(), std::move(after), regrouping.cause};
+                },
+            .world = [this] { return regrouped_ ? membership_.world() : nullptr; },
+            .roll_back =
+                [this](int64_t step) {
+                  if (directory_) {
+                    start_logs(step, true);
+                  }
+                }};
   }
 
   void adopt_new_plan() {
@@ -285,6 +364,9 @@ class Trainer::Impl {
     try {
       if (membership_.leads()) {
         internal::write_run_inputs(run_dir_, run());
+        if (run().plan.workers != config_.parallel.workers) {
+          directory_->record_start("");  // a restart has all workers again, and plans for them
+        }
       }
     } catch (const Error& error) {  // no reason to stop training
       callback_.on_note(fmt::format("the new plan was not written: {}", error.what()));
@@ -294,22 +376,30 @@ class Trainer::Impl {
   void release() {
     closed_ = true;
     loop_.reset();
+    directory_.reset();
     // Ranks set libtorch's default for new threads to 1.
     at::set_num_threads(caller_threads_);
   }
 
-  const RunConfig config_;
-  std::shared_ptr<Workload> workload_;
+  const std::shared_ptr<Workload> workload_;
   const TrainerOptions options_;
+  const WorldPlace place_;
+  const RunConfig config_;
   const int caller_threads_ = at::get_num_threads();
   Membership membership_;
-  Callback callback_;
+  Callback logs_;                                    // write the run folder
+  Callback handlers_;                                // this object's and the user's
+  Callback callback_;                                // both
+  std::optional<internal::RunDirectory> directory_;  // in process 0
+  std::optional<ResumePoint> resume_;                // until it is loaded
   std::optional<ResolvedRun> prepared_;
   std::optional<TrainingLoop> loop_;
-  std::optional<int64_t> resumed_step_;
+  int64_t first_step_ = 0;
   std::string run_dir_;  // in process 0
   bool joined_ = false;
   bool started_ = false;
+  bool keeps_records_ = false;
+  bool regrouped_ = false;
   bool closed_ = false;
   bool launcher_has_error_ = false;
 };

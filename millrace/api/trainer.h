@@ -39,7 +39,9 @@ DataSplits load_dataset(const RunConfig& config);
 struct TrainerOptions {
   // Where fit() writes. Default: the folder that is resumed, else runs/NAME, runs/NAME-2, ...
   std::string run_dir{};
-  std::string resume{};   // a run folder or a checkpoint to continue from
+  // A run folder or a checkpoint to continue from. "auto": the latest checkpoint in `run_dir`, if
+  // there is one.
+  std::string resume{};
   std::string backend{};  // between processes; default: the launcher's
   bool fresh = false;     // profile again even if a profile is cached
   // Makes glibc keep freed memory, for the whole process. Otherwise every step pays page faults for
@@ -124,6 +126,7 @@ class Trainer {
 struct CheckpointEvaluation {
   std::string checkpoint;
   EvalEvent result;
+  std::vector<std::string> notes{};  // how the data differs from that of the run
 };
 
 // Evaluates a checkpoint, or a run folder's latest one, on that run's test set under its plan.

@@ -22,6 +22,8 @@ const char* to_string(ErrorCode code) {
       return "out-of-memory";
     case ErrorCode::kInterrupted:
       return "interrupted";
+    case ErrorCode::kDiverged:
+      return "diverged";
     case ErrorCode::kInternal:
       return "internal";
   }

@@ -22,6 +22,7 @@ enum class ErrorCode {
   kOutOfMemory,      // exit status 1
   kInterrupted,      // a signal asked the run to end: exit status 130 or 143
   kInternal,         // a bug of ours: exit status 1
+  kDiverged,         // a loss, gradient or weight is not finite: exit status 1
 };
 
 // Stable text of a code, as printed in JSON: "invalid-argument", "bad-file", ...

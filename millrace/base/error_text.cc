@@ -12,7 +12,7 @@ Error decoded(const std::string& text) {
   const Document document = parse_json(text, "an error");
   Reader reader(document);
   const int64_t code = reader.integer("code");
-  if (code < 0 || code > static_cast<int64_t>(ErrorCode::kInternal)) {
+  if (code < 0 || code > static_cast<int64_t>(ErrorCode::kDiverged)) {
     throw Error(ErrorCode::kInternal, "unknown error code");
   }
   Error error(static_cast<ErrorCode>(code), reader.text("message"));

@@ -12,6 +12,7 @@
 #include <system_error>
 
 #include "millrace/base/error.h"
+#include "millrace/base/file_writer.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -19,7 +20,7 @@ namespace {
 
 std::string reason(int error_number) { return std::generic_category().message(error_number); }
 
-// Closes a descriptor on every way out; close() reports what close(2) says, once.
+// Closes a descriptor on every way out.
 class Descriptor {
  public:
   explicit Descriptor(int fd) : fd_(fd) {}
@@ -32,47 +33,17 @@ class Descriptor {
   Descriptor& operator=(const Descriptor&) = delete;
 
   int get() const { return fd_; }
-  int close() {
-    const int result = ::close(fd_);
-    fd_ = -1;
-    return result;
-  }
 
  private:
   int fd_;
 };
 
-int open_retrying(const char* path, int flags, mode_t mode = 0) {
+int open_retrying(const char* path, int flags) {
   int fd = -1;
   do {
-    fd = ::open(path, flags | O_CLOEXEC, mode);
+    fd = ::open(path, flags | O_CLOEXEC);
   } while (fd < 0 && errno == EINTR);
   return fd;
-}
-
-// Writes and flushes; returns 0 or the errno of what failed.
-int fill(const std::string& path, std::string_view content) {
-  Descriptor file(open_retrying(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC, 0666));
-  if (file.get() < 0) {
-    return errno;
-  }
-  while (!content.empty()) {
-    const ssize_t written = ::write(file.get(), content.data(), content.size());
-    if (written < 0) {
-      if (errno == EINTR) {
-        continue;
-      }
-      return errno;
-    }
-    // A short write is no error yet: the next one says why, or goes on.
-    content.remove_prefix(static_cast<std::size_t>(written));
-  }
-  // Some file systems cannot flush one file (EINVAL); their data is as safe as they make it.
-  if (::fsync(file.get()) != 0 && errno != EINVAL) {
-    return errno;
-  }
-  // Quotas of network file systems may only show here.
-  return file.close() == 0 ? 0 : errno;
 }
 
 }  // namespace
@@ -127,21 +98,26 @@ std::string read_file(const std::string& path, uint64_t max_bytes) {
 
 void write_file_atomically(const std::string& path, std::string_view content) {
   const std::string temporary = fmt::format("{}.tmp.{}", path, ::getpid());
-  int failure = fill(temporary, content);
-  if (failure == 0 && ::rename(temporary.c_str(), path.c_str()) != 0) {
-    failure = errno;
-  }
-  if (failure != 0) {
+  try {
+    FileWriter file(temporary, path);
+    file.append(content);
+    file.finish();
+    if (::rename(temporary.c_str(), path.c_str()) != 0) {
+      throw_write_error(path, errno);
+    }
+  } catch (const Error&) {
     ::unlink(temporary.c_str());
-    throw_write_error(path, failure);
+    throw;
   }
   sync_directory(std::filesystem::path(path).parent_path().string());
 }
 
 void sync_directory(const std::string& path) {
   Descriptor directory(open_retrying(path.empty() ? "." : path.c_str(), O_RDONLY | O_DIRECTORY));
-  if (directory.get() >= 0) {
-    ::fsync(directory.get());
+  const bool failed = directory.get() < 0 || ::fsync(directory.get()) != 0;
+  // A folder that may be written but not listed cannot be opened (EACCES).
+  if (failed && errno != EINVAL && errno != ENOTSUP && errno != ENOSYS && errno != EACCES) {
+    throw_write_error(path.empty() ? "." : path, errno);
   }
 }
 

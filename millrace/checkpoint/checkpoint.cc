@@ -1,22 +1,15 @@
 #include "millrace/checkpoint/checkpoint.h"
 
-#include <fcntl.h>
+#include <ATen/ops/empty.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <unistd.h>
 
-#include <algorithm>
-#include <cerrno>
-#include <cstdio>
-#include <cstring>
 #include <filesystem>
-#include <tuple>
+#include <set>
 #include <utility>
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/replica_state.h"
-#include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
@@ -24,170 +17,143 @@ namespace {
 
 namespace fs = std::filesystem;
 
-constexpr const char* kManifest = "manifest.json";
-constexpr const char* kPayload = "tensors.safetensors";
-constexpr const char* kLatest = "latest";
-constexpr const char* kPrefix = "step-";
-constexpr const char* kHiddenPrefix = ".step-";
-
-TensorEntry entry_of(const NamedTensor& item) {
-  const at::Tensor tensor = item.tensor.contiguous();
-  return {item.name, item.layer, dtype_name(tensor.scalar_type()), tensor.sizes().vec(),
-          crc32_of(tensor.data_ptr(), tensor.nbytes())};
+Error damaged_checkpoint(const SafetensorsFile& file, const std::string& what) {
+  return Error(ErrorCode::kBadFile, what + "; the file is damaged, use another checkpoint")
+      .in_file(file.path());
 }
 
-// Hidden folders hold half a checkpoint or one on its way out: their process was killed.
-void remove_leftovers(const fs::path& dir) {
-  std::error_code ignored;
-  for (const fs::directory_entry& entry : fs::directory_iterator(dir, ignored)) {
-    if (entry.path().filename().string().rfind(kHiddenPrefix, 0) == 0) {
-      fs::remove_all(entry.path(), ignored);
-    }
+const StoredTensor& stored_tensor(const SafetensorsFile& file, const std::string& key) {
+  const StoredTensor* stored = file.find(key);
+  if (stored == nullptr) {
+    throw damaged_checkpoint(file, fmt::format("tensor {} is missing", in_quotes(key)));
   }
-}
-
-// Removes all but the `keep` checkpoints that were written last; `latest` is one of those that
-// stay.
-void remove_old(const fs::path& dir, const std::string& latest, int64_t keep) {
-  struct Found {
-    fs::file_time_type written;
-    std::string name;
-  };
-  std::vector<Found> others;
-  std::error_code ignored;
-  for (const fs::directory_entry& entry : fs::directory_iterator(dir, ignored)) {
-    const std::string name = entry.path().filename().string();
-    // A folder of another name, such as a copy that somebody put aside, is not ours.
-    const std::string number = name.rfind(kPrefix, 0) == 0 ? name.substr(std::strlen(kPrefix)) : "";
-    if (number.size() >= 8 && number.find_first_not_of("0123456789") == std::string::npos &&
-        name != latest) {
-      others.push_back({entry.last_write_time(ignored), name});
-    }
-  }
-  std::sort(others.begin(), others.end(), [](const Found& a, const Found& b) {
-    return std::tie(a.written, a.name) > std::tie(b.written, b.name);
-  });
-  for (std::size_t i = static_cast<std::size_t>(keep - 1); i < others.size(); ++i) {
-    // Hidden first: a kill must not leave half of a checkpoint under a checkpoint's name.
-    const fs::path hidden = dir / ("." + others[i].name + ".old");
-    fs::rename(dir / others[i].name, hidden, ignored);
-    fs::remove_all(hidden, ignored);
-  }
-}
-
-// A checkpoint of this very step can be there already after a resume. Then the two folders swap
-// names in one step, so that `latest` never names a folder that is not there.
-void put_in_place(const fs::path& aside, const fs::path& target) {
-  std::error_code ignored;
-  if (!fs::exists(target, ignored)) {
-    std::error_code failed;
-    fs::rename(aside, target, failed);
-    if (failed) {
-      throw_write_error(target.string(), failed.value());
-    }
-    return;
-  }
-  if (::renameat2(AT_FDCWD, aside.c_str(), AT_FDCWD, target.c_str(), RENAME_EXCHANGE) != 0) {
-    if (errno != EINVAL && errno != ENOSYS && errno != ENOTSUP) {
-      throw_write_error(target.string(), errno);
-    }
-    // A file system that cannot swap (NFS, some of FUSE's): one after the other.
-    const fs::path old = target.parent_path() / ("." + target.filename().string() + ".old");
-    std::error_code failed;
-    fs::rename(target, old, failed);
-    if (!failed) {
-      fs::rename(aside, target, failed);
-    }
-    if (failed) {
-      throw_write_error(target.string(), failed.value());
-    }
-    fs::remove_all(old, ignored);
-    return;
-  }
-  fs::remove_all(aside, ignored);
+  return *stored;
 }
 
 }  // namespace
 
-std::string save_checkpoint(const std::string& dir, CheckpointManifest manifest,
-                            const std::vector<NamedTensor>& tensors, int64_t keep,
-                            const ReplicaState* replicas) {
-  manifest.tensors.clear();
-  for (const NamedTensor& item : tensors) {
-    manifest.tensors.push_back(entry_of(item));
-  }
-  const std::string name = fmt::format("{}{:08d}", kPrefix, manifest.step);
-  const fs::path target = fs::path(dir) / name;
-  const fs::path aside = fs::path(dir) / fmt::format(".{}.{}", name, ::getpid());
-  make_directories(dir);
-  remove_leftovers(dir);
+std::optional<std::string> find_checkpoint(const std::string& path) {
   std::error_code ignored;
-  const fs::path latest = fs::path(dir) / kLatest;
-  if (keep > 0 && fs::exists(latest, ignored)) {
-    // Before the new one too: processes killed one after the other between their save and its
-    // removal of the oldest would else fill the disk.
-    remove_old(dir, trim(read_file(latest.string())), keep);
-  }
-  try {
-    make_directories(aside.string());
-    write_file_atomically((aside / kPayload).string(), encode_safetensors(tensors));
-    write_file_atomically((aside / kManifest).string(), to_json(to_value(manifest)) + "\n");
-    if (replicas != nullptr && !replicas->tensors.empty()) {
-      write_replica_state(aside.string(), *replicas);
-    }
-    put_in_place(aside, target);
-    sync_directory(dir);
-    write_file_atomically(latest.string(), name + "\n");
-  } catch (...) {
-    fs::remove_all(aside, ignored);
-    throw;
-  }
-  if (keep > 0) {
-    remove_old(dir, name, keep);
-  }
-  return target.string();
-}
-
-std::string resolve_checkpoint(const std::string& path) {
-  std::error_code ignored;
-  if (fs::exists(fs::path(path) / kManifest, ignored)) {
+  if (fs::exists(fs::path(path) / kManifestFile, ignored)) {
     return path;
   }
   for (const fs::path& dir : {fs::path(path), fs::path(path) / "checkpoints"}) {
-    if (fs::exists(dir / kLatest, ignored)) {
-      return (dir / trim(read_file((dir / kLatest).string()))).string();
+    if (fs::exists(dir / kLatestFile, ignored)) {
+      return (dir / trim(read_file((dir / kLatestFile).string()))).string();
     }
+  }
+  return std::nullopt;
+}
+
+std::string resolve_checkpoint(const std::string& path) {
+  if (std::optional<std::string> found = find_checkpoint(path)) {
+    return *std::move(found);
   }
   throw Error(ErrorCode::kBadFile,
               "no checkpoint here: expected manifest.json, or latest, or checkpoints/latest")
       .in_file(path);
 }
 
-LoadedCheckpoint read_checkpoint(const std::string& path) {
-  const std::string manifest_file = (fs::path(path) / kManifest).string();
-  const std::string payload_file = (fs::path(path) / kPayload).string();
-  LoadedCheckpoint checkpoint;
-  checkpoint.manifest = manifest_from(read_document(manifest_file));
-  checkpoint.tensors = read_safetensors(payload_file);
-  const std::vector<TensorEntry>& entries = checkpoint.manifest.tensors;
-  if (entries.size() != checkpoint.tensors.size()) {
-    throw Error(ErrorCode::kBadFile,
-                fmt::format("holds {} tensors, but the manifest names {}; use another checkpoint",
-                            checkpoint.tensors.size(), entries.size()))
-        .in_file(payload_file);
+CheckpointReader::CheckpointReader(const std::string& path)
+    : path_(path), manifest_(manifest_from(read_document(fs::path(path) / kManifestFile))) {
+  if (manifest_.version == 1) {
+    add_replicas_of_version_1();
   }
-  for (std::size_t i = 0; i < entries.size(); ++i) {
-    checkpoint.tensors[i].layer = entries[i].layer;
-    const TensorEntry found = entry_of(checkpoint.tensors[i]);
-    if (found != entries[i]) {
-      throw Error(
-          ErrorCode::kBadFile,
-          fmt::format("tensor {}: expected {} {} with checksum {:08x}, found {} {} with "
-                      "{:08x}; the file is damaged, use another checkpoint",
-                      entries[i].name, entries[i].dtype, fmt::join(entries[i].shape, "x"),
-                      entries[i].crc32, found.dtype, fmt::join(found.shape, "x"), found.crc32))
-          .in_file(payload_file);
+  for (const TensorEntry& entry : manifest_.tensors) {
+    add(entry, kTensorsFile);
+  }
+  for (const TensorEntry& entry : manifest_.replica_tensors) {
+    add(entry, kReplicaTensorsFile);
+  }
+  std::map<std::string, std::set<std::string>> listed;
+  for (const auto& [name, entry] : entries_) {
+    for (const TensorSlice& slice : entry.slices) {
+      listed[slice.file].insert(slice.key);
     }
+  }
+  for (const auto& [name, file] : files_) {
+    if (listed[name].size() != file.tensors().size()) {
+      throw damaged_checkpoint(file, fmt::format("it holds {} tensors, but the manifest names {}",
+                                                 file.tensors().size(), listed[name].size()));
+    }
+  }
+}
+
+SafetensorsFile& CheckpointReader::open(const std::string& file) {
+  return files_.try_emplace(file, (fs::path(path_) / file).string()).first->second;
+}
+
+// Version 1 lists them in a file of their own, without shapes.
+void CheckpointReader::add_replicas_of_version_1() {
+  const fs::path list = fs::path(path_) / "replicas.json";
+  if (!fs::exists(list)) {
+    return;
+  }
+  const Document document = read_document(list);
+  Reader reader(document);
+  expect_artifact(reader, "replicas", 1);
+  reader.object("layout");  // must be an object
+  manifest_.replica_layout = *reader.raw("layout");
+  for (Reader& item : reader.objects("tensors")) {
+    const StoredTensor& stored = stored_tensor(open(kReplicaTensorsFile), item.text("name"));
+    manifest_.replica_tensors.push_back({stored.name, "", dtype_name(stored.dtype), stored.shape,
+                                         static_cast<uint32_t>(item.count("crc32", 0))});
+    item.finish();
+  }
+  reader.finish();
+}
+
+void CheckpointReader::add(const TensorEntry& entry, const char* file) {
+  std::vector<TensorSlice>& slices = (entries_[entry.name] = entry).slices;
+  if (slices.empty()) {
+    slices.push_back(
+        {file, entry.name, std::vector<int64_t>(entry.shape.size()), entry.shape, entry.crc32});
+  }
+  for (const TensorSlice& slice : slices) {
+    const SafetensorsFile& holder = open(slice.file);
+    const StoredTensor& stored = stored_tensor(holder, slice.key);
+    if (dtype_name(stored.dtype) != entry.dtype || stored.shape != slice.shape) {
+      throw damaged_checkpoint(
+          holder, fmt::format("tensor {}: expected {} [{}], found {} [{}]", slice.key, entry.dtype,
+                              fmt::join(slice.shape, ", "), dtype_name(stored.dtype),
+                              fmt::join(stored.shape, ", ")));
+    }
+  }
+}
+
+at::Tensor CheckpointReader::read_slice(const TensorSlice& slice) {
+  SafetensorsFile& file = open(slice.file);
+  at::Tensor tensor = file.read(stored_tensor(file, slice.key));
+  const uint32_t found = crc32_of(tensor.data_ptr(), tensor.nbytes());
+  if (found != slice.crc32) {
+    throw damaged_checkpoint(file, fmt::format("tensor {}: expected checksum {:08x}, found {:08x}",
+                                               slice.key, slice.crc32, found));
+  }
+  return tensor;
+}
+
+at::Tensor CheckpointReader::read(const std::string& name) {
+  const auto alias = manifest_.aliases.find(name);
+  const TensorEntry& entry = entries_.at(alias == manifest_.aliases.end() ? name : alias->second);
+  if (entry.slices.size() == 1) {
+    return read_slice(entry.slices.front());
+  }
+  at::Tensor whole = at::empty(entry.shape, dtype_of(entry));
+  for (const TensorSlice& slice : entry.slices) {
+    at::Tensor block = whole;
+    for (std::size_t axis = 0; axis < slice.shape.size(); ++axis) {
+      block = block.narrow(static_cast<int64_t>(axis), slice.offsets[axis], slice.shape[axis]);
+    }
+    block.copy_(read_slice(slice));
+  }
+  return whole;
+}
+
+LoadedCheckpoint read_checkpoint(const std::string& path) {
+  CheckpointReader reader(path);
+  LoadedCheckpoint checkpoint{reader.manifest(), {}};
+  for (const TensorEntry& entry : checkpoint.manifest.tensors) {
+    checkpoint.tensors.push_back({entry.name, entry.layer, reader.read(entry.name)});
   }
   return checkpoint;
 }

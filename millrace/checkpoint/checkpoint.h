@@ -1,34 +1,53 @@
-// Checkpoints on disk: a folder with manifest.json and tensors.safetensors, written aside and
-// renamed, so that a kill or a full disk never leaves half of one. No topology: tensors are keyed
-// by layer and parameter.
+// Reads checkpoints of every version (docs/checkpoints.md). Errors name the file.
 #pragma once
 
+#include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
-#include "millrace/checkpoint/replica_state.h"
+#include "millrace/checkpoint/named_tensor.h"
+#include "millrace/checkpoint/safetensors.h"
 #include "millrace/core/checkpoint.h"
 
 namespace millrace {
 
-// Writes `dir`/step-NNNNNNNN aside, flushes it, renames it, and only then points `dir`/latest at
-// it. Returns the checkpoint's path. Afterwards `dir` holds the `keep` checkpoints that were
-// written last (0: all), this one among them, and nothing of saves that were killed. `replicas`
-// with tensors goes beside it; null or empty: there is none.
-// `manifest.tensors` is filled in here. Throws kNoSpace or kBadFile; the previous checkpoint stays
-// intact. One process at a time may save into a folder.
-std::string save_checkpoint(const std::string& dir, CheckpointManifest manifest,
-                            const std::vector<NamedTensor>& tensors, int64_t keep = 0,
-                            const ReplicaState* replicas = nullptr);
+inline constexpr const char* kManifestFile = "manifest.json";
+inline constexpr const char* kTensorsFile = "tensors.safetensors";
+inline constexpr const char* kReplicaTensorsFile = "replicas.safetensors";
+inline constexpr const char* kLatestFile = "latest";  // beside the checkpoints; names the newest
 
-// The checkpoint folder that a path means: a checkpoint itself, a `checkpoints` folder, or a run
-// folder (its latest). Throws kBadFile naming what is missing.
+// The checkpoint that a path means: a checkpoint itself, or the latest one of a `checkpoints`
+// folder or a run folder.
+std::optional<std::string> find_checkpoint(const std::string& path);
+// The same, but throws Error(kBadFile) if there is none.
 std::string resolve_checkpoint(const std::string& path);
 
-// Reads the manifest and every tensor, verifying names, shapes, sizes and checksums.
+// Keeps the files open, so that the checkpoint may be deleted meanwhile.
+class CheckpointReader {
+ public:
+  // Checks that the files hold the tensors of the manifest, and no others. Reads none of them.
+  explicit CheckpointReader(const std::string& path);
+
+  const CheckpointManifest& manifest() const { return manifest_; }
+  // A tensor of the manifest, also a replica's or by an alias. Verifies its checksum.
+  at::Tensor read(const std::string& name);
+
+ private:
+  SafetensorsFile& open(const std::string& file);
+  void add_replicas_of_version_1();
+  void add(const TensorEntry& entry, const char* file);
+  at::Tensor read_slice(const TensorSlice& slice);
+
+  std::string path_;
+  CheckpointManifest manifest_;
+  std::map<std::string, SafetensorsFile> files_;
+  std::map<std::string, TensorEntry> entries_;  // a tensor that is stored whole has one slice here
+};
+
 struct LoadedCheckpoint {
   CheckpointManifest manifest;
-  std::vector<NamedTensor> tensors;
+  std::vector<NamedTensor> tensors;  // those of manifest.tensors
 };
 LoadedCheckpoint read_checkpoint(const std::string& path);
 

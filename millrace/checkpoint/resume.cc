@@ -3,7 +3,9 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <map>
+#include <utility>
 #include <vector>
 
 #include "millrace/base/error.h"
@@ -49,6 +51,35 @@ Forms expected_tensors(const Model& model, const TrainConfig& config) {
   return forms;
 }
 
+std::string join_first(std::vector<std::string> parts, const char* separator) {
+  if (parts.size() > kMostDifferences) {
+    parts[kMostDifferences] = fmt::format("and {} more", parts.size() - kMostDifferences);
+    parts.resize(kMostDifferences + 1);
+  }
+  return join(parts, separator);
+}
+
+// The numbered names that `other` does not have in the same place.
+std::string differing_classes(const std::vector<std::string>& own,
+                              const std::vector<std::string>& other) {
+  std::vector<std::string> names;
+  for (std::size_t i = 0; i < own.size(); ++i) {
+    if (i >= other.size() || own[i] != other[i]) {
+      names.push_back(fmt::format("{}: {}", i, in_quotes(own[i])));
+    }
+  }
+  return fmt::format("[{}]", join_first(names, ", "));
+}
+
+// Whether the saved weights or the saved position mean something else after this changes.
+bool prevents_resume(const std::string& key) {
+  if (key.starts_with("model.")) {
+    return key != "model.name" && key != "model.path" && key != "model.dropout" &&
+           key != "model.loss" && !key.starts_with("model.focal_");
+  }
+  return key == "data.train";
+}
+
 class Differences {
  public:
   template <typename T>
@@ -58,7 +89,11 @@ class Differences {
     }
   }
 
-  void compare_tensors(const Forms& saved, const Forms& own) {
+  void compare_tensors(const CheckpointManifest& checkpoint, const Forms& own) {
+    Forms saved;
+    for (const TensorEntry& tensor : checkpoint.tensors) {
+      saved[tensor.name] = form_of(tensor.dtype, tensor.shape);
+    }
     const std::string nothing = "nothing";
     for (const auto& [name, form] : own) {
       const auto found = saved.find(name);
@@ -75,17 +110,11 @@ class Differences {
     if (list_.empty()) {
       return;
     }
-    std::vector<std::string> told(
-        list_.begin(),
-        list_.begin() + static_cast<std::ptrdiff_t>(std::min(list_.size(), kMostDifferences)));
-    if (told.size() < list_.size()) {
-      told.push_back(fmt::format("and {} more", list_.size() - told.size()));
-    }
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format(
             "the checkpoint was made with {}; resume with the same settings, or start a new run",
-            join(told, "; ")))
+            join_first(list_, "; ")))
         .in_file(path);
   }
 
@@ -95,30 +124,85 @@ class Differences {
 
 }  // namespace
 
-void check_resume(const CheckpointManifest& checkpoint, const Model& model,
-                  const TrainConfig& config, std::optional<int64_t> num_samples,
-                  const std::string& path) {
+std::vector<IdentityDifference> compare_identities(const RunIdentity& before,
+                                                   const RunIdentity& after) {
+  std::map<std::string, IdentityDifference> all;
+  for (const auto& [key, value] : before.values) {
+    all[key] = {key, value, "unset"};
+  }
+  for (const auto& [key, value] : after.values) {
+    all.try_emplace(key, IdentityDifference{key, "unset", ""}).first->second.after = value;
+  }
+  std::vector<IdentityDifference> differences;
+  if (before.classes != after.classes) {
+    differences.push_back({"data.classes", differing_classes(before.classes, after.classes),
+                           differing_classes(after.classes, before.classes)});
+  }
+  for (auto& [key, difference] : all) {
+    if (difference.before != difference.after) {
+      differences.push_back(std::move(difference));
+    }
+  }
+  return differences;
+}
+
+std::string describe(const std::vector<IdentityDifference>& differences) {
+  std::vector<std::string> parts;
+  for (const auto& [key, before, after] : differences) {
+    parts.push_back(fmt::format("{} = {} (was {})", key, after, before));
+  }
+  return join_first(parts, ", ");
+}
+
+void check_tensors(const CheckpointManifest& checkpoint, const Model& model,
+                   const TrainConfig& config, const std::string& path) {
+  Differences differences;
+  differences.compare_tensors(checkpoint, expected_tensors(model, config));
+  differences.refuse_any(path);
+}
+
+std::vector<IdentityDifference> check_resume(const CheckpointManifest& checkpoint,
+                                             const Model& model, const TrainConfig& config,
+                                             std::optional<int64_t> num_samples,
+                                             const std::string& path, const RunIdentity& identity) {
   Differences differences;
   differences.compare("model", checkpoint.model, model.name);
   if (num_samples || checkpoint.step_in_epoch > 0) {
     differences.compare("batch", checkpoint.batch, config.batch);
+    const auto saved = checkpoint.identity.values.find("train.drop_last");
+    differences.compare("drop_last",
+                        saved != checkpoint.identity.values.end() && saved->second == "true",
+                        config.drop_last);
   }
   differences.compare("seed", checkpoint.seed, config.seed);
   if (num_samples) {
     differences.compare("training samples", checkpoint.samples, *num_samples);
   }
   differences.compare("optimizer", checkpoint.optimizer, config.optimizer);
-  Forms saved;
-  for (const TensorEntry& tensor : checkpoint.tensors) {
-    saved[tensor.name] = form_of(tensor.dtype, tensor.shape);
+  std::vector<IdentityDifference> changes;
+  if (!checkpoint.identity.values.empty()) {
+    changes = compare_identities(checkpoint.identity, identity);
   }
-  differences.compare_tensors(saved, expected_tensors(model, config));
+  // These are records of the saved run's history, or are compared when they are known.
+  std::erase_if(changes, [](const IdentityDifference& change) {
+    return change.key.starts_with("run.") || change.key.starts_with("stream.");
+  });
+  const bool other_data = std::ranges::count(changes, "data.train", &IdentityDifference::key) > 0;
+  for (const auto& [key, before, after] : changes) {
+    // A key that one side lacks came or went with a release, or with how the run was started.
+    const bool known = before != "unset" && after != "unset";
+    if (known && (prevents_resume(key) || (other_data && key.starts_with("data.")))) {
+      differences.compare(key, before, after);
+    }
+  }
+  differences.compare_tensors(checkpoint, expected_tensors(model, config));
   differences.refuse_any(path);
   if (!num_samples) {
-    return;
+    return changes;
   }
 
-  const int64_t steps_per_epoch = SampleOrder(*num_samples, config.batch, 0).steps_per_epoch();
+  const int64_t steps_per_epoch =
+      SampleOrder(*num_samples, config.batch, 0, config.drop_last).steps_per_epoch();
   if (checkpoint.epoch != checkpoint.step / steps_per_epoch ||
       checkpoint.step_in_epoch != checkpoint.step % steps_per_epoch) {
     throw Error(
@@ -128,6 +212,7 @@ void check_resume(const CheckpointManifest& checkpoint, const Model& model,
                     checkpoint.step, steps_per_epoch, checkpoint.step_in_epoch, checkpoint.epoch))
         .in_file(path);
   }
+  return changes;
 }
 
 }  // namespace millrace

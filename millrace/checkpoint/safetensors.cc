@@ -1,6 +1,7 @@
 #include "millrace/checkpoint/safetensors.h"
 
 #include <ATen/ops/empty.h>
+#include <c10/util/accumulate.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
@@ -17,6 +18,7 @@
 
 #include "millrace/base/document.h"
 #include "millrace/base/text.h"
+#include "millrace/model/layer.h"
 
 namespace millrace {
 namespace {
@@ -40,30 +42,21 @@ constexpr std::array<std::pair<const char*, at::ScalarType>, 10> kDtypes = {{
     {"F64", at::kDouble},
 }};
 
-const char* safetensors_dtype(const NamedTensor& item) {
-  for (const auto& [name, dtype] : kDtypes) {
-    if (dtype == item.tensor.scalar_type()) {
-      return name;
+const std::pair<const char*, at::ScalarType>& safetensors_dtype(const TensorEntry& entry) {
+  for (const auto& known : kDtypes) {
+    if (entry.dtype == dtype_name(known.second)) {
+      return known;
     }
   }
   throw Error(ErrorCode::kUnsupported,
               fmt::format("tensor {} has dtype {}, which cannot be saved as safetensors",
-                          in_quotes(item.name), c10::toString(item.tensor.scalar_type())));
+                          in_quotes(entry.name), entry.dtype));
 }
 
 Error malformed(const std::string& file, const std::string& what) {
   return Error(ErrorCode::kBadFile, what + "; the file is damaged or is not a safetensors file")
       .in_file(file);
 }
-
-// One tensor of the header. `begin` and `end` count from the end of the header.
-struct HeaderEntry {
-  std::string name;
-  at::ScalarType dtype = at::kFloat;
-  std::vector<int64_t> shape;
-  int64_t begin = 0;
-  int64_t end = 0;
-};
 
 at::ScalarType read_dtype(Reader& reader) {
   const std::string found = reader.text("dtype");
@@ -80,8 +73,8 @@ at::ScalarType read_dtype(Reader& reader) {
       .in_file(reader.file());
 }
 
-HeaderEntry read_header_entry(Reader& reader) {
-  HeaderEntry entry{
+StoredTensor read_header_entry(Reader& reader) {
+  StoredTensor entry{
       .name = reader.path(), .dtype = read_dtype(reader), .shape = reader.integers("shape")};
   // Sizes of 0 count as 1 here, because the strides of an empty tensor must not overflow either.
   auto bytes = static_cast<int64_t>(c10::elementSize(entry.dtype));
@@ -105,14 +98,14 @@ HeaderEntry read_header_entry(Reader& reader) {
   return entry;
 }
 
-std::vector<HeaderEntry> parse_header(const std::string& text, const std::string& file) {
+std::vector<StoredTensor> parse_header(const std::string& text, const std::string& file) {
   Document header;
   try {
     header = parse_json(text, file);
   } catch (const Error& error) {
     throw malformed(file, "invalid header: " + error.message());
   }
-  std::vector<HeaderEntry> entries;
+  std::vector<StoredTensor> entries;
   for (const auto& member : header.root.object) {
     if (member.first == kMetadataKey) {
       continue;
@@ -132,12 +125,12 @@ std::vector<HeaderEntry> parse_header(const std::string& text, const std::string
 }
 
 // The tensors must cover the payload without gaps or overlaps, in any order.
-void check_coverage(std::vector<HeaderEntry> entries, uint64_t payload_bytes,
+void check_coverage(std::vector<StoredTensor> entries, uint64_t payload_bytes,
                     const std::string& file) {
   std::ranges::sort(entries, {},
-                    [](const HeaderEntry& entry) { return std::pair(entry.begin, entry.end); });
+                    [](const StoredTensor& entry) { return std::pair(entry.begin, entry.end); });
   int64_t covered = 0;
-  for (const HeaderEntry& entry : entries) {
+  for (const StoredTensor& entry : entries) {
     if (entry.begin != covered) {
       throw malformed(file, fmt::format("expected tensor {} to start at byte {}, found {}",
                                         in_quotes(entry.name), covered, entry.begin));
@@ -153,7 +146,7 @@ void check_coverage(std::vector<HeaderEntry> entries, uint64_t payload_bytes,
 // Copies `bytes` bytes from `offset` in the file to `destination`.
 using ReadBytes = std::function<void(uint64_t offset, std::size_t bytes, void* destination)>;
 
-std::vector<NamedTensor> read_tensors(uint64_t file_bytes, const ReadBytes& read,
+std::vector<StoredTensor> read_header(uint64_t file_bytes, const ReadBytes& read,
                                       const std::string& file) {
   if (file_bytes < kLengthBytes) {
     throw malformed(file, fmt::format("expected at least 8 bytes, found {}", file_bytes));
@@ -165,23 +158,38 @@ std::vector<NamedTensor> read_tensors(uint64_t file_bytes, const ReadBytes& read
   }
   std::string text(length, ' ');
   read(kLengthBytes, text.size(), text.data());
-  const std::vector<HeaderEntry> entries = parse_header(text, file);
+  std::vector<StoredTensor> entries = parse_header(text, file);
   const uint64_t payload = kLengthBytes + length;
   check_coverage(entries, file_bytes - payload, file);
-  std::vector<NamedTensor> tensors;
-  for (const HeaderEntry& entry : entries) {
-    at::Tensor tensor = at::empty(entry.shape, entry.dtype);
-    if (tensor.numel() > 0) {
-      read(payload + static_cast<uint64_t>(entry.begin), tensor.nbytes(), tensor.data_ptr());
-    }
-    tensors.push_back({entry.name, "", std::move(tensor)});
+  for (StoredTensor& entry : entries) {
+    entry.begin += static_cast<int64_t>(payload);
+    entry.end += static_cast<int64_t>(payload);
   }
-  return tensors;
+  return entries;
+}
+
+at::Tensor read_stored(const StoredTensor& stored, const ReadBytes& read) {
+  at::Tensor tensor = at::empty(stored.shape, stored.dtype);
+  if (tensor.numel() > 0) {
+    read(static_cast<uint64_t>(stored.begin), tensor.nbytes(), tensor.data_ptr());
+  }
+  return tensor;
 }
 
 }  // namespace
 
-std::string encode_safetensors(const std::vector<NamedTensor>& tensors,
+TensorEntry entry_of(const NamedTensor& item) {
+  return {item.name, item.layer, dtype_name(item.tensor.scalar_type()), item.tensor.sizes().vec()};
+}
+
+at::ScalarType dtype_of(const TensorEntry& entry) { return safetensors_dtype(entry).second; }
+
+int64_t stored_bytes(const TensorEntry& entry) {
+  return c10::multiply_integers(entry.shape) *
+         static_cast<int64_t>(c10::elementSize(dtype_of(entry)));
+}
+
+std::string safetensors_header(const std::vector<TensorEntry>& tensors,
                                const std::map<std::string, std::string>& metadata) {
   Value header = Value::map();
   if (!metadata.empty()) {
@@ -191,14 +199,14 @@ std::string encode_safetensors(const std::vector<NamedTensor>& tensors,
     }
   }
   int64_t offset = 0;
-  for (const NamedTensor& item : tensors) {
-    const auto bytes = static_cast<int64_t>(item.tensor.nbytes());
+  for (const TensorEntry& item : tensors) {
+    const int64_t bytes = stored_bytes(item);
     Value shape = Value::list();
-    for (const int64_t size : item.tensor.sizes()) {
+    for (const int64_t size : item.shape) {
       shape.push(Value::of(size));
     }
     Value entry = Value::map();
-    entry.set("dtype", Value::of(safetensors_dtype(item)));
+    entry.set("dtype", Value::of(safetensors_dtype(item).first));
     entry.set("shape", std::move(shape));
     entry.set("data_offsets", Value::list({Value::of(offset), Value::of(offset + bytes)}));
     header.set(item.name, std::move(entry));
@@ -208,10 +216,19 @@ std::string encode_safetensors(const std::vector<NamedTensor>& tensors,
   // The payload starts at a multiple of 8 bytes, as readers that map the file expect.
   text.append((kLengthBytes - text.size() % kLengthBytes) % kLengthBytes, ' ');
   const auto length = static_cast<uint64_t>(text.size());
-  std::string content;
-  content.reserve(kLengthBytes + text.size() + static_cast<std::size_t>(offset));
-  content.append(reinterpret_cast<const char*>(&length), kLengthBytes);
-  content += text;
+  return std::string(reinterpret_cast<const char*>(&length), kLengthBytes) + text;
+}
+
+std::string encode_safetensors(const std::vector<NamedTensor>& tensors,
+                               const std::map<std::string, std::string>& metadata) {
+  std::vector<TensorEntry> entries;
+  std::size_t bytes = 0;
+  for (const NamedTensor& item : tensors) {
+    entries.push_back(entry_of(item));
+    bytes += item.tensor.nbytes();
+  }
+  std::string content = safetensors_header(entries, metadata);
+  content.reserve(content.size() + bytes);
   for (const NamedTensor& item : tensors) {
     if (item.tensor.numel() > 0) {
       const at::Tensor tensor = item.tensor.cpu().contiguous();
@@ -225,32 +242,60 @@ std::vector<NamedTensor> decode_safetensors(const std::string& content, const st
   const auto read = [&content](uint64_t offset, std::size_t bytes, void* destination) {
     std::memcpy(destination, content.data() + offset, bytes);
   };
-  return read_tensors(content.size(), read, file);
+  std::vector<NamedTensor> tensors;
+  for (const StoredTensor& stored : read_header(content.size(), read, file)) {
+    tensors.push_back({stored.name, "", read_stored(stored, read)});
+  }
+  return tensors;
 }
 
 std::vector<NamedTensor> read_safetensors(const std::string& path) {
-  const auto unreadable = [&path](const std::string& why) {
-    return Error(ErrorCode::kBadFile, why).in_file(path);
+  SafetensorsFile file(path);
+  std::vector<NamedTensor> tensors;
+  for (const StoredTensor& stored : file.tensors()) {
+    tensors.push_back({stored.name, "", file.read(stored)});
+  }
+  return tensors;
+}
+
+SafetensorsFile::SafetensorsFile(std::string path) : path_(std::move(path)) {
+  const auto unreadable = [this](const std::string& why) {
+    return Error(ErrorCode::kBadFile, why).in_file(path_);
   };
   std::error_code failure;
-  if (std::filesystem::is_directory(path, failure)) {
+  if (std::filesystem::is_directory(path_, failure)) {
     throw unreadable("expected a safetensors file, found a directory");
   }
-  const uint64_t file_bytes = std::filesystem::file_size(path, failure);
+  const uint64_t file_bytes = std::filesystem::file_size(path_, failure);
   if (failure) {
     throw unreadable(fmt::format("cannot open: {}; check the path", failure.message()));
   }
-  std::ifstream stream(path, std::ios::binary);
-  if (!stream) {
+  stream_.open(path_, std::ios::binary);
+  if (!stream_) {
     throw unreadable("cannot open: " + std::generic_category().message(errno));
   }
-  const auto read = [&](uint64_t offset, std::size_t bytes, void* destination) {
-    stream.seekg(static_cast<std::streamoff>(offset));
-    if (!stream.read(static_cast<char*>(destination), static_cast<std::streamsize>(bytes))) {
-      throw unreadable(fmt::format("cannot read {} bytes at offset {}", bytes, offset));
-    }
-  };
-  return read_tensors(file_bytes, read, path);
+  tensors_ = read_header(file_bytes, std::bind_front(&SafetensorsFile::read_bytes, this), path_);
+  for (std::size_t i = 0; i < tensors_.size(); ++i) {
+    index_[tensors_[i].name] = i;
+  }
+}
+
+const StoredTensor* SafetensorsFile::find(const std::string& name) const {
+  const auto found = index_.find(name);
+  return found == index_.end() ? nullptr : &tensors_[found->second];
+}
+
+at::Tensor SafetensorsFile::read(const StoredTensor& stored) {
+  return read_stored(stored, std::bind_front(&SafetensorsFile::read_bytes, this));
+}
+
+void SafetensorsFile::read_bytes(uint64_t offset, std::size_t bytes, void* destination) {
+  stream_.seekg(static_cast<std::streamoff>(offset));
+  if (!stream_.read(static_cast<char*>(destination), static_cast<std::streamsize>(bytes))) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("cannot read {} bytes at offset {}", bytes, offset))
+        .in_file(path_);
+  }
 }
 
 }  // namespace millrace

@@ -2,11 +2,13 @@
 // tensors.
 #pragma once
 
+#include <fstream>
 #include <map>
 #include <string>
 #include <vector>
 
 #include "millrace/checkpoint/named_tensor.h"
+#include "millrace/core/checkpoint.h"
 
 namespace millrace {
 
@@ -23,5 +25,43 @@ std::vector<NamedTensor> decode_safetensors(const std::string& content, const st
 
 // The same for a file of any size. Bytes are read directly into the tensors.
 std::vector<NamedTensor> read_safetensors(const std::string& path);
+
+// The bytes that precede these tensors' own, which follow in the same order.
+std::string safetensors_header(const std::vector<TensorEntry>& tensors,
+                               const std::map<std::string, std::string>& metadata = {});
+
+// One tensor of a header. `begin` and `end` count bytes from the start of the file.
+struct StoredTensor {
+  std::string name;
+  at::ScalarType dtype = at::kFloat;
+  std::vector<int64_t> shape;
+  int64_t begin = 0;
+  int64_t end = 0;
+};
+
+// An open file from which single tensors are read. Errors are those of decode_safetensors.
+class SafetensorsFile {
+ public:
+  explicit SafetensorsFile(std::string path);
+
+  const std::string& path() const { return path_; }
+  const std::vector<StoredTensor>& tensors() const { return tensors_; }
+  const StoredTensor* find(const std::string& name) const;  // null if there is none
+  at::Tensor read(const StoredTensor& stored);
+
+ private:
+  void read_bytes(uint64_t offset, std::size_t bytes, void* destination);
+
+  std::string path_;
+  std::ifstream stream_;
+  std::vector<StoredTensor> tensors_;
+  std::map<std::string, std::size_t> index_;
+};
+
+// Name, layer, dtype and shape; no checksum.
+TensorEntry entry_of(const NamedTensor& item);
+// Throws Error(kUnsupported) for a dtype that safetensors files cannot hold.
+at::ScalarType dtype_of(const TensorEntry& entry);
+int64_t stored_bytes(const TensorEntry& entry);
 
 }  // namespace millrace

@@ -1,11 +1,10 @@
-// Checkpoint: the manifest of a saved training state. No topology in it: tensors are keyed by layer
-// name.
-//
-// On disk: a directory with manifest.json (this value) and tensors.safetensors (the payload).
-// Reading and writing of tensors is `train`'s; this header is torch-free.
+// The manifest of a saved training state (docs/checkpoints.md). Tensors are keyed by name, not by
+// stage or rank. The `checkpoint` folder reads and writes them; this header needs no libtorch.
 #pragma once
 
 #include <cstdint>
+#include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -13,13 +12,37 @@
 
 namespace millrace {
 
+// A rectangular block of a tensor, stored as the tensor `key` of a file beside the manifest.
+struct TensorSlice {
+  std::string file;
+  std::string key;
+  std::vector<int64_t> offsets;
+  std::vector<int64_t> shape;
+  uint32_t crc32 = 0;
+  bool operator==(const TensorSlice&) const = default;
+};
+
 struct TensorEntry {
   std::string name;  // "conv1.weight"; optimizer state: "conv1.weight/velocity"
   std::string layer;
   std::string dtype;  // PyTorch's name: "float32", "int64", "bool", ...
   std::vector<int64_t> shape;
-  uint32_t crc32 = 0;  // of the tensor's bytes
+  uint32_t crc32 = 0;                 // of the tensor's bytes, unless it is stored in slices
+  std::vector<TensorSlice> slices{};  // they cover the tensor exactly; empty: stored whole
   bool operator==(const TensorEntry&) const = default;
+};
+
+struct LossScale {
+  double scale = 1;
+  int64_t finite_steps = 0;  // since the scale last changed
+  bool operator==(const LossScale&) const = default;
+};
+
+// What makes a run this run: settings such as "train.lr", and digests such as "data.train".
+struct RunIdentity {
+  std::map<std::string, std::string> values;
+  std::vector<std::string> classes;  // their names; empty if they are only numbers
+  bool operator==(const RunIdentity&) const = default;
 };
 
 struct CheckpointManifest {
@@ -32,10 +55,26 @@ struct CheckpointManifest {
   uint64_t seed = 0;    // all random draws are counter-based, so seed and step are the RNG state
   std::string optimizer;
   std::vector<TensorEntry> tensors;
+
+  // Version 1 has none of the following.
+  int version = 2;
+  bool finite = true;  // whether the weights and the optimizer's state are
+  RunIdentity identity{};
+  std::map<std::string, std::string> aliases{};  // further names of tied tensors, and their entries
+  std::optional<LossScale> loss_scale{};
+  std::string stream_state{};  // BatchStream::state()
+  // What replicas have of their own, which only a run of this rule and layout can load.
+  Value replica_layout{};
+  std::vector<TensorEntry> replica_tensors{};
   bool operator==(const CheckpointManifest&) const = default;
 };
 
 CheckpointManifest manifest_from(const Document& document);
 Value to_value(const CheckpointManifest& manifest);
+
+RunIdentity identity_from(Reader& reader);
+Value to_value(const RunIdentity& identity);
+TensorEntry tensor_entry_from(Reader& reader);
+Value to_value(const TensorEntry& tensor);
 
 }  // namespace millrace

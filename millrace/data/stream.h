@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <string>
 #include <utility>
 #include <vector>
 
@@ -30,6 +31,14 @@ class BatchStream {
   virtual std::optional<StepInput> next() = 0;
   // Waits at most `timeout_s`, and returns false if next() would still wait for another process.
   virtual bool ready(double /*timeout_s*/) { return true; }
+
+  // Names the data. A resumed run compares it, and the length, with the checkpoint's.
+  virtual std::string id() const { return ""; }
+  // UTF-8 text from which restore() can continue after that many batches of that epoch. next() may
+  // be a few batches further. If the epoch has not begun, `batches` is 0.
+  virtual std::string state(int64_t /*epoch*/, int64_t /*batches*/) { return ""; }
+  // Called with a checkpoint's state() before the first begin() of a resumed run.
+  virtual void restore(const std::string& /*state*/) {}
 };
 
 // The same batches in every epoch.

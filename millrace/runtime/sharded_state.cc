@@ -1,7 +1,6 @@
 #include "millrace/runtime/sharded_state.h"
 
 #include <ATen/ops/empty.h>
-#include <ATen/ops/full.h>
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
@@ -102,62 +101,6 @@ Transfer ShardedState::reduce() {
     parts_.gradient_views = PassViews();
   }
   return transfer;
-}
-
-ShardedState::Whole ShardedState::collect(int root) {
-  Whole whole;
-  whole.weights = group_.join_at(root, weights());
-  const bool is_root = group_.member() == root;
-  for (const OptimizerBuffer& buffer : parts_.optimizer.state()) {
-    at::Tensor joined = group_.join_at(root, buffer.tensor);
-    if (is_root) {
-      whole.state.push_back({buffer.name, std::move(joined)});
-    }
-  }
-  const at::Tensor& counted = parts_.optimizer.updates();
-  if (counted.defined()) {
-    // A parameter on several shards has had as many updates on each.
-    at::Tensor own = at::full({static_cast<int64_t>(parts_.stage.slots().size())}, -1, at::kDouble);
-    for (std::size_t i = 0; i < slots_.size(); ++i) {
-      own.data_ptr<double>()[slots_[i]] = counted.data_ptr<double>()[i];
-    }
-    for (const at::Tensor& each : group_.collect(root, own)) {
-      for (int64_t p = 0; p < own.numel(); ++p) {
-        double& most = own.data_ptr<double>()[p];
-        most = std::max(most, each.data_ptr<double>()[p]);
-      }
-    }
-    whole.updates = is_root ? own : at::Tensor();
-  }
-  return whole;
-}
-
-void ShardedState::load_weights(std::size_t slot, const at::Tensor& value) {
-  if (frees()) {
-    load_state(slot, value, weights_);
-  }
-  if (!freed_) {
-    const ParameterSlot& place = parts_.stage.slots()[slot];
-    parts_.versions.newest().narrow(0, place.offset, place.elements).copy_(value.reshape({-1}));
-  }
-}
-
-void ShardedState::load_state(std::size_t slot, const at::Tensor& value, const at::Tensor& state) {
-  const ParameterSlot& place = parts_.stage.slots()[slot];
-  const ShardRange own = group_.own();
-  const int64_t begin = std::max(place.offset, own.begin);
-  const int64_t end = std::min(place.offset + place.elements, own.end);
-  if (begin < end) {
-    state.narrow(0, begin - own.begin, end - begin)
-        .copy_(value.reshape({-1}).narrow(0, begin - place.offset, end - begin));
-  }
-}
-
-void ShardedState::load_updates(std::size_t slot, double updates) {
-  const auto found = std::find(slots_.begin(), slots_.end(), slot);
-  if (found != slots_.end()) {
-    parts_.optimizer.updates().data_ptr<double>()[found - slots_.begin()] = updates;
-  }
 }
 
 int64_t ShardedState::weight_bytes() const { return bytes_of(weights_) + parts_.versions.bytes(); }

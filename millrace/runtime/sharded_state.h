@@ -57,20 +57,8 @@ class ShardedState {
   at::Tensor gradient();
   ShardGroup& group() { return group_; }
 
-  // Weights and optimizer state whole, for a checkpoint, at member `root`; the others get undefined
-  // tensors and no buffers. Collective.
-  struct Whole {
-    at::Tensor weights;
-    std::vector<OptimizerBuffer> state;
-    at::Tensor updates;  // of all parameters; undefined where the optimizer counts none
-  };
-  Whole collect(int root);
-  // Takes what is this replica's of parameter `slot` (index into Stage::slots()) of the stage,
-  // whose shape `value` has: of the weights; of a buffer of the optimizer's state; the number of
-  // updates.
-  void load_weights(std::size_t slot, const at::Tensor& value);
-  void load_state(std::size_t slot, const at::Tensor& value, const at::Tensor& state);
-  void load_updates(std::size_t slot, double updates);
+  // Indices into Stage::slots() of the parameters that the shard meets, in the optimizer's order.
+  const std::vector<std::size_t>& slots() const { return slots_; }
 
   // Bytes of weights and of gradients that are here now.
   int64_t weight_bytes() const;

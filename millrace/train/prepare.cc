@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cstdlib>
 #include <string>
 #include <utility>
@@ -48,10 +49,13 @@ class Preparation {
     }
     job_.config.train.dtype = dtype_name(workload->model.dtype());
     job_.workload = std::move(workload);
+    if (options_.plan) {
+      planning_.keep(*options_.plan);
+    }
     planning_.check();
     make_cluster();
     make_reductions();
-    if (computes_on_cores()) {
+    if (computes_on_cores() && !options_.profile) {  // which has the slowdown in it
       job_.cores = measurements_.shared_cores();
     }
     planning_.plan();
@@ -73,6 +77,9 @@ class Preparation {
   internal::TellNote tell() const { return options_.callback.on_note; }
 
   Profile profile_for(int64_t samples) {
+    if (options_.profile) {
+      return with_samples(*options_.profile, samples);
+    }
     // Times are scaled by samples wherever a profile is used.
     return job_.emulation && job_.emulation->profile ? *job_.emulation->profile
                                                      : measurements_.profile(samples);
@@ -100,6 +107,10 @@ class Preparation {
   }
 
   void find_cluster() {
+    if (options_.cluster) {
+      job_.cluster = *options_.cluster;
+      return;
+    }
     if (parallel().cluster != "auto") {
       job_.cluster = cluster_from(read_document(parallel().cluster));
       if (job_.cluster.num_devices() < parallel().workers) {
@@ -143,7 +154,8 @@ class Preparation {
     job_.reductions = std::make_shared<Reductions>(
         job_.cluster, parallel().workers, options_.world->num_processes(), parallel().collective,
         std::move(made),
-        parallel().cluster == "auto" ? measurements_.collectives() : std::vector<CollectiveFit>());
+        parallel().cluster == "auto" && !options_.cluster ? measurements_.collectives()
+                                                          : std::vector<CollectiveFit>());
     const auto elements = static_cast<int64_t>(kNotedBytes / 4);
     std::vector<int> leaders;
     for (int process = 0; process < options_.world->num_processes(); ++process) {
@@ -178,6 +190,34 @@ std::string default_cache_dir() {
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload) {
   return Preparation(config, options).run(std::move(workload));
+}
+
+RunConfig with_fewer_workers(RunConfig config, int workers) {
+  ParallelConfig& parallel = config.parallel;
+  if (workers >= parallel.workers) {
+    return config;
+  }
+  if (parallel.stages == parallel.workers) {
+    parallel.stages = workers;
+  } else if (parallel.stages != 1) {
+    parallel.stages.reset();
+  }
+  if (parallel.replicas != std::vector<int>{1}) {
+    parallel.replicas.clear();
+  }
+  if (parallel.plan_is_file()) {
+    parallel.plan = ParallelConfig().plan;
+  }
+  if (parallel.split_parts && workers % *parallel.split_parts != 0) {
+    parallel.split = "none";
+    parallel.split_parts.reset();
+  }
+  parallel.microbatch_size.reset();
+  parallel.workers = workers;
+  if (parallel.min_workers) {
+    parallel.min_workers = std::min(*parallel.min_workers, workers);
+  }
+  return config;
 }
 
 SessionSetup session_setup(const ResolvedRun& run, World* world) {

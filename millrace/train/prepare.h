@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "millrace/comm/joined/joined.h"
+#include "millrace/core/checkpoint.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/events.h"
 #include "millrace/core/plan.h"
@@ -31,6 +32,10 @@ struct PrepareOptions {
   // Of several processes: all prepare at once, the leading one measures (and caches) for all, and
   // every one comes to the same plan. Null, or of one process: this one.
   JoinedWorld* world = nullptr;
+  // What an earlier part of the run decided or measured, which is then not done again.
+  std::optional<Plan> plan{};
+  std::optional<Profile> profile{};
+  std::optional<Cluster> cluster{};
 };
 
 // One row of the table that shows what was considered.
@@ -59,6 +64,7 @@ struct ResolvedRun {
   std::optional<EmulationConfig> emulation;  // of a run on devices that are not there
   // How gradients are summed between processes; null: there is one process.
   std::shared_ptr<const Reductions> reductions;
+  RunIdentity identity{};  // for checkpoints; set by whoever trains the run
 
   const Model& model() const { return workload->model; }
   const DataSplits& data() const { return workload->data; }
@@ -72,6 +78,10 @@ std::string default_cache_dir();
 // `workload`, the one that `config` names is loaded. [train] init_weights is applied to it.
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload = nullptr);
+
+// The configuration for the workers that are left after a loss. It keeps the global batch, and of
+// the layout only a pure pipeline or pure data parallelism.
+RunConfig with_fewer_workers(RunConfig config, int workers);
 
 // The setup that executes `run`, which must outlive the session. `world`: null for one process.
 SessionSetup session_setup(const ResolvedRun& run, World* world = nullptr);

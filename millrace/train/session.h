@@ -16,7 +16,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/checkpoint/named_tensor.h"
 #include "millrace/comm/world.h"
 #include "millrace/core/events.h"
 #include "millrace/core/plan.h"
@@ -30,6 +30,7 @@
 #include "millrace/runtime/worker.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/emulation.h"
+#include "millrace/train/state_transfer.h"
 
 namespace millrace {
 
@@ -63,6 +64,19 @@ struct RunPosition {
   int64_t steps_per_epoch = 0;  // 0: unknown
 };
 
+// What replicas have beside the state that any layout can load: their own weights and optimizer
+// state where these differ, and what exchange rules keep (Rule::keep).
+struct ReplicaState {
+  // Rule and options; layers, ranks and processes of the stages: equal where it can be loaded.
+  Value layout = Value::map();
+  // Flat, by "stage0.replica1.part0/" and "weights", an optimizer's buffer, or "rule/" and what the
+  // rule calls it.
+  std::vector<NamedTensor> tensors;
+};
+
+// By tensor name: what copies a whole tensor's values to all its places in this process.
+using TensorLoaders = std::map<std::string, std::function<void(const at::Tensor&)>>;
+
 class Session {
  public:
   explicit Session(const SessionSetup& setup);
@@ -94,20 +108,24 @@ class Session {
   // Collective: returns the logical OR of `flag` over all processes.
   bool all_reduce_or(bool flag);
 
-  // All weights, as the replicas agree on them, and what the optimizer keeps for each, in model
-  // order, then all buffers, from replica 0 of each stage; parts of split layers joined. Replicas
-  // hold the average of their buffers afterwards. In a process that does not lead: what its ranks
-  // bring, parts by themselves.
+  // This process's share of the state: all weights, as the replicas agree on them, and what the
+  // optimizer keeps for each, then all buffers, from replica 0 of each stage. Collective; replicas
+  // hold the average of their buffers afterwards. The values are views of the session's memory.
+  std::vector<StatePiece> state_pieces();
+  // The whole state in process 0, and nothing in the others. Collective.
   std::vector<NamedTensor> state();
   // The same in every process; with `names`, only those tensors.
   std::vector<NamedTensor> state_everywhere(const std::set<std::string>& names = {});
-  // Copies tensors into every replica of this process, each part taking its own rows, and returns
-  // how many of the names a stage here knows. Shapes and dtypes must fit.
+  // Only for the tensors of which this process holds a part. Shapes and dtypes must fit.
+  TensorLoaders loaders();
+  // Calls the loaders that have a value, and returns their number.
   std::size_t load(const StateDict& values);
 
-  // What replicas have beside state(), in the leading process of all; in others of their own.
-  // Called everywhere at once, between segments.
+  // Of the replicas in this process. Collective, between segments.
   ReplicaState replica_state();
+  Value replica_layout() const;
+  // Whether that tensor of a ReplicaState belongs to this process.
+  bool holds_replica_of(const std::string& name);
   // Puts what it holds of the replicas here in their places, after load(). False, and nothing
   // done, when it is of another rule or layout. Throws kBadFile.
   bool load_replicas(const ReplicaState& state);
@@ -121,7 +139,7 @@ class Session {
   std::optional<Trace> all_recent_steps() const;
   // Which steps these are next, as Recorder::look_anew() takes it. Between calls of train().
   void look_anew(int64_t skipped, int64_t until);
-  const World& world() const { return *world_; }
+  World& world() const { return *world_; }
   // Of this process:
   const Worker& worker(int rank) const;
   // What the rank that holds the stage's replica, or that part of it, keeps.
@@ -147,15 +165,11 @@ class Session {
   void average_buffers();
   class SettledWeights;
   class WholeWeights;
-  std::map<int, ShardedState::Whole> collect_shards();
   std::map<std::pair<int, int>, at::Tensor> settle();
-  Value replica_layout() const;
   void visit_replicas(const std::function<void(const std::string& prefix, int rank, int stage,
                                                HeldStage& held)>& visit);
-  void gather_state(std::vector<std::vector<NamedTensor>>& parts, const std::string& names);
   int num_replicas(int stage) const;
   int rank_of(int stage, int replica, int part = 0) const;
-  void join_parts(std::vector<std::vector<NamedTensor>>& parts) const;
   bool is_here(int rank) const;
 
   SessionSetup setup_;
@@ -172,10 +186,6 @@ class Session {
   int64_t steps_done_ = 0;
   double waits_told_s_ = 0;
 };
-
-// Loads a checkpoint into a session of any layout. The two must have the same tensors, of the same
-// shape and dtype. All differences are listed in one error, and then nothing was loaded.
-void load_into(const LoadedCheckpoint& checkpoint, Session& session);
 
 // Indices of the model's layers that each stage of a plan holds, ascending. Throws
 // Error(kInvalidArgument) for a layer that the model lacks.

@@ -1,279 +1,239 @@
-// A session's tensors by their lasting names: collected from all ranks and processes, and put back.
-#include <fmt/format.h>
+// A session's tensors by name: the pieces that this process holds, and where values are loaded.
+#include <ATen/ops/zeros.h>
+#include <c10/util/accumulate.h>
 
 #include <algorithm>
-#include <iterator>
 #include <map>
-#include <mutex>
 #include <set>
 #include <utility>
 
-#include "millrace/base/text.h"
-#include "millrace/model/split.h"
-#include "millrace/train/between_processes.h"
+#include "millrace/checkpoint/safetensors.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
 namespace {
 
-// Above those of actions and engines.
-constexpr uint8_t kStateMessage = 120;
+// The part of one named tensor that a replica of a stage holds.
+struct HeldTensor {
+  TensorEntry whole;
+  at::Tensor values;              // flat; a view of the session's memory
+  std::vector<int64_t> ranges{};  // as in StatePiece
+  int64_t place = 0;              // within its stage, the same on all replicas and parts
+  bool is_offered = false;        // whether this replica supplies it to checkpoints
+};
 
-const std::vector<RowRange> kWhole;
-
-// Every named tensor of a stage: per parameter its weights, then what the optimizer keeps for it,
-// with the rows of the whole that it is. Tensors that are no parameters (a layer's running
-// statistics) join here.
-template <typename Visit>
-void visit_tensors(const HeldStage& held, const ShardedState::Whole& whole, const Visit& visit) {
-  const WeightViews weights = held.stage.views(whole.weights);
-  std::vector<WeightViews> states;
-  for (const OptimizerBuffer& buffer : whole.state) {
-    states.push_back(held.stage.views(buffer.tensor));
+std::vector<int64_t> whole_shape(const Model& model, const ParameterSlot& slot) {
+  for (std::size_t l = 0; !slot.rows.empty() && l < model.layers.size(); ++l) {
+    if (model.layers[l]->name() == slot.layer) {
+      const std::vector<ParameterSpec> parameters = model.layers[l]->parameters();
+      return std::ranges::find(parameters, slot.parameter, &ParameterSpec::name)->shape;
+    }
   }
-  // Slots come layer by layer in stage order, like the views.
-  std::size_t slot = 0;
-  const std::vector<ParameterSlot>& slots = held.stage.slots();
-  for (std::size_t l = 0; l < weights.size(); ++l) {
-    for (std::size_t p = 0; p < weights[l].size(); ++p, ++slot) {
-      const std::string& layer = slots[slot].layer;
-      const std::string& name = slots[slot].name;
-      const std::vector<RowRange>& rows = slots[slot].rows;
-      visit(NamedTensor{name, layer, weights[l][p]}, rows);
-      for (std::size_t i = 0; i < states.size(); ++i) {
-        visit(NamedTensor{name + "/" + whole.state[i].name, layer, states[i][l][p]}, rows);
+  return slot.shape;
+}
+
+// Lists the parameters of one held stage, each followed by what the optimizer keeps for it.
+class ParameterLister {
+ public:
+  ParameterLister(const Model& model, HeldStage& held) : model_(model), held_(held) {}
+
+  // `weights`: flat, of the whole stage; undefined: the stage's own.
+  std::vector<HeldTensor> list(const at::Tensor& weights) {
+    const ShardRange all{0, held_.stage.flat_elements()};
+    ShardedState* sharded = held_.sharded.get();
+    const ShardRange own = sharded != nullptr ? sharded->group().own() : all;
+    const at::Tensor own_weights = sharded != nullptr  ? sharded->weights()
+                                   : weights.defined() ? weights
+                                                       : held_.versions.newest();
+    for (std::size_t s = 0; s < held_.stage.slots().size(); ++s) {
+      add(s, "", own_weights, own);
+      for (const OptimizerBuffer& buffer : held_.optimizer->state()) {
+        add(s, "/" + buffer.name, buffer.tensor, own);
       }
-      if (whole.updates.defined()) {
-        visit(NamedTensor{name + "/updates", layer,
-                          whole.updates.select(0, static_cast<int64_t>(slot))},
-              kWhole);
+      if (held_.optimizer->updates().defined()) {
+        add_update_count(s, own);
       }
     }
+    return std::move(tensors_);
   }
-}
 
-// What a stage has that is not sharded.
-ShardedState::Whole all_of(const HeldStage& held) {
-  return {held.versions.newest(), held.optimizer->state(), held.optimizer->updates()};
-}
-
-// Calls `take` with the name, shape, dtype and rows of each tensor of visit_tensors, and with what
-// puts this replica's part of a value in place.
-template <typename Take>
-void visit_shards(HeldStage& held, const Take& take) {
-  ShardedState& sharded = *held.sharded;
-  const std::vector<ParameterSlot>& slots = held.stage.slots();
-  const at::ScalarType dtype = sharded.weights().scalar_type();
-  for (std::size_t slot = 0; slot < slots.size(); ++slot) {
-    const std::string& parameter = slots[slot].name;
-    take(parameter, slots[slot].shape, dtype, kWhole,
-         [&](const at::Tensor& value) { sharded.load_weights(slot, value); });
-    for (const OptimizerBuffer& buffer : held.optimizer->state()) {
-      take(parameter + "/" + buffer.name, slots[slot].shape, dtype, kWhole,
-           [&](const at::Tensor& value) { sharded.load_state(slot, value, buffer.tensor); });
+ private:
+  // `flat` holds the elements `own` of the stage's flat buffer.
+  void add(std::size_t index, const std::string& suffix, const at::Tensor& flat, ShardRange own) {
+    const ParameterSlot& slot = held_.stage.slots()[index];
+    const int64_t begin = std::clamp(slot.offset, own.begin, own.end);
+    const int64_t end = std::clamp(slot.offset + slot.elements, own.begin, own.end);
+    HeldTensor tensor{
+        {slot.name + suffix, slot.layer, dtype_name(flat.scalar_type()), whole_shape(model_, slot)},
+        flat.narrow(0, begin - own.begin, end - begin)};
+    tensor.place = next_place_++;
+    const bool in_shards = held_.sharded != nullptr && slot.elements > 0;
+    if (in_shards && begin == end) {
+      return;
     }
-    if (held.optimizer->updates().defined()) {
-      take(parameter + "/updates", at::IntArrayRef{}, at::kDouble, kWhole,
-           [&](const at::Tensor& value) { sharded.load_updates(slot, *value.data_ptr<double>()); });
+    if (end - begin < slot.elements) {
+      MILLRACE_CHECK(slot.rows.empty(), "a sharded stage has no tensor parallelism");
+      tensor.ranges = {begin - slot.offset, end - slot.offset};
     }
+    for (const RowRange& rows : slot.rows) {
+      const int64_t row = c10::multiply_integers(slot.shape.begin() + 1, slot.shape.end());
+      tensor.ranges.insert(tensor.ranges.end(), {rows.begin * row, rows.end * row});
+    }
+    tensor.is_offered = !slot.is_copy && (in_shards || held_.replica == 0) &&
+                        (held_.part == 0 || !slot.rows.empty());
+    tensors_.push_back(std::move(tensor));
   }
-}
 
-template <typename Visit>
-void visit_buffers(HeldStage& held, const Visit& visit) {
+  // All shards of a parameter count alike. The one with its first element supplies the count.
+  void add_update_count(std::size_t index, ShardRange own) {
+    const ParameterSlot& slot = held_.stage.slots()[index];
+    HeldTensor tensor{{slot.name + "/updates", slot.layer, "float64", {}},
+                      at::zeros({1}, at::kDouble)};
+    tensor.place = next_place_++;
+    bool supplies = held_.replica == 0;
+    if (held_.sharded == nullptr) {
+      tensor.values = held_.optimizer->updates().narrow(0, static_cast<int64_t>(index), 1);
+    } else if (slot.elements > 0) {
+      const std::vector<std::size_t>& slots = held_.sharded->slots();
+      const auto found = std::ranges::find(slots, index);
+      if (found == slots.end()) {
+        return;
+      }
+      tensor.values = held_.optimizer->updates().narrow(0, found - slots.begin(), 1);
+      supplies = own.begin <= slot.offset && slot.offset < own.end;
+    }
+    tensor.is_offered = supplies && !slot.is_copy && held_.part == 0;
+    tensors_.push_back(std::move(tensor));
+  }
+
+  const Model& model_;
+  HeldStage& held_;
+  std::vector<HeldTensor> tensors_;
+  int64_t next_place_ = 0;
+};
+
+std::vector<HeldTensor> held_buffers(const HeldStage& held) {
+  std::vector<HeldTensor> tensors;
   const std::vector<BufferSlot>& slots = held.stage.buffer_slots();
   for (std::size_t b = 0; b < slots.size(); ++b) {
-    visit(NamedTensor{slots[b].name, slots[b].layer, held.buffers[b]}, kWhole);
+    tensors.push_back({entry_of({slots[b].name, slots[b].layer, held.buffers[b]}),
+                       held.buffers[b],
+                       {},
+                       static_cast<int64_t>(b),
+                       held.replica == 0 && held.part == 0});
+  }
+  return tensors;
+}
+
+// Without zero-3, a sharded stage also keeps the weights of the other shards.
+std::vector<HeldTensor> gathered_weights(const HeldStage& held) {
+  std::vector<HeldTensor> tensors;
+  if (held.sharded != nullptr && !held.sharded->is_freed()) {
+    for (const ParameterSlot& slot : held.stage.slots()) {
+      const at::Tensor values = held.versions.newest().narrow(0, slot.offset, slot.elements);
+      tensors.push_back(
+          {{slot.name, slot.layer, dtype_name(values.scalar_type()), slot.shape}, values});
+    }
+  }
+  return tensors;
+}
+
+void copy_into(const HeldTensor& target, const at::Tensor& value) {
+  if (!value.sizes().equals(target.whole.shape) ||
+      value.scalar_type() != target.values.scalar_type()) {
+    throw Error(ErrorCode::kBadFile,
+                "tensor " + target.whole.name + " has another shape or dtype than this model's");
+  }
+  if (target.ranges.empty()) {
+    target.values.copy_(value.reshape(target.values.sizes()));
+    return;
+  }
+  const at::Tensor flat = value.reshape({-1});
+  int64_t next = 0;
+  for (std::size_t i = 0; i < target.ranges.size(); i += 2) {
+    const int64_t count = target.ranges[i + 1] - target.ranges[i];
+    target.values.narrow(0, next, count).copy_(flat.narrow(0, target.ranges[i], count));
+    next += count;
   }
 }
 
 }  // namespace
 
-std::vector<NamedTensor> Session::state() {
+std::vector<StatePiece> Session::state_pieces() {
   average_buffers();
-  const std::map<std::pair<int, int>, at::Tensor> settled = settle();
-  std::map<int, ShardedState::Whole> whole = collect_shards();
-  const int num_stages = setup_.plan.num_stages();
-  const int num_parts = setup_.plan.split_parts;
-  // What each stage has, as its replica 0 holds it: first the weights of all, then the buffers. Of
-  // parts but the first only what they have alone.
-  std::vector<std::vector<NamedTensor>> parts(static_cast<std::size_t>(2 * num_stages * num_parts));
-  std::vector<std::string> lines;
-  for (int p = 0; p < 2 * num_stages * num_parts; ++p) {
-    const int part = p % num_parts;
-    const int stage = p / num_parts % num_stages;
-    const int rank = rank_of(stage, 0, part);
-    if (!is_here(rank)) {
-      continue;
-    }
-    HeldStage& own = held(stage, 0, part);
-    std::set<std::string> copies;
-    for (const ParameterSlot& slot : own.stage.slots()) {
-      if (slot.is_copy) {
-        copies.insert(slot.name);
+  std::map<std::pair<int, int>, at::Tensor> settled = settle();
+  std::vector<StatePiece> pieces;
+  const auto offer = [&pieces](int64_t section, std::vector<HeldTensor> tensors) {
+    for (HeldTensor& tensor : tensors) {
+      if (tensor.is_offered) {
+        pieces.push_back({std::move(tensor.whole), section << 32 | tensor.place,
+                          std::move(tensor.ranges), [values = tensor.values] { return values; }});
       }
     }
-    const auto add = [&](NamedTensor tensor, const std::vector<RowRange>& rows) {
-      // A tied weight is listed by its owner's stage only.
-      const std::string parameter = tensor.name.substr(0, tensor.name.rfind('/'));
-      if ((part == 0 || !rows.empty()) && !copies.contains(tensor.name) &&
-          !copies.contains(parameter)) {
-        lines.push_back(fmt::format("{}\t{}\t{}", p, tensor.name, tensor.layer));
-        parts[static_cast<std::size_t>(p)].push_back(std::move(tensor));
-      }
-    };
-    if (p < num_stages * num_parts) {
-      const auto found = settled.find({rank, stage});
-      const auto collected = whole.find(stage);
-      ShardedState::Whole all =
-          collected == whole.end() ? all_of(own) : std::move(collected->second);
-      if (found != settled.end()) {
-        all.weights = found->second;
-      }
-      visit_tensors(own, all, add);
-    } else {
-      visit_buffers(own, add);
-    }
-  }
-  if (world_->spans_processes()) {
-    gather_state(parts, join(lines, "\n"));
-  }
-  if (num_parts > 1 && world_->leads()) {
-    join_parts(parts);
-  }
-  std::vector<NamedTensor> tensors;
-  for (std::vector<NamedTensor>& part : parts) {
-    std::move(part.begin(), part.end(), std::back_inserter(tensors));
-  }
-  return tensors;
-}
-
-// Sharded stages whose replica 0 is here, by stage.
-std::map<int, ShardedState::Whole> Session::collect_shards() {
-  std::map<int, ShardedState::Whole> whole;
-  std::mutex mutex;
-  run([&](int rank) {
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
-      if (held.sharded == nullptr) {
-        continue;
-      }
-      const std::vector<int>& ranks = setup_.plan.stages[static_cast<std::size_t>(stage)].ranks;
-      const auto root = std::count_if(ranks.begin(), ranks.end(),
-                                      [&](int other) { return other < ranks.front(); });
-      ShardedState::Whole own = held.sharded->collect(static_cast<int>(root));
-      if (held.replica == 0) {
-        const std::lock_guard<std::mutex> lock(mutex);
-        whole[stage] = std::move(own);
-      }
-    }
-  });
-  return whole;
-}
-
-// Leaves each stage's tensors whole, in the list of its part 0. `parts`: as state() has them, of
-// all processes.
-void Session::join_parts(std::vector<std::vector<NamedTensor>>& parts) const {
-  const int num_parts = setup_.plan.split_parts;
-  const std::vector<std::vector<int>> layers = stage_layers(setup_.plan, *setup_.model);
-  for (std::size_t stage = 0; stage < layers.size(); ++stage) {
-    const std::size_t first = stage * static_cast<std::size_t>(num_parts);
-    std::map<std::string, std::vector<PartialTensor>> pieces;  // by name, in order of parts
-    for (int part = 0; part < num_parts; ++part) {
-      // Which rows another process's part has, the model says.
-      const Stage own(*setup_.model, layers[stage], {part, num_parts});
-      std::map<std::string, std::vector<RowRange>> rows;
-      for (const ParameterSlot& slot : own.slots()) {
-        rows[slot.name] = slot.rows;
-      }
-      for (const NamedTensor& each : parts[first + static_cast<std::size_t>(part)]) {
-        const std::vector<RowRange>& of = rows.at(each.name.substr(0, each.name.find('/')));
-        if (!of.empty() && each.tensor.dim() > 0) {
-          pieces[each.name].push_back({each.tensor, of});
-        }
-      }
-    }
-    for (NamedTensor& each : parts[first]) {
-      const auto found = pieces.find(each.name);
-      if (found != pieces.end()) {
-        each.tensor = joined(found->second);
-      }
-    }
-    for (int part = 1; part < num_parts; ++part) {
-      parts[first + static_cast<std::size_t>(part)].clear();
-    }
-  }
-}
-
-// Brings the other processes' tensors into the leading one's `parts`. `names`: of this process's, a
-// line each.
-void Session::gather_state(std::vector<std::vector<NamedTensor>>& parts, const std::string& names) {
-  const std::vector<std::string> all = world_->exchange(names, kPatienceS);
-  const std::unique_ptr<Communicator> own = world_->communicator(world_->local_ranks().front());
-  if (!world_->leads()) {
-    int64_t number = 0;
-    for (const std::vector<NamedTensor>& part : parts) {
-      for (const NamedTensor& tensor : part) {
-        // A copy: training goes on before it has left.
-        own->send(0, {kStateMessage, 0, number++}, tensor.tensor.clone());
-      }
-    }
-    return;
-  }
-  for (int process = 1; process < world_->num_processes(); ++process) {
-    const int from = first_rank_of(*world_, process);
-    int64_t number = 0;
-    for (const std::string& line : split(all[static_cast<std::size_t>(process)], '\n')) {
-      const std::vector<std::string> words = split(line, '\t');
-      if (words.size() == 3) {
-        parts.at(static_cast<std::size_t>(std::stoi(words[0])))
-            .push_back({words[1], words[2],
-                        own->receive(from, {kStateMessage, 0, number++}, nullptr, nullptr)});
-      }
-    }
-  }
-}
-
-std::vector<NamedTensor> Session::state_everywhere(const std::set<std::string>& names) {
-  std::vector<NamedTensor> tensors = state();
-  std::erase_if(tensors, [&](const NamedTensor& each) {
-    return !world_->leads() || (!names.empty() && !names.contains(each.name));
-  });
-  return all_gather(*world_, tensors);
-}
-
-std::size_t Session::load(const StateDict& values) {
-  std::set<std::string> found;
-  const auto take = [&](const std::string& name, at::IntArrayRef shape, at::ScalarType dtype,
-                        const std::vector<RowRange>& rows, const auto& put) {
-    const auto value = values.find(name);
-    if (value == values.end()) {
-      return;
-    }
-    const at::Tensor own = rows_of(value->second, rows);
-    if (!own.sizes().equals(shape) || own.scalar_type() != dtype) {
-      throw Error(ErrorCode::kBadFile,
-                  "tensor " + name + " has another shape or dtype than this model's");
-    }
-    put(own);
-    found.insert(name);
-  };
-  const auto copy = [&](const NamedTensor& target, const std::vector<RowRange>& rows) {
-    take(target.name, target.tensor.sizes(), target.tensor.scalar_type(), rows,
-         [&](const at::Tensor& value) { target.tensor.copy_(value); });
   };
   for (const int rank : ranks_) {
     for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      HeldStage& own = workers_[static_cast<std::size_t>(rank)]->held(stage);
-      if (own.sharded != nullptr) {
-        visit_shards(own, take);
-      } else {
-        visit_tensors(own, all_of(own), copy);
-      }
-      visit_buffers(own, copy);
+      HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
+      offer(stage, ParameterLister(*setup_.model, held).list(settled[{rank, stage}]));
+      offer(setup_.plan.num_stages() + stage, held_buffers(held));
     }
   }
-  return found.size();
+  return pieces;
+}
+
+std::vector<NamedTensor> Session::state() {
+  std::vector<NamedTensor> tensors;
+  StateTransfer(*world_, state_pieces())
+      .run([this](const std::string& /*name*/) { return world_->leads(); },
+           [&](const TensorEntry& entry, const at::Tensor& tensor) {
+             tensors.push_back({entry.name, entry.layer, tensor});
+           });
+  return tensors;
+}
+
+std::vector<NamedTensor> Session::state_everywhere(const std::set<std::string>& names) {
+  std::vector<NamedTensor> tensors;
+  StateTransfer(*world_, state_pieces())
+      .run([&](const std::string& name) { return names.empty() || names.contains(name); },
+           [&](const TensorEntry& entry, const at::Tensor& tensor) {
+             tensors.push_back({entry.name, entry.layer, tensor});
+           });
+  return tensors;
+}
+
+TensorLoaders Session::loaders() {
+  std::map<std::string, std::vector<HeldTensor>> targets;
+  for (const int rank : ranks_) {
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
+      for (const std::vector<HeldTensor>& tensors : {ParameterLister(*setup_.model, held).list({}),
+                                                     gathered_weights(held), held_buffers(held)}) {
+        for (const HeldTensor& tensor : tensors) {
+          targets[tensor.whole.name].push_back(tensor);
+        }
+      }
+    }
+  }
+  TensorLoaders all;
+  for (auto& entry : targets) {
+    all[entry.first] = [places = std::move(entry.second)](const at::Tensor& value) {
+      for (const HeldTensor& place : places) {
+        copy_into(place, value);
+      }
+    };
+  }
+  return all;
+}
+
+std::size_t Session::load(const StateDict& values) {
+  std::size_t found = 0;
+  for (const auto& [name, loader] : loaders()) {
+    if (const auto value = values.find(name); value != values.end()) {
+      loader(value->second);
+      ++found;
+    }
+  }
+  return found;
 }
 
 }  // namespace millrace

@@ -5,14 +5,12 @@
 #include <algorithm>
 #include <cmath>
 #include <cstdlib>
-#include <filesystem>
 #include <limits>
 #include <numeric>
 #include <utility>
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/resume.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/model/graph/signature.h"
 #include "millrace/train/between_processes.h"
@@ -30,8 +28,6 @@ constexpr int64_t kReplanMeasuredSteps = 20;
 // drains after this many.
 constexpr int64_t kStreamSegmentSteps = 4096;
 
-std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/checkpoints"; }
-
 }  // namespace
 
 EvalEvent eval_event(const LossSums& sums, int64_t epoch, int64_t step) {
@@ -47,11 +43,14 @@ EvalEvent eval_event(const LossSums& sums, int64_t epoch, int64_t step) {
   return event;
 }
 
-TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callback)
+TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callback,
+                           RecoveryHooks hooks)
     : run_(std::move(run)),
       world_(world),
       callback_(callback),
-      order_(run_.data().train->size(), run_.config.train.batch, run_.config.train.seed),
+      hooks_(std::move(hooks)),
+      order_(run_.data().train->size(), run_.config.train.batch, run_.config.train.seed,
+             run_.config.train.drop_last && !run_.workload->streamed),
       session_(std::make_unique<Session>(session_setup(run_, world))),
       time_scale_(run_.emulation ? run_.emulation->time_scale : 1),
       speed_(time_scale_) {
@@ -61,32 +60,9 @@ TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callba
                             : total_steps(run_.config.train, order_.steps_per_epoch());
 }
 
-void TrainingLoop::resume(const std::string& where) {
-  const std::string path = resolve_checkpoint(where);
-  const LoadedCheckpoint checkpoint = read_checkpoint(path);
-  check_resume(checkpoint.manifest, run_.model(), run_.config.train,
-               streamed() ? std::nullopt : std::optional(order_.num_samples()), path);
-  load_into(checkpoint, *session_);
-  std::optional<ReplicaState> replicas = read_replica_state(path);
-  // If one host's copy lacks the replicas' state, no process uses it.
-  const bool saved = session_->all_reduce_or(replicas.has_value());
-  if (session_->all_reduce_or(!replicas)) {
-    replicas.reset();
-  }
-  if (saved && !(replicas && session_->load_replicas(*replicas))) {
-    callback_.on_note(
-        "the checkpoint's per-replica state is of another rule or layout, or missing on a host: "
-        "all "
-        "replicas start from the consensus weights");
-  }
-  position_.step = plan_step_ = saved_at_ = checkpoint.manifest.step;
-  position_.epoch = checkpoint.manifest.epoch;
-  position_.step_in_epoch = checkpoint.manifest.step_in_epoch;
-  saved_in_ = std::filesystem::path(path).parent_path().string();
-  callback_.on_note(fmt::format("resumed from {} at step {}", path, position_.step));
-  if (reached_last_step()) {
-    callback_.on_note("nothing is left to train: the checkpoint is at this run's last step");
-  }
+bool TrainingLoop::is_finished(const EpochStreams* streams) const {
+  return reached_last_step() ||
+         (streams != nullptr && position_.epoch >= fitted_epochs_ + streams->epochs);
 }
 
 TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* streams) {
@@ -94,53 +70,73 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
   const int64_t first_step = position_.step;
   const int64_t first_samples = samples_;
   stopped_ = false;
+  evaluated_at_ = -1;
   replan_interval_ = kReplanInterval;
   if (run_.config.parallel.replan != "never") {
     next_replan_ = position_.step + in_whole_rounds(Recorder::kFirstSteps);
   }
-  TrainResult result;
-  int64_t evaluated_at = -1;
-  const auto evaluate_test_set = [&] {
-    const bool has_test =
-        streams != nullptr ? streams->test != nullptr : run_.data().test != nullptr;
-    if (stopped_ || evaluated_at == position_.step || !has_test) {
-      return;
-    }
-    evaluated_at = position_.step;
-    result.evaluation = streams != nullptr ? evaluate(*streams->test) : evaluate(*run_.data().test);
-    result.done.accuracy = result.evaluation ? result.evaluation->accuracy : result.done.accuracy;
-  };
-  const double start_s = monotonic_s();
   last_epoch_ = fitted_epochs_ + (streams != nullptr ? streams->epochs : 0);
-  while (!reached_last_step() && !stopped_ &&
-         (streams == nullptr || position_.epoch < last_epoch_)) {
-    if (streams != nullptr) {
-      train_stream_epoch(streams->train);
-    } else {
-      train_dataset_segment();
-    }
-    if (due(run_.config.train.eval_every_epochs)) {
-      evaluate_test_set();
-    }
-    if (due(run_.config.train.checkpoint_every_epochs)) {
-      save(run_dir);
+  if (streams != nullptr) {
+    check_stream(streams->train);
+    stream_ = &streams->train;
+  }
+  const double start_s = saved_s_ = monotonic_s();
+  TrainResult result;
+  for (bool finished = false; !finished;) {
+    try {
+      run_epochs(run_dir, streams, result);
+      finished = true;
+    } catch (const Error& error) {
+      if (!can_recover_from(error)) {
+        throw;
+      }
+      recover(error);
     }
   }
-  evaluate_test_set();
-  fitted_epochs_ = stopped_ ? fitted_epochs_ : position_.epoch;
-  std::error_code ignored;
-  const bool saved = session_->world().leads() && saved_at_ == position_.step &&
-                     std::filesystem::equivalent(saved_in_, checkpoints_of(run_dir), ignored);
-  if (!session_->all_reduce_or(saved)) {
-    save(run_dir);
+  stream_ = nullptr;
+  if (replication_.bytes_sent() > 0) {
+    callback_.on_note(fmt::format("replication sent {} between processes",
+                                  format_bytes(static_cast<double>(replication_.bytes_sent()))));
   }
-  result.measured = session_->trace();
   result.done.run_dir = run_dir;
   result.done.steps = position_.step - first_step;
   result.done.samples = samples_ - first_samples;
   result.done.train_s = (monotonic_s() - start_s) / time_scale_;
   result.done.interrupted = std::exchange(stopped_, false);
   return result;
+}
+
+void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* streams,
+                              TrainResult& result) {
+  replicate(true);
+  while (!stopped_ && !is_finished(streams)) {
+    if (streams != nullptr) {
+      train_stream_epoch(streams->train, run_dir);
+    } else {
+      train_dataset_segment();
+      replicate(false);
+    }
+    if (due(run_.config.train.eval_every_epochs)) {
+      evaluate_test_set(streams, result);
+    }
+    if (due(run_.config.train.checkpoint_every_epochs) || checkpoint_is_due()) {
+      save_unless_saved(run_dir);
+    }
+  }
+  evaluate_test_set(streams, result);
+  save_unless_saved(run_dir);
+  result.measured = session_->trace();
+  fitted_epochs_ = stopped_ ? fitted_epochs_ : position_.epoch;
+}
+
+void TrainingLoop::evaluate_test_set(const EpochStreams* streams, TrainResult& result) {
+  const bool has_test = streams != nullptr ? streams->test != nullptr : run_.data().test != nullptr;
+  if (stopped_ || evaluated_at_ == position_.step || !has_test) {
+    return;
+  }
+  evaluated_at_ = position_.step;
+  result.evaluation = streams != nullptr ? evaluate(*streams->test) : evaluate(*run_.data().test);
+  result.done.accuracy = result.evaluation ? result.evaluation->accuracy : result.done.accuracy;
 }
 
 double TrainingLoop::step(const StepInput& input) {
@@ -205,29 +201,6 @@ std::optional<EvalEvent> TrainingLoop::evaluate(BatchStream& stream) {
   return event;
 }
 
-void TrainingLoop::save(const std::string& run_dir) {
-  callback_.on_heartbeat(RunPhase::kSaving, position_.step);
-  const TrainConfig& config = run_.config.train;
-  CheckpointManifest manifest;
-  manifest.model = run_.model().name;
-  manifest.step = position_.step;
-  manifest.epoch = position_.epoch;
-  manifest.step_in_epoch = position_.step_in_epoch;
-  manifest.batch = config.batch;
-  manifest.samples = streamed() ? 0 : order_.num_samples();
-  manifest.seed = config.seed;
-  manifest.optimizer = config.optimizer;
-  const std::vector<NamedTensor> state = session_->state();
-  const ReplicaState replicas = session_->replica_state();
-  if (session_->world().leads()) {
-    saved_at_ = position_.step;
-    saved_in_ = checkpoints_of(run_dir);
-    const std::string path =
-        save_checkpoint(saved_in_, manifest, state, config.keep_checkpoints, &replicas);
-    callback_.on_checkpoint({path, position_.step});
-  }
-}
-
 void TrainingLoop::advance(int64_t steps) {
   position_.step += steps;
   position_.step_in_epoch += steps;
@@ -282,7 +255,16 @@ Callback TrainingLoop::step_callback() {
   return callback;
 }
 
+Callback TrainingLoop::segment_callback() {
+  Callback callback = step_callback();
+  callback.stop_requested = [this] {
+    return callback_.should_stop() || (reported_step_ > position_.step && save_time_has_come());
+  };
+  return callback;
+}
+
 void TrainingLoop::report_step(StepEvent event) {
+  reported_step_ = event.step;
   samples_ += event.samples;
   speed_.add(event.samples);
   event.total_steps = total_steps_;
@@ -293,26 +275,38 @@ void TrainingLoop::report_step(StepEvent event) {
   event.time_left_s =
       event.samples_per_s > 0 ? samples_left / event.samples_per_s * time_scale_ : 0;
   callback_.on_step(event);
-  if (!std::isfinite(event.loss) && !std::exchange(reported_divergence_, true)) {
-    callback_.on_note(
-        fmt::format("the loss is {} at step {}: training has diverged; try a smaller lr",
-                    event.loss, event.step));
+  const bool finite = std::isfinite(event.loss) && std::isfinite(event.gradient_norm.value_or(0));
+  if (event.skipped || !finite) {
+    const std::string what = std::isfinite(event.loss)
+                                 ? fmt::format("the gradient is not finite at step {}", event.step)
+                                 : fmt::format("the loss is {} at step {}", event.loss, event.step);
+    if (run_.config.train.on_nonfinite == "stop") {
+      throw Error(ErrorCode::kDiverged,
+                  what +
+                      ": training has diverged. Earlier checkpoints are intact; try a smaller "
+                      "lr, clip_norm, or on_nonfinite = \"skip\"");
+    }
+    if (!std::exchange(reported_divergence_, true)) {
+      callback_.on_note(what + (event.skipped ? ": this update and later such ones are skipped"
+                                              : ": training has diverged; try a smaller lr"));
+    }
   }
   if (!reported_first_steps_ && !session_->world().spans_processes()) {
     report_first_steps(session_->recent_steps());
   }
 }
 
-// Trains to the end of the epoch or the run, or to the next replanning, and drains.
+// Trains to the end of the epoch or the run, or to the next checkpoint, snapshot or replanning, and
+// drains.
 void TrainingLoop::train_dataset_segment() {
   const int64_t steps = begin_segment(
       std::min(order_.steps_per_epoch() - position_.step_in_epoch, total_steps_ - position_.step));
   end_segment(session_->train(*run_.data().train, order_, position_.epoch, position_.step_in_epoch,
-                              steps, step_callback()));
+                              steps, segment_callback()));
 }
 
 // Trains to the end of the epoch, or until the run ends or is stopped.
-void TrainingLoop::train_stream_epoch(BatchStream& stream) {
+void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& run_dir) {
   SharedEpoch shared(stream, world_);
   shared.begin(position_.epoch, position_.step_in_epoch);
   const int64_t length = position_.steps_per_epoch = shared.length();
@@ -328,8 +322,11 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream) {
     const int64_t left = length > position_.step_in_epoch ? length - position_.step_in_epoch
                                                           : in_whole_rounds(kStreamSegmentSteps);
     const int64_t steps = begin_segment(std::min(left, max_steps - position_.step));
-    end_segment(session_->train(feed, position_, steps, lr_schedule(), step_callback()));
+    end_segment(session_->train(feed, position_, steps, lr_schedule(), segment_callback()));
     has_more = feed.load(1) > 0;
+    if (has_more && checkpoint_is_due()) {
+      save_unless_saved(run_dir);
+    }
   }
   shared.finish();
   // A stream may end early because the run does.
@@ -347,6 +344,14 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream) {
 // Returns the segment's number of steps.
 int64_t TrainingLoop::begin_segment(int64_t max_steps) {
   speed_.restart();
+  const ParallelConfig& parallel = run_.config.parallel;
+  for (const int64_t interval : {run_.config.train.checkpoint_every_steps,
+                                 replicates() ? parallel.chain_replication_steps : 0,
+                                 replicates() ? parallel.global_replication_steps : 0}) {
+    if (interval > 0) {
+      max_steps = std::min(max_steps, interval - position_.step % interval);
+    }
+  }
   return next_replan_ ? std::min(max_steps, *next_replan_ - position_.step) : max_steps;
 }
 

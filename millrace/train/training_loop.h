@@ -1,14 +1,17 @@
-// The epochs of a resolved run: training steps, evaluation, checkpoints and replanning. With
-// several processes, all make the same calls in the same order, and only process 0 writes.
+// The epochs of a resolved run: training steps, evaluation, checkpoints, replanning and recovery.
+// With several processes, all make the same calls in the same order, and only process 0 writes.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
 
 #include "millrace/core/events.h"
 #include "millrace/core/trace.h"
+#include "millrace/train/checkpointing.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/replication.h"
 #include "millrace/train/speedometer.h"
 #include "millrace/train/trial_step.h"
 
@@ -30,18 +33,37 @@ struct EpochStreams {
   int64_t epochs = 1;  // after those of the last fit() that finished
 };
 
+// The world and the plan of the processes that survived a failure.
+struct Survivors {
+  World* world = nullptr;  // null: this process is alone
+  ResolvedRun run;
+  std::string cause;
+};
+
+// What the owner of the world does when fit() recovers from replicas in memory.
+struct RecoveryHooks {
+  // Destroys the failed world and joins the survivors in a new one.
+  std::function<Survivors(const Error& failure, const ResolvedRun& run)> regroup;
+  // The world that regroup() joined, also if it threw later; null if it joined none.
+  std::function<World*()> world;
+  // Training is about to repeat the steps after this one.
+  std::function<void(int64_t step)> roll_back;
+};
+
 class TrainingLoop {
  public:
   // `world` is null for one process. It and `callback` must outlive the loop.
-  TrainingLoop(ResolvedRun run, World* world, const Callback& callback);
+  TrainingLoop(ResolvedRun run, World* world, const Callback& callback, RecoveryHooks hooks = {});
 
   // Under [parallel] replan, fit() may replace it.
   const ResolvedRun& run() const { return run_; }
   Session& session() { return *session_; }
   int64_t steps_done() const { return position_.step; }
 
-  // Continues from a checkpoint, a checkpoints folder or a run folder.
-  void resume(const std::string& where);
+  // Continues from a checkpoint that check_resume() has accepted.
+  void resume(const ResumePoint& point);
+  // Whether fit() would make no step.
+  bool is_finished(const EpochStreams* streams) const;
 
   // Trains to the last step, with checkpoints below `run_dir`. After a stop request the pipeline
   // drains, a checkpoint is written, and done.interrupted is true.
@@ -73,8 +95,24 @@ class TrainingLoop {
   // `callback_` with step events that also carry the speed and the time left.
   Callback step_callback();
   void report_step(StepEvent event);
+  // The same, and it ends the segment when checkpoint_every_s has passed.
+  Callback segment_callback();
+  void run_epochs(const std::string& run_dir, const EpochStreams* streams, TrainResult& result);
+  void evaluate_test_set(const EpochStreams* streams, TrainResult& result);
   void train_dataset_segment();
-  void train_stream_epoch(BatchStream& stream);
+  void train_stream_epoch(BatchStream& stream, const std::string& run_dir);
+  void check_stream(BatchStream& stream);
+  bool save_time_has_come() const;
+  // Collective: whether checkpoint_every_steps or checkpoint_every_s asks for a checkpoint now.
+  bool checkpoint_is_due();
+  void save_unless_saved(const std::string& run_dir);
+  bool replicates() const { return world_ != nullptr && run_.config.parallel.replicates(); }
+  // Takes the snapshots that are due; with `all`, those of both kinds.
+  void replicate(bool all);
+  bool can_recover_from(const Error& failure) const;
+  // Throws `failure` if no complete snapshot is left.
+  void recover(const Error& failure);
+  void continue_on(Survivors survivors, const Error& failure);
   int64_t begin_segment(int64_t max_steps);
   void end_segment(int64_t steps);
   void report_first_steps(const std::optional<Trace>& measured);
@@ -85,6 +123,7 @@ class TrainingLoop {
   ResolvedRun run_;
   World* world_;
   const Callback& callback_;
+  RecoveryHooks hooks_;
   SampleOrder order_;
   std::unique_ptr<Session> session_;
   double time_scale_;  // real seconds per emulated second; 1 without emulation
@@ -97,8 +136,17 @@ class TrainingLoop {
   int64_t plan_step_ = 0;               // at which the current plan began
   int64_t replan_interval_ = 0;         // steps
   std::optional<int64_t> next_replan_;  // step at which the planner runs again
-  std::string saved_in_;                // the checkpoints folder that holds step `saved_at_`
-  int64_t saved_at_ = -1;
+  std::string saved_in_;  // the checkpoints folder that holds the state at `saved_at_`
+  std::optional<RunPosition> saved_at_;
+  double saved_s_ = 0;  // when fit() began or last saved
+  int64_t evaluated_at_ = -1;
+  int64_t reported_step_ = 0;      // the last, in process 0
+  BatchStream* stream_ = nullptr;  // while fit() reads it
+  std::string stream_state_;       // at `position_`, while no fit() runs
+  // The resumed checkpoint's identity, until a stream has been compared with it.
+  std::optional<RunIdentity> resumed_identity_;
+  Replication replication_;
+  int64_t recovered_at_ = -1;  // the furthest step before the last recovery
   bool stopped_ = false;
   bool reported_divergence_ = false;
   bool reported_first_steps_ = false;

@@ -36,6 +36,12 @@ class Config:
         _native.check_config(
             json.dumps({"parallel": parallel, "rule": self.rule, "train": {"batch": 1 << 30} | self.train})
         )
+        if self.parallel.get("max_restarts"):
+            raise _invalid(
+                "Millrace cannot start your script again; use torchrun --max-restarts, with run_dir and "
+                'resume="auto"',
+                "parallel.max_restarts",
+            )
         if parallel["workers"] < processes:
             raise _invalid(f"{processes} processes need at least as many workers", "parallel.workers")
 

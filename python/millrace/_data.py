@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, de
 from ._errors import Error
 from ._events import Listener
 from ._optimizer import Settings
+from ._position import Position
 
 Collate = Callable[[list[Any]], Any]
 DEFAULT_BATCH = 128
@@ -31,6 +32,7 @@ class Batches:
         collate_fn: Collate | None,
         default_size: int | None,
         seed: int | None,
+        drop_last: bool = False,
     ) -> None:
         if batch_size is not None and (type(batch_size) is not int or batch_size < 1):
             raise _invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
@@ -41,12 +43,17 @@ class Batches:
             )
         if isinstance(data, DataLoader):
             _check_loader(data, batch_size, collate_fn)
+            if drop_last and not data.drop_last:
+                raise _invalid("a DataLoader has its own drop_last; set it there")
         elif batch_size is None and (collate_fn or not isinstance(data, list | tuple | Iterator)):
             batch_size = default_size or DEFAULT_BATCH
         self._data, self._seed = data, seed
         self._size = None if isinstance(data, DataLoader) else batch_size
         self._collate = collate_fn or default_collate
+        self._drop_last = drop_last
         self._peeked: Iterator[Any] | None = None
+        self.position = Position(data)
+        self.on_note: Callable[[str], None] = lambda text: None
 
     def length(self) -> int:
         """Batches per epoch; 0 if unknown."""
@@ -54,7 +61,9 @@ class Batches:
             count = len(self._data)
         except TypeError:
             return 0
-        return count if self._size is None else -(-count // self._size)
+        if self._size is None:
+            return count
+        return count // self._size if self._drop_last else -(-count // self._size)
 
     @contextlib.contextmanager
     def explaining_errors(self) -> Iterator[None]:
@@ -77,23 +86,42 @@ class Batches:
 
     def epoch(self, epoch: int, skipped: int) -> Iterator[Any]:
         peeked, self._peeked = self._peeked, None
-        if peeked is not None and (epoch == 0 or isinstance(self._data, Iterator)):
-            return itertools.islice(peeked, skipped, None)
-        data, size = self._data, self._size
+        once = isinstance(self._data, Iterator)
+        if peeked is not None and not self.position.is_restoring and (epoch == 0 or once):
+            return self._skip(peeked, skipped)
+        data = self._data
         for part in (data, *(getattr(data, name, None) for name in ("dataset", "sampler", "batch_sampler"))):
             if part is not None and hasattr(part, "set_epoch"):
                 part.set_epoch(epoch)
+        if self.position.begin(epoch):
+            return self.position.follow(self._in_order(), skipped)
+        if peeked is not None and once:
+            return self._skip(peeked, skipped)
+        if self._size is not None and _is_indexed(data):
+            return self._shuffled(epoch, skipped, self._size)
+        return self._skip(self.position.follow(self._in_order(), 0), skipped)
+
+    def _skip(self, batches: Iterator[Any], count: int) -> Iterator[Any]:
+        if count:
+            self.on_note(
+                f"the data has no usable state_dict, so its first {count} batches are read and skipped"
+            )
+        return itertools.islice(batches, count, None)
+
+    def _in_order(self) -> Iterator[Any]:
+        items, size = iter(self._data), self._size
         if size is None:
-            return itertools.islice(data, skipped, None)
-        if _is_indexed(data):
-            order = list(range(len(data)))
-            if self._seed is not None:
-                generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
-                order = torch.randperm(len(data), generator=generator).tolist()
-            indices = [order[first : first + size] for first in range(skipped * size, len(order), size)]
-            return iter(DataLoader(data, batch_sampler=indices, collate_fn=self._collate))
-        samples = itertools.islice(data, skipped * size, None)
-        return map(self._collate, iter(lambda: list(itertools.islice(samples, size)), []))
+            return items
+        groups = iter(lambda: list(itertools.islice(items, size)), [])
+        return (self._collate(group) for group in groups if len(group) == size or not self._drop_last)
+
+    def _shuffled(self, epoch: int, skipped: int, size: int) -> Iterator[Any]:
+        order = list(range(len(self._data)))
+        if self._seed is not None:
+            generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
+            order = torch.randperm(len(order), generator=generator).tolist()
+        indices = [order[batch * size : (batch + 1) * size] for batch in range(skipped, self.length())]
+        return iter(DataLoader(self._data, batch_sampler=indices, collate_fn=self._collate))
 
 
 def _is_indexed(data: Any) -> bool:
@@ -127,7 +155,10 @@ class Stream:
         prepare: Callable[[Any, int], tuple[list[Tensor], list[Settings]]],
         listener: Listener,
         limit: int | None = None,
+        data_id: str = "",
     ) -> None:
+        self._id = data_id
+        batches.on_note = listener.say
         self._batches, self._prepare, self._listener, self._limit = batches, prepare, listener, limit
         self._iterator: Iterator[Any] = iter(())
         self._count = 0
@@ -137,6 +168,18 @@ class Stream:
         with self._listener.keeping_errors():
             return self._batches.length()
         return 0
+
+    def id(self) -> str:
+        return self._id
+
+    def state(self, epoch: int, batches: int) -> str:
+        with self._listener.keeping_errors():
+            return self._batches.position.state(epoch, batches)
+        return ""
+
+    def restore(self, state: str) -> None:
+        with self._listener.keeping_errors():
+            self._batches.position.restore(state)
 
     def begin(self, epoch: int, skipped: int) -> None:
         self._iterator, self._expects_batch = iter(()), skipped == 0

@@ -49,7 +49,8 @@ class Trainer:
         processes: Local processes, this one included. Under torchrun, mpirun or Slurm the script joins that
             world instead, and every process makes the same calls.
         run_dir: The folder for metrics, checkpoints and the report. Default: ``runs/NAME``.
-        resume: A run folder or checkpoint to continue from.
+        resume: A run folder or checkpoint to continue from. ``"auto"``: the latest checkpoint in
+            ``run_dir``, if there is one.
         callbacks: Functions of each step's ``Event``, or objects with any of the methods ``on_step``,
             ``on_eval``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
         backend: ``"gloo"`` or ``"mpi"``, under a launcher. Default: the launcher's.
@@ -147,6 +148,7 @@ class Trainer:
         epochs: int | None = None,
         batch_size: int | None = None,
         collate_fn: Collate | None = None,
+        data_id: str = "",
     ) -> Event:
         """Trains, shows progress and writes the run folder.
 
@@ -160,6 +162,7 @@ class Trainer:
             epochs: Further epochs; with ``resume``, the total. Default: ``train["epochs"]``, or 1.
             batch_size: The global batch size. Default: ``train["batch"]``, or 128.
             collate_fn: Makes a batch of a list of samples.
+            data_id: Names the training data, by a version or a hash. A resumed run compares it.
 
         Returns:
             The ``done`` event: ``run_dir``, ``steps``, ``samples``, ``train_s`` and ``accuracy``.
@@ -167,7 +170,9 @@ class Trainer:
         epochs = self._config.train.get("epochs", 1) if epochs is None else epochs
         if type(epochs) is not int or epochs < 1:
             raise _invalid(f"epochs must be a whole number from 1, not {epochs!r}")
-        train = self._batches(train_data, batch_size, collate_fn, self._config.train.get("seed", 1))
+        if not isinstance(data_id, str):
+            raise _invalid(f"data_id must be a string, not {data_id!r}")
+        train = self._batches(train_data, batch_size, collate_fn, training=True)
         example = train.peek()
         with train.explaining_errors():
             graphs = self._start(example)
@@ -183,7 +188,7 @@ class Trainer:
                 return graphs.training_tensors(batch), self._optimizer.take(first + number)
 
             last = self._config.train.get("max_steps")
-            stream = Stream(train, prepare, self._listener, None if last is None else last - first)
+            stream = Stream(train, prepare, self._listener, None if last is None else last - first, data_id)
             self._listener.fitting = True
             try:
                 done = parse_event(self._engine.call("fit", stream, test, epochs))
@@ -309,10 +314,13 @@ class Trainer:
             self._optimizer.forget_before(self._count_steps())
 
     def _batches(
-        self, data: Any, size: int | None, collate_fn: Collate | None, seed: int | None = None
+        self, data: Any, size: int | None, collate_fn: Collate | None, training: bool = False
     ) -> Batches:
         default = self._settings.get("train", self._config.train).get("batch")
-        return Batches(data, size, collate_fn, default, seed)
+        if not training:
+            return Batches(data, size, collate_fn, default, None)
+        train = self._config.train
+        return Batches(data, size, collate_fn, default, train.get("seed", 1), train.get("drop_last", False))
 
     def _evaluation_stream(self, batches: Batches) -> Stream:
         example = batches.peek()

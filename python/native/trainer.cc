@@ -64,6 +64,18 @@ class PythonStream final : public BatchStream {
     return item ? std::optional(StepInput{batch_of(item->first), group_settings(item->second)})
                 : std::nullopt;
   }
+  std::string id() const override {
+    const py::gil_scoped_acquire gil;
+    return source_.attr("id")().cast<std::string>();
+  }
+  std::string state(int64_t epoch, int64_t batches) override {
+    const py::gil_scoped_acquire gil;
+    return source_.attr("state")(epoch, batches).cast<std::string>();
+  }
+  void restore(const std::string& state) override {
+    const py::gil_scoped_acquire gil;
+    source_.attr("restore")(state);
+  }
 
  private:
   py::handle source_;
@@ -88,6 +100,7 @@ Callback python_callback(py::handle listener) {
       .on_step = described_event("step"),
       .on_eval = described_event("eval"),
       .on_checkpoint = described_event("checkpoint"),
+      .on_recovery = described_event("recovery"),
       .on_done = [tell](const DoneEvent& event) { tell("done", to_value(event), ""); },
       .on_stall = text_event("note"),
       .stop_requested =

@@ -15,6 +15,7 @@
 #include "millrace/base/random.h"
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/train/session.h"
+#include "tests/support/torch/checkpoints.h"
 
 namespace millrace {
 namespace {

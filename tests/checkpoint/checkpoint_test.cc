@@ -2,6 +2,7 @@
 
 #include <ATen/ops/equal.h>
 #include <ATen/ops/randn.h>
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -10,8 +11,11 @@
 #include <set>
 
 #include "millrace/base/file.h"
+#include "millrace/checkpoint/resume.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/train/session.h"
+#include "tests/base/caught.h"
+#include "tests/support/torch/checkpoints.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -116,6 +120,7 @@ TEST_F(CheckpointOnDisk, WhatDoesNotFitTheModelIsListed) {
   const Model model = testing::mlp4();
   TrainConfig config;
   config.batch = 4;
+  config.dtype = "float64";
   Session session({.model = &model,
                    .plan = testing::plan_of(model, {3, 4}, 1, "1f1b"),
                    .policy = "",
@@ -124,7 +129,7 @@ TEST_F(CheckpointOnDisk, WhatDoesNotFitTheModelIsListed) {
   state.pop_back();
   save_checkpoint(dir_, manifest(1), state);
   try {
-    load_into(read_checkpoint(resolve_checkpoint(dir_)), session);
+    check_tensors(read_checkpoint(resolve_checkpoint(dir_)).manifest, model, config, dir_);
     FAIL();
   } catch (const Error& error) {
     EXPECT_NE(std::string(error.what()).find("linear4.bias"), std::string::npos) << error.what();
@@ -163,10 +168,11 @@ TEST_F(CheckpointOnDisk, KeepsTheNewestAndClearsWhatAKillLeft) {
   EXPECT_EQ(names(), (Names{"latest", "step-00000013", "step-00000014"})) << "0 keeps all";
 }
 
-TEST_F(CheckpointOnDisk, MissingExtraAndMisshapenTensorsAreAllListedAndNothingIsLoaded) {
+TEST_F(CheckpointOnDisk, MissingExtraAndMisshapenTensorsAreAllListed) {
   const Model model = testing::mlp4();
   TrainConfig config;
   config.batch = 4;
+  config.dtype = "float64";
   Session session({.model = &model,
                    .plan = testing::plan_of(model, {3, 4}, 1, "1f1b"),
                    .policy = "",
@@ -175,20 +181,73 @@ TEST_F(CheckpointOnDisk, MissingExtraAndMisshapenTensorsAreAllListedAndNothingIs
   for (const NamedTensor& tensor : session.state()) {
     state.push_back({tensor.name, tensor.layer, tensor.tensor.clone().add_(1)});
   }
-  const at::Tensor before = session.state()[1].tensor.clone();
   state[0].tensor = state[0].tensor.slice(0, 1).clone();
   state[2].name = "stranger.weight";
   save_checkpoint(dir_, manifest(1), state);
   try {
-    load_into(read_checkpoint(resolve_checkpoint(dir_)), session);
+    check_tensors(read_checkpoint(resolve_checkpoint(dir_)).manifest, model, config, dir_);
     FAIL();
   } catch (const Error& error) {
     const std::string what = error.what();
-    EXPECT_NE(what.find("missing tensors [linear2.weight]"), std::string::npos) << what;
-    EXPECT_NE(what.find("unexpected tensors [stranger.weight]"), std::string::npos) << what;
-    EXPECT_NE(what.find("shape or dtype mismatch [linear1.weight]"), std::string::npos) << what;
+    EXPECT_NE(what.find("linear2.weight = nothing"), std::string::npos) << what;
+    EXPECT_NE(what.find("stranger.weight = float64"), std::string::npos) << what;
+    EXPECT_NE(what.find("linear1.weight = float64 [15, 8]"), std::string::npos) << what;
   }
-  EXPECT_TRUE(at::equal(session.state()[1].tensor, before));
+}
+
+TEST_F(CheckpointOnDisk, TheLastFiniteCheckpointOutlivesAnyNumberOfOthers) {
+  save_checkpoint(dir_, manifest(1), tensors(), 1);
+  save_checkpoint(dir_, manifest(2), tensors(), 1);
+  for (int64_t step = 3; step < 7; ++step) {
+    save_checkpoint(dir_, manifest(step), tensors(), 1, false);
+  }
+  EXPECT_TRUE(read_checkpoint(dir_ + "/step-00000002").manifest.finite);
+  EXPECT_FALSE(read_checkpoint(resolve_checkpoint(dir_)).manifest.finite);
+  EXPECT_EQ(std::distance(fs::directory_iterator(dir_), {}), 3) << "these two and latest";
+  save_checkpoint(dir_, manifest(7), tensors(), 1);
+  EXPECT_FALSE(fs::exists(dir_ + "/step-00000002"));
+}
+
+TEST_F(CheckpointOnDisk, TensorsAreMatchedByName) {
+  std::vector<NamedTensor> saved = tensors();
+  const std::string path = save_checkpoint(dir_, manifest(7), saved);
+  write_file_atomically(path + "/tensors.safetensors",
+                        encode_safetensors({saved.rbegin(), saved.rend()}));
+  const LoadedCheckpoint loaded = read_checkpoint(path);
+  for (std::size_t i = 0; i < saved.size(); ++i) {
+    EXPECT_TRUE(at::equal(loaded.tensors.at(i).tensor, saved[i].tensor)) << saved[i].name;
+  }
+}
+
+TEST_F(CheckpointOnDisk, SlicesAlongAnyAxisAliasesAndLossScaleAreRead) {
+  const at::Tensor whole = at::randn({4, 6}, at::kFloat).to(at::kBFloat16);
+  CheckpointManifest sliced = manifest(3);
+  TensorEntry& entry = sliced.tensors.emplace_back(entry_of({"fc.weight", "fc", whole}));
+  fs::create_directories(dir_);
+  for (const auto& [first, count] : {std::pair<int64_t, int64_t>(0, 2), {2, 4}}) {
+    const at::Tensor part = whole.narrow(1, first, count).contiguous();
+    const std::string file = "part" + std::to_string(first);
+    write_file_atomically(dir_ + "/" + file, encode_safetensors({{"block", "", part}}));
+    entry.slices.push_back(
+        {file, "block", {0, first}, {4, count}, crc32_of(part.data_ptr(), part.nbytes())});
+  }
+  sliced.aliases = {{"head.weight", "fc.weight"}};
+  sliced.loss_scale = {1024, 17};
+  const auto open = [&] {
+    write_file_atomically(dir_ + "/manifest.json", to_json(to_value(sliced)));
+    return CheckpointReader(dir_);
+  };
+  EXPECT_EQ(open().manifest(), sliced);
+  EXPECT_TRUE(at::equal(open().read("head.weight"), whole));
+
+  entry.slices[1].offsets[1] = 1;
+  EXPECT_THAT(caught(open).message(), ::testing::HasSubstr("overlaps"));
+  entry.slices[1].offsets[1] = 3;
+  EXPECT_THAT(caught(open).message(), ::testing::HasSubstr("does not lie within"));
+  entry.slices.pop_back();
+  EXPECT_THAT(caught(open).message(), ::testing::HasSubstr("16 elements are in no slice"));
+  entry.slices[0].file = "../part0";
+  EXPECT_THAT(caught(open).message(), ::testing::HasSubstr("own folder"));
 }
 
 // Saved at 2 stages x 2 replicas, gone on with at any other layout of the same batch.
@@ -217,13 +276,12 @@ TEST_F(CheckpointOnDisk, AnyStagesAndReplicasGoOnFromATwoByTwoCheckpoint) {
     Session first = session_of({3, 4}, 2);
     first.train(data, order, 0, 0, 10, {});
     save_checkpoint(dir_, manifest(10), first.state());
-    const LoadedCheckpoint checkpoint = read_checkpoint(resolve_checkpoint(dir_));
     for (const auto& [stages, replicas] :
          {std::pair(std::vector<int>{7}, 1), std::pair(std::vector<int>{2, 2, 2, 1}, 1),
           std::pair(std::vector<int>{7}, 4), std::pair(std::vector<int>{3, 4}, 1),
           std::pair(std::vector<int>{1, 6}, 2)}) {
       Session second = session_of(stages, replicas);
-      load_into(checkpoint, second);
+      load_checkpoint(dir_, second);
       second.train(data, order, 0, 10, 10, {});
       const std::vector<NamedTensor> own = second.state();
       ASSERT_EQ(own.size(), expected.size());
@@ -264,7 +322,7 @@ TEST_F(CheckpointOnDisk, ResumedStepsEqualUninterruptedOnes) {
                       .plan = testing::plan_of(model, stages, 1, schedule),
                       .policy = "",
                       .train = config});
-      load_into(read_checkpoint(resolve_checkpoint(dir_)), second);
+      load_checkpoint(dir_, second);
       second.train(data, order, 0, 10, 10, {});
       const std::vector<NamedTensor> a = whole.state();
       const std::vector<NamedTensor> b = second.state();

@@ -1,5 +1,3 @@
-#include "millrace/checkpoint/replica_state.h"
-
 #include <ATen/ops/equal.h>
 #include <gtest/gtest.h>
 #include <unistd.h>
@@ -14,6 +12,7 @@
 #include "millrace/rule/rule.h"
 #include "millrace/train/session.h"
 #include "tests/base/caught.h"
+#include "tests/support/torch/checkpoints.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -70,9 +69,7 @@ class ReplicaStateOnDisk : public ::testing::Test {
     manifest.batch = 8;
     manifest.samples = data_.size();
     manifest.optimizer = "sgd";
-    const std::vector<NamedTensor> state = session.state();
-    const ReplicaState replicas = session.replica_state();
-    return save_checkpoint(dir_, manifest, state, 0, &replicas);
+    return save_session(session, model_, {}, dir_, manifest);
   }
 
   Model model_ = testing::mlp4();
@@ -108,22 +105,18 @@ TEST_P(Resumed, GoesOnBitForBitAsTheUninterruptedRun) {
   const auto first = session_of(each);
   first->train(data_, order_, 0, 0, 11, {});
   const std::string path = save(*first);
-  const std::optional<ReplicaState> replicas = read_replica_state(path);
-  EXPECT_EQ(replicas.has_value(), each.has_own_state);
+  EXPECT_EQ(!read_checkpoint(path).manifest.replica_tensors.empty(), each.has_own_state);
 
   const auto second = session_of(each);
-  load_into(read_checkpoint(path), *second);
-  if (replicas) {
-    EXPECT_TRUE(second->load_replicas(*replicas));
-  }
+  EXPECT_TRUE(load_checkpoint(path, *second));
   second->train(data_, order_, 0, 11, 13, {});
   EXPECT_TRUE(are_equal(second->state(), whole->state()));
   EXPECT_TRUE(are_equal(second->replica_state().tensors, whole->replica_state().tensors));
 
   // Without it the run is another one: so it was needed.
-  if (replicas) {
+  if (each.has_own_state) {
     const auto third = session_of(each);
-    load_into(read_checkpoint(path), *third);
+    load_checkpoint(path, *third, false);
     third->train(data_, order_, 0, 11, 13, {});
     EXPECT_FALSE(are_equal(third->state(), whole->state()));
   }
@@ -173,10 +166,7 @@ TEST_F(Kept, IsTheSameAfterSavingAndLoadingUnderEveryRule) {
     first->train(data_, order_, 0, 0, 11, {});
     const std::string path = save(*first);
     const auto second = session_of(each);
-    load_into(read_checkpoint(path), *second);
-    if (const std::optional<ReplicaState> replicas = read_replica_state(path)) {
-      EXPECT_TRUE(second->load_replicas(*replicas)) << entry.name;
-    }
+    EXPECT_TRUE(load_checkpoint(path, *second)) << entry.name;
     EXPECT_TRUE(are_equal(second->state(), first->state())) << entry.name;
     EXPECT_TRUE(are_equal(second->replica_state().tensors, first->replica_state().tensors))
         << entry.name;
@@ -229,7 +219,7 @@ TEST_F(Kept, RefusesADamagedFile) {
   std::string content = read_file(file);
   content.back() = static_cast<char>(content.back() ^ 1);
   write_file_atomically(file, content);
-  const Error error = caught([&] { read_replica_state(path); });
+  const Error error = caught([&] { load_checkpoint(path, *session); });
   EXPECT_EQ(error.code(), ErrorCode::kBadFile);
   EXPECT_NE(std::string(error.what()).find("damaged"), std::string::npos) << error.what();
 }

@@ -88,5 +88,15 @@ TEST(SampleOrder, RefusesNothingness) {
   EXPECT_THROW(SampleOrder(10, 5, kSeed).step_begin(-1), Error);
 }
 
+TEST(Order, DropLastLeavesOutOnlyTheEpochsIncompleteBatch) {
+  const SampleOrder order(13, 5, kSeed, true);
+  EXPECT_EQ(order.steps_per_epoch(), 2);
+  EXPECT_EQ(order.step_size(1), 5);
+  std::vector<int64_t> expected = SampleOrder(13, 5, kSeed).epoch(3);
+  expected.resize(10);
+  EXPECT_EQ(order.epoch(3), expected);
+  EXPECT_THROW(SampleOrder(4, 5, kSeed, true), Error);
+}
+
 }  // namespace
 }  // namespace millrace

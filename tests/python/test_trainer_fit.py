@@ -134,6 +134,49 @@ def test_ctrl_c_saves_and_the_resumed_run_ends_as_an_unbroken_one():
     assert_same_weights(resumed, run()[0])
 
 
+class Resumable(torch.utils.data.IterableDataset):
+    def __init__(self):
+        self.next, self.read = 0, []
+
+    def __iter__(self):
+        while self.next < len(DATA):
+            self.read.append(self.next)
+            self.next += 1
+            yield DATA[self.next - 1]
+        self.next = 0
+
+    def state_dict(self):
+        return {"next": self.next}
+
+    def load_state_dict(self, state):
+        self.next = state["next"]
+
+
+def fit_until(steps, data, seed=0, fit=None, **options):
+    model = mlp()
+    torch.manual_seed(seed)
+    with trainer_of(model, parallel=TWO_STAGES, train={"max_steps": steps}, **options) as trainer:
+        trainer.fit(data, epochs=3, **fit or {})
+    return model
+
+
+@pytest.mark.parametrize("stop", [4, 10, 13])  # ten batches per epoch
+def test_a_shuffling_loader_resumes_in_its_order(stop):
+    loader = DataLoader(DATA, 4, shuffle=True)
+    fit_until(stop, loader, run_dir="run", resume="auto")
+    assert_same_weights(fit_until(25, loader, seed=1, run_dir="run", resume="auto"), fit_until(25, loader))
+
+
+def test_a_stream_resumes_from_its_state_dict_and_its_id_is_compared():
+    fit = {"batch_size": 4, "data_id": "v1"}
+    fit_until(5, Resumable(), fit=fit, run_dir="run")
+    with pytest.raises(millrace.Error, match="data_id `v1`, and this run has `v2`"):
+        fit_until(12, Resumable(), fit=fit | {"data_id": "v2"}, resume="run")
+    stream = Resumable()
+    assert_same_weights(fit_until(12, stream, fit=fit, resume="run"), fit_until(12, Resumable(), fit=fit))
+    assert stream.read[:5] == [0, 1, 2, 3, 20]  # the example batch, and then where it was
+
+
 def test_wrong_data_is_rejected():
     model = mlp()
     with trainer_of(model, parallel={"workers": 1}) as trainer:

@@ -12,8 +12,9 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/checkpoint/checkpoint.h"
-#include "millrace/checkpoint/replica_state.h"
+#include "millrace/train/between_processes.h"
 #include "tests/comm/joined/joined_testing.h"
+#include "tests/support/torch/checkpoints.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -196,9 +197,7 @@ std::map<std::string, at::Tensor> run_segments(const Model& model, const Plan& p
     Session session(
         {.model = &model, .world = &world, .plan = plan, .policy = "", .train = config});
     if (!from.empty()) {
-      const std::string path = resolve_checkpoint(from);
-      load_into(read_checkpoint(path), session);
-      EXPECT_TRUE(session.load_replicas(read_replica_state(path).value()));
+      EXPECT_TRUE(load_checkpoint(from, session));
     }
     int64_t step = first_step;
     for (const int64_t end : ends) {
@@ -206,18 +205,18 @@ std::map<std::string, at::Tensor> run_segments(const Model& model, const Plan& p
       step = end;
     }
     const std::vector<NamedTensor> state = session.state();
-    const ReplicaState replicas = session.replica_state();
+    const std::vector<NamedTensor> replicas = all_gather(world, session.replica_state().tensors);
     if (process == 0) {
-      for (const std::vector<NamedTensor>* tensors : {&state, &replicas.tensors}) {
+      for (const std::vector<NamedTensor>* tensors : {&state, &replicas}) {
         for (const NamedTensor& tensor : *tensors) {
           found[tensor.name] = tensor.tensor.clone();
         }
       }
-      if (!to.empty()) {
-        CheckpointManifest manifest;
-        manifest.batch = config.batch;
-        save_checkpoint(to, manifest, state, 0, &replicas);
-      }
+    }
+    if (!to.empty()) {
+      CheckpointManifest manifest;
+      manifest.batch = config.batch;
+      save_session(session, model, config, to, manifest);
     }
     world.close(30);
   });

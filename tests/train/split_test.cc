@@ -191,7 +191,7 @@ TEST_F(SplitRuns, CheckpointsGoFromSplitToWholeAndBack) {
       checkpoint.tensors.push_back({name, "", tensor});
     }
     Session second({.model = &job.model(), .plan = *to, .policy = "", .train = job.config.train});
-    load_into(checkpoint, second);
+    second.load(by_name(checkpoint.tensors));
     for (const NamedTensor& saved : checkpoint.tensors) {
       EXPECT_EQ(testing::max_difference(state_of(second).at(saved.name), saved.tensor), 0)
           << saved.name;

@@ -96,7 +96,7 @@ class TrainerRuns : public ::testing::Test {
                            stop_at] { return stop_at > 0 && std::ssize(told.steps) >= stop_at; }};
     TrainingLoop loop(resolved, nullptr, callback);
     if (!resume.empty()) {
-      loop.resume(dir_ + "/" + resume);
+      loop.resume(*find_resume_point(nullptr, dir_ + "/" + resume, true));
     }
     return loop.fit(dir_ + "/" + run_dir);
   }

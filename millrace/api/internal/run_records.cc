@@ -3,8 +3,8 @@
 #include <fmt/format.h>
 
 #include <cmath>
+#include <exception>
 #include <filesystem>
-#include <system_error>
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
@@ -59,55 +59,36 @@ std::string prediction_advice(const ResolvedRun& run, const Trace& measured) {
 
 }  // namespace
 
-std::string choose_run_dir(const TrainerOptions& options, const RunConfig& config) {
-  const auto holds_run = [](const std::string& dir) {
-    return fs::exists(fs::path(dir) / kConfigFile);
-  };
-  if (!options.run_dir.empty()) {
-    if (options.resume.empty() && holds_run(options.run_dir)) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  "this folder holds a run already; continue it with --resume, or choose another "
-                  "--run-dir")
-          .in_file(options.run_dir);
-    }
-    return options.run_dir;
-  }
-  if (!options.resume.empty() && holds_run(options.resume)) {
-    return fs::path(options.resume).lexically_normal().string();
-  }
-  std::string dir = "runs/" + config.name;
-  for (int i = 2; fs::exists(dir); ++i) {
-    dir = fmt::format("runs/{}-{}", config.name, i);
-  }
-  return dir;
-}
-
 void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   const auto write = [&dir](const char* file, const Value& value) {
     write_file_atomically(dir + "/" + file, to_json(value) + "\n");
   };
-  const bool created = !fs::exists(dir);
-  try {
-    make_directories(dir);
-    write_file_atomically(dir + "/" + kConfigFile, to_toml(to_value(run.config)));
-    write(kProfileFile, to_value(run.profile));
-    write(kClusterFile, to_value(run.cluster));
-    write(kPlanFile, to_value(run.plan));
-    write(kPredictionFile, to_value(run.predicted.trace));
-  } catch (...) {
-    if (created) {
-      std::error_code ignored;
-      fs::remove_all(dir, ignored);
-    }
-    throw;
-  }
+  write_file_atomically(dir + "/" + kConfigFile, to_toml(to_value(run.config)));
+  write(kProfileFile, to_value(run.profile));
+  write(kClusterFile, to_value(run.cluster));
+  write(kPlanFile, to_value(run.plan));
+  write(kPredictionFile, to_value(run.predicted.trace));
 }
 
 void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback) {
   const DoneEvent& done = result.done;
-  write_file_atomically(done.run_dir + "/" + kTraceFile, to_json(to_value(result.measured)) + "\n");
+  // The checkpoint is complete, so what fails from here on does not fail the run.
+  const auto attempt = [&callback](const char* what, const auto& write) {
+    try {
+      write();
+    } catch (const std::exception& error) {
+      callback.on_note(fmt::format("warning: the {} was not written: {}", what, error.what()));
+    }
+  };
+  const std::string trace_file = done.run_dir + "/" + kTraceFile;
+  if (done.steps > 0 || !fs::exists(trace_file)) {
+    attempt("trace",
+            [&] { write_file_atomically(trace_file, to_json(to_value(result.measured)) + "\n"); });
+  }
   callback.on_done(done);
-  const std::string page = write_report(done.run_dir);  // reads the line that on_done logged
+  std::string page;  // reads the line that on_done logged
+  attempt("report",
+          [&] { page = fmt::format("; open {} in a browser", write_report(done.run_dir)); });
 
   std::string text = stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
                      prediction_advice(run, result.measured);
@@ -124,8 +105,7 @@ void finish_run(const ResolvedRun& run, const TrainResult& result, const Callbac
       text += fmt::format(", test accuracy {:.2f}%", 100 * done.accuracy);
     }
   }
-  callback.on_summary(
-      fmt::format("{}\nrun folder {}; open {} in a browser", text, done.run_dir, page));
+  callback.on_summary(fmt::format("{}\nrun folder {}{}", text, done.run_dir, page));
 }
 
 void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t first, int64_t last,

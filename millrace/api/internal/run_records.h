@@ -9,14 +9,11 @@
 
 namespace millrace::internal {
 
-// The folder that `options` ask for. Throws Error(kInvalidArgument) if another run has used it.
-std::string choose_run_dir(const TrainerOptions& options, const RunConfig& config);
-
-// Writes configuration, profile, cluster, plan and prediction. If that fails, a folder that it
-// created is removed.
+// Writes configuration, profile, cluster, plan and prediction.
 void write_run_inputs(const std::string& dir, const ResolvedRun& run);
 
-// Writes the trace and the report, and passes the end of the run to `callback`.
+// Writes the trace and the report, and passes the end of the run to `callback`. A failure to
+// write either is only a note.
 void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback);
 
 // Passes the measured and predicted times of steps `first` to `last` to `callback`.

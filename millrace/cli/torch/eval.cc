@@ -9,8 +9,14 @@
 namespace millrace::cli {
 
 int run_eval(const EvalArgs& args, Output& output) {
-  const auto [checkpoint, event] = evaluate_checkpoint(args.dir);
-  output.document(to_value(event));
+  const auto [checkpoint, event, notes] = evaluate_checkpoint(args.dir);
+  Value document = to_value(event);
+  Value& listed = document.set("notes", Value::list());
+  for (const std::string& note : notes) {
+    listed.push(Value::of(note));
+    output.text(fmt::format("note: {}\n", note));
+  }
+  output.document(document);
   if (event.predictions == 0) {
     output.text(
         fmt::format("{} at step {}: test loss {:.4f}\n", checkpoint, event.step, event.loss));

@@ -67,7 +67,26 @@ Features Planning::features_of(const Plan& plan) const {
   return run_features(job_.config, layout_of(job_.model(), world_, &plan), plan);
 }
 
+void Planning::keep(const Plan& plan) {
+  keeps_plan_ = true;
+  job_.plan = plan;
+  ParallelConfig& config = job_.config.parallel;
+  config.schedule = plan.schedule;
+  config.rule = plan.rule;
+  config.microbatches = plan.microbatches;
+  config.recompute = plan.recompute;
+  if (config.leaves("split") && plan.split_parts > 1) {
+    config.split = "tensor";
+    config.split_parts = plan.split_parts;
+  }
+  config.free.clear();
+}
+
 void Planning::check() {
+  if (keeps_plan_) {
+    check_plan(job_.plan, job_.model().layer_names(), job_.model().edges());
+    return;  // the rest was checked when the plan was made
+  }
   const auto num_layers = static_cast<int>(job_.model().layers.size());
   // An epoch's order and the actions of a pipeline without a flush are held in memory.
   constexpr int64_t kMostSamples = 1'000'000'000;
@@ -232,6 +251,9 @@ void Planning::plan() {
 
 // Layers and ranks of each stage, planned for the ranks of one part, which then stand for all.
 void Planning::make_stages(const PlanRequest& whole) {
+  if (keeps_plan_) {
+    return;
+  }
   const int parts = num_parts(job_);
   const Profile part = profile_of_part(whole.profile, parts, job_.cluster);
   const Cluster places = cluster_of_replicas(job_.cluster, parts);

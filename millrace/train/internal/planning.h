@@ -25,6 +25,8 @@ class Planning {
   // process alone.
   Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note);
 
+  // Makes this the plan, without asking a planner. Call it first.
+  void keep(const Plan& plan);
   // What needs no profile: refuses what cannot run, and reads a plan's file.
   void check();
   // Plan, profile, prediction, notes.
@@ -38,7 +40,7 @@ class Planning {
   const ParallelConfig& parallel() const { return job_.config.parallel; }
   const TrainConfig& train() const { return job_.config.train; }
   bool deals() const;
-  bool chooses_run() const { return planner_traits(parallel().plan).chooses_run; }
+  bool chooses_run() const { return !keeps_plan_ && planner_traits(parallel().plan).chooses_run; }
   std::optional<Error> conflict_at(int tensor_parallel) const;
   Features features_of(const Plan& plan) const;
   void weigh_sizes();
@@ -63,6 +65,7 @@ class Planning {
   const World* world_;
   ProfileOf profile_of_;
   TellNote note_;
+  bool keeps_plan_ = false;
   Profile microbatch_;
   Profile minibatch_;
 };

@@ -1,13 +1,12 @@
-// Moves checkpoints, and the state that replicas have of their own, into and out of a Session.
+// Moves the state that replicas have of their own into and out of a Session.
 #include <ATen/ops/equal.h>
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <map>
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/base/text.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/exchange/kept_memory.h"
 #include "millrace/rule/rule.h"
 #include "millrace/train/session.h"
@@ -81,8 +80,7 @@ void Session::visit_replicas(const std::function<void(const std::string& prefix,
 
 ReplicaState Session::replica_state() {
   const std::map<std::pair<int, int>, at::Tensor> settled = settle();
-  std::vector<std::vector<NamedTensor>> parts(1);
-  std::vector<NamedTensor>& own = parts.front();
+  std::vector<NamedTensor> own;
   visit_replicas([&](const std::string& prefix, int rank, int stage, HeldStage& held) {
     const auto agreed = settled.find({rank, stage});
     for (const auto& [name, tensor] : own_tensors(held)) {
@@ -100,14 +98,15 @@ ReplicaState Session::replica_state() {
       own.push_back({fmt::format("{}{}{}", prefix, kRule, name), "", tensor});
     }
   });
-  if (world_->spans_processes()) {
-    std::vector<std::string> lines;
-    for (const NamedTensor& tensor : own) {
-      lines.push_back(fmt::format("0\t{}\t", tensor.name));
-    }
-    gather_state(parts, join(lines, "\n"));
-  }
   return {replica_layout(), std::move(own)};
+}
+
+bool Session::holds_replica_of(const std::string& name) {
+  bool found = false;
+  visit_replicas([&](const std::string& prefix, int /*rank*/, int /*stage*/, HeldStage& /*held*/) {
+    found = found || name.starts_with(prefix);
+  });
+  return found;
 }
 
 bool Session::load_replicas(const ReplicaState& state) {
@@ -145,42 +144,6 @@ bool Session::load_replicas(const ReplicaState& state) {
     held.exchange->keep(held.versions.newest(), memory);
   });
   return true;
-}
-
-void load_into(const LoadedCheckpoint& checkpoint, Session& session) {
-  std::map<std::string, const NamedTensor*> saved;
-  for (const NamedTensor& tensor : checkpoint.tensors) {
-    saved[tensor.name] = &tensor;
-  }
-  std::vector<std::string> missing;
-  std::vector<std::string> different;
-  for (const NamedTensor& own : session.state()) {
-    const auto found = saved.find(own.name);
-    if (found == saved.end()) {
-      missing.push_back(own.name);
-      continue;
-    }
-    const at::Tensor& tensor = found->second->tensor;
-    if (!tensor.sizes().equals(own.tensor.sizes()) ||
-        tensor.scalar_type() != own.tensor.scalar_type()) {
-      different.push_back(own.name);
-    }
-    saved.erase(found);
-  }
-  std::vector<std::string> extra;
-  extra.reserve(saved.size());
-  for (const auto& item : saved) {
-    extra.push_back(item.first);
-  }
-  // Where another process leads, that one sees all tensors and judges.
-  if (session.world().leads() && (!missing.empty() || !extra.empty() || !different.empty())) {
-    throw Error(
-        ErrorCode::kBadFile,
-        fmt::format("the checkpoint does not fit this run: missing tensors [{}], unexpected "
-                    "tensors [{}], shape or dtype mismatch [{}]",
-                    fmt::join(missing, ", "), fmt::join(extra, ", "), fmt::join(different, ", ")));
-  }
-  session.load(by_name(checkpoint.tensors));
 }
 
 }  // namespace millrace

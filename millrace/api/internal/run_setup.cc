@@ -1,0 +1,159 @@
+#include "millrace/api/internal/run_setup.h"
+
+#include <fmt/format.h>
+
+#include <utility>
+
+#include "millrace/checkpoint/resume.h"
+#include "millrace/report/run_folder.h"
+#include "millrace/train/between_processes.h"
+#include "millrace/train/identity.h"
+
+namespace millrace::internal {
+namespace {
+
+std::string from_process_0(World* world, const std::string& text) {
+  return world == nullptr ? text : world->broadcast(text, kPatienceS);
+}
+
+void check_replication(const RunSetup& setup, bool streamed) {
+  const ParallelConfig& parallel = setup.config.parallel;
+  if (!parallel.replicates()) {
+    return;
+  }
+  const auto unsupported = [&parallel](const std::string& why) {
+    return Error(ErrorCode::kUnsupported, why)
+        .at_key(parallel.chain_replication_steps > 0 ? "parallel.chain_replication_steps"
+                                                     : "parallel.global_replication_steps");
+  };
+  const World* world = setup.options.world;
+  if (streamed) {
+    throw unsupported(
+        "replication in memory needs a data set that can be rewound, not batches or streams; use "
+        "checkpoint_every_steps and resume = \"auto\"");
+  }
+  if (world == nullptr) {
+    setup.options.callback.on_note("replication has no effect in a single process");
+  } else if (world->engine() != "gloo") {
+    throw unsupported(fmt::format(
+        "the survivors of a lost process cannot regroup under the {} backend; use gloo, or restart "
+        "from checkpoints",
+        world->engine()));
+  }
+}
+
+// A repeated command continues on the plan that it made before.
+void keep_stored_plan(RunSetup& setup, const RunIdentity& identity) {
+  const bool stored =
+      setup.directory != nullptr && setup.directory->has_plan_for(settings_digest(identity));
+  const auto shared = [&](const char* file) {
+    return from_process_0(
+        setup.options.world,
+        stored ? to_json(read_document(setup.directory->path() + "/" + file).root, -1) : "");
+  };
+  if (const std::string plan = shared(kPlanFile); !plan.empty()) {
+    setup.options.plan = plan_from(parse_json(plan, kPlanFile));
+    setup.options.profile = profile_from(parse_json(shared(kProfileFile), kProfileFile));
+    setup.options.fresh = false;
+  }
+}
+
+void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
+  const Workload& workload = *setup.workload;
+  const std::vector<IdentityDifference> changes =
+      check_resume(point.manifest, workload.model, setup.config.train,
+                   workload.streamed ? std::nullopt : std::optional(workload.data.train->size()),
+                   point.path, identity);
+  if (point.manifest.version == 1) {
+    setup.options.callback.on_note(
+        "this checkpoint has version 1, so the model's options and the data's content were not "
+        "compared with it");
+  } else if (!changes.empty()) {
+    setup.options.callback.on_note("changed since the checkpoint: " + describe(changes));
+  }
+}
+
+}  // namespace
+
+std::string settings_digest(const RunIdentity& identity) {
+  std::string text;
+  for (const auto& [key, value] : identity.values) {
+    if (!key.starts_with("run.") && !key.starts_with("stream.")) {
+      text += fmt::format("{}={}\n", key, value);
+    }
+  }
+  return digest_of(text);
+}
+
+PreparedRun set_up_run(RunSetup setup) {
+  World* world = setup.options.world;
+  const bool repeats =
+      !from_process_0(world, setup.directory != nullptr && setup.directory->repeats() ? "yes" : "")
+           .empty();
+  const std::string where = setup.directory != nullptr ? setup.directory->resume() : setup.resume;
+  std::optional<ResumePoint> point = find_resume_point(world, where, !repeats);
+  if (point) {
+    inherit_split(point->manifest, setup.config);
+  }
+  if (setup.workload == nullptr) {
+    setup.workload = std::make_shared<Workload>(load_workload(setup.config));
+  }
+  Workload& workload = *setup.workload;
+  setup.config.train.dtype = dtype_name(workload.model.dtype());
+  workload.initial = std::move(setup.optimizer_state);
+  check_replication(setup, workload.streamed);
+  if (world != nullptr && workload.model.converted != nullptr) {
+    broadcast_initial_weights(*world, workload.model);
+  }
+  const RunIdentity identity = run_identity(setup.config, workload);
+  if (world != nullptr) {
+    check_same_identity(*world, identity);
+  }
+  for (const std::string& note : workload.data.notes) {
+    setup.options.callback.on_note(note);
+  }
+  if (point) {
+    report_changes(*point, setup, identity);
+  }
+  if (const auto data = identity.values.find("data.train"); data != identity.values.end() &&
+                                                            data->second.ends_with("unknown") &&
+                                                            (point || world != nullptr)) {
+    setup.options.callback.on_note(
+        "only the size of the data was compared: its samples differ from one read to the next, and "
+        "it has no fingerprint()");
+  }
+  keep_stored_plan(setup, identity);
+
+  ResolvedRun run = prepare(setup.config, setup.options, setup.workload);
+  run.identity = identity;
+  const std::string plan =
+      describe(run.plan) + digest_of(to_json(*to_value(run.plan).find("stages"), -1));
+  if (from_process_0(world, plan) != plan) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        "this process made another plan than process 0; use one version of Millrace on all hosts");
+  }
+  return {std::move(run), std::move(point)};
+}
+
+ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<int>& ranks,
+                                 JoinedWorld* world) {
+  PrepareOptions options{.world = world, .profile = before.profile, .cluster = before.cluster};
+  if (std::ssize(ranks) == before.config.parallel.workers) {
+    options.plan = before.plan;
+  } else {
+    options.cluster->links.clear();  // they name the old ranks
+    std::vector<double>& speeds = options.cluster->relative_speed;
+    for (std::size_t i = 0; speeds.size() > 1 && i < ranks.size(); ++i) {
+      speeds[i] = before.cluster.speed_of(ranks[i]);
+    }
+  }
+  RunConfig config = with_fewer_workers(before.config, static_cast<int>(ranks.size()));
+  config.train.init_weights.clear();
+  ResolvedRun run = prepare(config, options, std::const_pointer_cast<Workload>(before.workload));
+  run.config.train =
+      before.config.train;  // the learning rate follows the replicas that the run began with
+  return run;
+}
+
+}  // namespace millrace::internal

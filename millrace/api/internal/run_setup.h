@@ -1,0 +1,40 @@
+// What happens before a run's first step: finding its checkpoint, loading and comparing its model
+// and data, and planning. Collective over the processes.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "millrace/api/internal/run_directory.h"
+#include "millrace/train/checkpointing.h"
+#include "millrace/train/prepare.h"
+
+namespace millrace::internal {
+
+struct RunSetup {
+  RunConfig config;
+  std::shared_ptr<Workload> workload;  // null if `config` names it
+  StateDict optimizer_state;
+  PrepareOptions options;
+  const RunDirectory* directory = nullptr;  // in process 0
+  std::string resume;                       // as the user gave it
+};
+
+struct PreparedRun {
+  ResolvedRun run;
+  std::optional<ResumePoint> resume;
+};
+
+// Rejects a checkpoint or a process that does not fit before anything is measured.
+PreparedRun set_up_run(RunSetup setup);
+
+// For RunStart::settings.
+std::string settings_digest(const RunIdentity& identity);
+
+// The plan for the survivors of a failure, from the measurements of `before`. Reads no file that
+// `before` has read, except a schedule's. `ranks`: their numbers in `before`.
+ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<int>& ranks,
+                                 JoinedWorld* world);
+
+}  // namespace millrace::internal

@@ -1,0 +1,45 @@
+// Writes a checkpoint tensor by tensor into a hidden folder and then renames that, so that a kill
+// or a full disk never leaves half of one.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <filesystem>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "millrace/base/file_writer.h"
+#include "millrace/core/checkpoint.h"
+
+namespace millrace {
+
+// One writer at a time per folder. Throws kNoSpace or kBadFile; earlier checkpoints stay intact.
+class CheckpointWriter {
+ public:
+  // `manifest` lists the tensors, without checksums. `keep`: see commit().
+  CheckpointWriter(const std::string& dir, CheckpointManifest manifest, int64_t keep);
+  ~CheckpointWriter();  // removes what was not committed
+  CheckpointWriter(const CheckpointWriter&) = delete;
+  CheckpointWriter& operator=(const CheckpointWriter&) = delete;
+
+  // The next of the manifest's `tensors`, and after those the next of its `replica_tensors`.
+  void write(const at::Tensor& tensor);
+
+  // Makes it `dir`/step-NNNNNNNN, points `dir`/latest at it, and returns its path. Then `dir` holds
+  // the `keep` checkpoints that were written last (0: all), and the last finite one.
+  std::string commit(bool finite);
+
+ private:
+  void start_file(const char* name, const std::vector<TensorEntry>& tensors);
+
+  std::filesystem::path dir_;
+  CheckpointManifest manifest_;
+  int64_t keep_;
+  std::string name_;
+  std::filesystem::path aside_;
+  std::optional<FileWriter> file_;
+  std::size_t written_ = 0;
+};
+
+}  // namespace millrace

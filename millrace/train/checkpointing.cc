@@ -1,0 +1,240 @@
+#include "millrace/train/checkpointing.h"
+
+#include <ATen/ops/aminmax.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <limits>
+#include <map>
+#include <set>
+#include <utility>
+
+#include "millrace/base/file.h"
+#include "millrace/base/host_name.h"
+#include "millrace/base/text.h"
+#include "millrace/checkpoint/writer.h"
+#include "millrace/model/graph/converted.h"
+
+namespace millrace {
+namespace {
+
+constexpr int64_t kReplicaOrder = std::numeric_limits<int64_t>::max();  // after the shared state
+
+std::map<std::string, std::string> tied_aliases(const Model& model) {
+  std::map<std::string, std::string> aliases;
+  if (model.converted != nullptr) {
+    for (const auto& [name, tensor] : model.converted->tensors) {
+      for (const std::string& alias : tensor.state_names) {
+        aliases[alias] = name;
+      }
+    }
+    return aliases;
+  }
+  std::map<std::string, const Layer*> layers;
+  for (const LayerPtr& layer : model.layers) {
+    layers[layer->name()] = layer.get();
+    for (const BorrowedParameter& borrowed : layer->borrowed()) {
+      aliases[layer->tensor_name(borrowed.name)] =
+          layers.at(borrowed.layer)->tensor_name(borrowed.name);
+    }
+  }
+  return aliases;
+}
+
+// Buffers may hold infinities on purpose, as masks and minima do.
+bool has_finite_values(const at::Tensor& tensor, bool allows_infinity) {
+  if (!tensor.is_floating_point() || tensor.numel() == 0) {
+    return true;
+  }
+  const auto [least, most] = at::aminmax(tensor);
+  return std::ranges::none_of(
+      std::array{least.item<double>(), most.item<double>()},
+      [&](double value) { return std::isnan(value) || (std::isinf(value) && !allows_infinity); });
+}
+
+std::string manifest_text(const CheckpointManifest& manifest) {
+  return to_json(to_value(manifest), -1);
+}
+
+// What a process other than 0 has at `where`. Returns how that differs from `point`, if it does.
+std::string open_own_copy(const std::string& where, ResumePoint& point) {
+  try {
+    if (const std::optional<std::string> path =
+            where.empty() ? std::nullopt : find_checkpoint(where)) {
+      auto reader = std::make_shared<CheckpointReader>(*path);
+      if (reader->manifest() != point.manifest) {
+        return fmt::format("{} (step {})", *path, reader->manifest().step);
+      }
+      point.reader = std::move(reader);
+    }
+  } catch (const Error& error) {
+    return fmt::format("a damaged one ({})", error.what());
+  }
+  return "";
+}
+
+}  // namespace
+
+std::string save_session(Session& session, const Model& model, const TrainConfig& config,
+                         const std::string& dir, CheckpointManifest manifest) {
+  World& world = session.world();
+  std::vector<StatePiece> pieces = session.state_pieces();
+  const ReplicaState replicas = session.replica_state();
+  for (const NamedTensor& each : replicas.tensors) {
+    pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});
+  }
+  StateTransfer transfer(world, std::move(pieces));
+  std::set<std::string> shared;
+  for (TensorEntry& entry : transfer.entries()) {
+    const bool of_replica = entry.layer.empty();
+    if (!of_replica) {
+      shared.insert(entry.name);
+    }
+    (of_replica ? manifest.replica_tensors : manifest.tensors).push_back(std::move(entry));
+  }
+  manifest.replica_layout = replicas.layout;
+  manifest.aliases = tied_aliases(model);
+  std::erase_if(manifest.aliases, [&shared](const auto& alias) {
+    return shared.contains(alias.first) || !shared.contains(alias.second);
+  });
+
+  const int64_t step = manifest.step;
+  std::optional<CheckpointWriter> writer;
+  if (world.leads()) {
+    writer.emplace(dir, std::move(manifest), config.keep_checkpoints);
+  }
+  const std::vector<std::string> names = parameter_names(model);
+  const std::set<std::string> parameters(names.begin(), names.end());
+  bool finite = true;
+  transfer.run(
+      [&world](const std::string& /*name*/) { return world.leads(); },
+      [&](const TensorEntry& entry, const at::Tensor& tensor) {
+        const bool is_trained = parameters.contains(entry.name) ||
+                                parameters.contains(entry.name.substr(0, entry.name.rfind('/')));
+        finite = finite && (entry.layer.empty() || has_finite_values(tensor, !is_trained));
+        if (!finite && config.on_nonfinite != "continue") {
+          throw Error(
+              ErrorCode::kDiverged,
+              fmt::format(
+                  "{} is not finite after step {}: training has diverged. It was not "
+                  "saved, and earlier checkpoints are intact; try a smaller lr or clip_norm",
+                  entry.name, step));
+        }
+        writer->write(tensor);
+      });
+  return world.broadcast(writer ? writer->commit(finite) : "", kPatienceS);
+}
+
+std::optional<ResumePoint> find_resume_point(World* world, const std::string& where, bool strict) {
+  ResumePoint point;
+  if ((world == nullptr || world->leads()) && !where.empty()) {
+    point.path = resolve_checkpoint(where);
+    point.reader = std::make_shared<CheckpointReader>(point.path);
+    point.manifest = point.reader->manifest();
+  }
+  if (world != nullptr) {
+    point.path = world->broadcast(point.path, kPatienceS);
+  }
+  if (point.path.empty()) {
+    return std::nullopt;
+  }
+  if (world == nullptr) {
+    return point;
+  }
+  const std::string manifest =
+      world->broadcast(world->leads() ? manifest_text(point.manifest) : "", kPatienceS);
+  std::string conflict;
+  if (!world->leads()) {
+    point.manifest = manifest_from(parse_json(manifest, point.path));
+    if (const std::string other = open_own_copy(strict ? where : point.path, point);
+        strict && !other.empty()) {
+      conflict = fmt::format(
+          "process {} on host {} finds another checkpoint than process 0: {} instead of {} (step "
+          "{}). Remove that host's copy, so that it gets its share from process 0",
+          world->process(), own_host_name(), other, point.path, point.manifest.step);
+    }
+  }
+  for (const std::string& each : world->exchange(conflict, kPatienceS)) {
+    if (!each.empty()) {
+      throw Error(ErrorCode::kInvalidArgument, each);
+    }
+  }
+  return point;
+}
+
+bool load_session(Session& session, const ResumePoint& point) {
+  TensorLoaders loaders = session.loaders();
+  const CheckpointManifest& manifest = point.manifest;
+  std::vector<TensorEntry> entries = manifest.tensors;
+  ReplicaState replicas{manifest.replica_layout, {}};
+  const bool fits = replicas.layout == session.replica_layout();
+  for (const TensorEntry& entry : manifest.replica_tensors) {
+    entries.push_back(entry);
+    if (fits && session.holds_replica_of(entry.name)) {
+      loaders[entry.name] = [&replicas, name = entry.name](const at::Tensor& tensor) {
+        replicas.tensors.push_back({name, "", tensor});
+      };
+    }
+  }
+  std::vector<StatePiece> offered;
+  for (const TensorEntry& entry : entries) {
+    if (point.reader != nullptr && loaders.contains(entry.name)) {
+      loaders.at(entry.name)(point.reader->read(entry.name));
+    }
+    if (session.world().leads()) {
+      offered.push_back({{entry.name, entry.layer, entry.dtype, entry.shape},
+                         std::ssize(offered),
+                         {},
+                         [&point, &entry] { return point.reader->read(entry.name); }});
+    }
+  }
+  if (session.all_reduce_or(point.reader == nullptr)) {
+    StateTransfer(session.world(), std::move(offered))
+        .run(
+            [&](const std::string& name) {
+              return point.reader == nullptr && loaders.contains(name);
+            },
+            [&](const TensorEntry& entry, const at::Tensor& tensor) {
+              loaders.at(entry.name)(tensor);
+            });
+  }
+  return manifest.replica_tensors.empty() || (fits && session.load_replicas(replicas));
+}
+
+void check_equal_weights(Session& session, const Plan& plan) {
+  World& world = session.world();
+  std::vector<std::string> lines;  // a parameter with its part, and its checksum
+  for (const int rank : world.local_ranks()) {
+    for (const int stage : plan.stages_of_rank(rank)) {
+      const std::vector<int>& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
+      const auto place = static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin());
+      const HeldStage& held =
+          session.held(stage, place / plan.split_parts, place % plan.split_parts);
+      if (held.sharded != nullptr && held.sharded->is_freed()) {
+        continue;  // each value exists once
+      }
+      for (const ParameterSlot& slot : held.stage.slots()) {
+        const at::Tensor values = held.versions.newest().narrow(0, slot.offset, slot.elements);
+        lines.push_back(fmt::format("{}\t{}\t{}", slot.name, slot.rows.empty() ? 0 : held.part,
+                                    crc32_of(values.data_ptr(), values.nbytes())));
+      }
+    }
+  }
+  std::map<std::string, std::string> first;
+  const std::vector<std::string> all = world.exchange(join(lines, "\n"), kPatienceS);
+  for (std::size_t process = 0; process < all.size(); ++process) {
+    for (const std::string& line : split(all[process], '\n')) {
+      if (first.try_emplace(line.substr(0, line.rfind('\t')), line).first->second != line) {
+        throw Error(
+            ErrorCode::kInvalidArgument,
+            fmt::format("process {} starts from other values of {} than another replica; call "
+                        "torch::manual_seed with one seed in all processes before making the model",
+                        process, line.substr(0, line.find('\t'))));
+      }
+    }
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,40 @@
+// Saves and loads a session's checkpoints. Every function is collective. Only process 0 needs a
+// file system, and no process holds more than its share and a few tensors.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/train/session.h"
+
+namespace millrace {
+
+// Process 0 writes it into `dir` while the others wait, however long that takes. Returns its path.
+// Fills in the manifest's tensors and aliases. Unless config.on_nonfinite is "continue", a state
+// that is not finite is not saved: Error(kDiverged).
+std::string save_session(Session& session, const Model& model, const TrainConfig& config,
+                         const std::string& dir, CheckpointManifest manifest);
+
+// The checkpoint that process 0 found.
+struct ResumePoint {
+  std::string path;
+  CheckpointManifest manifest;
+  std::shared_ptr<CheckpointReader> reader;  // null where this process has no copy of it
+};
+
+// `where` is a checkpoint, a `checkpoints` folder or a run folder. If it is empty in process 0,
+// there is nothing to resume. Another process that finds a different checkpoint there is rejected
+// by name if `strict`; otherwise, as when it finds none, it gets its share from process 0.
+// `world` is null for one process.
+std::optional<ResumePoint> find_resume_point(World* world, const std::string& where, bool strict);
+
+// Loads it into a session of any layout whose tensors it has (check_resume). Returns false if it
+// holds per-replica state that this rule or layout cannot use.
+bool load_session(Session& session, const ResumePoint& point);
+
+// Throws Error(kInvalidArgument) if two processes hold different values of one parameter.
+void check_equal_weights(Session& session, const Plan& plan);
+
+}  // namespace millrace

@@ -1,0 +1,149 @@
+"""When checkpoints are written, which are kept, and how processes share them."""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from runs import TWO_STAGES, events, finish, latest, saved_steps, start, start_hosts, train, weights
+from safetensors.numpy import load_file, save_file
+
+DIVERGING = ["train.epochs=8", "train.lr_schedule=step", "train.lr_milestones=[2]", "train.lr_decay=1e30"]
+
+# Makes fsync of a checkpoint's tensors slow, or that of the checkpoints' folder fail.
+FSYNC = r"""
+#define _GNU_SOURCE
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+int fsync(int fd) {
+  char link[64], path[4096] = {0};
+  sprintf(link, "/proc/self/fd/%d", fd);
+  if (readlink(link, path, sizeof path - 1) < 0) return -1;
+  const char* name = basename(path);
+  if (getenv("SLOW") && !strcmp(name, "tensors.safetensors")) sleep(atoi(getenv("SLOW")));
+  if (getenv("FAIL") && !strcmp(name, "checkpoints")) { errno = atoi(getenv("FAIL")); return -1; }
+  return 0;
+}
+"""
+
+
+@pytest.fixture
+def fsync_library():
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", "-xc", "-", "-o", "fsync.so"], input=FSYNC, text=True, check=True
+    )
+    return Path("fsync.so").absolute()
+
+
+def test_a_diverged_run_stops_and_keeps_its_checkpoint():
+    assert "diverged" in train(*DIVERGING, "--run-dir", "run", status=1)
+    assert saved_steps("run") == [4, 8]
+
+
+def test_a_run_that_continues_keeps_the_last_finite_checkpoint():
+    train(*DIVERGING, "train.on_nonfinite=continue", "--run-dir", "run")
+    assert saved_steps("run") == [8, 24, 28, 32]
+
+
+def test_weights_that_overflow_in_the_last_step_are_not_saved():
+    train("--run-dir", "run")
+    output = train("--resume", "run", "train.epochs=2", "train.max_steps=5", "train.lr=1e300", status=1)
+    assert "is not finite after step 5" in output
+    assert saved_steps("run") == [4]
+
+
+def test_checkpoints_by_steps_and_by_time_change_no_bit():
+    common = [*TWO_STAGES, "data.samples=160", "train.keep_checkpoints=0"]
+    train(*common, "--run-dir", "plain")
+    train(*common, "train.checkpoint_every_steps=7", "--run-dir", "steps")
+    train(
+        *common,
+        "train.checkpoint_every_s=1e-6",
+        "parallel.link_delay_s=0.02",
+        "--processes",
+        "2",
+        "--run-dir",
+        "time",
+    )
+    assert saved_steps("steps") == [7, 14, 20]
+    assert len(saved_steps("time")) > 1
+    assert weights("steps") == weights("time") == weights("plain")
+
+
+def test_decentralized_replicas_resume_within_an_epoch_to_the_same_bits():
+    settings = [
+        "parallel.workers=2",
+        "parallel.plan=data-parallel",
+        "parallel.rule=decentralized",
+        "data.samples=64",
+    ]
+    train(*settings, "--run-dir", "whole")
+    train(*settings, "train.max_steps=5", "--run-dir", "run")
+    train(*settings, "--resume", "run")
+    assert weights("run") == weights("whole")
+
+
+def test_a_slow_save_is_not_a_timeout(fsync_library):
+    settings = [*TWO_STAGES, "train.epochs=2", "--processes", "2"]
+    train(*settings, "--dry-run")  # measures, so that the short timeout meets only the save
+    train(*settings, "parallel.timeout_s=6", "--run-dir", "run", LD_PRELOAD=fsync_library, SLOW=8)
+    assert saved_steps("run") == [4, 8]
+
+
+def test_a_folder_that_cannot_be_flushed_costs_no_older_checkpoint(fsync_library):
+    train("train.keep_checkpoints=1", "--run-dir", "run")
+    resume = ["train.keep_checkpoints=1", "train.epochs=2", "--resume", "run"]
+    assert "No space left" in train(*resume, LD_PRELOAD=fsync_library, FAIL=28, status=1)
+    assert latest("run").name == "step-00000004"
+    train(*resume, LD_PRELOAD=fsync_library, FAIL=22)  # EINVAL: the file system cannot do it
+    assert saved_steps("run") == [8]
+
+
+def test_a_file_that_the_safetensors_library_rewrote_loads():
+    train("--run-dir", "run")
+    before = finish(start("eval", "run", "--json"))
+    file = latest("run") / "tensors.safetensors"
+    original = file.read_bytes()
+    save_file(load_file(file), file)
+    assert file.read_bytes() != original
+    assert finish(start("eval", "run", "--json")) == before
+
+
+@pytest.mark.parametrize(
+    "layout", ["parallel.shard=zero-1", "parallel.shard=zero-3", "parallel.rule=decentralized"]
+)
+def test_hosts_without_a_shared_folder_resume_to_the_same_bits(layout):
+    settings = ["parallel.workers=2", "parallel.plan=data-parallel", layout, "train.dtype=float64"]
+    train(*settings, "train.epochs=2", "--run-dir", "whole")
+    for words in (["--run-dir", "run"], ["--resume", "run", "train.epochs=2"]):
+        for process in start_hosts(["a", "b"], *settings, *words):
+            finish(process)
+    assert weights("a/run") == weights("whole")
+    assert not Path("b/run").exists()
+
+
+def test_a_host_with_another_checkpoint_is_rejected_unless_the_command_repeats():
+    settings = ["parallel.workers=2", "parallel.plan=data-parallel"]
+    train(*settings, "--run-dir", "a/run")
+    shutil.copytree("a/run", "b/run")
+    train(*settings, "train.epochs=2", "--resume", "a/run")
+    for process in start_hosts(["a", "b"], *settings, "train.epochs=3", "--resume", "run"):
+        output = finish(process, 2)
+        assert "process 1 on host" in output
+        assert "step-00000004 (step 4)" in output
+    for process in start_hosts(
+        ["a", "b"], *settings, "train.epochs=3", "--resume", "auto", "--run-dir", "run"
+    ):
+        finish(process)
+    train(*settings, "train.epochs=3", "--run-dir", "whole")
+    assert weights("a/run") == weights("whole")
+
+
+def test_drop_last_trains_only_full_batches():
+    train("data.samples=39", "train.drop_last=true", "train.epochs=2", "--run-dir", "run")
+    assert [event["samples"] for event in events("run", "step")] == [8] * 8
+    assert json.loads((latest("run") / "manifest.json").read_text())["epoch"] == 2

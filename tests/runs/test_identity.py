@@ -1,0 +1,106 @@
+"""A run notices when its model, data or files are not those of its checkpoint or of process 0."""
+
+import json
+import random
+import shutil
+from pathlib import Path
+
+from PIL import Image
+from runs import TWO_STAGES, finish, start, start_hosts, train, weights
+
+TEXT = """
+[model]
+name = "gpt"
+[data]
+name = "text"
+path = "text.txt"
+length = 8
+[train]
+batch = 4
+max_steps = 1
+"""
+SMALL_GPT = ["model.layers=1", "model.width=12"]
+IMAGES = """
+[model]
+name = "mlp"
+depth = 2
+width = 32
+[data]
+name = "image-folder"
+path = "pets"
+[train]
+batch = 8
+epochs = 2
+"""
+
+
+def write_text(seed=0):
+    Path("run.toml").write_text(TEXT)
+    Path("text.txt").write_text("".join(random.Random(seed).choices("abc ", k=2000)))
+
+
+def write_images(folder, rows=None):
+    pets = Path(folder, "pets")
+    pets.mkdir(parents=True, exist_ok=True)
+    for number in range(40):
+        Image.frombytes("L", (4, 4), random.Random(number).randbytes(16)).save(pets / f"{number}.png")
+    rows = rows or [f"{number}.png,{'cat' if number % 3 else 'dog'}" for number in range(40)]
+    (pets / "labels.csv").write_text("\n".join(["file,label", *rows, ""]))
+    Path(folder, "run.toml").write_text(IMAGES)
+    return rows
+
+
+def test_model_options_and_data_must_stay_and_other_changes_are_listed():
+    write_text()
+    train(*SMALL_GPT, "model.heads=2", "--run-dir", "run")
+    resume = [*SMALL_GPT, "train.max_steps=2", "--resume", "run"]
+    assert "model.heads = 2, this run has 6" in train(*resume, status=2)
+    write_text(seed=1)
+    assert "data.train" in train(*resume, "model.heads=2", status=2)
+    write_text()
+    assert "train.lr = 0.01 (was 0.05)" in train(*resume, "model.heads=2", "train.lr=0.01")
+
+
+def test_hosts_with_rows_in_another_order_train_the_same_and_other_labels_are_rejected():
+    rows = write_images("a")
+    write_images("b", rows[::-1])
+    for process in start_hosts(["a", "b"], *TWO_STAGES, "--run-dir", "run"):
+        finish(process)
+    write_images(".")
+    train(*TWO_STAGES, "--run-dir", "alone")
+    assert weights("a/run") == weights("alone")
+
+    write_images("b", [row.replace("dog", "cat") for row in rows[:20]] + rows[20:])
+    for process in start_hosts(["a", "b"], *TWO_STAGES, "--run-dir", "other"):
+        output = finish(process, 2)
+        assert "process 1 on host" in output
+        assert "labels.csv" in output
+
+
+def test_hosts_with_other_plan_files_are_rejected():
+    for folder, stages in (("a", 1), ("b", 2)):
+        train("parallel.workers=2", f"parallel.stages={stages}", "--run-dir", folder)
+    for process in start_hosts(["a", "b"], "parallel.workers=2", "parallel.plan=plan.json"):
+        assert "`plan.json` with digest" in finish(process, 2)
+
+
+def test_eval_follows_the_data_and_reports_changes():
+    rows = write_images(".")
+    train("--run-dir", "run")
+    expected = json.loads(finish(start("eval", "run", "--json")))
+    assert expected["notes"] == []
+
+    Path("elsewhere").mkdir()
+    assert json.loads(finish(start("eval", "../run", "--json", cwd="elsewhere"))) == expected
+    write_images(".", sorted(rows))
+    assert json.loads(finish(start("eval", "run", "--json"))) == expected
+
+    write_images(".", [row.replace("cat", "tabby") for row in rows])
+    output = finish(start("eval", "run"), 2)
+    assert "`cat`" in output
+    assert "`tabby`" in output
+    write_images(".", [row.replace("dog", "hound") for row in rows])  # the numbers stay
+    assert "`hound`" in finish(start("eval", "run"))
+
+    shutil.rmtree("pets")
+    assert "pets" in finish(start("eval", "run"), 2)

@@ -1,0 +1,110 @@
+"""Survivors of a lost process continue from replicas in memory (FTPipeHD)."""
+
+import json
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+from runs import events, finish, latest, start, start_hosts, train, train_command, wait_until
+from safetensors.numpy import load_file
+
+CHAIN, GLOBAL, STEPS = 10, 40, 240
+JOB = [f"data.samples={8 * STEPS}", "train.lr=0.01", "train.dtype=float64", "train.checkpoint_every_epochs=0"]
+FOUR_STAGES = [
+    "parallel.workers=4",
+    "parallel.stages=4",
+    "parallel.plan=ftpipehd",
+    "parallel.link_delay_s=0.002",  # so that the run outlasts the faults
+    f"parallel.chain_replication_steps={CHAIN}",
+    *("--run-dir", "run"),
+]
+BOTH = [*FOUR_STAGES, f"parallel.global_replication_steps={GLOBAL}"]
+
+
+@pytest.fixture
+def hosts():
+    processes = []
+
+    def start_four(*words):
+        processes.extend(start_hosts(["."] * 4, *JOB, *words))
+        return processes
+
+    yield start_four
+    for process in processes:
+        process.kill()
+        process.wait()
+
+
+def wait_for_step(step, leader):
+    wait_until(lambda: len(events("run", "step")) >= step, leader)
+
+
+def assert_unbroken_bits():
+    """One microbatch under a flush computes the same bits on any cut, so any other restored state shows."""
+    train(*JOB, "--run-dir", "whole")
+    expected, found = (load_file(latest(run) / "tensors.safetensors") for run in ("whole", "run"))
+    assert found.keys() == expected.keys()
+    for name, tensor in expected.items():
+        assert np.array_equal(found[name], tensor), name
+    assert [event["step"] for event in events("run", "step")] == list(range(1, STEPS + 1))
+
+
+def test_one_process_is_lost_and_later_a_second(hosts):
+    processes = hosts(*BOTH)
+    wait_for_step(25, processes[0])
+    processes[2].kill()
+    wait_until(lambda: events("run", "recovery"), processes[0])
+    wait_for_step(events("run", "recovery")[0]["step"] + 25, processes[0])
+    processes[3].kill()
+    assert "replication sent" in finish(processes[0])
+    finish(processes[1])
+    recoveries = events("run", "recovery")
+    assert [(event["method"], event["workers"]) for event in recoveries] == [("regroup", 3), ("regroup", 2)]
+    assert all(event["steps_lost"] <= CHAIN for event in recoveries)
+    assert len(json.loads(Path("run/plan.json").read_text())["stages"]) == 2
+    assert_unbroken_bits()
+
+
+def lose_neighbours(processes):
+    wait_for_step(55, processes[0])
+    for kind in (signal.SIGSTOP, signal.SIGKILL):  # so that neither outlives the other
+        for process in processes[1:3]:
+            process.send_signal(kind)
+
+
+def test_neighbours_that_die_together_come_from_the_global_replica(hosts):
+    processes = hosts(*BOTH)
+    lose_neighbours(processes)
+    finish(processes[0])
+    (recovery,) = events("run", "recovery")
+    assert recovery["step"] % GLOBAL == 0
+    assert recovery["steps_lost"] <= GLOBAL
+    assert_unbroken_bits()
+
+
+def test_without_a_complete_replica_the_run_fails_and_says_why(hosts):
+    processes = hosts(*FOUR_STAGES)
+    lose_neighbours(processes)
+    assert "global_replication_steps" in finish(processes[0], 1)
+
+
+def test_the_launcher_lets_the_survivors_continue():
+    launcher = start(*train_command(*JOB, *BOTH, "--processes", "4"))
+    wait_for_step(25, launcher)
+    children = subprocess.check_output(["ps", "-o", "pid=", "--ppid", str(launcher.pid)], text=True).split()
+    (victim,) = [
+        pid for pid in children if b"RANK=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    ]
+    os.kill(int(victim), signal.SIGKILL)
+    finish(launcher)
+    assert [event["method"] for event in events("run", "recovery")] == ["regroup"]
+    assert_unbroken_bits()
+
+
+def test_a_divergence_is_not_mistaken_for_a_lost_process(hosts):
+    processes = hosts(*BOTH, "train.lr=1e200")
+    assert "diverged" in finish(processes[0], 1)
+    assert not events("run", "recovery")
