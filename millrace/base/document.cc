@@ -3,8 +3,8 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/base/file.h"
 #include "millrace/base/internal/parse.h"
+#include "millrace/base/text_file.h"
 
 namespace millrace {
 namespace {
@@ -131,10 +131,9 @@ bool Value::operator==(const Value& other) const {
 }
 
 Document read_document(const std::string& path) {
-  const std::string text = read_file(path, internal::kMaxDocumentBytes);
-  const std::string_view body = internal::without_byte_order_mark(text);
-  const std::size_t first = body.find_first_not_of(" \t\r\n");
-  const bool json = first != std::string_view::npos && body[first] == '{';
+  const std::string text = read_text_file(path, internal::kMaxDocumentBytes);
+  const std::size_t first = text.find_first_not_of(" \t\n");
+  const bool json = first != std::string::npos && text[first] == '{';
   return json ? parse_json(text, path) : parse_toml(text, path);
 }
 

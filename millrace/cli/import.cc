@@ -5,6 +5,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/base/text_file.h"
 #include "millrace/cli/commands.h"
 #include "millrace/core/pipedream_graph.h"
 
@@ -18,7 +19,7 @@ constexpr uint64_t kMostBytes = 64 << 20;  // as of every other document
 int run_import(const ProfileArgs& args, Output& output) {
   const std::string name = std::filesystem::path(args.from).filename().string();
   const Profile profile =
-      profile_from_pipedream_graph(read_file(args.from, kMostBytes), args.from,
+      profile_from_pipedream_graph(read_text_file(args.from, kMostBytes), args.from,
                                    name.substr(0, name.find('.')), args.samples.value_or(1));
   const Value value = to_value(profile);
   write_file_atomically(args.output, to_json(value) + "\n");

@@ -3,18 +3,22 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cctype>
 #include <charconv>
+#include <set>
 #include <sstream>
 #include <string_view>
 #include <system_error>
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/text_file.h"
 
 namespace millrace {
 namespace {
 
 constexpr std::string_view kSlots = "slots=";
+constexpr int kMaxTotalSlots = 1 << 20;  // the limit of parallel.workers
 
 // A background process would read nothing from standard input and wait for no signal, hence the
 // copy of it for the second one, which stands between the connection and the program.
@@ -30,6 +34,24 @@ kill -s KILL "$watcher" 2>/dev/null
 wait "$watcher" 2>/dev/null
 exit "$status")";
 
+// The words before any comment. `slots = 2` is one word, and no-break spaces separate words too.
+std::vector<std::string> host_words(std::string line) {
+  line.resize(std::min(line.find('#'), line.size()));
+  for (std::size_t at = 0; (at = line.find("\xC2\xA0", at)) != std::string::npos;) {
+    line.replace(at, 2, "  ");
+  }
+  std::istringstream stream(line);
+  std::vector<std::string> words;
+  for (std::string word; stream >> word;) {
+    if (!words.empty() && (word.starts_with('=') || words.back().ends_with('='))) {
+      words.back() += word;
+    } else {
+      words.push_back(word);
+    }
+  }
+  return words;
+}
+
 Host parse_host(const std::vector<std::string>& words) {
   const auto refuse = [](const std::string& message) {
     return Error(ErrorCode::kBadFile, message);
@@ -39,6 +61,13 @@ Host parse_host(const std::vector<std::string>& words) {
   if (host.name[0] == '-' || host.name.find('=') != std::string::npos) {
     throw refuse(fmt::format("expected a host's name, found {}", in_quotes(host.name)));
   }
+  const auto odd =
+      std::ranges::find_if(host.name, [](unsigned char c) { return c < ' ' || c > '~'; });
+  if (odd != host.name.end()) {
+    throw refuse(fmt::format(
+        "the host {} contains byte 0x{:02x}, which is not printable ASCII; retype the name",
+        in_quotes(host.name), static_cast<unsigned char>(*odd)));
+  }
   if (words.size() > 2) {
     throw refuse(fmt::format("expected a host and slots=N, found {} too", in_quotes(words[2])));
   }
@@ -47,7 +76,9 @@ Host parse_host(const std::vector<std::string>& words) {
     const char* end = word.data() + word.size();
     const std::size_t skip = std::min(kSlots.size(), word.size());
     const auto [stop, error] = std::from_chars(word.data() + skip, end, host.slots);
-    if (word.substr(0, skip) != kSlots || error != std::errc() || stop != end || host.slots < 1) {
+    const bool named = std::ranges::equal(
+        word.substr(0, skip), kSlots, [](unsigned char a, char b) { return std::tolower(a) == b; });
+    if (!named || error != std::errc() || stop != end || host.slots < 1) {
       throw refuse(fmt::format("expected slots=N with a whole number of 1 or more, found {}",
                                in_quotes(word)));
     }
@@ -57,16 +88,15 @@ Host parse_host(const std::vector<std::string>& words) {
 
 }  // namespace
 
-std::vector<Host> parse_hosts(const std::string& text, const std::string& file) {
+std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file) {
   std::vector<Host> hosts;
+  std::set<std::string> names;
+  int slots = 0;
   int number = 0;
-  for (const std::string& line : split(text, '\n')) {
+  std::istringstream lines(decode_text(bytes, file));
+  for (std::string line; std::getline(lines, line);) {
     ++number;
-    std::istringstream stream(line.substr(0, line.find('#')));
-    std::vector<std::string> words;
-    for (std::string word; stream >> word;) {
-      words.push_back(word);
-    }
+    const std::vector<std::string> words = host_words(line);
     if (words.empty()) {
       continue;
     }
@@ -75,8 +105,14 @@ std::vector<Host> parse_hosts(const std::string& text, const std::string& file) 
     } catch (Error& error) {
       throw error.in_file(file, number);
     }
-    const auto same = [&](const Host& host) { return host.name == hosts.back().name; };
-    if (std::count_if(hosts.begin(), hosts.end(), same) > 1) {
+    if (hosts.back().slots > kMaxTotalSlots - slots) {
+      throw Error(ErrorCode::kBadFile,
+                  fmt::format("the hosts have more than {} slots in all; list fewer",
+                              format_count(kMaxTotalSlots)))
+          .in_file(file, number);
+    }
+    slots += hosts.back().slots;
+    if (!names.insert(hosts.back().name).second) {
       throw Error(ErrorCode::kBadFile,
                   fmt::format("the host {} is listed twice; list it once with slots=N",
                               in_quotes(hosts.back().name)))

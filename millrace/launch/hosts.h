@@ -12,9 +12,10 @@ struct Host {
   int slots = 1;     // processes that it takes
 };
 
-// One host a line, `slots=N` behind it, `#` begins a comment. Throws Error(kBadFile) with file and
-// line for anything else, a host named twice, and a file without hosts.
-std::vector<Host> parse_hosts(const std::string& text, const std::string& file);
+// The bytes of a hosts file, in any encoding that decode_text accepts: one host per line,
+// optionally followed by `slots=N`; `#` begins a comment. Throws Error(kBadFile) with file and line
+// for anything else, a host named twice, a file without hosts, and more than 2^20 slots in all.
+std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file);
 
 // Where a process runs: its host, and its number there. Hosts are filled in order.
 struct HostPlace {

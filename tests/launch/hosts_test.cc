@@ -47,6 +47,27 @@ TEST(HostsTest, WhatIsWrongIsNamedWithItsLine) {
   EXPECT_THAT(refusal("# nothing\n"), HasSubstr("found none"));
 }
 
+TEST(HostsTest, FilesAsEditorsSaveThem) {
+  std::string utf16 = "\xFF\xFE";
+  for (const char c : std::string("one slots=2\r\ntwo\r\n")) {
+    utf16 += {c, '\0'};
+  }
+  for (const std::string& bytes :
+       {std::string("\xEF\xBB\xBFone slots=2\r\ntwo\r\n"), std::string("one Slots = 2\rtwo"),
+        std::string("one\xC2\xA0slots=2\ntwo"), std::string("# B\xFCro\none slots=2\ntwo"),
+        utf16}) {
+    const std::vector<Host> hosts = parse_hosts(bytes, "h");
+    ASSERT_EQ(hosts.size(), 2U) << bytes;
+    EXPECT_EQ(hosts[0].name, "one");
+    EXPECT_EQ(hosts[0].slots, 2);
+    EXPECT_EQ(hosts[1].name, "two");
+  }
+  EXPECT_THAT(refusal("one\ntwo\xE2\x80\x8B"),
+              HasSubstr("byte 0xe2, which is not printable ASCII"));
+  EXPECT_THAT(refusal("a\nb slots=2147483647"),
+              HasSubstr("hosts.txt:2: the hosts have more than 1,048,576 slots"));
+}
+
 TEST(HostsTest, HostsAreFilledInOrder) {
   const std::vector<Host> hosts = {{"a", 2}, {"b", 1}, {"c", 4}};
   const std::vector<HostPlace> places = place_on_hosts(hosts, 4);

@@ -5,7 +5,7 @@
 #include <mutex>
 #include <utility>
 
-#include "millrace/base/file.h"
+#include "millrace/base/text_file.h"
 #include "millrace/schedule/language/build.h"
 
 namespace millrace {
@@ -82,7 +82,7 @@ const ScheduleEntry& schedule_of_file(const std::string& path) {
   // what it held before stays too.
   static std::mutex mutex;
   static std::map<std::pair<std::string, std::string>, std::unique_ptr<WrittenSchedule>> known;
-  std::string text = read_file(path, kMostBytes);
+  std::string text = read_text_file(path, kMostBytes);
   const std::lock_guard lock(mutex);
   std::unique_ptr<WrittenSchedule>& entry = known[{path, text}];
   if (entry == nullptr) {
