@@ -6,6 +6,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/data/class_notes.h"
 #include "millrace/model/emulated.h"
 #include "millrace/model/graph/converted.h"
 
@@ -16,6 +17,10 @@ DataSplits make_data(const RunConfig& config) {
   Reader reader(options);
   DataSplits data = find_dataset(config.data.name).make(reader, config.train.seed);
   reader.finish();
+  if (!config.emulates_model() && data.train != nullptr) {
+    const std::vector<std::string> classes = class_notes(data);
+    data.notes.insert(data.notes.begin(), classes.begin(), classes.end());
+  }
   return data;
 }
 

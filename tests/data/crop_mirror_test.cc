@@ -47,7 +47,7 @@ class Numbered final : public Dataset {
 };
 
 std::unique_ptr<Dataset> changing(int64_t side) {
-  return internal::with_crop_mirror(std::make_unique<Numbered>(side), kBlack);
+  return internal::with_crop_mirror(std::make_unique<Numbered>(side), {kBlack, kBlack});
 }
 
 std::vector<int64_t> first(int64_t count) {

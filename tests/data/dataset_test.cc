@@ -7,6 +7,7 @@
 #include <functional>
 #include <numeric>
 
+#include "millrace/data/class_notes.h"
 #include "tests/data/idx_files.h"
 
 namespace millrace::testing {
@@ -88,6 +89,46 @@ TEST(FashionMnist, ClassesHaveNamesOnlyIfTheFolderSaysFashion) {
   std::filesystem::create_directory_symlink(".", named);
   EXPECT_EQ(load_from(named).train->class_name(9), "Ankle boot");
   EXPECT_EQ(load_from(folder.path()).train->class_name(9), "9");
+}
+
+TEST(FashionMnist, ClassesAreCountedFromTheLabels) {
+  const TemporaryFolder folder;
+  folder.write_tiny_set();
+  folder.write("t10k-labels-idx1-ubyte", idx_labels({46}));
+  EXPECT_EQ(load_from(folder.path()).train->num_classes(), 47);
+  folder.write_compressed("train-labels-idx1-ubyte.gz", idx_labels({2, 0}));
+  folder.write("t10k-labels-idx1-ubyte", idx_labels({1}));
+  EXPECT_THAT(load_from(folder.path()).train->class_counts(), ::testing::ElementsAre(1, 0, 1));
+  Value options = Value::map();
+  options.set("path", Value::of(folder.path()));
+  options.set("classes", Value::of(10));
+  EXPECT_EQ(load("fashion-mnist", options).test->num_classes(), 10);
+  options.set("classes", Value::of(2));
+  EXPECT_THAT(message_of([&] { load("fashion-mnist", options); }, ErrorCode::kInvalidArgument),
+              HasSubstr("the largest label is 2"));
+}
+
+TEST(FashionMnist, MeanAndStdCanBeSet) {
+  const TemporaryFolder folder;
+  folder.write_tiny_set();
+  Value options = Value::map();
+  options.set("path", Value::of(folder.path()));
+  options.set("mean", Value::of(0.25));
+  options.set("std", Value::of(0.5));
+  EXPECT_EQ(all_of(*load("fashion-mnist", options).test).input.data_ptr<float>()[0], 1.5F);
+}
+
+TEST(FashionMnist, TheFingerprintFollowsContentNotLocation) {
+  const TemporaryFolder folder;
+  const TemporaryFolder copy;
+  folder.write_tiny_set();
+  copy.write_tiny_set();
+  const std::string original = load_from(folder.path()).test->fingerprint();
+  EXPECT_EQ(load_from(copy.path()).test->fingerprint(), original);
+  copy.write("t10k-images-idx3-ubyte", idx_images(1, 1, 2, {255, 1}));
+  EXPECT_NE(load_from(copy.path()).test->fingerprint(), original);
+  folder.write("t10k-labels-idx1-ubyte", idx_labels({5}));
+  EXPECT_NE(load_from(folder.path()).test->fingerprint(), original);
 }
 
 TEST(FashionMnist, OneLabelForEachImage) {
@@ -210,6 +251,30 @@ TEST(Synthetic, SameSeedSameDataWhateverTheBatchAndType) {
   EXPECT_TRUE(part.input[0].equal(whole.input[41]));
   EXPECT_TRUE(part.input[1].equal(whole.input[7]));
   EXPECT_EQ(part.target[1].item<int64_t>(), whole.target[7].item<int64_t>());
+}
+
+TEST(Synthetic, CountsAndFingerprint) {
+  Value options = synthetic_options(61, 1.0);
+  options.set("test_samples", Value::of(4));
+  const DataSplits splits = load("synthetic", options);
+  EXPECT_THAT(splits.train->class_counts(), ::testing::ElementsAre(21, 20, 20));
+  EXPECT_THAT(splits.test->class_counts(), ::testing::ElementsAre(1, 2, 1));
+  EXPECT_EQ(load("synthetic", options).train->fingerprint(), splits.train->fingerprint());
+  EXPECT_NE(load("synthetic", options, 2).train->fingerprint(), splits.train->fingerprint());
+  options.set("noise", Value::of(0.5));
+  EXPECT_NE(load("synthetic", options).train->fingerprint(), splits.train->fingerprint());
+}
+
+TEST(Synthetic, NotesOnManyClassesAreShort) {
+  Value options = synthetic_options(900, 1.0);
+  options.set("classes", Value::of(1000));
+  EXPECT_THAT(class_notes(load("synthetic", options)),
+              ::testing::ElementsAre(
+                  AllOf(::testing::StartsWith(
+                            "1,000 classes in 900 training and 30 test samples: `0` (1), "),
+                        ::testing::EndsWith("`19` (1), and 910 more (1 to 1 each)")),
+                  "warning: 100 of 1,000 classes are empty in the training set: `900`, `901`, "
+                  "`902`, `903`, `904`, and 95 more"));
 }
 
 TEST(Synthetic, OptionsAreChecked) {

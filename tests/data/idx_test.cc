@@ -34,7 +34,7 @@ std::string images_refusal(const std::string& path) {
   return refusal(path, [&] { read_idx_images(path); });
 }
 std::string labels_refusal(const std::string& path) {
-  return refusal(path, [&] { read_idx_labels(path, 10); });
+  return refusal(path, [&] { read_idx_labels(path); });
 }
 
 TEST(Idx, ReadsCompressedAndPlain) {
@@ -48,7 +48,7 @@ TEST(Idx, ReadsCompressedAndPlain) {
     EXPECT_EQ(images.columns, 3);
     EXPECT_EQ(images.pixels, pixels);
   }
-  EXPECT_EQ(read_idx_labels(folder.write_compressed("labels", idx_labels({0, 9, 5})), 10),
+  EXPECT_EQ(read_idx_labels(folder.write_compressed("labels", idx_labels({0, 9, 5}))),
             (Bytes{0, 9, 5}));
 }
 
@@ -134,10 +134,12 @@ TEST(Idx, SizesThatCannotBe) {
               AllOf(HasSubstr("truncated"), HasSubstr("512000000000"), HasSubstr("found 10")));
 }
 
-TEST(Idx, LabelBeyondTheClasses) {
-  const TemporaryFolder folder;
-  EXPECT_THAT(labels_refusal(folder.write("x", idx_labels({3, 9, 10, 1}))),
-              AllOf(HasSubstr("label 2"), HasSubstr("0 to 9"), HasSubstr("found 10")));
+TEST(Idx, ParsesBytesInMemory) {
+  const auto as_text = [](const Bytes& bytes) { return std::string(bytes.begin(), bytes.end()); };
+  EXPECT_EQ(parse_idx_labels(as_text(idx_labels({3, 46, 255})), "x"), (Bytes{3, 46, 255}));
+  EXPECT_EQ(parse_idx_images(as_text(idx_images(1, 1, 2, {7, 8})), "x").pixels, (Bytes{7, 8}));
+  EXPECT_THAT(refusal("x", [&] { parse_idx_images(as_text(idx_images(1, 1, 2, {7})), "x"); }),
+              HasSubstr("truncated"));
 }
 
 TEST(Idx, MissingFile) {

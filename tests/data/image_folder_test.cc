@@ -8,16 +8,21 @@
 #include <jpeglib.h>
 #include <png.h>
 
+#include <algorithm>
+#include <cmath>
 #include <filesystem>
 #include <fstream>
 #include <set>
 
+#include "millrace/base/text.h"
+#include "millrace/data/class_notes.h"
 #include "millrace/data/dataset.h"
 
 namespace millrace {
 namespace {
 
 using ::testing::AllOf;
+using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 
 using Pixels = std::vector<unsigned char>;
@@ -33,6 +38,7 @@ class ImageFolder : public ::testing::Test {
 
   void write_png(const std::string& name, unsigned width, unsigned height, bool colour,
                  const Pixels& pixels) const {
+    std::filesystem::create_directories((path_ / name).parent_path());
     png_image image{};
     image.version = PNG_IMAGE_VERSION;
     image.width = width;
@@ -68,6 +74,23 @@ class ImageFolder : public ::testing::Test {
     std::fclose(file);
   }
 
+  // One grey pixel, by which a test knows the image.
+  void write_dot(const std::string& name, int value) const {
+    write_png(name, 1, 1, false, {static_cast<unsigned char>(value)});
+  }
+
+  // Images 0.png, 1.png, ... with their number as the pixel, labelled in turn. Returns the rows.
+  std::vector<std::string> write_dots(int count, const std::vector<std::string>& labels) const {
+    std::vector<std::string> rows;
+    for (int i = 0; i < count; ++i) {
+      write_dot(std::to_string(i) + ".png", i);
+      rows.push_back(std::to_string(i) + ".png," +
+                     labels[static_cast<std::size_t>(i) % labels.size()]);
+    }
+    write("labels.csv", join(rows, "\n"));
+    return rows;
+  }
+
   // `options` beside path, as JSON members.
   DataSplits open(const std::string& options = "", uint64_t seed = 1) const {
     const Document document = parse_json(
@@ -98,6 +121,19 @@ Batch all_of(const Dataset& data) {
     indices.push_back(i);
   }
   return data.get(indices.data(), data.size(), at::kFloat);
+}
+
+// Pixel and class of each sample, in order.
+using Dots = std::vector<std::pair<int64_t, int64_t>>;
+
+Dots dots_of(const Dataset& data) {
+  const Batch batch = all_of(data);
+  Dots dots;
+  for (int64_t i = 0; i < data.size(); ++i) {
+    dots.emplace_back(std::lround((batch.input.data_ptr<float>()[i] + 1) * 127.5),
+                      batch.target.data_ptr<int64_t>()[i]);
+  }
+  return dots;
 }
 
 TEST_F(ImageFolder, ReadsPngAndJpegByTheirContent) {
@@ -139,7 +175,7 @@ TEST_F(ImageFolder, ColourIsThreePlanes) {
   EXPECT_EQ(all_of(*splits.test).target.data_ptr<int64_t>()[0], 1);
 }
 
-TEST_F(ImageFolder, AShareIsDrawnBySeedAndNothingIsLost) {
+TEST_F(ImageFolder, ByRowAShareIsDrawnBySeedAndNothingIsLost) {
   std::string csv;
   for (unsigned i = 0; i < 10; ++i) {
     write_png(std::to_string(i) + ".png", 1, 1, false, {static_cast<unsigned char>(i)});
@@ -154,7 +190,7 @@ TEST_F(ImageFolder, AShareIsDrawnBySeedAndNothingIsLost) {
     }
     return values;
   };
-  const DataSplits splits = open(R"("test_share": 0.3)");
+  const DataSplits splits = open(R"("split": "row", "test_share": 0.3)");
   EXPECT_EQ(splits.test->size(), 3);
   EXPECT_EQ(splits.train->size(), 7);
   std::set<float> all = tested(splits);
@@ -164,16 +200,16 @@ TEST_F(ImageFolder, AShareIsDrawnBySeedAndNothingIsLost) {
   }
   EXPECT_EQ(all.size(), 10U);
   EXPECT_EQ(splits.train->num_classes(), 8);
-  EXPECT_EQ(tested(open(R"("test_share": 0.3)")), tested(splits));
+  EXPECT_EQ(tested(open(R"("split": "row", "test_share": 0.3)")), tested(splits));
   std::set<std::set<float>> draws;
   for (uint64_t seed = 1; seed <= 5; ++seed) {
-    draws.insert(tested(open(R"("test_share": 0.3)", seed)));
+    draws.insert(tested(open(R"("split": "row", "test_share": 0.3)", seed)));
   }
   EXPECT_GT(draws.size(), 1U);
 }
 
 TEST_F(ImageFolder, RefusalsNameFileAndLine) {
-  EXPECT_THAT(refusal(), HasSubstr("labels.csv"));
+  EXPECT_THAT(refusal(), AllOf(HasSubstr("labels.csv"), HasSubstr("one per class")));
   write("labels.csv", "\n\n");
   EXPECT_THAT(refusal(), HasSubstr("found none"));
   write_png("a.png", 3, 2, false, Pixels(6, 9));
@@ -187,10 +223,11 @@ TEST_F(ImageFolder, RefusalsNameFileAndLine) {
   EXPECT_THAT(refusal(), HasSubstr("at least two"));
   write("test.csv", "a.png,0\nb.png,1\n");
   EXPECT_THAT(refusal(R"("test_labels": "test.csv")"),
-              AllOf(HasSubstr("test.csv:2"), HasSubstr("3x2 grey like a.png"),
-                    HasSubstr("2x3 grey in b.png")));
+              AllOf(HasSubstr("b.png: expected"), HasSubstr("3x2 grey like"),
+                    HasSubstr("a.png, found 2x3 grey"), HasSubstr("data.size")));
   write("test.csv", "c.png,0\n");
-  EXPECT_THAT(refusal(R"("test_labels": "test.csv")"), HasSubstr("3x2 colour in c.png"));
+  EXPECT_THAT(refusal(R"("test_labels": "test.csv")"),
+              AllOf(HasSubstr("c.png"), HasSubstr("found 3x2 colour"), HasSubstr("data.channels")));
   write("test.csv", "a.png,0\nd.png,1\n");
   EXPECT_THAT(refusal(R"("test_labels": "test.csv")"),
               AllOf(HasSubstr("test.csv:2"), HasSubstr("d.png"), HasSubstr("no such file")));
@@ -200,6 +237,180 @@ TEST_F(ImageFolder, RefusalsNameFileAndLine) {
   const Document nothing = parse_json("{}", "options");
   Reader reader(nothing);
   EXPECT_THROW(find_dataset("image-folder").make(reader, 1), Error);
+}
+
+TEST_F(ImageFolder, TheOrderOfRowsChangesNothing) {
+  std::vector<std::string> rows = write_dots(40, {"dog", "cat", "fox"});
+  const DataSplits first = open();
+  std::ranges::reverse(rows);
+  write("labels.csv", join(rows, "\n"));
+  const DataSplits second = open();
+  EXPECT_EQ(dots_of(*second.train), dots_of(*first.train));
+  EXPECT_EQ(dots_of(*second.test), dots_of(*first.test));
+  EXPECT_EQ(second.train->fingerprint(), first.train->fingerprint());
+  EXPECT_EQ(second.test->fingerprint(), first.test->fingerprint());
+  EXPECT_NE(dots_of(*open("", 2).test), dots_of(*first.test));
+}
+
+TEST_F(ImageFolder, AddedFilesMoveNoFileBetweenTheSets) {
+  write_dots(50, {"dog", "cat"});
+  const DataSplits before = open();
+  write_dots(250, {"dog", "cat"});
+  const DataSplits after = open();
+  EXPECT_THAT(dots_of(*before.train), ::testing::IsSubsetOf(dots_of(*after.train)));
+  EXPECT_THAT(dots_of(*before.test), ::testing::IsSubsetOf(dots_of(*after.test)));
+  EXPECT_EQ(after.train->size() + after.test->size(), 250);
+  EXPECT_NEAR(static_cast<double>(after.test->size()), 50, 19) << "three standard deviations";
+}
+
+TEST_F(ImageFolder, NeitherSetOfASmallFolderIsEmpty) {
+  write_dots(2, {"dog", "cat"});
+  for (const char* share : {R"("test_share": 0.001)", R"("test_share": 0.999)"}) {
+    EXPECT_EQ(open(share).train->size(), 1);
+    EXPECT_EQ(open(share).test->size(), 1);
+  }
+  write_dot("sets/cat/0.png", 1);
+  write_dot("sets/dog/0.png", 2);
+  EXPECT_EQ(open(R"("labels": "sets")").train->size(), 1);
+}
+
+TEST_F(ImageFolder, ByRowKeepsTheOrderAndClassesOfVersion1) {
+  write_dots(4, {"cat"});
+  write("labels.csv", "3.png,cat\n1.png,\"cat\"\n2.png,dog\n");
+  write("test.csv", "0.png,cat");
+  EXPECT_EQ(dots_of(*open(R"("split": "row", "test_labels": "test.csv")").train),
+            (Dots{{3, 1}, {1, 0}, {2, 2}}));
+  EXPECT_EQ(dots_of(*open(R"("test_labels": "test.csv")").train), (Dots{{1, 0}, {2, 1}, {3, 0}}));
+}
+
+TEST_F(ImageFolder, AFolderPerClass) {
+  write_dot("10/b.PNG", 1);
+  write_dot("9/a.png", 2);
+  write_dot("9/deep/c.png", 3);
+  write_dot("9/.hidden.png", 4);
+  write_dot(".ipynb_checkpoints/d.png", 5);
+  write_dot("__MACOSX/9/a.png", 6);
+  write(".DS_Store", "x");
+  write("9/.DS_Store", "x");
+  write("9/e.webp", "x");
+  std::filesystem::create_directory_symlink("..", path_ / "9/deep/loop");
+  const DataSplits splits = open();
+  Dots all = dots_of(*splits.train);
+  std::ranges::copy(dots_of(*splits.test), std::back_inserter(all));
+  std::ranges::sort(all);
+  EXPECT_EQ(all, (Dots{{1, 0}, {2, 1}, {3, 1}})) << "names are sorted as text, as in torchvision";
+  EXPECT_EQ(splits.train->class_name(0), "10");
+  EXPECT_EQ(splits.train->class_name(2), "sub");
+  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("1 other file is skipped, such as `9/e.webp`")));
+  EXPECT_THAT(class_notes(splits),
+              ::testing::Contains(AllOf(HasSubstr("empty"), HasSubstr("`sub`"))));
+}
+
+TEST_F(ImageFolder, TrainAndValFoldersAreTheTwoSets) {
+  write_dot("train/cat/a.png", 1);
+  write_dot("train/dog/b.png", 2);
+  write_dot("val/dog/a.png", 3);
+  const DataSplits splits = open();
+  EXPECT_EQ(dots_of(*splits.train), (Dots{{1, 0}, {2, 1}}));
+  EXPECT_EQ(dots_of(*splits.test), (Dots{{3, 1}}));
+}
+
+TEST_F(ImageFolder, TheFingerprintFollowsNamesLabelsAndContent) {
+  for (int i = 0; i < 20; ++i) {
+    write_dot((i % 2 == 0 ? "a/cat/" : "a/dog/") + std::to_string(i) + ".png", i);
+  }
+  const auto fingerprint = [&](const std::string& folder) {
+    const DataSplits splits = open(R"("augment": "crop-mirror", "labels": ")" + folder + "\"");
+    EXPECT_FALSE(splits.train->fingerprint().empty());
+    return splits.train->fingerprint() + splits.test->fingerprint();
+  };
+  std::set<std::string> seen = {fingerprint("a")};
+  std::filesystem::copy(path_ / "a", path_ / "b", std::filesystem::copy_options::recursive);
+  std::filesystem::rename(path_ / "b/cat", path_ / "b/calico");
+  EXPECT_FALSE(seen.insert(fingerprint("b")).second) << "location, time and class names";
+  std::filesystem::rename(path_ / "b/dog/1.png", path_ / "b/calico/1.png");
+  EXPECT_TRUE(seen.insert(fingerprint("b")).second) << "label";
+  std::filesystem::rename(path_ / "b/dog/3.png", path_ / "b/dog/3a.png");
+  EXPECT_TRUE(seen.insert(fingerprint("b")).second) << "name";
+  write_dot("b/dog/5.png", 6);
+  EXPECT_TRUE(seen.insert(fingerprint("b")).second) << "content";
+}
+
+TEST_F(ImageFolder, ClassesAreListedAndNearTwinsAreWarnedOf) {
+  const auto notes_for = [&](const std::vector<std::string>& labels) {
+    write_dots(static_cast<int>(labels.size()), labels);
+    write("test.csv", "0.png," + labels[0]);
+    return class_notes(open(R"("test_labels": "test.csv")"));
+  };
+  EXPECT_THAT(
+      notes_for({"tabby", "terrier", "tabby"}),
+      ElementsAre("2 classes in 3 training and 1 test samples: `tabby` (3), `terrier` (1)"));
+  for (const char* twin : {"Tabby", "tabby.", "tab by", "taby", "tabyb",
+                           "t\xC3\xA0"
+                           "bby",
+                           "ta\xCC\x80"
+                           "bby"}) {
+    EXPECT_THAT(
+        notes_for({"tabby", "tabby", twin}),
+        ElementsAre(HasSubstr("2 classes"), AllOf(HasSubstr("nearly the same"), HasSubstr(twin))));
+  }
+  EXPECT_EQ(notes_for({"horse", "house", "type1", "type1", "type1", "type2", "-1", "1", "A+", "A-"})
+                .size(),
+            1U);
+}
+
+TEST_F(ImageFolder, NumbersWithGapsAreWarnedOf) {
+  write_dots(20, {"2023", "2024.0"});
+  const DataSplits splits = open();
+  EXPECT_THAT(class_notes(splits),
+              ElementsAre(AllOf(HasSubstr("2,025 classes"), HasSubstr("`2023` (10), `2024` (10)")),
+                          HasSubstr("2,023 of 2,025 classes are empty")));
+  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("data.numeric_labels = false")));
+  EXPECT_EQ(open(R"("numeric_labels": false)").train->num_classes(), 2);
+}
+
+TEST_F(ImageFolder, SizeChannelsAndNormalization) {
+  write_png("a.png", 3, 2, false, Pixels(6, 255));
+  write_png("b.png", 1, 1, true, {0, 51, 255});
+  write("labels.csv", "a.png,0\nb.png,1");
+  const std::string both = R"("test_labels": "labels.csv", )";
+  const DataSplits splits = open(both + R"("size": [1, 2], "channels": 3, "augment": "crop-mirror",
+                                           "mean": [0, 0.2, 0.5], "std": [1, 0.4, 0.25])");
+  ASSERT_EQ(splits.train->input(), (TensorSpec{{3, 1, 2}}));
+  const Batch batch = all_of(*splits.train);
+  const float* values = batch.input.data_ptr<float>();
+  EXPECT_THAT(std::vector(values, values + 12), ElementsAre(1, 1, 2, 2, 2, 2, 0, 0, 0, 0, 2, 2));
+  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("contains 2 of the 2 test images")));
+  std::set<float> blue;
+  for (int64_t epoch = 0; epoch < 10; ++epoch) {
+    blue.insert(all_of(*splits.train->in_epoch(1, epoch)).input.data_ptr<float>()[4]);
+  }
+  EXPECT_THAT(blue, AllOf(::testing::Contains(-2), ::testing::IsSubsetOf({-2, 2})))
+      << "padding is black";
+  for (const std::string wrong :
+       {R"("size": -1)", R"("size": [1, 2, 3])", R"("channels": 2)", R"("std": 0)",
+        R"("mean": 128)", R"("mean": [0, 0])", R"("resize": "crop")", R"("background": 256)",
+        R"("split": "hash")"}) {
+    EXPECT_THAT(refusal(both + wrong), HasSubstr(split(wrong, '"')[1] + ": "));
+  }
+}
+
+TEST_F(ImageFolder, ImagesAreReadWhenTheyAreNeeded) {
+  write_dots(2, {"cat"});
+  const DataSplits splits = open(R"("test_labels": "labels.csv")");
+  write_dot("1.png", 77);
+  EXPECT_EQ(dots_of(*splits.train), (Dots{{0, 0}, {77, 0}}));
+  std::filesystem::resize_file(path_ / "1.png", 40);
+  EXPECT_THAT([&] { all_of(*splits.train); },
+              ::testing::ThrowsMessage<Error>(HasSubstr((path_ / "1.png: damaged PNG").string())));
+}
+
+TEST_F(ImageFolder, AMissingFolderIsNamedByItsAbsolutePath) {
+  const Document document = parse_json(R"({"path": "no/photos"})", "options");
+  Reader reader(document);
+  EXPECT_THAT([&] { find_dataset("image-folder").make(reader, 1); },
+              ::testing::ThrowsMessage<Error>(
+                  HasSubstr((std::filesystem::current_path() / "no/photos").string())));
 }
 
 TEST_F(ImageFolder, DamagedImagesAreRefused) {

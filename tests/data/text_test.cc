@@ -1,7 +1,10 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
+#include <sys/resource.h>
+#include <unistd.h>
 
 #include <filesystem>
+#include <fstream>
 #include <functional>
 
 #include "millrace/data/dataset.h"
@@ -33,6 +36,13 @@ class Text : public ::testing::Test {
     options.set("path", Value::of(write(text)));
     options.set("length", Value::of(length));
     options.set("test_share", Value::of(test_share));
+    return load(options);
+  }
+
+  static DataSplits load_file(const std::string& path) {
+    Value options = Value::map();
+    options.set("path", Value::of(path));
+    options.set("length", Value::of(4));
     return load(options);
   }
 
@@ -110,6 +120,74 @@ TEST_F(Text, FilesThatWillNotDoAreNamed) {
   EXPECT_THAT(from(folder_.path() + "/none.txt"),
               AllOf(HasSubstr("none.txt"), HasSubstr("data.path"), HasSubstr("base-files")));
   EXPECT_THAT(from(folder_.path()), HasSubstr(folder_.path()));
+}
+
+TEST_F(Text, GzipGivesThePlainText) {
+  const std::string content = "the quick brown fox jumps over the lazy dog";
+  const DataSplits plain = load_file(write(content));
+  const std::string path = folder_.write_compressed("a.gz", Bytes(content.begin(), content.end()));
+  const DataSplits packed = load_file(path);
+  ASSERT_EQ(packed.train->size(), 9);
+  const int64_t second = 1;
+  EXPECT_THAT(row(packed.train->get(&second, 1, at::kFloat).input, 0),
+              ElementsAre('q', 'u', 'i', 'c'));
+  EXPECT_EQ(packed.train->fingerprint(), plain.train->fingerprint());
+  EXPECT_EQ(packed.test->fingerprint(), plain.test->fingerprint());
+  EXPECT_THAT(packed.notes,
+              ElementsAre("256 classes (byte values) in 9 training and 1 test samples of 4 bytes"));
+  EXPECT_NE(load_file(write("T" + content.substr(1))).train->fingerprint(),
+            packed.train->fingerprint());
+
+  std::filesystem::resize_file(path, std::filesystem::file_size(path) - 12);
+  EXPECT_THAT(refusal([&] { load_file(path); }, ErrorCode::kBadFile), HasSubstr("a.gz: truncated"));
+}
+
+TEST_F(Text, OtherArchivesAreRejected) {
+  EXPECT_THAT(refusal([&] { load_file(write("BZh91AY&SY0123456789")); }, ErrorCode::kBadFile),
+              HasSubstr("found a bzip2 archive; unpack"));
+}
+
+TEST_F(Text, AMissingFileIsNamedByItsAbsolutePath) {
+  EXPECT_THAT(refusal([&] { load_file("no/text"); }, ErrorCode::kBadFile),
+              HasSubstr((std::filesystem::current_path() / "no/text").string()));
+}
+
+TEST_F(Text, AFileThatShrinksIsAnError) {
+  const DataSplits splits = load_file(write(std::string(100000, 'x')));
+  write("short");
+  const int64_t first = 0;
+  EXPECT_THAT(refusal([&] { splits.test->get(&first, 1, at::kFloat); }, ErrorCode::kBadFile),
+              HasSubstr("shrank from 100,000 to 5 bytes"));
+}
+
+TEST_F(Text, ALargeFileNeedsNeitherMemoryNorAddressSpace) {
+  constexpr int64_t kBytes = int64_t{5} << 30;
+  const std::string path = write("");
+  std::filesystem::resize_file(path, kBytes - 4);  // sparse
+  std::ofstream(path, std::ios::app) << "wxyz!";
+  const auto memory = [] {
+    std::pair<int64_t, int64_t> pages;
+    std::ifstream("/proc/self/statm") >> pages.first >> pages.second;
+    return std::pair(pages.first * ::getpagesize(), pages.second * ::getpagesize());
+  };
+  const auto check = [&] {
+    const int64_t resident = memory().second;
+    const DataSplits splits = load_file(path);
+    EXPECT_EQ(splits.train->size() + splits.test->size(), kBytes / 4);
+    const int64_t last = splits.test->size() - 1;
+    EXPECT_THAT(row(splits.test->get(&last, 1, at::kFloat).target, 0),
+                ElementsAre('x', 'y', 'z', '!'));
+    std::string fingerprint = splits.test->fingerprint();
+    EXPECT_LT(memory().second - resident, int64_t{100} << 20);
+    return fingerprint;
+  };
+  const std::string mapped = check();
+  rlimit before = {};
+  ASSERT_EQ(::getrlimit(RLIMIT_AS, &before), 0);
+  const rlimit tight = {static_cast<rlim_t>(memory().first + (1 << 30)), before.rlim_max};
+  ASSERT_EQ(::setrlimit(RLIMIT_AS, &tight), 0);
+  EXPECT_NO_THROW(EXPECT_EQ(check(), mapped));
+  ASSERT_EQ(::setrlimit(RLIMIT_AS, &before), 0);
 }
 
 TEST_F(Text, TheDefaultIsOnEveryDebian) {

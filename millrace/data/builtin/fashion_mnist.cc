@@ -2,8 +2,8 @@
 // Machine Learning Algorithms", arXiv 1708.07747. Read from the four IDX files of Debian's package;
 // any other data set of the same form (MNIST, KMNIST) works by its folder.
 //
-// Pixels stay bytes in memory. A sample's value is (pixel / 255 - 0.2860) / 0.3530: mean and
-// standard deviation over all pixels of the 60,000 training images.
+// Pixels stay bytes in memory. The default `mean` and `std` are those of all pixels of
+// Fashion-MNIST's 60,000 training images.
 #include <ATen/ops/empty.h>
 #include <fmt/format.h>
 
@@ -15,47 +15,41 @@
 
 #include "millrace/data/dataset.h"
 #include "millrace/data/internal/crop_mirror.h"
+#include "millrace/data/internal/data_path.h"
+#include "millrace/data/internal/fingerprint.h"
 #include "millrace/data/internal/idx.h"
 #include "millrace/data/internal/image_file.h"
+#include "millrace/data/internal/normalization.h"
 
 namespace millrace {
 namespace {
 
-constexpr int kNumClasses = 10;
-constexpr std::array<const char*, kNumClasses> kClassNames = {
+constexpr std::array<const char*, 10> kClassNames = {
     "T-shirt/top", "Trouser", "Pullover", "Dress", "Coat",
     "Sandal",      "Shirt",   "Sneaker",  "Bag",   "Ankle boot"};
 constexpr double kMean = 0.2860;
 constexpr double kDeviation = 0.3530;
-constexpr double kBlack = -kMean / kDeviation;
+constexpr int64_t kMaxIdxClasses = 256;
+constexpr int64_t kIdxBlocksFingerprinted = 256;
 
-// The value of each of the 256 pixels, rounded once: float32 batches are float64 batches rounded.
-template <typename T>
-std::array<T, 256> pixel_values() {
-  std::array<T, 256> values{};
-  for (std::size_t p = 0; p < values.size(); ++p) {
-    values[p] = static_cast<T>((static_cast<double>(p) / 255.0 - kMean) / kDeviation);
-  }
-  return values;
-}
-
-template <typename T>
-void convert(const uint8_t* __restrict pixels, int64_t n, T* __restrict out) {
-  static const std::array<T, 256> values = pixel_values<T>();
-  for (int64_t i = 0; i < n; ++i) {
-    out[i] = values[pixels[i]];
-  }
-}
+struct IdxSet {
+  internal::IdxImages images;
+  std::vector<uint8_t> labels;
+};
 
 class Images final : public Dataset {
  public:
-  Images(internal::IdxImages images, std::vector<uint8_t> labels, bool is_fashion)
-      : images_(std::move(images)), labels_(std::move(labels)), is_fashion_(is_fashion) {}
+  Images(IdxSet set, int64_t classes, internal::PixelNormalization normalization, bool is_fashion)
+      : images_(std::move(set.images)),
+        labels_(std::move(set.labels)),
+        classes_(classes),
+        normalization_(std::move(normalization)),
+        is_fashion_(is_fashion) {}
 
   int64_t size() const override { return images_.count; }
   TensorSpec input() const override { return {{1, images_.rows, images_.columns}, at::kFloat}; }
   TensorSpec target() const override { return {{}, at::kLong}; }
-  int64_t num_classes() const override { return kNumClasses; }
+  int64_t num_classes() const override { return classes_; }
 
   Batch get(const int64_t* indices, int64_t count, at::ScalarType dtype) const override {
     MILLRACE_CHECK(dtype == at::kFloat || dtype == at::kDouble);
@@ -68,81 +62,132 @@ class Images final : public Dataset {
     for (int64_t i = 0; i < count; ++i) {
       const int64_t index = indices[i];
       MILLRACE_CHECK(index >= 0 && index < size(), fmt::format("sample {}", index));
-      const uint8_t* image = images_.pixels.data() + index * pixels;
-      if (dtype == at::kFloat) {
-        convert(image, pixels, batch.input.data_ptr<float>() + i * pixels);
-      } else {
-        convert(image, pixels, batch.input.data_ptr<double>() + i * pixels);
-      }
+      normalization_.apply(images_.pixels.data() + index * pixels, batch.input, i);
       target[i] = labels_[static_cast<std::size_t>(index)];
     }
     return batch;
   }
 
   at::Tensor read_input(const std::string& file) const override {
-    const internal::Image image = internal::read_image(file, input().sample_shape);
-    at::Tensor sample = at::empty({1, image.channels, image.height, image.width}, at::kDouble);
-    convert(image.pixels.data(), sample.numel(), sample.data_ptr<double>());
+    const std::string path = internal::absolute_data_path(file);
+    const at::Tensor image = internal::read_image(path, {.background = 0}).contiguous();
+    const std::vector<int64_t> shape = input().sample_shape;
+    if (!image.sizes().equals(shape)) {
+      throw Error(
+          ErrorCode::kBadFile,
+          fmt::format(
+              "expected a {} image like those of the training set, found {}; resize or convert it",
+              internal::describe_image(shape), internal::describe_image(image.sizes())))
+          .in_file(path);
+    }
+    at::Tensor sample = at::empty({1, 1, images_.rows, images_.columns}, at::kDouble);
+    normalization_.apply(image.data_ptr<uint8_t>(), sample, 0);
     return sample;
   }
 
   std::string class_name(int64_t index) const override {
-    return is_fashion_ && index >= 0 && index < kNumClasses
+    return is_fashion_ && index >= 0 && index < std::ssize(kClassNames)
                ? kClassNames[static_cast<std::size_t>(index)]
                : Dataset::class_name(index);
+  }
+
+  std::string fingerprint() const override {
+    internal::DataDigest digest("idx");
+    digest.add(images_.rows);
+    digest.add({reinterpret_cast<const char*>(labels_.data()), labels_.size()});
+    digest.add_sampled(std::ssize(images_.pixels), kIdxBlocksFingerprinted,
+                       [this](int64_t offset, int64_t count, char* out) {
+                         std::memcpy(out, images_.pixels.data() + offset,
+                                     static_cast<std::size_t>(count));
+                       });
+    return digest.hex();
+  }
+
+  std::vector<int64_t> class_counts() const override {
+    std::vector<int64_t> counts(static_cast<std::size_t>(classes_));
+    for (const uint8_t label : labels_) {
+      ++counts[label];
+    }
+    return counts;
   }
 
  private:
   internal::IdxImages images_;
   std::vector<uint8_t> labels_;
+  int64_t classes_;
+  internal::PixelNormalization normalization_;
   bool is_fashion_;
 };
 
-// IDX files hold no class names, and MNIST's files have the same names, so only the folder tells.
-bool names_fashion(std::string folder) {
+// IDX files hold no class names, and MNIST's files have the same names. Fashion-MNIST is known by
+// its first training labels, and a part of it by the name of its folder.
+bool looks_like_fashion(const std::vector<uint8_t>& labels, std::string folder) {
+  constexpr std::array<uint8_t, 12> kFirstLabels = {9, 0, 0, 3, 0, 2, 7, 2, 5, 5, 0, 9};
   std::ranges::transform(folder, folder.begin(),
                          [](unsigned char c) { return static_cast<char>(std::tolower(c)); });
-  return folder.find("fashion") != std::string::npos;
+  return std::ranges::mismatch(kFirstLabels, labels).in1 == kFirstLabels.end() ||
+         folder.find("fashion") != std::string::npos;
 }
 
-// `stem` with the ending of the package, or uncompressed.
-std::string find_file(const std::string& folder, const std::string& stem) {
-  const std::string plain = (std::filesystem::path(folder) / stem).string();
+// Compressed or not. Some archive programs turn "-idx3" into ".idx3".
+std::string find_file(const std::string& folder, const std::string& name, const char* form) {
   std::error_code ignored;
-  for (const std::string& path : {plain + ".gz", plain}) {
-    if (std::filesystem::exists(path, ignored)) {
-      return path;
+  for (const char separator : {'-', '.'}) {
+    for (const char* extension : {".gz", ""}) {
+      const std::filesystem::path path =
+          std::filesystem::path(folder) / fmt::format("{}{}{}{}", name, separator, form, extension);
+      if (std::filesystem::exists(path, ignored)) {
+        return path.string();
+      }
     }
   }
-  throw Error(ErrorCode::kBadFile,
-              fmt::format("fashion-mnist: expected {0}.gz or {0} in the folder \"{1}\", found "
-                          "neither; install Debian's package dataset-fashion-mnist, or set "
-                          "data.path to a folder with the four IDX files",
-                          stem, folder));
+  throw Error(
+      ErrorCode::kBadFile,
+      fmt::format("fashion-mnist: expected {0}-{1}.gz or {0}-{1} in the folder \"{2}\", found "
+                  "neither; install Debian's package dataset-fashion-mnist, or set "
+                  "data.path to a folder with the four IDX files",
+                  name, form, folder));
 }
 
-std::unique_ptr<Images> read_split(const std::string& folder, const std::string& split) {
-  const std::string images_path = find_file(folder, split + "-images-idx3-ubyte");
-  const std::string labels_path = find_file(folder, split + "-labels-idx1-ubyte");
-  internal::IdxImages images = internal::read_idx_images(images_path);
-  std::vector<uint8_t> labels = internal::read_idx_labels(labels_path, kNumClasses);
-  if (images.count != static_cast<int64_t>(labels.size())) {
-    throw std::move(Error(ErrorCode::kBadFile,
-                          fmt::format("expected {} labels, one for each image of {}, found {}",
-                                      images.count, images_path, labels.size()))
-                        .in_file(labels_path));
+IdxSet read_split(const std::string& folder, const std::string& split) {
+  const std::string images_path = find_file(folder, split + "-images", "idx3-ubyte");
+  const std::string labels_path = find_file(folder, split + "-labels", "idx1-ubyte");
+  IdxSet set{internal::read_idx_images(images_path), internal::read_idx_labels(labels_path)};
+  if (set.images.count != std::ssize(set.labels)) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("expected {} labels, one for each image of {}, found {}",
+                            set.images.count, images_path, set.labels.size()))
+        .in_file(labels_path);
   }
-  return std::make_unique<Images>(std::move(images), std::move(labels), names_fashion(folder));
+  return set;
+}
+
+int64_t count_classes(Reader& options, const IdxSet& train, const IdxSet& test) {
+  const int64_t needed =
+      1 + std::max(std::ranges::max(train.labels), std::ranges::max(test.labels));
+  const int64_t classes = options.count("classes", 0, 0);
+  if (classes != 0 && (classes < needed || classes > kMaxIdxClasses)) {
+    throw options.error(
+        "classes", fmt::format("expected {} to {}, as the largest label is {}, found {}", needed,
+                               kMaxIdxClasses, needed - 1, classes));
+  }
+  return std::max(classes, needed);
 }
 
 }  // namespace
 
 DataSplits fashion_mnist(Reader& options, uint64_t /*seed*/) {
-  const std::string folder = options.text("path", "/usr/share/datasets/fashion-mnist");
+  const std::string folder =
+      internal::absolute_data_path(options.text("path", "/usr/share/datasets/fashion-mnist"));
   const bool changes = internal::reads_crop_mirror(options);
+  const internal::PixelNormalization normalization(options, 1, kMean, kDeviation);
+  IdxSet train = read_split(folder, "train");
+  IdxSet test = read_split(folder, "t10k");
+  const int64_t classes = count_classes(options, train, test);
+  const bool is_fashion = looks_like_fashion(train.labels, folder);
   DataSplits splits;
-  splits.train = read_split(folder, "train");
-  splits.test = read_split(folder, "t10k");
+  splits.train = std::make_unique<Images>(std::move(train), classes, normalization, is_fashion);
+  splits.test = std::make_unique<Images>(std::move(test), classes, normalization, is_fashion);
   if (splits.train->input() != splits.test->input()) {
     throw Error(
         ErrorCode::kBadFile,
@@ -150,7 +195,7 @@ DataSplits fashion_mnist(Reader& options, uint64_t /*seed*/) {
                     to_string(splits.train->input()), to_string(splits.test->input())));
   }
   if (changes) {
-    splits.train = internal::with_crop_mirror(std::move(splits.train), kBlack);
+    splits.train = internal::with_crop_mirror(std::move(splits.train), normalization.black());
   }
   return splits;
 }

@@ -12,14 +12,17 @@
 
 #include "millrace/base/random.h"
 #include "millrace/data/dataset.h"
+#include "millrace/data/internal/fingerprint.h"
 
 namespace millrace {
 namespace {
 
 constexpr int64_t kRow = 1 << 20;  // places where a sample's noise may start
+constexpr int64_t kMaxCountedClasses = 1 << 20;
 
 // What the two splits share.
 struct Source {
+  uint64_t seed = 0;
   TensorSpec spec;
   int64_t classes = 0;
   float noise = 0;
@@ -82,6 +85,25 @@ class Synthetic final : public Dataset {
     return batch;
   }
 
+  std::string fingerprint() const override {
+    internal::DataDigest digest("synthetic");
+    digest.add(fmt::format("{} {} {} {} {} {}", source_->seed, to_string(source_->spec),
+                           source_->classes, source_->noise, first_, size_));
+    return digest.hex();
+  }
+
+  std::vector<int64_t> class_counts() const override {
+    const int64_t classes = source_->classes;
+    if (classes > kMaxCountedClasses) {
+      return {};
+    }
+    std::vector<int64_t> counts(static_cast<std::size_t>(classes), size_ / classes);
+    for (int64_t i = 0; i < size_ % classes; ++i) {
+      ++counts[static_cast<std::size_t>((first_ % classes + i) % classes)];
+    }
+    return counts;
+  }
+
  private:
   std::shared_ptr<const Source> source_;  // shared by the two splits
   int64_t first_;
@@ -113,6 +135,7 @@ DataSplits synthetic(Reader& options, uint64_t seed) {
   }
 
   auto source = std::make_shared<Source>();
+  source->seed = seed;
   source->spec = {{channels, height, width}, at::kFloat};
   source->classes = classes;
   source->noise = static_cast<float>(noise);

@@ -39,8 +39,8 @@ void apply(const Change& change, int64_t rows, int64_t columns, T black, const T
 // One epoch of images that outlive it.
 class CropMirror final : public Dataset {
  public:
-  CropMirror(const Dataset& images, const RandomKey& key, double black)
-      : images_(images), key_(key), black_(black) {
+  CropMirror(const Dataset& images, const RandomKey& key, std::vector<double> black)
+      : images_(images), key_(key), black_(std::move(black)) {
     const std::vector<int64_t> shape = images.input().sample_shape;
     MILLRACE_CHECK(shape.size() == 3, "images have channels, rows and columns");
     padding_ = shape[1] <= kSmall && shape[2] <= kSmall ? 2 : 4;
@@ -62,11 +62,12 @@ class CropMirror final : public Dataset {
       const Change change = draw(key_.with(static_cast<uint64_t>(indices[i])), padding_);
       for (int64_t plane = i * planes; plane < (i + 1) * planes; ++plane) {
         const int64_t begin = plane * rows * columns;
+        const double black = black_.at(static_cast<std::size_t>(plane % planes));
         if (dtype == at::kFloat) {
-          apply(change, rows, columns, static_cast<float>(black_), source.data_ptr<float>() + begin,
+          apply(change, rows, columns, static_cast<float>(black), source.data_ptr<float>() + begin,
                 batch.input.data_ptr<float>() + begin);
         } else {
-          apply(change, rows, columns, black_, source.data_ptr<double>() + begin,
+          apply(change, rows, columns, black, source.data_ptr<double>() + begin,
                 batch.input.data_ptr<double>() + begin);
         }
       }
@@ -79,14 +80,14 @@ class CropMirror final : public Dataset {
 
   const Dataset& images_;
   RandomKey key_;
-  double black_;
+  std::vector<double> black_;
   int64_t padding_ = 0;  // pixels at each edge
 };
 
 class Changing final : public Dataset {
  public:
-  Changing(std::unique_ptr<Dataset> images, double black)
-      : images_(std::move(images)), black_(black) {}
+  Changing(std::unique_ptr<Dataset> images, std::vector<double> black)
+      : images_(std::move(images)), black_(std::move(black)) {}
 
   int64_t size() const override { return images_->size(); }
   TensorSpec input() const override { return images_->input(); }
@@ -103,10 +104,12 @@ class Changing final : public Dataset {
     return images_->read_input(file);
   }
   std::string class_name(int64_t index) const override { return images_->class_name(index); }
+  std::string fingerprint() const override { return images_->fingerprint(); }
+  std::vector<int64_t> class_counts() const override { return images_->class_counts(); }
 
  private:
   std::unique_ptr<Dataset> images_;
-  double black_;
+  std::vector<double> black_;
 };
 
 }  // namespace
@@ -120,8 +123,9 @@ bool reads_crop_mirror(Reader& options) {
   return name == "crop-mirror";
 }
 
-std::unique_ptr<Dataset> with_crop_mirror(std::unique_ptr<Dataset> images, double black) {
-  return std::make_unique<Changing>(std::move(images), black);
+std::unique_ptr<Dataset> with_crop_mirror(std::unique_ptr<Dataset> images,
+                                          std::vector<double> black) {
+  return std::make_unique<Changing>(std::move(images), std::move(black));
 }
 
 }  // namespace millrace::internal

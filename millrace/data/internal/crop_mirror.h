@@ -9,6 +9,7 @@
 #pragma once
 
 #include <memory>
+#include <vector>
 
 #include "millrace/data/dataset.h"
 
@@ -19,7 +20,8 @@ namespace millrace::internal {
 bool reads_crop_mirror(Reader& options);
 
 // The same images, changed in every epoch of training. `images` have [channels, rows, columns];
-// `black` is what comes in at their edges.
-std::unique_ptr<Dataset> with_crop_mirror(std::unique_ptr<Dataset> images, double black);
+// `black` is the padding value of each channel.
+std::unique_ptr<Dataset> with_crop_mirror(std::unique_ptr<Dataset> images,
+                                          std::vector<double> black);
 
 }  // namespace millrace::internal

@@ -1,14 +1,12 @@
 #include "millrace/data/internal/idx.h"
 
 #include <fmt/format.h>
-#include <zlib.h>
 
 #include <algorithm>
-#include <cerrno>
-#include <cstring>
-#include <memory>
+#include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/data/internal/gz_file.h"
 
 namespace millrace::internal {
 namespace {
@@ -22,52 +20,16 @@ Error bad_file(const std::string& path, const std::string& message) {
   return std::move(Error(ErrorCode::kBadFile, message).in_file(path));
 }
 
-class GzFile {
- public:
-  explicit GzFile(const std::string& path) : path_(path), file_(gzopen(path.c_str(), "rb")) {
-    if (file_ == nullptr) {
-      throw bad_file(path, fmt::format("cannot be opened: {}", std::strerror(errno)));
-    }
-    gzbuffer(file_.get(), 1 << 17);
-  }
+// Reads from memory what GzFile reads from disk.
+struct MemoryFile {
+  std::string_view rest;
 
-  // Reads up to `bytes`; fewer only at the end of the file.
-  std::size_t read(uint8_t* out, std::size_t bytes) {
-    std::size_t done = 0;
-    while (done < bytes) {
-      const auto ask = static_cast<unsigned>(std::min<std::size_t>(bytes - done, 1U << 30));
-      const int got = gzread(file_.get(), out + done, ask);
-      if (got < 0) {
-        int code = Z_OK;
-        const char* text = gzerror(file_.get(), &code);
-        if (code == Z_BUF_ERROR) {  // the compressed data breaks off: what there is has been given
-          return done;
-        }
-        throw bad_file(path_,
-                       fmt::format("damaged: {}", code == Z_ERRNO ? std::strerror(errno) : text));
-      }
-      if (got == 0) {
-        break;
-      }
-      done += static_cast<std::size_t>(got);
-    }
-    return done;
+  std::size_t read(void* out, std::size_t bytes) {
+    const std::size_t count = rest.copy(static_cast<char*>(out), bytes);
+    rest.remove_prefix(count);
+    return count;
   }
-
-  // After a read at the end: whether compressed data lacks its last bytes, the checksum, without
-  // which zlib has vouched for nothing. It reports that as the end of the file, not as an error.
-  bool breaks_off() const {
-    int code = Z_OK;
-    gzerror(file_.get(), &code);
-    return code == Z_BUF_ERROR;
-  }
-
- private:
-  struct Close {
-    void operator()(gzFile file) const { gzclose(file); }
-  };
-  std::string path_;
-  std::unique_ptr<gzFile_s, Close> file_;
+  void check_complete() const {}
 };
 
 uint32_t big_endian(const uint8_t* bytes) {
@@ -76,7 +38,8 @@ uint32_t big_endian(const uint8_t* bytes) {
 }
 
 // Reads the header: checks the magic number, returns the sizes.
-std::vector<int64_t> read_header(GzFile& file, const std::string& path, uint32_t magic,
+template <typename File>
+std::vector<int64_t> read_header(File& file, const std::string& path, uint32_t magic,
                                  const char* what) {
   const std::size_t dimensions = magic & 0xFF;
   uint8_t bytes[16];
@@ -105,8 +68,9 @@ std::vector<int64_t> read_header(GzFile& file, const std::string& path, uint32_t
 }
 
 // Reads exactly the rest of the file. Grows as bytes arrive: a damaged header may promise anything.
-std::vector<uint8_t> read_rest(GzFile& file, const std::string& path, uint64_t expected) {
-  constexpr uint64_t kBlock = 1 << 24;
+template <typename File>
+std::vector<uint8_t> read_rest(File& file, const std::string& path, uint64_t expected) {
+  constexpr uint64_t kBlock = 1 << 20;
   std::vector<uint8_t> data;
   while (data.size() < expected) {
     const std::size_t old = data.size();
@@ -122,16 +86,12 @@ std::vector<uint8_t> read_rest(GzFile& file, const std::string& path, uint64_t e
   if (file.read(&extra, 1) != 0) {
     throw bad_file(path, fmt::format("expected {} bytes after the header, found more", expected));
   }
-  if (file.breaks_off()) {
-    throw bad_file(path, "truncated: the compressed data breaks off before its checksum");
-  }
+  file.check_complete();
   return data;
 }
 
-}  // namespace
-
-IdxImages read_idx_images(const std::string& path) {
-  GzFile file(path);
+template <typename File>
+IdxImages images_from(File file, const std::string& path) {
   const std::vector<int64_t> sizes = read_header(file, path, kImageMagic, "images");
   IdxImages images{sizes[0], sizes[1], sizes[2], {}};
   // At most 1e8 * 2^32: fits 64 bits.
@@ -139,17 +99,26 @@ IdxImages read_idx_images(const std::string& path) {
   return images;
 }
 
-std::vector<uint8_t> read_idx_labels(const std::string& path, int num_classes) {
-  GzFile file(path);
+template <typename File>
+std::vector<uint8_t> labels_from(File file, const std::string& path) {
   const std::vector<int64_t> sizes = read_header(file, path, kLabelMagic, "labels");
-  std::vector<uint8_t> labels = read_rest(file, path, static_cast<uint64_t>(sizes[0]));
-  for (std::size_t i = 0; i < labels.size(); ++i) {
-    if (labels[i] >= num_classes) {
-      throw bad_file(path, fmt::format("label {}: expected 0 to {}, found {}", i, num_classes - 1,
-                                       static_cast<int>(labels[i])));
-    }
-  }
-  return labels;
+  return read_rest(file, path, static_cast<uint64_t>(sizes[0]));
+}
+
+}  // namespace
+
+IdxImages read_idx_images(const std::string& path) { return images_from(GzFile(path), path); }
+
+std::vector<uint8_t> read_idx_labels(const std::string& path) {
+  return labels_from(GzFile(path), path);
+}
+
+IdxImages parse_idx_images(std::string_view bytes, const std::string& file) {
+  return images_from(MemoryFile{bytes}, file);
+}
+
+std::vector<uint8_t> parse_idx_labels(std::string_view bytes, const std::string& file) {
+  return labels_from(MemoryFile{bytes}, file);
 }
 
 }  // namespace millrace::internal

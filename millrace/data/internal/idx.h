@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace millrace::internal {
@@ -16,9 +17,12 @@ struct IdxImages {
 };
 
 // Throw Error(kBadFile) naming the file when it cannot be read, its magic number is another, a size
-// is out of range, or it holds fewer or more bytes than its header promises. A label must be below
-// `num_classes`.
+// is out of range, or it holds fewer or more bytes than its header promises.
 IdxImages read_idx_images(const std::string& path);
-std::vector<uint8_t> read_idx_labels(const std::string& path, int num_classes);
+std::vector<uint8_t> read_idx_labels(const std::string& path);
+
+// The same for the bytes of an uncompressed file. Pure.
+IdxImages parse_idx_images(std::string_view bytes, const std::string& file);
+std::vector<uint8_t> parse_idx_labels(std::string_view bytes, const std::string& file);
 
 }  // namespace millrace::internal

@@ -1,166 +1,132 @@
 #include "millrace/data/internal/image_file.h"
 
-#include <csetjmp>
-#include <cstddef>
-// jpeglib.h uses size_t and FILE without including their headers.
+#include <ATen/ops/empty.h>
 #include <fmt/format.h>
-#include <jpeglib.h>
-#include <png.h>
 
+#include <cerrno>
 #include <cstdio>
-#include <string_view>
+#include <cstring>
+#include <filesystem>
+#include <memory>
 
 #include "millrace/base/error.h"
-#include "millrace/base/file.h"
+#include "millrace/data/internal/stored_image.h"
 
 namespace millrace::internal {
 namespace {
 
-constexpr int64_t kMostSide = 16384;
-
-[[noreturn]] void refuse(const std::string& path, const std::string& what) {
-  throw std::move(Error(ErrorCode::kBadFile, what).in_file(path));
+StoredImage decode_by_signature(const std::string& path, ImagePart part, bool version_1) {
+  std::error_code ignored;
+  if (!std::filesystem::is_regular_file(path, ignored)) {
+    throw Error(ErrorCode::kBadFile, "expected an image, found no such file");
+  }
+  const std::unique_ptr<std::FILE, int (*)(std::FILE*)> file(std::fopen(path.c_str(), "rbe"),
+                                                             std::fclose);
+  if (file == nullptr) {
+    throw Error(ErrorCode::kBadFile, fmt::format("cannot open: {}", std::strerror(errno)));
+  }
+  std::string start(4, '\0');
+  start.resize(std::fread(start.data(), 1, start.size(), file.get()));
+  if (std::fseek(file.get(), 0, SEEK_SET) != 0) {
+    throw Error(ErrorCode::kBadFile, fmt::format("cannot read: {}", std::strerror(errno)));
+  }
+  if (start == "\x89PNG") {
+    return version_1 && part == ImagePart::kPixels ? decode_png_as_srgb(file.get())
+                                                   : decode_png(file.get(), part);
+  }
+  if (start.starts_with("\xFF\xD8\xFF")) {
+    return decode_jpeg(file.get(), part);
+  }
+  throw Error(ErrorCode::kBadFile,
+              fmt::format("expected a PNG or JPEG image, found {}; convert or remove it",
+                          start.empty() ? "an empty file" : "a file with neither signature"));
 }
 
-void check_size(const std::string& path, int64_t width, int64_t height) {
-  if (width < 1 || height < 1 || width > kMostSide || height > kMostSide) {
-    refuse(path, fmt::format("expected an image of 1 to {} pixels per side, found {} x {}",
-                             kMostSide, width, height));
-  }
-}
-
-// From the files' order, channel by channel within a pixel, to channel planes.
-Image planes_of(int64_t channels, int64_t height, int64_t width,
-                const std::vector<uint8_t>& bytes) {
-  Image image{channels, height, width, std::vector<uint8_t>(bytes.size())};
-  const int64_t plane = height * width;
-  for (int64_t i = 0; i < plane; ++i) {
-    for (int64_t c = 0; c < channels; ++c) {
-      image.pixels[static_cast<std::size_t>(c * plane + i)] =
-          bytes[static_cast<std::size_t>(i * channels + c)];
-    }
-  }
-  return image;
-}
-
-Image read_png(const std::string& path, const std::string& bytes) {
-  png_image png{};
-  png.version = PNG_IMAGE_VERSION;
-  if (png_image_begin_read_from_memory(&png, bytes.data(), bytes.size()) == 0) {
-    refuse(path, fmt::format("not a PNG image that can be read: {}", png.message));
-  }
-  const bool colour = (png.format & PNG_FORMAT_FLAG_COLOR) != 0;
-  png.format = colour ? PNG_FORMAT_RGB : PNG_FORMAT_GRAY;
+StoredImage read_stored(const std::string& path, ImagePart part, const ImageDecoding& decoding) {
   try {
-    check_size(path, png.width, png.height);
-  } catch (...) {
-    png_image_free(&png);
-    throw;
-  }
-  std::vector<uint8_t> pixels(PNG_IMAGE_SIZE(png));
-  const png_color black{0, 0, 0};  // what shows through where a pixel is transparent
-  if (png_image_finish_read(&png, &black, pixels.data(), 0, nullptr) == 0) {
-    refuse(path, fmt::format("damaged PNG image: {}", png.message));
-  }
-  return planes_of(colour ? 3 : 1, png.height, png.width, pixels);
-}
-
-// libjpeg reports errors by not returning; this jumps back to whoever called it.
-struct JpegErrors {
-  jpeg_error_mgr manager;
-  std::jmp_buf back;
-  char message[JMSG_LENGTH_MAX];
-};
-
-void leave(j_common_ptr info) {
-  auto* errors = reinterpret_cast<JpegErrors*>(info->err);
-  (*info->err->format_message)(info, errors->message);
-  std::longjmp(errors->back, 1);
-}
-
-// What libjpeg decodes into. Outlives the jump: nothing with a destructor is made after setjmp.
-struct JpegResult {
-  int64_t channels = 0;
-  int64_t height = 0;
-  int64_t width = 0;
-  bool too_large = false;
-  std::vector<uint8_t> pixels;
-};
-
-bool decode_jpeg(const std::string& bytes, JpegErrors& errors, JpegResult& result) {
-  jpeg_decompress_struct info{};
-  info.err = jpeg_std_error(&errors.manager);
-  errors.manager.error_exit = leave;
-  // Damage that libjpeg can read past is damage all the same.
-  errors.manager.emit_message = [](j_common_ptr any, int level) {
-    if (level < 0) {
-      leave(any);
+    StoredImage image = decode_by_signature(path, part, decoding.version_1);
+    if (decoding.version_1) {
+      image.orientation = 1;
     }
-  };
-  if (setjmp(errors.back) != 0) {
-    jpeg_destroy_decompress(&info);
-    return false;
+    return image;
+  } catch (Error& error) {
+    throw error.in_file(path);
   }
-  jpeg_create_decompress(&info);
-  jpeg_mem_src(&info, reinterpret_cast<const unsigned char*>(bytes.data()), bytes.size());
-  jpeg_read_header(&info, TRUE);
-  info.out_color_space = info.num_components == 1 ? JCS_GRAYSCALE : JCS_RGB;
-  result.channels = info.num_components == 1 ? 1 : 3;
-  result.height = info.image_height;
-  result.width = info.image_width;
-  result.too_large = result.height > kMostSide || result.width > kMostSide;
-  if (!result.too_large) {
-    jpeg_start_decompress(&info);
-    const auto row_bytes = static_cast<std::size_t>(result.width * result.channels);
-    result.pixels.resize(static_cast<std::size_t>(result.height) * row_bytes);
-    while (info.output_scanline < info.output_height) {
-      unsigned char* row = result.pixels.data() + info.output_scanline * row_bytes;
-      jpeg_read_scanlines(&info, &row, 1);
-    }
-    jpeg_finish_decompress(&info);
-  }
-  jpeg_destroy_decompress(&info);
-  return true;
 }
 
-Image read_jpeg(const std::string& path, const std::string& bytes) {
-  JpegErrors errors{};
-  JpegResult result;
-  if (!decode_jpeg(bytes, errors, result)) {
-    refuse(path, fmt::format("damaged JPEG image: {}", errors.message));
+int64_t colour_channels(const StoredImage& image) { return image.components < 3 ? 1 : 3; }
+
+// Applies the last component, which is alpha or CMYK's black, to the others.
+at::Tensor flattened(const StoredImage& image, int background) {
+  const int64_t channels = colour_channels(image);
+  if (channels == image.components) {
+    return image.pixels;
   }
-  check_size(path, result.width, result.height);
-  return planes_of(result.channels, result.height, result.width, result.pixels);
+  at::Tensor result = at::empty({image.height, image.width, channels}, at::kByte);
+  const uint8_t* in = image.pixels.data_ptr<uint8_t>();
+  uint8_t* out = result.data_ptr<uint8_t>();
+  const int behind = image.cmyk ? 0 : background;
+  for (int64_t i = 0; i < image.height * image.width; ++i, in += image.components) {
+    const int weight = in[channels];
+    for (int64_t c = 0; c < channels; ++c) {
+      *out++ = static_cast<uint8_t>((in[c] * weight + behind * (255 - weight) + 127) / 255);
+    }
+  }
+  return result;
+}
+
+// ITU-R 601 luma, in Pillow's fixed-point arithmetic.
+at::Tensor to_grey(const at::Tensor& rgb) {
+  at::Tensor grey = at::empty({rgb.size(0), rgb.size(1), 1}, at::kByte);
+  const uint8_t* in = rgb.data_ptr<uint8_t>();
+  uint8_t* out = grey.data_ptr<uint8_t>();
+  const int64_t count = grey.numel();
+  for (int64_t i = 0; i < count; ++i, in += 3) {
+    out[i] = static_cast<uint8_t>((in[0] * 19595 + in[1] * 38470 + in[2] * 7471 + 0x8000) >> 16);
+  }
+  return grey;
+}
+
+bool swaps_sides(int orientation) { return orientation >= 5; }
+
+// `pixels` are [height, width, channels].
+at::Tensor upright(at::Tensor pixels, int orientation) {
+  if (swaps_sides(orientation)) {
+    pixels = pixels.transpose(0, 1);
+  }
+  switch ((orientation - 1) % 4) {
+    case 1:
+      return pixels.flip({1});
+    case 2:
+      return pixels.flip({0, 1});
+    case 3:
+      return pixels.flip({0});
+    default:
+      return pixels;
+  }
 }
 
 }  // namespace
 
-Image read_image(const std::string& path) {
-  constexpr uint64_t kMostBytes = 1U << 30U;
-  const std::string bytes = read_file(path, kMostBytes);
-  const std::string_view view = bytes;
-  if (view.substr(0, 4) == "\x89PNG") {
-    return read_png(path, bytes);
+at::Tensor read_image(const std::string& path, const ImageDecoding& decoding) {
+  const StoredImage image = read_stored(path, ImagePart::kPixels, decoding);
+  at::Tensor pixels = flattened(image, decoding.background);
+  if (decoding.channels == 1 && pixels.size(2) == 3) {
+    pixels = to_grey(pixels);
   }
-  if (view.substr(0, 3) == "\xff\xd8\xff") {
-    return read_jpeg(path, bytes);
-  }
-  refuse(path, "expected a PNG or JPEG image, found a file with neither signature");
+  pixels = upright(pixels, image.orientation).permute({2, 0, 1});
+  return decoding.channels == 3 ? pixels.expand({3, -1, -1}) : pixels;
 }
 
-Image read_image(const std::string& path, const std::vector<int64_t>& shape) {
-  Image image = read_image(path);
-  const std::vector<int64_t> found = {image.channels, image.height, image.width};
-  if (found != shape) {
-    const auto text = [](const std::vector<int64_t>& sizes) {
-      return fmt::format("{}x{} {}", sizes.at(2), sizes.at(1),
-                         sizes.at(0) == 1 ? "grey" : "colour");
-    };
-    refuse(path, fmt::format("expected a {} image like those of the training set, found {}; resize "
-                             "or convert it",
-                             text(shape), text(found)));
-  }
-  return image;
+std::vector<int64_t> read_image_shape(const std::string& path, const ImageDecoding& decoding) {
+  const StoredImage image = read_stored(path, ImagePart::kHeader, decoding);
+  const bool swaps = swaps_sides(image.orientation);
+  return {decoding.channels != 0 ? decoding.channels : colour_channels(image),
+          swaps ? image.width : image.height, swaps ? image.height : image.width};
+}
+
+std::string describe_image(at::IntArrayRef shape) {
+  return fmt::format("{}x{} {}", shape[2], shape[1], shape[0] == 1 ? "grey" : "colour");
 }
 
 }  // namespace millrace::internal

@@ -1,5 +1,10 @@
-// Reads PNG and JPEG files into bytes. Free of libtorch. Thread-safe.
+// Reads PNG and JPEG files as upright, opaque 8-bit images with Pillow's pixel values. The format
+// is told by the content. Thread-safe.
+//
+// Errors are Error(kBadFile) and name the file.
 #pragma once
+
+#include <ATen/core/Tensor.h>
 
 #include <cstdint>
 #include <string>
@@ -7,20 +12,23 @@
 
 namespace millrace::internal {
 
-// Pixels [channels][height][width], one byte each: 1 channel (grey) or 3 (red, green, blue).
-struct Image {
-  int64_t channels = 0;
-  int64_t height = 0;
-  int64_t width = 0;
-  std::vector<uint8_t> pixels;
+inline constexpr int64_t kMaxImageSide = 16384;
+
+struct ImageDecoding {
+  int64_t channels = 0;  // 1: convert to grey, 3: to RGB, 0: whichever the file is
+  int background = 255;  // the grey level behind transparent pixels
+  // As runs with version 1 checkpoints did: no EXIF orientation, and see decode_png_as_srgb.
+  bool version_1 = false;
 };
 
-// The kind of file is told by its content. Transparency, palettes and 16-bit samples are converted.
-// Throws Error(kBadFile) naming the file when it is missing, damaged, larger than 16,384 pixels a
-// side, or neither PNG nor JPEG.
-Image read_image(const std::string& path);
+// uint8 [channels, height, width], not contiguous.
+at::Tensor read_image(const std::string& path, const ImageDecoding& decoding);
 
-// The same, but the image must have `shape`: the channels, height and width of the training images.
-Image read_image(const std::string& path, const std::vector<int64_t>& shape);
+// The shape that read_image would return, from the header alone. It misses an orientation that a
+// PNG file stores after its pixels.
+std::vector<int64_t> read_image_shape(const std::string& path, const ImageDecoding& decoding);
+
+// "640x480 colour"
+std::string describe_image(at::IntArrayRef shape);
 
 }  // namespace millrace::internal

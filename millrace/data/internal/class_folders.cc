@@ -1,0 +1,108 @@
+#include "millrace/data/internal/class_folders.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <set>
+#include <system_error>
+
+#include "millrace/base/error.h"
+#include "millrace/base/text.h"
+
+namespace millrace::internal {
+namespace {
+
+struct FolderContent {
+  std::vector<std::string> folders;
+  std::vector<std::string> files;
+};
+
+bool is_hidden(const std::string& name) {
+  return name.starts_with('.') || name == "__MACOSX" || name == "@eaDir" || name == "Thumbs.db" ||
+         name == "desktop.ini" || name == "lost+found";
+}
+
+FolderContent content_of(const std::filesystem::path& folder) {
+  FolderContent content;
+  std::error_code failure;
+  for (std::filesystem::directory_iterator entry(folder, failure), end; !failure && entry != end;
+       entry.increment(failure)) {
+    const std::string name = entry->path().filename().string();
+    if (!is_hidden(name)) {
+      std::error_code ignored;
+      (entry->is_directory(ignored) ? content.folders : content.files).push_back(name);
+    }
+  }
+  if (failure) {
+    throw Error(ErrorCode::kBadFile, fmt::format("cannot list the folder: {}", failure.message()))
+        .in_file(folder.string());
+  }
+  std::ranges::sort(content.folders);
+  std::ranges::sort(content.files);
+  return content;
+}
+
+// Paths relative to `folder`. No folder is entered twice, and `parent` not at all, so that cycles
+// of links end.
+std::vector<std::string> files_below(const std::filesystem::path& folder,
+                                     const std::filesystem::path& parent) {
+  std::vector<std::string> files;
+  std::error_code ignored;
+  std::set<std::filesystem::path> seen = {std::filesystem::canonical(parent, ignored)};
+  std::vector<std::filesystem::path> pending = {""};
+  while (!pending.empty()) {
+    const std::filesystem::path current = pending.back();
+    pending.pop_back();
+    if (!seen.insert(std::filesystem::canonical(folder / current, ignored)).second) {
+      continue;
+    }
+    const FolderContent content = content_of(folder / current);
+    for (const std::string& name : content.files) {
+      files.push_back((current / name).string());
+    }
+    for (const std::string& name : content.folders) {
+      pending.push_back(current / name);
+    }
+  }
+  return files;
+}
+
+}  // namespace
+
+std::vector<std::string> subfolders(const std::filesystem::path& folder) {
+  return content_of(folder).folders;
+}
+
+std::vector<LabeledFile> list_class_folders(const std::filesystem::path& root,
+                                            const std::string& folder,
+                                            std::vector<std::string>& notes) {
+  const FolderContent top = content_of(root / folder);
+  std::vector<LabeledFile> images;
+  std::vector<std::string> skipped;
+  for (const std::string& label : top.folders) {
+    const std::filesystem::path class_folder = std::filesystem::path(folder) / label;
+    for (const std::string& name : files_below(root / class_folder, root / folder)) {
+      const std::string path = (class_folder / name).string();
+      if (has_image_extension(name)) {
+        images.push_back({path, name, label});
+      } else {
+        skipped.push_back(path);
+      }
+    }
+  }
+  for (const std::string& name : top.files) {
+    if (has_image_extension(name) || has_extension(name, {".csv", ".tsv"})) {
+      skipped.push_back((std::filesystem::path(folder) / name).string());
+    }
+  }
+  if (!skipped.empty()) {
+    notes.push_back(
+        fmt::format("warning: only PNG and JPEG files in class folders are read; {} other {} "
+                    "skipped, such as {}",
+                    format_count(std::ssize(skipped)),
+                    skipped.size() == 1 ? "file is" : "files are", in_quotes(skipped.front())));
+  }
+  return images;
+}
+
+}  // namespace millrace::internal

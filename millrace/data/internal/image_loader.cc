@@ -1,0 +1,113 @@
+#include "millrace/data/internal/image_loader.h"
+
+#include <ATen/ops/_upsample_bilinear2d_aa.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "millrace/base/text.h"
+#include "millrace/data/internal/normalization.h"
+
+namespace millrace::internal {
+namespace {
+
+// Height and width; empty if images keep their size.
+std::vector<int64_t> read_size(Reader& options) {
+  const std::vector<double> sides = number_or_list(options, "size", 0);
+  if (sides == std::vector<double>{0}) {
+    return {};
+  }
+  const auto valid = [](double side) {
+    return side >= 1 && side <= kMaxImageSide && side == std::floor(side);
+  };
+  if (sides.empty() || sides.size() > 2 || !std::ranges::all_of(sides, valid)) {
+    throw options.error("size", fmt::format("expected a number of pixels or [height, width], each "
+                                            "1 to {}, found {}",
+                                            kMaxImageSide, to_json(*options.raw("size"), -1)));
+  }
+  return {static_cast<int64_t>(sides.front()), static_cast<int64_t>(sides.back())};
+}
+
+// The antialiased filter is Pillow's BILINEAR.
+at::Tensor scaled(const at::Tensor& image, int64_t height, int64_t width) {
+  if (image.size(1) == height && image.size(2) == width) {
+    return image;
+  }
+  const at::Tensor batch = image.unsqueeze(0).contiguous(at::MemoryFormat::ChannelsLast);
+  return at::_upsample_bilinear2d_aa(batch, {height, width}, /*align_corners=*/false).squeeze(0);
+}
+
+}  // namespace
+
+ImageLoader::ImageLoader(Reader& options, std::string first, bool version_1)
+    : first_(std::move(first)) {
+  const std::vector<int64_t> size = read_size(options);
+  const std::string resize = options.text("resize", "stretch");
+  if (resize != "stretch" && resize != "crop") {
+    throw options.error(
+        "resize", fmt::format("expected \"stretch\" or \"crop\", found {}", in_quotes(resize)));
+  }
+  if (resize == "crop" && size.empty()) {
+    throw options.error("resize", "cropping needs a size; set data.size");
+  }
+  const int64_t channels = options.integer("channels", 0);
+  if (channels != 0 && channels != 1 && channels != 3) {
+    throw options.error("channels",
+                        fmt::format("expected 1 (grey) or 3 (colour), found {}", channels));
+  }
+  const int64_t background = options.integer("background", 255);
+  if (background < 0 || background > 255) {
+    throw options.error("background",
+                        fmt::format("expected 0 (black) to 255 (white), found {}", background));
+  }
+  decoding_ = {channels, static_cast<int>(background), version_1};
+  shape_ = read_image(first_, decoding_).sizes().vec();
+  if (!size.empty()) {
+    resize_ = resize == "crop" ? Resize::kCrop : Resize::kStretch;
+    shape_ = {shape_[0], size[0], size[1]};
+  }
+}
+
+bool ImageLoader::fits(at::IntArrayRef found) const {
+  return resize_ == Resize::kNone ? found.equals(shape_) : found[0] == shape_[0];
+}
+
+at::Tensor ImageLoader::load(const std::string& path) const {
+  const at::Tensor image = read_image(path, decoding_);
+  if (!fits(image.sizes())) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("expected images of one size and colour, {} like {}, found {}; set "
+                            "data.size to resize all images, and data.channels to 1 or 3 to "
+                            "convert them",
+                            describe_image(shape_), first_, describe_image(image.sizes())))
+        .in_file(path);
+  }
+  return resized(image).contiguous();
+}
+
+at::Tensor ImageLoader::resized(const at::Tensor& image) const {
+  const int64_t height = shape_[1];
+  const int64_t width = shape_[2];
+  if (resize_ != Resize::kCrop) {
+    return scaled(image, height, width);
+  }
+  // torchvision's Resize and CenterCrop, with their rounding.
+  const int64_t rows = std::max(height, width * image.size(1) / image.size(2));
+  const int64_t columns = std::max(width, height * image.size(2) / image.size(1));
+  const auto margin = [](int64_t excess) { return std::lrint(static_cast<double>(excess) / 2); };
+  return scaled(image, rows, columns)
+      .narrow(1, margin(rows - height), height)
+      .narrow(2, margin(columns - width), width);
+}
+
+int64_t ImageLoader::check_header(const std::string& path) const {
+  const std::vector<int64_t> found = read_image_shape(path, decoding_);
+  if (!fits(found)) {
+    load(path);  // throws, unless the orientation follows the pixels
+  }
+  return found[1] * found[2];
+}
+
+}  // namespace millrace::internal

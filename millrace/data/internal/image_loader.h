@@ -1,0 +1,42 @@
+// Loads image files in one shape, as the options of `image-folder` ask. Thread-safe.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstdint>
+#include <string>
+#include <vector>
+
+#include "millrace/base/document.h"
+#include "millrace/data/internal/image_file.h"
+
+namespace millrace::internal {
+
+class ImageLoader {
+ public:
+  // Reads the options `size`, `resize`, `channels` and `background`. The image `first` gives the
+  // size and the channels where they are not set.
+  ImageLoader(Reader& options, std::string first, bool version_1);
+
+  // Channels, height, width.
+  const std::vector<int64_t>& shape() const { return shape_; }
+
+  // Contiguous uint8 of shape(). Throws Error(kBadFile) if the file cannot be read or does not fit.
+  at::Tensor load(const std::string& path) const;
+
+  // Throws what load() would, as far as the header shows it. Returns the file's number of pixels.
+  int64_t check_header(const std::string& path) const;
+
+ private:
+  enum class Resize { kNone, kStretch, kCrop };
+
+  bool fits(at::IntArrayRef found) const;
+  at::Tensor resized(const at::Tensor& image) const;
+
+  std::string first_;
+  ImageDecoding decoding_;
+  Resize resize_ = Resize::kNone;
+  std::vector<int64_t> shape_;
+};
+
+}  // namespace millrace::internal

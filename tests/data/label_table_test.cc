@@ -1,0 +1,109 @@
+#include "millrace/data/internal/label_table.h"
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <set>
+
+#include "tests/base/caught.h"
+
+namespace millrace::internal {
+namespace {
+
+using ::testing::AllOf;
+using ::testing::ElementsAre;
+using ::testing::HasSubstr;
+
+LabelTable table_of(const std::string& bytes, const std::string& label_column = "") {
+  const auto is_file = [](const std::string& path) {
+    static const std::set<std::string> files = {"0.png",     "1.png",    "./0.png", "/data/1.png",
+                                                "sub/2.jpg", "a, b.png", "m.png",   "labels.csv"};
+    return files.contains(path);
+  };
+  return parse_label_table(bytes, "t.csv", {"/data", is_file, "", label_column});
+}
+
+std::vector<std::string> labels_of(const std::string& bytes, const std::string& column = "") {
+  std::vector<std::string> rows;
+  for (const LabeledFile& row : table_of(bytes, column).rows) {
+    rows.push_back(row.name + "=" + row.label);
+  }
+  return rows;
+}
+
+std::string table_error(const std::string& bytes, const std::string& column = "") {
+  return caught([&] { table_of(bytes, column); }).what();
+}
+
+TEST(LabelTableTest, OrdinaryFilesGiveTheCleanFilesRows) {
+  for (const char* bytes : {
+           "file,label\n1.png,cat\n0.png,dog\n",
+           "1.png,cat\n0.png,dog",
+           "cat,1.png\ndog,0.png",
+           "\xEF\xBB\xBF"
+           "file,label\r\n1.png,cat\r\n0.png,dog\r\n",
+           "file;label\n1.png;cat\n0.png;dog\n;\n;\n",
+           "file\tlabel\n1.png\tcat\n0.png\tdog\n",
+           "1.png,\tcat\n0.png,\tdog\n",
+           "sep=;\nfile;label\n1.png;cat\n0.png;dog\n",
+           "\"file\",\"label\"\n\"1.png\", \"cat\"\n0.png,\" dog\"\n",
+           ",filename,label\n0,1.png,cat\n1,0.png,dog\n",
+           ",0,1\n0,1.png,cat\n1,0.png,dog\n",
+           "0,1.png,cat\n1,0.png,dog\n",
+           "\"file\",\"label\"\n\"1\",\"1.png\",\"cat\"\n\"2\",\"0.png\",\"dog\"\n",
+           "Pets, March\n\nfile,label\n1.png,cat\n\n0.png,dog\n",
+           "Source,labels.csv\nCount,1\nfile,label\n1.png,cat\n0.png,dog\n",
+           "Pets, cats, dogs\nBild;Tier\n1.png;cat\n0.png;dog\n",
+           "Remarks,CLASS,File Name\n\"two\nlines\",cat,1.png\n,dog,0.png\n",
+           "file,label,\n1.png,cat,\n0.png,dog,checked\n",
+           "image,mask,category,label\n1.png,m.png,pet,cat\n0.png,m.png,pet,dog\n",
+           "id,label\n1,cat\n0,dog\n",
+           ",id,label\n0,1,cat\n1,0,dog\n",
+           "1.png,cat\nfile,label\n0.png,dog\n",
+           "/data/1.png,cat\n./0.png,dog\n",
+       }) {
+    SCOPED_TRACE(bytes);
+    EXPECT_THAT(labels_of(bytes), ElementsAre("1.png=cat", "0.png=dog"));
+  }
+}
+
+TEST(LabelTableTest, SeparatorsInsideValues) {
+  EXPECT_THAT(labels_of("0.png;cat, tabby\n1.png;dog, small"),
+              ElementsAre("0.png=cat, tabby", "1.png=dog, small"));
+  EXPECT_THAT(labels_of("a, b.png,cat\nsub\\2.jpg,\"dog, 12\"\" high\""),
+              ElementsAre("a, b.png=cat", "sub/2.jpg=dog, 12\" high"));
+}
+
+TEST(LabelTableTest, SkippedLinesThatMayBeDataAreReported) {
+  EXPECT_THAT(table_of("lost,cat\n0.png,dog").notes,
+              ElementsAre(HasSubstr("the first image is in line 2")));
+  EXPECT_TRUE(table_of("Pets\nfile,label\n0.png,dog").notes.empty());
+}
+
+TEST(LabelTableTest, AmbiguousColumnsNeedAKey) {
+  const std::string bytes = "file,Breed,Colour\n0.png,pug,black";
+  EXPECT_THAT(table_error(bytes), AllOf(HasSubstr("t.csv:1"), HasSubstr("`Breed`, `Colour`"),
+                                        HasSubstr("data.label_column")));
+  EXPECT_THAT(labels_of(bytes, "colour"), ElementsAre("0.png=black"));
+  EXPECT_THAT(table_error(bytes, "age"), HasSubstr("no column `age`"));
+  EXPECT_THAT(table_error("left,right,label\n0.png,1.png,cat"), HasSubstr("data.file_column"));
+  EXPECT_THAT(table_error("0.png,cat,3\n1.png,dog,4"), HasSubstr("columns 2, 3"));
+}
+
+TEST(LabelTableTest, BadRowsAreNamed) {
+  EXPECT_THAT(table_error("9.png,cat\n0.png,dog"),
+              HasSubstr("t.csv:1: expected an image /data/9.png"));
+  EXPECT_THAT(table_error("file,label\n9,cat\n0,dog"),
+              HasSubstr("t.csv:2: expected an image /data/9,"));
+  EXPECT_THAT(table_error("file,label\n0.png,cat\n1.png,"),
+              HasSubstr("t.csv:3: expected a file and a label"));
+  EXPECT_THAT(table_error("file,label\n0.png,cat, tabby"),
+              HasSubstr("t.csv:2: expected 2 columns, found 3"));
+  EXPECT_THAT(table_error("0.png,cat\n./0.png,dog"), HasSubstr("has a label already, in line 1"));
+  EXPECT_THAT(table_error("0.png,\"cat\n1.png,dog\""), HasSubstr("spans several lines"));
+  EXPECT_THAT(table_error("0.png cat"), HasSubstr("separated by a comma, semicolon or tab"));
+  EXPECT_THAT(table_error("file,label\n"), HasSubstr("found none"));
+}
+
+}  // namespace
+}  // namespace millrace::internal
