@@ -109,7 +109,6 @@ std::vector<std::string> class_notes(const DataSplits& data) {
     test.assign(train.size(), 0);
   }
   std::vector<CountedClass> used;
-  std::vector<CountedClass> named;
   std::vector<std::string> untrained;
   for (std::size_t i = 0; i < train.size(); ++i) {
     const CountedClass entry{data.train->class_name(static_cast<int64_t>(i)), train[i] + test[i]};
@@ -118,9 +117,6 @@ std::vector<std::string> class_notes(const DataSplits& data) {
     }
     if (entry.samples > 0) {
       used.push_back(entry);
-      if (entry.name != std::to_string(i)) {
-        named.push_back(entry);
-      }
     }
   }
   const std::string total = format_count(std::ssize(train));
@@ -134,7 +130,7 @@ std::vector<std::string> class_notes(const DataSplits& data) {
                                 format_count(std::ssize(untrained)), total,
                                 untrained.size() == 1 ? "is" : "are", examples(untrained, ", ")));
   }
-  if (const std::vector<std::string> pairs = near_twins(named); !pairs.empty()) {
+  if (const std::vector<std::string> pairs = near_twins(used); !pairs.empty()) {
     notes.push_back(
         fmt::format("warning: these labels are nearly the same but are separate classes: {}; "
                     "correct the spelling if they mean one class",

@@ -345,11 +345,12 @@ TEST_F(ImageFolder, ClassesAreListedAndNearTwinsAreWarnedOf) {
   EXPECT_THAT(
       notes_for({"tabby", "terrier", "tabby"}),
       ElementsAre("2 classes in 3 training and 1 test samples: `tabby` (3), `terrier` (1)"));
-  for (const char* twin : {"Tabby", "tabby.", "tab by", "taby", "tabyb",
-                           "t\xC3\xA0"
-                           "bby",
-                           "ta\xCC\x80"
-                           "bby"}) {
+  for (const char* twin :
+       {"Tabby", "tabby.", "tab by", "taby", "tabyb", "\xEF\xBD\x94\x61\x62\x62y",
+        "t\xC3\xA0"
+        "bby",
+        "ta\xCC\x80"
+        "bby"}) {
     EXPECT_THAT(
         notes_for({"tabby", "tabby", twin}),
         ElementsAre(HasSubstr("2 classes"), AllOf(HasSubstr("nearly the same"), HasSubstr(twin))));

@@ -40,8 +40,7 @@ TEST(LabelTableTest, OrdinaryFilesGiveTheCleanFilesRows) {
            "file,label\n1.png,cat\n0.png,dog\n",
            "1.png,cat\n0.png,dog",
            "cat,1.png\ndog,0.png",
-           "\xEF\xBB\xBF"
-           "file,label\r\n1.png,cat\r\n0.png,dog\r\n",
+           "\357\273\277file,label\r\n1.png,cat\r\n0.png,dog\r\n",
            "file;label\n1.png;cat\n0.png;dog\n;\n;\n",
            "file\tlabel\n1.png\tcat\n0.png\tdog\n",
            "1.png,\tcat\n0.png,\tdog\n",
@@ -96,7 +95,7 @@ TEST(LabelTableTest, BadRowsAreNamed) {
   EXPECT_THAT(table_error("file,label\n9,cat\n0,dog"),
               HasSubstr("t.csv:2: expected an image /data/9,"));
   EXPECT_THAT(table_error("file,label\n0.png,cat\n1.png,"),
-              HasSubstr("t.csv:3: expected a file and a label"));
+              HasSubstr("t.csv:3: the label of 1.png is empty"));
   EXPECT_THAT(table_error("file,label\n0.png,cat, tabby"),
               HasSubstr("t.csv:2: expected 2 columns, found 3"));
   EXPECT_THAT(table_error("0.png,cat\n./0.png,dog"), HasSubstr("has a label already, in line 1"));

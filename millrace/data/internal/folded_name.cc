@@ -23,6 +23,12 @@ std::string folded_name(std::string_view name) {
       ++i;
     } else if (first == 0xE2 && second == 0x80) {  // typographic spaces, dashes and quotes
       i += 2;
+    } else if (first == 0xEF && (second == 0xBC || second == 0xBD)) {
+      // Full-width forms, U+FF00 on, follow the order of ASCII.
+      const unsigned narrow = ' ' + (second - 0xBC) * 64 + byte(i + 2) % 64;
+      folded += narrow <= '~' ? folded_name(std::string(1, static_cast<char>(narrow)))
+                              : std::string(name.substr(i, 3));
+      i += 2;
     } else if ((first | 0x20U) - 'a' < 26) {
       folded += static_cast<char>(first | 0x20U);
     } else if (first >= 0x80 || is_digit(i) || first == '+' || sign || in_number) {

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <array>
 #include <filesystem>
+#include <iterator>
 #include <optional>
 #include <set>
 #include <span>
@@ -306,9 +307,13 @@ class LabelTableParser {
     const std::string& cell = cell_of(row, file_column_);
     const std::string& label = cell_of(row, label_column_);
     const std::optional<std::string> path = find_image(cell);
-    if (!path &&
-        (is_header(row) && (is_one_of(cell, kFileHeaders) || row.fields == header_.fields))) {
+    if (!path && is_header(row) &&
+        (is_one_of(cell, kFileHeaders) || row.fields == header_.fields)) {
       return;  // sorting a file, or joining two, puts a header among the rows
+    }
+    if (path && label.empty() && label_column_ < row.fields.size()) {
+      throw error(row.line,
+                  fmt::format("the label of {} is empty; fill it in, or remove the row", cell));
     }
     if (cell.empty() || label.empty()) {
       throw incomplete(row);
