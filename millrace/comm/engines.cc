@@ -3,6 +3,7 @@
 #include <dlfcn.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <filesystem>
 #include <utility>
 
@@ -18,7 +19,8 @@ namespace {
 
 #ifdef MILLRACE_HAVE_NCCL
 // Messages go by Gloo, so that only reductions need a GPU.
-std::unique_ptr<Wire> join_nccl(const WorldPlace& place, const PortExchange& ports, int num_ranks,
+std::unique_ptr<Wire> join_nccl(const WorldPlace& place,
+                                const std::shared_ptr<ControlPlane>& control, int num_ranks,
                                 double timeout_s) {
   if (num_ranks != place.num_processes) {
     throw Error(ErrorCode::kInvalidArgument,
@@ -26,7 +28,7 @@ std::unique_ptr<Wire> join_nccl(const WorldPlace& place, const PortExchange& por
                             "share a GPU can deadlock; found {} ranks in {} processes",
                             num_ranks, place.num_processes));
   }
-  return join_gloo(place, ports, timeout_s, nccl_reductions(place.local_process));
+  return join_gloo(control, timeout_s, nccl_reductions(place.local_process));
 }
 #endif
 
@@ -51,23 +53,18 @@ std::unique_ptr<Wire> load_and_join_mpi(const WorldPlace& place, double timeout_
   return (*static_cast<decltype(&millrace_join_mpi)>(entry))(place, timeout_s);
 }
 
-std::unique_ptr<Wire> join_wire(const WorldPlace& place, const PortExchange& ports,
+std::unique_ptr<Wire> join_wire(const WorldPlace& place,
+                                const std::shared_ptr<ControlPlane>& control,
                                 [[maybe_unused]] int num_ranks, double timeout_s) {
-  if (place.engine == "gloo") {
-    return join_gloo(place, ports, timeout_s);
-  }
   if (place.engine == "mpi") {
     return load_and_join_mpi(place, timeout_s);
   }
 #ifdef MILLRACE_HAVE_NCCL
   if (place.engine == "nccl") {
-    return join_nccl(place, ports, num_ranks, timeout_s);
+    return join_nccl(place, control, num_ranks, timeout_s);
   }
 #endif
-  throw Error(ErrorCode::kUnsupported,
-              fmt::format("this build has no backend `{}`; use gloo or mpi, or for nccl build with "
-                          "-DMILLRACE_CUDA=ON",
-                          place.engine));
+  return join_gloo(control, timeout_s);
 }
 
 }  // namespace
@@ -83,9 +80,32 @@ std::vector<std::string> built_engines() {
   return engines;
 }
 
-std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place, const PortExchange& ports,
+std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions options,
+                                             double timeout_s) {
+  if (place.engine == "mpi") {
+    return nullptr;
+  }
+  if (std::ranges::count(built_engines(), place.engine) == 0) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("this build has no backend `{}`; use gloo or mpi, or for nccl build "
+                            "with -DMILLRACE_CUDA=ON",
+                            place.engine));
+  }
+  if (place.started_by == "torchrun") {
+    // Without the count of restarts at its end, which each host's agent keeps for itself.
+    place.job_id = place.job_id.substr(0, place.job_id.rfind('.'));
+  }
+  if (place.store_served) {
+    use_launcher_store(place, timeout_s, options);
+    place.store_port = 0;
+  }
+  return std::make_shared<ControlPlane>(rendezvous(place, options, timeout_s), timeout_s);
+}
+
+std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
+                                        const std::shared_ptr<ControlPlane>& control,
                                         JoinedOptions options, double link_delay_s) {
-  std::unique_ptr<Wire> wire = join_wire(place, ports, options.num_ranks, options.timeout_s);
+  std::unique_ptr<Wire> wire = join_wire(place, control, options.num_ranks, options.timeout_s);
   if (link_delay_s > 0) {
     wire = delayed_wire(std::move(wire), link_delay_s);
   }

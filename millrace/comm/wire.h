@@ -1,62 +1,22 @@
 // Wire: tensors between the processes of a world, carried by an engine that exists (c10d's Gloo, an
 // MPI). An engine is one implementation of this; `joined` builds ranks, deadlines and reductions on
 // it. Frames between two processes arrive in the order they were sent.
+//
+// Process 0 and every other process exchange heartbeats and notice each other's loss. Other pairs
+// may be connected only on demand, so process 0 passes failures on.
 #pragma once
 
 #include <ATen/core/Tensor.h>
 
-#include <array>
-#include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <string>
 #include <vector>
 
 #include "millrace/base/error.h"
-#include "millrace/transport/mailbox.h"
+#include "millrace/comm/frame.h"
 
 namespace millrace {
-
-// What goes ahead of a tensor: who, what, which shape. Plain bytes of one layout on all machines of
-// a world (compared when they join). A small tensor travels inside.
-struct Frame {
-  static constexpr std::size_t kBytes = 1024;
-  static constexpr std::size_t kInlineBytes = 896;
-  static constexpr uint32_t kMagic = 0x4d52'4632;
-
-  enum class Kind : uint8_t {
-    kMessage,  // between ranks
-    kNote,     // between processes: text
-    kAbort,    // a failure, as text
-    kBye,      // the last frame of a process that ends well
-  };
-
-  uint32_t magic = kMagic;
-  Kind kind = Kind::kMessage;
-  uint8_t tag_kind = 0;
-  uint8_t dtype = Fingerprint::kNoTensor;
-  uint8_t num_dimensions = 0;
-  int32_t from_rank = 0;
-  int32_t to_rank = 0;
-  int32_t stage = 0;
-  int32_t tensor = 0;
-  int32_t to_stage = 0;
-  uint32_t slot = 0;  // of a payload whose place the receiver may know beforehand, see expect()
-  int64_t microbatch = 0;
-  std::array<int64_t, 6> sizes{};
-  uint64_t sequence = 0;  // of frames from this process to that one, from 0
-  uint64_t bytes = 0;     // of the payload
-  uint16_t lane = 0;
-  alignas(16) std::array<std::byte, kInlineBytes> inlined;
-
-  bool is_inline() const { return bytes <= kInlineBytes; }
-  MessageTag tag() const { return {tag_kind, stage, microbatch, tensor, to_stage, lane}; }
-  Fingerprint fingerprint() const { return {dtype, num_dimensions, sizes}; }
-};
-static_assert(sizeof(Frame) <= Frame::kBytes);
-
-// What two builds must agree on to understand each other's frames.
-std::string frame_layout();
 
 // Who gets what arrives. Called on threads of the wire, one at a time for each sending process.
 class WireListener {
@@ -67,8 +27,10 @@ class WireListener {
   virtual at::Tensor landing(const Frame& frame) = 0;
   // A frame is here whole. `payload`: what landing() gave; undefined for inlined ones.
   virtual void on_frame(int from_process, const Frame& frame, at::Tensor payload) = 0;
-  // The other process ended without a bye, or nothing can be heard from it any more.
+  // The other process ended without a bye, or its connection broke.
   virtual void on_lost(int process, const std::string& why) = 0;
+  // The other process has not answered in time. `what` continues a sentence that names it.
+  virtual void on_silent(int process, const std::string& what) { on_lost(process, what); }
 };
 
 // The engine's own all-reduce over some processes.

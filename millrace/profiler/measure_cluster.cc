@@ -23,6 +23,7 @@ namespace millrace {
 namespace {
 
 constexpr double kTimeoutS = 30;
+constexpr double kTurnS = 24 * 3600;  // heartbeats end the wait for a process that is lost
 constexpr int kRepeats = 5;
 
 std::vector<int> first_ranks(int count) {
@@ -125,12 +126,13 @@ int first_rank_of(const World& world, int process) {
   return rank;
 }
 
-NetworkLevel measure_between(World& world) {
-  constexpr double kPatienceS = 600;
+// Collective. The slowest of process 0's links to `others`, as process 0 sees it.
+NetworkLevel measure_links(World& world, const std::vector<int>& others) {
   NetworkLevel level;
   level.bandwidth_bytes_per_s = std::numeric_limits<double>::infinity();
   const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
-  for (int process = 1; process < world.num_processes(); ++process) {
+  for (const int process : others) {
+    world.broadcast("", kTurnS);  // one pair at a time
     if (world.leads() || world.process() == process) {
       internal::ProcessPair pair(*comm, first_rank_of(world, world.leads() ? process : 0),
                                  world.leads());
@@ -143,9 +145,47 @@ NetworkLevel measure_between(World& world) {
       level.send_s = std::max(level.send_s, cost.per_message_s);
       level.send_s_per_byte = std::max(level.send_s_per_byte, cost.per_byte_s);
     }
-    world.exchange("", kPatienceS);  // one pair at a time
   }
   return level;
+}
+
+// The first process of each host but process 0's.
+std::vector<int> first_of_other_hosts(const World& world) {
+  std::vector<int> processes;
+  for (int process = 1; process < world.num_processes(); ++process) {
+    if (world.place_on_host(first_rank_of(world, process)) == 0) {
+      processes.push_back(process);
+    }
+  }
+  return processes;
+}
+
+// Whether each of the hosts has a block of consecutive ranks, all of one size.
+bool hosts_are_alike(const World& world, int num_hosts) {
+  const int ranks_per_host = world.num_ranks() / num_hosts;
+  for (int rank = 0; rank < world.num_ranks(); ++rank) {
+    if (world.place_on_host(rank) != rank % ranks_per_host) {
+      return false;
+    }
+  }
+  return ranks_per_host * num_hosts == world.num_ranks();
+}
+
+// Collective. `even`: all processes have the same number of ranks.
+std::vector<NetworkLevel> measure_between(World& world, bool even) {
+  const std::vector<int> remote = first_of_other_hosts(world);
+  const int num_hosts = static_cast<int>(remote.size()) + 1;
+  if (even && num_hosts > 1 && num_hosts < world.num_processes() &&
+      hosts_are_alike(world, num_hosts)) {
+    NetworkLevel within_host = measure_links(world, {1});
+    within_host.size = world.num_processes() / num_hosts;
+    NetworkLevel between_hosts = measure_links(world, remote);
+    between_hosts.size = num_hosts;
+    return {within_host, between_hosts};
+  }
+  NetworkLevel level = measure_links(world, remote.empty() ? std::vector<int>{1} : remote);
+  level.size = even ? world.num_processes() : world.num_ranks();
+  return {level};
 }
 
 }  // namespace
@@ -207,10 +247,12 @@ Cluster measure_cluster(World& world, const std::string& machine) {
     }
   }
   cluster.memory_bytes = machine_memory_bytes() / std::max(1, world.num_ranks());
-  NetworkLevel between = measure_between(world);
-  between.size = even ? processes : world.num_ranks();
-  cluster.levels.push_back(between);
-  return cluster;
+  for (const NetworkLevel& level : measure_between(world, even)) {
+    cluster.levels.push_back(level);
+  }
+  const std::string text =
+      world.broadcast(world.leads() ? to_json(to_value(cluster), -1) : "", kTurnS);
+  return cluster_from(parse_json(text, "measured cluster"));
 }
 
 }  // namespace millrace

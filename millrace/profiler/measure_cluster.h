@@ -14,11 +14,12 @@ namespace millrace {
 // two.
 Cluster measure_cluster(int workers, const std::string& machine);
 
-// The ranks of a world of several processes: their engine's hand-over between processes is the
-// outer level, as the slowest of process 0 with each other one, and with what it costs ranks that
-// compute meanwhile; inside a process as above.
-// Collective over the processes; the leading one's answer holds, the others' are their own views of
-// it. Where processes hold unequal numbers of ranks, all ranks stand on one level, the outer one.
+// The ranks of a world of several processes, with a level each for the ranks of a process, the
+// processes of a host and the hosts. Between processes it measures the engine's hand-over and what
+// that costs ranks which compute meanwhile: from process 0 to process 1 within a host, and to the
+// first process of every other host, of which the slowest counts. Hosts with unequal numbers of
+// processes share one level with them, and so do processes with unequal numbers of ranks.
+// Collective over the processes; all get process 0's answer.
 // Reductions between processes are not measured: their programs are timed by this.
 Cluster measure_cluster(World& world, const std::string& machine);
 

@@ -22,7 +22,8 @@
 namespace millrace {
 
 // Processes wait so long for each other between segments, while one of them measures, evaluates or
-// writes. A process that ends is noticed at once, whatever this is.
+// writes. Whatever this is, a process that ends is noticed at once, and one that freezes or
+// becomes unreachable `timeout_s` after its last heartbeat.
 constexpr double kPatienceS = 24 * 3600;
 
 class Coordination {

@@ -6,7 +6,6 @@
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
-#include <map>
 #include <set>
 #include <vector>
 
@@ -15,12 +14,13 @@
 #include "millrace/comm/engines.h"
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/mpirun.h"
+#include "millrace/train/coordination.h"
 
 namespace millrace {
 namespace {
 
-// Others may still write a checkpoint, or wait for the disk.
-constexpr double kLeaveS = 60;
+// How often the same survivors try to connect before regroup() gives up.
+constexpr int kRegroupAttempts = 3;
 // Steps that follow each other sooner are not each told to a launcher on another host.
 constexpr double kRowEveryS = 0.1;
 
@@ -36,6 +36,26 @@ std::string first_difference(const std::string& own, const std::string& other) {
     }
   }
   return "";
+}
+
+std::string variable_or_empty(const char* name) {
+  const char* value = std::getenv(name);
+  return value == nullptr ? "" : value;
+}
+
+// Whether the launcher says that all processes are on this host, or that they are not.
+std::optional<bool> runs_on_one_host(const WorldPlace& place) {
+  const auto equals = [](const char* name, int count) {
+    const std::string value = variable_or_empty(name);
+    return value.empty() ? std::nullopt : std::optional(value == std::to_string(count));
+  };
+  if (place.started_by == "torchrun") {
+    return equals("LOCAL_WORLD_SIZE", place.num_processes);
+  }
+  if (place.started_by == "mpirun") {
+    return equals("OMPI_COMM_WORLD_LOCAL_SIZE", place.num_processes);
+  }
+  return place.started_by == "slurm" ? equals("SLURM_STEP_NUM_NODES", 1) : std::nullopt;
 }
 
 }  // namespace
@@ -57,32 +77,99 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
     return;
   }
   at(JobPhase::kJoining);
-  const std::vector<int> ranks = ranks_of_process(num_ranks, place_.num_processes, place_.process);
+  show_ranks(ranks_of_process(num_ranks, place_.num_processes, place_.process));
+  timeout_s_ = timeout_s;
+  link_delay_s_ = link_delay_s;
+  RendezvousOptions options;
   if (board_) {
-    board_->set_ranks(place_.process, ranks.front(), ranks.back());
-    print_row();
+    options.publish_port = [this](int port) { board_->set_port(port); };
+    options.find_port = [this] { return board_->port(); };
   }
-  PortExchange ports;
-  if (board_) {
-    ports.publish_port = [this](int port) { board_->set_port(port); };
-    ports.find_port = [this] { return board_->port(); };
-  }
-  JoinedOptions options;
-  options.num_ranks = num_ranks;
-  options.timeout_s = timeout_s;
-  // A launcher's store keeps the keys of this program's earlier trainers.
-  static std::map<std::string, int> joins_of_job;
+  options.interfaces = variable_or_empty("GLOO_SOCKET_IFNAME");
   WorldPlace place = place_;
-  if (const int earlier = joins_of_job[place.job_id]++; earlier > 0 && place.store_served) {
-    place.job_id += fmt::format("+{}", earlier);
+  if (const std::optional<bool> one_host = runs_on_one_host(place_)) {
+    options.several_hosts = !*one_host;
+    if (*one_host && !is_loopback(place.store_host)) {
+      place.store_host = "127.0.0.1";
+    }
   }
-  world_ = join_world(place, ports, std::move(options), link_delay_s);
-  const std::vector<std::string> configs = world_->exchange(config, timeout_s);
-  if (configs.front() != config) {
+  control_ = meet_processes(place, options, timeout_s);
+  enter_world(num_ranks);
+  const std::string leading = world_->broadcast(config, kPatienceS);
+  if (leading != config) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("process {} was given another configuration than process 0: {}; start "
                             "all with the same file and options",
-                            place_.process, first_difference(config, configs.front())));
+                            place_.process, first_difference(config, leading)));
+  }
+}
+
+void Membership::enter_world(int num_ranks) {
+  JoinedOptions options;
+  options.num_ranks = num_ranks;
+  options.timeout_s = timeout_s_;
+  world_ = join_world(place_, control_, std::move(options), link_delay_s_);
+}
+
+Regrouping Membership::regroup(const Error& failure) {
+  if (place_.engine != "gloo" || world_ == nullptr || control_ == nullptr) {
+    throw Error(failure);
+  }
+  const std::vector<int> members = control_->generation().members;
+  const int num_ranks = world_->num_ranks();
+  world_->abort(failure);
+  world_->close(0);
+  world_.reset();
+  std::vector<int> last_survivors;
+  for (int attempts = 0; control_->regroup();) {
+    const WorldGeneration next = control_->generation();
+    Regrouping result;
+    result.cause = next.cause;
+    for (const int member : next.members) {
+      const auto before = static_cast<int>(std::ranges::find(members, member) - members.begin());
+      result.survivors.push_back(before);
+      result.workers += static_cast<int>(
+          ranks_of_process(num_ranks, static_cast<int>(members.size()), before).size());
+    }
+    const auto num_survivors = static_cast<int>(next.members.size());
+    attempts = result.survivors == last_survivors ? attempts + 1 : 1;
+    last_survivors = result.survivors;
+    try {
+      if (num_survivors > 1) {
+        enter_world(result.workers);
+      }
+      if (control_->commit()) {
+        show_ranks(ranks_of_process(result.workers, num_survivors, next.process));
+        return result;
+      }
+    } catch (const Error& error) {
+      if (error.code() != ErrorCode::kPeerLost && error.code() != ErrorCode::kTimeout) {
+        throw;
+      }
+    }
+    world_.reset();
+    if (attempts == kRegroupAttempts) {
+      break;
+    }
+  }
+  control_.reset();
+  throw Error(failure);
+}
+
+std::string Membership::network_note() const {
+  if (control_ == nullptr || world_ == nullptr) {
+    return "";
+  }
+  const std::string interfaces = variable_or_empty("GLOO_SOCKET_IFNAME");
+  return fmt::format("process {} sends and receives tensors at {}{}", place_.process,
+                     control_->address(),
+                     interfaces.empty() ? "" : fmt::format(" (GLOO_SOCKET_IFNAME={})", interfaces));
+}
+
+void Membership::show_ranks(const std::vector<int>& ranks) {
+  if (board_) {
+    board_->set_ranks(place_.process, ranks.front(), ranks.back());
+    print_row();
   }
 }
 
@@ -139,16 +226,27 @@ void Membership::planned(const Plan& plan, const std::shared_ptr<const Reduction
 
 void Membership::leave() {
   if (world_ != nullptr) {
-    world_->close(kLeaveS);
+    world_->close(kPatienceS);
+  }
+  control_.reset();
+  // Whoever failed or was killed is reported elsewhere. A frozen process would go unnoticed.
+  const std::optional<Error> cause = world_ != nullptr ? world_->first_cause() : std::nullopt;
+  if (cause && cause->code() == ErrorCode::kTimeout) {
+    throw Error(*cause);
   }
   at(JobPhase::kDone);
 }
 
-void Membership::interrupt(const Error& error) {
+void Membership::abandon_world(const Error& error) {
   if (world_ != nullptr) {
     world_->abort(error);
     world_->close(0);
   }
+  control_.reset();
+}
+
+void Membership::interrupt(const Error& error) {
+  abandon_world(error);
   at(JobPhase::kDone);
 }
 
@@ -157,10 +255,7 @@ bool Membership::fail(const Error& error) {
     board_->set_failure(place_.process, error);
     print_row();
   }
-  if (world_ != nullptr) {
-    world_->abort(error);
-    world_->close(0);
-  }
+  abandon_world(error);
   return board_.has_value();
 }
 

@@ -6,6 +6,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "millrace/comm/joined/joined.h"
 #include "millrace/core/plan.h"
@@ -15,16 +16,38 @@
 
 namespace millrace {
 
+class ControlPlane;
+
+// Who goes on after a failure. The same in all survivors.
+struct Regrouping {
+  std::vector<int> survivors;  // by new process number: the number in the world that failed
+  int workers = 0;             // ranks that the survivors hosted
+  // One line: who was lost, by the number that it started with, and whether it ended, froze or was
+  // unreachable.
+  std::string cause;
+};
+
 class Membership {
  public:
   // `place` as find_world() found it. Opens the launcher's board, if there is one.
   explicit Membership(const WorldPlace& place);
   ~Membership();
 
-  // Joins the world, when it has several processes. Throws what join_world() throws, and
-  // kInvalidArgument when the processes were not given equal configurations (`config`, as text).
-  // `link_delay_s` as join_world() takes it.
+  // Joins the world, when it has several processes. Throws what meet_processes() and join_world()
+  // throw, and kInvalidArgument when the processes were not given equal configurations (`config`,
+  // as text). `link_delay_s` as join_world() takes it.
   void join(int num_ranks, double timeout_s, const std::string& config, double link_delay_s = 0);
+
+  // After a step or an exchange failed with kPeerLost or kTimeout, in every process that is left,
+  // once nothing uses the world any more. Destroys that world. The survivors keep their order and
+  // join a new one, which world() returns afterwards. It returns in all of them or in none; a loss
+  // meanwhile becomes part of the result. Throws `failure` if process 0 is lost or the backend is
+  // not Gloo, and kPeerLost if the others have gone on without this process.
+  Regrouping regroup(const Error& failure);
+
+  // At which address this process sends and receives tensors, as a note for the user. Empty if it
+  // is alone, or if MPI chooses the network.
+  std::string network_note() const;
 
   World* world() { return world_.get(); }  // null: this process is alone
   JoinedWorld* joined() { return world_.get(); }
@@ -36,7 +59,8 @@ class Membership {
   // reduces.
   void planned(const Plan& plan, const std::shared_ptr<const Reductions>& reductions);
 
-  // All is done: waits for the others to say so, too.
+  // All is done: waits for the others to say so, too, for as long as they live. Throws kTimeout
+  // if one of them stopped answering.
   void leave();
   // Ends the others' waits, where a signal that all of them got ends the run before training.
   void interrupt(const Error& error);
@@ -46,11 +70,17 @@ class Membership {
 
  private:
   void print_row();  // for a launcher on another host
+  void show_ranks(const std::vector<int>& ranks);
+  void enter_world(int num_ranks);  // that of control_'s current generation
+  void abandon_world(const Error& error);
 
   const WorldPlace place_;
   const bool prints_rows_;
   double printed_s_ = 0;
   std::optional<JobBoard> board_;
+  double timeout_s_ = 0;
+  double link_delay_s_ = 0;
+  std::shared_ptr<ControlPlane> control_;  // outlives a world; null under MPI
   std::unique_ptr<JoinedWorld> world_;
 };
 

@@ -42,6 +42,32 @@ TEST(MeasureProcesses, LevelsAreProcessesAndTheirRanks) {
   }
 }
 
+TEST(MeasureProcesses, HostsOfSeveralProcessesAreALevel) {
+  for (const auto& [hosts, sizes] :
+       {std::pair<std::vector<std::string>, std::vector<int>>{{"a", "a", "b", "b"}, {1, 2, 2}},
+        {{"a", "b", "a", "b"}, {1, 4}}}) {
+    std::atomic<int> port{0};
+    const auto clusters = made_by_all(4, [&, &names = hosts](int process) {
+      Rendezvous meeting = rendezvous(loopback_place(process, 4), shared_port(port), 60);
+      meeting.hosts = names;
+      JoinedOptions options;
+      options.num_ranks = 4;
+      JoinedWorld world(join_gloo(std::make_shared<ControlPlane>(std::move(meeting), 60), 60),
+                        options);
+      Cluster cluster = measure_cluster(world, "a machine");
+      world.close(60);
+      return cluster;
+    });
+    std::vector<int> found;
+    for (const NetworkLevel& level : clusters[0].levels) {
+      found.push_back(level.size);
+      EXPECT_EQ(level.latency_s > 0, level.size > 1);
+    }
+    EXPECT_EQ(found, sizes);
+    EXPECT_EQ(clusters[3], clusters[0]);
+  }
+}
+
 TEST(MeasureProcesses, EveryCollectiveIsMeasuredOrTheOneAskedFor) {
   Worlds worlds = joined_worlds(4, 2, 60);
   std::vector<std::vector<CollectiveFit>> all(2);

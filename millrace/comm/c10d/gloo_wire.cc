@@ -3,129 +3,127 @@
 #include <ATen/ops/empty.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <array>
+#include <atomic>
 #include <chrono>
 #include <condition_variable>
 #include <cstddef>
 #include <cstring>
 #include <deque>
+#include <future>
 #include <map>
 #include <mutex>
 #include <optional>
 #include <set>
 #include <thread>
-#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
-#include <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp>
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/comm/c10d/gloo_group.h"
 
 namespace millrace {
 namespace {
 
-using c10d::ProcessGroupGloo;
-
 constexpr int kFrameTag = 1;
 constexpr int kPayloadTag = 2;
 constexpr int kFirstSlotTag = 16;  // payloads of slots have tags of their own from here on
-constexpr std::size_t kHeaderBytes = offsetof(Frame, inlined);
 // A payload up to this size travels in one message with its frame, into a buffer that waits for it.
 // A larger one is received where it belongs, which is known when the frame is here, and costs a
 // round trip more: Gloo sends nothing before the other side has asked for it.
 constexpr std::size_t kEagerBytes = 512 << 10;
-// Deadlines belong to those who wait for messages. Gloo must have none of its own: one that passes
-// closes all its connections.
-constexpr std::chrono::milliseconds kForever = std::chrono::hours(24 * 365);
 // After a send has failed, for the other's last words, which come by the other connection.
 constexpr std::chrono::seconds kLastWords(1);
 
-std::chrono::milliseconds milliseconds(double seconds) {
-  return std::chrono::milliseconds(static_cast<int64_t>(seconds * 1e3));
-}
-
-std::string first_line(const std::exception& error) {
-  const std::string text = error.what();
-  return text.substr(0, text.find('\n'));
-}
-
-class GlooReduction final : public NativeReduction {
- public:
-  explicit GlooReduction(std::unique_ptr<ProcessGroupGloo> group) : group_(std::move(group)) {}
-
-  void all_reduce_sum(at::Tensor& tensor, double timeout_s) override {
-    std::vector<at::Tensor> tensors = {tensor};
-    try {
-      group_->allreduce(tensors)->wait(milliseconds(timeout_s));
-    } catch (const std::exception& error) {
-      throw Error(ErrorCode::kPeerLost,
-                  fmt::format("Gloo's all-reduce failed: {}", first_line(error)));
-    }
-  }
-
- private:
-  std::unique_ptr<ProcessGroupGloo> group_;
-};
-
 class GlooWire final : public Wire {
  public:
-  GlooWire(Rendezvous meeting, const WorldPlace& place, double timeout_s,
-           MakeReduction make_reduction)
-      : meeting_(std::move(meeting)), place_(place), make_reduction_(std::move(make_reduction)) {
-    device_ = ProcessGroupGloo::createDeviceForHostname(meeting_.address);
-    upward_ = make_group(meeting_.store, "upward", place.process, place.num_processes, timeout_s);
-    downward_ =
-        make_group(meeting_.store, "downward", place.process, place.num_processes, timeout_s);
-    for (int process = 0; process < place.num_processes; ++process) {
+  GlooWire(std::shared_ptr<ControlPlane> control, double timeout_s, MakeReduction make_reduction)
+      : control_(control),
+        owned_control_(std::move(control)),
+        world_(owned_control_->generation()),
+        address_(owned_control_->address()),
+        timeout_s_(timeout_s),
+        make_reduction_(std::move(make_reduction)),
+        device_(make_gloo_device(address_)) {
+    for (int process = 0; process < num_processes(); ++process) {
       peers_.push_back(std::make_unique<Peer>());
     }
   }
 
   ~GlooWire() override { close(0, true); }
 
-  std::string engine() const override { return place_.engine; }
-  int process() const override { return place_.process; }
-  int num_processes() const override { return place_.num_processes; }
+  // Once, before start().
+  void connect_process_0() {
+    std::map<int, std::future<GlooPair>> pairs;
+    for_each_peer([&](int process, Peer& /*peer*/) {
+      if (is_permanent(process)) {
+        pairs[process] = begin_pair(process);
+      }
+    });
+    const auto is_lost = [this] { return owned_control_->pending_loss().has_value(); };
+    for (auto& [process, pair] : pairs) {
+      if (const auto problem = await_pair(pair, peer_at(process), is_lost)) {
+        const std::optional<ControlEvent> loss = owned_control_->pending_loss();
+        if (loss) {
+          throw Error(ErrorCode::kPeerLost,
+                      fmt::format("process {} on {} was lost while the processes connected ({})",
+                                  loss->process, host_of(loss->process), loss->text));
+        }
+        throw Error(ErrorCode::kTimeout,
+                    fmt::format("process {} on {} {}", process, host_of(process), *problem));
+      }
+    }
+  }
+
+  std::string engine() const override { return make_reduction_ ? "nccl" : "gloo"; }
+  int process() const override { return world_.process; }
+  int num_processes() const override { return static_cast<int>(world_.hosts.size()); }
   std::string host_of(int process) const override {
-    return meeting_.hosts.at(static_cast<std::size_t>(process));
+    return world_.hosts.at(static_cast<std::size_t>(process));
   }
 
   void start(WireListener& listener) override {
     listener_ = &listener;
-    for (int process = 0; process < num_processes(); ++process) {
-      if (process != place_.process) {
-        Peer& peer = *peers_[static_cast<std::size_t>(process)];
-        peer.receiver = std::thread([this, process] { receive_all(process); });
-        peer.sender = std::thread([this, process] { complete_all(process); });
+    for_each_peer([&](int process, Peer& /*peer*/) {
+      if (is_permanent(process)) {
+        start_peer(process);
       }
-    }
+    });
+    owned_control_->listen([this](const ControlEvent& event) { on_event(event); });
   }
 
   uint64_t send(int process, const Frame& frame, at::Tensor payload) override {
-    Peer& peer = *peers_.at(static_cast<std::size_t>(process));
+    Peer& peer = peer_at(process);
+    if (frame.kind == Frame::Kind::kAbort) {
+      stop_connecting();
+    }
+    // A process that this one never talked to needs no bye, and hears of a failure from process 0.
+    const bool is_last_word = frame.kind == Frame::Kind::kAbort || frame.kind == Frame::Kind::kBye;
+    if (is_permanent(process)) {
+      start_peer(process);  // an abort may be passed on before start() is through
+    } else if (!is_last_word && start_peer(process)) {
+      if (const std::shared_ptr<ControlPlane> control = control_.lock()) {
+        control->request_connection(process);
+      }
+    }
     const bool eager = frame.bytes <= kEagerBytes;
-    at::Tensor message =
-        at::empty({static_cast<int64_t>(kHeaderBytes + (eager ? frame.bytes : 0))}, at::kByte);
-    auto* bytes = static_cast<std::byte*>(message.data_ptr());
+    Unposted unposted{
+        at::empty({static_cast<int64_t>(kFrameHeaderBytes + (eager ? frame.bytes : 0))}, at::kByte),
+        eager ? at::Tensor() : payload, payload_tag(frame)};
+    auto* bytes = static_cast<std::byte*>(unposted.message.data_ptr());
     if (eager && frame.bytes > 0) {
       const void* from = frame.is_inline() ? frame.inlined.data() : payload.data_ptr();
-      std::memcpy(bytes + kHeaderBytes, from, frame.bytes);
+      std::memcpy(bytes + kFrameHeaderBytes, from, frame.bytes);
     }
     const std::lock_guard lock(peer.mutex);
-    std::memcpy(bytes, &frame, kHeaderBytes);
-    std::memcpy(bytes + offsetof(Frame, sequence), &peer.num_queued, sizeof(peer.num_queued));
-    const uint64_t number = peer.num_queued++;
-    try {
-      Pending pending;
-      pending.header = send_bytes(process, std::move(message), kFrameTag);
-      if (!eager) {
-        pending.payload = send_bytes(process, std::move(payload), payload_tag(frame));
-      }
-      peer.pending.push_back(std::move(pending));
-    } catch (const std::exception& error) {
-      peer.send_failure = first_line(error);
+    if (!peer.is_open()) {
+      return peer.num_queued;  // never sent
     }
-    peer.changed.notify_all();
-    return number;
+    std::memcpy(bytes, &frame, kFrameHeaderBytes);
+    std::memcpy(bytes + offsetof(Frame, sequence), &peer.num_queued, sizeof(peer.num_queued));
+    peer.unposted.push_back(std::move(unposted));
+    post_sends(peer);
+    return peer.num_queued++;
   }
 
   // Saves a large payload the round trip behind its frame.
@@ -133,45 +131,42 @@ class GlooWire final : public Wire {
     if (part.nbytes() <= kEagerBytes) {
       return;
     }
-    Peer& peer = *peers_.at(static_cast<std::size_t>(process));
+    Peer& peer = peer_at(process);
     std::vector<at::Tensor> tensors = {part};
     const std::lock_guard lock(peer.mutex);
-    if (peer.begun.erase(slot) > 0 || peer.closing || peer.lost) {
-      return;  // its frame was here first
+    if (peer.begun.erase(slot) > 0 || !peer.is_open() || !peer.is_connected()) {
+      return;  // its frame was here first, or nothing can be asked for
     }
     try {
-      peer.expected[slot] = {part, group_from(process).recv(tensors, process, slot_tag(slot))};
+      peer.expected[slot] = {part,
+                             peer.pair.incoming->recv(tensors, peer.pair.other, slot_tag(slot))};
     } catch (const std::exception&) {
       peer.expected.erase(slot);  // a lost connection, which the receiving thread tells of
     }
   }
 
   void forget(int process, uint32_t slot) override {
-    Peer& peer = *peers_.at(static_cast<std::size_t>(process));
+    Peer& peer = peer_at(process);
     const std::lock_guard lock(peer.mutex);
     peer.begun.erase(slot);
   }
 
   bool wait_sent(int process, uint64_t number, double timeout_s) override {
-    Peer& peer = *peers_.at(static_cast<std::size_t>(process));
+    Peer& peer = peer_at(process);
     std::unique_lock lock(peer.mutex);
     peer.changed.wait_for(lock, std::chrono::duration<double>(timeout_s),
-                          [&] { return peer.num_sent > number || peer.lost || peer.closing; });
+                          [&] { return peer.num_sent > number || !peer.is_open(); });
     return peer.num_sent > number;
   }
 
   std::unique_ptr<NativeReduction> native(const std::vector<int>& processes,
                                           const std::string& name, double timeout_s) override {
-    int index = 0;
-    while (processes.at(static_cast<std::size_t>(index)) != place_.process) {
-      ++index;
-    }
+    const auto index =
+        static_cast<int>(std::ranges::find(processes, world_.process) - processes.begin());
     const auto size = static_cast<int>(processes.size());
-    const auto connection = connect_again(place_, meeting_.port, timeout_s);
-    if (make_reduction_) {
-      return make_reduction_(c10::make_intrusive<c10d::PrefixStore>(name, connection), index, size);
-    }
-    return std::make_unique<GlooReduction>(make_group(connection, name, index, size, timeout_s));
+    const auto store = group_store(control_, world_.number, name, timeout_s);
+    return make_reduction_ ? make_reduction_(store, index, size)
+                           : make_gloo_reduction(device_, store, index, size, timeout_s);
   }
 
   void close(double timeout_s, bool failed) override {
@@ -189,10 +184,12 @@ class GlooWire final : public Wire {
         std::unique_lock lock(peer.mutex);
         const double left_s = std::max(0.0, deadline_s - monotonic_s());
         peer.changed.wait_for(lock, std::chrono::duration<double>(left_s), [&] {
-          return peer.lost || (peer.heard_bye && peer.num_sent == peer.num_queued);
+          return peer.lost || !peer.is_connected() ||
+                 (peer.heard_bye && peer.num_sent == peer.num_queued);
         });
       });
     }
+    owned_control_->listen({});
     for_each_peer([&](int /*process*/, Peer& peer) {
       const std::lock_guard lock(peer.mutex);
       peer.closing = true;
@@ -205,20 +202,30 @@ class GlooWire final : public Wire {
       peer.completing.abort();
       peer.changed.notify_all();
     });
+    stop_connecting();
     for_each_peer([&](int /*process*/, Peer& peer) {
-      if (peer.receiver.joinable()) {
-        peer.receiver.join();
+      for (std::thread* thread : {&peer.sender, &peer.receiver}) {  // the first starts the second
+        if (thread->joinable()) {
+          thread->join();
+        }
       }
-      if (peer.sender.joinable()) {
-        peer.sender.join();
-      }
+      const std::lock_guard lock(peer.mutex);
+      peer.receiving.reset();
+      peer.pending.clear();
+      peer.expected.clear();
+      peer.pair = {};
     });
-    upward_.reset();
-    downward_.reset();
+    owned_control_.reset();
   }
 
  private:
   using WorkHandle = c10::intrusive_ptr<c10d::Work>;
+
+  struct Unposted {
+    at::Tensor message;
+    at::Tensor payload;  // not defined if it is part of the message
+    int payload_tag = 0;
+  };
 
   struct Pending {
     WorkHandle header;
@@ -240,6 +247,9 @@ class GlooWire final : public Wire {
   struct Peer {
     std::mutex mutex;
     std::condition_variable changed;
+    std::atomic<bool> started{false};  // its sender's thread was started
+    GlooPair pair;
+    std::deque<Unposted> unposted;          // waiting for the connection
     std::deque<Pending> pending;            // sent and not known to have left
     Pending completing;                     // the one that the sender's thread waits for
     WorkHandle receiving;                   // what the receiver's thread waits for
@@ -253,43 +263,122 @@ class GlooWire final : public Wire {
     bool closing = false;
     std::thread receiver;
     std::thread sender;
+
+    bool is_open() const { return started && !lost && !closing; }
+    bool is_connected() const { return pair.outgoing != nullptr; }
   };
 
   template <typename Visit>
   void for_each_peer(const Visit& visit) {
     for (int process = 0; process < num_processes(); ++process) {
-      if (process != place_.process) {
-        visit(process, *peers_[static_cast<std::size_t>(process)]);
+      if (process != world_.process) {
+        visit(process, peer_at(process));
       }
     }
   }
 
-  std::unique_ptr<ProcessGroupGloo> make_group(const c10::intrusive_ptr<c10d::Store>& connection,
-                                               const std::string& name, int index, int size,
-                                               double timeout_s) {
-    auto options = ProcessGroupGloo::Options::create(milliseconds(timeout_s));
-    options->devices = {device_};
-    options->threads = 1;
-    auto store = c10::make_intrusive<c10d::PrefixStore>(name, connection);
+  Peer& peer_at(int process) { return *peers_.at(static_cast<std::size_t>(process)); }
+  bool is_permanent(int process) const { return process == 0 || world_.process == 0; }
+
+  std::future<GlooPair> begin_pair(int process) {
+    const std::string name = fmt::format("pair {} {}", std::min(process, world_.process),
+                                         std::max(process, world_.process));
+    return connect_gloo_pair(device_, group_store(control_, world_.number, name, timeout_s_),
+                             process < world_.process ? 1 : 0);
+  }
+
+  // Returns what went wrong, if anything, as WireListener::on_silent() takes it. Counts its waits
+  // and not the clock, so that a pause of this process is no timeout.
+  template <typename GiveUp>
+  std::optional<std::string> await_pair(std::future<GlooPair>& future, Peer& peer,
+                                        const GiveUp& give_up) {
+    constexpr std::chrono::duration<double> kSlice(0.02);
+    std::string problem = fmt::format("no connection within {:g} s", timeout_s_);
     try {
-      return std::make_unique<ProcessGroupGloo>(store, index, size, options);
+      for (int64_t slices = 0; static_cast<double>(slices) * kSlice.count() < timeout_s_;
+           ++slices) {
+        if (future.wait_for(kSlice) == std::future_status::ready) {
+          GlooPair pair = future.get();
+          const std::lock_guard lock(peer.mutex);
+          peer.pair = std::move(pair);
+          return std::nullopt;
+        }
+        if (give_up()) {
+          break;
+        }
+      }
     } catch (const std::exception& error) {
-      throw Error(
-          ErrorCode::kPeerLost,
-          fmt::format("process {} on {} could not connect to the others of group `{}` "
-                      "within {:.0f} s: {}",
-                      place_.process, meeting_.address, name, timeout_s, first_line(error)));
+      problem = first_line_of(error);
+    }
+    return fmt::format(
+        "cannot be reached from process {} at {} ({}); check firewalls, and "
+        "GLOO_SOCKET_IFNAME on both hosts",
+        world_.process, address_, problem);
+  }
+
+  // After a failure nobody waits for a connection or a key any more.
+  void stop_connecting() {
+    if (const std::shared_ptr<ControlPlane> control = control_.lock();
+        !stopped_.exchange(true) && control) {
+      control->cancel_requests(world_.number);
     }
   }
 
-  // A connection for each direction. On one for both, Gloo's word that a message is wanted would
-  // stand in line behind a payload that goes the same way, and two that send each other much would
-  // take turns.
-  ProcessGroupGloo& group_to(int process) {
-    return process > place_.process ? *upward_ : *downward_;
+  // Whether this call started the threads for that process.
+  bool start_peer(int process) {
+    Peer& peer = peer_at(process);
+    if (peer.started) {
+      return false;
+    }
+    const std::lock_guard lock(peer.mutex);
+    if (peer.started || peer.closing) {
+      return false;
+    }
+    peer.sender = std::thread([this, process] { run_peer(process); });
+    peer.started = true;
+    return true;
   }
-  ProcessGroupGloo& group_from(int process) {
-    return process < place_.process ? *upward_ : *downward_;
+
+  void run_peer(int process) {
+    Peer& peer = peer_at(process);
+    if (!is_permanent(process)) {
+      std::future<GlooPair> pair = begin_pair(process);
+      if (const auto problem = await_pair(pair, peer, [this] { return stopped_.load(); })) {
+        if (mark_lost(process, peer) && !stopped_) {
+          listener_->on_silent(process, *problem);
+        }
+        return;
+      }
+    }
+    {
+      const std::lock_guard lock(peer.mutex);
+      if (peer.closing) {
+        return;
+      }
+      post_sends(peer);
+      peer.receiver = std::thread([this, process] { receive_all(process); });
+    }
+    complete_all(process);
+  }
+
+  void on_event(const ControlEvent& event) {
+    Peer& peer = peer_at(event.process);
+    switch (event.kind) {
+      case ControlEvent::Kind::kConnect:
+        start_peer(event.process);
+        break;
+      case ControlEvent::Kind::kLeft: {
+        // As a failed send: its last words may still be on their way.
+        const std::lock_guard lock(peer.mutex);
+        peer.send_failure = event.text;
+        peer.changed.notify_all();
+        break;
+      }
+      case ControlEvent::Kind::kSilent:
+        listener_->on_silent(event.process, event.text);
+        mark_lost(event.process, peer);
+        break;
+    }
   }
 
   static int slot_tag(uint32_t slot) { return kFirstSlotTag + static_cast<int>(slot); }
@@ -298,7 +387,7 @@ class GlooWire final : public Wire {
   }
 
   // The receipt of a large payload: the one that was asked for already, else into `payload`.
-  WorkHandle receipt(int process, Peer& peer, const Frame& frame, at::Tensor& payload) {
+  static WorkHandle receipt(Peer& peer, const Frame& frame, at::Tensor& payload) {
     if (frame.slot != 0) {
       const std::lock_guard lock(peer.mutex);
       const auto found = peer.expected.find(frame.slot);
@@ -310,19 +399,39 @@ class GlooWire final : public Wire {
       }
       peer.begun.insert(frame.slot);
     }
-    return post(process, peer, payload, payload_tag(frame));
+    return post(peer, payload, payload_tag(frame));
   }
 
-  WorkHandle send_bytes(int process, at::Tensor tensor, int tag) {
-    std::vector<at::Tensor> tensors = {std::move(tensor)};
-    return group_to(process).send(tensors, process, tag);
+  // Needs peer.mutex.
+  static void post_sends(Peer& peer) {
+    if (!peer.is_connected()) {
+      return;
+    }
+    const auto send_bytes = [&](const at::Tensor& tensor, int tag) {
+      std::vector<at::Tensor> tensors = {tensor};
+      return peer.pair.outgoing->send(tensors, peer.pair.other, tag);
+    };
+    try {
+      for (const Unposted& each : peer.unposted) {
+        Pending pending;
+        pending.header = send_bytes(each.message, kFrameTag);
+        if (each.payload.defined()) {
+          pending.payload = send_bytes(each.payload, each.payload_tag);
+        }
+        peer.pending.push_back(std::move(pending));
+      }
+    } catch (const std::exception& error) {
+      peer.send_failure = first_line_of(error);
+    }
+    peer.unposted.clear();
+    peer.changed.notify_all();
   }
 
   // Asks for the next message of `tag`: at most the tensor's size. Null when closing.
-  WorkHandle post(int process, Peer& peer, const at::Tensor& tensor, int tag) {
+  static WorkHandle post(Peer& peer, const at::Tensor& tensor, int tag) {
     std::vector<at::Tensor> tensors = {tensor};
     const std::lock_guard lock(peer.mutex);
-    return peer.closing ? WorkHandle() : group_from(process).recv(tensors, process, tag);
+    return peer.closing ? WorkHandle() : peer.pair.incoming->recv(tensors, peer.pair.other, tag);
   }
 
   // Blocks until a message that was asked for is here. False when closing; throws when the other
@@ -335,22 +444,22 @@ class GlooWire final : public Wire {
       }
       peer.receiving = work;
     }
-    const bool received = work->wait(kForever);
+    const bool received = work->wait(kGlooForever);
     const std::lock_guard lock(peer.mutex);
     peer.receiving.reset();
     return received && !peer.closing;
   }
 
   void receive_all(int process) {
-    Peer& peer = *peers_[static_cast<std::size_t>(process)];
+    Peer& peer = peer_at(process);
     // Two, so that one waits for the next message while the last one is looked at.
     std::array<at::Tensor, 2> buffers;
     std::array<WorkHandle, 2> works;
     std::optional<std::string> failure;
     try {
       for (std::size_t i = 0; i < 2; ++i) {
-        buffers[i] = at::empty({static_cast<int64_t>(kHeaderBytes + kEagerBytes)}, at::kByte);
-        works[i] = post(process, peer, buffers[i], kFrameTag);
+        buffers[i] = at::empty({static_cast<int64_t>(kFrameHeaderBytes + kEagerBytes)}, at::kByte);
+        works[i] = post(peer, buffers[i], kFrameTag);
       }
       for (uint64_t next = 0; wait_for(peer, works[next % 2]); ++next) {
         const auto* bytes = static_cast<const std::byte*>(buffers[next % 2].data_ptr());
@@ -358,15 +467,15 @@ class GlooWire final : public Wire {
           return;
         }
         try {
-          works[next % 2] = post(process, peer, buffers[next % 2], kFrameTag);
+          works[next % 2] = post(peer, buffers[next % 2], kFrameTag);
         } catch (const std::exception& error) {
           // The other buffer may hold last words still.
           works[next % 2].reset();
-          failure = first_line(error);
+          failure = first_line_of(error);
         }
       }
     } catch (const std::exception& error) {
-      failure = first_line(error);
+      failure = first_line_of(error);
     }
     if (failure) {
       lose(process, peer, *failure);
@@ -375,11 +484,9 @@ class GlooWire final : public Wire {
 
   // One message, the `number`th. False after the last one.
   bool take(int process, Peer& peer, const std::byte* bytes, uint64_t number) {
-    Frame frame;
-    std::memcpy(static_cast<void*>(&frame), bytes, kHeaderBytes);
-    MILLRACE_CHECK(
-        frame.magic == Frame::kMagic && frame.sequence == number,
-        fmt::format("frame {} of process {}, expected {}", frame.sequence, process, number));
+    const Frame frame = parse_frame({bytes, kFrameHeaderBytes + kEagerBytes});
+    MILLRACE_CHECK(frame.sequence == number, fmt::format("frame {} of process {}, expected {}",
+                                                         frame.sequence, process, number));
     if (frame.kind == Frame::Kind::kBye) {
       const std::lock_guard lock(peer.mutex);
       peer.heard_bye = true;
@@ -387,22 +494,23 @@ class GlooWire final : public Wire {
       return false;
     }
     at::Tensor payload;
-    if (frame.is_inline()) {
-      std::memcpy(frame.inlined.data(), bytes + kHeaderBytes, frame.bytes);
-    } else {
+    if (!frame.is_inline()) {
       payload = listener_->landing(frame);
       if (frame.bytes <= kEagerBytes) {
-        std::memcpy(payload.data_ptr(), bytes + kHeaderBytes, frame.bytes);
-      } else if (!wait_for(peer, receipt(process, peer, frame, payload))) {
+        std::memcpy(payload.data_ptr(), bytes + kFrameHeaderBytes, frame.bytes);
+      } else if (!wait_for(peer, receipt(peer, frame, payload))) {
         return false;
       }
     }
     listener_->on_frame(process, frame, std::move(payload));
+    if (frame.kind == Frame::Kind::kAbort) {
+      stop_connecting();
+    }
     return true;
   }
 
   void complete_all(int process) {
-    Peer& peer = *peers_[static_cast<std::size_t>(process)];
+    Peer& peer = peer_at(process);
     std::unique_lock lock(peer.mutex);
     while (true) {
       peer.changed.wait(lock, [&] {
@@ -427,11 +535,11 @@ class GlooWire final : public Wire {
       lock.unlock();
       bool done = false;
       try {
-        done = (!current.header || current.header->wait(kForever)) &&
-               (!current.payload || current.payload->wait(kForever));
+        done = (!current.header || current.header->wait(kGlooForever)) &&
+               (!current.payload || current.payload->wait(kGlooForever));
       } catch (const std::exception& error) {
         const std::lock_guard failing(peer.mutex);
-        peer.send_failure = first_line(error);
+        peer.send_failure = first_line_of(error);
       }
       lock.lock();
       peer.completing = {};
@@ -442,41 +550,46 @@ class GlooWire final : public Wire {
     }
   }
 
-  void lose(int process, Peer& peer, const std::string& why) {
-    bool expected = false;
-    {
-      const std::lock_guard lock(peer.mutex);
-      if (peer.closing || std::exchange(peer.lost, true)) {
-        return;
-      }
-      expected = peer.heard_bye;
-      peer.changed.notify_all();
+  // Whether the loss is news.
+  bool mark_lost(int process, Peer& peer) {
+    std::unique_lock lock(peer.mutex);
+    if (peer.closing || std::exchange(peer.lost, true)) {
+      return false;
     }
-    if (!expected) {
+    peer.changed.notify_all();
+    if (!is_permanent(process)) {
+      // Process 0 is about to say what happened, and it may know the cause.
+      peer.changed.wait_for(lock, kLastWords, [&] { return peer.heard_bye || peer.closing; });
+    }
+    return !peer.heard_bye && !peer.closing;
+  }
+
+  void lose(int process, Peer& peer, const std::string& why) {
+    if (mark_lost(process, peer)) {
       listener_->on_lost(process, why);
     }
   }
 
-  Rendezvous meeting_;
-  const WorldPlace place_;
+  const std::weak_ptr<ControlPlane> control_;    // for any thread
+  std::shared_ptr<ControlPlane> owned_control_;  // until close()
+  const WorldGeneration world_;
+  const std::string address_;
+  const double timeout_s_;
   const MakeReduction make_reduction_;
-  std::shared_ptr<::gloo::transport::Device> device_;
-  std::unique_ptr<ProcessGroupGloo> upward_;  // carries messages to processes of higher numbers
-  std::unique_ptr<ProcessGroupGloo> downward_;
+  const GlooDevice device_;
   std::vector<std::unique_ptr<Peer>> peers_;
   WireListener* listener_ = nullptr;
+  std::atomic<bool> stopped_{false};  // see stop_connecting()
   bool closed_ = false;
 };
 
 }  // namespace
 
-std::unique_ptr<Wire> join_gloo(const WorldPlace& place, const PortExchange& ports,
-                                double timeout_s, MakeReduction make_reduction) {
-  const double deadline_s = monotonic_s() + timeout_s;
-  Rendezvous meeting = rendezvous(place, ports, timeout_s);
-  return std::make_unique<GlooWire>(std::move(meeting), place,
-                                    std::max(1.0, deadline_s - monotonic_s()),
-                                    std::move(make_reduction));
+std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s,
+                                MakeReduction make_reduction) {
+  auto wire = std::make_unique<GlooWire>(std::move(control), timeout_s, std::move(make_reduction));
+  wire->connect_process_0();
+  return wire;
 }
 
 }  // namespace millrace

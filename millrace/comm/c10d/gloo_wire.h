@@ -1,8 +1,10 @@
-// The wire over c10d's Gloo: TCP between the processes of a world, on CPUs.
+// The wire over c10d's Gloo: TCP between the processes of a world, on CPUs. Process 0 is connected
+// to all others from the start. Two other processes connect when one first sends to the other.
 #pragma once
 
 #include <functional>
 #include <memory>
+#include <string>
 
 #include "millrace/comm/c10d/store.h"
 #include "millrace/comm/wire.h"
@@ -13,10 +15,10 @@ namespace millrace {
 using MakeReduction = std::function<std::unique_ptr<NativeReduction>(
     c10::intrusive_ptr<c10d::Store> store, int index, int size)>;
 
-// Blocks until every process of `place` has joined, at most `timeout_s`. `make_reduction`: for
-// Wire::native(), where that is not to be Gloo's own. Throws what rendezvous() throws; kTimeout or
-// kPeerLost when connections between processes cannot be made.
-std::unique_ptr<Wire> join_gloo(const WorldPlace& place, const PortExchange& ports,
-                                double timeout_s, MakeReduction make_reduction = {});
+// The wire of the current generation of `control`, which it keeps alive until it closes. Blocks
+// until process 0 and this process are connected. `make_reduction`: for Wire::native(), where that
+// is NCCL's. Throws kTimeout after `timeout_s`, and kPeerLost if a process is lost meanwhile.
+std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s,
+                                MakeReduction make_reduction = {});
 
 }  // namespace millrace

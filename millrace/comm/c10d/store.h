@@ -1,35 +1,27 @@
-// Where the processes of a job find each other: c10d's TCPStore, served by process 0. Also checks
-// that those who meet belong together.
+// What connects the control plane with c10d's stores: its own key-value store as Gloo and NCCL
+// expect one, and the store of torchrun's agent.
 #pragma once
 
 #include <c10/util/intrusive_ptr.h>
 
+#include <cstdint>
+#include <memory>
 #include <string>
 #include <torch/csrc/distributed/c10d/Store.hpp>
-#include <vector>
 
-#include "millrace/comm/engines.h"
+#include "millrace/comm/control/control_plane.h"
 
 namespace millrace {
 
-struct Rendezvous {
-  c10::intrusive_ptr<c10d::Store> store;
-  int port = 0;                    // at which it listens
-  std::vector<std::string> hosts;  // name of each process's host
-  std::string address;             // this process's own, as the others reach it
-};
+// The keys under `name` in one generation's store. Any number of threads may wait in it at once. It
+// does not keep `control` alive, and throws what ControlPlane::request() throws.
+c10::intrusive_ptr<c10d::Store> group_store(std::weak_ptr<ControlPlane> control,
+                                            uint32_t generation, const std::string& name,
+                                            double timeout_s);
 
-// Blocks until all processes of `place` are there, at most `timeout_s`. `publish_port` is called by
-// process 0 once its store listens; `find_port` by others when place.store_port is 0, and waits for
-// it. Throws kInvalidArgument when the port is in use, when another job answers on it, or when two
-// processes claim one number; kUnsupported for a Millrace of another layout; kTimeout naming who is
-// missing.
-// From the main thread, once.
-Rendezvous rendezvous(const WorldPlace& place, const PortExchange& ports, double timeout_s);
-
-// A connection of its own to the store where the processes of `place` met: whoever waits for a key
-// keeps all others of the same connection waiting, so that two groups which form at once, in
-// another order in another process, need two. Any thread. Throws kPeerLost.
-c10::intrusive_ptr<c10d::Store> connect_again(const WorldPlace& place, int port, double timeout_s);
+// Where a launcher serves a store at the place's port, process 0 listens at another one. Sets
+// `options` to publish and find that port in the launcher's store. Throws kTimeout if the store
+// cannot be reached; the functions in `options` throw kPeerLost if it is lost.
+void use_launcher_store(const WorldPlace& place, double timeout_s, RendezvousOptions& options);
 
 }  // namespace millrace

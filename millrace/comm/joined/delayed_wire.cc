@@ -96,6 +96,10 @@ class DelayedWire final : public Wire, private WireListener {
     put(std::move(arrival));
   }
 
+  void on_silent(int process, const std::string& what) override {
+    listener_->on_silent(process, what);
+  }
+
   // In the order of their times, since all are delayed alike.
   void put(Arrival arrival) {
     const std::lock_guard lock(mutex_);

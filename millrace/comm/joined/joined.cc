@@ -22,6 +22,7 @@ namespace millrace {
 namespace {
 
 constexpr int32_t kMessagesOfPiece = 1 << 16;  // more than a program sends from one to another
+constexpr double kWaitSliceS = 0.1;
 
 }  // namespace
 
@@ -91,19 +92,19 @@ class JoinedWorld::Member final : public Communicator, public Channel {
   void finish() override {
     const double deadline_s = monotonic_s() + state_->options.timeout_s;
     for (const auto& [process, number] : last_sent_) {
-      if (!state_->wire->wait_sent(process, number, state_->options.timeout_s)) {
+      // In slices, since an abort does not end the engine's wait.
+      while (!state_->wire->wait_sent(process, number, kWaitSliceS)) {
+        if (state_->inner.abort_flag().raised()) {
+          state_->inner.abort_flag().rethrow();
+        }
+        if (monotonic_s() > deadline_s) {
+          throw Error(ErrorCode::kTimeout,
+                      fmt::format("{} did not receive a message from rank {} within {:g} s",
+                                  state_->describe(process), rank_, state_->options.timeout_s))
+              .at_rank(rank_);
+        }
         // The engine may know that a process is lost before its last words are heard here.
-        const AbortFlag& abort = state_->inner.abort_flag();
-        while (!abort.raised() && monotonic_s() < deadline_s) {
-          std::this_thread::sleep_for(std::chrono::milliseconds(1));
-        }
-        if (abort.raised()) {
-          abort.rethrow();
-        }
-        throw Error(ErrorCode::kTimeout,
-                    fmt::format("{} did not receive a message from rank {} within {:g} s",
-                                state_->describe(process), rank_, state_->options.timeout_s))
-            .at_rank(rank_);
+        std::this_thread::sleep_for(std::chrono::milliseconds(1));
       }
     }
     last_sent_.clear();

@@ -53,7 +53,11 @@ class JoinedWorld final : public World {
   std::unique_ptr<Communicator> communicator(int rank) override;
   void abort(const Error& cause) override;
   std::optional<Error> first_cause() const override;
+  // All three are barriers that pass through process 0, at two messages for each other process.
+  // Whatever `timeout_s` is, they end when a process is lost or its heartbeats stop.
   std::vector<std::string> exchange(const std::string& own, double timeout_s) override;
+  std::vector<std::string> gather(const std::string& own, double timeout_s) override;
+  std::string broadcast(const std::string& text, double timeout_s) override;
   void tell(int process, const std::string& text) override;
   void listen(Listener listener) override;
   std::vector<RankWait> waits() const override;
@@ -61,7 +65,8 @@ class JoinedWorld final : public World {
   // Groups made afterwards reduce by this. In all processes, before the first of them.
   void reduce_by(ChooseCollective choose, std::shared_ptr<const Codec> codec = nullptr);
   // Leaves the world: well, when all ranks are done (waits up to `timeout_s` for the others to say
-  // so, too), or at once after a failure, of which the others are told.
+  // so, too), or at once after a failure, of which the others are told. A failure or
+  // timeout during the wait is not thrown: first_cause() has it.
   void close(double timeout_s);
 
  private:

@@ -17,12 +17,22 @@ namespace {
 
 constexpr std::size_t kLongestCause = 4096;
 
-// Notes and causes are text; what an exchange brings is told apart by its number.
+uint64_t checked_payload_bytes(std::size_t bytes) {
+  if (bytes > Frame::kMaxPayloadBytes) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("cannot send {} between processes at once; the limit is {}",
+                            format_bytes(static_cast<double>(bytes)),
+                            format_bytes(static_cast<double>(Frame::kMaxPayloadBytes))));
+  }
+  return bytes;
+}
+
+// Notes and causes are text; what a barrier brings is told apart by its number.
 Frame text_frame(Frame::Kind kind, const std::string& text, int64_t number, at::Tensor& payload) {
   Frame frame;
   frame.kind = kind;
   frame.microbatch = number;
-  frame.bytes = text.size();
+  frame.bytes = checked_payload_bytes(text.size());
   if (frame.is_inline()) {
     std::memcpy(frame.inlined.data(), text.data(), text.size());
   } else {
@@ -37,8 +47,6 @@ std::string text_of(const Frame& frame, const at::Tensor& payload) {
   return {static_cast<const char*>(bytes), frame.bytes};
 }
 
-constexpr int64_t kNoExchange = -1;
-
 // A number for a program's message on its way, the same at both ends.
 uint32_t slot_of(int from, int to, const MessageTag& tag) {
   constexpr uint64_t kPrime = 1099511628211U;
@@ -52,7 +60,10 @@ uint32_t slot_of(int from, int to, const MessageTag& tag) {
 
 at::Tensor empty_like_frame(const Frame& frame) {
   std::vector<int64_t> sizes(frame.sizes.begin(), frame.sizes.begin() + frame.num_dimensions);
-  return at::empty(sizes, static_cast<at::ScalarType>(frame.dtype));
+  MILLRACE_CHECK(frame.dtype < static_cast<uint8_t>(at::ScalarType::Undefined), "a frame's dtype");
+  at::Tensor tensor = at::empty(sizes, static_cast<at::ScalarType>(frame.dtype));
+  MILLRACE_CHECK(tensor.nbytes() == frame.bytes, "a frame's dtype and its payload");
+  return tensor;
 }
 
 }  // namespace
@@ -110,7 +121,7 @@ uint64_t JoinedWorld::State::send(int from, int to, const MessageTag& tag,
           .at_rank(from);
     }
     payload = tensor.contiguous();
-    frame.bytes = payload.nbytes();
+    frame.bytes = checked_payload_bytes(payload.nbytes());
     if (frame.is_inline()) {
       std::memcpy(frame.inlined.data(), payload.data_ptr(), frame.bytes);
       payload.reset();
@@ -177,21 +188,21 @@ void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tens
       }
       return;
     }
-    case Frame::Kind::kNote: {
-      const std::string text = text_of(frame, payload);
-      if (frame.microbatch == kNoExchange) {
-        notes.put(from_process, text);
-        return;
+    case Frame::Kind::kNote:
+      if (frame.microbatch == kPlainNote) {
+        notes.put(from_process, text_of(frame, payload));
+      } else {
+        take_text(from_process, frame.microbatch, text_of(frame, payload));
       }
-      const std::lock_guard lock(exchange_mutex);
-      texts[frame.microbatch][from_process] = text;
-      exchanged.notify_all();
       return;
-    }
     case Frame::Kind::kAbort: {
-      inner.abort(error_from_text(text_of(frame, payload)));
-      const std::lock_guard lock(exchange_mutex);
-      exchanged.notify_all();
+      const Error cause = error_from_text(text_of(frame, payload));
+      if (wire->process() == 0) {
+        abort(cause);  // the sender may not be connected to all
+      } else {
+        inner.abort(cause);
+        wake_barrier(from_process == 0);
+      }
       return;
     }
     case Frame::Kind::kBye:
@@ -202,38 +213,43 @@ void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tens
 void JoinedWorld::State::on_lost(int process, const std::string& why) {
   abort(Error(ErrorCode::kPeerLost,
               fmt::format("{} ended unexpectedly ({})", describe(process), why)));
+  wake_barrier(process == 0);
+}
+
+void JoinedWorld::State::on_silent(int process, const std::string& what) {
+  abort(Error(ErrorCode::kTimeout, fmt::format("{} {}", describe(process), what)));
+  wake_barrier(process == 0);
 }
 
 void JoinedWorld::State::abort(const Error& cause) {
   inner.abort(cause);
-  {
-    const std::lock_guard lock(exchange_mutex);
-    exchanged.notify_all();
-  }
+  wake_barrier(false);
   // A rank that was told of a failure reports it again: what is known is sent once.
-  std::atomic<bool>& told = cause.code() == ErrorCode::kPeerLost ? told_loss : told_cause;
-  if (closed || told.exchange(true)) {
+  const std::lock_guard lock(abort_mutex);
+  bool& told = cause.code() == ErrorCode::kPeerLost ? told_loss : told_cause;
+  if (closed || std::exchange(told, true)) {
     return;
   }
+  send_text_to_all(Frame::Kind::kAbort, 0, to_text(cause, kLongestCause));
+}
+
+void JoinedWorld::State::send_text(int process, Frame::Kind kind, int64_t number,
+                                   const std::string& text) {
   at::Tensor payload;
-  const Frame frame = text_frame(Frame::Kind::kAbort, to_text(cause, kLongestCause), 0, payload);
+  const Frame frame = text_frame(kind, text, number, payload);
+  wire->send(process, frame, std::move(payload));
+}
+
+void JoinedWorld::State::send_text_to_all(Frame::Kind kind, int64_t number,
+                                          const std::string& text) {
+  at::Tensor payload;
+  const Frame frame = text_frame(kind, text, number, payload);
+  const std::lock_guard lock(fanout_mutex);
   for (int process = 0; process < wire->num_processes(); ++process) {
     if (process != wire->process()) {
       wire->send(process, frame, payload);
     }
   }
-}
-
-std::string JoinedWorld::State::exchange_problem(int64_t number, double waited_s) const {
-  std::vector<std::string> missing;
-  const auto found = texts.find(number);
-  for (int process = 0; process < wire->num_processes(); ++process) {
-    if (found == texts.end() || !found->second.contains(process)) {
-      missing.push_back(describe(process));
-    }
-  }
-  return fmt::format("waited {:.1f} s for {} to reach the barrier", waited_s,
-                     join(missing, " and "));
 }
 
 JoinedWorld::JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options)
@@ -242,7 +258,9 @@ JoinedWorld::JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options)
 }
 
 JoinedWorld::~JoinedWorld() {
-  if (!state_->closed.exchange(true)) {
+  if (first_cause()) {
+    close(0);
+  } else if (!state_->closed.exchange(true)) {
     // Nobody said that all was well: to the others this process is lost.
     state_->wire->close(0, true);
   }
@@ -282,44 +300,7 @@ void JoinedWorld::tell(int process, const std::string& text) {
     state_->notes.put(process, text);
     return;
   }
-  at::Tensor payload;
-  const Frame frame = text_frame(Frame::Kind::kNote, text, kNoExchange, payload);
-  state_->wire->send(process, frame, std::move(payload));
-}
-
-std::vector<std::string> JoinedWorld::exchange(const std::string& own, double timeout_s) {
-  State& state = *state_;
-  const double start_s = monotonic_s();
-  at::Tensor payload;
-  const int64_t number = state.next_exchange++;
-  const Frame frame = text_frame(Frame::Kind::kNote, own, number, payload);
-  for (int process = 0; process < num_processes(); ++process) {
-    if (process != state.wire->process()) {
-      state.wire->send(process, frame, payload);
-    }
-  }
-  std::unique_lock lock(state.exchange_mutex);
-  std::map<int, std::string>& texts = state.texts[number];
-  texts[process()] = own;
-  const auto all = [&] { return static_cast<int>(texts.size()) == num_processes(); };
-  const bool in_time =
-      state.exchanged.wait_for(lock, std::chrono::duration<double>(timeout_s),
-                               [&] { return all() || state.inner.abort_flag().raised(); });
-  if (all()) {
-    std::vector<std::string> result;
-    for (auto& [process, text] : texts) {
-      result.push_back(std::move(text));
-    }
-    state.texts.erase(number);
-    return result;
-  }
-  if (in_time) {
-    state.inner.abort_flag().rethrow();
-  }
-  const Error error(ErrorCode::kTimeout, state.exchange_problem(number, monotonic_s() - start_s));
-  lock.unlock();
-  state.abort(error);
-  throw Error(error);
+  state_->send_text(process, Frame::Kind::kNote, kPlainNote, text);
 }
 
 std::vector<RankWait> JoinedWorld::waits() const {
@@ -331,25 +312,6 @@ std::vector<RankWait> JoinedWorld::waits() const {
     }
   }
   return waits;
-}
-
-void JoinedWorld::close(double timeout_s) {
-  if (state_->closed.exchange(true)) {
-    return;
-  }
-  const bool failed = first_cause().has_value();
-  if (failed) {
-    // The others are to hear why before the connection ends; who is gone keeps nobody.
-    constexpr double kLastWordsS = 0.5;
-    Frame last;
-    last.kind = Frame::Kind::kBye;
-    for (int process = 0; process < num_processes(); ++process) {
-      if (process != this->process()) {
-        state_->wire->wait_sent(process, state_->wire->send(process, last, {}), kLastWordsS);
-      }
-    }
-  }
-  state_->wire->close(timeout_s, failed);
 }
 
 }  // namespace millrace

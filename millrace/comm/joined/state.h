@@ -4,10 +4,12 @@
 
 #include <atomic>
 #include <condition_variable>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -22,7 +24,13 @@ namespace millrace {
 inline constexpr uint8_t kProgramMessage = 110;  // `stage` is the group's key
 inline constexpr uint8_t kShareMessage = 111;    // a leader's sum for the ranks of its process
 
-// Lock order: none is held while another is taken, or while the wire or a mailbox is called.
+// Numbers of notes. Those of barriers count from 0.
+inline constexpr int64_t kPlainNote = -1;
+inline constexpr int64_t kLeavingNote = -2;    // the sender has called close()
+inline constexpr int64_t kDismissedNote = -3;  // from process 0: all have
+
+// Lock order: none is held while another is taken, or while the wire or a mailbox is called, except
+// that abort_mutex and then fanout_mutex are held while the wire sends.
 struct JoinedWorld::State final : public WireListener {
   State(std::unique_ptr<Wire> engine, JoinedOptions own_options);
 
@@ -38,8 +46,19 @@ struct JoinedWorld::State final : public WireListener {
   at::Tensor landing(const Frame& frame) override;
   void on_frame(int from_process, const Frame& frame, at::Tensor payload) override;
   void on_lost(int process, const std::string& why) override;
+  void on_silent(int process, const std::string& what) override;
 
-  std::string exchange_problem(int64_t number, double waited_s) const;  // needs exchange_mutex
+  void send_text(int process, Frame::Kind kind, int64_t number, const std::string& text);
+  void send_text_to_all(Frame::Kind kind, int64_t number, const std::string& text);
+
+  // barrier.cc. Every process brings a text to process 0, which answers all with `reply(texts)`;
+  // the others return that answer, and process 0 returns an empty text.
+  using Reply = std::function<std::string(std::vector<std::string>& texts)>;
+  std::string barrier(const std::string& own, double timeout_s, const Reply& reply);
+  // The notes of this number: from all others in process 0, else from process 0. By process.
+  std::vector<std::string> await_texts(int64_t number, double timeout_s);
+  void take_text(int from_process, int64_t number, std::string text);
+  void wake_barrier(bool process_0_failed);
 
   const std::unique_ptr<Wire> wire;
   JoinedOptions options;
@@ -56,14 +75,20 @@ struct JoinedWorld::State final : public WireListener {
   // By lane, stage, ranks, rank.
   std::map<std::tuple<uint16_t, int, std::vector<int>, int>, int64_t> num_groups;
 
-  mutable std::mutex exchange_mutex;
-  std::condition_variable exchanged;
-  int64_t next_exchange = 0;
+  // So that an abort cannot overtake a barrier's answer on its way to some of the processes.
+  std::mutex fanout_mutex;
+
+  std::mutex barrier_mutex;
+  std::condition_variable barrier_changed;
+  int64_t next_barrier = 0;
   std::map<int64_t, std::map<int, std::string>> texts;  // by number, by process
+  std::set<int> leaving;                                // processes that have called close()
+  bool leader_failed = false;                           // no answer of process 0 can follow
 
   std::vector<std::atomic<double>> last_heard_s;  // by process
-  std::atomic<bool> told_cause{false};            // a failure's own cause was sent to the others
-  std::atomic<bool> told_loss{false};             // so was the loss of a peer
+  std::mutex abort_mutex;                         // held until a failure is queued for all
+  bool told_cause = false;                        // a failure's own cause was sent to the others
+  bool told_loss = false;                         // so was the loss of a peer
   std::atomic<bool> closed{false};
 };
 

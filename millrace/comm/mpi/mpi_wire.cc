@@ -17,6 +17,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/comm/mpi/heartbeats.h"
 #include "millrace/comm/mpi/reduction.h"
 #include "millrace/comm/mpi/session.h"
 
@@ -25,12 +26,14 @@ namespace {
 
 constexpr int kFrameTag = 1;
 constexpr int kPayloadTag = 2;
-// MPI counts in int.
-constexpr uint64_t kPieceBytes = uint64_t{1} << 30;
+// Within a host MPI may copy a piece in one call, during which no heartbeat is sent.
+constexpr uint64_t kPieceBytes = 64 << 20;
 // Between hosts, so small that TCP carries each piece at once. A larger one waits for the other
 // side's word that it is wanted, which stands in line behind what that side sends: two that send
 // each other much would do so in turn.
 constexpr uint64_t kPieceBytesBetweenHosts = 60 << 10;
+// Sends to one process that MPI has at a time. Every test goes through all of them.
+constexpr int kSendWindow = 64;
 // In Frame::tag_kind of a bye: the process goes without having ended well.
 constexpr uint8_t kLeft = 1;
 
@@ -44,9 +47,10 @@ std::byte* bytes_of(const at::Tensor& tensor, uint64_t offset = 0) {
 
 class MpiWire final : public Wire {
  public:
-  MpiWire(MpiSession session, const WorldPlace& place)
+  MpiWire(MpiSession session, const WorldPlace& place, double timeout_s)
       : session_(std::move(session)),
         place_(place),
+        heartbeats_(session_.comm, place.process, place.num_processes, timeout_s),
         peers_(static_cast<std::size_t>(place.num_processes)),
         incoming_(static_cast<std::size_t>(place.num_processes)),
         requests_(static_cast<std::size_t>(place.num_processes), MPI_REQUEST_NULL) {}
@@ -81,13 +85,12 @@ class MpiWire final : public Wire {
     peer.said_bye = peer.said_bye || frame.kind == Frame::Kind::kBye;
     failed_ = failed_ || frame.kind == Frame::Kind::kAbort;
     if (!peer.lost && !stopping_) {
-      peer.unsent.push_back(0);
-      post(process, header, 0, static_cast<int>(Frame::kBytes), kFrameTag);
-      for (uint64_t offset = 0; !frame.is_inline() && offset < frame.bytes;) {
-        const int bytes = piece_bytes(process, frame.bytes, offset);
-        post(process, payload, offset, bytes, kPayloadTag);
-        offset += static_cast<uint64_t>(bytes);
+      peer.unsent.push_back(frame.is_inline() ? 1 : 2);
+      peer.unposted.push_back({header, Frame::kBytes, kFrameTag, peer.num_queued});
+      if (!frame.is_inline()) {
+        peer.unposted.push_back({std::move(payload), frame.bytes, kPayloadTag, peer.num_queued});
       }
+      post(process);
     }
     if (sleeping_) {
       wake_.notify_one();
@@ -138,6 +141,7 @@ class MpiWire final : public Wire {
       changed_.notify_all();
     }
     thread_.join();
+    heartbeats_.finish();
     if (well) {
       // Groups' communicators go with it.
       MPI_Comm_free(&session_.comm);
@@ -148,11 +152,21 @@ class MpiWire final : public Wire {
   }
 
  private:
+  // A header or payload of which MPI has not been given all pieces.
+  struct Unposted {
+    at::Tensor buffer;
+    uint64_t bytes = 0;
+    int tag = 0;
+    uint64_t number = 0;  // of its frame
+    uint64_t offset = 0;  // of the next piece
+  };
   // What is known of another process; with mutex_.
   struct Peer {
     uint64_t num_queued = 0;
     uint64_t num_sent = 0;
-    std::deque<int> unsent;  // by frame from num_sent on: its requests under way
+    std::deque<int> unsent;  // by frame from num_sent on: its requests under way and unposted parts
+    std::deque<Unposted> unposted;
+    int num_requests = 0;
     bool said_bye = false;
     bool heard_bye = false;
     bool lost = false;
@@ -187,19 +201,29 @@ class MpiWire final : public Wire {
     return peers_[static_cast<std::size_t>(process)].said_bye;
   }
 
-  // With mutex_, which keeps a frame and its payload together.
-  void post(int process, const at::Tensor& buffer, uint64_t offset, int bytes, int tag) {
+  // With mutex_. Gives MPI the next pieces for this process, as far as the window allows.
+  void post(int process) {
     Peer& peer = peers_[static_cast<std::size_t>(process)];
-    Outgoing outgoing{MPI_REQUEST_NULL, buffer, process, peer.num_queued,
-                      static_cast<uint64_t>(bytes)};
-    const int error = MPI_Isend(bytes_of(buffer, offset), bytes, MPI_BYTE, process, tag,
-                                session_.comm, &outgoing.request);
-    if (error != MPI_SUCCESS) {
-      lose(process, "MPI_Isend failed: " + mpi_error_text(error));
-      return;
+    while (!peer.unposted.empty() && peer.num_requests < kSendWindow && !peer.lost) {
+      Unposted& next = peer.unposted.front();
+      const int bytes = piece_bytes(process, next.bytes, next.offset);
+      Outgoing outgoing{MPI_REQUEST_NULL, next.buffer, process, next.number,
+                        static_cast<uint64_t>(bytes)};
+      const int error = MPI_Isend(bytes_of(next.buffer, next.offset), bytes, MPI_BYTE, process,
+                                  next.tag, session_.comm, &outgoing.request);
+      if (error != MPI_SUCCESS) {
+        lose(process, "MPI_Isend failed: " + mpi_error_text(error));
+        return;
+      }
+      ++peer.num_requests;
+      next.offset += outgoing.bytes;
+      if (next.offset == next.bytes) {
+        peer.unposted.pop_front();  // its last request is counted in its place
+      } else {
+        ++peer.unsent[next.number - peer.num_sent];
+      }
+      posted_.push_back(std::move(outgoing));
     }
-    ++peer.unsent.back();
-    posted_.push_back(std::move(outgoing));
   }
 
   // With mutex_. The thread tells the listener.
@@ -226,11 +250,30 @@ class MpiWire final : public Wire {
       for (const auto& [process, why] : std::exchange(lost, {})) {
         listener_->on_lost(process, why);
       }
+      if (heartbeats_.is_due()) {
+        beat();
+      }
       if (test()) {
         last_event_s = monotonic_s();
       } else {
         rest(last_event_s);
       }
+    }
+  }
+
+  void beat() {
+    std::vector<int> silent;
+    {
+      // Locked, so that no heartbeat follows a bye.
+      const std::lock_guard lock(mutex_);
+      silent = heartbeats_.beat([this](int process) {
+        const Peer& peer = peers_[static_cast<std::size_t>(process)];
+        return !peer.lost && !peer.said_bye && !peer.heard_bye;
+      });
+    }
+    for (const int process : silent) {
+      listener_->on_silent(process, heartbeats_.silence_text());
+      lose_from_thread(process, "no heartbeat");
     }
   }
 
@@ -303,6 +346,8 @@ class MpiWire final : public Wire {
       peer.unsent.pop_front();
       ++peer.num_sent;
     }
+    --peer.num_requests;
+    post(each.process);
     changed_.notify_all();
   }
 
@@ -340,6 +385,7 @@ class MpiWire final : public Wire {
       lose_from_thread(process, mpi_error_text(error));
       return;
     }
+    heartbeats_.heard(process);
     try {
       Incoming& in = incoming(process);
       if (!in.payload.defined()) {
@@ -359,10 +405,10 @@ class MpiWire final : public Wire {
   }
 
   void take_header(int process, Incoming& in) {
-    std::memcpy(&in.frame, in.header.data_ptr(), sizeof(Frame));
+    in.frame = parse_frame({bytes_of(in.header), Frame::kBytes});
     const Frame& frame = in.frame;
     MILLRACE_CHECK(
-        frame.magic == Frame::kMagic && frame.sequence == in.num_frames,
+        frame.sequence == in.num_frames,
         fmt::format("frame {} of process {}, expected {}", frame.sequence, process, in.num_frames));
     ++in.num_frames;
     if (frame.kind == Frame::Kind::kBye) {
@@ -421,6 +467,7 @@ class MpiWire final : public Wire {
 
   MpiSession session_;
   const WorldPlace place_;
+  MpiHeartbeats heartbeats_;  // the thread's own
   WireListener* listener_ = nullptr;
   std::thread thread_;
   bool closed_ = false;
@@ -447,7 +494,7 @@ class MpiWire final : public Wire {
 }  // namespace
 
 std::unique_ptr<Wire> join_mpi(const WorldPlace& place, double timeout_s) {
-  return std::make_unique<MpiWire>(start_mpi(place, timeout_s), place);
+  return std::make_unique<MpiWire>(start_mpi(place, timeout_s), place, timeout_s);
 }
 
 extern "C" decltype(&join_mpi) const millrace_join_mpi = &join_mpi;

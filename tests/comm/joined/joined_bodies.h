@@ -132,6 +132,18 @@ inline void exchange_texts_and_notes(JoinedWorld& world) {
   }
 }
 
+inline void gather_and_broadcast(JoinedWorld& world) {
+  const auto text_of = [](int process) {
+    return std::string((8 << 20) + process, static_cast<char>(process)) + "end";
+  };
+  const std::vector<std::string> all = world.gather(text_of(world.process()), 60);
+  EXPECT_EQ(std::ssize(all), world.leads() ? world.num_processes() : 0);
+  for (std::size_t process = 0; process < all.size(); ++process) {
+    EXPECT_TRUE(all[process] == text_of(static_cast<int>(process))) << process;
+  }
+  EXPECT_TRUE(world.broadcast(text_of(world.process() + 7), 60) == text_of(7));
+}
+
 // Every rank's background thread reduces at a lane of its own while its worker reduces, with unlike
 // sizes of the same ranks and stage, and passes messages round; some sums travel in large pieces.
 inline void reduce_at_two_lanes(int rank, Communicator& comm) {

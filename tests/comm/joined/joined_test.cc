@@ -283,56 +283,56 @@ TEST(Joined, AnExchangeNamesWhoIsMissing) {
     EXPECT_EQ(error.code(), ErrorCode::kTimeout);
     EXPECT_THAT(error.what(), HasSubstr("process 1 (ranks 2, 3)"));
   }
-  // What process 0 still said is there; afterwards it is known that it gave up.
-  EXPECT_EQ(worlds[1]->exchange("here", kLongS), (std::vector<std::string>{"here", "here"}));
   EXPECT_THAT([&] { worlds[1]->exchange("here", kLongS); },
-              testing::Throws<Error>(testing::Property(&Error::code, ErrorCode::kPeerLost)));
+              testing::ThrowsMessage<Error>(HasSubstr("process 1 (ranks 2, 3)")));
   close_all(worlds);
 }
 
-TEST(Rendezvous, AnotherJobOnThePortIsRefused) {
-  std::atomic<int> port{0};
-  std::atomic<bool> done{false};
-  const auto errors = run_ranks(2, [&](int process) {
-    WorldPlace place;
-    place.process = process;
-    place.num_processes = 2;
-    place.store_host = "127.0.0.1";
-    place.job_id = process == 0 ? "mine" : "yours";
-    const PortExchange ports{[&](int found) { port = found; }, [&] { return port.load(); }};
-    try {
-      join_gloo(place, ports, process == 0 ? 2 : 30);
-    } catch (...) {
-      done = true;
-      throw;
-    }
-  });
-  ASSERT_TRUE(errors[0].has_value());
-  EXPECT_EQ(errors[0]->code(), ErrorCode::kTimeout);
-  EXPECT_THAT(errors[0]->what(), HasSubstr("process 1 has not joined"));
-  ASSERT_TRUE(errors[1].has_value());
-  EXPECT_EQ(errors[1]->code(), ErrorCode::kInvalidArgument);
-  EXPECT_THAT(errors[1]->what(), HasSubstr("another job"));
-  EXPECT_TRUE(done);
+TEST(Joined, LargeTextsAreGatheredAndBroadcast) {
+  Worlds worlds = joined_worlds(3, 3, kLongS);
+  const auto errors = run_ranks(
+      3, [&](int process) { gather_and_broadcast(*worlds[static_cast<std::size_t>(process)]); });
+  EXPECT_EQ(thrown(errors), "");
+  close_all(worlds);
 }
 
-TEST(Rendezvous, ABusyPortIsSaidAtOnce) {
-  std::vector<std::unique_ptr<Wire>> first = gloo_wires(1);
-  std::atomic<int> port{0};
-  WorldPlace place;
-  place.store_host = "127.0.0.1";
-  const PortExchange ports{[&](int found) { port = found; }, {}};
-  const std::unique_ptr<Wire> taken = join_gloo(place, ports, 10);
-  place.store_port = port;
-  const double start_s = monotonic_s();
-  try {
-    join_gloo(place, ports, 30);
-    ADD_FAILURE() << "the port is in use";
-  } catch (const Error& error) {
-    EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
-    EXPECT_THAT(error.what(), HasSubstr("in use"));
+TEST(Joined, EveryProcessSeesAnAnswerThatMakesAnotherFail) {
+  Worlds worlds = joined_worlds(4, 4, kLongS);
+  const std::string text(4 << 20, 'x');
+  const auto errors = run_ranks(4, [&](int process) {
+    JoinedWorld& world = *worlds[static_cast<std::size_t>(process)];
+    EXPECT_TRUE(world.broadcast(text, kLongS) == text);
+    world.abort(Error(ErrorCode::kInvalidArgument, "the text is wrong"));
+  });
+  EXPECT_EQ(thrown(errors), "");
+  close_all(worlds);
+}
+
+TEST(Joined, AFailureReachesProcessesThatNeverTalked) {
+  Worlds worlds = joined_worlds(3, 3, kLongS);
+  worlds[2]->abort(Error(ErrorCode::kNoSpace, "disk full").at_rank(2));
+  EXPECT_THAT(
+      [&] {
+        worlds[1]->communicator(1)->receive(2, {kBorder, 0, 0}, nullptr, nullptr);
+      },
+      testing::ThrowsMessage<Error>(HasSubstr("disk full")));
+  close_all(worlds);
+}
+
+TEST(Joined, AProcessThatClosesEndsAnExchangeThatWaitsForIt) {
+  for (const int closes : {0, 1}) {
+    Worlds worlds = joined_worlds(2, 2, kLongS);
+    const auto errors = run_ranks(2, [&](int process) {
+      JoinedWorld& world = *worlds[static_cast<std::size_t>(process)];
+      if (process == closes) {
+        world.close(kLongS);
+      } else {
+        world.exchange("", kLongS);
+      }
+    });
+    EXPECT_THAT(thrown(errors), HasSubstr("has finished while process"));
+    close_all(worlds);
   }
-  EXPECT_LT(monotonic_s() - start_s, 20);
 }
 
 }  // namespace

@@ -19,24 +19,46 @@ namespace millrace {
 
 using Worlds = std::vector<std::unique_ptr<JoinedWorld>>;
 
-inline std::vector<std::unique_ptr<Wire>> gloo_wires(int num_processes) {
-  std::atomic<int> port{0};
-  std::vector<std::unique_ptr<Wire>> wires(static_cast<std::size_t>(num_processes));
-  const auto errors = run_ranks(num_processes, [&](int process) {
-    WorldPlace place;
-    place.process = process;
-    place.num_processes = num_processes;
-    place.engine = "gloo";
-    place.store_host = "127.0.0.1";
-    place.job_id = "a test";
-    const PortExchange ports{[&](int found) { port = found; }, [&] { return port.load(); }};
-    wires[static_cast<std::size_t>(process)] = join_gloo(place, ports, 30);
-  });
-  const std::string failed = thrown(errors);
+inline WorldPlace loopback_place(int process, int num_processes) {
+  WorldPlace place;
+  place.process = process;
+  place.num_processes = num_processes;
+  place.engine = "gloo";
+  place.store_host = "127.0.0.1";
+  place.job_id = "a test";
+  return place;
+}
+
+inline RendezvousOptions shared_port(std::atomic<int>& port) {
+  return {[&port](int found) { port = found; }, [&port] { return port.load(); }};
+}
+
+// What `make(process)` returns, called on a thread for each process.
+template <typename Make>
+auto made_by_all(int num_processes, const Make& make) {
+  std::vector<decltype(make(0))> made(static_cast<std::size_t>(num_processes));
+  const std::string failed = thrown(run_ranks(num_processes, [&](int process) {
+    made[static_cast<std::size_t>(process)] = make(process);
+  }));
   if (!failed.empty()) {
     throw Error(ErrorCode::kInternal, failed);
   }
-  return wires;
+  return made;
+}
+
+inline std::vector<std::shared_ptr<ControlPlane>> control_planes(int num_processes) {
+  std::atomic<int> port{0};
+  return made_by_all(num_processes, [&](int process) {
+    return std::make_shared<ControlPlane>(
+        rendezvous(loopback_place(process, num_processes), shared_port(port), 30), 30);
+  });
+}
+
+inline std::vector<std::unique_ptr<Wire>> gloo_wires(int num_processes) {
+  const auto controls = control_planes(num_processes);
+  return made_by_all(num_processes, [&](int process) {
+    return join_gloo(controls[static_cast<std::size_t>(process)], 30);
+  });
 }
 
 // With a delay > 0: as if the processes were further away.

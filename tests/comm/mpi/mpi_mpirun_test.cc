@@ -3,10 +3,14 @@
 // starts once a process.
 #include <ATen/ops/full.h>
 #include <gmock/gmock.h>
+#include <unistd.h>
 
+#include <chrono>
+#include <csignal>
 #include <cstdlib>
 #include <memory>
 #include <string>
+#include <thread>
 
 #include "millrace/comm/mpi/mpi_wire.h"
 #include "millrace/comm/mpi/session.h"
@@ -118,6 +122,25 @@ TEST_F(MpiWorld, LargeTensorsCrossBothWaysAtOnce) {
 
 TEST_F(MpiWorld, TextsAreExchangedAndNotesComeInOrder) { exchange_texts_and_notes(*world); }
 
+TEST_F(MpiWorld, LargeTextsAreGatheredAndBroadcast) { gather_and_broadcast(*world); }
+
+TEST_F(MpiWorld, MoreMessagesThanTheSendWindowKeepTheirOrder) {
+  constexpr int64_t kMessages = 300;
+  const std::string problem = on_local_ranks(*world, [](int rank, Communicator& comm) {
+    const int last = comm.world_size() - 1;
+    // The first is sent in several pieces.
+    const auto elements = [](int64_t i) { return i == 0 ? 20'000'000 : 100 * i; };
+    for (int64_t i = 0; i < kMessages && rank == 0; ++i) {
+      comm.send(last, {kBorder, 0, 0}, at::arange(elements(i), at::kInt));
+    }
+    for (int64_t i = 0; i < kMessages && rank == last; ++i) {
+      EXPECT_TRUE(at::equal(comm.receive(0, {kBorder, 0, 0}, nullptr, nullptr),
+                            at::arange(elements(i), at::kInt)));
+    }
+  });
+  EXPECT_EQ(problem, "");
+}
+
 TEST_F(MpiWorld, ASecondOneIsRefused) {
   try {
     join_mpi(own_place(), kTimeoutS);
@@ -165,6 +188,24 @@ TEST_F(MpiFailure, AProcessThatLeavesWithoutAWordEndsEveryWait) {
                        comm.receive(comm.world_size() - 1, {kBorder, 0, 0}, nullptr, nullptr);
                      }),
       HasSubstr("process 1 (rank"));
+}
+
+TEST(MpiHeartbeatFailure, ASlowProcessIsWaitedForAndAFrozenOneIsNamed) {
+  JoinedOptions options;
+  options.num_ranks = 2;
+  {
+    JoinedWorld world(join_mpi(own_place(), 3), options);
+    std::this_thread::sleep_for(std::chrono::seconds(world.leads() ? 0 : 4));
+    const int pid = std::stoi(world.exchange(std::to_string(::getpid()), kTimeoutS).at(1));
+    if (world.leads()) {
+      EXPECT_THAT([&] { world.exchange("", kTimeoutS); },
+                  testing::ThrowsMessage<Error>(HasSubstr("sent no heartbeat for 3 s")));
+      ::kill(pid, SIGCONT);
+    } else {
+      ::raise(SIGSTOP);
+    }
+  }
+  MPI_Finalize();
 }
 
 }  // namespace

@@ -1,0 +1,376 @@
+#include "millrace/comm/control/control_plane.h"
+
+#include <fmt/format.h>
+#include <sys/eventfd.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <chrono>
+#include <numeric>
+#include <utility>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/error.h"
+#include "millrace/base/text.h"
+
+namespace millrace {
+namespace {
+
+// How long process 0 waits for a live process to regroup, unless the timeout is longer. Its ranks
+// may have to finish a computation first.
+constexpr double kLeastRegroupS = 60;
+// The limit of waits that heartbeats end much earlier if the other side is lost.
+constexpr std::chrono::hours kWhileAlive(24);
+
+std::chrono::duration<double> capped_wait(double seconds) {
+  return std::min<std::chrono::duration<double>>(std::chrono::duration<double>(seconds),
+                                                 kWhileAlive);
+}
+
+}  // namespace
+
+ControlPlane::ControlPlane(Rendezvous meeting, double timeout_s)
+    : member_(meeting.process),
+      hosts_(std::move(meeting.hosts)),
+      address_(std::move(meeting.address)),
+      clock_(static_cast<int>(hosts_.size()), timeout_s, monotonic_s()),
+      wake_fd_(::eventfd(0, EFD_CLOEXEC)) {
+  for (auto& [member, connection] : meeting.connections) {
+    peers_[member].connection = std::move(connection);
+  }
+  std::vector<int> members(hosts_.size());
+  std::iota(members.begin(), members.end(), 0);
+  begin_generation(0, std::move(members), "");
+  thread_ = std::thread([this] { serve(); });
+}
+
+ControlPlane::~ControlPlane() {
+  {
+    const std::lock_guard lock(mutex_);
+    stopping_ = true;
+  }
+  ::eventfd_write(wake_fd_, 1);
+  thread_.join();
+  ::close(wake_fd_);
+}
+
+WorldGeneration ControlPlane::generation() const {
+  const std::lock_guard lock(mutex_);
+  return generation_;
+}
+
+void ControlPlane::listen(std::function<void(const ControlEvent&)> listener) {
+  {
+    const std::lock_guard lock(listener_mutex_);
+    listener_ = std::move(listener);
+  }
+  deliver_events();
+}
+
+std::optional<ControlEvent> ControlPlane::pending_loss() const {
+  const std::lock_guard lock(mutex_);
+  const auto found = std::ranges::find_if(
+      events_, [](const ControlEvent& each) { return each.kind != ControlEvent::Kind::kConnect; });
+  return found == events_.end() ? std::nullopt : std::optional(*found);
+}
+
+void ControlPlane::request_connection(int process) {
+  const std::lock_guard lock(mutex_);
+  MILLRACE_CHECK(!leads(), "process 0 is connected to all");
+  peers_.at(0).connection.send(
+      {ControlMessage::Kind::kConnect, generation_.number, static_cast<uint32_t>(process)});
+}
+
+std::string ControlPlane::request(uint32_t generation, std::vector<std::string> texts,
+                                  double timeout_s) {
+  std::unique_lock lock(mutex_);
+  const auto is_over = [&] {
+    return generation != generation_.number || cancelled_ ||
+           (!leads() && !peers_.at(0).fate.empty());
+  };
+  const ControlMessage message{ControlMessage::Kind::kRequest, generation, num_requests_++,
+                               std::move(texts)};
+  if (!is_over()) {
+    if (leads()) {
+      answer(0, message);
+    } else {
+      peers_.at(0).connection.send(message);
+    }
+  }
+  changed_.wait_for(lock, capped_wait(timeout_s),
+                    [&] { return replies_.contains(message.number) || is_over(); });
+  if (auto reply = replies_.extract(message.number)) {
+    return std::move(reply.mapped());
+  }
+  if (is_over()) {
+    throw Error(ErrorCode::kPeerLost, "a process failed or was lost");
+  }
+  throw Error(ErrorCode::kTimeout, fmt::format("waited {:g} s for key {} of another process",
+                                               timeout_s, in_quotes(message.texts.at(1))));
+}
+
+void ControlPlane::cancel_requests(uint32_t generation) {
+  const std::lock_guard lock(mutex_);
+  cancelled_ = cancelled_ || generation == generation_.number;
+  changed_.notify_all();
+}
+
+bool ControlPlane::regroup() {
+  std::unique_lock lock(mutex_);
+  if (leads()) {
+    choose_survivors(lock);
+    return true;
+  }
+  const uint32_t failed = generation_.number;
+  const Peer& leader = peers_.at(0);
+  send_to_all(ControlMessage::Kind::kReady);
+  changed_.wait_for(lock, kWhileAlive,
+                    [&] { return generation_.number != failed || !leader.fate.empty(); });
+  if (!exclusion_.empty()) {
+    throw Error(
+        ErrorCode::kPeerLost,
+        fmt::format("process {} was excluded from the run because it {}", member_, exclusion_));
+  }
+  return generation_.number != failed && leader.fate.empty();
+}
+
+void ControlPlane::choose_survivors(std::unique_lock<std::mutex>& lock) {
+  send_to_all(ControlMessage::Kind::kProbe);
+  const double patience_s = std::max(clock_.timeout_s(), kLeastRegroupS);
+  const auto is_settled = [](const auto& each) {
+    return each.second.left || !each.second.fate.empty();
+  };
+  changed_.wait_for(lock, capped_wait(patience_s),
+                    [&] { return std::ranges::all_of(peers_, is_settled); });
+  std::vector<int> members = {0};
+  for (const auto& [member, peer] : peers_) {
+    if (peer.fate.empty() && !peer.left) {
+      exclude(member, "hung", fmt::format("did not regroup within {:g} s", patience_s));
+    }
+    if (peer.fate.empty()) {
+      members.push_back(member);
+    } else {
+      losses_.push_back(fmt::format("process {} on {} {}", member,
+                                    hosts_[static_cast<std::size_t>(member)], peer.fate));
+    }
+  }
+  std::erase_if(peers_, [](const auto& each) { return !each.second.fate.empty(); });
+  const std::string cause =
+      losses_.empty() ? "a transient fault: all processes answered" : join(losses_, ", ");
+  ControlMessage message{ControlMessage::Kind::kRegrouped, generation_.number + 1, 0, {cause}};
+  for (const int member : members) {
+    message.texts.push_back(std::to_string(member));
+  }
+  for (auto& [member, peer] : peers_) {
+    peer.connection.send(message);
+  }
+  begin_generation(message.generation, std::move(members), cause);
+}
+
+bool ControlPlane::commit() {
+  std::unique_lock lock(mutex_);
+  const auto any_left = [&] {
+    return std::ranges::any_of(
+        peers_, [](const auto& each) { return each.second.left || !each.second.fate.empty(); });
+  };
+  if (!leads()) {
+    send_to_all(ControlMessage::Kind::kJoined);
+    changed_.wait_for(lock, kWhileAlive, [&] { return committed_ || any_left(); });
+    return committed_;
+  }
+  const auto all_joined = [&] {
+    return std::ranges::all_of(peers_, [](const auto& each) { return each.second.joined; });
+  };
+  changed_.wait_for(lock, kWhileAlive, [&] { return all_joined() || any_left(); });
+  committed_ = all_joined() && !any_left();
+  if (committed_) {
+    send_to_all(ControlMessage::Kind::kCommit);
+    losses_.clear();
+  }
+  return committed_;
+}
+
+void ControlPlane::begin_generation(uint32_t number, std::vector<int> members, std::string cause) {
+  generation_ = {number, 0, std::move(members), {}, std::move(cause)};
+  generation_.process = process_of(member_);
+  for (const int member : generation_.members) {
+    generation_.hosts.push_back(hosts_.at(static_cast<std::size_t>(member)));
+  }
+  for (auto& [member, peer] : peers_) {
+    peer.left = false;
+    peer.joined = false;
+  }
+  events_.clear();
+  store_ = {};
+  replies_.clear();
+  cancelled_ = false;
+  committed_ = false;
+  changed_.notify_all();
+}
+
+int ControlPlane::process_of(int member) const {
+  const auto found = std::ranges::find(generation_.members, member);
+  MILLRACE_CHECK(found != generation_.members.end());
+  return static_cast<int>(found - generation_.members.begin());
+}
+
+void ControlPlane::send_to_all(ControlMessage::Kind kind) {
+  for (auto& [member, peer] : peers_) {
+    peer.connection.send({kind, generation_.number});
+  }
+}
+
+void ControlPlane::serve() {
+  std::unique_lock lock(mutex_);
+  while (!stopping_) {
+    std::vector<pollfd> descriptors = {{wake_fd_, POLLIN, 0}};
+    std::vector<int> members;
+    for (const auto& [member, peer] : peers_) {
+      descriptors.push_back(peer.connection.descriptor());
+      members.push_back(member);
+    }
+    const double next_beat_s = clock_.next_beat_s();
+    lock.unlock();
+    deliver_events();
+    await_descriptors(descriptors, next_beat_s - monotonic_s());
+    lock.lock();
+    const bool beat = clock_.tick(monotonic_s());
+    if (beat) {
+      send_to_all(ControlMessage::Kind::kHeartbeat);
+    }
+    for (std::size_t i = 0; i < members.size(); ++i) {
+      const auto is_member = [&] {
+        return peers_.contains(members[i]) && peers_.at(members[i]).fate.empty();
+      };
+      if ((beat || descriptors[i + 1].revents != 0) && is_member()) {
+        receive_from(members[i]);
+      }
+      if (beat && is_member() && clock_.is_silent(members[i])) {
+        give_up_silent(members[i]);
+      }
+    }
+    changed_.notify_all();
+  }
+}
+
+void ControlPlane::deliver_events() {
+  const std::lock_guard listening(listener_mutex_);
+  if (!listener_) {
+    return;
+  }
+  std::deque<ControlEvent> events;
+  {
+    const std::lock_guard lock(mutex_);
+    events.swap(events_);
+  }
+  for (const ControlEvent& event : events) {
+    listener_(event);
+  }
+}
+
+void ControlPlane::receive_from(int member) {
+  ControlConnection& connection = peers_.at(member).connection;
+  try {
+    while (const std::optional<ControlMessage> message = connection.receive()) {
+      clock_.heard(member);
+      handle(member, *message);
+    }
+    if (!connection.is_open()) {
+      lose(member, "ended", ControlEvent::Kind::kLeft,
+           exclusion_.empty() ? "its connection was closed" : "it excluded this process");
+    }
+  } catch (const std::exception& error) {
+    lose(member, "sent a malformed message", ControlEvent::Kind::kLeft, error.what());
+  }
+}
+
+void ControlPlane::handle(int member, const ControlMessage& message) {
+  using Kind = ControlMessage::Kind;
+  if (message.kind == Kind::kExcluded && !leads()) {
+    exclusion_ = message.texts.at(0);
+  }
+  if (message.kind == Kind::kRegrouped && !leads()) {
+    std::vector<int> members;
+    for (std::size_t i = 1; i < message.texts.size(); ++i) {
+      members.push_back(std::stoi(message.texts[i]));
+    }
+    MILLRACE_CHECK(!members.empty() && members.front() == 0);
+    begin_generation(message.generation, std::move(members), message.texts[0]);
+  }
+  if (message.generation != generation_.number) {
+    return;
+  }
+  switch (message.kind) {
+    case Kind::kConnect: {
+      const int other = generation_.members.at(message.number);
+      if (leads()) {
+        peers_.at(other).connection.send(
+            {Kind::kConnect, message.generation, static_cast<uint32_t>(process_of(member))});
+      } else {
+        events_.push_back({ControlEvent::Kind::kConnect, static_cast<int>(message.number)});
+      }
+      break;
+    }
+    case Kind::kRequest:
+      answer(member, message);
+      break;
+    case Kind::kReply:
+      replies_[message.number] = message.texts.at(0);
+      break;
+    case Kind::kProbe:
+    case Kind::kReady:
+      peers_.at(member).left = true;
+      events_.push_back({ControlEvent::Kind::kLeft, process_of(member), "it left to regroup"});
+      break;
+    case Kind::kJoined:
+      peers_.at(member).joined = true;
+      break;
+    case Kind::kCommit:
+      committed_ = true;
+      break;
+    default:
+      break;
+  }
+}
+
+void ControlPlane::answer(int member, const ControlMessage& request) {
+  for (const KeyValueStore::Reply& reply : store_.handle(member, request.number, request.texts)) {
+    if (reply.process == member_) {
+      replies_[reply.request] = reply.value;
+    } else {
+      peers_.at(reply.process)
+          .connection.send(
+              {ControlMessage::Kind::kReply, generation_.number, reply.request, {reply.value}});
+    }
+  }
+  changed_.notify_all();
+}
+
+void ControlPlane::give_up_silent(int member) {
+  // The host of a frozen process still acknowledges the heartbeats that it gets.
+  constexpr double kDelayedAckS = 0.3;
+  const double timeout_s = clock_.timeout_s();
+  const bool reachable = peers_.at(member).connection.socket().unacknowledged_s() <
+                         std::max(timeout_s / 2, kDelayedAckS);
+  exclude(member, reachable ? "froze" : "was unreachable",
+          fmt::format("sent no heartbeat for {:g} s (parallel.timeout_s): {}", timeout_s,
+                      reachable ? "the process is stopped or frozen" : "its host is unreachable"));
+}
+
+void ControlPlane::exclude(int member, const std::string& fate, const std::string& text) {
+  if (leads()) {
+    peers_.at(member).connection.send(
+        {ControlMessage::Kind::kExcluded, generation_.number, 0, {text}});
+  }
+  lose(member, fate, ControlEvent::Kind::kSilent, text);
+}
+
+void ControlPlane::lose(int member, const std::string& fate, ControlEvent::Kind kind,
+                        const std::string& text) {
+  Peer& peer = peers_.at(member);
+  peer.connection.close();
+  peer.fate = fate;
+  events_.push_back({kind, leads() ? process_of(member) : 0, text});
+}
+
+}  // namespace millrace

@@ -1,0 +1,125 @@
+// ControlPlane: the connections between process 0 and every other process that remain from the
+// rendezvous, served by one thread. They carry heartbeats, which no tensor can delay here, the
+// key-value store, and requests to connect. They outlive a failed world, so that its survivors can
+// agree on the next one. Each world is a generation with its own process numbers and store.
+//
+// Thread-safe. Destroying it closes the connections, which the others see as this process's end.
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <map>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "millrace/comm/control/key_value_store.h"
+#include "millrace/comm/control/rendezvous.h"
+#include "millrace/comm/heartbeat.h"
+
+namespace millrace {
+
+struct WorldGeneration {
+  uint32_t number = 0;
+  int process = 0;                 // this one
+  std::vector<int> members;        // by process: its number at the rendezvous
+  std::vector<std::string> hosts;  // by process
+  std::string cause;               // why the generation before was given up
+};
+
+struct ControlEvent {
+  enum class Kind {
+    kConnect,  // the process wants to send tensors to this one
+    kLeft,     // it has ended, or given up this generation
+    kSilent,   // it has sent no heartbeat for the timeout
+  };
+  Kind kind = Kind::kConnect;
+  int process = 0;
+  std::string text{};  // as WireListener's on_lost() and on_silent() take it
+};
+
+class ControlPlane {
+ public:
+  // A process is given up after `timeout_s` without a heartbeat.
+  ControlPlane(Rendezvous meeting, double timeout_s);
+  ~ControlPlane();
+
+  WorldGeneration generation() const;
+  const std::string& address() const { return address_; }  // see Rendezvous
+
+  // The listener gets this generation's events, earlier ones included, and must not block. Process
+  // 0 hears of the loss of any process, the others of process 0's only. An empty listener stops the
+  // calls; none is running on return.
+  void listen(std::function<void(const ControlEvent&)> listener);
+  // The first loss that waits for a listener.
+  std::optional<ControlEvent> pending_loss() const;
+
+  void request_connection(int process);
+
+  // See KeyValueStore. Throws kTimeout, or kPeerLost once process 0 is lost or the generation is
+  // over or cancelled.
+  std::string request(uint32_t generation, std::vector<std::string> texts, double timeout_s);
+  void cancel_requests(uint32_t generation);
+
+  // Gives this generation up and waits for the next one. Process 0 begins it when every member has
+  // called this, ended or fallen silent. False if process 0 is lost. Throws kPeerLost if this
+  // process is excluded.
+  bool regroup();
+  // Says that this process has joined the new generation. True, in all members alike, if all have;
+  // otherwise they call regroup() again.
+  bool commit();
+
+ private:
+  struct Peer {
+    ControlConnection connection;
+    std::string fate;     // why it is no longer a member: "ended", "froze", ...; empty: it is one
+    bool left = false;    // it has given up this generation
+    bool joined = false;  // it has called commit() for this generation
+  };
+
+  void serve();
+  void deliver_events();
+  // All of the following need mutex_. A `member` is a number at the rendezvous.
+  bool leads() const { return member_ == 0; }
+  int process_of(int member) const;
+  void send_to_all(ControlMessage::Kind kind);
+  void receive_from(int member);
+  void handle(int member, const ControlMessage& message);
+  void answer(int member, const ControlMessage& request);
+  void give_up_silent(int member);
+  void lose(int member, const std::string& fate, ControlEvent::Kind kind, const std::string& text);
+  void exclude(int member, const std::string& fate, const std::string& text);
+  void begin_generation(uint32_t number, std::vector<int> members, std::string cause);
+  void choose_survivors(std::unique_lock<std::mutex>& lock);
+
+  const int member_;
+  const std::vector<std::string> hosts_;  // by member
+  const std::string address_;
+
+  std::mutex listener_mutex_;  // taken before mutex_, and held while the listener runs
+  std::function<void(const ControlEvent&)> listener_;
+
+  mutable std::mutex mutex_;
+  std::condition_variable changed_;
+  std::map<int, Peer> peers_;  // by member
+  HeartbeatClock clock_;
+  WorldGeneration generation_;
+  std::deque<ControlEvent> events_;
+  KeyValueStore store_;
+  std::map<uint32_t, std::string> replies_;  // by request
+  uint32_t num_requests_ = 0;
+  bool cancelled_ = false;           // this generation's requests
+  bool committed_ = false;           // this generation
+  std::vector<std::string> losses_;  // in process 0: since the last commit
+  std::string exclusion_;            // why process 0 excluded this process
+  bool stopping_ = false;
+
+  int wake_fd_ = -1;  // ends the thread's wait
+  std::thread thread_;
+};
+
+}  // namespace millrace

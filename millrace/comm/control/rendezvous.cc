@@ -1,0 +1,306 @@
+#include "millrace/comm/control/rendezvous.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <deque>
+#include <optional>
+#include <utility>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/error.h"
+#include "millrace/base/error_text.h"
+#include "millrace/base/host_name.h"
+#include "millrace/base/text.h"
+#include "millrace/comm/frame.h"
+
+namespace millrace {
+namespace {
+
+constexpr double kRetryS = 0.03;
+
+ControlMessage refusal(const Error& error) {
+  return {.kind = ControlMessage::Kind::kRefused, .texts = {to_text(error, 4096)}};
+}
+
+// Process 0's side.
+class RendezvousServer {
+ public:
+  RendezvousServer(const WorldPlace& place, const RendezvousOptions& options)
+      : place_(place),
+        loopback_only_(is_loopback(place.store_host) && !options.several_hosts),
+        listener_(TcpSocket::listen(loopback_only_ ? place.store_host : "", place.store_port)) {
+    result_.hosts.resize(static_cast<std::size_t>(place.num_processes));
+    result_.hosts[0] = own_host_name();
+    if (options.publish_port) {
+      options.publish_port(listener_.local_port());
+    }
+  }
+
+  Rendezvous run(double deadline_s) {
+    while (std::ssize(result_.connections) + 1 < place_.num_processes) {
+      if (monotonic_s() > deadline_s) {
+        give_up();
+      }
+      wait(deadline_s);
+      drop_departed();
+      accept_and_admit();
+    }
+    listener_ = {};  // before anybody can go on to another rendezvous at this port
+    start();
+    return std::move(result_);
+  }
+
+ private:
+  void wait(double deadline_s) const {
+    std::vector<pollfd> descriptors = {{listener_.fd(), POLLIN, 0}};
+    for (const ControlConnection& connection : unknown_) {
+      descriptors.push_back(connection.descriptor());
+    }
+    for (const auto& [process, connection] : result_.connections) {
+      descriptors.push_back(connection.descriptor());
+    }
+    await_descriptors(descriptors, deadline_s - monotonic_s());
+  }
+
+  // Closes a connection on which something else than Millrace speaks.
+  static std::optional<ControlMessage> next_message(ControlConnection& connection) {
+    try {
+      return connection.receive();
+    } catch (const Error&) {
+      connection.close();
+      return std::nullopt;
+    }
+  }
+
+  void drop_departed() {
+    for (auto& [process, connection] : result_.connections) {
+      next_message(connection);
+    }
+    std::erase_if(result_.connections, [](const auto& each) { return !each.second.is_open(); });
+  }
+
+  void accept_and_admit() {
+    if (TcpSocket socket = listener_.accept(); socket.is_open()) {
+      unknown_.emplace_back(std::move(socket));
+    }
+    for (ControlConnection& connection : unknown_) {
+      if (const std::optional<ControlMessage> hello = next_message(connection)) {
+        admit(std::exchange(connection, {}), *hello);
+      }
+    }
+    std::erase_if(unknown_, [](const ControlConnection& each) { return !each.is_open(); });
+    if (std::ssize(unknown_) > place_.num_processes) {
+      unknown_.pop_front();  // a process of the job would connect again
+    }
+  }
+
+  void admit(ControlConnection connection, const ControlMessage& hello) {
+    if (hello.kind != ControlMessage::Kind::kHello || hello.texts.size() != 4) {
+      return;
+    }
+    if (const std::optional<Error> error = objection(hello)) {
+      connection.send(refusal(*error));
+      return;
+    }
+    connection.send({.kind = ControlMessage::Kind::kAccepted});
+    result_.hosts[hello.number] = hello.texts[3];
+    result_.connections[static_cast<int>(hello.number)] = std::move(connection);
+  }
+
+  std::optional<Error> objection(const ControlMessage& hello) const {
+    const std::string where = fmt::format("{}:{}", place_.store_host, listener_.local_port());
+    if (hello.texts[0] != place_.job_id || hello.texts[1] != std::to_string(place_.num_processes) ||
+        hello.number == 0 || hello.number >= result_.hosts.size()) {
+      return Error(ErrorCode::kInvalidArgument,
+                   fmt::format("another job answers on {}: expected job {} of {:.10} processes, "
+                               "found {} of {}; give each job a port of its own",
+                               where, in_quotes(hello.texts[0]), hello.texts[1],
+                               in_quotes(place_.job_id), place_.num_processes));
+    }
+    if (hello.texts[2] != frame_layout()) {
+      return Error(ErrorCode::kUnsupported,
+                   fmt::format("process 0 runs a different build of Millrace ({}; this one: "
+                               "{:.100})",
+                               frame_layout(), hello.texts[2]));
+    }
+    if (result_.connections.contains(static_cast<int>(hello.number))) {
+      return Error(ErrorCode::kInvalidArgument,
+                   fmt::format("two processes claim to be process {} of this job on {}; is it "
+                               "running twice with one port?",
+                               hello.number, where));
+    }
+    return std::nullopt;
+  }
+
+  [[noreturn]] void give_up() {
+    std::vector<std::string> missing;
+    for (int process = 1; process < place_.num_processes; ++process) {
+      if (!result_.connections.contains(process)) {
+        missing.push_back(std::to_string(process));
+      }
+    }
+    const std::string hint =
+        loopback_only_ ? fmt::format(" Other hosts cannot reach process 0 at {}", place_.store_host)
+                       : "";
+    const Error error(ErrorCode::kTimeout,
+                      fmt::format("expected {} processes, but process {} has not joined in time; "
+                                  "was it started, with the same address and port?{}",
+                                  place_.num_processes, join(missing, ", "), hint));
+    for (auto& [process, connection] : result_.connections) {
+      connection.send(refusal(error));
+    }
+    throw Error(error);
+  }
+
+  bool is_on_this_host(int process) const {
+    const TcpSocket& socket = result_.connections.at(process).socket();
+    const std::string remote = socket.remote_address();
+    return result_.hosts[static_cast<std::size_t>(process)] == result_.hosts[0] &&
+           (is_loopback(remote) || remote == socket.local_address());
+  }
+
+  // The processes of this host use the address at which another host reached it, else loopback.
+  void start() {
+    result_.address = place_.store_host == "::1" ? "::1" : "127.0.0.1";
+    for (const auto& [process, connection] : result_.connections) {
+      if (!is_on_this_host(process) && is_loopback(result_.address)) {
+        result_.address = connection.socket().local_address();
+      }
+    }
+    ControlMessage message{.kind = ControlMessage::Kind::kStart, .texts = {""}};
+    message.texts.insert(message.texts.end(), result_.hosts.begin(), result_.hosts.end());
+    for (auto& [process, connection] : result_.connections) {
+      const bool here =
+          is_on_this_host(process) || is_loopback(connection.socket().local_address());
+      message.texts[0] = here ? result_.address : "";
+      connection.send(message);
+    }
+  }
+
+  const WorldPlace& place_;
+  const bool loopback_only_;
+  TcpSocket listener_;
+  std::deque<ControlConnection> unknown_;  // accepted, and without a hello so far
+  Rendezvous result_;
+};
+
+// The side of the other processes.
+class RendezvousClient {
+ public:
+  RendezvousClient(const WorldPlace& place, const RendezvousOptions& options)
+      : place_(place), options_(options) {}
+
+  Rendezvous run(double deadline_s) {
+    while (monotonic_s() < deadline_s) {
+      if (!accepted_) {
+        connect(deadline_s);
+      }
+      if (const std::optional<ControlMessage> message = next_message()) {
+        if (message->kind == ControlMessage::Kind::kStart) {
+          return result_of(*message);
+        }
+        if (message->kind == ControlMessage::Kind::kRefused && !message->texts.empty()) {
+          throw error_from_text(message->texts[0]);
+        }
+        accepted_ = message->kind == ControlMessage::Kind::kAccepted;
+      } else if (accepted_ && !connection_.is_open()) {
+        throw Error(ErrorCode::kPeerLost,
+                    fmt::format("process 0 on {} ended before all processes had joined",
+                                place_.store_host));
+      } else {
+        std::vector<pollfd> descriptors = {connection_.descriptor()};  // just a pause, if closed
+        await_descriptors(descriptors, kRetryS);
+      }
+    }
+    throw timed_out();
+  }
+
+ private:
+  void connect(double deadline_s) {
+    constexpr double kAttemptS = 5;
+    const int port =
+        place_.store_port == 0 && options_.find_port ? options_.find_port() : place_.store_port;
+    if (port == 0 || (port == port_ && connection_.is_open())) {
+      return;
+    }
+    port_ = port;
+    connection_ = ControlConnection(TcpSocket::connect(
+        place_.store_host, port, std::min(kAttemptS, deadline_s - monotonic_s()), problem_));
+    if (connection_.is_open()) {
+      problem_ = "the connection is accepted, but process 0 does not answer";
+      connection_.send({.kind = ControlMessage::Kind::kHello,
+                        .number = static_cast<uint32_t>(place_.process),
+                        .texts = {place_.job_id, std::to_string(place_.num_processes),
+                                  frame_layout(), own_host_name()}});
+    }
+  }
+
+  std::optional<ControlMessage> next_message() {
+    try {
+      return connection_.receive();
+    } catch (const Error&) {
+      throw foreign_answer();
+    }
+  }
+
+  Rendezvous result_of(const ControlMessage& start) {
+    if (std::ssize(start.texts) != place_.num_processes + 1) {
+      throw foreign_answer();
+    }
+    Rendezvous result;
+    result.process = place_.process;
+    result.hosts.assign(start.texts.begin() + 1, start.texts.end());
+    result.address = start.texts[0].empty() ? connection_.socket().local_address() : start.texts[0];
+    result.connections[0] = std::move(connection_);
+    return result;
+  }
+
+  Error foreign_answer() const {
+    return {ErrorCode::kInvalidArgument,
+            fmt::format("another program answers on {}:{}; set MASTER_PORT to a free port",
+                        place_.store_host, port_)};
+  }
+
+  Error timed_out() const {
+    if (accepted_) {
+      return {ErrorCode::kTimeout,
+              fmt::format("expected {} processes, but one has not joined in time, or process 0 on "
+                          "{} is frozen; were all started, with the same address and port?",
+                          place_.num_processes, place_.store_host)};
+    }
+    if (port_ == 0) {
+      return {ErrorCode::kTimeout, "process 0 has not joined in time; did it fail?"};
+    }
+    return {ErrorCode::kTimeout,
+            fmt::format("process {} could not reach process 0 on {}:{} in time: {}; was it "
+                        "started, with the same address and port?",
+                        place_.process, place_.store_host, port_, problem_)};
+  }
+
+  const WorldPlace& place_;
+  const RendezvousOptions& options_;
+  ControlConnection connection_;
+  int port_ = 0;
+  bool accepted_ = false;
+  std::string problem_;  // of the last attempt
+};
+
+}  // namespace
+
+Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s) {
+  const double deadline_s = monotonic_s() + timeout_s;
+  const std::string address =
+      options.interfaces.empty() ? "" : interface_address(options.interfaces);
+  // Process 0 has a control connection and two for tensors to every other process. The others need
+  // those three, and two for each neighbour in a pipeline.
+  reserve_sockets(place.process == 0 ? 3 * (place.num_processes - 1) : 7, place.num_processes);
+  Rendezvous result = place.process == 0 ? RendezvousServer(place, options).run(deadline_s)
+                                         : RendezvousClient(place, options).run(deadline_s);
+  if (!address.empty()) {
+    result.address = address;
+  }
+  return result;
+}
+
+}  // namespace millrace

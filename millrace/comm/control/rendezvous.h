@@ -1,0 +1,39 @@
+// How the processes of a job find each other: process 0 listens, the others connect to it, and it
+// checks that they belong together. It stops listening once all are there.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "millrace/comm/control/connection.h"
+#include "millrace/core/world_place.h"
+
+namespace millrace {
+
+struct RendezvousOptions {
+  // How process 0 tells the others its port where the place fixes none. `find_port` returns 0 while
+  // the port is unknown. It may also return the port of an earlier attempt: it is asked again until
+  // process 0 answers.
+  std::function<void(int)> publish_port{};
+  std::function<int()> find_port{};
+  std::string interfaces{};    // the value of GLOO_SOCKET_IFNAME; empty: not set
+  bool several_hosts = false;  // known to be so, even if the place names a loopback address
+};
+
+struct Rendezvous {
+  int process = 0;
+  std::vector<std::string> hosts;  // the name of each process's host
+  std::string address;             // at which this process is to accept connections for tensors
+  // By process. Process 0 has one to every other process, the others one to process 0.
+  std::map<int, ControlConnection> connections;
+};
+
+// Blocks until all processes of `place` are there, at most `timeout_s`. Throws kInvalidArgument for
+// a port that is in use or where another job answers, for two processes of one number, an unknown
+// interface and too low a limit on open files; kUnsupported for an incompatible build of Millrace;
+// kTimeout naming who is missing; kPeerLost if process 0 ends.
+Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s);
+
+}  // namespace millrace

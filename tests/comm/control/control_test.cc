@@ -1,0 +1,134 @@
+// The rendezvous and the control plane, with a thread for each process.
+#include <gmock/gmock.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <torch/csrc/distributed/c10d/TCPStore.hpp>
+
+#include "millrace/comm/c10d/store.h"
+#include "millrace/comm/engines.h"
+#include "tests/comm/joined/joined_testing.h"
+
+namespace millrace {
+namespace {
+
+using testing::HasSubstr;
+
+constexpr double kLongS = 60;
+
+TEST(Heartbeats, SilenceEndsAtTheTimeout) {
+  HeartbeatClock clock(3, 10, 100);
+  int beats = 0;
+  for (int quarter = 1; quarter <= 41; ++quarter) {
+    EXPECT_FALSE(clock.is_silent(2));
+    beats += clock.tick(100 + quarter / 4.0) ? 1 : 0;
+    clock.heard(1);
+  }
+  EXPECT_EQ(beats, 21);
+  EXPECT_FALSE(clock.is_silent(1));
+  EXPECT_TRUE(clock.is_silent(2));
+}
+
+TEST(Heartbeats, APauseOfThisProcessIsNotSilence) {
+  HeartbeatClock clock(2, 10, 100);
+  EXPECT_TRUE(clock.tick(4000));
+  EXPECT_FALSE(clock.is_silent(1));
+}
+
+TEST(Rendezvous, AnotherJobOnThePortIsRefused) {
+  std::atomic<int> port{0};
+  const auto errors = run_ranks(2, [&](int process) {
+    WorldPlace place = loopback_place(process, 2);
+    if (process == 1) {
+      place.job_id = "yours";
+      EXPECT_THAT([&] { rendezvous(place, shared_port(port), kLongS); },
+                  testing::ThrowsMessage<Error>(HasSubstr("another job")));
+      place = loopback_place(process, 2);
+    }
+    EXPECT_EQ(rendezvous(place, shared_port(port), kLongS).hosts.size(), 2U);
+  });
+  EXPECT_EQ(thrown(errors), "");
+}
+
+TEST(Rendezvous, TheMissingAreNamed) {
+  EXPECT_THAT([] { rendezvous(loopback_place(0, 3), {}, 0.05); },
+              testing::ThrowsMessage<Error>(HasSubstr("process 1, 2 has not joined")));
+}
+
+TEST(Rendezvous, ASecondProcessOfOneNumberIsRefused) {
+  std::atomic<int> port{0};
+  const auto errors = run_ranks(3, [&](int thread) {
+    try {
+      rendezvous(loopback_place(std::min(thread, 1), 3), shared_port(port), kLongS);
+    } catch (const Error&) {
+      rendezvous(loopback_place(2, 3), shared_port(port), kLongS);  // lets the others finish
+      throw;
+    }
+  });
+  EXPECT_EQ(std::ranges::count_if(errors, [](const auto& error) { return error.has_value(); }), 1);
+  EXPECT_THAT(thrown(errors), HasSubstr("two processes claim to be process 1"));
+}
+
+TEST(Rendezvous, ABusyPortIsRejected) {
+  const TcpSocket taken = TcpSocket::listen("127.0.0.1", 0);
+  WorldPlace place = loopback_place(0, 2);
+  place.store_port = taken.local_port();
+  EXPECT_THAT([&] { rendezvous(place, {}, kLongS); },
+              testing::ThrowsMessage<Error>(HasSubstr("in use")));
+}
+
+TEST(Rendezvous, AProcess0ThatNeverAnswersIsATimeout) {
+  const TcpSocket frozen = TcpSocket::listen("127.0.0.1", 0);
+  WorldPlace place = loopback_place(1, 2);
+  place.store_port = frozen.local_port();
+  EXPECT_THAT([&] { rendezvous(place, {}, 0.2); },
+              testing::Throws<Error>(testing::Property(&Error::code, ErrorCode::kTimeout)));
+}
+
+// Each host's agent counts its own restarts, and the store keeps the keys of earlier attempts.
+TEST(Rendezvous, AttemptsUnderTorchrunNeedNoCommonRestartCount) {
+  c10d::TCPStoreOptions server;
+  server.isServer = true;
+  server.waitWorkers = false;
+  const TcpSocket listener = TcpSocket::listen("127.0.0.1", 0);
+  server.port = static_cast<uint16_t>(listener.local_port());
+  server.masterListenFd = ::dup(listener.fd());
+  const c10d::TCPStore agent("127.0.0.1", server);
+  for (const char* counts : {"00", "00", "10", "13"}) {
+    const auto errors = run_ranks(2, [&](int process) {
+      WorldPlace place = loopback_place(process, 2);
+      place.started_by = "torchrun";
+      place.store_served = true;
+      place.store_port = server.port;
+      place.job_id = std::string("run.") + counts[process];
+      EXPECT_EQ(meet_processes(place, {}, kLongS)->generation().process, process);
+    });
+    EXPECT_EQ(thrown(errors), "") << counts;
+  }
+}
+
+TEST(GroupStore, ServesEveryProcess) {
+  const auto controls = control_planes(2);
+  const auto leader = group_store(controls[0], 0, "group", kLongS);
+  const auto other = group_store(controls[1], 0, "group", kLongS);
+  EXPECT_FALSE(other->check({"key"}));
+  std::thread setter([&] { leader->set("key", std::string("value")); });
+  EXPECT_EQ(other->get_to_str("key"), "value");
+  setter.join();
+  EXPECT_FALSE(group_store(controls[1], 0, "another", kLongS)->check({"key"}));
+  EXPECT_EQ(other->add("count", -2), -2);
+  EXPECT_EQ(leader->add("count", 5), 3);
+  EXPECT_TRUE(other->deleteKey("key"));
+  EXPECT_FALSE(leader->check({"count", "key"}));
+}
+
+TEST(GroupStore, AWaitEndsWithProcess0) {
+  auto controls = control_planes(2);
+  std::thread ends([&] { controls[0].reset(); });
+  EXPECT_THAT([&] { group_store(controls[1], 0, "group", kLongS)->get("key"); },
+              testing::Throws<Error>(testing::Property(&Error::code, ErrorCode::kPeerLost)));
+  ends.join();
+}
+
+}  // namespace
+}  // namespace millrace
