@@ -60,23 +60,43 @@ struct Answer {
 // What a run left behind.
 struct Run {
   Plan plan;
-  Trace trace;
+  Trace trace;  // from its gap on, if it has one
   std::optional<Cluster> cluster;
   std::string dir;
 };
 
+// The number of whole steps after the trace's gap; none if it has no gap.
+std::optional<int64_t> steps_after_gap(const Trace& trace) {
+  for (const RankTrace& rank : trace.ranks) {
+    if (rank.gap && !rank.stages.empty() && rank.stages.front() == 0) {
+      return trace.num_steps - rank.gap->steps;
+    }
+  }
+  return std::nullopt;
+}
+
 Run read(const std::string& dir) {
-  const RunReport report = read_run(dir);
+  RunReport report = read_run_without_metrics(dir);
   if (!report.measured) {
     throw Error(
         ErrorCode::kInvalidArgument,
         "the run has no trace.json; the file is written when the run ends or is interrupted")
         .in_file(dir);
   }
-  Run run{.plan = report.plan, .trace = *report.measured, .cluster = {}, .dir = dir};
+  Run run{.plan = report.plan,
+          .trace = after_gap(std::move(*report.measured)),
+          .cluster = {},
+          .dir = dir};
   const std::string cluster = (fs::path(dir) / kClusterFile).string();
   if (fs::exists(cluster)) {
     run.cluster = cluster_from(read_document(cluster));
+  }
+  if (steps_after_gap(run.trace).value_or(1) < 1) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("one step of this run does not fit into the {} events of a trace; "
+                            "record a run with fewer microbatches or workers",
+                            format_count(static_cast<int64_t>(kMaxTraceEvents))))
+        .in_file((fs::path(dir) / kTraceFile).string());
   }
   const auto updates = [](const RankTrace& rank) {
     return std::any_of(rank.events.begin(), rank.events.end(), [](const TraceEvent& event) {
@@ -194,11 +214,17 @@ Answer make_answer(const Run& run, const ReplayArgs& args) {
         "the bounds on the clock offsets contradict each other because a clock drifted during the "
         "run; a shorter run aligns better");
   }
-  if (whole.num_alone > 0) {
+  const std::optional<int64_t> last_steps = steps_after_gap(run.trace);
+  if (whole.num_alone > 0 && !last_steps) {  // messages in flight at a gap are expected
     answer.notes.push_back(
         fmt::format("{} messages have only one end in the trace", whole.num_alone));
   }
-  if (!run.trace.complete) {
+  if (last_steps) {
+    answer.notes.push_back(fmt::format(
+        "the trace leaves out the middle of the run; the replay is based on the last {} of {} "
+        "steps, and the measured step time on the whole run",
+        format_count(*last_steps), format_count(run.trace.num_steps)));
+  } else if (!run.trace.complete) {
     answer.notes.emplace_back("the trace does not hold the whole run, only its beginning");
   }
   return answer;

@@ -40,7 +40,7 @@ int run_report(const ReportArgs& args, Output& output) {
   const std::string page = write_report(args.dir, report);
   Value answer = Value::map();
   answer.set("report", Value::of(page));
-  answer.set("steps", Value::of(static_cast<int64_t>(report.steps.size())));
+  answer.set("steps", Value::of(report.step_counts.all));
   answer.set("ended", Value::of(report.done.has_value()));
   const std::string drawn = args.draw.empty() ? "" : write_picture(args, report);
   if (!drawn.empty()) {

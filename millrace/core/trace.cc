@@ -49,6 +49,22 @@ std::vector<TraceEvent> events_from(Reader& reader, const char* key) {
   return events;
 }
 
+TraceGap gap_from(Reader reader, const RankTrace& rank) {
+  const auto position = [&reader](const char* key, const std::vector<TraceEvent>& events) {
+    const auto count = static_cast<std::size_t>(reader.count(key, 0));
+    if (count > events.size()) {
+      throw reader.error(key, fmt::format("expected at most {}, the length of `{}`, found {}",
+                                          events.size(), key, count));
+    }
+    return count;
+  };
+  const TraceGap gap{.events = position("events", rank.events),
+                     .beside = position("beside", rank.beside),
+                     .steps = reader.count("steps", 0)};
+  reader.finish();
+  return gap;
+}
+
 RankTrace rank_from(Reader& reader) {
   constexpr int64_t kMost = std::numeric_limits<int>::max();
   RankTrace trace;
@@ -71,6 +87,9 @@ RankTrace rank_from(Reader& reader) {
   trace.events = events_from(reader, "events");
   if (reader.has("beside")) {
     trace.beside = events_from(reader, "beside");
+  }
+  if (reader.has("gap")) {
+    trace.gap = gap_from(reader.object("gap"), trace);
   }
   trace.process = static_cast<int>(reader.count("process", 0, 0));
   trace.host = reader.text("host", "");
@@ -167,6 +186,12 @@ Value to_value(const Trace& trace) {
       item.set("host", Value::of(rank.host));
       item.set("origin_s", Value::of(rank.origin_s));
     }
+    if (rank.gap) {
+      Value& gap = item.set("gap", Value::map());
+      gap.set("events", Value::of(static_cast<int64_t>(rank.gap->events)));
+      gap.set("beside", Value::of(static_cast<int64_t>(rank.gap->beside)));
+      gap.set("steps", Value::of(rank.gap->steps));
+    }
     item.set("events", to_value(rank.events));
     if (!rank.beside.empty()) {
       item.set("beside", to_value(rank.beside));
@@ -175,6 +200,24 @@ Value to_value(const Trace& trace) {
   }
   root.set("ranks", std::move(ranks));
   return root;
+}
+
+bool has_gap(const Trace& trace) {
+  return std::ranges::any_of(trace.ranks,
+                             [](const RankTrace& rank) { return rank.gap.has_value(); });
+}
+
+Trace after_gap(Trace trace) {
+  const auto erase_first = [](std::vector<TraceEvent>& events, std::size_t count) {
+    events.erase(events.begin(), events.begin() + static_cast<std::ptrdiff_t>(count));
+  };
+  for (RankTrace& rank : trace.ranks) {
+    if (rank.gap) {
+      erase_first(rank.events, std::exchange(rank.gap->events, 0));
+      erase_first(rank.beside, std::exchange(rank.gap->beside, 0));
+    }
+  }
+  return trace;
 }
 
 double typical_step_s(const std::vector<std::vector<StepEnd>>& segments) {

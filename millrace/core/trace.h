@@ -2,7 +2,9 @@
 // (simulated). Read by report and by the prediction table. A plain value.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -10,6 +12,10 @@
 #include "millrace/core/action.h"
 
 namespace millrace {
+
+// The most events in a measured trace, over all ranks. Its file stays far below the size limit of
+// documents.
+inline constexpr std::size_t kMaxTraceEvents = 100'000;
 
 // Seconds are since the trace's own start. `wait_s` is the part of [start_s, end_s) spent blocked
 // on another rank.
@@ -20,6 +26,15 @@ struct TraceEvent {
   double wait_s = 0;
   int64_t bytes = 0;  // moved by a send, receive or reduce
   bool operator==(const TraceEvent&) const = default;
+};
+
+// Where the middle of a long run is left out of a rank's events. The events after the gap reach to
+// the end of the run.
+struct TraceGap {
+  std::size_t events = 0;  // how many of RankTrace::events come before the gap
+  std::size_t beside = 0;  // the same of RankTrace::beside
+  int64_t steps = 0;       // that the rank did before its first whole step after the gap
+  bool operator==(const TraceGap&) const = default;
 };
 
 struct RankTrace {
@@ -42,6 +57,7 @@ struct RankTrace {
   double synchronise_s = 0;  // waits in what synchronises()
   double wait_s = 0;         // all other waits: for the schedule's messages, for data
   double update_s = 0;
+  std::optional<TraceGap> gap{};
   bool operator==(const RankTrace&) const = default;
 
   // Adds an action's time to the totals, the one way in which measured and simulated time is split.
@@ -60,6 +76,10 @@ struct Trace {
 
 Trace trace_from(const Document& document);
 Value to_value(const Trace& trace);
+
+bool has_gap(const Trace& trace);
+// The trace without the events before its gap, which then comes first.
+Trace after_gap(Trace trace);
 
 // The end of an update of the first stage, which applied so many steps.
 struct StepEnd {

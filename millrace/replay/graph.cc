@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/base/median.h"
 #include "millrace/replay/internal/first_stage.h"
 
 namespace millrace {
@@ -86,6 +87,7 @@ class Graph {
   }
   std::vector<PathPart> path() const;
   PathPart part_of(const Node& node) const;
+  double start_of(const Placed& placed) const;
   double step_s(int64_t steps_each) const;
   Trace trace() const;
 
@@ -319,12 +321,26 @@ std::vector<PathPart> Graph::path() const {
   return parts;
 }
 
+double Graph::start_of(const Placed& placed) const {
+  return placed.before.node < 0
+             ? placed.release_s
+             : end_s_[static_cast<std::size_t>(placed.before.node)] + placed.before.lag_s;
+}
+
+// 0 with fewer than two updates.
 double Graph::step_s(int64_t steps_each) const {
   const int rank = first_stage_rank(recording_);
   std::vector<std::vector<StepEnd>> segments;
+  std::vector<double> durations_s;  // per step, from an update's first action to its end
+  const Placed* first = nullptr;
   int64_t before = -1;
   for (std::size_t a = 0; rank >= 0 && a < placed_[static_cast<std::size_t>(rank)].size(); ++a) {
     const RecordedAction& each = recording_.actions[static_cast<std::size_t>(rank)][a];
+    const Placed& placed = placed_[static_cast<std::size_t>(rank)][a];
+    if (first == nullptr && each.action.kind != ActionKind::kStep &&
+        each.action.kind != ActionKind::kFree) {
+      first = &placed;
+    }
     if (!ends_step(each)) {
       continue;
     }
@@ -333,10 +349,16 @@ double Graph::step_s(int64_t steps_each) const {
       segments.emplace_back();
     }
     before = each.action.first;
-    const int last = placed_[static_cast<std::size_t>(rank)][a].last;
-    segments.back().push_back({end_s_[static_cast<std::size_t>(last)], steps_each});
+    const double end_s = end_s_[static_cast<std::size_t>(placed.last)];
+    segments.back().push_back({end_s, steps_each});
+    durations_s.push_back((end_s - start_of(first == nullptr ? placed : *first)) /
+                          static_cast<double>(steps_each));
+    first = nullptr;
   }
-  return typical_step_s(segments);
+  // With one update in each segment, the time between two updates includes a checkpoint or the
+  // like.
+  const bool one_per_segment = segments.size() > 1 && segments.size() == durations_s.size();
+  return one_per_segment ? median(std::move(durations_s)) : typical_step_s(segments);
 }
 
 Trace Graph::trace() const {
@@ -348,10 +370,7 @@ Trace Graph::trace() const {
     for (std::size_t a = 0; a < placed_[r].size(); ++a) {
       const RecordedAction& each = recording_.actions[r][a];
       const Placed& placed = placed_[r][a];
-      const double start_s =
-          placed.before.node < 0
-              ? placed.release_s
-              : end_s_[static_cast<std::size_t>(placed.before.node)] + placed.before.lag_s;
+      const double start_s = start_of(placed);
       const double end_s = end_s_[static_cast<std::size_t>(placed.last)];
       TraceEvent event{each.action, start_s, end_s,
                        std::max(0.0, end_s - start_s - each.total_s())};

@@ -6,6 +6,8 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/base/error.h"
+
 namespace millrace {
 namespace {
 
@@ -21,8 +23,9 @@ MessageKey key_of(int rank, const Action& action) {
                           action.first);
 }
 
-void match_messages(const Trace& trace, Matches& matches) {
+void match_messages(const Trace& trace, bool from_end, Matches& matches) {
   std::map<MessageKey, std::deque<EventPlace>> sent;
+  std::map<MessageKey, std::size_t> receives_left;
   int num_sends = 0;
   for (std::size_t r = 0; r < trace.ranks.size(); ++r) {
     const std::vector<TraceEvent>& events = trace.ranks[r].events;
@@ -31,6 +34,8 @@ void match_messages(const Trace& trace, Matches& matches) {
         sent[key_of(trace.ranks[r].rank, events[e].action)].push_back(
             {static_cast<int>(r), static_cast<int>(e)});
         ++num_sends;
+      } else if (is_receive(events[e].action.kind)) {
+        ++receives_left[key_of(trace.ranks[r].rank, events[e].action)];
       }
     }
   }
@@ -40,8 +45,13 @@ void match_messages(const Trace& trace, Matches& matches) {
       if (!is_receive(events[e].action.kind)) {
         continue;
       }
-      std::deque<EventPlace>& sends = sent[key_of(trace.ranks[r].rank, events[e].action)];
-      if (sends.empty()) {
+      const MessageKey key = key_of(trace.ranks[r].rank, events[e].action);
+      std::deque<EventPlace>& sends = sent[key];
+      const std::size_t receives = receives_left[key]--;
+      while (from_end && sends.size() > receives) {
+        sends.pop_front();
+      }
+      if (sends.empty() || (from_end && sends.size() < receives)) {
         ++matches.num_alone;
         continue;
       }
@@ -118,7 +128,11 @@ void add_reductions(const std::vector<const Part*>& members, Matches& matches) {
 
 Matches match_events(const Trace& trace, bool reduces) {
   Matches matches;
-  match_messages(trace, matches);
+  for (const RankTrace& rank : trace.ranks) {
+    MILLRACE_CHECK(!rank.gap || rank.gap->events == 0, "events cannot be matched across a gap");
+  }
+  const bool from_end = has_gap(trace);
+  match_messages(trace, from_end, matches);
   for (const auto& [stage, ranks] : parts_of(trace, reduces)) {
     std::size_t updates = ranks.front().size();
     for (const std::vector<Part>& own : ranks) {
@@ -127,7 +141,7 @@ Matches match_events(const Trace& trace, bool reduces) {
     for (std::size_t u = 0; u < updates && ranks.size() > 1; ++u) {
       std::vector<const Part*> members;
       for (const std::vector<Part>& own : ranks) {
-        members.push_back(&own[u]);
+        members.push_back(&own[from_end ? own.size() - updates + u : u]);
       }
       add_reductions(members, matches);
     }

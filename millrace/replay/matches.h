@@ -38,7 +38,8 @@ struct Matches {
 // `reduces`: REDUCE is a sum over all replicas of the stage; false for rules that exchange
 // otherwise, whose REDUCE then meets nobody. NORM always meets. Messages of one sender, receiver,
 // direction, stages and microbatch are matched in order; the n-th REDUCE of a stage on one replica
-// meets the n-th on the others.
+// meets the n-th on the others. A trace with a gap must be after_gap(): it may begin with messages
+// in flight, so its events are counted from the end.
 Matches match_events(const Trace& trace, bool reduces);
 
 }  // namespace millrace

@@ -13,10 +13,11 @@ double undisturbed_step_s(const Recording& recording, int64_t steps_each) {
 }
 
 double undisturbed_step_s(const Trace& trace, const std::string& rule, const Cluster* cluster) {
-  const Matches matches = match_events(trace, reduces(rule));
+  const Trace last = after_gap(trace);
+  const Matches matches = match_events(last, reduces(rule));
   const Recording recording =
-      take_apart(aligned(trace, align_clocks(trace, matches)), matches, cluster);
-  const Updates updates = updates_of(recording, trace);
+      take_apart(aligned(last, align_clocks(last, matches)), matches, cluster);
+  const Updates updates = updates_of(recording, last);
   return updates.count < 2 ? 0 : undisturbed_step_s(recording, updates.steps_each);
 }
 

@@ -28,6 +28,8 @@ Updates updates_of(const Recording& recording, const Trace& trace) {
   updates.count = static_cast<int64_t>(ends_s.size());
   if (trace.complete) {
     updates.steps_each = trace.num_steps / updates.count;
+  } else if (const auto& gap = trace.ranks[static_cast<std::size_t>(rank)].gap) {
+    updates.steps_each = (trace.num_steps - gap->steps) / updates.count;
   } else if (updates.count > 1 && trace.step_s > 0) {
     // The trace counts steps that it no longer shows.
     std::vector<double> periods;

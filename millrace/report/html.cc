@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <cstddef>
+#include <limits>
 #include <map>
 #include <optional>
 #include <string_view>
@@ -43,12 +44,17 @@ std::string summary(const RunReport& report) {
     const double last = report.steps.back().loss;
     figures.emplace_back("last loss", std::isnan(last) ? "NaN" : fmt::format("{:.4g}", last));
   }
+  // A resumed run's `done` counts only its own steps and time.
+  const int64_t own_steps = report.done ? report.done->steps : 0;
+  const int64_t steps = report.steps.empty() ? own_steps : report.steps.back().step;
   if (report.done || !report.steps.empty()) {
-    figures.emplace_back("steps",
-                         format_count(report.done ? report.done->steps : report.steps.back().step));
+    figures.emplace_back("steps", format_count(steps));
   }
-  if (report.done) {
+  if (report.done && own_steps >= steps) {
     figures.emplace_back("wall time", format_seconds(report.done->train_s));
+  } else if (report.done && own_steps > 0) {
+    figures.emplace_back("wall time after step " + format_count(steps - own_steps),
+                         format_seconds(report.done->train_s));
   }
   if (!report.steps.empty() && report.steps.back().samples_per_s > 0) {
     figures.emplace_back("samples/s", fmt::format("{:.4g}", report.steps.back().samples_per_s));
@@ -73,9 +79,49 @@ std::string evaluations(const RunReport& report) {
       last.epoch);
 }
 
+std::string counted(int64_t count, std::string_view noun) {
+  return fmt::format("{} {}{}", format_count(count), noun, count == 1 ? "" : "s");
+}
+
 std::string loss(const RunReport& report) {
-  return report.steps.empty() ? "<p class=\"absent\">No step was recorded.</p>\n"
-                              : "<div id=\"loss\" class=\"plot\"></div>\n";
+  if (report.steps.empty()) {
+    return "<p class=\"absent\">No step was recorded.</p>\n";
+  }
+  const StepCounts& counts = report.step_counts;
+  std::string text;
+  if (counts.nonfinite > 0) {
+    text += fmt::format(
+        "<p class=\"warning\">The loss was NaN or infinite in {}, first in step {}. Vertical lines "
+        "mark where.</p>\n",
+        counted(counts.nonfinite, "step"), format_count(counts.first_nonfinite_step));
+  }
+  if (counts.skipped > 0) {
+    text += fmt::format("<p class=\"warning\">The update was skipped in {}.</p>\n",
+                        counted(counts.skipped, "step"));
+  }
+  return text + "<div id=\"loss\" class=\"plot\"></div>\n";
+}
+
+std::string failures(const RunReport& report) {
+  if (report.recoveries.empty()) {
+    return "";
+  }
+  std::string rows;
+  int64_t number = 0;
+  int64_t steps_lost = 0;
+  for (const RecoveryEvent& event : report.recoveries) {
+    steps_lost += std::min(event.steps_lost, std::numeric_limits<int64_t>::max() - steps_lost);
+    rows += fmt::format(
+        "<tr><th>{}</th><td class=\"text\">{}</td>{}<td>{}</td><td>{}</td><td>{}</td></tr>\n",
+        ++number, escape_markup(event.cause), cell("td", event.method), format_count(event.step),
+        format_count(event.steps_lost), event.workers);
+  }
+  return fmt::format(
+      "<section>\n<h2>Failures</h2>\n<p>The run recovered from {} and lost {}.</p>\n<div "
+      "class=\"wide\"><table class=\"failures\">\n<thead><tr><th>failure</th><th "
+      "class=\"text\">cause</th><th>recovery</th><th>continued from step</th><th>steps "
+      "lost</th><th>workers</th></tr></thead>\n<tbody>\n{}</tbody>\n</table></div>\n</section>\n",
+      counted(number, "failure"), counted(steps_lost, "step"), rows);
 }
 
 bool has_events(const std::optional<Trace>& trace) {
@@ -108,7 +154,7 @@ std::string time_cells(const std::optional<StageTimes>& times, TimeUnit unit) {
   return text;
 }
 
-// Predicted beside measured. Stages that differ by much are marked, so that the eye finds them.
+// Two rows for each stage: predicted above measured.
 std::string stages(const RunReport& report) {
   const Trace* predicted = report.predicted ? &*report.predicted : nullptr;
   const Trace* measured = report.measured ? &*report.measured : nullptr;
@@ -117,30 +163,29 @@ std::string stages(const RunReport& report) {
     return "<p class=\"absent\">No stage is known.</p>\n";
   }
   const TimeUnit unit = internal::unit_for(rows);
-  const std::string columns =
-      "<th>compute</th><th>communicate</th><th>synchronise</th><th>wait</th><th>update</th>"
-      "<th>busy</th>";
   std::string text = fmt::format(
-      "<div class=\"wide\"><table class=\"stages\">\n<thead>\n<tr><th rowspan=\"2\">stage</th><th "
-      "rowspan=\"2\">layers</th><th rowspan=\"2\">ranks</th><th colspan=\"6\">predicted, {0} per "
-      "step</th><th colspan=\"6\">measured, {0} per step</th><th "
-      "rowspan=\"2\">difference</th></tr>\n<tr>{1}{1}</tr>\n</thead>\n<tbody>\n",
-      unit.name, columns);
+      "<div class=\"wide\"><table class=\"stages\">\n<thead><tr><th>stage</th><th>layers</th>"
+      "<th>ranks</th><th>{} per step</th><th>compute</th><th>communicate</th><th>synchronise</th>"
+      "<th>wait</th><th>update</th><th>busy</th><th>difference</th></tr></thead>\n",
+      unit.name);
   for (const StageRow& row : rows) {
     const std::string difference = row.predicted && row.measured
                                        ? internal::difference(internal::busy_s(*row.predicted),
                                                               internal::busy_s(*row.measured))
                                        : "-";
-    text += fmt::format("<tr><th>{}</th>", internal::stage_numbers(row.stages)) +
-            cell("td", fmt::format("{}", row.layers.size())) +
-            cell("td", internal::rank_ranges(row.ranks, 24)) + time_cells(row.predicted, unit) +
-            time_cells(row.measured, unit) + cell("td", difference) + "</tr>\n";
+    text += fmt::format(
+        "<tbody>\n<tr><th rowspan=\"2\">{}</th><td rowspan=\"2\">{}</td><td "
+        "rowspan=\"2\">{}</td><th>predicted</th>{}<td></td></tr>\n<tr><th>measured</th>{}{}</tr>\n"
+        "</tbody>\n",
+        internal::stage_numbers(row.stages), row.layers.size(),
+        internal::rank_ranges(row.ranks, 24), time_cells(row.predicted, unit),
+        time_cells(row.measured, unit), cell("td", difference));
   }
-  text += "</tbody>\n";
   if (predicted != nullptr || measured != nullptr) {
     text += fmt::format(
-        "<tfoot><tr><th colspan=\"3\">whole step</th><td colspan=\"6\">{}</td><td "
-        "colspan=\"6\">{}</td><td>{}</td></tr></tfoot>\n",
+        "<tfoot>\n<tr><th rowspan=\"2\" colspan=\"3\">whole step</th><th>predicted</th><td "
+        "colspan=\"6\">{}</td><td></td></tr>\n<tr><th>measured</th><td "
+        "colspan=\"6\">{}</td><td>{}</td></tr>\n</tfoot>\n",
         predicted != nullptr ? format_seconds(predicted->step_s) : "-",
         measured != nullptr ? format_seconds(measured->step_s) : "-",
         predicted != nullptr && measured != nullptr
@@ -240,6 +285,7 @@ std::string report_html(const RunReport& report) {
        {"style", std::string(internal::kPageStyle)},
        {"summary", summary(report)},
        {"notes", notes(report)},
+       {"failures", failures(report)},
        {"loss", loss(report)},
        {"evaluations", evaluations(report)},
        {"timeline", timeline(report)},

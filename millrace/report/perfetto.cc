@@ -1,6 +1,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <iterator>
 #include <string_view>
@@ -18,19 +19,25 @@ using internal::json_string;
 // Threads are told apart by number only: lane l of rank r is r + l * kLaneStride.
 constexpr std::size_t kLaneStride = 1000000;
 
+// Rounded to nanoseconds. A duration is the difference of two rounded times, so slices that nest or
+// touch before rounding still do.
+long double rounded_us(double seconds) { return std::round(seconds * 1e9L) / 1000; }
+
 // Slices of one thread must nest. A simulated send may last while its rank computes on, so what
 // overlaps goes to the first lane that is free.
 class Lanes {
  public:
-  std::size_t place(double start_s, double end_s) {
-    const auto free = std::find_if(ends_s_.begin(), ends_s_.end(), [&](double end) {
-      return end <= start_s + 1e-12;  // back to back, rounding aside
-    });
+  // Returns the lane. An overlap that is only a rounding error is removed from `event`.
+  std::size_t place(TraceEvent& event) {
+    const auto free = std::find_if(ends_s_.begin(), ends_s_.end(),
+                                   [&](double end_s) { return end_s <= event.start_s + 1e-12; });
     const auto lane = static_cast<std::size_t>(free - ends_s_.begin());
     if (free == ends_s_.end()) {
-      ends_s_.push_back(end_s);
+      ends_s_.push_back(event.end_s);
     } else {
-      *free = end_s;
+      event.start_s = std::max(event.start_s, *free);
+      event.end_s = std::max(event.end_s, event.start_s);
+      *free = event.end_s;
     }
     return lane;
   }
@@ -98,7 +105,8 @@ class Writer {
     fmt::format_to(
         out(),
         R"({{"ph":"X","name":{},"cat":"{}","pid":{},"tid":{},"ts":{:.3f},"dur":{:.3f},"args":{{)",
-        json_string(name), category, process, thread, start_s * 1e6, (end_s - start_s) * 1e6);
+        json_string(name), category, process, thread, rounded_us(start_s),
+        rounded_us(end_s) - rounded_us(start_s));
   }
 
   std::string text_;
@@ -123,13 +131,14 @@ std::string perfetto_json(const std::vector<const Trace*>& traces, std::size_t m
     writer.sort_index("process_sort_index", process, 0, process);
     for (const RankTrace& rank : trace->ranks) {
       const std::size_t count = std::min(max_events, rank.events.size());
-      left_out += rank.events.size() - count;
+      const std::size_t skipped = rank.events.size() - count;
+      left_out += skipped;
       const auto thread = static_cast<std::size_t>(rank.rank);
       Lanes lanes;
       for (std::size_t i = 0; i < count; ++i) {
-        const TraceEvent& event = rank.events[i];
-        writer.slice(event, process,
-                     thread + kLaneStride * lanes.place(event.start_s, event.end_s));
+        TraceEvent event = rank.events[i < count / 2 ? i : i + skipped];
+        const std::size_t lane = lanes.place(event);
+        writer.slice(event, process, thread + kLaneStride * lane);
       }
       const std::string name = fmt::format("rank {} ({})", rank.rank, describe_stages(rank.stages));
       for (std::size_t lane = 0; lane < std::max<std::size_t>(lanes.size(), 1); ++lane) {

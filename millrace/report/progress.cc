@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 #include <cstdio>
 
@@ -22,10 +23,11 @@ std::string format_time_left(double seconds) {
 
 std::string describe(const StepEvent& event) {
   const bool has_total = event.total_steps > 0;
-  return fmt::format(
-      "epoch {} step {}{}  loss {:.4f}  {:.0f} samples/s{}", event.epoch + 1, event.step,
-      has_total ? fmt::format("/{}", event.total_steps) : "", event.loss, event.samples_per_s,
-      has_total ? fmt::format("  {} left", format_time_left(event.time_left_s)) : "");
+  return fmt::format("epoch {} step {}{}  loss {:.4f}  {:.0f} samples/s{}{}", event.epoch + 1,
+                     event.step, has_total ? fmt::format("/{}", event.total_steps) : "", event.loss,
+                     event.samples_per_s,
+                     has_total ? fmt::format("  {} left", format_time_left(event.time_left_s)) : "",
+                     event.skipped ? "  update skipped" : "");
 }
 
 std::string describe(const EvalEvent& event) {
@@ -39,6 +41,15 @@ std::string describe(const EvalEvent& event) {
 
 std::string describe(const CheckpointEvent& event) {
   return fmt::format("checkpoint at step {}: {}", event.step, event.path);
+}
+
+std::string describe(const RecoveryEvent& event) {
+  std::string cause = event.cause;
+  std::ranges::replace_if(
+      cause, [](unsigned char c) { return c < ' '; }, ' ');
+  return fmt::format("recovered by {} from step {} with {} worker{}, {} step{} lost: {}",
+                     event.method, event.step, event.workers, event.workers == 1 ? "" : "s",
+                     event.steps_lost, event.steps_lost == 1 ? "" : "s", cause);
 }
 
 Callback print_progress() {
@@ -70,14 +81,13 @@ Callback print_progress(Output& output) {
     output.line(to_value(event));
     output.progress(describe(event));
   };
-  callback.on_eval = [&output](const EvalEvent& event) {
+  const auto print_event = [&output](const auto& event) {
     output.line(to_value(event));
     output.text(describe(event) + "\n");
   };
-  callback.on_checkpoint = [&output](const CheckpointEvent& event) {
-    output.line(to_value(event));
-    output.text(describe(event) + "\n");
-  };
+  callback.on_eval = print_event;
+  callback.on_checkpoint = print_event;
+  callback.on_recovery = print_event;
   callback.on_done = [&output](const DoneEvent& event) { output.line(to_value(event)); };
   // From every process. The launcher prefixes the line with the process's number.
   callback.on_stall = [&output](const std::string& text) {

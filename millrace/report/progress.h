@@ -14,6 +14,7 @@ class Output;
 std::string describe(const StepEvent& event);
 std::string describe(const EvalEvent& event);
 std::string describe(const CheckpointEvent& event);
+std::string describe(const RecoveryEvent& event);
 
 // Prints what `millrace train` prints, to standard output.
 Callback print_progress();

@@ -7,6 +7,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <optional>
 #include <string>
 #include <vector>
@@ -32,9 +33,18 @@ std::vector<std::string> stage_warnings(const Plan& plan, const Trace& predicted
 // Chrome trace-event JSON (opens in Perfetto): one process a trace, called "predicted" (source
 // "simulated") or "measured"; one thread a rank, and a second one where actions overlap in time.
 // Waits are slices inside their action's, called "synchronise" where synchronises() says so, else
-// "wait", and drawn at its start. At most `max_events` a rank (the
-// first ones); how many were left out is in "otherData". Null pointers are skipped.
-std::string perfetto_json(const std::vector<const Trace*>& traces, std::size_t max_events = 20000);
+// "wait", and drawn at its start. At most `max_events` a rank (the first and the last ones); how
+// many were left out is in "otherData". Null pointers are skipped.
+std::string perfetto_json(const std::vector<const Trace*>& traces,
+                          std::size_t max_events = kMaxTraceEvents);
+
+// Of all steps that a run has logged.
+struct StepCounts {
+  int64_t all = 0;
+  int64_t skipped = 0;
+  int64_t nonfinite = 0;             // steps whose loss is NaN or infinite
+  int64_t first_nonfinite_step = 0;  // 0: none
+};
 
 // Everything the page of a run shows.
 struct RunReport {
@@ -43,14 +53,19 @@ struct RunReport {
   Plan plan;
   std::optional<Trace> predicted;
   std::optional<Trace> measured;
+  // Steps and evaluations of a long run are downsampled: see internal/downsampler.h.
   std::vector<StepEvent> steps;
   std::vector<EvalEvent> evals;
   std::vector<std::string> notes;  // e.g. what the planner advises
   std::optional<DoneEvent> done;   // absent when the run has not ended
+  std::vector<RecoveryEvent> recoveries{};
+  StepCounts step_counts{};
+  // For each of `steps`, the mean loss of the steps that it stands for; empty if none is left out.
+  std::vector<double> mean_losses{};
 };
 
 // One HTML file with its script and style inside; it loads nothing. Loss curve, accuracy, timeline
-// per worker (predicted above measured; wheel, drag, pinch and keys), stage table, plan,
+// per worker (predicted above measured; wheel, drag, pinch and keys), stage table, failures, plan,
 // configuration. However long the run, the page stays at a few MB: curves are thinned keeping each
 // stretch's extremes, the timeline keeps the events around a steady stretch and says so.
 std::string report_html(const RunReport& report);

@@ -26,6 +26,7 @@ inline constexpr const char* kCheckpointsFolder = "checkpoints";
 // missing are left out. Of metrics.jsonl a torn last line is ignored; any other damage is
 // Error(kBadFile) with file and line.
 RunReport read_run(const std::string& run_dir);
+RunReport read_run_without_metrics(const std::string& run_dir);
 
 // Writes report.html and trace.perfetto.json from the folder's other files; returns the page's
 // path.

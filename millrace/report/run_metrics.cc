@@ -1,17 +1,19 @@
 #include "millrace/report/run_metrics.h"
 
 #include <cerrno>
-#include <filesystem>
+#include <cmath>
 #include <fstream>
 #include <memory>
-#include <string_view>
-#include <utility>
 
-#include "millrace/base/clock.h"
-#include "millrace/base/error.h"
 #include "millrace/base/file.h"
 
 namespace millrace {
+namespace {
+
+// JSON has no NaN or infinity.
+Value finite_or_null(double value) { return std::isfinite(value) ? Value::of(value) : Value(); }
+
+}  // namespace
 
 Value to_value(const StepEvent& event) {
   Value line = Value::map();
@@ -21,15 +23,16 @@ Value to_value(const StepEvent& event) {
   line.set("epoch", Value::of(event.epoch));
   line.set("step_in_epoch", Value::of(event.step_in_epoch));
   line.set("steps_in_epoch", Value::of(event.steps_in_epoch));
-  // JSON has no NaN: a loss that is not finite is null.
-  line.set("loss", event.loss - event.loss == 0 ? Value::of(event.loss) : Value());
+  line.set("loss", finite_or_null(event.loss));
   line.set("samples", Value::of(event.samples));
   line.set("samples_per_s", Value::of(event.samples_per_s));
   line.set("time_left_s", Value::of(event.time_left_s));
-  line.set("lr", Value::of(event.lr));
+  line.set("lr", finite_or_null(event.lr));
   if (event.gradient_norm) {
-    const double norm = *event.gradient_norm;
-    line.set("gradient_norm", norm - norm == 0 ? Value::of(norm) : Value());
+    line.set("gradient_norm", finite_or_null(*event.gradient_norm));
+  }
+  if (event.skipped) {
+    line.set("skipped", Value::of(true));
   }
   return line;
 }
@@ -40,7 +43,7 @@ Value to_value(const EvalEvent& event) {
   line.set("epoch", Value::of(event.epoch));
   line.set("step", Value::of(event.step));
   line.set("accuracy", Value::of(event.accuracy));
-  line.set("loss", event.loss - event.loss == 0 ? Value::of(event.loss) : Value());
+  line.set("loss", finite_or_null(event.loss));
   line.set("correct", Value::of(event.correct));
   line.set("predictions", Value::of(event.predictions));
   line.set("samples", Value::of(event.samples));
@@ -52,6 +55,17 @@ Value to_value(const CheckpointEvent& event) {
   line.set("event", Value::of("checkpoint"));
   line.set("step", Value::of(event.step));
   line.set("path", Value::of(event.path));
+  return line;
+}
+
+Value to_value(const RecoveryEvent& event) {
+  Value line = Value::map();
+  line.set("event", Value::of("recovery"));
+  line.set("method", Value::of(event.method));
+  line.set("cause", Value::of(event.cause));
+  line.set("step", Value::of(event.step));
+  line.set("steps_lost", Value::of(event.steps_lost));
+  line.set("workers", Value::of(event.workers));
   return line;
 }
 
@@ -67,37 +81,6 @@ Value to_value(const DoneEvent& event) {
   return line;
 }
 
-void rewind_metrics(const std::string& path, int64_t step) {
-  if (!std::filesystem::exists(path)) {
-    return;
-  }
-  const std::string text = read_file(path);
-  std::string kept;
-  int64_t last_step = 0;  // a note has no step: it belongs to the line before it
-  std::string_view rest = text;
-  for (int number = 1; rest.find('\n') != std::string_view::npos; ++number) {
-    const std::string_view line = rest.substr(0, rest.find('\n') + 1);
-    rest.remove_prefix(line.size());
-    if (line.size() == 1) {
-      continue;
-    }
-    try {
-      const Document document = parse_json(line, path);
-      Reader reader(document);
-      last_step = reader.integer("step", last_step);
-      if (last_step <= step && reader.text("event") != "done") {
-        kept += line;
-      }
-    } catch (const Error& error) {
-      throw Error(ErrorCode::kBadFile, error.message() + "; remove this line, then resume")
-          .in_file(path, number);
-    }
-  }
-  if (kept != text) {
-    write_file_atomically(path, kept);
-  }
-}
-
 Value note_value(const std::string& text) {
   Value line = Value::map();
   line.set("event", Value::of("note"));
@@ -106,32 +89,32 @@ Value note_value(const std::string& text) {
 }
 
 Callback write_metrics(const std::string& path) {
-  struct Log {
-    std::ofstream file;
-    double last_flush_s = 0;
-  };
-  const auto log = std::make_shared<Log>();
-  log->file.open(path, std::ios::app);
-  if (!log->file) {
-    throw_write_error(path, errno);
-  }
-  const auto write = [log, path](const Value& line, bool flush) {
-    log->file << to_json(line, -1) << '\n';
-    const double now = monotonic_s();
-    if (flush || now - log->last_flush_s > 1.0) {
-      log->file.flush();
-      log->last_flush_s = now;
-    }
-    if (!log->file) {
+  const auto file = std::make_shared<std::ofstream>();
+  const auto open = [file, path] {
+    file->open(path, std::ios::app);
+    if (!*file) {
       throw_write_error(path, errno);
     }
   };
-  const auto write_note = [write](const std::string& text) { write(note_value(text), true); };
-  const auto write_event = [write](const auto& event) { write(to_value(event), true); };
+  const auto write = [file, path](const Value& line) {
+    if (!(*file << to_json(line, -1) + "\n" << std::flush)) {
+      throw_write_error(path, errno);
+    }
+  };
+  open();
+  const auto write_note = [write](const std::string& text) { write(note_value(text)); };
+  const auto write_event = [write](const auto& event) { write(to_value(event)); };
+  const auto write_recovery = [file, path, open, write](const RecoveryEvent& event) {
+    rewind_metrics(path, event.step);
+    file->close();  // it may have been replaced
+    open();
+    write(to_value(event));
+  };
   return {.on_note = write_note,
-          .on_step = [write](const StepEvent& event) { write(to_value(event), false); },
+          .on_step = write_event,
           .on_eval = write_event,
           .on_checkpoint = write_event,
+          .on_recovery = write_recovery,
           .on_done = write_event,
           .on_stall = write_note};
 }

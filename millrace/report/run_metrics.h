@@ -14,16 +14,18 @@ namespace millrace {
 Value to_value(const StepEvent& event);
 Value to_value(const EvalEvent& event);
 Value to_value(const CheckpointEvent& event);
+Value to_value(const RecoveryEvent& event);
 Value to_value(const DoneEvent& event);
 Value note_value(const std::string& text);
 
-// Takes metrics.jsonl back to a checkpoint: keeps the lines up to `step`, drops those of later
-// steps (a run that was killed had gone on after it), every `done`, and a torn last line. No file,
-// no change. Throws kNoSpace or kBadFile.
-void rewind_metrics(const std::string& path, int64_t step);
+// Takes metrics.jsonl back to a checkpoint: keeps the lines up to `step` and every `recovery`;
+// drops those of later steps (a run that was killed had gone on after it), every `done`, and a torn
+// last line. The file is replaced atomically. Returns the last step that it held before; 0 if it
+// held none or does not exist. Throws kNoSpace or kBadFile.
+int64_t rewind_metrics(const std::string& path, int64_t step);
 
-// Appends to `path`; lines are flushed at least once a second and at each event that is not a step.
-// Throws kNoSpace or kBadFile.
+// Appends to `path`. Each line is flushed, so that a killed run's file holds all steps that were
+// reported. A RecoveryEvent first rewinds the file to its step. Throws kNoSpace or kBadFile.
 Callback write_metrics(const std::string& path);
 
 }  // namespace millrace

@@ -14,7 +14,6 @@
 #include <string_view>
 #include <utility>
 
-#include "millrace/base/clock.h"
 #include "millrace/base/file.h"
 #include "millrace/base/host_name.h"
 
@@ -98,7 +97,7 @@ class EventFile {
     check();
   }
 
-  // `content` is the encoded field that says what happened. Flushes at least once a second.
+  // `content` is the encoded field that says what happened. Each record is flushed.
   void write(int64_t step, const std::string& content) {
     const double wall_time = static_cast<double>(unix_time_us()) / 1e6;
     const std::string event =
@@ -107,17 +106,14 @@ class EventFile {
         proto_field(kEventStep, WireType::kVarint, varint(static_cast<uint64_t>(step))) + content;
     const std::string length = little_endian<uint64_t>(event.size());
     file_ << length << little_endian(masked_crc32c(length)) << event
-          << little_endian(masked_crc32c(event));
+          << little_endian(masked_crc32c(event)) << std::flush;
     check();
-    if (monotonic_s() - last_flush_s_ > 1.0) {
-      flush();
-    }
   }
 
-  void flush() {
-    file_.flush();
-    last_flush_s_ = monotonic_s();
-    check();
+  // A START event makes TensorBoard discard all earlier events from its step on.
+  void start_at(int64_t step) {
+    write(step, bytes_field(kEventSessionLog, proto_field(kSessionLogStatus, WireType::kVarint,
+                                                          varint(kStatusStart))));
   }
 
  private:
@@ -129,7 +125,6 @@ class EventFile {
 
   std::string path_;
   std::ofstream file_;
-  double last_flush_s_ = 0;
 };
 
 }  // namespace
@@ -138,12 +133,9 @@ Callback write_tensorboard(const std::string& run_dir, std::optional<int64_t> re
   const auto file =
       std::make_shared<EventFile>((std::filesystem::path(run_dir) / event_file_name()).string());
   file->write(0, bytes_field(kEventFileVersion, "brain.Event:2"));
-  // A START event discards all earlier events from its step on. A new run writes one too, because
-  // TensorBoard's server does not treat the first one of a folder as a restart.
-  file->write(resumed_step ? *resumed_step + 1 : 0,
-              bytes_field(kEventSessionLog,
-                          proto_field(kSessionLogStatus, WireType::kVarint, varint(kStatusStart))));
-  file->flush();
+  // A new run writes a START too, because TensorBoard's server does not treat the first one of a
+  // folder as a restart.
+  file->start_at(resumed_step ? *resumed_step + 1 : 0);
 
   Callback callback;
   callback.on_step = [file](const StepEvent& event) {
@@ -161,12 +153,8 @@ Callback write_tensorboard(const std::string& run_dir, std::optional<int64_t> re
       summary += scalar_entry("test/accuracy", event.accuracy);
     }
     file->write(event.step, bytes_field(kEventSummary, summary));
-    file->flush();
   };
-  const auto flush = [file](const auto& /*event*/) { file->flush(); };
-  callback.on_checkpoint = flush;
-  callback.on_done = flush;
-  callback.on_stall = flush;
+  callback.on_recovery = [file](const RecoveryEvent& event) { file->start_at(event.step + 1); };
   return callback;
 }
 

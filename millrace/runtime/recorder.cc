@@ -6,51 +6,71 @@
 namespace millrace {
 
 Recorder::Recorder(int rank, std::vector<int> stages, double origin_s, std::size_t max_events)
-    : origin_s_(origin_s), max_events_(max_events) {
-  trace_.rank = rank;
-  trace_.stages = std::move(stages);
-  trace_.origin_s = origin_s;
-  trace_.events.reserve(std::min<std::size_t>(max_events, 1U << 14U));
+    : events_(max_events) {
+  totals_.rank = rank;
+  totals_.stages = std::move(stages);
+  totals_.origin_s = origin_s;
 }
 
 void Recorder::add(const Action& action, double start_s, double end_s, double wait_s,
                    int64_t bytes) {
-  trace_.count(action.kind, end_s - start_s - wait_s, wait_s);
-  if (trace_.events.size() < max_events_) {
-    trace_.events.push_back({action, start_s - origin_s_, end_s - origin_s_, wait_s, bytes});
-  } else {
-    complete_ = false;
+  totals_.count(action.kind, end_s - start_s - wait_s, wait_s);
+  const TraceEvent event{action, start_s - totals_.origin_s, end_s - totals_.origin_s, wait_s,
+                         bytes};
+  first_start_s_ = first_start_s_.value_or(event.start_s);
+  last_end_s_ = event.end_s;
+  const bool updates = action.kind == ActionKind::kStep;
+  // The updates of the rank's other stages follow step_done(), and belong to the same step.
+  if (!update_start_s_ && !updates && action.kind != ActionKind::kFree) {
+    update_start_s_ = event.start_s;
+    event_step_ = steps_done_;
   }
+  if (updates && action.stage == totals_.stages.front()) {
+    segment_ += action.first <= last_updated_ ? 1 : 0;
+    last_updated_ = action.first;
+  }
+  events_.add(event, event_step_, false);
 }
 
 void Recorder::add_beside(const Action& action, double start_s, double end_s, double wait_s,
                           int64_t bytes) {
-  if (trace_.beside.size() < max_events_) {
-    trace_.beside.push_back({action, start_s - origin_s_, end_s - origin_s_, wait_s, bytes});
-  } else {
-    complete_ = false;
-  }
+  events_.add({action, start_s - totals_.origin_s, end_s - totals_.origin_s, wait_s, bytes},
+              event_step_, true);
 }
 
 void Recorder::step_done(double end_s, int64_t num_steps) {
-  step_ends_.push_back({end_s - origin_s_, num_steps});
+  last_end_s_ = end_s - totals_.origin_s;
+  const UpdateTime update{.number = updates_done_,
+                          .segment = segment_,
+                          .num_steps = num_steps,
+                          .start_s = update_start_s_.value_or(last_end_s_),
+                          .end_s = last_end_s_};
+  update_start_s_.reset();
+  ++updates_done_;
   steps_done_ += num_steps;
-  if (warm_steps_ == 0 && steps_done_ >= look_from_) {
+  sample_.add(update);
+  if (!has_recent_ && steps_done_ >= look_from_) {
+    update_recent_steps(update);
+  }
+}
+
+void Recorder::update_recent_steps(const UpdateTime& update) {
+  if (warm_steps_ == 0) {
     warm_steps_ = steps_done_;
-    warm_ends_ = step_ends_.size();
-    warm_ = totals();
-  } else if (!has_recent_ && steps_done_ >= look_to_) {
+    warm_ = totals_;
+    recent_.updates = {update};
+    return;
+  }
+  recent_.updates.push_back(update);
+  if (steps_done_ >= look_to_) {
     const auto steps = static_cast<double>(steps_done_ - warm_steps_);
-    recent_.times = totals();
+    recent_.times = totals_;
+    recent_.times.origin_s = 0;
     for (double RankTrace::*each :
          {&RankTrace::compute_s, &RankTrace::communicate_s, &RankTrace::synchronise_s,
           &RankTrace::wait_s, &RankTrace::update_s}) {
       recent_.times.*each = (recent_.times.*each - warm_.*each) / steps;
     }
-    // From the end of the last warm one.
-    recent_.ends.assign(step_ends_.begin() + static_cast<std::ptrdiff_t>(warm_ends_) - 1,
-                        step_ends_.end());
-    recent_.steps_before = warm_steps_ - recent_.ends.front().num_steps;
     has_recent_.store(true, std::memory_order_release);
   }
 }
@@ -69,101 +89,73 @@ void Recorder::look_anew(int64_t skipped, int64_t until) {
   has_recent_ = false;
 }
 
-RankTrace Recorder::totals() const {
-  RankTrace totals;
-  totals.rank = trace_.rank;
-  totals.stages = trace_.stages;
-  totals.compute_s = trace_.compute_s;
-  totals.communicate_s = trace_.communicate_s;
-  totals.synchronise_s = trace_.synchronise_s;
-  totals.wait_s = trace_.wait_s;
-  totals.update_s = trace_.update_s;
-  return totals;
+TraceExtent Recorder::extent(std::size_t max_events) const {
+  return events_.extent(max_events, steps_done_);
+}
+
+RankTrace Recorder::trace(const TraceExtent& extent) const {
+  RankTrace trace = totals_;
+  events_.copy_to(trace, extent, steps_done_);
+  return trace;
 }
 
 namespace {
 
-// Successive ends, the first of which comes after `steps_before` steps, segment by segment.
-std::vector<std::vector<StepEnd>> by_segment(const std::vector<StepEnd>& ends, int64_t steps_before,
-                                             const std::vector<int64_t>& segment_starts) {
-  std::vector<std::vector<StepEnd>> segments;
-  for (const StepEnd& end : ends) {
-    const bool starts_segment = std::find(segment_starts.begin(), segment_starts.end(),
-                                          steps_before) != segment_starts.end();
-    if (segments.empty() || starts_segment) {
-      segments.emplace_back();
-    }
-    segments.back().push_back(end);
-    steps_before += end.num_steps;
-  }
-  return segments;
-}
-
-// The first stage's steps: each ends with the last of its replicas, where all have made the same
+// The updates of a stage: each ends with the last of its replicas, where all have made the same
 // ones; else (parts on demand, or a stop) those of the first replica.
-std::vector<StepEnd> first_stage_steps(const std::vector<const Recorder*>& recorders) {
-  std::vector<const std::vector<StepEnd>*> all;
-  for (const Recorder* recorder : recorders) {
-    const std::vector<int>& held = recorder->trace().stages;
-    if (!held.empty() && held.front() == 0) {
-      all.push_back(&recorder->step_ends());
-    }
-  }
-  if (all.empty()) {
-    return {};
-  }
-  std::vector<StepEnd> steps = *all.front();
-  const bool alike = std::all_of(all.begin(), all.end(), [&](const auto* ends) {
-    return std::equal(
-        ends->begin(), ends->end(), steps.begin(), steps.end(),
-        [](const StepEnd& a, const StepEnd& b) { return a.num_steps == b.num_steps; });
+std::vector<UpdateTime> stage_updates(const std::vector<const Recorder*>& replicas) {
+  std::vector<UpdateTime> updates = replicas.front()->updates();
+  const bool alike = std::ranges::all_of(replicas, [&](const Recorder* replica) {
+    return replica->steps_done() == replicas.front()->steps_done() &&
+           std::ranges::equal(replica->updates(), updates, {}, &UpdateTime::num_steps,
+                              &UpdateTime::num_steps);
   });
-  for (const std::vector<StepEnd>* ends : all) {
-    for (std::size_t i = 0; alike && i < steps.size(); ++i) {
-      steps[i].end_s = std::max(steps[i].end_s, (*ends)[i].end_s);
+  for (const Recorder* replica : replicas) {
+    for (std::size_t i = 0; alike && i < updates.size(); ++i) {
+      updates[i].end_s = std::max(updates[i].end_s, replica->updates()[i].end_s);
     }
   }
-  return steps;
+  return updates;
 }
 
 }  // namespace
 
-Trace join_traces(const std::vector<const Recorder*>& recorders,
-                  const std::vector<int64_t>& segment_starts) {
-  Trace trace;
-  trace.source = "measured";
-  double first = 0;
-  double last = 0;
-  bool any = false;
-  for (const Recorder* recorder : recorders) {
-    trace.ranks.push_back(recorder->trace());
-    // Several stages of a rank tell of theirs one after another.
-    std::stable_sort(
-        trace.ranks.back().beside.begin(), trace.ranks.back().beside.end(),
-        [](const TraceEvent& a, const TraceEvent& b) { return a.start_s < b.start_s; });
-    trace.complete = trace.complete && recorder->complete();
-    const auto& events = recorder->trace().events;
-    if (!events.empty()) {
-      first = any ? std::min(first, events.front().start_s) : events.front().start_s;
-      last = any ? std::max(last, events.back().end_s) : events.back().end_s;
-      any = true;
-    }
-    if (!recorder->step_ends().empty()) {
-      last = std::max(last, recorder->step_ends().back().end_s);
-    }
-  }
-  trace.window_s = any ? last - first : 0;
-  const std::vector<StepEnd> ends = first_stage_steps(recorders);
-  for (const StepEnd& end : ends) {
-    trace.num_steps += end.num_steps;
-  }
-  trace.step_s =
-      ends.size() == 1 ? trace.window_s : typical_step_s(by_segment(ends, 0, segment_starts));
-  return trace;
+std::size_t trace_events_per_rank(int num_ranks) {
+  return kMaxTraceEvents / static_cast<std::size_t>(std::max(num_ranks, 1));
 }
 
-double RankSteps::step_s(const std::vector<int64_t>& segment_starts) const {
-  return typical_step_s(by_segment(ends, steps_before, segment_starts));
+TraceExtent common_extent(const std::vector<const Recorder*>& recorders, std::size_t max_events) {
+  TraceExtent extent{.max_events = max_events};
+  for (const Recorder* recorder : recorders) {
+    extent.intersect(recorder->extent(max_events));
+  }
+  return extent;
+}
+
+Trace join_traces(const std::vector<const Recorder*>& recorders, const TraceExtent& extent) {
+  Trace trace;
+  trace.source = "measured";
+  trace.complete = extent.complete;
+  std::optional<double> first_s;
+  double last_s = 0;
+  std::vector<const Recorder*> first_stage;
+  for (const Recorder* recorder : recorders) {
+    trace.ranks.push_back(recorder->trace(extent));
+    if (const std::optional<double> start_s = recorder->first_start_s()) {
+      first_s = std::min(first_s.value_or(*start_s), *start_s);
+    }
+    last_s = std::max(last_s, recorder->last_end_s());
+    if (!recorder->stages().empty() && recorder->stages().front() == 0) {
+      first_stage.push_back(recorder);
+    }
+  }
+  trace.window_s = first_s ? last_s - *first_s : 0;
+  if (!first_stage.empty()) {
+    const std::vector<UpdateTime> updates = stage_updates(first_stage);
+    trace.num_steps = first_stage.front()->steps_done();
+    trace.step_s = updates.size() == 1 ? trace.window_s : step_s_of(updates);
+  }
+  return trace;
 }
 
 Trace merge_traces(const std::vector<Trace>& parts) {

@@ -1,29 +1,54 @@
 // What a session's ranks recorded, joined over ranks and processes.
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <optional>
+#include <sstream>
 
 #include "millrace/base/document.h"
 #include "millrace/base/host_name.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
+namespace {
+
+// Collective: the steps that the ranks of all processes can show.
+TraceExtent extent_of_all_processes(World& world, TraceExtent extent) {
+  const std::string own =
+      fmt::format("{:d} {} {}", extent.complete, extent.first_steps, extent.last_steps);
+  for (const std::string& text : world.exchange(own, kPatienceS)) {
+    TraceExtent other;
+    std::istringstream(text) >> other.complete >> other.first_steps >> other.last_steps;
+    extent.intersect(other);
+  }
+  return extent;
+}
+
+}  // namespace
 
 Trace Session::trace() const {
   std::vector<const Recorder*> recorders;
   for (const int rank : ranks_) {
     recorders.push_back(&workers_[static_cast<std::size_t>(rank)]->recorder());
   }
-  Trace trace = join_traces(recorders, segment_starts_);
+  TraceExtent extent =
+      common_extent(recorders, trace_events_per_rank(setup_.plan.num_used_ranks()));
+  if (world_->spans_processes()) {
+    extent = extent_of_all_processes(*world_, extent);
+  }
+  Trace trace = join_traces(recorders, extent);
   for (RankTrace& rank : trace.ranks) {
     rank.process = world_->process();
     rank.host = own_host_name();
   }
   if (world_->spans_processes()) {
     std::vector<Trace> parts;
-    for (const std::string& text : world_->exchange(to_json(to_value(trace), -1), kPatienceS)) {
+    for (const std::string& text : world_->gather(to_json(to_value(trace), -1), kPatienceS)) {
       parts.push_back(trace_from(parse_json(text, "trace")));
     }
-    trace = merge_traces(parts);
+    if (world_->leads()) {
+      trace = merge_traces(parts);
+    }
   }
   if (emulation_) {
     emulation_->unscale(trace);
@@ -42,7 +67,7 @@ std::optional<Trace> Session::recent_steps() const {
     }
     trace.ranks.push_back(steps->times);
     if (!steps->times.stages.empty() && steps->times.stages.front() == 0) {
-      trace.step_s = std::max(trace.step_s, steps->step_s(segment_starts_));
+      trace.step_s = std::max(trace.step_s, steps->step_s());
     }
   }
   if (emulation_) {

@@ -1,7 +1,9 @@
 #include "millrace/report/run_folder.h"
 
+#include <fmt/format.h>
 #include <gmock/gmock.h>
 
+#include <algorithm>
 #include <cmath>
 
 #include "millrace/base/file.h"
@@ -99,6 +101,52 @@ TEST_F(RunFolderTest, ARunThatWentOnHasNotEnded) {
 TEST_F(RunFolderTest, ATornLastLineIsLeftOut) {
   folder_.write(kMetricsFile, std::string(kMetrics) + R"({"event": "step", "ste)");
   EXPECT_EQ(read().steps.size(), 2U);
+}
+
+TEST_F(RunFolderTest, ALongRunIsDownsampledWithItsSpikesAndNonFiniteLosses) {
+  std::string lines;
+  for (int step = 1; step <= 40000; ++step) {
+    const char* loss =
+        step == 12347 ? "99.0" : (step == 23458 ? R"(null, "skipped": true)" : "1.0");
+    lines += fmt::format(R"({{"event": "step", "step": {}, "epoch": 0, "loss": {}}})", step, loss);
+    lines += '\n';
+  }
+  folder_.write(kMetricsFile, lines);
+  const RunReport report = read();
+  EXPECT_EQ(report.step_counts.all, 40000);
+  EXPECT_LT(report.steps.size(), 5010U);
+  EXPECT_TRUE(std::ranges::is_sorted(report.steps, {}, &StepEvent::step));
+  EXPECT_EQ(report.steps.front().step, 1);
+  EXPECT_EQ(report.steps.back().step, 40000);
+  const auto spike = std::ranges::find(report.steps, 99.0, &StepEvent::loss);
+  ASSERT_NE(spike, report.steps.end());
+  EXPECT_EQ(spike->step, 12347);
+  EXPECT_EQ(report.mean_losses.at(static_cast<std::size_t>(spike - report.steps.begin())),
+            (99.0 + 7) / 8);
+  const std::string page = report_html(report);
+  for (const char* text : {",12347,", ",99,", ",23458,", ",null,", "skipped in 1 step.",
+                           "NaN or infinite in 1 step, first in step 23,458"}) {
+    EXPECT_NE(page.find(text), std::string::npos) << text;
+  }
+}
+
+TEST_F(RunFolderTest, EvaluationsAndNotesAreBoundedToo) {
+  std::string lines;
+  for (int step = 1; step <= 5000; ++step) {
+    lines += fmt::format(R"({{"event": "note", "text": "at every start"}}
+{{"event": "note", "text": "note {0}"}}
+{{"event": "eval", "epoch": {0}, "step": {0}, "accuracy": 0.5, "loss": 1, "samples": 2}}
+)",
+                         step);
+  }
+  folder_.write(kMetricsFile, lines);
+  const RunReport report = read();
+  EXPECT_LT(report.evals.size(), 1024U);
+  EXPECT_EQ(report.evals.back().step, 5000);
+  ASSERT_EQ(report.notes.size(), 201U);
+  EXPECT_EQ(std::ranges::count(report.notes, "at every start"), 1);
+  EXPECT_THAT(report.notes[100], HasSubstr("4,801 more"));
+  EXPECT_EQ(report.notes.back(), "note 5000");
 }
 
 TEST_F(RunFolderTest, OtherDamageIsRefusedWithItsLine) {

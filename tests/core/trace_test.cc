@@ -56,6 +56,9 @@ Trace random_trace(uint64_t seed) {
       rank.host = "node";
       rank.origin_s = draws.positive();
     }
+    if (!trace.complete) {
+      rank.gap = TraceGap{rank.events.size() / 2, rank.beside.size() / 2, draws.between(0, 100)};
+    }
     trace.ranks.push_back(rank);
   }
   return trace;
@@ -74,6 +77,7 @@ TEST(TraceTest, RefusesBadTraces) {
   rank.events = {{parse_action("0F0"), 0, 1, 0, 0}, {parse_action("0B0"), 1, 2, 0, 0}};
   trace.ranks = {rank, rank};
   trace.ranks[1].rank = 1;
+  trace.ranks[1].gap = TraceGap{2, 0, 5};
   const Value good = to_value(trace);
   EXPECT_EQ(trace_from(as_document(good)), trace);
   const auto refuse = [&](const std::string& path, const Value& item, const std::string& key,
@@ -83,6 +87,8 @@ TEST(TraceTest, RefusesBadTraces) {
     EXPECT_EQ(error.key(), key) << error.what();
     EXPECT_THAT(error.message(), HasSubstr(part));
   };
+  refuse("ranks.1.gap.events", Value::of(3), "ranks[1].gap.events", "at most 2");
+  refuse("ranks.1.gap.beside", Value::of(1), "ranks[1].gap.beside", "at most 0");
   refuse("source", Value::of("guessed"), "source", "`measured` or `simulated`");
   refuse("step_s", Value::of(-1), "step_s", "0 or more");
   refuse("ranks.0.rank", Value::of(-1), "ranks[0].rank", "0 or more");
@@ -195,6 +201,17 @@ TEST(TraceTest, StagesInWords) {
   EXPECT_EQ(describe_stages({}), "idle");
   EXPECT_EQ(describe_stages({3}), "stage 3");
   EXPECT_EQ(describe_stages({0, 2}), "stages 0, 2");
+}
+
+TEST(TraceTest, TheLargestMeasuredTraceIsFarBelowTheLimitOfDocuments) {
+  constexpr std::size_t kEvents = 1000;
+  const double longest = 1.2345678901234567e-100;
+  Trace trace;
+  trace.ranks.resize(1);
+  trace.ranks[0].events.assign(
+      kEvents, {parse_action("4095SEND_B1000000000000>4095:4000@1000000000000"), longest, longest,
+                longest, int64_t{1} << 50});
+  EXPECT_LT(to_json(to_value(trace)).size() * (kMaxTraceEvents / kEvents), std::size_t{32} << 20U);
 }
 
 }  // namespace

@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include "millrace/base/error.h"
+#include "millrace/replay/undisturbed.h"
 #include "millrace/replay/what_if.h"
 #include "tests/replay/replay_testing.h"
 
@@ -279,6 +280,61 @@ TEST(GraphTest, ARingIsAnError) {
   trace.ranks[0].events = events({{"0RECV_B0<1", 0, 1, 1, 1}, {"0SEND_F0>1", 1, 1, 0, 1}});
   trace.ranks[1].events = events({{"1RECV_F0<0", 0, 1, 1, 1}, {"1SEND_B0>0", 1, 1, 0, 1}});
   EXPECT_THROW(replay(take(trace), 1), Error);
+}
+
+// pipeline(), with every step a segment of its own: microbatch numbers repeat.
+Trace pipeline_of_single_steps(int steps) {
+  Trace trace = pipeline(steps);
+  for (RankTrace& rank : trace.ranks) {
+    for (TraceEvent& event : rank.events) {
+      event.action.first = event.action.last = 0;
+    }
+  }
+  return trace;
+}
+
+TEST(GraphTest, TheTimeBetweenSegmentsOfOneStepIsNoPartOfTheStep) {
+  EXPECT_DOUBLE_EQ(replay(take(pipeline_of_single_steps(20)), 1).step_s, 8.5);
+}
+
+// The gap ends at different points of the two ranks' lists, so a message has lost one end. Its
+// other end must not be matched with the next message of the same microbatch number.
+TEST(GraphTest, MessagesAfterAGapAreMatchedFromTheEnd) {
+  for (const bool sender_is_cut : {false, true}) {
+    Trace trace = pipeline_of_single_steps(20);
+    trace.complete = false;
+    trace.ranks[0].gap = TraceGap{sender_is_cut ? 52U : 50U, 0, 10};
+    trace.ranks[1].gap = TraceGap{sender_is_cut ? 50U : 51U, 0, 10};
+    const Recording recording = take(after_gap(trace));
+    EXPECT_EQ(recording.num_alone, 1);
+    ASSERT_EQ(recording.messages.size(), 19U);
+    for (const RecordedMessage& message : recording.messages) {
+      EXPECT_DOUBLE_EQ(message.wire_s, 1);
+    }
+    EXPECT_DOUBLE_EQ(replay(recording, 1).step_s, 8.5);
+  }
+}
+
+TEST(GraphTest, ReductionsAfterAGapAreMatchedFromTheEnd) {
+  Trace trace;
+  trace.ranks.resize(2);
+  trace.ranks[1].rank = 1;
+  trace.ranks[0].events = events({{"0REDUCE", 0, 1}, {"0REDUCE", 10, 11}});
+  trace.ranks[1].events = events({{"0REDUCE", 10, 11}});
+  trace.ranks[0].gap = trace.ranks[1].gap = TraceGap{};
+  const Matches matches = match_events(trace, true);
+  ASSERT_EQ(matches.reductions.size(), 1U);
+  EXPECT_EQ(matches.reductions[0].members, (std::vector<EventPlace>{{0, 1}, {1, 0}}));
+}
+
+// The last steps take three times as long as the run's typical one.
+TEST(GraphTest, ASlowdownAfterAGapIsNotTakenForUpdatesOfSeveralSteps) {
+  Trace trace = pipeline(20);
+  trace.complete = false;
+  trace.num_steps = 1000;
+  trace.step_s = 10.0 / 3;
+  trace.ranks[0].gap = trace.ranks[1].gap = TraceGap{25, 0, 985};
+  EXPECT_DOUBLE_EQ(undisturbed_step_s(trace, "bsp", nullptr), 10);
 }
 
 }  // namespace

@@ -79,10 +79,11 @@ TEST(ReportHtml, ShowsEverythingOfARun) {
 TEST(ReportHtml, ComparesStages) {
   EXPECT_THAT(
       report_html(full_report()),
-      HasSubstr("<tr><th>0</th><td>3</td><td>0</td><td>5.000</td><td>0</td><td>0</td>"
-                "<td>4.000</td><td>1.000</td><td>6.000</td><td>6.250</td><td>0</td><td>0</td>"
-                "<td>5.000</td><td>1.250</td>"
-                "<td>7.500</td><td>+25.0%</td></tr>"));
+      HasSubstr("<tr><th rowspan=\"2\">0</th><td rowspan=\"2\">3</td><td rowspan=\"2\">0</td>"
+                "<th>predicted</th><td>5.000</td><td>0</td><td>0</td>"
+                "<td>4.000</td><td>1.000</td><td>6.000</td><td></td></tr>\n"
+                "<tr><th>measured</th><td>6.250</td><td>0</td><td>0</td>"
+                "<td>5.000</td><td>1.250</td><td>7.500</td><td>+25.0%</td></tr>"));
 }
 
 TEST(ReportHtml, LoadsNothing) {
@@ -165,6 +166,25 @@ TEST(ReportHtml, SaysThatARunWasInterrupted) {
   RunReport report = full_report();
   report.done->interrupted = true;
   EXPECT_THAT(report_html(report), HasSubstr("The run was interrupted; it can be resumed."));
+}
+
+TEST(ReportHtml, CountsAllStepsOfAResumedRun) {
+  RunReport report = full_report();
+  report.done->steps = 10;
+  EXPECT_THAT(report_html(report), HasSubstr("<dt>steps</dt><dd>30</dd>"));
+  EXPECT_THAT(report_html(report), HasSubstr("<dt>wall time after step 20</dt>"));
+  report.done->steps = 0;
+  EXPECT_THAT(report_html(report), Not(HasSubstr("wall time")));
+}
+
+TEST(ReportHtml, ListsFailuresWithTheStepsLost) {
+  RunReport report = full_report();
+  EXPECT_THAT(report_html(report), Not(HasSubstr("<h2>Failures")));
+  report.recoveries = {{"restart", "process 1 <died>", 10, 3, 4}, {"regroup", "frozen", 20, 1, 3}};
+  const std::string page = report_html(report);
+  EXPECT_THAT(page, HasSubstr("recovered from 2 failures and lost 4 steps"));
+  EXPECT_THAT(page, HasSubstr("process 1 &lt;died&gt;</td><td>restart</td><td>10</td><td>3</td>"
+                              "<td>4</td></tr>"));
 }
 
 }  // namespace

@@ -147,6 +147,23 @@ TEST(PageData, KeepsTheEventsAroundTheSteadyPart) {
   EXPECT_EQ(about.find("num_steps")->integer, 6);
 }
 
+TEST(PageData, ShowsTheStepsAfterAGapWithTheirNumbersInTheRun) {
+  RunReport report;
+  report.measured = test::two_ranks("measured", 20);
+  for (RankTrace& rank : report.measured->ranks) {
+    rank.gap = TraceGap{rank.events.size() / 2, 0, 5000};
+    for (std::size_t i = rank.gap->events; i < rank.events.size(); ++i) {
+      rank.events[i].start_s += 50;
+      rank.events[i].end_s += 50;
+    }
+  }
+  const Value data = data_of(report);
+  const Value& about = *timeline_of(data).find("measured");
+  EXPECT_EQ(about.find("first_step")->integer, 5003);
+  EXPECT_EQ(about.find("view")->integer, 6 * 10000000);
+  EXPECT_TRUE(about.find("gap")->boolean);
+}
+
 TEST(PageData, ShowsFewerStepsWhenTheyAreLarge) {
   RunReport report;
   report.measured = test::two_ranks("measured", 1000);

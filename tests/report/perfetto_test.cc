@@ -1,6 +1,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <cmath>
 #include <map>
 #include <set>
 
@@ -98,10 +99,12 @@ TEST(Perfetto, MovesWhatOverlapsToAThreadOfItsOwn) {
   EXPECT_EQ(parsed.threads.size(), 3U);
 }
 
-TEST(Perfetto, KeepsTheFirstEventsAndCountsTheRest) {
+TEST(Perfetto, KeepsTheFirstAndLastEventsAndCountsTheRest) {
   const Trace trace = test::two_ranks("measured", 100);
   const Parsed parsed = parse(perfetto_json({&trace}, 8));
   EXPECT_EQ(parsed.slices.size(), 16U + 2);
+  EXPECT_EQ(parsed.slices.front()->find("name")->string, "0F0");
+  EXPECT_EQ(parsed.slices.back()->find("name")->string, "1STEP@100");
   EXPECT_EQ(parsed.document.root.find("otherData")->find("events_left_out")->integer,
             400 + 300 - 16);
 }
@@ -112,6 +115,31 @@ TEST(Perfetto, TakesTracesOfNothing) {
   trace.ranks.resize(1);
   const Parsed parsed = parse(perfetto_json({&trace}));
   EXPECT_EQ(parsed.threads.at({1, 0}), "rank 0 (idle)");
+}
+
+// Actions that touch, each of which waits all its time, at the start of a run and a month into it.
+TEST(Perfetto, SlicesNestExactlyAfterRounding) {
+  for (const double origin_s : {0.0, 2.6e6}) {
+    Trace trace;
+    trace.ranks.resize(1);
+    double start_s = origin_s;
+    for (int i = 0; i < 200; ++i) {
+      const double end_s = start_s + 1e-3 / 7;
+      trace.ranks[0].events.push_back(test::event("0RECV_B0<1", start_s, end_s, 1));
+      start_s = end_s;
+    }
+    const Parsed parsed = parse(perfetto_json({&trace}));
+    ASSERT_EQ(parsed.slices.size(), 400U);
+    EXPECT_EQ(parsed.threads.size(), 1U);
+    const auto ns = [&parsed](std::size_t slice, const char* key) {
+      return std::llround(parsed.slices[slice]->find(key)->number * 1000.0L);
+    };
+    for (std::size_t i = 0; i + 2 < parsed.slices.size(); i += 2) {
+      ASSERT_EQ(ns(i, "ts") + ns(i, "dur"), ns(i + 2, "ts")) << i;
+      ASSERT_EQ(ns(i + 1, "ts"), ns(i, "ts")) << i;
+      ASSERT_EQ(ns(i + 1, "dur"), ns(i, "dur")) << i;
+    }
+  }
 }
 
 }  // namespace

@@ -27,5 +27,16 @@ TEST(DescribeEvent, ACheckpointHasItsStepAndPath) {
   EXPECT_EQ(describe(CheckpointEvent{"run/a", 7}), "checkpoint at step 7: run/a");
 }
 
+TEST(DescribeEvent, ARecoveryIsOneLine) {
+  EXPECT_EQ(describe(RecoveryEvent{"restart", "process 1\nwas killed", 40, 7, 1}),
+            "recovered by restart from step 40 with 1 worker, 7 steps lost: process 1 was killed");
+}
+
+TEST(DescribeEvent, ASkippedStepSaysSo) {
+  StepEvent event;
+  event.skipped = true;
+  EXPECT_TRUE(describe(event).ends_with("  update skipped"));
+}
+
 }  // namespace
 }  // namespace millrace

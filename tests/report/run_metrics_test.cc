@@ -89,11 +89,12 @@ TEST_F(MetricsFile, TheNormStandsThereWhereTheGradientIsClipped) {
 
 TEST_F(MetricsFile, RewindKeepsWhatHappenedUpToTheCheckpoint) {
   write_run();
-  rewind_metrics(path_, 2);
+  EXPECT_EQ(rewind_metrics(path_, 2), 3);
   EXPECT_EQ(events(), (Events{"note", "step1", "step2", "eval2", "checkpoint2", "note"}));
-  rewind_metrics(path_, 1);
+  EXPECT_EQ(rewind_metrics(path_, 1), 2);
   EXPECT_EQ(events(), (Events{"note", "step1"}));
-  rewind_metrics(path_, 0);
+  EXPECT_EQ(rewind_metrics(path_, 0), 1);
+  EXPECT_EQ(rewind_metrics(path_, 0), 0);
   EXPECT_EQ(events(), (Events{"note"}));
 }
 
@@ -112,7 +113,7 @@ TEST_F(MetricsFile, RewindDropsATornLastLine) {
   const std::size_t step3 = text.find("{\"event\": \"step\", \"step\": 3");
   for (const std::size_t torn : {step3 + 1, step3 + 20, text.find('\n', step3)}) {
     write_file_atomically(path_, text.substr(0, torn));
-    rewind_metrics(path_, 3);
+    EXPECT_EQ(rewind_metrics(path_, 3), 2);
     EXPECT_EQ(events().back(), "note") << torn;
     EXPECT_EQ(read_file(path_).back(), '\n');
   }
@@ -130,8 +131,56 @@ TEST_F(MetricsFile, ADamagedLineInTheMiddleIsToldWithItsNumberAndNothingChanges)
   EXPECT_EQ(read_file(path_), text);
 }
 
+TEST_F(MetricsFile, RewindKeepsRecoveriesOfLaterStepsAndDoesNotCountThem) {
+  write_run();
+  write_metrics(path_).on_recovery({"restart", "killed", 3, 0, 2});
+  EXPECT_EQ(rewind_metrics(path_, 1), 3);
+  write_metrics(path_).on_note("after step 1");
+  EXPECT_EQ(rewind_metrics(path_, 1), 1);
+  EXPECT_EQ(events(), (Events{"note", "step1", "recovery3", "note"}));
+}
+
+TEST_F(MetricsFile, RewindReadsStepLinesOfAnyLayout) {
+  write_file_atomically(path_,
+                        "{\"step\":1,\"event\":\"step\"}\r\n\n{\"event\":\"step\",\"step\":2}\n");
+  EXPECT_EQ(rewind_metrics(path_, 1), 2);
+  EXPECT_EQ(events(), (Events{"step1"}));
+}
+
+TEST_F(MetricsFile, RewindReplacesTheCopyThatAKilledRewindLeft) {
+  write_run();
+  write_file_atomically(path_ + ".tmp", read_file(path_) + "{\"eve");
+  EXPECT_EQ(rewind_metrics(path_, 1), 3);
+  EXPECT_EQ(events(), (Events{"note", "step1"}));
+  EXPECT_FALSE(fs::exists(path_ + ".tmp"));
+}
+
+// The writer stays open, as in a process that regroups, and is read as after a kill.
+TEST_F(MetricsFile, ARecoveryRemovesTheLostStepsAndEveryStepIsFlushed) {
+  const Callback metrics = write_metrics(path_);
+  for (int64_t step = 1; step <= 3; ++step) {
+    metrics.on_step({.step = step, .gradient_norm = {}});
+  }
+  EXPECT_EQ(events(), (Events{"step1", "step2", "step3"}));
+  metrics.on_recovery({"regroup", "process 2 was killed", 1, 2, 3});
+  metrics.on_step({.step = 2, .gradient_norm = {}});
+  EXPECT_EQ(events(), (Events{"step1", "recovery1", "step2"}));
+  EXPECT_NE(read_file(path_).find(
+                R"({"event": "recovery", "method": "regroup", "cause": "process 2 was killed", )"
+                R"("step": 1, "steps_lost": 2, "workers": 3})"),
+            std::string::npos);
+}
+
+TEST_F(MetricsFile, SkippedIsLoggedOnlyWhenTrue) {
+  StepEvent event;
+  EXPECT_EQ(to_value(event).find("skipped"), nullptr);
+  event.skipped = true;
+  event.lr = std::numeric_limits<double>::infinity();
+  EXPECT_TRUE(to_json(to_value(event), -1).ends_with(R"("lr": null, "skipped": true})"));
+}
+
 TEST_F(MetricsFile, NoFileIsNoError) {
-  rewind_metrics(path_, 5);
+  EXPECT_EQ(rewind_metrics(path_, 5), 0);
   EXPECT_FALSE(fs::exists(path_));
 }
 

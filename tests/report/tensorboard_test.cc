@@ -86,5 +86,13 @@ TEST(WriteTensorboard, AMissingFolderIsAnError) {
             ErrorCode::kBadFile);
 }
 
+TEST(WriteTensorboard, ARecoveryDiscardsTheLostSteps) {
+  const TemporaryFolder folder;
+  const Callback callback = write_tensorboard(folder.path(), std::nullopt);
+  callback.on_recovery({"regroup", "process 1 was killed", 6, 2, 3});
+  EXPECT_EQ(events_in(event_files(folder).at(0)).at(2), "\x10\x07\x3a\x02\x08\x01")
+      << "step 7, session_log.status = START";
+}
+
 }  // namespace
 }  // namespace millrace

@@ -17,6 +17,19 @@
   // A scale needs some length even when there is one value only.
   const range = (_, min, max) => min === null ? [0, 1] : min === max ? [min - 1, max + 1] : [min, max];
 
+  // A vertical line at each value that is NaN or infinite: a gap in a dense curve is invisible.
+  function markNonFinite(chart) {
+    const {ctx, bbox, data: [steps, values]} = chart;
+    ctx.save();
+    ctx.fillStyle = color("--second");
+    values.forEach((value, i) => {
+      if (value === null && steps[i] >= chart.scales.x.min && steps[i] <= chart.scales.x.max) {
+        ctx.fillRect(Math.round(chart.valToPos(steps[i], "x", true)), bbox.top, devicePixelRatio, bbox.height);
+      }
+    });
+    ctx.restore();
+  }
+
   function plot(id, columns, series, valueScale, valueUnit) {
     const box = document.getElementById(id);
     if (!box) return;
@@ -28,6 +41,7 @@
              axis({size: 54, values: (_, ticks) => ticks.map((v) => parseFloat(v.toPrecision(10)) + (valueUnit || ""))})],
       series: [{label: "step", value: (_, v) => v === null ? "-" : v.toLocaleString("en")}, ...series],
       cursor: {drag: {x: true, y: false}},
+      hooks: {draw: [markNonFinite]},
     }, columns, box);
     new ResizeObserver(() => {
       if (size().width !== chart.width) chart.setSize(size());
@@ -53,7 +67,7 @@
 
   plot("accuracy", [data.evals.step, data.evals.accuracy.map((a) => a === null ? null : a * 100)], [{
     label: "accuracy", value: (_, v) => v === null || v === undefined ? "-" : v.toFixed(2) + " %", width: 2,
-    points: {show: true, size: 7}, stroke: () => color("--accent"),
+    points: {show: data.evals.step.length <= 100, size: 7}, stroke: () => color("--accent"),
   }], {range: {min: {pad: 0.1, soft: 0, mode: 0}, max: {pad: 0.1, hard: 100, mode: 1}}}, " %");
 
   const box = document.getElementById("timeline");

@@ -108,9 +108,10 @@ function millraceTimeline(box, timeline, paints) {
       list.push(`0 is the start of ${where.join(" and of ")}.`);
     }
     for (const side of sides) {
-      const {kept, events, complete} = timeline[side];
+      const {kept, events, complete, gap} = timeline[side];
       if (kept < events) list.push(`${side}: this page holds ${kept} of ${events} actions, those nearest to 0.`);
-      if (!complete) list.push(`${side}: the recording stopped before the run's end.`);
+      if (gap) list.push(`${side}: the trace holds the first and the last steps of the run; this view is of the last.`);
+      else if (!complete) list.push(`${side}: the recording stopped before the run's end.`);
     }
     return list;
   }

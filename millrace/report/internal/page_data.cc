@@ -18,7 +18,7 @@ namespace {
 
 constexpr int64_t kStepsInView = 6;
 constexpr std::size_t kMostLossPoints = 3000;
-constexpr int64_t kFewestStepsToSmooth = 20;
+constexpr double kFewestStepsToSmooth = 20;
 
 template <typename Items, typename Write>
 std::string json_list(const Items& items, Write write) {
@@ -34,13 +34,13 @@ std::string integer(int64_t value) { return fmt::format("{}", value); }
 
 // Adds to `sums` and `weights` each step's exponential mean over itself and what came before it in
 // this order.
-template <typename Steps, typename Numbers>
-void add_one_sided(Steps begin, Steps end, double keep, Numbers sums, Numbers weights) {
+template <typename Losses, typename Numbers>
+void add_one_sided(Losses begin, Losses end, double keep, Numbers sums, Numbers weights) {
   double sum = 0;
   double weight = 0;
   for (; begin != end; ++begin, ++sums, ++weights) {
-    const bool finite = std::isfinite(begin->loss);
-    sum = sum * keep + (finite ? begin->loss : 0);
+    const bool finite = std::isfinite(*begin);
+    sum = sum * keep + (finite ? *begin : 0);
     weight = weight * keep + (finite ? 1 : 0);
     *sums += sum;
     *weights += weight;
@@ -49,13 +49,13 @@ void add_one_sided(Steps begin, Steps end, double keep, Numbers sums, Numbers we
 
 // Exponential mean to both sides: one to the past alone would trail behind a falling loss. Not
 // drawn to a first value; NaN where no finite loss is near.
-std::vector<double> smoothed(const std::vector<StepEvent>& steps, int64_t over_steps) {
-  const double keep = 1 - 1 / static_cast<double>(over_steps);
-  std::vector<double> sums(steps.size());
-  std::vector<double> weights(steps.size());
-  add_one_sided(steps.begin(), steps.end(), keep, sums.begin(), weights.begin());
-  add_one_sided(steps.rbegin(), steps.rend(), keep, sums.rbegin(), weights.rbegin());
-  for (std::size_t i = 0; i < steps.size(); ++i) {
+std::vector<double> smoothed(const std::vector<double>& losses, double over_points) {
+  const double keep = 1 - 1 / std::max(over_points, 1.0);
+  std::vector<double> sums(losses.size());
+  std::vector<double> weights(losses.size());
+  add_one_sided(losses.begin(), losses.end(), keep, sums.begin(), weights.begin());
+  add_one_sided(losses.rbegin(), losses.rend(), keep, sums.rbegin(), weights.rbegin());
+  for (std::size_t i = 0; i < losses.size(); ++i) {
     sums[i] = weights[i] > 0 ? sums[i] / weights[i] : std::numeric_limits<double>::quiet_NaN();
   }
   return sums;
@@ -178,9 +178,10 @@ DrawnTrace draw(const Trace& trace, int64_t num_steps, std::size_t max_events) {
     text += text.empty() ? "[]" : "]";
   }
   drawn.about = fmt::format(
-      R"({{"view":{},"first_step":{},"num_steps":{},"step_s":{},"kept":{},"events":{},"complete":{}}})",
+      R"({{"view":{},"first_step":{},"num_steps":{},"step_s":{},"kept":{},"events":{},"complete":{},"gap":{}}})",
       nanoseconds(std::min(window.end_s, stretch.to_s) - window.start_s), window.first_step + 1,
-      window.num_steps, json_number(trace.step_s), kept, num_events(trace), trace.complete);
+      window.num_steps, json_number(trace.step_s), kept, num_events(trace), trace.complete,
+      has_gap(trace));
   return drawn;
 }
 
@@ -217,13 +218,26 @@ std::string timeline_json(const RunReport& report, std::size_t max_events) {
 
 }  // namespace
 
-LossCurve loss_curve(const std::vector<StepEvent>& steps, std::size_t max_points) {
+LossCurve loss_curve(const std::vector<StepEvent>& steps, std::size_t max_points,
+                     const std::vector<double>& mean_losses) {
   LossCurve curve;
-  const auto count = static_cast<int64_t>(steps.size());
-  if (count >= kFewestStepsToSmooth) {
-    curve.smooth_steps = std::clamp<int64_t>(count / 60, 4, 500);
+  if (steps.empty()) {
+    return curve;
   }
-  const std::vector<double> means = smoothed(steps, curve.smooth_steps);
+  auto count = static_cast<double>(steps.size());
+  std::vector<double> losses = mean_losses;
+  if (losses.empty()) {
+    std::ranges::transform(steps, std::back_inserter(losses), &StepEvent::loss);
+  } else {
+    count = std::max(count, static_cast<double>(steps.back().step) -
+                                static_cast<double>(steps.front().step) + 1);
+  }
+  if (count >= kFewestStepsToSmooth) {
+    curve.smooth_steps = static_cast<int64_t>(std::clamp(count / 60, 4.0, 500.0));
+  }
+  const double points_per_step = static_cast<double>(steps.size()) / count;
+  const std::vector<double> means =
+      smoothed(losses, static_cast<double>(curve.smooth_steps) * points_per_step);
   // Two points of a stretch are drawn; a stretch of up to two steps is drawn whole.
   const std::size_t stretches = std::max<std::size_t>(1, max_points / 2);
   const std::size_t length = (steps.size() + stretches - 1) / stretches;
@@ -244,8 +258,8 @@ std::string page_data(const RunReport& report, std::size_t max_events) {
                        paint.ink);
   });
   return fmt::format("{{\"loss\":{},\n\"evals\":{},\n\"paints\":{},\n\"timeline\":{}}}",
-                     loss_json(loss_curve(report.steps, kMostLossPoints)), evals_json(report.evals),
-                     paints, timeline_json(report, max_events));
+                     loss_json(loss_curve(report.steps, kMostLossPoints, report.mean_losses)),
+                     evals_json(report.evals), paints, timeline_json(report, max_events));
 }
 
 }  // namespace millrace::internal

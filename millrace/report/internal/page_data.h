@@ -22,7 +22,9 @@ struct LossCurve {
 
 // At most about `max_points` points: of each stretch of steps the smallest and the largest loss
 // and, if there is one, the first that is no number. The mean is taken before thinning.
-LossCurve loss_curve(const std::vector<StepEvent>& steps, std::size_t max_points);
+// `mean_losses`: as in RunReport, if `steps` are downsampled already.
+LossCurve loss_curve(const std::vector<StepEvent>& steps, std::size_t max_points,
+                     const std::vector<double>& mean_losses = {});
 
 // {"loss": {...}, "evals": {...}, "paints": [...], "timeline": {...}};
 // millrace/report/assets/report.js and timeline.js read it. Of each trace at most about

@@ -1,5 +1,5 @@
 // Where in a trace to look first: some whole steps from its middle, past warm-up and before the
-// drain.
+// drain. Of a trace with a gap, only the events after the gap count.
 #pragma once
 
 #include <cstddef>
