@@ -34,6 +34,12 @@ void StepBoard::report_norm(int64_t step, double gradient_norm) {
   }
 }
 
+void StepBoard::wait_for_reader() {
+  constexpr std::chrono::milliseconds kLongestWait{50};
+  std::unique_lock<std::mutex> lock(mutex_);
+  read_.wait_for(lock, kLongestWait, [this] { return num_complete_ - next_step_ < kMostUnread; });
+}
+
 std::optional<StepSums> StepBoard::next(double timeout_s) {
   std::unique_lock<std::mutex> lock(mutex_);
   const auto ready = [&] {
@@ -52,6 +58,7 @@ std::optional<StepSums> StepBoard::next(double timeout_s) {
   }
   pending_.erase(it);
   ++next_step_;
+  read_.notify_all();
   return result;
 }
 

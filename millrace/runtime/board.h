@@ -28,10 +28,16 @@ class StepReporter {
   // Sums of one microbatch or more of a step, by a replica of the last stage.
   virtual void report(int64_t step, int reporter, const LossSums& sums) = 0;
   virtual void report_norm(int64_t step, double gradient_norm) = 0;  // by one rank, once a step
+  // Called by a rank before each step. Slows it down while many complete steps are unread, so that
+  // they do not pile up behind a slow callback. Waits briefly, so no peer's timeout expires.
+  virtual void wait_for_reader() {}
 };
 
 class StepBoard final : public StepReporter {
  public:
+  // Complete steps that may be unread before wait_for_reader() waits.
+  static constexpr int64_t kMostUnread = 1024;
+
   // `step_samples(step)`: samples after which a step is complete; called under the board's lock.
   // `num_reporters`: replicas of the last stage. With `norms` a step is complete when its norm was
   // reported too.
@@ -42,6 +48,7 @@ class StepBoard final : public StepReporter {
   // depend on timing.
   void report(int64_t step, int reporter, const LossSums& sums) override;
   void report_norm(int64_t step, double gradient_norm) override;
+  void wait_for_reader() override;
 
   // The next complete step in order, waiting at most `timeout_s`; nothing on timeout or after
   // close() when none is left.
@@ -68,6 +75,7 @@ class StepBoard final : public StepReporter {
   const bool norms_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
+  std::condition_variable read_;
   std::map<int64_t, Pending> pending_;
   int64_t next_step_ = 0;
   int64_t num_complete_ = 0;  // each once, when what was missing is reported

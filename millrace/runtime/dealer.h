@@ -6,11 +6,13 @@
 // the same answer. Thread-safe; shared by all ranks of a process.
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <mutex>
 #include <optional>
 #include <vector>
 
+#include "millrace/base/error.h"
 #include "millrace/core/schedule.h"
 
 namespace millrace {
@@ -25,29 +27,38 @@ class Dealer {
   };
 
   Dealer(int64_t num_steps, int num_replicas)
-      : num_parts_(num_steps * num_replicas), parts_(static_cast<std::size_t>(num_replicas)) {}
+      : num_parts_(num_steps * num_replicas), turns_(static_cast<std::size_t>(num_replicas)) {}
 
   // The part of the replica's own step `turn`; turns are asked for from 0 upwards. Nothing when
   // all are dealt.
   std::optional<Part> part(int replica, int64_t turn) {
     const std::lock_guard<std::mutex> lock(mutex_);
-    std::vector<int64_t>& own = parts_.at(static_cast<std::size_t>(replica));
-    if (turn == static_cast<int64_t>(own.size()) && next_ < num_parts_) {
-      own.push_back(next_++);
+    Turns& own = turns_.at(static_cast<std::size_t>(replica));
+    int64_t& number = own.parts[static_cast<std::size_t>(turn % kKeptTurns)];
+    if (turn == own.count && next_ < num_parts_) {
+      number = next_++;
+      ++own.count;
     }
-    if (turn >= static_cast<int64_t>(own.size())) {
+    if (turn >= own.count) {
       return std::nullopt;
     }
-    const int64_t number = own[static_cast<std::size_t>(turn)];
-    const auto replicas = static_cast<int64_t>(parts_.size());
+    MILLRACE_CHECK(own.count - turn <= kKeptTurns, "a rank is several steps behind its replica");
+    const auto replicas = static_cast<int64_t>(turns_.size());
     return Part{number / replicas, static_cast<int>(number % replicas)};
   }
 
  private:
+  // The flush keeps the ranks of a replica within one step of each other.
+  static constexpr int64_t kKeptTurns = 4;
+  struct Turns {
+    int64_t count = 0;
+    std::array<int64_t, kKeptTurns> parts{};  // of the latest turns, as a ring
+  };
+
   const int64_t num_parts_;
   std::mutex mutex_;
   int64_t next_ = 0;
-  std::vector<std::vector<int64_t>> parts_;  // of each replica, by turn
+  std::vector<Turns> turns_;  // by replica
 };
 
 // The microbatches of a step whose forward each replica of a stage runs, ascending, as the lists of

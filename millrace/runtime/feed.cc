@@ -23,6 +23,12 @@ Feed::Part Feed::find(int64_t microbatch) const {
 DatasetFeed::DatasetFeed(const Dataset& dataset, std::vector<int64_t> order, int64_t batch,
                          int64_t first_step, int64_t parts, at::ScalarType dtype,
                          const Model* model)
+    : DatasetFeed(dataset, std::make_shared<const std::vector<int64_t>>(std::move(order)), batch,
+                  first_step, parts, dtype, model) {}
+
+DatasetFeed::DatasetFeed(const Dataset& dataset, std::shared_ptr<const std::vector<int64_t>> order,
+                         int64_t batch, int64_t first_step, int64_t parts, at::ScalarType dtype,
+                         const Model* model)
     : Feed(parts),
       dataset_(&dataset),
       order_(std::move(order)),
@@ -34,13 +40,13 @@ DatasetFeed::DatasetFeed(const Dataset& dataset, std::vector<int64_t> order, int
 }
 
 int64_t DatasetFeed::num_steps() const {
-  const auto samples = static_cast<int64_t>(order_.size());
+  const auto samples = std::ssize(*order_);
   return std::max<int64_t>(0, (samples + batch_ - 1) / batch_ - first_step_);
 }
 
 int64_t DatasetFeed::step_samples(int64_t step) const {
   const int64_t begin = (first_step_ + step) * batch_;
-  return std::clamp<int64_t>(static_cast<int64_t>(order_.size()) - begin, 0, batch_);
+  return std::clamp<int64_t>(std::ssize(*order_) - begin, 0, batch_);
 }
 
 Batch DatasetFeed::part(int64_t microbatch) const {
@@ -59,7 +65,7 @@ Batch DatasetFeed::part(int64_t microbatch) const {
 }
 
 Batch DatasetFeed::load(const Part& part) const {
-  const int64_t* indices = order_.data() + (first_step_ + part.step) * batch_ + part.first;
+  const int64_t* indices = order_->data() + (first_step_ + part.step) * batch_ + part.first;
   try {
     return dataset_->get(indices, part.size, dtype_);
   } catch (const std::bad_alloc&) {

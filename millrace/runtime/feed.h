@@ -6,6 +6,7 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
 #include <mutex>
 #include <vector>
 
@@ -57,6 +58,9 @@ class DatasetFeed final : public Feed {
   // epoch's sample indices. `model` is needed if it is a converted one, and outlives the feed.
   DatasetFeed(const Dataset& dataset, std::vector<int64_t> order, int64_t batch, int64_t first_step,
               int64_t parts, at::ScalarType dtype, const Model* model = nullptr);
+  // The same without a copy of the order, which the segments of an epoch share.
+  DatasetFeed(const Dataset& dataset, std::shared_ptr<const std::vector<int64_t>> order, int64_t batch, int64_t first_step,
+              int64_t parts, at::ScalarType dtype, const Model* model = nullptr);
 
   int64_t num_steps() const;
   int64_t step_samples(int64_t step) const override;
@@ -68,7 +72,7 @@ class DatasetFeed final : public Feed {
   void blame_sample(const int64_t* indices, int64_t count) const;
 
   const Dataset* dataset_;
-  std::vector<int64_t> order_;
+  std::shared_ptr<const std::vector<int64_t>> order_;
   int64_t batch_;
   int64_t first_step_;
   at::ScalarType dtype_;

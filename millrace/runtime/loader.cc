@@ -26,23 +26,46 @@ bool takes_part(const Action& action, bool loads_again) {
 
 }  // namespace
 
-LoadOrder load_order(const LoweredSchedule& lowered, int rank, int64_t num_steps,
+std::optional<int64_t> LoadOrder::at(int64_t position) const {
+  if (position < std::ssize(head)) {
+    return head[static_cast<std::size_t>(position)];
+  }
+  position -= std::ssize(head);
+  const int64_t size = std::ssize(period);
+  if (size > 0 && position / size < repeats) {
+    return period[static_cast<std::size_t>(position % size)] + position / size * stride;
+  }
+  position -= size * repeats;
+  return position < std::ssize(tail) ? std::optional(tail[static_cast<std::size_t>(position)])
+                                     : std::nullopt;
+}
+
+LoadOrder load_order(const LoweredSegment& segment, int rank, int64_t num_steps,
                      const std::vector<bool>& loads, bool loads_again) {
-  LoadOrder order;
-  for (const Action& action : lowered.ranks.at(static_cast<std::size_t>(rank))) {
-    if (!takes_part(action, loads_again) || !loads.at(static_cast<std::size_t>(action.stage)) ||
-        action.first / lowered.microbatches_per_step >= num_steps) {
-      continue;
+  const LoweredSchedule& lowered = segment.lowered;
+  const SteadyState& steady = segment.steady;
+  const ActionList& list = lowered.ranks.at(static_cast<std::size_t>(rank));
+  const auto parts_of = [&](std::size_t begin, std::size_t end, int64_t periods) {
+    std::vector<int64_t> parts;
+    for (std::size_t i = begin; i < end; ++i) {
+      const Action action = steady.advanced(list[i], periods);
+      if (!takes_part(action, loads_again) || !loads.at(static_cast<std::size_t>(action.stage)) ||
+          action.first / lowered.microbatches_per_step >= num_steps) {
+        continue;
+      }
+      for (int64_t m = action.first; m <= action.last; ++m) {
+        parts.push_back(m);
+      }
     }
-    for (int64_t m = action.first; m <= action.last; ++m) {
-      order.list.push_back(m);
-    }
-  }
-  if (lowered.flush) {
-    order.stride = lowered.microbatches_per_step;
-    order.repeats = num_steps;
-  }
-  return order;
+    return parts;
+  };
+  const SteadyState::Span period = steady.periods.at(static_cast<std::size_t>(rank));
+  const int64_t repeats = lowered.flush ? num_steps : steady.microbatches.repeats + 1;
+  return {.period = parts_of(period.begin, period.end, 0),
+          .stride = steady.microbatches.length,
+          .repeats = repeats,
+          .head = parts_of(0, period.begin, 0),
+          .tail = parts_of(period.end, list.size(), repeats - 1)};
 }
 
 Loader::Loader(const Feed& feed, LoadOrder order, std::function<bool()> broken, int depth,
@@ -70,12 +93,10 @@ void Loader::join() {
 
 // The next part that has samples; nothing at the end of the order.
 std::optional<int64_t> Loader::next() {
-  for (; repeat_ < order_.repeats; ++repeat_, index_ = 0) {
-    while (index_ < order_.list.size()) {
-      const int64_t microbatch = order_.list[index_++] + repeat_ * order_.stride;
-      if (feed_.part_samples(microbatch) > 0) {
-        return microbatch;
-      }
+  while (const std::optional<int64_t> microbatch = order_.at(position_)) {
+    ++position_;
+    if (feed_.part_samples(*microbatch) > 0) {
+      return microbatch;
     }
   }
   return std::nullopt;

@@ -25,22 +25,27 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/core/schedule.h"
 #include "millrace/runtime/feed.h"
+#include "millrace/schedule/steady_state.h"
 
 namespace millrace {
 
-// The parts that a rank will ask for, in order: those of `list`, `repeats` times over, each time
-// `stride` further on.
+// The parts that a rank will ask for, in order: those of `period`, `repeats` times over, each time
+// `stride` further on. Those of `head` come before them, and those of `tail` after.
 struct LoadOrder {
-  std::vector<int64_t> list;
+  std::vector<int64_t> period;
   int64_t stride = 0;
   int64_t repeats = 1;
+  std::vector<int64_t> head{};
+  std::vector<int64_t> tail{};
+
+  // The part at a position of the order, from 0; nothing past its end.
+  std::optional<int64_t> at(int64_t position) const;
 };
 
 // What a rank loads in `num_steps` steps for those of its stages for which `loads` is true, by
 // stage: a part at each forward, and once more at its backward where that `loads_again`.
-LoadOrder load_order(const LoweredSchedule& lowered, int rank, int64_t num_steps,
+LoadOrder load_order(const LoweredSegment& segment, int rank, int64_t num_steps,
                      const std::vector<bool>& loads, bool loads_again);
 
 class Loader {
@@ -90,9 +95,7 @@ class Loader {
   const std::size_t depth_;
   const double worth_s_;
 
-  // The place in the order.
-  std::size_t index_ = 0;
-  int64_t repeat_ = 0;
+  int64_t position_ = 0;  // in the order
 
   double wait_s_ = 0;   // the rank's
   std::thread thread_;  // the rank's; joinable while it loads ahead

@@ -11,7 +11,7 @@ void StreamFeed::read_one(std::optional<double> timeout_s) {
   const auto add = [this](std::optional<StepInput> input) {
     const std::lock_guard lock(mutex_);
     if (input) {
-      const int64_t step = std::ssize(steps_);
+      const int64_t step = num_arrived();
       steps_.push_back({input->batch.samples(), std::move(input->groups)});
       held_[step] = std::move(input->batch);
     } else {
@@ -39,7 +39,9 @@ int64_t StreamFeed::load(int64_t count) {
 void StreamFeed::advance(int64_t count) {
   load(count);  // a process without ranks may be behind
   const std::lock_guard lock(mutex_);
-  steps_.erase(steps_.begin(), steps_.begin() + std::min(count, std::ssize(steps_)));
+  const int64_t dropped = std::clamp<int64_t>(count - first_kept_, 0, std::ssize(steps_));
+  steps_.erase(steps_.begin(), steps_.begin() + dropped);
+  first_kept_ = std::max<int64_t>(first_kept_ - count, 0);
   std::map<int64_t, Batch> later;
   for (auto& [step, input] : held_) {
     if (step >= count) {
@@ -62,7 +64,7 @@ void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t s
 void StreamFeed::serve(double timeout_s) {
   std::unique_lock lock(mutex_);
   const bool woken = wanted_.wait_for(lock, std::chrono::duration<double>(timeout_s), [this] {
-    return segment_ended_ || (!ended_ && std::ssize(steps_) <= furthest_ + steps_ahead_);
+    return segment_ended_ || (!ended_ && num_arrived() <= furthest_ + steps_ahead_);
   });
   if (!woken || segment_ended_) {
     return;
@@ -80,9 +82,18 @@ void StreamFeed::follow(int64_t step) {
   held_.erase(held_.begin(), held_.lower_bound(step - 2 * (steps_ahead_ + 1)));
 }
 
+void StreamFeed::forget_before(int64_t step) {
+  const std::lock_guard lock(mutex_);
+  // The last step stays, for groups().
+  const int64_t end = std::min(step, held_.empty() ? num_arrived() - 1 : held_.begin()->first);
+  for (; first_kept_ < end; ++first_kept_) {
+    steps_.pop_front();
+  }
+}
+
 int64_t StreamFeed::num_loaded() const {
   const std::lock_guard lock(mutex_);
-  return std::ssize(steps_);
+  return num_arrived();
 }
 
 void StreamFeed::end_segment() const {
@@ -98,8 +109,8 @@ int64_t StreamFeed::step_samples(int64_t step) const {
     wanted_.notify_all();
   }
   // Lasts as long as the stream's next(), which ends when it fails or another process does.
-  arrived_.wait(lock, [&] { return step < std::ssize(steps_) || ended_; });
-  return step < std::ssize(steps_) ? steps_[static_cast<std::size_t>(step)].samples : 0;
+  arrived_.wait(lock, [&] { return step < num_arrived() || ended_; });
+  return step < num_arrived() ? steps_.at(static_cast<std::size_t>(step - first_kept_)).samples : 0;
 }
 
 Batch StreamFeed::part(int64_t microbatch) const {
@@ -114,7 +125,7 @@ Batch StreamFeed::part(int64_t microbatch) const {
 std::vector<OptimizerSettings> StreamFeed::groups(int64_t step) const {
   step_samples(step);
   const std::lock_guard lock(mutex_);
-  return steps_.at(std::min(static_cast<std::size_t>(step), steps_.size() - 1)).groups;
+  return steps_.at(std::min(static_cast<std::size_t>(step - first_kept_), steps_.size() - 1)).groups;
 }
 
 void StreamFeed::release(int rank, int stage, int64_t step) const {

@@ -35,6 +35,8 @@ class StreamFeed final : public Feed {
   void serve(double timeout_s);
   // For a process without ranks: reads as if one of them were at `step`.
   void follow(int64_t step);
+  // Forgets the sizes and settings of the steps before `step` that no rank needs any more.
+  void forget_before(int64_t step);
   int64_t num_loaded() const;
   // Ends the wait in serve(). From any thread.
   void end_segment() const;
@@ -52,6 +54,7 @@ class StreamFeed final : public Feed {
   };
 
   void read_one(std::optional<double> timeout_s = {});
+  int64_t num_arrived() const { return first_kept_ + std::ssize(steps_); }  // needs mutex_
 
   BatchStream& stream_;
   const Model& model_;
@@ -59,7 +62,8 @@ class StreamFeed final : public Feed {
   mutable std::mutex mutex_;
   mutable std::condition_variable arrived_;
   mutable std::condition_variable wanted_;
-  std::deque<ArrivedStep> steps_;          // from step 0
+  std::deque<ArrivedStep> steps_;          // from step first_kept_
+  int64_t first_kept_ = 0;
   mutable std::map<int64_t, Batch> held_;  // by step: those that a rank may still ask for
   bool ended_ = false;
   std::size_t num_readers_ = 0;

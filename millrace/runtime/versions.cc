@@ -14,12 +14,12 @@ WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(
   buffers_.push_back(std::move(buffer));
 }
 
-void WeightVersions::start(const ActionList& actions, int stage, bool repeats) {
+void WeightVersions::start(const ActionList& actions, int stage, const Repetition& made) {
   for (Buffer& buffer : buffers_) {
     buffer.version = buffer.version == newest_version_ ? 0 : kNone;
   }
   newest_version_ = 0;
-  repeats_ = repeats;
+  repetition_ = made;
   last_read_.clear();
   step_index_.clear();
   for (std::size_t i = 0; i < actions.size(); ++i) {
@@ -39,21 +39,12 @@ void WeightVersions::start(const ActionList& actions, int stage, bool repeats) {
     }
     last_read_[version] = i + 1;
   }
-  // A repeated step reads only the version that is current when it starts; what it makes is read by
-  // the next.
-  if (repeats) {
-    MILLRACE_CHECK(last_read_.size() <= 1 && step_index_.size() == 1,
-                   "a schedule with a flush must read one weight version and write one per step");
-  }
 }
 
-std::size_t WeightVersions::last_read(int64_t version) const {
-  const auto v = static_cast<std::size_t>(repeats_ ? 0 : version);
-  return v < last_read_.size() ? last_read_[v] : 0;
-}
-
-std::size_t WeightVersions::step_index(int64_t version) const {
-  return step_index_.at(static_cast<std::size_t>(repeats_ ? 0 : version - 1));
+std::size_t WeightVersions::last_read(int64_t listed_version) const {
+  return listed_version >= 0 && listed_version < std::ssize(last_read_)
+             ? last_read_[static_cast<std::size_t>(listed_version)]
+             : 0;
 }
 
 const WeightVersions::Buffer& WeightVersions::find(int64_t version) const {
@@ -96,15 +87,16 @@ WeightVersions::Buffer& WeightVersions::free_buffer() {
 
 at::Tensor& WeightVersions::buffer_for(int64_t version) {
   MILLRACE_CHECK(version == newest_version_ + 1, "weight versions must be created consecutively");
-  const std::size_t index = step_index(version);
+  const int64_t shift = repetition_.shift(version);
+  const std::size_t index = step_index_.at(static_cast<std::size_t>(version - shift - 1));
   for (Buffer& buffer : buffers_) {
     if (buffer.version != kNone && buffer.version != newest_version_ &&
-        last_read(buffer.version) <= index) {
+        last_read(buffer.version - shift) <= index) {
       buffer.version = kNone;
     }
   }
   making_ = version;
-  if (last_read(newest_version_) <= index) {
+  if (last_read(newest_version_ - shift) <= index) {
     return find(newest_version_).flat;
   }
   Buffer& buffer = free_buffer();

@@ -12,6 +12,7 @@
 #include "millrace/core/action.h"
 #include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
+#include "millrace/schedule/steady_state.h"
 
 namespace millrace {
 
@@ -21,9 +22,9 @@ class WeightVersions {
   WeightVersions(const Stage& stage, at::Tensor initial);
 
   // Starts a segment: the newest weights become version 0, and those of `actions` (annotated) that
-  // are of `stage` tell until when each version is read. With `repeats` the list is run again and
-  // again, each time on versions one higher.
-  void start(const ActionList& actions, int stage, bool repeats);
+  // are of `stage` tell until when each version is read. `made` maps the versions that the
+  // segment makes to those in `actions`.
+  void start(const ActionList& actions, int stage, const Repetition& made);
 
   // A version that an action reads, as passes see it, and its flat buffer. Throws kInternal when it
   // is not live.
@@ -58,15 +59,14 @@ class WeightVersions {
   Buffer& free_buffer();
   Buffer& find(int64_t version);
   const Buffer& find(int64_t version) const;
-  std::size_t last_read(int64_t version) const;
-  std::size_t step_index(int64_t version) const;
+  std::size_t last_read(int64_t listed_version) const;
 
   const Stage* stage_;
   std::vector<Buffer> buffers_;
   std::vector<std::size_t>
       last_read_;  // per version: one past the index of its last reader; 0: none
   std::vector<std::size_t> step_index_;  // per version made, from version 1: index of its STEP
-  bool repeats_ = false;
+  Repetition repetition_;
   int64_t newest_version_ = 0;
   int64_t making_ = kNone;
   int peak_live_ = 1;

@@ -65,9 +65,10 @@ void Worker::note_memory() {
 
 int64_t Worker::train(const TrainSegment& segment) {
   const int rank = communicator_->rank();
-  const ActionList& actions = segment.lowered->ranks.at(static_cast<std::size_t>(rank));
+  const ActionList& actions = segment.schedule->lowered.ranks.at(static_cast<std::size_t>(rank));
   for (const std::unique_ptr<HeldStage>& held : stages_) {
-    held->versions.start(actions, held->index, segment.lowered->flush);
+    held->versions.start(actions, held->index,
+                         segment.schedule->steady.versions[static_cast<std::size_t>(held->index)]);
   }
   Training handler(*this, segment);
   handler.begin();
@@ -76,7 +77,7 @@ int64_t Worker::train(const TrainSegment& segment) {
       segment.dealer == nullptr
           ? segment.num_steps
           : segment.num_steps * static_cast<int64_t>(setup_.stages.front().replicas.size());
-  const int64_t steps = interpret(*segment.lowered, rank, most_steps, handler);
+  const int64_t steps = interpret(*segment.schedule, rank, most_steps, handler);
   handler.finish();
   note_memory();
   return steps;

@@ -70,7 +70,7 @@ struct WorkerSetup {
 // What a segment of training needs besides the schedule. Pointers outlive the segment; observer may
 // be null.
 struct TrainSegment {
-  const LoweredSchedule* lowered = nullptr;
+  const LoweredSegment* schedule = nullptr;
   const Feed* feed = nullptr;
   int64_t num_steps = 0;
   Dealer* dealer = nullptr;  // null: every replica takes its own part of each step

@@ -80,12 +80,12 @@ int64_t run_repeated(const LoweredSchedule& lowered, int rank, int64_t num_steps
 // Steps overlap here: forwards of later steps stand between the backwards of earlier ones.
 // Microbatches enter in order, of a replica only its own, so the first action of step k comes after
 // enter_step(k - 1) was asked.
-int64_t run_once(const LoweredSchedule& lowered, int rank, int64_t num_steps,
-                 ActionHandler& handler) {
+int64_t run_overlapping(const LoweredSchedule& lowered, const SteadyState& steady, int rank,
+                        int64_t num_steps, ActionHandler& handler) {
+  const ActionList& list = lowered.ranks[static_cast<std::size_t>(rank)];
   int64_t entered = 0;
   int64_t limit = num_steps;
-  for (const Action& action : lowered.ranks[static_cast<std::size_t>(rank)]) {
-    const int64_t step = action.first / lowered.microbatches_per_step;
+  const auto enter_through = [&](int64_t step) {
     while (entered <= step && entered < limit) {
       if (handler.enter_step(entered)) {
         ++entered;
@@ -93,25 +93,35 @@ int64_t run_once(const LoweredSchedule& lowered, int rank, int64_t num_steps,
         limit = entered;
       }
     }
-    if (step < limit) {
-      run(action, rank, handler);
+  };
+  // Returns false if all of the actions were beyond the limit.
+  const auto run_span = [&](std::size_t begin, std::size_t end, int64_t periods) {
+    bool any = false;
+    for (std::size_t i = begin; i < end; ++i) {
+      const Action action = steady.advanced(list[i], periods);
+      const int64_t step = action.first / lowered.microbatches_per_step;
+      enter_through(step);
+      if (step < limit) {
+        run(action, rank, handler);
+        any = true;
+      }
     }
+    return any;
+  };
+  const SteadyState::Span period = steady.periods[static_cast<std::size_t>(rank)];
+  const int64_t repeats = steady.microbatches.repeats;
+  run_span(0, period.end, 0);
+  int64_t repeat = 1;
+  while (repeat <= repeats && run_span(period.begin, period.end, repeat)) {
+    ++repeat;
   }
-  // The last minibatches may have gone to other replicas.
-  while (entered < limit) {
-    if (handler.enter_step(entered)) {
-      ++entered;
-    } else {
-      limit = entered;
-    }
-  }
+  run_span(period.end, list.size(), repeats);
+  enter_through(num_steps - 1);  // the last minibatches may have gone to other replicas
   return entered;
 }
 
-}  // namespace
-
-int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
-                  ActionHandler& handler) {
+int64_t run_list(const LoweredSchedule& lowered, const SteadyState& steady, int rank,
+                 int64_t num_steps, ActionHandler& handler) {
   if (rank < 0 || static_cast<std::size_t>(rank) >= lowered.ranks.size()) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("schedule {}: expected a rank in 0..{}, found {}", lowered.name,
@@ -122,17 +132,33 @@ int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
                 fmt::format("schedule {}: expected at least one microbatch per step, found {}",
                             lowered.name, lowered.microbatches_per_step));
   }
-  if (!lowered.flush && num_steps > lowered.num_steps) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {}: asked for {} steps of a segment that was lowered for {}; "
-                            "lower it for the number of steps to run",
-                            lowered.name, num_steps, lowered.num_steps));
+  if (!lowered.flush) {
+    const int64_t period_steps = steady.microbatches.length / lowered.microbatches_per_step;
+    const int64_t most_steps = lowered.num_steps + steady.microbatches.repeats * period_steps;
+    if (num_steps > most_steps) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("schedule {}: asked for {} steps of a segment that was lowered for "
+                              "{}; lower it for the number of steps to run",
+                              lowered.name, num_steps, most_steps));
+    }
   }
   if (lowered.ranks[static_cast<std::size_t>(rank)].empty()) {
     return 0;  // an idle rank enters no step
   }
   return lowered.flush ? run_repeated(lowered, rank, num_steps, handler)
-                       : run_once(lowered, rank, num_steps, handler);
+                       : run_overlapping(lowered, steady, rank, num_steps, handler);
+}
+
+}  // namespace
+
+int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
+                  ActionHandler& handler) {
+  return run_list(lowered, plain_steady_state(lowered), rank, num_steps, handler);
+}
+
+int64_t interpret(const LoweredSegment& segment, int rank, int64_t num_steps,
+                  ActionHandler& handler) {
+  return run_list(segment.lowered, segment.steady, rank, num_steps, handler);
 }
 
 }  // namespace millrace

@@ -6,6 +6,7 @@
 
 #include "millrace/core/action.h"
 #include "millrace/core/schedule.h"
+#include "millrace/schedule/steady_state.h"
 
 namespace millrace {
 
@@ -37,6 +38,9 @@ class ActionHandler {
 // Error without one. Throws Error(kInvalidArgument) for a rank that is not there or a segment too
 // short.
 int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
+                  ActionHandler& handler);
+// The same for the result of lower_segment(): the steady state's period is repeated.
+int64_t interpret(const LoweredSegment& segment, int rank, int64_t num_steps,
                   ActionHandler& handler);
 
 }  // namespace millrace

@@ -19,10 +19,10 @@
 #include "millrace/model/split.h"
 #include "millrace/runtime/dealer.h"
 #include "millrace/runtime/team.h"
-#include "millrace/schedule/lower.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
+#include "millrace/schedule/steady_state.h"
 #include "millrace/schedule/validate.h"
 #include "millrace/train/internal/session_checks.h"
 
@@ -262,14 +262,14 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
                              UpdateObserver* observer) {
   const Plan& plan = setup_.plan;
   const bool clips = setup_.train.clip_norm.has_value();
-  const Schedule& schedule = schedule_;
-  LoweredSchedule lowered = lower(schedule, plan, schedule.flush ? 1 : num_steps, links_, clips);
+  const LoweredSegment schedule = lower_segment(schedule_, plan, num_steps, links_, clips);
+  const LoweredSchedule& lowered = schedule.lowered;
   internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
   StepGate gate(lowered.round_steps, [this] { return world_->first_cause().has_value(); });
   StepBoard board([&feed](int64_t step) { return feed.step_samples(step); },
                   num_replicas(plan.num_stages() - 1), clips);
   TrainSegment segment;
-  segment.lowered = &lowered;
+  segment.schedule = &schedule;
   segment.feed = &feed;
   segment.num_steps = num_steps;
   segment.lr = &lr;
@@ -337,6 +337,9 @@ std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard
             coordination_->request_stop();
           }
         }
+      }
+      if (stream != nullptr) {
+        stream->forget_before(world_->leads() ? reported : stream->num_loaded());
       }
       if (!failure && !closed) {
         if (callback.should_stop()) {

@@ -76,7 +76,7 @@ TEST(Feed, StartsInsideAnEpoch) {
 
 TEST(Feed, MorePartsThanSamplesLeavesEmptyParts) {
   const testing::TensorData data = testing::count_to(3);
-  const DatasetFeed feed(data, {0, 1, 2}, 8, 0, 8, at::kDouble);
+  const DatasetFeed feed(data, std::vector<int64_t>{0, 1, 2}, 8, 0, 8, at::kDouble);
   int64_t total = 0;
   for (int m = 0; m < 8; ++m) {
     total += feed.part_samples(m);

@@ -250,6 +250,10 @@ TEST(Loader, LeavesAtAnyTime) {
   }
 }
 
+LoweredSegment plain(const LoweredSchedule& lowered) {
+  return {lowered, plain_steady_state(lowered)};
+}
+
 TEST(LoadOrder, FollowsTheForwardsAndWhereToldTheBackwards) {
   LoweredSchedule lowered;
   lowered.microbatches_per_step = 4;
@@ -259,11 +263,11 @@ TEST(LoadOrder, FollowsTheForwardsAndWhereToldTheBackwards) {
        Action::of(ActionKind::kForward, 0, 3), Action::of(ActionKind::kInputGradient, 0, 1),
        Action::of(ActionKind::kBackward, 1, 0), Action::of(ActionKind::kBackward, 0, 0),
        Action::of(ActionKind::kWeightGradient, 0, 1)}};
-  EXPECT_EQ(load_order(lowered, 0, 5, {true, false}, false).list, (std::vector<int64_t>{0, 1, 3}));
-  EXPECT_EQ(load_order(lowered, 0, 5, {true, true}, false).list,
+  EXPECT_EQ(load_order(plain(lowered), 0, 5, {true, false}, false).period, (std::vector<int64_t>{0, 1, 3}));
+  EXPECT_EQ(load_order(plain(lowered), 0, 5, {true, true}, false).period,
             (std::vector<int64_t>{0, 1, 0, 3}));
-  const LoadOrder again = load_order(lowered, 0, 5, {true, false}, true);
-  EXPECT_EQ(again.list, (std::vector<int64_t>{0, 1, 3, 1, 0}));
+  const LoadOrder again = load_order(plain(lowered), 0, 5, {true, false}, true);
+  EXPECT_EQ(again.period, (std::vector<int64_t>{0, 1, 3, 1, 0}));
   EXPECT_EQ(again.stride, 4);
   EXPECT_EQ(again.repeats, 5);
 }
@@ -277,8 +281,8 @@ TEST(LoadOrder, EndsWithTheSegment) {
     lowered.ranks.resize(1);
     lowered.ranks[0].push_back(Action::of(ActionKind::kForward, 0, m));
   }
-  const LoadOrder order = load_order(lowered, 0, 2, {true}, false);
-  EXPECT_EQ(order.list, (std::vector<int64_t>{0, 1, 2, 3}));
+  const LoadOrder order = load_order(plain(lowered), 0, 2, {true}, false);
+  EXPECT_EQ(order.period, (std::vector<int64_t>{0, 1, 2, 3}));
   EXPECT_EQ(order.repeats, 1);
 }
 

@@ -14,9 +14,10 @@ SegmentContext::SegmentContext(const WorkerSetup& setup, const TrainSegment& seg
                                const std::vector<std::unique_ptr<HeldStage>>& stages)
     : setup_(setup),
       segment_(segment),
-      actions_(segment.lowered->ranks[static_cast<std::size_t>(rank)]),
-      microbatches_per_step_(segment.lowered->microbatches_per_step),
-      microbatches_(static_cast<std::size_t>(segment.lowered->num_stages)) {
+      lowered_(segment.schedule->lowered),
+      actions_(lowered_.ranks[static_cast<std::size_t>(rank)]),
+      microbatches_per_step_(lowered_.microbatches_per_step),
+      microbatches_(static_cast<std::size_t>(lowered_.num_stages)) {
   for (const Action& action : actions_) {
     num_list_indices_ = std::max(num_list_indices_, static_cast<std::size_t>(action.last + 1));
   }
@@ -33,8 +34,8 @@ SegmentContext::SegmentContext(const WorkerSetup& setup, const TrainSegment& seg
   if (segment.dealer != nullptr || segment.feed->is_prefetched()) {
     return;
   }
-  LoadOrder order = load_order(*segment.lowered, rank, segment.num_steps, loads, reloads);
-  if (prefetches && !order.list.empty()) {
+  LoadOrder order = load_order(*segment.schedule, rank, segment.num_steps, loads, reloads);
+  if (prefetches && !order.period.empty()) {
     loader_ = std::make_unique<Loader>(*segment.feed, std::move(order),
                                        [gate = segment.gate] { return gate->broken(); });
   }
@@ -49,7 +50,7 @@ SegmentContext::StageMicrobatches SegmentContext::microbatches_of(const HeldStag
     }
   }
   if (segment_.dealer != nullptr) {
-    result.blocks = microbatches_by_replica(*segment_.lowered, held.index);
+    result.blocks = microbatches_by_replica(lowered_, held.index);
     const std::vector<int64_t>& block = result.blocks[static_cast<std::size_t>(held.replica)];
     result.position_in_block.resize(static_cast<std::size_t>(microbatches_per_step_));
     for (std::size_t i = 0; i < block.size(); ++i) {
@@ -59,11 +60,21 @@ SegmentContext::StageMicrobatches SegmentContext::microbatches_of(const HeldStag
   return result;
 }
 
+bool SegmentContext::enter_fixed_step(int64_t step) {
+  // A round of replicas is completed with empty steps if a stream ends within it.
+  const bool has_data = step % lowered_.round_steps != 0 || segment_.feed->step_samples(step) > 0;
+  if (has_data && segment_.gate->enter(step)) {
+    return true;
+  }
+  // The drain skips forward passes, so recomputation would ask for batches out of load order.
+  loader_.reset();
+  return false;
+}
+
 bool SegmentContext::enter_step(int replica, int64_t step) {
+  segment_.board->wait_for_reader();
   if (segment_.dealer == nullptr) {
-    // A round of replicas is completed with empty steps if a stream ends within it.
-    const int64_t first_of_round = step - step % segment_.lowered->round_steps;
-    return segment_.feed->step_samples(first_of_round) > 0 && segment_.gate->enter(step);
+    return enter_fixed_step(step);
   }
   const std::optional<Dealer::Part> part = segment_.dealer->part(replica, step);
   if (!part || segment_.feed->step_samples(part->step) == 0 || !segment_.gate->enter(part->step)) {

@@ -33,10 +33,10 @@ class SegmentContext {
   bool enter_step(int replica, int64_t step);
 
   int64_t step_of(int64_t microbatch) const { return microbatch / microbatches_per_step_; }
-  // Position of a microbatch in the action list, which a schedule with a flush repeats every step.
+  // The number that a microbatch has in the action list, whose steady state is repeated.
   std::size_t list_index(int64_t microbatch) const {
-    return static_cast<std::size_t>(segment_.lowered->flush ? microbatch % microbatches_per_step_
-                                                            : microbatch);
+    return static_cast<std::size_t>(microbatch -
+                                    segment_.schedule->steady.microbatches.shift(microbatch));
   }
   std::size_t num_list_indices() const { return num_list_indices_; }
   // True if this rank runs `microbatch` on `stage`.
@@ -72,10 +72,12 @@ class SegmentContext {
   };
 
   StageMicrobatches microbatches_of(const HeldStage& held) const;
+  bool enter_fixed_step(int64_t step);
 
   const WorkerSetup& setup_;
   const TrainSegment& segment_;
-  const PolicyEntry& policy_ = find_policy(segment_.lowered->policy);
+  const LoweredSchedule& lowered_;
+  const PolicyEntry& policy_ = find_policy(lowered_.policy);
   const ActionList& actions_;
   const int64_t microbatches_per_step_;
   std::size_t num_list_indices_ = 1;

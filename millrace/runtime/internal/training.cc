@@ -15,7 +15,7 @@ namespace millrace {
 Worker::Training::Training(Worker& worker, const TrainSegment& segment)
     : worker_(worker),
       context_(worker.setup_, segment, worker.communicator_->rank(), worker.stages_),
-      by_index_(static_cast<std::size_t>(segment.lowered->num_stages)) {
+      by_index_(static_cast<std::size_t>(segment.schedule->lowered.num_stages)) {
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
     auto update =
         internal::make_update_strategy(*held, context_, [this] { worker_.note_memory(); });
