@@ -51,6 +51,7 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   const std::string rule_text = setting_text("rule", rule.name);
   const std::string shard_text = setting_text("shard", to_string(parallel.shard));
   add(kClipping, train.clip_norm.has_value(), "clip_norm");
+  add(kSkippedUpdates, train.on_nonfinite == "skip", setting_text("on_nonfinite", "skip"));
   add(kDeferredBatchNorm, train.batch_norm == "deferred",
       setting_text("batch_norm", train.batch_norm));
   add(kSharding, parallel.shard != Shard::kNothing, shard_text);

@@ -13,6 +13,12 @@ const std::vector<Constraint>& constraints() {
       {kClipping, kRuleWithoutSum, "train.clip_norm",
        "the norm is that of the gradient summed over all replicas",
        "set rule = \"bsp\", or remove clip_norm"},
+      {kSkippedUpdates, kPipelineWithoutFlush, "train.on_nonfinite",
+       "a stage updates before the earlier stages have their gradients, so they cannot agree",
+       "use a schedule with a flush such as 1f1b, set stages = 1, or set on_nonfinite = \"stop\""},
+      {kSkippedUpdates, kRuleWithoutSum, "train.on_nonfinite",
+       "the replicas decide on the gradient summed over all of them",
+       "set rule = \"bsp\" or on_nonfinite = \"stop\""},
       {kDeferredBatchNorm, kNoFlush, "train.batch_norm",
        "running statistics are updated at the flush that ends a step",
        "set batch_norm = \"per_microbatch\""},
@@ -84,6 +90,8 @@ std::string describe(Feature feature) {
   switch (feature) {
     case Feature::kClipping:
       return "gradient clipping";
+    case Feature::kSkippedUpdates:
+      return "skipping non-finite updates";
     case Feature::kDeferredBatchNorm:
       return "deferred batch norm";
     case Feature::kSharding:

@@ -13,6 +13,7 @@ namespace millrace {
 
 enum class Feature {
   kClipping,
+  kSkippedUpdates,
   kDeferredBatchNorm,
   kSharding,
   kZero3,

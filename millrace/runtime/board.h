@@ -18,7 +18,7 @@ namespace millrace {
 struct StepSums {
   int64_t step = 0;
   LossSums sums;
-  std::optional<double> gradient_norm;  // where the gradient is clipped
+  std::optional<double> gradient_norm;  // where the ranks compute it
 };
 
 // Where ranks report to: the board itself, or the way to one in another process. Thread-safe.

@@ -1,6 +1,7 @@
 #include "millrace/runtime/worker.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 #include "millrace/model/device.h"
@@ -34,6 +35,14 @@ StepSettings step_settings(const TrainSegment& segment, int64_t step, double bas
   return settings;
 }
 
+bool needs_gradient_norm(const TrainConfig& config) {
+  return config.clip_norm.has_value() || config.on_nonfinite == "skip";
+}
+
+bool skips_update(const TrainConfig& config, double gradient_norm) {
+  return !std::isfinite(gradient_norm) && config.on_nonfinite == "skip";
+}
+
 Worker::Worker(const WorkerSetup& setup, Communicator& communicator)
     : setup_(setup),
       communicator_(&communicator),
@@ -43,7 +52,7 @@ Worker::Worker(const WorkerSetup& setup, Communicator& communicator)
   for (const StageSetup& stage : setup_.stages) {
     stages_.push_back(std::make_unique<HeldStage>(setup_, stage, communicator));
   }
-  if (setup.train.clip_norm && setup.used_ranks.size() > 1) {
+  if (needs_gradient_norm(setup.train) && setup.used_ranks.size() > 1) {
     norm_group_ = communicator.group(setup.used_ranks);
   }
 }

@@ -46,12 +46,12 @@ struct WorkerSetup {
   std::vector<int> stage_of_layer;  // of every layer of the model
   // Of every stage: its ranks that have this rank's part, ascending. Needed for tied weights.
   std::vector<std::vector<int>> stage_replicas;
-  std::vector<int> used_ranks;   // of all stages, ascending; needed for train.clip_norm
+  std::vector<int> used_ranks;   // of all stages, ascending; needed for the gradient norm
   MethodOptions policy_options;  // those that are set
   std::string rule = "bsp";
   Value rule_options = Value::map();
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
-  TrainConfig train;              // its optimizer and clip_norm
+  TrainConfig train;              // its optimizer, clip_norm and on_nonfinite
   Recompute recompute = Recompute::kNothing;
   uint64_t seed = 1;
   at::ScalarType dtype = at::kFloat;
@@ -89,10 +89,16 @@ struct StepSettings {
 };
 StepSettings step_settings(const TrainSegment& segment, int64_t step, double base_lr);
 
+// Whether the ranks compute the norm of the whole gradient before every update: to clip it, or to
+// agree on skipping the update.
+bool needs_gradient_norm(const TrainConfig& config);
+// Whether an update with that norm is skipped.
+bool skips_update(const TrainConfig& config, double gradient_norm);
+
 class Worker {
  public:
   // Collective over the replicas of each stage that has several, over a replica's parts, and over
-  // all used ranks when the gradient is clipped (makes their groups).
+  // all used ranks when the gradient norm is computed (makes their groups).
   Worker(const WorkerSetup& setup, Communicator& communicator);
   ~Worker();
 
@@ -128,7 +134,7 @@ class Worker {
   WorkerSetup setup_;
   Communicator* communicator_;
   std::vector<std::unique_ptr<HeldStage>> stages_;
-  std::unique_ptr<Group> norm_group_;  // null without clipping or for a single rank
+  std::unique_ptr<Group> norm_group_;  // null without a gradient norm or for a single rank
   TiedGradients ties_;
   Recorder recorder_;
   int64_t peak_stash_bytes_ = 0;

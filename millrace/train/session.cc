@@ -35,7 +35,8 @@ constexpr double kLongWaitS = 10;
 // After the last step, until its report is here.
 constexpr double kReportS = 30;
 
-StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr) {
+StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr,
+                     const TrainConfig& config) {
   StepEvent event;
   event.step = start.step + sums.step + 1;
   event.epoch = start.epoch;
@@ -45,7 +46,10 @@ StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr) 
   event.samples = sums.sums.samples;
   event.loss = event.loss_sum / static_cast<double>(event.samples);
   event.lr = lr;
-  event.gradient_norm = sums.gradient_norm;
+  if (config.clip_norm) {
+    event.gradient_norm = sums.gradient_norm;
+  }
+  event.skipped = sums.gradient_norm && skips_update(config, *sums.gradient_norm);
   return event;
 }
 
@@ -261,13 +265,13 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
                              int64_t num_steps, const LrSchedule& lr, const Callback& callback,
                              UpdateObserver* observer) {
   const Plan& plan = setup_.plan;
-  const bool clips = setup_.train.clip_norm.has_value();
-  const LoweredSegment schedule = lower_segment(schedule_, plan, num_steps, links_, clips);
+  const bool norms = needs_gradient_norm(setup_.train);
+  const LoweredSegment schedule = lower_segment(schedule_, plan, num_steps, links_, norms);
   const LoweredSchedule& lowered = schedule.lowered;
   internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
   StepGate gate(lowered.round_steps, [this] { return world_->first_cause().has_value(); });
   StepBoard board([&feed](int64_t step) { return feed.step_samples(step); },
-                  num_replicas(plan.num_stages() - 1), clips);
+                  num_replicas(plan.num_stages() - 1), norms);
   TrainSegment segment;
   segment.schedule = &schedule;
   segment.feed = &feed;
@@ -331,8 +335,8 @@ std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard
       for (auto step = board.next(stream == nullptr ? kPollS : 0); step; step = board.next(0)) {
         ++reported;
         if (!failure) {
-          callback.on_step(
-              step_event(*step, position, step_settings(segment, step->step, setup_.train.lr).lr));
+          const double lr = step_settings(segment, step->step, setup_.train.lr).lr;
+          callback.on_step(step_event(*step, position, lr, setup_.train));
           if (callback.should_stop()) {
             coordination_->request_stop();
           }

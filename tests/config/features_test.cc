@@ -33,6 +33,8 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
   const std::vector<Case> cases = {
       {{clip}, {no_flush}, {.stages = 2}, "train.clip_norm"},
       {{clip}, {"parallel.rule=easgd"}, {.replicas = 2}, "train.clip_norm"},
+      {{"train.on_nonfinite=skip"}, {no_flush}, {.stages = 2}, "train.on_nonfinite"},
+      {{"train.on_nonfinite=skip"}, {"parallel.rule=asgd"}, {.replicas = 2}, "train.on_nonfinite"},
       {{"train.batch_norm=deferred"}, {no_flush}, {}, "train.batch_norm"},
       {{shard}, {no_flush}, {}, "parallel.shard"},
       {{shard}, {"parallel.rule=easgd"}, {}, "parallel.shard"},

@@ -1,7 +1,10 @@
 #include "millrace/runtime/internal/segment_context.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
+
+#include "millrace/optim/clip.h"
 
 namespace millrace::internal {
 namespace {
@@ -58,6 +61,23 @@ SegmentContext::StageMicrobatches SegmentContext::microbatches_of(const HeldStag
     }
   }
   return result;
+}
+
+void SegmentContext::set_gradient_norm(double norm) {
+  const TrainConfig& train = setup_.train;
+  clip_ = train.clip_norm ? clip_factor(norm, *train.clip_norm) : 1.0;
+  skips_ = skips_update(train, norm);
+}
+
+void SegmentContext::note_loss(int64_t microbatch, double loss) {
+  if (skips_on_nonfinite_ && !std::isfinite(loss)) {
+    nonfinite_losses_.insert(step_of(microbatch));
+  }
+}
+
+bool SegmentContext::take_nonfinite_loss(int64_t last_step) {
+  return std::erase_if(nonfinite_losses_, [last_step](int64_t step) { return step <= last_step; }) >
+         0;
 }
 
 bool SegmentContext::enter_fixed_step(int64_t step) {

@@ -6,6 +6,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <set>
 #include <utility>
 #include <vector>
 
@@ -26,7 +27,17 @@ class SegmentContext {
   const ActionList& actions() const { return actions_; }
   const PolicyEntry& policy() const { return policy_; }
   double clip() const { return clip_; }
-  void set_clip(double factor) { clip_ = factor; }
+  bool skips() const { return skips_; }  // the current update
+  // Decides clip() and skips() from the norm of the mean gradient.
+  void set_gradient_norm(double norm);
+
+  // [train] on_nonfinite is "stop", or "skip".
+  bool stops_on_nonfinite() const { return stops_on_nonfinite_; }
+  bool skips_on_nonfinite() const { return skips_on_nonfinite_; }
+  // Remembers a microbatch's loss if the update must be skipped for it.
+  void note_loss(int64_t microbatch, double loss);
+  // Whether there was such a loss in a step up to `last_step` since the last call.
+  bool take_nonfinite_loss(int64_t last_step);
 
   // Returns false if the segment ends before `step`. Under dynamic load balancing, also fetches
   // the replica's next assignment.
@@ -80,10 +91,14 @@ class SegmentContext {
   const PolicyEntry& policy_ = find_policy(lowered_.policy);
   const ActionList& actions_;
   const int64_t microbatches_per_step_;
+  const bool stops_on_nonfinite_ = setup_.train.on_nonfinite == "stop";
+  const bool skips_on_nonfinite_ = setup_.train.on_nonfinite == "skip";
   std::size_t num_list_indices_ = 1;
   std::vector<StageMicrobatches> microbatches_;  // by stage
   Dealer::Part assignment_;                      // of the current step
   double clip_ = 1;                              // gradient clipping factor from the last NORM
+  bool skips_ = false;
+  std::set<int64_t> nonfinite_losses_;           // steps
   std::unique_ptr<Loader> loader_;               // null without prefetching
 };
 

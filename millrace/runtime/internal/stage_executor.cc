@@ -148,6 +148,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   pass_outputs(slot);
   if (held_.stage.is_last() && sums.samples > 0) {
     update_.add_loss(sums);
+    context_.note_loss(slot.microbatch, sums.loss);
     if (held_.part == 0) {
       const int64_t step = context_.step_of(context_.feed_index(held_.index, slot.microbatch));
       context_.segment().board->report(step, held_.replica, sums);

@@ -4,11 +4,11 @@
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <unordered_map>
 #include <utility>
 
 #include "millrace/base/clock.h"
-#include "millrace/optim/clip.h"
 
 namespace millrace {
 
@@ -48,7 +48,11 @@ void Worker::Training::finish() {
 
 void Worker::Training::forward(const Action& action) {
   const double start_s = start(action);
-  finish_pass(action, stage_of(action).executor.forward(action), start_s);
+  LocalStage& stage = stage_of(action);
+  if (context_.skips_on_nonfinite()) {
+    stage.backup.save(stage.held, context_.step_of(action.first));
+  }
+  finish_pass(action, stage.executor.forward(action), start_s);
   measure_stash();
 }
 
@@ -82,20 +86,28 @@ void Worker::Training::norm(const Action& action) {
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
     HeldStage& held = stage->held;
     held.collect_gradient();
-    *sum.data_ptr<double>() += stage->update->squared_gradient_norm();
+    const double term = stage->update->squared_gradient_norm();
+    if (!std::isfinite(term) && context_.stops_on_nonfinite()) {
+      stage->update->check_gradient(action);
+    }
+    *sum.data_ptr<double>() += term;
     reports = reports || (held.replica == 0 && held.index == 0 && held.part == 0);
+  }
+  const int64_t first_step = context_.step_of(action.first);
+  const int64_t last_step = context_.step_of(action.last);
+  if (context_.take_nonfinite_loss(last_step)) {
+    // Only the last stage sees the loss. This tells all ranks to skip.
+    *sum.data_ptr<double>() = std::numeric_limits<double>::quiet_NaN();
   }
   if (worker_.norm_group_ != nullptr) {
     transfer += worker_.norm_group_->all_reduce_sum(sum);
   }
-  const int64_t first_step = context_.step_of(action.first);
-  const int64_t last_step = context_.step_of(action.last);
   int64_t samples = 0;
   for (int64_t step = first_step; step <= last_step; ++step) {
     samples += context_.segment().feed->step_samples(step);
   }
   const double norm = std::sqrt(*sum.data_ptr<double>()) / static_cast<double>(samples);
-  context_.set_clip(clip_factor(norm, worker_.setup_.train.clip_norm.value()));
+  context_.set_gradient_norm(norm);
   for (int64_t step = first_step; reports && step <= last_step; ++step) {
     if (context_.segment().feed->step_samples(step) > 0) {
       context_.segment().board->report_norm(step, norm);
@@ -109,8 +121,12 @@ void Worker::Training::step(const Action& action) {
   LocalStage& stage = stage_of(action);
   stage.held.collect_gradient();
   Transfer transfer = sum_tied_gradients(action);
+  if (context_.stops_on_nonfinite() && !has_norm_) {
+    stage.update->check_gradient(action);
+  }
   transfer += stage.update->step(action);
   const int64_t last_step = context_.step_of(action.last);
+  stage.backup.finish(stage.held, last_step, context_.skips());
   context_.segment().feed->release(worker_.communicator_->rank(), action.stage,
                                    context_.feed_step(last_step));
   if (!stage.update->emulates_step_time()) {

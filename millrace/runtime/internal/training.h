@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/base/clock.h"
+#include "millrace/runtime/internal/nonfinite.h"
 #include "millrace/runtime/internal/segment_context.h"
 #include "millrace/runtime/internal/stage_executor.h"
 #include "millrace/runtime/internal/update_strategy.h"
@@ -47,6 +48,7 @@ class Worker::Training final : public ActionHandler {
     HeldStage& held;
     std::unique_ptr<internal::UpdateStrategy> update;
     internal::StageExecutor executor;
+    internal::BufferBackup backup{};
   };
 
   LocalStage& stage_of(const Action& action) {
@@ -73,6 +75,7 @@ class Worker::Training final : public ActionHandler {
   internal::SegmentContext context_;
   std::vector<std::unique_ptr<LocalStage>> stages_;  // ascending
   std::vector<LocalStage*> by_index_;                // null for stages of other ranks
+  const bool has_norm_ = needs_gradient_norm(worker_.setup_.train);  // a NORM precedes the STEPs
   int64_t ties_summed_for_ = kNone;                  // a step
 };
 

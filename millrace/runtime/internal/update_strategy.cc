@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/runtime/internal/nonfinite.h"
 
 namespace millrace::internal {
 namespace {
@@ -17,6 +18,13 @@ class UpdateBase : public UpdateStrategy {
   // Replicas hold equal gradients, so only the first contributes.
   double squared_gradient_norm() override {
     return held_.replica == 0 ? held_.squared_gradient_norm() : 0.0;
+  }
+
+  void check_gradient(const Action& action) override {
+    const auto [gradient, offset] = held_.reduced_gradient();
+    require_finite_gradient(
+        held_, gradient, offset,
+        context_.segment().first_step + context_.feed_step(context_.step_of(action.last)));
   }
 
  protected:
@@ -44,6 +52,11 @@ class UpdateBase : public UpdateStrategy {
       const int64_t segment_step = update_.step - context_.segment().first_step;
       observer_->before_update(held_.index, observer_replica(), segment_step, full(gradient),
                                samples, full(current));
+    }
+    if (context_.skips()) {
+      delta_only ? target.zero_() : target.copy_(current);
+      gradient.zero_();
+      return;
     }
     held_.optimizer->update(current, target, gradient,
                             {.samples = samples,
@@ -149,6 +162,7 @@ class ReplicatedUpdate final : public UpdateBase {
     } else {
       held_.collect_gradient();
       inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
+      check_own_gradient(0, held_.gradient.numel());
     }
     exchange_.reduce(update_, newest_tensors(), transfer);
     return transfer;
@@ -167,12 +181,27 @@ class ReplicatedUpdate final : public UpdateBase {
     return transfer;
   }
 
+  void check_gradient(const Action& action) override {
+    if (exchange_.traits().sums_gradients) {
+      UpdateBase::check_gradient(action);
+    }
+  }
+
   bool emulates_step_time() const override {
     return context_.setup().device && context_.setup().device->rule_work(held_.index);
   }
   std::vector<BesideReduction> take_async_reductions() override { return exchange_.take_beside(); }
 
  private:
+  // A rule that does not leave the sum in the gradient may delay, scatter or still be sending it at
+  // the STEP, so the replica checks its own gradient before it hands it over.
+  void check_own_gradient(int64_t begin, int64_t end) const {
+    if (context_.stops_on_nonfinite() && !exchange_.traits().sums_gradients) {
+      require_finite_gradient(held_, held_.gradient.narrow(0, begin, end - begin), begin,
+                              update_.step);
+    }
+  }
+
   StageTensors newest_tensors() { return {held_.gradient, weights(), weights()}; }
 
   OptimizerStep optimizer_callback() {
@@ -185,6 +214,7 @@ class ReplicatedUpdate final : public UpdateBase {
     return [this](int64_t begin, int64_t end) {
       held_.gradient_views.collect(begin, end);
       inject_scale_fault(held_.gradient, begin, end);
+      check_own_gradient(begin, end);
       exchange_.ready(update_, newest_tensors(), {begin, end}, overlapped_);
     };
   }

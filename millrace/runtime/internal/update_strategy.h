@@ -34,6 +34,8 @@ class UpdateStrategy {
   virtual void free();
   // This rank's term of the squared global gradient norm.
   virtual double squared_gradient_norm() = 0;
+  // Throws if the gradient that `action`, a NORM or STEP, is about to use is not finite.
+  virtual void check_gradient(const Action& action) = 0;
 
   // True if step() itself waits for the emulated device.
   virtual bool emulates_step_time() const { return false; }

@@ -1,0 +1,84 @@
+#include "millrace/runtime/internal/nonfinite.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <limits>
+#include <string>
+
+#include "millrace/base/error.h"
+
+namespace millrace::internal {
+namespace {
+
+// The index of the first element that is not finite, or `count`.
+template <typename T, typename Bits>
+int64_t first_nonfinite(const T* values, int64_t count) {
+  // Adding one to an exponent of all ones carries into the sign bit. Unlike std::isfinite, these
+  // integer operations vectorize on every instruction set.
+  constexpr auto kExponent = std::bit_cast<Bits>(std::numeric_limits<T>::infinity());
+  constexpr auto kOne = std::bit_cast<Bits>(std::numeric_limits<T>::min());
+  Bits carries = 0;
+  for (int64_t i = 0; i < count; ++i) {
+    carries |= (std::bit_cast<Bits>(values[i]) & kExponent) + kOne;
+  }
+  if (carries < kExponent + kOne) {
+    return count;
+  }
+  return std::find_if(values, values + count, [](T x) { return !std::isfinite(x); }) - values;
+}
+
+Error divergence_error(const std::string& parameter, int stage, int64_t step) {
+  return Error(ErrorCode::kInternal,
+               fmt::format("the gradient of \"{}\" in stage {} is NaN or infinite at step {}: "
+                           "training has diverged; try a smaller lr, or set on_nonfinite = "
+                           "\"skip\" or \"continue\"",
+                           parameter, stage, step + 1));
+}
+
+}  // namespace
+
+void require_finite_gradient(const HeldStage& held, const at::Tensor& gradient, int64_t offset,
+                             int64_t step) {
+  const int64_t count = gradient.numel();
+  const int64_t index = gradient.scalar_type() == at::kDouble
+                            ? first_nonfinite<double, uint64_t>(gradient.data_ptr<double>(), count)
+                            : first_nonfinite<float, uint32_t>(gradient.data_ptr<float>(), count);
+  if (index == count) {
+    return;
+  }
+  const std::vector<ParameterSlot>& slots = held.stage.slots();
+  const auto after = std::ranges::upper_bound(slots, offset + index, {}, &ParameterSlot::offset);
+  throw divergence_error(std::prev(after)->name, held.index, step);
+}
+
+void BufferBackup::save(const HeldStage& held, int64_t step) {
+  if (held.buffers.empty() || by_step_.contains(step)) {
+    return;
+  }
+  Saved& saved = by_step_[step];
+  saved.buffer_samples = held.buffer_samples;
+  for (const at::Tensor& buffer : held.buffers) {
+    saved.buffers.push_back(buffer.clone());
+  }
+}
+
+void BufferBackup::finish(HeldStage& held, int64_t last_step, bool skipped) {
+  const auto later = by_step_.upper_bound(last_step);
+  if (skipped && later != by_step_.begin()) {
+    const Saved& saved = by_step_.begin()->second;
+    for (std::size_t i = 0; i < held.buffers.size(); ++i) {
+      held.buffers[i].copy_(saved.buffers[i]);
+    }
+    held.buffer_samples = saved.buffer_samples;
+    // Without a flush, later steps may have begun on top of the skipped one.
+    for (auto each = later; each != by_step_.end(); ++each) {
+      each->second = saved;
+    }
+  }
+  by_step_.erase(by_step_.begin(), later);
+}
+
+}  // namespace millrace::internal
