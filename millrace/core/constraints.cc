@@ -53,6 +53,9 @@ const std::vector<Constraint>& constraints() {
       {kRecompute, kOtherBackwardWeights, "parallel.recompute",
        "the recomputed forward would use other weights than the original one",
        "set recompute = \"none\", or use policy stash"},
+      {kWeightAggregation, kRuleWithoutSum, "parallel.policy",
+       "such a rule keeps or merges weights itself, which would undo the mean",
+       "set rule = \"bsp\", or use policy stash"},
       {kReplan, kPlanFile, "parallel.replan", "there is no planner to run again",
        "name a planner in plan, or set replan = \"never\"", ErrorCode::kInvalidArgument},
       {kReplan, kLoadBalancing, "parallel.replan",
@@ -118,6 +121,8 @@ std::string describe(Feature feature) {
       return "a pipeline that has no flush";
     case Feature::kOtherBackwardWeights:
       return "a policy whose backward reads other weights than its forward";
+    case Feature::kWeightAggregation:
+      return "weight aggregation";
     case Feature::kRuleOtherThanBsp:
       return "a rule other than bsp";
     case Feature::kRuleWithoutSum:

@@ -27,6 +27,7 @@ enum class Feature {
   kNoFlush,
   kPipelineWithoutFlush,
   kOtherBackwardWeights,
+  kWeightAggregation,
   kRuleOtherThanBsp,
   kRuleWithoutSum,
   kEqualUpdatesRule,

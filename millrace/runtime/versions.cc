@@ -14,12 +14,13 @@ WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(
   buffers_.push_back(std::move(buffer));
 }
 
-void WeightVersions::start(const ActionList& actions, int stage, const Repetition& made) {
+void WeightVersions::start(const ActionList& actions, int stage, const Repetition& made, int num_aggregated) {
   for (Buffer& buffer : buffers_) {
     buffer.version = buffer.version == newest_version_ ? 0 : kNone;
   }
   newest_version_ = 0;
   repetition_ = made;
+  num_aggregated_ = num_aggregated;
   last_read_.clear();
   step_index_.clear();
   for (std::size_t i = 0; i < actions.size(); ++i) {
@@ -89,14 +90,17 @@ at::Tensor& WeightVersions::buffer_for(int64_t version) {
   MILLRACE_CHECK(version == newest_version_ + 1, "weight versions must be created consecutively");
   const int64_t shift = repetition_.shift(version);
   const std::size_t index = step_index_.at(static_cast<std::size_t>(version - shift - 1));
+  const auto is_needed = [&](int64_t older) {
+    return version - older < num_aggregated_ || last_read(older - shift) > index;
+  };
   for (Buffer& buffer : buffers_) {
     if (buffer.version != kNone && buffer.version != newest_version_ &&
-        last_read(buffer.version - shift) <= index) {
+        !is_needed(buffer.version)) {
       buffer.version = kNone;
     }
   }
   making_ = version;
-  if (last_read(newest_version_ - shift) <= index) {
+  if (!is_needed(newest_version_)) {
     return find(newest_version_).flat;
   }
   Buffer& buffer = free_buffer();
@@ -118,6 +122,18 @@ void WeightVersions::made(int64_t version) {
   newest_version_ = version;
   making_ = kNone;
   find(version).written = true;
+}
+
+void WeightVersions::aggregate() {
+  const int64_t count = std::min<int64_t>(num_aggregated_, newest_version_ + 1);
+  if (count == 1) {
+    return;
+  }
+  const at::Tensor& mean = newest();
+  for (int64_t age = 1; age < count; ++age) {
+    mean.add_(flat(newest_version_ - age));
+  }
+  mean.div_(static_cast<double>(count));
 }
 
 void WeightVersions::release() {

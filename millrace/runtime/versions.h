@@ -23,8 +23,8 @@ class WeightVersions {
 
   // Starts a segment: the newest weights become version 0, and those of `actions` (annotated) that
   // are of `stage` tell until when each version is read. `made` maps the versions that the
-  // segment makes to those in `actions`.
-  void start(const ActionList& actions, int stage, const Repetition& made);
+  // segment makes to those in `actions`. The last `num_aggregated` versions stay live.
+  void start(const ActionList& actions, int stage, const Repetition& made, int num_aggregated = 1);
 
   // A version that an action reads, as passes see it, and its flat buffer. Throws kInternal when it
   // is not live.
@@ -35,6 +35,9 @@ class WeightVersions {
   // later action reads that, else another one. Call made() after writing.
   at::Tensor& buffer_for(int64_t version);
   void made(int64_t version);
+  // Replaces the newest version by the mean of the last `num_aggregated`, or of all that the
+  // segment has had if those are fewer.
+  void aggregate();
 
   // To be written to, as well, until passes next read.
   at::Tensor& newest();
@@ -67,6 +70,7 @@ class WeightVersions {
       last_read_;  // per version: one past the index of its last reader; 0: none
   std::vector<std::size_t> step_index_;  // per version made, from version 1: index of its STEP
   Repetition repetition_;
+  int num_aggregated_ = 1;
   int64_t newest_version_ = 0;
   int64_t making_ = kNone;
   int peak_live_ = 1;

@@ -7,6 +7,7 @@
 #include "millrace/model/device.h"
 #include "millrace/runtime/internal/evaluation.h"
 #include "millrace/runtime/internal/training.h"
+#include "millrace/schedule/policy.h"
 
 namespace millrace {
 namespace {
@@ -74,10 +75,11 @@ void Worker::note_memory() {
 
 int64_t Worker::train(const TrainSegment& segment) {
   const int rank = communicator_->rank();
-  const ActionList& actions = segment.schedule->lowered.ranks.at(static_cast<std::size_t>(rank));
+  const LoweredSchedule& lowered = segment.schedule->lowered;
   for (const std::unique_ptr<HeldStage>& held : stages_) {
-    held->versions.start(actions, held->index,
-                         segment.schedule->steady.versions[static_cast<std::size_t>(held->index)]);
+    held->versions.start(lowered.ranks.at(static_cast<std::size_t>(rank)), held->index,
+                         segment.schedule->steady.versions[static_cast<std::size_t>(held->index)],
+                         aggregated_versions(lowered.policy, lowered.num_stages, held->index));
   }
   Training handler(*this, segment);
   handler.begin();

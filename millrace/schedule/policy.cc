@@ -227,6 +227,13 @@ const std::vector<PolicyEntry>& policies() {
        annotate_stash,
        {{"blend_lambda", 1}},
        decaying_share},
+      {"aggregate",
+       "stash, and at intervals stage s of S takes the mean of its last S-s versions",
+       false,
+       false,
+       true,
+       annotate_stash,
+       {{"aggregate_every", 100}}},
   };
   return entries;
 }
@@ -242,6 +249,23 @@ const PolicyEntry& find_policy(const std::string& name) {
   throw Error(ErrorCode::kInvalidArgument,
               fmt::format("unknown weight policy `{}`{}; available: {}", name,
                           did_you_mean(name, names), join(names, ", ")));
+}
+
+int aggregated_versions(const std::string& policy, int num_stages, int stage) {
+  return policy == "aggregate" ? num_stages - stage : 1;
+}
+
+int64_t aggregation_interval(const MethodOptions& options) {
+  constexpr double kLongest = 1e15;
+  const double steps =
+      with_defaults(options, find_policy("aggregate").options).at("aggregate_every");
+  if (steps < 1 || steps > kLongest || steps != std::floor(steps)) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("expected a whole number of steps from 1 to {:g}, found {}", kLongest,
+                            steps))
+        .at_key("parallel.aggregate_every");
+  }
+  return static_cast<int64_t>(steps);
 }
 
 int peak_weight_versions(const ActionList& annotated) {

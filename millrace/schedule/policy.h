@@ -2,6 +2,7 @@
 // that annotate action lists; the runtime and the simulator only obey the annotation.
 #pragma once
 
+#include <cstdint>
 #include <string>
 #include <vector>
 
@@ -28,6 +29,9 @@ namespace millrace {
 //         S x stale + (1 - S) x newest, S = exp(-lambda x (newest - stale)). The annotation names
 //         the stale version, for which a B is cut as under stash; lambda is the option
 //         blend_lambda. Source: I-TiMePReSt, same paper; the exponential is our reconstruction.
+// aggregate: reads as stash. Every aggregate_every steps, the version that stage s of S has just
+//         made is replaced by the mean of its last S - s versions. Source: FTPipeHD (arXiv
+//         2110.02781), weight aggregation.
 struct PolicyEntry {
   std::string name;
   std::string text;
@@ -46,6 +50,12 @@ struct PolicyEntry {
 const std::vector<PolicyEntry>& policies();
 // Throws Error(kInvalidArgument) with the nearest known name.
 const PolicyEntry& find_policy(const std::string& name);
+
+// How many of its newest versions a stage keeps and averages: 1 unless the policy is aggregate.
+int aggregated_versions(const std::string& policy, int num_stages, int stage);
+// The option aggregate_every, or its default. Throws Error(kInvalidArgument) unless it is a whole
+// number of at least 1.
+int64_t aggregation_interval(const MethodOptions& options);
 
 // Weight versions that must live at once on a rank: from a STEP that makes one to the last action
 // that reads an older one; 1 when every update can be made in place. Computed from the annotation

@@ -3,23 +3,17 @@
 #include <ATen/ops/empty_like.h>
 
 #include <algorithm>
-#include <cmath>
 #include <numeric>
 #include <utility>
 
-#include "millrace/optim/clip.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace {
 namespace {
 
-double clip_of(const std::optional<double>& clip_norm, const at::Tensor& gradient_sum,
-               double samples) {
-  return clip_norm ? clip_factor(std::sqrt(squared_norm(gradient_sum)) / samples, *clip_norm) : 1.0;
-}
-
 using internal::append_parameters;
+using internal::clip_of;
 using internal::or_constant;
 
 }  // namespace

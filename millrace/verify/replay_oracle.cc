@@ -22,6 +22,8 @@ ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule&
       microbatches_(schedule.num_microbatches),
       blends_(policy == "blend"),
       blend_lambda_(with_defaults(policy_options, {{"blend_lambda", 1}}).at("blend_lambda")),
+      aggregation_(policy, policy_options, plan.num_stages()),
+      clip_norm_(config.clip_norm),
       seed_(config.seed),
       lr_(internal::or_constant(std::move(lr), config)) {
   int64_t all_rounds = schedule.num_microbatches;
@@ -127,14 +129,17 @@ at::Tensor ReplayOracle::backward_weights(const Part& part, const Seen& seen) co
   return newest.clone().mul_(1 - share).add_(stale, share);
 }
 
-void ReplayOracle::update(Part& part, StageFacts& facts) {
+void ReplayOracle::update(int stage, int64_t step, StageFacts& facts) {
+  Part& part = parts_[static_cast<std::size_t>(stage)];
   const auto samples = static_cast<double>(part.samples);
   facts.magnitude = internal::magnitude_of(part.sums, samples);
   at::Tensor sum = internal::take_sum(part.sums, part.order);
   internal::append_parameters(part.stage, sum, samples, facts.gradients);
   at::Tensor next = at::empty_like(part.versions.back());
+  const double clip = internal::clip_of(clip_norm_, sum, samples);
   part.optimizer->update(part.versions.back(), next, sum,
-                         {.samples = samples, .lr = lr_(minibatch_), .clip = 1.0});
+                         {.samples = samples, .lr = lr_(minibatch_), .clip = clip});
+  next = aggregation_.after_update(stage, step, part.versions.back(), next);
   internal::append_parameters(part.stage, next, 1.0, facts.weights);
   part.versions.push_back(std::move(next));
   part.samples = 0;
@@ -142,6 +147,9 @@ void ReplayOracle::update(Part& part, StageFacts& facts) {
 
 StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int64_t count,
                              int64_t step) {
+  if (minibatch_ == 0) {
+    aggregation_.start_at(step);
+  }
   StepFacts facts;
   std::vector<LossSums> loss(parts_.back().sums.size());  // of each replica, as a run adds them up
   const Batch whole = dataset.get(indices, count, model_->dtype());
@@ -180,7 +188,7 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
     Part& part = parts_[s];
     part.samples += count;
     if (last || (minibatch_ + 1) * microbatches_ % part.round == 0) {
-      update(part, facts.stages[static_cast<int>(s)]);
+      update(static_cast<int>(s), step, facts.stages[static_cast<int>(s)]);
     }
   }
   ++minibatch_;

@@ -5,11 +5,13 @@
 
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "millrace/core/schedule.h"
+#include "millrace/verify/aggregation_oracle.h"
 #include "millrace/verify/oracle.h"
 
 namespace millrace {
@@ -54,7 +56,7 @@ class ReplayOracle {
   };
   void watch(const Schedule& schedule, const std::string& policy);
   at::Tensor backward_weights(const Part& part, const Seen& seen) const;
-  void update(Part& part, StageFacts& facts);
+  void update(int stage, int64_t step, StageFacts& facts);
 
   const Model* model_;
   std::vector<Part> parts_;
@@ -62,6 +64,8 @@ class ReplayOracle {
   int64_t microbatches_;  // of a step
   bool blends_;
   double blend_lambda_;
+  AggregationOracle aggregation_;
+  std::optional<double> clip_norm_;
   uint64_t seed_;
   LrOfStep lr_;
   int64_t minibatch_ = 0;

@@ -33,7 +33,7 @@ const std::vector<Layout> kLayouts = {
     {"pipedream", "stash", {1, 1, 1}},      {"pipedream", "vertical_sync", {1, 1, 1}},
     {"pipedream", "latest", {1, 1, 1}},     {"pipedream", "stash", {3, 1, 2}},
     {"pipedream-2bw", "", {2, 2, 2}, 2},    {"timeprest", "", {1, 1, 1}, 2},
-    {"i-timeprest", "blend", {1, 1, 1}, 2}};
+    {"i-timeprest", "blend", {1, 1, 1}, 2}, {"pipedream", "aggregate", {2, 1, 1}}};
 
 Plan three_stages(const Model& model, const Layout& layout) {
   Plan plan = plan_of(model, {2, 2, 3}, 1, layout.schedule, layout.microbatches);
@@ -115,14 +115,19 @@ TEST(LongSegment, TrainsBitForBitAsTheUnrolledSchedule) {
   const SampleOrder order(samples, 4, 1);
   const std::vector<int64_t> indices = order.epoch(0);
   const TrainConfig config = config_of(4, 0.01);
+  const MethodOptions options = {{"aggregate_every", 5}};
   for (const Layout& layout : kLayouts) {
     SCOPED_TRACE(layout.schedule + " " + layout.policy);
     const Plan plan = three_stages(model, layout);
-    Session session({.model = &model, .plan = plan, .policy = layout.policy, .train = config});
+    Session session({.model = &model,
+                     .plan = plan,
+                     .policy = layout.policy,
+                     .policy_options = options,
+                     .train = config});
     ASSERT_EQ(session.train(data, order, 0, 0, kSteps, {}), kSteps);
 
     const Schedule schedule = schedule_of(plan, layout);
-    ReplayOracle oracle(model, plan, schedule, kSteps, schedule.policy, {}, config);
+    ReplayOracle oracle(model, plan, schedule, kSteps, schedule.policy, options, config);
     StepFacts last;
     for (int64_t step = 0; step < kSteps; ++step) {
       last = oracle.step(data, &indices[static_cast<std::size_t>(order.step_begin(step))],

@@ -99,6 +99,27 @@ TEST(SimulatedMemory, PipedreamKeepsAVersionForEachMinibatchInFlight) {
   EXPECT_EQ(simulate({latest, costs, cluster, "bsp", 12}).ranks[0].peak_weight_versions, 1);
 }
 
+TEST(SimMemory, AggregationKeepsTheVersionsThatItAverages) {
+  const Cluster cluster = free_cluster(5);
+  const auto versions = [&](const ScheduleConfig& config, const char* policy) {
+    const LoweredSchedule lowered = lower(make_schedule("pipedream", config, policy), 24);
+    std::vector<StageCost> costs(3);
+    for (StageCost& cost : costs) {
+      cost.parameter_bytes = 100;
+    }
+    const Simulation simulation = simulate({lowered, costs, cluster, "bsp", 24});
+    std::vector<int64_t> peaks;
+    for (std::size_t rank = 0; rank < simulation.ranks.size(); ++rank) {
+      peaks.push_back(simulation.ranks[rank].memory.weight_bytes / 100);
+      EXPECT_EQ(simulation.memory[rank].back().bytes, 300);  // drained: one version again
+    }
+    return peaks;
+  };
+  EXPECT_EQ(versions({3, 1}, "aggregate"), (std::vector<int64_t>{3, 2, 1}));
+  EXPECT_EQ(versions({5, 1, {3, 1, 1}}, "stash"), (std::vector<int64_t>{2, 2, 2, 2, 1}));
+  EXPECT_EQ(versions({5, 1, {3, 1, 1}}, "aggregate"), (std::vector<int64_t>{3, 3, 3, 2, 1}));
+}
+
 // By hand on one rank: a version lives to the end of its last reader.
 TEST(SimulatedMemory, AVersionGoesWithItsLastReader) {
   LoweredSchedule lowered =

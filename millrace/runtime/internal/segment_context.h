@@ -63,6 +63,11 @@ class SegmentContext {
   int64_t feed_step(int64_t step) const {
     return segment_.dealer == nullptr ? step : assignment_.step;
   }
+  // Whether the run's steps reach a multiple of aggregate_every with this STEP.
+  bool ends_aggregation_interval(const Action& action) const {
+    return (segment_.first_step + step_of(action.last) + 1) / aggregation_interval_ >
+           (segment_.first_step + step_of(action.first)) / aggregation_interval_;
+  }
   // Step number, sample counts and learning rate of the update that applies the given steps, and
   // the settings of its parameter groups.
   std::pair<Update, std::vector<OptimizerSettings>> describe_update(int stage, int64_t first_step,
@@ -91,6 +96,7 @@ class SegmentContext {
   const PolicyEntry& policy_ = find_policy(lowered_.policy);
   const ActionList& actions_;
   const int64_t microbatches_per_step_;
+  const int64_t aggregation_interval_ = aggregation_interval(setup_.policy_options);
   const bool stops_on_nonfinite_ = setup_.train.on_nonfinite == "stop";
   const bool skips_on_nonfinite_ = setup_.train.on_nonfinite == "skip";
   std::size_t num_list_indices_ = 1;

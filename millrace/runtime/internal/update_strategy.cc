@@ -69,6 +69,9 @@ class UpdateBase : public UpdateStrategy {
   // Publishes the new weight version and the deferred batch norm statistics.
   void commit(const Action& action) {
     held_.versions.made(action.version);
+    if (context_.ends_aggregation_interval(action)) {
+      held_.versions.aggregate();
+    }
     if (!held_.accumulators.empty()) {
       held_.stage.commit(held_.accumulators, held_.buffers);
     }

@@ -7,6 +7,7 @@
 #include <unordered_map>
 #include <utility>
 
+#include "millrace/schedule/policy.h"
 #include "millrace/schedule/shard.h"
 
 namespace millrace::internal {
@@ -129,6 +130,28 @@ class Ledger {
         versions.last_reader[action.version] = i;
         has_backward_ = has_backward_ || action.kind != ActionKind::kForward;
       }
+      for (int64_t older = oldest_aggregated(action); older < action.version; ++older) {
+        versions.last_reader[older] = i;
+      }
+    }
+  }
+
+  // A STEP that aggregates reads the versions from this one up to the one that it makes.
+  int64_t oldest_aggregated(const Action& action) const {
+    if (action.kind != ActionKind::kStep || action.version == kNone) {
+      return action.version;
+    }
+    const int count = aggregated_versions(lowered_.policy, lowered_.num_stages, action.stage);
+    return std::max<int64_t>(0, action.version - count + 1);
+  }
+
+  void free_after_last_reader(std::size_t i, int64_t version) {
+    const int stage = run_.actions[i].action.stage;
+    const Versions& versions = stages_[stage];
+    if (version != kNone && version != versions.newest && versions.last_reader.at(version) == i) {
+      Change& change = at_end(i);
+      change.bytes.weight_bytes = -costs_[stage].parameter_bytes;
+      change.versions = -1;
     }
   }
 
@@ -163,13 +186,7 @@ class Ledger {
     if (action.kind != ActionKind::kWeightGradient) {
       consume(i, action.kind == ActionKind::kForward);
     }
-    const Versions& versions = stages_[action.stage];
-    if (action.version != kNone && action.version != versions.newest &&
-        versions.last_reader.at(action.version) == i) {
-      Change& change = at_end(i);
-      change.bytes.weight_bytes = -costs_[action.stage].parameter_bytes;
-      change.versions = -1;
-    }
+    free_after_last_reader(i, action.version);
   }
 
   void make_version(std::size_t i) {
@@ -180,10 +197,13 @@ class Ledger {
     Versions& versions = stages_[action.stage];
     const auto reader = versions.last_reader.find(versions.newest);
     versions.newest = action.version;
-    if (reader != versions.last_reader.end() && reader->second > i) {
+    if (reader != versions.last_reader.end() && reader->second >= i) {
       Change& change = at_start(i);
       change.bytes.weight_bytes = costs_[action.stage].parameter_bytes;
       change.versions = 1;
+    }
+    for (int64_t older = oldest_aggregated(action); older < action.version; ++older) {
+      free_after_last_reader(i, older);
     }
   }
 

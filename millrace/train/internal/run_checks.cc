@@ -12,6 +12,7 @@
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
+#include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 
 namespace millrace::internal {
@@ -31,6 +32,7 @@ void check_names(const RunConfig& config) {
   optimizer_state(config.train);
   find_lr_schedule(config.train.lr_schedule);
   find_schedule(parallel.schedule);
+  aggregation_interval(parallel.policy_options);
   find_rule(parallel.rule);
   if (!parallel.plan_is_file()) {
     find_planner(parallel.plan);

@@ -11,7 +11,7 @@ namespace millrace::internal {
 
 using TellNote = std::function<void(const std::string&)>;
 
-// Names of methods that run.toml gives and a registry must know.
+// Names of methods that run.toml gives and a registry must know, and the policies' options.
 void check_names(const RunConfig& config);
 
 // Ranks that hold the parts of a replica of a stage: by the plan's file, or by run.toml.

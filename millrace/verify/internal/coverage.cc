@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <string>
 
+#include "millrace/schedule/policy.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -49,6 +51,19 @@ void describe_codec(const VerifiedRun& run, const std::string& codec, const Veri
   }
 }
 
+void describe_aggregation(const VerifiedRun& run, VerifyResult& result) {
+  if (run.schedule.policy != "aggregate") {
+    return;
+  }
+  const int64_t interval = aggregation_interval(run.job.config.parallel.policy_options);
+  if ((run.first_step + run.num_steps) / interval > run.first_step / interval) {
+    result.covered.push_back(fmt::format("weight aggregation every {} steps", interval));
+  } else {
+    result.not_covered.emplace_back(
+        "weight aggregation: none fell into these steps; lower aggregate_every or raise --steps");
+  }
+}
+
 }  // namespace
 
 void describe_coverage(const VerifiedRun& run, const RunConfig& configured,
@@ -66,6 +81,7 @@ void describe_coverage(const VerifiedRun& run, const RunConfig& configured,
           fmt::format("tied weights: the copies in stage {} against their owners, bit for bit", s));
     }
   }
+  describe_aggregation(run, result);
   describe_processes(run, result);
   describe_dtype(run, configured, options, result);
   describe_codec(run, configured.parallel.codec, options, result);

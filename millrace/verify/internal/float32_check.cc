@@ -35,7 +35,11 @@ void add_tied(const VerifiedRun& run, const std::vector<RunUpdate>& updates, con
 }  // namespace
 
 Float32Check::Float32Check(const VerifiedRun& run, Comparison& compare)
-    : run_(run), compare_(compare) {
+    : run_(run),
+      compare_(compare),
+      aggregation_(run.schedule.policy, run.job.config.parallel.policy_options,
+                   run.job.plan.num_stages()) {
+  aggregation_.start_at(run.first_step);
   const TrainConfig& train = run.job.config.train;
   for (int s = 0; s < run.job.plan.num_stages(); ++s) {
     const Stage& stage = run.stage(s);
@@ -93,6 +97,7 @@ void Float32Check::check_update(int64_t step, const RunUpdate& update, double cl
   at::Tensor expected = at::empty_like(sum);
   optimizers_[s]->update(weights_[s], expected, sum,
                          {.samples = update.call.samples, .lr = run_.lr(step), .clip = clip});
+  expected = aggregation_.after_update(update.stage, run_.first_step + step, weights_[s], expected);
   // An update may be far smaller than its weight, whose last bit it is rounded to.
   const at::Tensor last_bit = expected.abs().mul_(std::numeric_limits<float>::epsilon());
   compare_.by_layer(step, update.stage, run_.stage(update.stage).slots(), "", " after the update",

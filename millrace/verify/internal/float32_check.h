@@ -7,6 +7,7 @@
 #include <memory>
 #include <vector>
 
+#include "millrace/verify/aggregation_oracle.h"
 #include "millrace/verify/internal/run_updates.h"
 #include "millrace/verify/oracle.h"
 
@@ -27,6 +28,7 @@ class Float32Check {
 
   const VerifiedRun& run_;
   Comparison& compare_;
+  AggregationOracle aggregation_;
   std::vector<std::unique_ptr<Optimizer>> optimizers_;  // by stage
   Tensors weights_;                                     // by stage: after the run's last update
 };

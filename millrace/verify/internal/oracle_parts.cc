@@ -3,9 +3,11 @@
 #include <ATen/ops/zeros_like.h>
 
 #include <algorithm>
+#include <cmath>
 #include <numeric>
 #include <utility>
 
+#include "millrace/optim/clip.h"
 #include "millrace/runtime/dealer.h"
 #include "millrace/schedule/lower.h"
 
@@ -13,6 +15,11 @@ namespace millrace::internal {
 
 LrOfStep or_constant(LrOfStep lr, const TrainConfig& config) {
   return lr ? std::move(lr) : [rate = config.lr](int64_t /*step*/) { return rate; };
+}
+
+double clip_of(const std::optional<double>& clip_norm, const at::Tensor& gradient_sum,
+               double samples) {
+  return clip_norm ? clip_factor(std::sqrt(squared_norm(gradient_sum)) / samples, *clip_norm) : 1.0;
 }
 
 at::Tensor parameter_view(const at::Tensor& flat, const ParameterSlot& slot) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <map>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -12,6 +13,10 @@ namespace millrace::internal {
 
 // `lr`, or else the config's rate always.
 LrOfStep or_constant(LrOfStep lr, const TrainConfig& config);
+
+// The factor that clips the mean gradient of a model of one stage; 1 without `clip_norm`.
+double clip_of(const std::optional<double>& clip_norm, const at::Tensor& gradient_sum,
+               double samples);
 
 // One parameter's part of a flat buffer: a view in the parameter's shape.
 at::Tensor parameter_view(const at::Tensor& flat, const ParameterSlot& slot);
