@@ -1,14 +1,18 @@
 #include "millrace/train/internal/run_checks.h"
 
+#include <ATen/ops/zeros.h>
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <numeric>
+#include <optional>
+#include <vector>
 
 #include "millrace/base/error.h"
 #include "millrace/config/features.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/model/split.h"
+#include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
@@ -23,6 +27,60 @@ int whole_ranks(const ParallelConfig& parallel) {
   const std::vector<int>& replicas = parallel.replicas;
   const int sum = std::accumulate(replicas.begin(), replicas.end(), 0);
   return std::max(1, replicas.size() > 1 ? sum : parallel.stages.value_or(1) * std::max(1, sum));
+}
+
+// The error of the first layer whose training forward rejects a microbatch of so many samples. Only
+// a layer that mixes samples can depend on their number.
+std::optional<Error> try_microbatch(const Model& model, int64_t samples) {
+  const std::vector<TensorSpecs> outputs = layer_outputs(model);
+  for (int index = 0; index < std::ssize(model.layers); ++index) {
+    const Layer& layer = *model.layers[static_cast<std::size_t>(index)];
+    if (!layer.mixes_samples()) {
+      continue;
+    }
+    const Stage stage(model, index, index + 1);
+    Tensors inputs;
+    for (const TensorSpec& spec : layer_inputs(model, outputs, index)) {
+      std::vector<int64_t> sizes = spec.sample_shape;
+      sizes.insert(sizes.begin(), samples);
+      inputs.push_back(at::zeros(sizes, spec.dtype));
+    }
+    const Tensors buffers = stage.new_buffers();
+    Tensors saved;
+    try {
+      layer.forward_all({.buffers = buffers}, inputs, stage.views(stage.new_flat()).front(), saved);
+    } catch (const Error& error) {
+      return error;
+    }
+  }
+  return std::nullopt;
+}
+
+// The last step of an epoch may have smaller microbatches than those that were profiled.
+void check_last_step(const ResolvedRun& job) {
+  const TrainConfig& train = job.config.train;
+  const int64_t samples = job.data().train->size();
+  const int64_t rest = samples % train.batch;
+  const bool reached = !train.max_steps || *train.max_steps > samples / train.batch;
+  // The sizes of a stream are unknown, and a converted layer takes any microbatch.
+  if (rest == 0 || train.drop_last || !reached || job.workload->streamed ||
+      job.model().converted != nullptr) {
+    return;
+  }
+  const int64_t parts =
+      make_schedule(job.plan.schedule, schedule_config(job.plan)).num_microbatches;
+  const int64_t smallest = std::max<int64_t>(1, rest / parts);
+  if (smallest >= train.batch / parts) {
+    return;
+  }
+  if (const std::optional<Error> error = try_microbatch(job.model(), smallest)) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("the last step of an epoch has {} of the {} samples, and a microbatch "
+                            "of only {}: {}{}",
+                            rest, samples, smallest, error->message(),
+                            rest < samples ? ", or set drop_last = true to leave that step out" : ""))
+        .at_key("train.batch");
+  }
 }
 
 }  // namespace
@@ -128,6 +186,7 @@ Value rule_options(const RunConfig& config) {
 
 void check_rule(const ResolvedRun& job, const TellNote& note) {
   const TrainConfig& train = job.config.train;
+  check_last_step(job);
   const RuleEntry& rule = find_rule(job.plan.rule);
   int most = 1;
   for (const PlanStage& stage : job.plan.stages) {

@@ -25,7 +25,8 @@ void note_batch_norm(const ResolvedRun& job, const TellNote& note);
 
 // Those of [rule], and where a rule makes the optimizer's step itself, its momentum and decay.
 Value rule_options(const RunConfig& config);
-// Checks the rule's options for each stage's number of replicas, and notes what the rule changes.
+// Once there is a plan: checks the rule's options for each stage's number of replicas and that all
+// layers can train on the smallest microbatch, and notes what the rule changes.
 void check_rule(const ResolvedRun& job, const TellNote& note);
 
 }  // namespace millrace::internal
