@@ -59,8 +59,9 @@ class DatasetFeed final : public Feed {
   DatasetFeed(const Dataset& dataset, std::vector<int64_t> order, int64_t batch, int64_t first_step,
               int64_t parts, at::ScalarType dtype, const Model* model = nullptr);
   // The same without a copy of the order, which the segments of an epoch share.
-  DatasetFeed(const Dataset& dataset, std::shared_ptr<const std::vector<int64_t>> order, int64_t batch, int64_t first_step,
-              int64_t parts, at::ScalarType dtype, const Model* model = nullptr);
+  DatasetFeed(const Dataset& dataset, std::shared_ptr<const std::vector<int64_t>> order,
+              int64_t batch, int64_t first_step, int64_t parts, at::ScalarType dtype,
+              const Model* model = nullptr);
 
   int64_t num_steps() const;
   int64_t step_samples(int64_t step) const override;

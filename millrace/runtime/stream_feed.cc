@@ -125,7 +125,8 @@ Batch StreamFeed::part(int64_t microbatch) const {
 std::vector<OptimizerSettings> StreamFeed::groups(int64_t step) const {
   step_samples(step);
   const std::lock_guard lock(mutex_);
-  return steps_.at(std::min(static_cast<std::size_t>(step - first_kept_), steps_.size() - 1)).groups;
+  return steps_.at(std::min(static_cast<std::size_t>(step - first_kept_), steps_.size() - 1))
+      .groups;
 }
 
 void StreamFeed::release(int rank, int stage, int64_t step) const {

@@ -62,7 +62,7 @@ class StreamFeed final : public Feed {
   mutable std::mutex mutex_;
   mutable std::condition_variable arrived_;
   mutable std::condition_variable wanted_;
-  std::deque<ArrivedStep> steps_;          // from step first_kept_
+  std::deque<ArrivedStep> steps_;  // from step first_kept_
   int64_t first_kept_ = 0;
   mutable std::map<int64_t, Batch> held_;  // by step: those that a rank may still ask for
   bool ended_ = false;

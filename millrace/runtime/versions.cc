@@ -14,7 +14,8 @@ WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(
   buffers_.push_back(std::move(buffer));
 }
 
-void WeightVersions::start(const ActionList& actions, int stage, const Repetition& made, int num_aggregated) {
+void WeightVersions::start(const ActionList& actions, int stage, const Repetition& made,
+                           int num_aggregated) {
   for (Buffer& buffer : buffers_) {
     buffer.version = buffer.version == newest_version_ ? 0 : kNone;
   }

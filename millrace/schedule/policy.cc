@@ -260,9 +260,9 @@ int64_t aggregation_interval(const MethodOptions& options) {
   const double steps =
       with_defaults(options, find_policy("aggregate").options).at("aggregate_every");
   if (steps < 1 || steps > kLongest || steps != std::floor(steps)) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected a whole number of steps from 1 to {:g}, found {}", kLongest,
-                            steps))
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("expected a whole number of steps from 1 to {:g}, found {}", kLongest, steps))
         .at_key("parallel.aggregate_every");
   }
   return static_cast<int64_t>(steps);

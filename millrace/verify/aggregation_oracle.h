@@ -21,8 +21,8 @@ class AggregationOracle {
   // The run's number, from 0, of the segment's first step.
   void start_at(int64_t step);
 
-  // A stage's weights after the update that ends with the run's `step`. The optimizer made `updated`
-  // from `before`, which is kept and must not change afterwards.
+  // A stage's weights after the update that ends with the run's `step`. The optimizer made
+  // `updated` from `before`, which is kept and must not change afterwards.
   at::Tensor after_update(int stage, int64_t step, const at::Tensor& before,
                           const at::Tensor& updated);
 

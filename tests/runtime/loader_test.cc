@@ -263,7 +263,8 @@ TEST(LoadOrder, FollowsTheForwardsAndWhereToldTheBackwards) {
        Action::of(ActionKind::kForward, 0, 3), Action::of(ActionKind::kInputGradient, 0, 1),
        Action::of(ActionKind::kBackward, 1, 0), Action::of(ActionKind::kBackward, 0, 0),
        Action::of(ActionKind::kWeightGradient, 0, 1)}};
-  EXPECT_EQ(load_order(plain(lowered), 0, 5, {true, false}, false).period, (std::vector<int64_t>{0, 1, 3}));
+  EXPECT_EQ(load_order(plain(lowered), 0, 5, {true, false}, false).period,
+            (std::vector<int64_t>{0, 1, 3}));
   EXPECT_EQ(load_order(plain(lowered), 0, 5, {true, true}, false).period,
             (std::vector<int64_t>{0, 1, 0, 3}));
   const LoadOrder again = load_order(plain(lowered), 0, 5, {true, false}, true);

@@ -1,4 +1,5 @@
-// What the runtime keeps per step is bounded, and a repeated steady state behaves as the full lists.
+// What the runtime keeps per step is bounded, and a repeated steady state behaves as the full
+// lists.
 #include <ATen/ops/equal.h>
 #include <gtest/gtest.h>
 
@@ -163,7 +164,8 @@ TEST(LongSegment, AStopWithRecomputationGivesTheWeightsOfAShorterSegment) {
   const SampleOrder order(data.size(), 1, 1);
   Plan plan = plan_of(model, {2, 2, 3}, 1, "pipedream");
   plan.recompute = Recompute::kStage;
-  const SessionSetup setup{.model = &model, .plan = plan, .policy = "", .train = config_of(1, 0.01)};
+  const SessionSetup setup{
+      .model = &model, .plan = plan, .policy = "", .train = config_of(1, 0.01)};
   Session stopped(setup);
   std::atomic<bool> stop = false;
   Callback callback;

@@ -403,7 +403,8 @@ class Rehearsal {
       }
       return std::max<int64_t>(0, update_of(state, m) + 1 - lag);
     }
-    if (!forward && (lowered_.policy == "stash" || lowered_.policy == "blend" || lowered_.policy == "aggregate")) {
+    if (!forward && (lowered_.policy == "stash" || lowered_.policy == "blend" ||
+                     lowered_.policy == "aggregate")) {
       return in(state.read, m);
     }
     return state.newest;

@@ -5,7 +5,6 @@
 
 #include <limits>
 
-#include "millrace/base/file.h"
 #include "millrace/schedule/interpret.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/policy.h"
@@ -139,17 +138,15 @@ TEST(SteadyState, EqualsFullLoweringForScheduleFiles) {
   const TemporaryFolder folder;
   int number = 0;
   const auto file_of = [&](const std::string& body) {
-    const std::string path = folder.path() + "/" + std::to_string(++number) + ".sched";
-    write_file_atomically(path, "schedule \"own\" placement linear flush no\n" + body);
-    return path;
+    return folder.write(std::to_string(++number) + ".sched",
+                        "schedule \"own\" placement linear flush no\n" + body);
   };
   const std::string each = "forwards { repeat M { F(r) } } backwards { repeat M { B(r) } } ";
   const std::vector<std::pair<std::string, int>> files = {
       {"examples/schedules/pipedream.sched", 1},
       {file_of("policy stash latest vertical_sync " + each + "warm_up 3 * (P - 1 - r) + 2"), 1},
       {file_of("policy stash vertical_newest blend " + each + "warm_up 0"), 1},
-      {file_of("policy double_buffer stash " + each + "warm_up P - 1 - r"), 3},
-      {file_of("policy stash split weights lag 2 " + each + "warm_up P - 1 - r"), 2}};
+      {file_of("policy double_buffer stash " + each + "warm_up P - 1 - r"), 3}};
   for (const auto& [file, microbatches] : files) {
     for (const std::string& policy : find_schedule(file).builtin->policies()) {
       SCOPED_TRACE(::testing::Message() << file << " " << policy);

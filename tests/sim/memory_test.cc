@@ -99,7 +99,7 @@ TEST(SimulatedMemory, PipedreamKeepsAVersionForEachMinibatchInFlight) {
   EXPECT_EQ(simulate({latest, costs, cluster, "bsp", 12}).ranks[0].peak_weight_versions, 1);
 }
 
-TEST(SimMemory, AggregationKeepsTheVersionsThatItAverages) {
+TEST(SimulatedMemory, AggregationKeepsTheVersionsThatItAverages) {
   const Cluster cluster = free_cluster(5);
   const auto versions = [&](const ScheduleConfig& config, const char* policy) {
     const LoweredSchedule lowered = lower(make_schedule("pipedream", config, policy), 24);

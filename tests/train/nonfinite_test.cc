@@ -1,4 +1,5 @@
-// [train] on_nonfinite inside a session: "stop" names the gradient, "skip" leaves no trace of a step.
+// [train] on_nonfinite inside a session: "stop" names the gradient, "skip" leaves no trace of a
+// step.
 #include <ATen/ops/equal.h>
 #include <ATen/ops/isfinite.h>
 #include <gmock/gmock.h>
@@ -35,8 +36,8 @@ constexpr int64_t kBatch = 8;
 
 enum class Fault { kNothing, kGradient, kActivation, kLoss };
 
-// The identity, with two unused parameters. In step kBadStep it spoils the microbatch that holds the
-// step's first sample: the last element of the gradient of "b", or its output.
+// The identity, with two unused parameters. In step kBadStep it spoils the microbatch that holds
+// the step's first sample: the last element of the gradient of "b", or its output.
 class Spoiler final : public Layer {
  public:
   Spoiler(Fault fault, double value) : Layer("spoiler"), fault_(fault), value_(value) {}
@@ -94,7 +95,7 @@ Model model_with(Fault fault, double value = kNan, at::ScalarType dtype = at::kD
   model.input = {{1, 2, 2}, dtype};
   model.target = {{4}, dtype};
   model.loss = std::make_unique<TrapLoss>();
-  model.append(conv2d("conv", 1, 2, 1, 1, 0));
+  model.append(conv2d("conv", 1, 2, 1, 0, 1));
   model.append(tanh("tanh"));
   model.append(std::make_unique<Spoiler>(fault, value));
   model.append(batch_norm2d("bn", 2));
@@ -242,8 +243,8 @@ TEST(NonFinite, SkipEqualsARunWithoutThatStep) {
       add(plan_of(model, {3, 3}, 2, "1f1b", 2)).plan.shard = shard;
     }
     for (const SessionSetup& setup : setups) {
-      SCOPED_TRACE(::testing::Message() << "fault " << static_cast<int>(fault) << ", setup "
-                                        << &setup - setups.data());
+      SCOPED_TRACE(::testing::Message()
+                   << "fault " << static_cast<int>(fault) << ", setup " << &setup - setups.data());
       Session session(setup);
       EXPECT_THAT(train_all(session, fault), ElementsAre(false, false, true, false, false));
       expect_same_state(state_of(session), without_the_bad_step(setup));

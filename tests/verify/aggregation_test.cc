@@ -125,7 +125,9 @@ TEST(Aggregation, VerifySaysWhenNoMeanWasTaken) {
 
 TEST(Aggregation, TheIntervalIsAWholeNumberOfSteps) {
   for (const double interval : {0.0, 2.5, 1e300}) {
-    EXPECT_EQ(caught([&] { verified(aggregating({1, 1}, interval)); }).key(),
+    EXPECT_EQ(caught([&] {
+                verified(aggregating({1, 1}, interval));
+              }).key(),
               "parallel.aggregate_every");
   }
 }

@@ -1,5 +1,5 @@
-// What [train] on_nonfinite needs of a rank: finding a NaN or an infinity in a gradient, and undoing
-// what the forward passes of a skipped step did to running statistics.
+// What [train] on_nonfinite needs of a rank: finding a NaN or an infinity in a gradient, and
+// undoing what the forward passes of a skipped step did to running statistics.
 #pragma once
 
 #include <ATen/core/Tensor.h>

@@ -104,8 +104,8 @@ class SegmentContext {
   Dealer::Part assignment_;                      // of the current step
   double clip_ = 1;                              // gradient clipping factor from the last NORM
   bool skips_ = false;
-  std::set<int64_t> nonfinite_losses_;           // steps
-  std::unique_ptr<Loader> loader_;               // null without prefetching
+  std::set<int64_t> nonfinite_losses_;  // steps
+  std::unique_ptr<Loader> loader_;      // null without prefetching
 };
 
 }  // namespace millrace::internal

@@ -76,7 +76,7 @@ class Worker::Training final : public ActionHandler {
   std::vector<std::unique_ptr<LocalStage>> stages_;  // ascending
   std::vector<LocalStage*> by_index_;                // null for stages of other ranks
   const bool has_norm_ = needs_gradient_norm(worker_.setup_.train);  // a NORM precedes the STEPs
-  int64_t ties_summed_for_ = kNone;                  // a step
+  int64_t ties_summed_for_ = kNone;                                  // a step
 };
 
 }  // namespace millrace

@@ -12,7 +12,6 @@
 #include "millrace/config/features.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/model/split.h"
-#include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
@@ -32,23 +31,34 @@ int whole_ranks(const ParallelConfig& parallel) {
 // The error of the first layer whose training forward rejects a microbatch of so many samples. Only
 // a layer that mixes samples can depend on their number.
 std::optional<Error> try_microbatch(const Model& model, int64_t samples) {
+  const at::ScalarType dtype = model.dtype();
   const std::vector<TensorSpecs> outputs = layer_outputs(model);
   for (int index = 0; index < std::ssize(model.layers); ++index) {
     const Layer& layer = *model.layers[static_cast<std::size_t>(index)];
     if (!layer.mixes_samples()) {
       continue;
     }
-    const Stage stage(model, index, index + 1);
     Tensors inputs;
     for (const TensorSpec& spec : layer_inputs(model, outputs, index)) {
       std::vector<int64_t> sizes = spec.sample_shape;
       sizes.insert(sizes.begin(), samples);
       inputs.push_back(at::zeros(sizes, spec.dtype));
     }
-    const Tensors buffers = stage.new_buffers();
+    Tensors weights;
+    for (const ParameterSpec& parameter : layer.parameters()) {
+      weights.push_back(at::zeros(parameter.shape, dtype));
+    }
+    for (const BorrowedParameter& parameter : layer.borrowed()) {
+      weights.push_back(at::zeros(parameter.shape, dtype));
+    }
+    Tensors buffers;
+    for (const BufferSpec& buffer : layer.buffers()) {
+      buffers.push_back(buffer.initial.defined() ? buffer.initial.clone()
+                                                 : at::zeros(buffer.shape, dtype));
+    }
     Tensors saved;
     try {
-      layer.forward_all({.buffers = buffers}, inputs, stage.views(stage.new_flat()).front(), saved);
+      layer.forward_all({.buffers = buffers}, inputs, weights, saved);
     } catch (const Error& error) {
       return error;
     }
@@ -74,11 +84,12 @@ void check_last_step(const ResolvedRun& job) {
     return;
   }
   if (const std::optional<Error> error = try_microbatch(job.model(), smallest)) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the last step of an epoch has {} of the {} samples, and a microbatch "
-                            "of only {}: {}{}",
-                            rest, samples, smallest, error->message(),
-                            rest < samples ? ", or set drop_last = true to leave that step out" : ""))
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the last step of an epoch has {} of the {} samples, and a microbatch "
+                    "of only {}: {}{}",
+                    rest, samples, smallest, error->message(),
+                    rest < samples ? ", or set drop_last = true to leave that step out" : ""))
         .at_key("train.batch");
   }
 }
