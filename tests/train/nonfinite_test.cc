@@ -142,7 +142,11 @@ TEST(NonFinite, StopNamesTheGradientUnderEverySchedule) {
   const Model model = model_with(Fault::kGradient);
   for (const ScheduleEntry& entry : schedules()) {
     SCOPED_TRACE(entry.name);
-    const int microbatches = entry.name == "pipedream" ? 1 : 2;
+    int microbatches = 4;
+    while (microbatches > 1 &&
+           why_refused(entry, {.num_ranks = 2, .num_microbatches = microbatches})) {
+      --microbatches;
+    }
     const Schedule schedule =
         make_schedule(entry.name, {.num_ranks = 2, .num_microbatches = microbatches});
     const bool four = schedule.num_stages == 4;
