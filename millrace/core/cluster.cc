@@ -8,12 +8,10 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/core/limits.h"
 
 namespace millrace {
 namespace {
-
-// More would only be a slip of the pen; it also keeps products of sizes within an int.
-constexpr int64_t kMostDevices = 1 << 20;
 
 // In memory a free link has infinite bandwidth, so that its time is exactly 0; files have no
 // infinity.
@@ -29,27 +27,32 @@ double positive(Reader& reader, const char* key, const char* unit) {
   return value;
 }
 
+// Times are divided by bandwidths and speeds.
+void check_rate(const Reader& reader, const char* key, double value) {
+  if (value < 1 / kSecondsLimit) {
+    throw reader.error(key,
+                       fmt::format("expected at least {:g}, found {}", 1 / kSecondsLimit, value));
+  }
+}
+
 double bandwidth(Reader& reader, const char* key) {
   const double value = positive(reader, key, "bytes per second");
+  check_rate(reader, key, value);
   return value == kInfiniteInFiles ? std::numeric_limits<double>::infinity() : value;
 }
 
 NetworkLevel level_from(Reader& reader) {
   NetworkLevel level;
-  const int64_t size = reader.count("size", 1);
-  if (size > kMostDevices) {
-    throw reader.error("size", fmt::format("expected at most {}, found {}", kMostDevices, size));
-  }
-  level.size = static_cast<int>(size);
+  level.size = static_cast<int>(bounded_count(reader, "size", 1, kRankLimit));
   level.bandwidth_bytes_per_s = bandwidth(reader, "bandwidth_bytes_per_s");
-  level.latency_s = reader.quantity("latency_s", 0.0);
-  level.send_s = reader.quantity("send_s", 0.0);
-  level.send_s_per_byte = reader.quantity("send_s_per_byte", 0.0);
+  level.latency_s = bounded_seconds(reader, "latency_s", 0.0);
+  level.send_s = bounded_seconds(reader, "send_s", 0.0);
+  level.send_s_per_byte = bounded_seconds(reader, "send_s_per_byte", 0.0);
   if (reader.raw("all_reduce_bandwidth_bytes_per_s") != nullptr) {
     level.all_reduce_bandwidth_bytes_per_s = bandwidth(reader, "all_reduce_bandwidth_bytes_per_s");
   }
   if (reader.raw("all_reduce_latency_s") != nullptr) {
-    level.all_reduce_latency_s = reader.quantity("all_reduce_latency_s");
+    level.all_reduce_latency_s = bounded_seconds(reader, "all_reduce_latency_s");
   }
   reader.finish();
   return level;
@@ -73,7 +76,7 @@ LinkOverride link_from(Reader& reader, int num_devices) {
                        fmt::format("a link joins two devices, found {} at both ends", link.to));
   }
   link.bandwidth_bytes_per_s = bandwidth(reader, "bandwidth_bytes_per_s");
-  link.latency_s = reader.quantity("latency_s", 0.0);
+  link.latency_s = bounded_seconds(reader, "latency_s", 0.0);
   reader.finish();
   return link;
 }
@@ -92,6 +95,7 @@ void read_device(Cluster& cluster, Reader& reader) {
     if (value <= 0) {
       throw reader.error("relative_speed", fmt::format("expected speeds above 0, found {}", value));
     }
+    check_rate(reader, "relative_speed", value);
   }
   const std::size_t num_speeds = cluster.relative_speed.size();
   if (num_speeds != 1 && num_speeds != static_cast<std::size_t>(cluster.num_devices())) {
@@ -100,7 +104,7 @@ void read_device(Cluster& cluster, Reader& reader) {
         fmt::format("expected one number, or one for each of the {} devices, found {}",
                     cluster.num_devices(), num_speeds));
   }
-  cluster.action_overhead_s = reader.quantity("action_overhead_s", 0.0);
+  cluster.action_overhead_s = bounded_seconds(reader, "action_overhead_s", 0.0);
   reader.finish();
 }
 
@@ -195,8 +199,8 @@ Cluster cluster_from(const Document& document) {
   for (Reader& item : reader.objects("level")) {
     cluster.levels.push_back(level_from(item));
     devices *= cluster.levels.back().size;
-    if (devices > kMostDevices) {
-      throw item.error("size", fmt::format("the levels make more than {} devices", kMostDevices));
+    if (devices > kRankLimit) {
+      throw item.error("size", fmt::format("the levels make more than {} devices", kRankLimit));
     }
   }
   if (cluster.levels.empty()) {

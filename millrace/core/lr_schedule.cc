@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <numbers>
 
 #include "millrace/base/error.h"
@@ -36,8 +37,18 @@ double polynomial(const TrainConfig& config, const LrPoint& point) {
 }  // namespace
 
 int64_t total_steps(const TrainConfig& config, int64_t steps_per_epoch) {
-  const int64_t steps = config.epochs * steps_per_epoch;
-  return config.max_steps ? std::min(steps, *config.max_steps) : steps;
+  int64_t steps = 0;
+  if (!__builtin_mul_overflow(config.epochs, steps_per_epoch, &steps)) {
+    return std::min(steps, config.max_steps.value_or(steps));
+  }
+  if (config.max_steps) {
+    return *config.max_steps;
+  }
+  throw Error(ErrorCode::kInvalidArgument,
+              fmt::format("{} epochs of {} steps exceed the limit of {} steps; use fewer epochs or "
+                          "set max_steps",
+                          config.epochs, steps_per_epoch, std::numeric_limits<int64_t>::max()))
+      .at_key("train.epochs");
 }
 
 const std::vector<LrScheduleEntry>& lr_schedules() {

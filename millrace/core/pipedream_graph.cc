@@ -15,12 +15,15 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/core/limits.h"
 
 namespace millrace {
 namespace {
 
 constexpr std::string_view kSeparator = " -- ";
-constexpr double kMostBytes = 1e18;  // keeps sums within an int64_t
+constexpr double kMostBytes = 1e18;  // fits an int64_t; as milliseconds, it is kSecondsLimit
+constexpr std::size_t kMaxLineBytes = 1 << 20;
+constexpr std::size_t kMaxEdges = 1'000'000;
 const std::array<std::string, 4> kNumbers = {"forward_compute_time", "backward_compute_time",
                                              "activation_size", "parameter_size"};
 
@@ -51,8 +54,14 @@ class GraphReader {
   explicit GraphReader(const std::string& file) : file_(file) {}
 
   void read(std::string_view text) {
-    for (const std::string& raw : split(text, '\n')) {
+    while (!text.empty()) {
+      const std::string_view raw = text.substr(0, text.find('\n'));
+      text.remove_prefix(std::min(text.size(), raw.size() + 1));
       ++line_;
+      if (raw.size() > kMaxLineBytes) {
+        throw error(line_,
+                    fmt::format("the line is longer than the limit of {} bytes", kMaxLineBytes));
+      }
       const std::string line = trim(raw);
       if (line.empty()) {
         continue;
@@ -61,6 +70,10 @@ class GraphReader {
         read_edge(line);
       } else {
         read_node(line);
+      }
+      if (std::ssize(nodes_) > kLayerLimit || edges_.size() > kMaxEdges) {
+        throw error(line_, fmt::format("the graph exceeds the limit of {} nodes and {} edges",
+                                       kLayerLimit, kMaxEdges));
       }
     }
     if (nodes_.empty()) {
@@ -258,10 +271,19 @@ Profile profile_from_pipedream_graph(std::string_view text, const std::string& f
   profile.model = model;
   profile.samples_per_microbatch = samples;
   std::map<std::string, std::string> names;
+  std::set<std::string> taken;
   for (const Node& node : reader.nodes()) {
     const std::string type = node.description.substr(0, node.description.find_first_of("( "));
     const std::string& name = names[node.id] = fmt::format("{}:{}", node.id, type);
+    if (!taken.insert(name).second) {
+      throw reader.error(node.line, fmt::format("two nodes make the layer name {}; remove the "
+                                                "colons from their ids",
+                                                in_quotes(name)));
+    }
     profile.layers.push_back(layer_of(node, name));
+  }
+  if (const std::optional<std::string> limit = exceeded_limit(profile)) {
+    throw reader.error(0, *limit);
   }
   for (const Edge& edge : reader.edges()) {
     profile.edges.push_back({names.at(edge.from), names.at(edge.to)});

@@ -27,7 +27,7 @@ namespace millrace {
 // `file` is named in errors, `samples` is the minibatch that was profiled, which the format does
 // not say either. Throws kBadFile with file and line: a line of neither form, an unknown, missing,
 // repeated or negative number, an edge to an unknown node, a node or edge that stands twice, a
-// cycle.
+// cycle, a size above its limit.
 Profile profile_from_pipedream_graph(std::string_view text, const std::string& file,
                                      const std::string& model, int64_t samples);
 

@@ -11,22 +11,13 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/core/limits.h"
 #include "millrace/core/options.h"
 
 namespace millrace {
 namespace {
 
-constexpr int64_t kMostWorkers = 1 << 20;
-constexpr int64_t kMostMicrobatches = 1 << 30;
 constexpr std::size_t kMostFindings = 20;
-
-int bounded(Reader& reader, const char* key, int64_t most, int64_t fallback) {
-  const int64_t value = reader.count(key, 1, fallback);
-  if (value > most) {
-    throw reader.error(key, fmt::format("expected at most {}, found {}", most, value));
-  }
-  return static_cast<int>(value);
-}
 
 // The first stage that names each layer and rank.
 struct Places {
@@ -56,13 +47,17 @@ PlanStage stage_from(Reader& reader, int index, Places& places) {
     throw reader.error("ranks", fmt::format("stage {} has no ranks; give it at least one", index))
         .at_stage(index);
   }
+  std::set<int64_t> seen;
   for (const int64_t rank : ranks) {
-    if (rank < 0 || rank >= kMostWorkers) {
-      throw reader.error("ranks", fmt::format("expected ranks from 0 up, found {}", rank))
+    if (rank < 0 || rank >= kRankLimit) {
+      throw reader
+          .error("ranks", rank < 0
+                              ? fmt::format("expected ranks from 0 up, found {}", rank)
+                              : fmt::format("expected ranks below {}, found {}", kRankLimit, rank))
           .at_stage(index);
     }
     places.stage_of_rank.emplace(rank, index);
-    if (std::find(stage.ranks.begin(), stage.ranks.end(), rank) != stage.ranks.end()) {
+    if (!seen.insert(rank).second) {
       throw reader.error("ranks", fmt::format("rank {} is listed twice in stage {}", rank, index))
           .at_stage(index);
     }
@@ -103,15 +98,24 @@ void check_idle_ranks(Reader& reader, const Plan& plan, const Places& places) {
 }
 
 MemoryUse memory_from(Reader& reader) {
+  constexpr int64_t kMaxBytes = int64_t{1} << 60;  // so that total() fits
   MemoryUse memory;
-  memory.weight_bytes = reader.count("weight_bytes", 0);
-  memory.gradient_bytes = reader.count("gradient_bytes", 0);
-  memory.optimizer_bytes = reader.count("optimizer_bytes", 0);
-  memory.stash_bytes = reader.count("stash_bytes", 0);
-  memory.border_bytes = reader.count("border_bytes", 0);
-  memory.workspace_bytes = reader.count("workspace_bytes", 0);
+  memory.weight_bytes = bounded_count(reader, "weight_bytes", 0, kMaxBytes);
+  memory.gradient_bytes = bounded_count(reader, "gradient_bytes", 0, kMaxBytes);
+  memory.optimizer_bytes = bounded_count(reader, "optimizer_bytes", 0, kMaxBytes);
+  memory.stash_bytes = bounded_count(reader, "stash_bytes", 0, kMaxBytes);
+  memory.border_bytes = bounded_count(reader, "border_bytes", 0, kMaxBytes);
+  memory.workspace_bytes = bounded_count(reader, "workspace_bytes", 0, kMaxBytes);
   reader.finish();
   return memory;
+}
+
+std::set<int> used_ranks(const Plan& plan) {
+  std::set<int> used;
+  for (const PlanStage& stage : plan.stages) {
+    used.insert(stage.ranks.begin(), stage.ranks.end());
+  }
+  return used;
 }
 
 // "ranks 0-3, 8": runs of three and more are drawn together.
@@ -176,8 +180,11 @@ class Checker {
     for (const std::string& layer : stage.layers) {
       const auto found = index_.find(layer);
       if (found == index_.end()) {
-        findings_.push_back(fmt::format("stage {}: the model has no layer {}{}", s,
-                                        in_quotes(layer), did_you_mean(layer, model_)));
+        // A hint compares the name with every layer's, so only the findings that are shown get one.
+        const std::string hint =
+            findings_.size() < kMostFindings ? did_you_mean(layer, model_) : "";
+        findings_.push_back(
+            fmt::format("stage {}: the model has no layer {}{}", s, in_quotes(layer), hint));
         continue;
       }
       const std::size_t at = found->second;
@@ -249,13 +256,7 @@ class Checker {
 
 }  // namespace
 
-int Plan::num_used_ranks() const {
-  std::set<int> used;
-  for (const PlanStage& stage : stages) {
-    used.insert(stage.ranks.begin(), stage.ranks.end());
-  }
-  return static_cast<int>(used.size());
-}
+int Plan::num_used_ranks() const { return static_cast<int>(used_ranks(*this).size()); }
 
 int Plan::max_replicas() const {
   std::size_t most = 0;
@@ -348,7 +349,8 @@ Plan plan_from(const Document& document) {
   if (reader.has("rule_options")) {
     plan.rule_options = internal::options_from(reader, "rule_options");
   }
-  plan.microbatches = bounded(reader, "microbatches", kMostMicrobatches, 1);
+  plan.microbatches =
+      static_cast<int>(bounded_count(reader, "microbatches", 1, kMicrobatchLimit, 1));
   try {
     plan.update = parse_update_rule(reader.text("update", to_string(plan.update)));
   } catch (const Error& error) {
@@ -364,7 +366,7 @@ Plan plan_from(const Document& document) {
   } catch (const Error& error) {
     throw reader.error("shard", error.message());
   }
-  plan.split_parts = bounded(reader, "split_parts", kMostWorkers, 1);
+  plan.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
   plan.objective_s = reader.quantity("objective_s", 0.0);
   plan.minibatch_s = reader.quantity("minibatch_s", 0.0);
   plan.data_parallel_minibatch_s = reader.quantity("data_parallel_minibatch_s", 0.0);
@@ -381,7 +383,7 @@ Plan plan_from(const Document& document) {
     throw reader.error("stages", "expected at least one stage, found none");
   }
   const int64_t highest = places.stage_of_rank.rbegin()->first;
-  plan.workers = bounded(reader, "workers", kMostWorkers, highest + 1);
+  plan.workers = static_cast<int>(bounded_count(reader, "workers", 1, kRankLimit, highest + 1));
   if (highest >= plan.workers) {
     throw reader.error(
         "stages",
@@ -444,10 +446,10 @@ Value to_value(const Plan& plan) {
     stages.push(std::move(item));
   }
   root.set("stages", std::move(stages));
-  if (plan.num_used_ranks() < plan.workers) {
+  if (const std::set<int> used = used_ranks(plan); std::ssize(used) < plan.workers) {
     Value idle = Value::list();
     for (int rank = 0; rank < plan.workers; ++rank) {
-      if (plan.stages_of_rank(rank).empty()) {
+      if (!used.contains(rank)) {
         idle.push(Value::of(rank));
       }
     }

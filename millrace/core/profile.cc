@@ -14,6 +14,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/core/limits.h"
 
 namespace millrace {
 namespace {
@@ -31,9 +32,14 @@ std::vector<int64_t> shape_from(Reader& reader, const std::string& key) {
   if (!reader.has(key)) {
     return shape;
   }
+  double elements = 1;
   for (const double extent : reader.numbers(key)) {
     if (!(extent >= 0) || extent > 1e15 || extent != std::floor(extent)) {
       throw reader.error(key, fmt::format("expected whole numbers from 0, found {}", extent));
+    }
+    elements *= std::max(extent, 1.0);
+    if (elements > static_cast<double>(kProfileBytesLimit)) {
+      throw reader.error(key, fmt::format("expected at most {} elements", kProfileBytesLimit));
     }
     shape.push_back(static_cast<int64_t>(extent));
   }
@@ -54,22 +60,22 @@ LayerProfile layer_from(Reader& reader) {
   if (layer.name.empty()) {
     throw reader.error("name", "expected the layer's name, found empty text");
   }
-  layer.forward_s = reader.quantity("forward_s");
-  layer.input_gradient_s = reader.quantity("input_gradient_s");
-  layer.weight_gradient_s = reader.quantity("weight_gradient_s");
-  layer.update_s = reader.quantity("update_s", 0.0);
+  layer.forward_s = bounded_seconds(reader, "forward_s");
+  layer.input_gradient_s = bounded_seconds(reader, "input_gradient_s");
+  layer.weight_gradient_s = bounded_seconds(reader, "weight_gradient_s");
+  layer.update_s = bounded_seconds(reader, "update_s", 0.0);
   layer.fixed_share = reader.quantity("fixed_share", 0.0);
   if (layer.fixed_share > 1) {
     throw reader.error("fixed_share", fmt::format("expected 0 to 1, found {}", layer.fixed_share));
   }
-  layer.output_bytes = reader.count("output_bytes", 0);
-  layer.parameter_bytes = reader.count("parameter_bytes", 0);
-  layer.stash_bytes = reader.count("stash_bytes", 0);
-  layer.kept_bytes = reader.count("kept_bytes", 0, layer.stash_bytes);
-  layer.shared_stash_bytes = reader.count("shared_stash_bytes", 0, 0);
-  layer.forward_spread_s = reader.quantity("forward_spread_s", 0.0);
-  layer.input_gradient_spread_s = reader.quantity("input_gradient_spread_s", 0.0);
-  layer.weight_gradient_spread_s = reader.quantity("weight_gradient_spread_s", 0.0);
+  layer.output_bytes = bounded_count(reader, "output_bytes", 0, kProfileBytesLimit);
+  layer.parameter_bytes = bounded_count(reader, "parameter_bytes", 0, kProfileBytesLimit);
+  layer.stash_bytes = bounded_count(reader, "stash_bytes", 0, kProfileBytesLimit);
+  layer.kept_bytes = bounded_count(reader, "kept_bytes", 0, kProfileBytesLimit, layer.stash_bytes);
+  layer.shared_stash_bytes = bounded_count(reader, "shared_stash_bytes", 0, kProfileBytesLimit, 0);
+  layer.forward_spread_s = bounded_seconds(reader, "forward_spread_s", 0.0);
+  layer.input_gradient_spread_s = bounded_seconds(reader, "input_gradient_spread_s", 0.0);
+  layer.weight_gradient_spread_s = bounded_seconds(reader, "weight_gradient_spread_s", 0.0);
   layer.forward_flops = reader.quantity("forward_flops", 0.0);
   layer.input_gradient_flops = reader.quantity("input_gradient_flops", 0.0);
   layer.weight_gradient_flops = reader.quantity("weight_gradient_flops", 0.0);
@@ -163,6 +169,10 @@ Profile with_samples(Profile profile, int64_t samples) {
   MILLRACE_CHECK(samples > 0);
   const double factor =
       static_cast<double>(samples) / static_cast<double>(profile.samples_per_microbatch);
+  if (const std::optional<std::string> limit = exceeded_limit(profile, factor)) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("for a batch of {} samples, {}; use a smaller batch", samples, *limit));
+  }
   for (LayerProfile& layer : profile.layers) {
     const double time_factor = layer.time_factor(factor);
     for (double* seconds : {&layer.forward_s, &layer.input_gradient_s, &layer.weight_gradient_s}) {
@@ -256,6 +266,9 @@ Profile profile_from(const Document& document) {
   }
   if (profile.layers.empty()) {
     throw reader.error("layers", "expected at least one layer, found none");
+  }
+  if (const std::optional<std::string> limit = exceeded_limit(profile)) {
+    throw reader.error("layers", *limit);
   }
   if (reader.has("edges")) {
     read_edges(profile, reader, indices);

@@ -6,15 +6,17 @@
 #include <limits>
 #include <map>
 #include <optional>
+#include <set>
 #include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/core/limits.h"
 
 namespace millrace {
 namespace {
 
-constexpr int64_t kMostRanks = 1 << 20;
+constexpr int64_t kMaxPeriod = 1 << 20;  // microbatches
 
 // A work item: what is counted through the microbatches.
 using Work = std::pair<ActionKind, int32_t>;                              // kind, stage
@@ -198,13 +200,14 @@ void read_stage_ranks(Schedule& schedule, Reader& reader) {
           .at_stage(static_cast<int>(s));
     };
     std::vector<int> ranks;
+    std::set<int> seen;
     for (const Value& item : list.array) {
       if (item.kind != Value::Kind::kInteger || item.integer < 0 ||
           item.integer >= schedule.num_ranks) {
         refuse(to_json(item, -1));
       }
       const int rank = static_cast<int>(item.integer);
-      if (std::find(ranks.begin(), ranks.end(), rank) != ranks.end()) {
+      if (!seen.insert(rank).second) {
         refuse(fmt::format("{} twice", rank));
       }
       ranks.push_back(rank);
@@ -220,12 +223,23 @@ bool holds_actions(const ActionLists& lists) {
   return std::any_of(lists.begin(), lists.end(), [](const ActionList& l) { return !l.empty(); });
 }
 
-int bounded(Reader& reader, const char* key) {
-  const int64_t value = reader.count(key, 1);
-  if (value > kMostRanks) {
-    throw reader.error(key, fmt::format("expected at most {}, found {}", kMostRanks, value));
+// Without a flush, validation repeats the period until it reaches the highest microbatch.
+void check_unrolled_size(const Schedule& schedule, const Reader& reader) {
+  int64_t highest = 0;
+  for (const ActionLists* part : {&schedule.prologue, &schedule.period, &schedule.epilogue}) {
+    for (const auto& [work, span] : spans_by_work(*part)) {
+      highest = std::max(highest, span.most);
+    }
   }
-  return static_cast<int>(value);
+  int64_t actions = 1;
+  for (const ActionList& list : schedule.period) {
+    actions += std::ssize(list);
+  }
+  if (highest / schedule.period_microbatches > kScheduleSizeLimit / actions) {
+    throw reader.error("period", fmt::format("repeating the period up to microbatch {} exceeds the "
+                                             "limit of {} actions",
+                                             highest, kScheduleSizeLimit));
+  }
 }
 
 }  // namespace
@@ -273,9 +287,10 @@ Schedule schedule_from(const Document& document) {
   schedule.name = reader.text("name");
   schedule.policy = reader.text("policy", schedule.policy);
   schedule.flush = reader.boolean("flush", true);
-  schedule.num_ranks = bounded(reader, "num_ranks");
-  schedule.num_stages = bounded(reader, "num_stages");
-  schedule.num_microbatches = bounded(reader, "num_microbatches");
+  schedule.num_ranks = static_cast<int>(bounded_count(reader, "num_ranks", 1, kRankLimit));
+  schedule.num_stages = static_cast<int>(bounded_count(reader, "num_stages", 1, kRankLimit));
+  schedule.num_microbatches =
+      static_cast<int>(bounded_count(reader, "num_microbatches", 1, kMaxPeriod));
   schedule.period_microbatches = reader.count("period_microbatches", 1, schedule.num_microbatches);
   if (schedule.flush && schedule.period_microbatches != schedule.num_microbatches) {
     throw reader.error("period_microbatches",
@@ -288,10 +303,16 @@ Schedule schedule_from(const Document& document) {
                        fmt::format("expected whole steps of {} microbatches, found {}",
                                    schedule.num_microbatches, schedule.period_microbatches));
   }
-  if (schedule.period_microbatches > kMostRanks) {
+  if (schedule.period_microbatches > kMaxPeriod) {
     throw reader.error(
         "period_microbatches",
-        fmt::format("expected at most {}, found {}", kMostRanks, schedule.period_microbatches));
+        fmt::format("expected at most {}, found {}", kMaxPeriod, schedule.period_microbatches));
+  }
+  if (schedule.num_stages * schedule.period_microbatches > kScheduleSizeLimit) {
+    throw reader.error(
+        "num_stages",
+        fmt::format("{} stages x {} microbatches exceed the limit of {}", schedule.num_stages,
+                    schedule.period_microbatches, kScheduleSizeLimit));
   }
   read_stage_ranks(schedule, reader);
   schedule.prologue = lists_from(reader, "prologue", schedule, false);
@@ -304,6 +325,9 @@ Schedule schedule_from(const Document& document) {
                          "with a flush there is only the period; move the actions there, or set "
                          "flush to false");
     }
+  }
+  if (!schedule.flush) {
+    check_unrolled_size(schedule, reader);
   }
   reader.finish();
   return schedule;

@@ -60,9 +60,9 @@ Profile random_profile(uint64_t seed) {
     one.weight_gradient_s = draws.zero_or_more();
     one.update_s = draws.zero_or_more();
     one.fixed_share = 1 / (1 + draws.zero_or_more());
-    one.output_bytes = draws.bytes();
-    one.parameter_bytes = draws.bytes();
-    one.stash_bytes = draws.bytes();
+    one.output_bytes = draws.bytes() % (int64_t{1} << 44);
+    one.parameter_bytes = draws.bytes() % (int64_t{1} << 44);
+    one.stash_bytes = draws.bytes() % (int64_t{1} << 44);
     one.forward_spread_s = draws.zero_or_more();
     one.input_gradient_spread_s = draws.zero_or_more();
     one.weight_gradient_spread_s = draws.zero_or_more();
