@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/core/grid.h"
+#include "millrace/core/limits.h"
 #include "millrace/schedule/internal/builtins.h"
 #include "millrace/schedule/internal/list_schedule.h"
 #include "millrace/schedule/validate.h"
@@ -19,6 +20,13 @@ namespace {
 constexpr int64_t kMostTurns = 20'000'000;
 // Slots that list scheduling may count over all actions.
 constexpr int64_t kMostTime = int64_t{1} << 53;
+// For each action, list scheduling looks at every stage of the rank.
+constexpr int64_t kMaxListCandidates = 1'000'000'000;
+// Without a flush, validation unrolls and lowers all steps that the warm-up spans.
+constexpr int64_t kMaxWarmUpSize = int64_t{1} << 20;
+// An order may exceed the possible number of actions by this many, so that the validator can point
+// at the repeated one.
+constexpr int64_t kSurplusActions = 10'000;
 
 struct Placed {
   Action action;
@@ -71,6 +79,8 @@ class Builder {
         lay(steps, routes.emplace_back());
       }
     } else {
+      const int64_t chunks = placement.kind == Placement::Kind::kV ? 2 : config_.chunks;
+      count_stages(ranks * chunks, placement.spot);
       const internal::Placement positions = placement.kind == Placement::Kind::kV
                                                 ? internal::v_placement(ranks)
                                                 : internal::looped_placement(ranks, config_.chunks);
@@ -171,6 +181,13 @@ class Builder {
   // Name, sizes and placement; what each rank holds.
   Schedule start() {
     const std::vector<std::vector<int>> all = routes();
+    size_ = std::ssize(all[0]) * config_.num_microbatches;
+    if (size_ > kScheduleSizeLimit) {
+      throw refuse(
+          program_.placement.spot,
+          fmt::format("{} stages x {} microbatches exceed the limit of {}; use fewer ({})",
+                      all[0].size(), config_.num_microbatches, kScheduleSizeLimit, shape()));
+    }
     internal::Placement placement(all[0].size());
     own_.resize(static_cast<std::size_t>(config_.num_ranks));
     const int64_t num = config_.num_microbatches;
@@ -257,8 +274,7 @@ class Builder {
     }
     const int64_t* times = chosen_.list->list.times;
     const auto longest = *std::max_element(times, times + 3);
-    const auto cells = static_cast<int64_t>(routes_[0].ranks.size()) * config_.num_microbatches;
-    if (longest > kMostTime / (3 * cells)) {
+    if (longest > kMostTime / (3 * size_)) {
       throw refuse(chosen_.list->spot, "the sum of these times overflows; use smaller ones");
     }
   }
@@ -274,7 +290,24 @@ class Builder {
 
   void turn(Spot spot) {
     if (++turns_ > kMostTurns) {
-      throw refuse(spot, fmt::format("more than {} loop iterations for {}", kMostTurns, shape()));
+      throw refuse(spot, fmt::format("more than the limit of {} loop iterations for {}", kMostTurns,
+                                     shape()));
+    }
+  }
+
+  void count_stages(int64_t count, Spot spot) {
+    num_stages_ += count;
+    if (num_stages_ > kRankLimit) {
+      throw refuse(spot, fmt::format("the placement has more than the limit of {} stages ({})",
+                                     kRankLimit, shape()));
+    }
+  }
+
+  void count_action(Spot spot) {
+    if (++num_actions_ > 3 * size_ + kSurplusActions) {
+      throw refuse(spot, fmt::format("the order has too many actions; the limit is {}, three for "
+                                     "each stage and microbatch ({})",
+                                     3 * size_, shape()));
     }
   }
 
@@ -317,6 +350,7 @@ class Builder {
         throw refuse(step.spot, fmt::format("stage {}: expected a rank in 0..{}, found {} ({})",
                                             route.size(), config_.num_ranks - 1, rank, shape()));
       }
+      count_stages(1, step.spot);
       route.push_back(static_cast<int>(rank));
     });
   }
@@ -359,6 +393,7 @@ class Builder {
         }
         microbatch = microbatches[next++];
       }
+      count_action(step.spot);
       list.push_back({Action::of(step.action, held->first, microbatch), step.spot});
     });
     return list;
@@ -471,7 +506,7 @@ class Builder {
     return lists;
   }
 
-  PlacedList written(int rank) const {
+  PlacedList written(int rank) {
     const auto& actions = chosen_.actions->actions;
     if (actions.size() != static_cast<std::size_t>(config_.num_ranks)) {
       throw refuse(chosen_.actions->spot, fmt::format("expected the actions of {} ranks, found {}",
@@ -479,12 +514,30 @@ class Builder {
     }
     PlacedList list;
     for (const auto& [action, spot] : actions[static_cast<std::size_t>(rank)]) {
+      count_action(spot);
       list.push_back({action, spot});
     }
     return list;
   }
 
+  void check_list_size() const {
+    std::vector<int64_t> held(own_.size());  // stages of each rank, in all directions
+    for (const internal::Route& route : routes_) {
+      for (const int rank : route.ranks) {
+        ++held[static_cast<std::size_t>(rank)];
+      }
+    }
+    const int64_t most = *std::max_element(held.begin(), held.end());
+    if (3 * size_ * most > kMaxListCandidates) {
+      throw refuse(chosen_.list->spot,
+                   fmt::format("list scheduling with {} stages on one rank exceeds the limit of {} "
+                               "candidate actions; use fewer stages or microbatches ({})",
+                               most, kMaxListCandidates, shape()));
+    }
+  }
+
   std::vector<PlacedList> listed() {
+    check_list_size();
     const ListOrder& order = chosen_.list->list;
     internal::ListRule rule;
     rule.split = chosen_.split != nullptr;
@@ -607,6 +660,13 @@ class Builder {
       };
       const auto index = static_cast<std::size_t>(rank);
       const int64_t ahead = warm_up_of(kMostTurns);
+      if (ahead / size * size_ > kMaxWarmUpSize) {
+        throw refuse(
+            chosen_.warm_up->spot,
+            fmt::format("the warm-up of rank {} is too long; the limit is {} for its steps "
+                        "x stages x microbatches ({})",
+                        rank, kMaxWarmUpSize, shape()));
+      }
       for (int64_t i = 0; i < ahead; ++i) {
         turn(chosen_.warm_up->spot);
         schedule.prologue[index].push_back(at(forwards, i));
@@ -629,6 +689,9 @@ class Builder {
   Values values_;
   Chosen chosen_;
   int64_t turns_ = 0;
+  int64_t num_stages_ = 0;  // of all directions
+  int64_t num_actions_ = 0;
+  int64_t size_ = 0;  // stages x microbatches
   std::vector<internal::Route> routes_;
   std::vector<std::map<int, std::vector<int64_t>>> own_;  // [rank][stage]: microbatches
 };

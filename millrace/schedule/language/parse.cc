@@ -1,6 +1,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <map>
 #include <optional>
 #include <utility>
 
@@ -15,6 +16,8 @@ namespace {
 constexpr int kDeepest = 64;
 constexpr int64_t kMostRanks = 4096;
 constexpr int64_t kMostMicrobatches = 1'000'000;
+constexpr int kMaxOperators = 10'000;  // of one expression
+constexpr int kMaxWrittenActions = 10'000'000;
 
 // What an expression may speak of where it stands.
 enum class Scope {
@@ -26,7 +29,8 @@ enum class Scope {
 struct Name {
   std::string text;
   int slot = 0;
-  bool of_rank = false;  // differs by rank
+  bool of_rank = false;                // differs by rank
+  std::optional<std::size_t> shadows;  // the index of the outer definition of the same name
 };
 
 class Parser {
@@ -106,7 +110,10 @@ class Parser {
    public:
     explicit Deeper(Parser& parser) : parser_(parser) {
       if (++parser_.depth_ > kDeepest) {
-        throw parser_.refuse(parser_.now(), fmt::format("more than {} levels deep", kDeepest));
+        throw parser_.refuse(
+            parser_.now(),
+            fmt::format("nested more than the limit of {} levels deep; name inner parts with `let`",
+                        kDeepest));
       }
     }
     Deeper(const Deeper&) = delete;
@@ -331,8 +338,22 @@ class Parser {
     statement.slot = add_name(name, uses_rank_);
   }
   int add_name(const std::string& name, bool of_rank) {
-    names_.push_back({name, program_.num_slots, of_rank});
+    const auto [visible, is_new] = visible_.emplace(name, names_.size());
+    names_.push_back({name, program_.num_slots, of_rank,
+                      is_new ? std::nullopt : std::optional(visible->second)});
+    visible->second = names_.size() - 1;
     return program_.num_slots++;
+  }
+  // Ends the scope of all names but the first `count`.
+  void keep_names(std::size_t count) {
+    for (; names_.size() > count; names_.pop_back()) {
+      const Name& name = names_.back();
+      if (name.shadows) {
+        visible_[name.text] = *name.shadows;
+      } else {
+        visible_.erase(name.text);
+      }
+    }
   }
 
   void parse_split(Statement& statement) {
@@ -354,7 +375,7 @@ class Parser {
       while (!taken("}")) {
         into.push_back(parse_statement({"}"}));
       }
-      names_.resize(outer);
+      keep_names(outer);
     };
     block(statement.then);
     if (taken("else")) {
@@ -404,6 +425,10 @@ class Parser {
         const std::size_t end = std::min(text.find(' ', at), text.size());
         const Spot spot{token.spot.line, token.spot.column + 1 + static_cast<int>(at)};
         if (end > at) {
+          if (++num_written_actions_ > kMaxWrittenActions) {
+            throw refuse(token, fmt::format("the file lists more than the limit of {} actions",
+                                            kMaxWrittenActions));
+          }
           try {
             statement.actions.back().emplace_back(parse_action(text.substr(at, end - at)), spot);
           } catch (const Error& error) {
@@ -441,7 +466,7 @@ class Parser {
       const std::size_t outer = names_.size();
       step.slot = add_name(name, scope == Scope::kRank);
       step.body = parse_block(scope, kinds);
-      names_.resize(outer);
+      keep_names(outer);
     } else if (taken("repeat")) {
       step.kind = Step::Kind::kRepeat;
       step.values.push_back(parse_expression(scope));
@@ -475,13 +500,24 @@ class Parser {
 
   using Kind = Expression::Kind;
 
-  static Expression joined(Kind kind, const Token& sign, Expression a, Expression b) {
-    Expression result;
-    result.kind = kind;
-    result.spot = sign.spot;
-    result.of.push_back(std::move(a));
-    result.of.push_back(std::move(b));
-    return result;
+  // Makes `left` the result of the operator on itself and `right`.
+  void extend(Expression& left, Kind kind, const Token& sign, Expression right) {
+    if (++num_operators_ > kMaxOperators) {
+      throw refuse(sign, fmt::format("the expression has more than the limit of {} operators; "
+                                     "split it with `let`",
+                                     kMaxOperators));
+    }
+    if (left.kind != Kind::kChain) {
+      Expression chain;
+      chain.kind = Kind::kChain;
+      chain.of.push_back(std::move(left));
+      left = std::move(chain);
+    }
+    left.spot = sign.spot;
+    Expression& operation = left.of.emplace_back();
+    operation.kind = kind;
+    operation.spot = sign.spot;
+    operation.of.push_back(std::move(right));
   }
 
   struct Operator {
@@ -490,6 +526,11 @@ class Parser {
   };
 
   Expression parse_expression(Scope scope) {
+    num_operators_ = 0;
+    return parse_choice(scope);
+  }
+
+  Expression parse_choice(Scope scope) {
     const Deeper deeper(*this);
     const Token& token = now();
     if (!taken("if")) {
@@ -498,11 +539,11 @@ class Parser {
     Expression choice;
     choice.kind = Kind::kChoose;
     choice.spot = token.spot;
-    choice.of.push_back(parse_expression(scope));
+    choice.of.push_back(parse_choice(scope));
     need("then", "after the condition");
-    choice.of.push_back(parse_expression(scope));
+    choice.of.push_back(parse_choice(scope));
     need("else", "after the first value");
-    choice.of.push_back(parse_expression(scope));
+    choice.of.push_back(parse_choice(scope));
     return choice;
   }
 
@@ -515,8 +556,8 @@ class Parser {
          {"!=", Kind::kNotEqual},
          {"<=", Kind::kLessEqual},
          {"<", Kind::kLess},
-         {">=", Kind::kLessEqual},
-         {">", Kind::kLess}},
+         {">=", Kind::kGreaterEqual},
+         {">", Kind::kGreater}},
         {{"+", Kind::kAdd}, {"-", Kind::kSubtract}},
         {{"*", Kind::kMultiply}, {"/", Kind::kDivide}, {"mod", Kind::kModulo}}};
     if (level == levels.size()) {
@@ -531,11 +572,7 @@ class Parser {
         return left;
       }
       take();
-      Expression right = parse_level(scope, level + 1);
-      if (sign.text[0] == '>') {  // a > b is b < a
-        std::swap(left, right);
-      }
-      left = joined(known->kind, sign, std::move(left), std::move(right));
+      extend(left, known->kind, sign, parse_level(scope, level + 1));
     }
   }
 
@@ -547,20 +584,20 @@ class Parser {
     if (token.kind == Token::Kind::kNumber) {
       result.number = take().number;
     } else if (taken("-")) {
-      result = joined(Kind::kSubtract, token, result, parse_value(scope));
+      extend(result, Kind::kSubtract, token, parse_value(scope));
     } else if (taken("not")) {
       result.kind = Kind::kNot;
       result.of.push_back(parse_value(scope));
     } else if (taken("(")) {
-      result = parse_expression(scope);
+      result = parse_choice(scope);
       need(")", "after the expression");
     } else if (token.is("min") || token.is("max")) {
       const Kind kind = token.is("min") ? Kind::kMinimum : Kind::kMaximum;
       take();
       need("(", "after min or max");
-      result = parse_expression(scope);
+      result = parse_choice(scope);
       while (taken(",")) {
-        result = joined(kind, token, std::move(result), parse_expression(scope));
+        extend(result, kind, token, parse_choice(scope));
       }
       need(")", "after the last value");
     } else {
@@ -575,12 +612,11 @@ class Parser {
     if (token.kind != Token::Kind::kWord) {
       throw unexpected("a number, a name or `(`");
     }
-    for (auto name = names_.rbegin(); name != names_.rend(); ++name) {
-      if (name->text == token.text) {
-        check_rank(token, scope, name->of_rank);
-        take();
-        return name->slot;
-      }
+    if (const auto visible = visible_.find(token.text); visible != visible_.end()) {
+      const Name& name = names_[visible->second];
+      check_rank(token, scope, name.of_rank);
+      take();
+      return name.slot;
     }
     static const std::vector<std::pair<std::string, int>> own = {
         {"P", kP}, {"M", kM}, {"V", kV}, {"r", kRank}, {"s", kStage}, {"i", kIndex}};
@@ -618,6 +654,9 @@ class Parser {
   bool uses_rank_ = false;
   std::vector<std::string> seen_;
   std::vector<Name> names_;
+  std::map<std::string, std::size_t> visible_;  // each name's innermost definition in `names_`
+  int num_operators_ = 0;                       // of the expression that is being read
+  int num_written_actions_ = 0;
   std::vector<Token> policy_spots_;
   Program program_;
 };

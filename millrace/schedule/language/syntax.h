@@ -30,6 +30,12 @@ struct Expression {
   enum class Kind {
     kNumber,  // `number`
     kName,    // the slot `number`
+    kNot,
+    kChoose,  // if, then, else
+    // A first value and then operators, applied from the left. A long sum is thus a flat list, and
+    // only the nesting in the text makes a tree deep.
+    kChain,
+    // The operators of a chain. Each holds its right operand.
     kAdd,
     kSubtract,
     kMultiply,
@@ -41,10 +47,10 @@ struct Expression {
     kNotEqual,
     kLess,
     kLessEqual,
+    kGreater,
+    kGreaterEqual,
     kAnd,
     kOr,
-    kNot,
-    kChoose,  // if, then, else
   };
   Kind kind = Kind::kNumber;
   int64_t number = 0;
@@ -162,12 +168,16 @@ class Values {
       : file_(program.file), slots_(static_cast<std::size_t>(program.num_slots)) {}
   void set(int slot, int64_t value) { slots_[static_cast<std::size_t>(slot)] = value; }
   int64_t at(int slot) const { return slots_[static_cast<std::size_t>(slot)]; }
-  // Throws Error(kInvalidArgument) for a division by 0 and a result beyond 64 bits.
+  // Throws Error(kInvalidArgument) for a division by 0, a result beyond 64 bits, and when all calls
+  // together have evaluated too many terms.
   int64_t of(const Expression& expression) const;
 
  private:
+  int64_t apply(const Expression& operation, int64_t a, int64_t b) const;
+
   std::string file_;
   std::vector<int64_t> slots_;
+  mutable int64_t num_evaluated_ = 0;
 };
 
 }  // namespace millrace::language

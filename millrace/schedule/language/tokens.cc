@@ -11,6 +11,8 @@
 namespace millrace::language {
 namespace {
 
+constexpr std::size_t kMaxTokens = 5'000'000;
+
 bool is_digit(char c) { return c >= '0' && c <= '9'; }
 bool begins_word(char c) { return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || c == '_'; }
 bool in_word(char c) { return begins_word(c) || is_digit(c); }
@@ -25,6 +27,11 @@ class Lexer {
 
   std::vector<Token> run() {
     for (skip(); at_ < text_.size(); skip()) {
+      if (tokens_.size() == kMaxTokens) {
+        throw refuse(spot_, fmt::format("the file has more than the limit of {} words, numbers and "
+                                        "signs; use loops",
+                                        kMaxTokens));
+      }
       next();
     }
     tokens_.push_back({Token::Kind::kEnd, "", 0, spot_});

@@ -14,26 +14,41 @@ Error error_at(ErrorCode code, const std::string& file, Spot spot, const std::st
 
 int64_t Values::of(const Expression& expression) const {
   using Kind = Expression::Kind;
+  constexpr int64_t kMaxEvaluated = 500'000'000;  // a few seconds
+  if (++num_evaluated_ > kMaxEvaluated) {
+    throw error_at(ErrorCode::kInvalidArgument, file_, expression.spot,
+                   fmt::format("the schedule evaluates more than the limit of {} terms; move long "
+                               "expressions out of loops with `let`",
+                               kMaxEvaluated));
+  }
   if (expression.kind == Kind::kNumber) {
     return expression.number;
   }
   if (expression.kind == Kind::kName) {
     return at(static_cast<int>(expression.number));
   }
-  const int64_t a = of(expression.of[0]);
+  int64_t value = of(expression.of[0]);
   if (expression.kind == Kind::kChoose) {
-    return of(expression.of[a != 0 ? 1 : 2]);
+    return of(expression.of[value != 0 ? 1 : 2]);
   }
   if (expression.kind == Kind::kNot) {
-    return a == 0 ? 1 : 0;
+    return value == 0 ? 1 : 0;
   }
-  const int64_t b = of(expression.of[1]);
+  for (std::size_t i = 1; i < expression.of.size(); ++i) {
+    const Expression& operation = expression.of[i];
+    value = apply(operation, value, of(operation.of[0]));
+  }
+  return value;
+}
+
+int64_t Values::apply(const Expression& operation, int64_t a, int64_t b) const {
+  using Kind = Expression::Kind;
   const auto refuse = [&](const std::string& text) {
-    return error_at(ErrorCode::kInvalidArgument, file_, expression.spot, text);
+    return error_at(ErrorCode::kInvalidArgument, file_, operation.spot, text);
   };
   int64_t result = 0;
   bool beyond = false;
-  switch (expression.kind) {
+  switch (operation.kind) {
     case Kind::kAdd:
       beyond = __builtin_add_overflow(a, b, &result);
       break;
@@ -49,11 +64,11 @@ int64_t Values::of(const Expression& expression) const {
         throw refuse(fmt::format("{} divided by 0; guard it with max(1, ...)", a));
       }
       if (b == -1) {  // the one quotient that can lie beyond 64 bits
-        beyond = expression.kind == Kind::kDivide && __builtin_sub_overflow(int64_t{0}, a, &result);
+        beyond = operation.kind == Kind::kDivide && __builtin_sub_overflow(int64_t{0}, a, &result);
         break;
       }
       const bool down = a % b != 0 && (a < 0) != (b < 0);
-      result = expression.kind == Kind::kDivide ? a / b - (down ? 1 : 0) : a % b + (down ? b : 0);
+      result = operation.kind == Kind::kDivide ? a / b - (down ? 1 : 0) : a % b + (down ? b : 0);
       break;
     }
     case Kind::kMinimum:
@@ -73,6 +88,12 @@ int64_t Values::of(const Expression& expression) const {
       break;
     case Kind::kLessEqual:
       result = a <= b ? 1 : 0;
+      break;
+    case Kind::kGreater:
+      result = a > b ? 1 : 0;
+      break;
+    case Kind::kGreaterEqual:
+      result = a >= b ? 1 : 0;
       break;
     case Kind::kAnd:
       result = a != 0 && b != 0 ? 1 : 0;
