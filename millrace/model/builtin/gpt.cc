@@ -4,6 +4,7 @@
 // not need. Every skip edge is an edge of the layer graph.
 #include <fmt/format.h>
 
+#include "millrace/model/builtin/size_limits.h"
 #include "millrace/model/internal/tokens.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/model.h"
@@ -37,10 +38,10 @@ int block(Model& model, const std::string& where, int from, int64_t width, int64
 }  // namespace
 
 Model gpt(ModelRequest& request) {
-  const int64_t layers = request.options.count("layers", 1, 4);
-  const int64_t width = request.options.count("width", 1, 192);
-  const int64_t heads = request.options.count("heads", 1, 6);
-  const int64_t length = request.options.count("length", 1, 128);
+  const int64_t layers = internal::depth_option(request.options, "layers", 4);
+  const int64_t width = internal::size_option(request.options, "width", 192);
+  const int64_t heads = internal::size_option(request.options, "heads", 6);
+  const int64_t length = internal::size_option(request.options, "length", 128);
   const double p = internal::dropout_option(request.options, 0.1);
   const bool tied = request.options.boolean("tied", false);
   if (width % heads != 0) {
@@ -64,6 +65,7 @@ Model gpt(ModelRequest& request) {
   model.append(layer_norm("norm", width), {x});
   model.append(tied ? tied_linear("projection", "tokens", width, request.num_classes)
                     : linear("projection", width, request.num_classes, /*bias=*/false));
+  internal::check_parameter_count(model, request.options);
   return model;
 }
 

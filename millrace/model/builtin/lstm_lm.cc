@@ -3,6 +3,7 @@
 // Every sample starts from a state of zeros.
 #include <fmt/format.h>
 
+#include "millrace/model/builtin/size_limits.h"
 #include "millrace/model/internal/tokens.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/model.h"
@@ -10,8 +11,8 @@
 namespace millrace {
 
 Model lstm_lm(ModelRequest& request) {
-  const int64_t layers = request.options.count("layers", 1, 2);
-  const int64_t width = request.options.count("width", 1, 256);
+  const int64_t layers = internal::depth_option(request.options, "layers", 2);
+  const int64_t width = internal::size_option(request.options, "width", 256);
   const double p = internal::dropout_option(request.options, 0.1);
 
   Model model = internal::token_model("lstm-lm", request);
@@ -22,6 +23,7 @@ Model lstm_lm(ModelRequest& request) {
   }
   x = internal::append_dropout(model, "drop", p, x);
   model.append(linear("projection", width, request.num_classes), {x});
+  internal::check_parameter_count(model, request.options);
   return model;
 }
 

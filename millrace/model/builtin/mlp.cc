@@ -2,6 +2,7 @@
 // that a planner may cut anywhere.
 #include <fmt/format.h>
 
+#include "millrace/model/builtin/size_limits.h"
 #include "millrace/model/internal/classification.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/model.h"
@@ -9,8 +10,8 @@
 namespace millrace {
 
 Model mlp(ModelRequest& request) {
-  const int64_t depth = request.options.count("depth", 1, 8);
-  const int64_t width = request.options.count("width", 1, 256);
+  const int64_t depth = internal::depth_option(request.options, "depth", 8);
+  const int64_t width = internal::size_option(request.options, "width", 256);
 
   Model model;
   model.name = "mlp";
@@ -27,6 +28,7 @@ Model mlp(ModelRequest& request) {
     }
     in = out;
   }
+  internal::check_parameter_count(model, request.options);
   return model;
 }
 

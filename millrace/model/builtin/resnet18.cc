@@ -5,6 +5,7 @@
 // layer graph.
 #include <fmt/format.h>
 
+#include "millrace/model/builtin/size_limits.h"
 #include "millrace/model/internal/classification.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/model.h"
@@ -36,7 +37,7 @@ int block(Model& model, const std::string& where, int from, int64_t in, int64_t 
 }  // namespace
 
 Model resnet18(ModelRequest& request) {
-  int64_t channels = request.options.count("width", 1, 64);
+  int64_t channels = internal::size_option(request.options, "width", 64);
 
   Model model;
   model.name = "resnet18";
@@ -56,6 +57,7 @@ Model resnet18(ModelRequest& request) {
   }
   model.append(global_average_pool("pool"), {x});
   model.append(linear("fc", channels, request.num_classes));
+  internal::check_parameter_count(model, request.options);
   return model;
 }
 

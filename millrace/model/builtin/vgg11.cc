@@ -7,6 +7,7 @@
 
 #include <vector>
 
+#include "millrace/model/builtin/size_limits.h"
 #include "millrace/model/internal/classification.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/model.h"
@@ -14,7 +15,7 @@
 namespace millrace {
 
 Model vgg11(ModelRequest& request) {
-  const int64_t width = request.options.count("width", 1, 64);
+  const int64_t width = internal::size_option(request.options, "width", 64);
 
   Model model;
   model.name = "vgg11";
@@ -46,6 +47,7 @@ Model vgg11(ModelRequest& request) {
   }
   model.append(global_average_pool("average"));
   model.append(linear("fc", in, request.num_classes));
+  internal::check_parameter_count(model, request.options);
   return model;
 }
 

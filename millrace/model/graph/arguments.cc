@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 
 #include <cstdlib>
+#include <exception>
 #include <map>
 #include <optional>
 #include <utility>
@@ -122,7 +123,11 @@ struct ArgumentParser {
       reject(value);
     }
     if (number) {
-      return constant_argument(convert(*number));
+      try {
+        return constant_argument(convert(*number));
+      } catch (const std::exception&) {  // out of range, such as infinity for an integer
+        reject(value);
+      }
     }
     return [convert, expression = SizeExpression(*size, symbols)](
                const Tensors&, SymbolValues sizes) { return convert(expression.evaluate(sizes)); };

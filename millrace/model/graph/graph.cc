@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <optional>
+#include <stdexcept>
 #include <utility>
 
 #include "millrace/base/text.h"
@@ -213,6 +214,9 @@ Tensors Graph::run(Tensors& values, SymbolValues sizes) const {
       const bool memory = error.msg().find("allocate memory") != std::string::npos;
       throw Error(memory ? ErrorCode::kOutOfMemory : ErrorCode::kInvalidArgument,
                   fmt::format("{} failed: {}", node.op.schema().name(), error.msg()));
+    } catch (const std::runtime_error& error) {  // a size that does not fit its argument's type
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("{} failed: {}", node.op.schema().name(), error.what()));
     }
     stack.clear();
     for (const std::size_t value : node.releases) {

@@ -4,10 +4,12 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <numeric>
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/graph/sample_shape.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace::internal {
@@ -52,12 +54,14 @@ TensorSpec output_spec(Reader& reader, const BatchSignature& signature) {
   if (shape == nullptr || shape->kind != Value::Kind::kArray) {
     throw reader.error("shape", "expected a list of size expressions");
   }
+  std::vector<double> sizes;
   for (const Value& size : shape->array) {
     if (size.string != "B") {
-      spec.sample_shape.push_back(
-          SizeExpression(size, signature.symbols()).evaluate(signature.sample_sizes()).toLong());
+      sizes.push_back(
+          SizeExpression(size, signature.symbols()).evaluate(signature.sample_sizes()).toDouble());
     }
   }
+  spec.sample_shape = checked_sample_shape(reader, sizes);
   reader.finish();
   return spec;
 }
@@ -86,6 +90,9 @@ class GraphLayer final : public MultiOutputLayer {
       throw reader.error("outputs", "expected at least one output");
     }
     flops_ = size_at(reader, "flops", scope).evaluate(parts.signature.sample_sizes()).toDouble();
+    if (!std::isfinite(flops_)) {
+      throw reader.error("flops", fmt::format("expected a finite number, found {}", flops_));
+    }
     std::map<std::size_t, at::Tensor> constants;
     for (const auto& [name, tensor] : parts.tensors_of_kind(TensorKind::kConstant)) {
       constants[scope.add("tensor." + name)] = tensor;
@@ -165,8 +172,8 @@ class GraphLayer final : public MultiOutputLayer {
     const std::vector<std::string> names = reader.texts("parameters");
     listed_as_.resize(names.size());
     std::iota(listed_as_.begin(), listed_as_.end(), 0);
-    std::ranges::stable_partition(listed_as_,
-                                  [&](std::size_t p) { return !owners.contains(names[p]); });
+    std::stable_partition(listed_as_.begin(), listed_as_.end(),
+                          [&](std::size_t p) { return !owners.contains(names[p]); });
     for (const std::size_t p : listed_as_) {
       const at::Tensor tensor = parts.tensor(names[p], TensorKind::kParameter);
       weight_values_.push_back(scope.add("tensor." + names[p]));

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/graph/sample_shape.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace {
@@ -16,6 +17,7 @@ namespace {
 constexpr int kMicrobatchSymbol = 0;
 constexpr int kWholeBatchSymbol = 1;
 constexpr int64_t kUnbound = -1;
+constexpr std::size_t kMaxSymbols = 1000;
 
 // Floating-point types convert into each other, and so do integers.
 bool converts_to(at::ScalarType given, at::ScalarType expected) {
@@ -48,7 +50,8 @@ Tensors tensors_of(const Batch& batch) {
 }
 
 BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
-  for (Reader& input : manifest.objects("inputs")) {
+  std::vector<Reader> inputs = manifest.objects("inputs");
+  for (Reader& input : inputs) {
     read_input(input);
   }
   if (inputs_.empty() || !has_samples(0)) {
@@ -58,6 +61,11 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
   sample_sizes_ = {1, 1};
   for (std::size_t s = sample_sizes_.size(); s < symbols_.size(); ++s) {
     sample_sizes_.push_back(example.count(symbols_[s], 0));
+  }
+  const TensorSpecs examples = specs();
+  for (std::size_t i = 0; i < inputs.size(); ++i) {
+    const std::vector<int64_t>& shape = examples[i].sample_shape;
+    internal::checked_sample_shape(inputs[i], std::vector<double>(shape.begin(), shape.end()));
   }
   for (Reader& guard : manifest.objects("guards")) {
     const Value* holds = guard.raw("holds");
@@ -101,6 +109,9 @@ void BatchSignature::read_input(Reader& reader) {
       throw reader.error("shape", "expected sizes and symbols, with B in dimension 0 only");
     }
     if (symbol == std::ssize(symbols_)) {
+      if (symbols_.size() == kMaxSymbols) {
+        throw reader.error("shape", fmt::format("expected at most {} symbols", kMaxSymbols));
+      }
       symbols_.push_back(size.string);
     }
     input.shape.push_back({.symbol = static_cast<int>(symbol)});

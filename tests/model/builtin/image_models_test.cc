@@ -8,6 +8,7 @@
 #include <set>
 
 #include "millrace/model/stage.h"
+#include "tests/base/caught.h"
 #include "tests/model/reference.h"
 
 namespace millrace::testing {
@@ -19,6 +20,21 @@ TEST(Resnet18, HasThePublishedNumberOfParameters) {
   // 11,173,962 for 32x32 colour images and 10 classes; one channel saves 2 x 64 x 9 in the stem.
   EXPECT_EQ(builtin_model("resnet18", "{}", {{3, 32, 32}}, 10).num_parameters(), 11173962);
   EXPECT_EQ(builtin_model("resnet18", "{}", {{1, 28, 28}}, 10).num_parameters(), 11173962 - 1152);
+}
+
+TEST(BuiltinModels, SizesBeyondTheLimitsAreRejected) {
+  for (const std::string name : {"resnet18", "vgg11", "mlp", "gpt", "lstm-lm"}) {
+    const bool tokens = name == "gpt" || name == "lstm-lm";
+    const TensorSpec input = tokens ? TensorSpec{{8}, at::kLong} : TensorSpec{{1, 8, 8}};
+    const auto rejection = [&](const std::string& options) {
+      return caught([&] { builtin_model(name, options, input, 10); }).message();
+    };
+    EXPECT_THAT(rejection(R"({"width": 4611686018427387904})"), HasSubstr("at most 16777216"));
+    EXPECT_THAT(rejection(R"({"width": 16777212})"), HasSubstr("the limit is 1e+12")) << name;
+    if (tokens) {
+      EXPECT_THAT(rejection(R"({"layers": 5001})"), HasSubstr("at most 5000"));
+    }
+  }
 }
 
 TEST(Vgg11, HasThePublishedNumberOfParameters) {

@@ -73,18 +73,22 @@ TEST(ConvertedModel, OnlyPureTensorOperatorsAndSoundManifestsLoad) {
     const char* to;
     const char* message;
   };
-  for (const Fault& fault :
-       std::initializer_list<Fault>{{"aten::sum", "aten::from_file", "not a tensor operator"},
-                                    {"aten::sum", "aten::_print", "not a tensor operator"},
-                                    {"aten::sum", "aten::zero_", "modifies an argument"},
-                                    {"aten::sum", "aten::rand_like", "random generator"},
-                                    {"aten::sum", "aten::no_such", "has no operator"},
-                                    {"aten::sum", "aten::mm", "takes 2 arguments"},
-                                    {"input.0", "loss", "no value"},
-                                    {"gradient.0", "tensor.w", "may not read a parameter"},
-                                    {R"("N", "T")", R"("N", "U")", "size expression"},
-                                    {R"("shape": [],)", R"("shape": [2],)", "have no tensor"},
-                                    {R"("version": 1)", R"("version": 2)", "version"}}) {
+  for (const Fault& fault : std::initializer_list<Fault>{
+           {"aten::sum", "aten::from_file", "not a tensor operator"},
+           {"aten::sum", "aten::_print", "not a tensor operator"},
+           {"aten::sum", "aten::zero_", "modifies an argument"},
+           {"aten::sum", "aten::rand_like", "random generator"},
+           {"aten::sum", "aten::no_such", "has no operator"},
+           {"aten::sum", "aten::mm", "takes 2 arguments"},
+           {"input.0", "loss", "no value"},
+           {"gradient.0", "tensor.w", "may not read a parameter"},
+           {R"("N", "T")", R"("N", "U")", "size expression"},
+           {R"("shape": [],)", R"("shape": [2],)", "have no tensor"},
+           {R"("T": 2)", R"("T": 4611686018427387904)", "at most 1e+12 elements"},
+           {R"([], "gradient")", R"([["pow", 9, 999]], "gradient")", "finite sizes"},
+           {R"("buffers": [],)", R"("buffers": [], "flops": ["truediv", 1, 0],)", "finite number"},
+           {R"("input.0"})", R"("input.0"}, 1e300)", "argument dtype"},
+           {R"("version": 1)", R"("version": 2)", "version"}}) {
     const Error error = caught([&] { mean_model(fault.from, fault.to); });
     EXPECT_THAT(error.what(), HasSubstr(fault.message)) << fault.to;
     EXPECT_EQ(error.file(), "model.json");
