@@ -17,12 +17,17 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION MATCHES "
 endif()
 option(MILLRACE_WERROR "Treat compiler warnings as errors" ${werror_default})
 set(MILLRACE_SANITIZE "" CACHE STRING "Value of -fsanitize=, such as address,undefined or thread")
+set(MILLRACE_FUZZ_LIBRARIES "" CACHE PATH "Build only the fuzzer, on the libraries in this folder")
 
 list(APPEND CMAKE_MODULE_PATH "${PROJECT_SOURCE_DIR}/cmake")
 include(MillraceCompiler)
 include(MillraceThirdParty)
 include(MillracePrecompiled)
 include(MillraceUnity)
+if(MILLRACE_FUZZ_LIBRARIES)
+  include(MillraceFuzz)
+  return()
+endif()
 include(MillraceFolder)
 include(MillraceTests)
 include(EmbedAssets)
@@ -60,4 +65,5 @@ millrace_folder(bench TORCH DEPS transport collective schedule rule planner repl
 millrace_folder(api TORCH DEPS schedule replay report config launch model data optim checkpoint train)
 
 include(MillracePrograms)
+include(MillraceAsanLibrary)
 include(MillraceInstall)

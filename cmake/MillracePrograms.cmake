@@ -61,6 +61,7 @@ if(TEST packages.install_test)
   # It builds in this folder, and compiles Millrace once more.
   set_tests_properties(packages.install_test PROPERTIES RUN_SERIAL ON TIMEOUT 3600)
 endif()
+millrace_tests(fuzz LABEL torch)
 millrace_test_programs()
 millrace_doc_tests()
 millrace_python_tests()

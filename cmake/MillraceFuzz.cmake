@@ -1,0 +1,42 @@
+# The libFuzzer program millrace_fuzz, which scripts/fuzz.sh builds with the preset `fuzz`.
+#
+# Only the parsers and the targets of tests/fuzz are compiled, with coverage and sanitizers. The rest
+# comes from the libraries of an ordinary build, in the folder MILLRACE_FUZZ_LIBRARIES. The program's own
+# copy of a function takes precedence over the library's.
+
+add_executable(millrace_fuzz)
+target_link_options(millrace_fuzz PRIVATE -fsanitize=fuzzer)
+target_link_libraries(millrace_fuzz PRIVATE
+  "${MILLRACE_FUZZ_LIBRARIES}/libmillrace.so" "${MILLRACE_FUZZ_LIBRARIES}/libmillrace_core.so"
+  millrace_torch ZLIB::ZLIB)
+
+# millrace_fuzzed(NAME OPTIMIZATION PATTERN...): instruments the sources that match the patterns.
+function(millrace_fuzzed name optimization)
+  set(sources)
+  foreach(pattern IN LISTS ARGN)
+    file(GLOB found CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/${pattern}")
+    if(NOT found)
+      message(SEND_ERROR "${pattern} matches no file; update cmake/MillraceFuzz.cmake")
+    endif()
+    list(APPEND sources ${found})
+  endforeach()
+  add_library(fuzzed_${name} OBJECT ${sources})
+  millrace_unity(fuzzed_${name} ${sources})
+  target_compile_options(fuzzed_${name} PRIVATE ${optimization} -fsanitize=fuzzer-no-link)
+  target_link_libraries(fuzzed_${name} PRIVATE millrace_torch)
+  target_link_libraries(millrace_fuzz PRIVATE fuzzed_${name})
+endfunction()
+
+# Optimizing instrumented code is slow, so only the parsers that compute much get -O1.
+millrace_fuzzed(core -O1
+  millrace/core/action.cc millrace/core/checkpoint.cc millrace/core/cluster.cc millrace/core/limits.cc
+  millrace/core/pipedream_graph.cc millrace/core/plan.cc millrace/core/profile.cc
+  millrace/core/schedule.cc)
+millrace_fuzzed(schedule -O1
+  millrace/schedule/language/*.cc millrace/schedule/validate.cc millrace/schedule/internal/places.cc
+  millrace/schedule/internal/list_schedule.cc)
+millrace_fuzzed(model -O0
+  millrace/model/graph/arguments.cc millrace/model/graph/converted.cc millrace/model/graph/graph*.cc
+  millrace/model/graph/si*.cc)
+millrace_fuzzed(checkpoint -O0 millrace/checkpoint/safetensors*.cc)
+millrace_fuzzed(targets -O0 tests/fuzz/*target*.cc tests/fuzz/libfuzzer_main.cc)

@@ -1,0 +1,99 @@
+// The parsers that need libtorch: safetensors files and the manifests of converted models.
+#include <ATen/ops/ones.h>
+
+#include <cmath>
+
+#include "millrace/base/document.h"
+#include "millrace/base/text.h"
+#include "millrace/checkpoint/safetensors.h"
+#include "millrace/model/graph/converted.h"
+#include "tests/fuzz/target.h"
+
+namespace millrace::testing {
+namespace {
+
+void decode_and_count(const std::string& content) {
+  std::size_t bytes = 0;
+  for (const NamedTensor& named : decode_safetensors(content, "fuzz.safetensors")) {
+    bytes += named.tensor.nbytes();
+  }
+  MILLRACE_CHECK(bytes < content.size());
+}
+
+// A mutation that changes the header's length would end at the length field. An input that starts
+// with the header therefore gets a field that fits: the header reaches to the last brace.
+void parse_safetensors(const std::string& input) {
+  if (!input.starts_with("{\"")) {
+    decode_and_count(input);
+    return;
+  }
+  const uint64_t length = input.rfind('}') + 1;
+  decode_and_count(std::string(reinterpret_cast<const char*>(&length), sizeof(length)) + input);
+}
+
+std::vector<std::string> safetensors_seeds() {
+  return {encode_safetensors({{"a", "", at::ones({2, 3})}, {"b", "", at::ones({}, at::kLong)}},
+                             {{"format", "pt"}}),
+          R"({"a":{"dtype":"U8","shape":[2,2],"data_offsets":[0,4]},"__metadata__":{"k":"v"},)"
+          R"("b":{"dtype":"F32","shape":[0,7],"data_offsets":[4,4]},)"
+          R"("c":{"dtype":"BF16","shape":[],"data_offsets":[4,6]}}123456)"};
+}
+
+// Loads the model and does not run it: the kernels that its graphs call are libtorch's.
+void parse_model_folder(const std::string& input) {
+  static const StateDict weights = {
+      {"w", at::ones({2})}, {"b", at::ones({})}, {"c", at::ones({1})}};
+  const Model model = converted_model(parse_json(input, "model.json"), weights);
+  MILLRACE_CHECK(model.input.sample_elements() >= 0);
+  for (const LayerPtr& layer : model.layers) {
+    MILLRACE_CHECK(std::isfinite(layer->forward_flops({})));
+    for (const TensorSpec& output : layer->outputs({})) {
+      MILLRACE_CHECK(std::abs(static_cast<double>(output.sample_bytes())) < 1e14);
+    }
+  }
+  public_state(model, weights);
+}
+
+std::vector<std::string> model_folder_seeds() {
+  const std::string manifest =
+      R"({"artifact": "model", "version": 1, "name": "m", "dtype": "float32",
+    "purpose": "train", "example": {"T": 2}, "whole_batch": "",
+    "inputs": [{"name": "x", "dtype": "float32", "shape": ["B", "T", 2]}],
+    "guards": [{"holds": ["le", "T", 3], "text": "T <= 3"}],
+    "tensors": [
+      {"name": "w", "kind": "parameter", "dtype": "float32", "shape": [2], "state_names": ["w"]},
+      {"name": "b", "kind": "buffer", "dtype": "float32", "shape": [], "state_names": ["b"]},
+      {"name": "c", "kind": "constant", "dtype": "float32", "shape": [1], "state_names": []}],
+    "statistics": {"outputs": ["s"], "nodes": [
+      {"op": "aten::sum", "args": [{"value": "input.0"}, {"dtype": "float32"}], "outputs": ["s"]}]},
+    "layers": [
+      {"name": "a", "parameters": ["w"], "buffers": ["b"], "flops": ["truediv", ["pow", "T", 2], 1],
+       "outputs": [{"dtype": "float32", "shape": ["B", ["floordiv", "T", 1], 2], "gradient": true}],
+       "forward": {"outputs": ["y", "tensor.b"], "nodes": [
+         {"op": "aten::mul.Tensor", "args": [{"value": "input.0"}, {"value": "tensor.w"}], "outputs": ["y"]}]},
+       "input_gradient": {"outputs": [], "nodes": []},
+       "weight_gradient": {"outputs": ["d"], "nodes": [
+         {"op": "aten::sum.dim_IntList", "args": [{"value": "gradient.0"}, [0, 1], false], "outputs": ["d"]}]}},
+      {"name": "z", "parameters": ["w"], "buffers": [],
+       "outputs": [{"dtype": "float32", "shape": [], "gradient": true}],
+       "forward": {"outputs": ["l"], "nodes": [
+         {"op": "aten::clamp", "args": [{"value": "previous.0"}, null, {"float": "inf"}], "outputs": ["p"]},
+         {"op": "aten::div.Tensor", "args": [{"value": "p"}, {"size": ["mul", "N", "T"]}], "outputs": ["l"]}]},
+       "input_gradient": {"outputs": ["gradient.0"], "nodes": []},
+       "weight_gradient": {"outputs": [null], "nodes": []}}]})";
+  return {to_json(parse_json(manifest, "model.json").root, -1)};
+}
+
+}  // namespace
+
+std::vector<FuzzTarget> tensor_targets() {
+  return {{"safetensors", parse_safetensors, safetensors_seeds,
+           split("BOOL I8 I16 I32 I64 F16 F64", ' ')},
+          {"model_folder", parse_model_folder, model_folder_seeds,
+           split("evaluate predict int64 bool add min max mod floor not key statistic.0 tensor.c "
+                 "device cpu layout memory_format aten::view aten::cat aten::max_pool2d "
+                 "millrace::uniform",
+                 ' ')}};
+}
+
+}  // namespace millrace::testing
