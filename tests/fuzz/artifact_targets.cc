@@ -84,6 +84,26 @@ void parse_manifest(const std::string& input) {
   check_round_trip(manifest_from(parse_json(input, "manifest.json")), manifest_from);
 }
 
+std::vector<std::string> manifest_seeds() {
+  std::vector<std::string> seeds = released_files("manifest.json");
+  CheckpointManifest manifest = manifest_from(parse_json(seeds.front(), "manifest.json"));
+  manifest.version = 2;
+  manifest.tensors = {{"w",
+                       "a",
+                       "float32",
+                       {2, 3},
+                       0,
+                       {{"one", "w", {0, 0}, {2, 1}, 7}, {"two", "w", {0, 1}, {2, 2}, 8}}}};
+  manifest.identity = {{{"train.lr", "0.1"}}, {"cat", "dog"}};
+  manifest.aliases = {{"tied", "w"}};
+  manifest.loss_scale = LossScale{1024, 3};
+  manifest.stream_state = "state";
+  manifest.replica_layout.set("rule", Value::of("slim"));
+  manifest.replica_tensors = {{"r", "a", "int64", {}, 9}};
+  seeds.push_back(to_json(to_value(manifest), -1));
+  return seeds;
+}
+
 }  // namespace
 
 std::vector<FuzzTarget> artifact_targets() {
@@ -92,7 +112,7 @@ std::vector<FuzzTarget> artifact_targets() {
       {"profile", parse_profile, [] { return released_files("profile.json"); }},
       {"cluster", parse_cluster, cluster_seeds},
       {"plan", parse_plan, [] { return released_files("plan.json"); }, {R"("idle_ranks":[1],)"}},
-      {"manifest", parse_manifest, [] { return released_files("manifest.json"); }}};
+      {"manifest", parse_manifest, manifest_seeds}};
 }
 
 }  // namespace millrace::testing

@@ -18,8 +18,10 @@ struct FuzzTarget {
 };
 
 std::vector<FuzzTarget> artifact_targets();
+std::vector<FuzzTarget> file_targets();
 std::vector<FuzzTarget> schedule_targets();
 std::vector<FuzzTarget> tensor_targets();
+std::vector<FuzzTarget> wire_targets();
 std::vector<FuzzTarget> fuzz_targets();  // all of the above
 
 // False if the parser rejects the input as bad. Any other exception is a bug and is passed on.
