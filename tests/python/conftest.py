@@ -1,5 +1,7 @@
 import pytest
 
+pytest.register_assert_rewrite("converting")
+
 
 @pytest.fixture(scope="session", autouse=True)
 def empty_cache(tmp_path_factory):
@@ -11,3 +13,13 @@ def empty_cache(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def isolated(tmp_path, monkeypatch):
+    """An empty cache, one thread and a fixed seed."""
+    import torch
+
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "cache"))
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
