@@ -65,6 +65,9 @@ LOSSES = {
     "bce": (numbers, lambda o, t: F.binary_cross_entropy(o.sigmoid(), t)),
     "bce with logits": (numbers, nn.BCEWithLogitsLoss(pos_weight=WEIGHTS)),
     "kl": (numbers, lambda o, t: F.kl_div(o.log_softmax(1), t.softmax(1), reduction="batchmean")),
+    "gaussian": (numbers, lambda o, t: F.gaussian_nll_loss(o, t, F.softplus(o.flip(1)))),
+    "nansum": (numbers, lambda o, t: (o + (t - 0.5).log()).nansum()),
+    "flat row indices": (classes, lambda o, t: o.flatten()[4 * torch.arange(len(o)) + t].square().mean()),
     "cosine": (numbers, lambda o, t: 1 - F.cosine_similarity(o, t).mean()),
     "masked mean": (numbers, masked_mean),
     "standardized target": (numbers, lambda o, t: F.mse_loss(o, (t - t.mean(0)) / t.std())),
@@ -120,6 +123,11 @@ INDIVISIBLE = {
     "maximum": (Net, lambda o, t: (o - t).max(), r"the loss .*\(max\)"),
     "centred": (lambda: Net(lambda self, h: h - h.mean(0)), F.mse_loss, r"'middle' .*\(mean\)"),
     "softmax": (lambda: Net(lambda self, h: h.softmax(0)), F.mse_loss, r"'middle' .*\(_softmax\)"),
+    "first rows": (
+        Net,
+        lambda o, t: ((o - t).square().sum(1) * (torch.arange(len(o)) < 4)).mean(),
+        r"the loss .*position in the batch \(arange\)",
+    ),
     "sorted rows": (lambda: Net(lambda self, h: h[torch.arange(len(h)) // 2]), F.mse_loss, "other samples"),
     "spectral norm": (
         lambda: around(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8))),
@@ -141,6 +149,27 @@ def test_whole_batch(name):
     converted = convert_training(model, numbers(1), loss)
     assert re.search(reason, converted.manifest["whole_batch"])
     assert_trains_like_pytorch(converted, model, numbers(6), loss, [6])
+
+
+SELECTIONS = {
+    "index": lambda rows, partner: rows[partner],
+    "index_select": lambda rows, partner: rows.index_select(0, partner),
+    "gather": lambda rows, partner: rows.gather(-2, partner[:, None].expand(-1, 4)),
+    "index_add": lambda rows, partner: torch.zeros_like(rows).index_add(0, partner, rows),
+    "embedding": lambda rows, partner: F.embedding(partner, rows),
+}
+
+
+@pytest.mark.parametrize("name", SELECTIONS)
+def test_an_index_of_samples_needs_the_whole_batch_although_the_first_batch_hides_it(name):
+    def loss(output, target):
+        partner, weight = target
+        return (output + weight[:, None] * SELECTIONS[name](output, partner)).square().mean()
+
+    model, x = Net(), torch.randn(6, 6)
+    converted = convert_training(model, (x, (torch.zeros(6, dtype=torch.int64), torch.zeros(6))), loss)
+    assert f"selects samples of the batch by an index ({name})" in converted.manifest["whole_batch"]
+    assert_trains_like_pytorch(converted, model, (x, (torch.randperm(6), torch.rand(6))), loss, [6])
 
 
 @pytest.mark.parametrize(

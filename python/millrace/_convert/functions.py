@@ -1,4 +1,4 @@
-"""The PyTorch functions that a trace rejects, or replaces because they would fix a size."""
+"""The PyTorch functions that a trace rejects, or replaces because they would fix a size or read a value."""
 
 import math
 from collections.abc import Callable
@@ -68,7 +68,13 @@ def _tensor(data: Any, *args: Any, **options: Any) -> Tensor:
     return torch.scalar_tensor(data, dtype=options.get("dtype") or torch.int64)
 
 
+def _gaussian_nll_loss(*args: Any, **options: Any) -> Tensor:
+    with state.patched(torch, "any", lambda negative: False):  # only its assertion on the variance
+        return functional.gaussian_nll_loss(*args, **options)
+
+
 _REPLACEMENTS: dict[Any, Callable[..., Any]] = {
+    functional.gaussian_nll_loss: _gaussian_nll_loss,
     functional.max_pool1d: _max_pool1d,
     torch.tensor: _tensor,
     torch._assert: lambda condition, message: None,

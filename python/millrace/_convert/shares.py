@@ -60,6 +60,17 @@ _ALONG_DIM = {
     "roll",
     "sort",
 }
+_INDEXED_ALONG_DIM = {
+    "gather",
+    "index_add",
+    "index_copy",
+    "index_fill",
+    "index_reduce",
+    "index_select",
+    "scatter",
+    "scatter_add",
+    "scatter_reduce",
+}
 
 
 class _Indivisible(Exception):
@@ -106,6 +117,7 @@ class _Rewriter:
         self._weighted = {trace.key, *changing}
         self._derived: set[Value] = set()  # computed from statistics
         self._reductions: dict[Node, Node] = {}  # as the model wrote them
+        self._positions: dict[Value, Node] = {}  # computed from arange(B), and that node
         self._origin = Node(aten.alias.default, [None], [])
 
     def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
@@ -132,6 +144,7 @@ class _Rewriter:
             for index, formal in enumerate(node.op._schema.arguments):
                 if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
                     node.args[index] = _whole(node.args[index].expr)
+        self._follow_positions(node)
         if not self.partial.isdisjoint(node.inputs):
             self._combine(node)
         elif per_sample and not sizes.has_batch(node.results[0].shape):
@@ -140,6 +153,23 @@ class _Rewriter:
             raise _Indivisible(node, "combines different samples")
         else:
             self._append(node)
+
+    def _follow_positions(self, node: Node) -> None:
+        """``arange(B)`` restarts in every part, so it must serve as the index of samples, and only it may.
+
+        The numerical check cannot replace this rule: its few samples may hide the dependence.
+        """
+        has_samples = any(sizes.has_batch(value.shape) for value in node.results)
+        if not has_samples and self._weighted.isdisjoint(node.inputs):
+            return  # a statistic sees the whole batch
+        indices = _sample_indices(node)
+        if any(index not in self._positions for index in indices):
+            raise _Indivisible(node, "selects samples of the batch by an index")
+        sources = [self._positions[v] for v in node.inputs if v in self._positions and v not in indices]
+        if sources and not has_samples:
+            raise _Indivisible(sources[0], "depends on a sample's position in the batch")
+        if sources or node.name == "arange":
+            self._positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
 
     def _append(self, node: Node) -> None:
         self.nodes.append(node)
@@ -172,7 +202,7 @@ class _Rewriter:
             elif reduction == _MEAN:
                 shape = node.args[0].shape
                 count = _whole(sizes.product(shape[:1] if node.name in _ROW_LOSSES else shape))
-        elif node.name not in ("sum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
+        elif node.name not in ("sum", "nansum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
             raise _Indivisible(node, "reduces over the batch, and not by a sum or a mean")
         self._append(node)
         self.partial.add(result)
@@ -242,6 +272,27 @@ def _mixes(node: Node) -> bool:
         dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
         return sizes.has_batch(shape[dim] for dim in dims)
     return False
+
+
+def _sample_indices(node: Node) -> list[Value]:
+    """The operator's integer indices into a dimension that holds the batch."""
+    pairs: list[tuple[Value, Iterable[Expr]]] = []
+    if node.name in ("index", "index_put", "_unsafe_index", "_unsafe_index_put"):
+        dim = 0
+        for index in node.args[1]:
+            is_mask = index is not None and index.dtype in (torch.bool, torch.uint8)
+            if index is not None and not is_mask:
+                pairs.append((index, node.args[0].shape[dim : dim + 1]))
+            dim += len(index.shape) if is_mask else 1
+    elif node.name in _INDEXED_ALONG_DIM:
+        pairs.append((node.named["index"], node.args[0].shape[node.named["dim"] :][:1]))
+    elif node.name in ("take", "put"):
+        pairs.append((node.args[1], node.args[0].shape))
+    elif node.name == "embedding":
+        pairs.append((node.args[1], node.args[0].shape[:1]))
+    elif node.name.startswith("_embedding_bag"):
+        pairs += [(node.args[1], node.args[0].shape[:1]), (node.args[2], node.args[1].shape)]
+    return [index for index, dimensions in pairs if sizes.has_batch(dimensions)]
 
 
 def _batch_norm_state(trace: Trace) -> set[str]:
