@@ -3,6 +3,7 @@
 import contextlib
 import json
 import math
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,6 +14,7 @@ from ._errors import Error
 from ._signals import on_stop_signal
 
 _METHODS = ("on_step", "on_eval", "on_checkpoint", "on_done", "on_note")
+_RANKED_CANDIDATE = re.compile(r"\S+ \S+ per step: ")  # a note of planner auto; the summary has its choice
 
 
 class Event(dict[str, Any]):
@@ -76,6 +78,7 @@ class Listener:
         self._pending: BaseException | None = None
         self._keeping = False
         self.fitting = False
+        self._has_stepped = False
         self.summary = ""
         self.run_dir: Path | None = None
         self.on_checkpoint: Callable[[Path], None] = lambda run_dir: None
@@ -99,6 +102,12 @@ class Listener:
                     callback(event)
 
     def _show(self, kind: str, event: Event, text: str) -> None:
+        if kind == "note" and _RANKED_CANDIDATE.match(text):
+            return
+        if kind == "step" and not self._has_stepped:
+            self._has_stepped = True
+            if not self.fitting:  # fit prints the plan itself
+                self.say(f"\n{self.summary}")
         if kind == "summary" and not self.summary:
             self.summary = text
         elif kind in ("note", "checkpoint") or (self.fitting and kind in ("summary", "eval")):

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from ._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
-from ._convert.batch import Loss
+from ._convert.batch import Loss, without_targets
+from ._convert.captured import CapturedValues
 from ._engine import Engine
 from ._errors import Error
 
@@ -20,6 +21,7 @@ class Graphs:
     ) -> None:
         self._model, self._loss, self._engine = model, loss, engine
         self.training = convert_training(model, batch, loss, trained)
+        self._captured = CapturedValues(model, loss)
         self.trained = {name for layer in self.training.manifest["layers"] for name in layer["parameters"]}
         self._current: dict[str, Conversion] = {}  # by purpose
         self._written: tuple[str, ...] | None = None
@@ -29,11 +31,13 @@ class Graphs:
         tensors = conversion.flatten(batch)
         if any(tensor.device.type != "cpu" or tensor.layout != torch.strided for tensor in tensors):
             raise Error("a batch must hold dense tensors on the CPU", code="invalid-argument")
+        _reject_other_fixed_sizes(conversion, tensors)
         conversion.native.check(tensors)
         # A data set may refill its tensors while earlier batches are in use.
         return [tensor.detach().clone() for tensor in tensors]
 
     def training_tensors(self, batch: Any) -> list[Tensor]:
+        self._captured.warn_if_changed()
         return self.checked_tensors(self.training, batch)
 
     def for_evaluation(self, batch: Any) -> Conversion:
@@ -62,14 +66,22 @@ class Graphs:
         found = dict(self._current)
         if example is not None and "predict" not in found:
             with contextlib.suppress(Error):  # `millrace predict` then says that it is missing
-                inputs = example[0] if self._loss is not None else _without_labels(example)
+                inputs = without_targets(example, self._loss)
                 found["predict"] = convert_prediction(self._model, inputs, self.training)
         if self._written is None or not found.keys() <= set(self._written):
             write_folder(run_dir / "model", self.training, found.get("evaluate"), found.get("predict"))
             self._written = tuple(found)
 
 
-def _without_labels(batch: Any) -> Any:
-    return (
-        {key: value for key, value in batch.items() if key != "labels"} if hasattr(batch, "items") else batch
-    )
+def _reject_other_fixed_sizes(conversion: Conversion, tensors: list[Tensor]) -> None:
+    for entry, tensor in zip(conversion.manifest["inputs"], tensors, strict=True):
+        if len(entry["shape"]) != tensor.dim():
+            continue
+        for dim, (size, found) in enumerate(zip(entry["shape"], tensor.shape, strict=True)):
+            if isinstance(size, int) and size != found:
+                raise Error(
+                    f"input `{entry['name']}`: expected size {size} in dimension {dim}, as in the first "
+                    f"batch, found {list(tensor.shape)}; conversion fixes image and feature sizes, sizes of "
+                    "1, and lengths that the model loops over, so pad or resize all batches to one size",
+                    code="invalid-argument",
+                )

@@ -77,6 +77,18 @@ def test_folder(tmp_path):
         _native.Model(manifest, tensors)
 
 
+def test_prediction_takes_no_targets(tmp_path):
+    class Spans(Net):
+        def forward(self, x, start_positions=None):
+            scores = super().forward(x)
+            return scores if start_positions is None else F.cross_entropy(scores, start_positions)
+
+    x, target = classes(4)
+    convert(Spans(), {"x": x, "start_positions": target}, tmp_path / "net")
+    manifest = json.loads((tmp_path / "net" / "predict.json").read_text())
+    assert [entry["name"] for entry in manifest["inputs"]] == ["x"]
+
+
 def test_folder_leaves_out_what_cannot_be_converted(tmp_path):
     model = Net(lambda self, h: h if self.training or h.sum() > 0 else -h)
     with pytest.warns(UserWarning, match="will not support (evaluation|prediction)"):

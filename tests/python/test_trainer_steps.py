@@ -3,10 +3,12 @@
 import copy
 import math
 import os
+import warnings
 
 import pytest
 import torch
 from architectures import ARCHITECTURES
+from safetensors.torch import save_file
 from torch import nn
 from torch.nn import functional as F
 from torch.optim import SGD, Adam, AdamW, RMSprop, lr_scheduler
@@ -204,6 +206,74 @@ def test_optimizer_state_passes_in_both_directions():
         trainer.step(POINTS[1])
     train_eagerly(model, optimizer, F.cross_entropy, POINTS[2:])
     assert_same_weights(model, expected)
+
+
+def test_steps_print_the_chosen_plan_once_and_no_other_candidate(capsys):
+    class Notes(list):
+        def on_note(self, event):
+            self.append(str(event))
+
+    model, notes = mlp(), Notes()
+    options = {"loss": F.cross_entropy, "parallel": {"workers": 2}, "callbacks": [notes]}
+    with millrace.Trainer(model, sgd(model), **options) as trainer:
+        for batch in POINTS:
+            trainer.step(batch)
+        plan = str(trainer.plan(POINTS[0]))
+    printed = capsys.readouterr().out
+    assert printed.count(plan) == 1
+    assert "ranks used" in "".join(notes) and "ranks used" not in printed
+
+
+class Tempered(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 3, dtype=torch.float64)
+        self.temperature = 1.0
+        self.register_buffer("gain", torch.tensor(1.0))
+
+    def forward(self, x):
+        return super().forward(x) * self.gain / self.temperature
+
+
+SMOOTHING = 0.0
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["model.temperature", "model.gain", "model.weight", "the variable 'scale'", "the variable 'SMOOTHING'"],
+)
+def test_a_value_that_changes_after_conversion_is_reported_once(name, monkeypatch):
+    def loss(output, target):
+        return scale * F.cross_entropy(output, target, label_smoothing=SMOOTHING)
+
+    model, scale = Tempered(), 1.0
+    save_file(model.state_dict(), "start.safetensors")
+    options = {"parallel": {"workers": 1}, "train": {"init_weights": "start.safetensors"}}
+    with millrace.Trainer(model, sgd(model), loss=loss, **options) as trainer, warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*changed after")
+        trainer.step(POINTS[0])
+        assert trainer.verify(POINTS[0])
+        model.temperature = 1
+        trainer.step(POINTS[0])
+        if name == "model.temperature":
+            model.temperature = 0.5
+        elif name == "the variable 'scale'":
+            scale = 0.5
+        elif name == "the variable 'SMOOTHING'":
+            monkeypatch.setitem(globals(), "SMOOTHING", 0.5)
+        else:
+            nn.init.constant_(getattr(model, name.removeprefix("model.")), 0.5)
+        with pytest.warns(UserWarning, match=f"{name} changed after") as caught:
+            trainer.step(POINTS[0])
+        assert caught[0].filename == __file__
+        trainer.step(POINTS[0])
+
+
+def test_another_image_size_is_rejected_with_a_remedy():
+    model = nn.Sequential(nn.Conv2d(1, 3, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten())
+    with millrace.Trainer(model, sgd(model), loss=F.cross_entropy, parallel={"workers": 1}) as trainer:
+        trainer.step((torch.ones(2, 1, 6, 6), torch.arange(2)))
+        with pytest.raises(millrace.Error, match=r"size 6 in dimension 3.*\[2, 1, 6, 7\].*pad or resize"):
+            trainer.step((torch.ones(2, 1, 6, 7), torch.arange(2)))
 
 
 def test_evaluate_predict_state_dict_and_plan():

@@ -12,6 +12,8 @@ from .rejection import invalid, unsupported
 
 Loss = Callable[[Any, Any], Tensor]
 
+_TARGET_KEYS = {"labels", "start_positions", "end_positions", "next_sentence_label"}  # of Transformers
+
 
 @dataclass(frozen=True)
 class _Place:
@@ -94,6 +96,15 @@ class Signature:
         if isinstance(part, tuple | list):
             return _like(part, [self._fill(item, tensors) for item in part])
         return tensors[self.names.index(part.name)] if isinstance(part, _Place) else part
+
+
+def without_targets(batch: Any, loss: Loss | None) -> Any:
+    """The part of a training batch that prediction needs."""
+    if loss is not None:
+        return batch[0]
+    if isinstance(batch, Mapping):
+        return {key: value for key, value in batch.items() if key not in _TARGET_KEYS}
+    return batch
 
 
 def _like(sequence: Any, items: list[Any]) -> Any:

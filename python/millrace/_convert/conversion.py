@@ -135,7 +135,8 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     with state.borrowed(task.model, task.training), state.quiet():
         trace = dimensions.trace_dynamic(task, dynamic)
     example = dimensions.example_sizes(task, [value.shape for value in trace.inputs])
-    tensors = {name: tensor.detach() for name, tensor in trace.tensors.items()}
+    # Unlike detach(), `data` keeps Millrace's own writes out of the versions that CapturedValues compares.
+    tensors = {name: tensor.data for name, tensor in trace.tensors.items()}
     key = cache.key(task, trace, training.manifest if training else None)
     result = cache.load(key)
     if result is None:

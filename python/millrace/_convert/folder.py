@@ -4,7 +4,7 @@ import json
 import os
 import tempfile
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import save_file
 
 from .._errors import Error
-from .batch import Loss
+from .batch import Loss, without_targets
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
 from .rejection import invalid
 
@@ -40,9 +40,7 @@ def convert(
     """
     _reject_occupied(Path(path))
     training = convert_training(model, example_batch, loss)
-    inputs = example_batch if loss is None else example_batch[0]
-    if loss is None and isinstance(inputs, Mapping):
-        inputs = {key: value for key, value in inputs.items() if key != "labels"}
+    inputs = without_targets(example_batch, loss)
     evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))
     prediction = _optional("prediction", lambda: convert_prediction(model, inputs, training))
     write_folder(path, training, evaluation, prediction)
