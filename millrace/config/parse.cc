@@ -12,23 +12,13 @@
 #include "millrace/collective/codec.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/internal/train_config.h"
+#include "millrace/core/limits.h"
 #include "millrace/core/options.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/policy.h"
 
 namespace millrace {
 namespace {
-
-constexpr int64_t kMostWorkers = 1 << 20;
-constexpr int64_t kMostMicrobatches = 1 << 30;
-
-int64_t bounded(Reader& reader, const char* key, int64_t most, int64_t fallback) {
-  const int64_t value = reader.count(key, 1, fallback);
-  if (value > most) {
-    throw reader.error(key, fmt::format("expected at most {}, found {}", most, value));
-  }
-  return value;
-}
 
 std::string name_at(Reader& reader, const char* key, const std::string& fallback) {
   std::string value = reader.text(key, fallback);
@@ -97,9 +87,9 @@ std::vector<int> replicas_from(Reader& reader) {
   }
   std::vector<int> replicas;
   for (const int64_t number : numbers) {
-    if (number < 1 || number > kMostWorkers) {
+    if (number < 1 || number > kRankLimit) {
       throw reader.error(
-          "replicas", fmt::format("expected numbers from 1 to {}, found {}", kMostWorkers, number));
+          "replicas", fmt::format("expected numbers from 1 to {}, found {}", kRankLimit, number));
     }
     replicas.push_back(static_cast<int>(number));
   }
@@ -167,7 +157,7 @@ MethodOptions codec_options_from(Reader& reader, const std::string& codec) {
         throw reader.error(key, fmt::format("this is an option of codec {}, but the codec is {}",
                                             entry.name, in_quotes(codec)));
       }
-      options[key] = static_cast<double>(bounded(reader, key.c_str(), kMaxBits, 1));
+      options[key] = static_cast<double>(bounded_count(reader, key.c_str(), 1, kMaxBits, 1));
     }
   }
   return options;
@@ -196,7 +186,8 @@ void read_recovery(Reader& reader, ParallelConfig& config) {
   config.max_restarts = static_cast<int>(
       std::min<int64_t>(reader.count("max_restarts", 0, 0), std::numeric_limits<int>::max()));
   if (reader.raw("min_workers") != nullptr) {
-    config.min_workers = static_cast<int>(bounded(reader, "min_workers", config.workers, 1));
+    config.min_workers =
+        static_cast<int>(bounded_count(reader, "min_workers", 1, config.workers, 1));
   }
   config.chain_replication_steps = reader.count("chain_replication_steps", 0, 0);
   config.global_replication_steps = reader.count("global_replication_steps", 0, 0);
@@ -204,10 +195,11 @@ void read_recovery(Reader& reader, ParallelConfig& config) {
 
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
-  config.workers = static_cast<int>(bounded(reader, "workers", kMostWorkers, config.workers));
+  config.workers =
+      static_cast<int>(bounded_count(reader, "workers", 1, kRankLimit, config.workers));
   config.plan = name_at(reader, "plan", config.plan);
   if (reader.raw("stages") != nullptr) {
-    config.stages = static_cast<int>(bounded(reader, "stages", kMostWorkers, 1));
+    config.stages = static_cast<int>(bounded_count(reader, "stages", 1, kRankLimit, 1));
   }
   config.replicas = replicas_from(reader);
   config.cluster = name_at(reader, "cluster", config.cluster);
@@ -218,16 +210,16 @@ ParallelConfig parallel_from(Reader& reader) {
   config.codec = name_at(reader, "codec", config.codec);
   config.codec_options = codec_options_from(reader, config.codec);
   config.deal = internal::choice(reader, "deal", {"fixed", "on-demand"}, config.deal);
-  config.microbatches =
-      static_cast<int>(bounded(reader, "microbatches", kMostMicrobatches, config.microbatches));
+  config.microbatches = static_cast<int>(
+      bounded_count(reader, "microbatches", 1, kMicrobatchLimit, config.microbatches));
   if (reader.raw("microbatch_size") != nullptr) {
     config.microbatch_size =
-        static_cast<int>(bounded(reader, "microbatch_size", kMostMicrobatches, 1));
+        static_cast<int>(bounded_count(reader, "microbatch_size", 1, kMicrobatchLimit, 1));
   }
   config.update = parse_update_rule(
       internal::choice(reader, "update", {"round", "step"}, to_string(config.update)));
   if (reader.raw("chunks") != nullptr) {
-    config.chunks = static_cast<int>(bounded(reader, "chunks", kMostWorkers, 1));
+    config.chunks = static_cast<int>(bounded_count(reader, "chunks", 1, kRankLimit, 1));
   }
   config.recompute = parse_recompute(internal::choice(
       reader, "recompute", {"none", "stage", "layer"}, to_string(config.recompute)));
@@ -235,7 +227,7 @@ ParallelConfig parallel_from(Reader& reader) {
       reader, "shard", {"none", "zero-1", "zero-2", "zero-3"}, to_string(config.shard)));
   config.split = internal::choice(reader, "split", {"none", "tensor"}, config.split);
   if (reader.raw("split_parts") != nullptr) {
-    config.split_parts = static_cast<int>(bounded(reader, "split_parts", kMostWorkers, 1));
+    config.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
   }
   config.policy_options = policy_options_from(reader);
   config.timeout_s = reader.number("timeout_s", config.timeout_s);
@@ -289,7 +281,7 @@ void settle_batch(RunConfig& config, Reader& reader, bool microbatches_given) {
   const int64_t size = parallel.microbatch_size.value_or(1);
   if (parallel.microbatch_size && !microbatches_given && !replicas.empty()) {
     const int64_t rest = size * *std::max_element(replicas.begin(), replicas.end());
-    if (batch % rest == 0 && batch / rest <= kMostMicrobatches) {
+    if (batch % rest == 0 && batch / rest <= kMicrobatchLimit) {
       parallel.microbatches = static_cast<int>(batch / rest);
     }
   }

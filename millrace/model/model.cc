@@ -143,16 +143,18 @@ at::ScalarType Model::dtype() const {
 }
 
 std::vector<ProfileEdge> Model::edges() const {
-  std::vector<ProfileEdge> edges;
-  const auto num_layers = static_cast<int>(layers.size());
-  for (int from = 0; from < num_layers; ++from) {
-    for (int to = from + 1; to < num_layers; ++to) {
-      const std::vector<int> takes = inputs_of(to);
-      if (std::find(takes.begin(), takes.end(), from) != takes.end()) {
-        edges.push_back({layers[static_cast<std::size_t>(from)]->name(),
-                         layers[static_cast<std::size_t>(to)]->name()});
+  std::set<std::pair<int, int>> pairs;
+  for (int to = 0; to < std::ssize(layers); ++to) {
+    for (const int from : inputs_of(to)) {
+      if (from >= 0 && from < to) {
+        pairs.emplace(from, to);
       }
     }
+  }
+  std::vector<ProfileEdge> edges;
+  for (const auto& [from, to] : pairs) {
+    edges.push_back({layers[static_cast<std::size_t>(from)]->name(),
+                     layers[static_cast<std::size_t>(to)]->name()});
   }
   return edges;
 }

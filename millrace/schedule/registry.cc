@@ -8,6 +8,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/core/limits.h"
 #include "millrace/schedule/internal/builtins.h"
 #include "millrace/schedule/language/language.h"
 #include "millrace/schedule/policy.h"
@@ -144,7 +145,7 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
       refuse("stages",
              fmt::format("it is written for {} stages, found {}", builtin.stages, stages));
     }
-    if (config.num_ranks * config.copies > parallel.workers) {
+    if (int64_t{config.num_ranks} * config.copies > parallel.workers) {
       refuse("workers", fmt::format("{} replicas of {} ranks do not fit on {} workers",
                                     config.copies, config.num_ranks, parallel.workers));
     }
@@ -163,7 +164,7 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
     config.copies = std::max(1, parallel.workers / (stages / config.chunks));
   }
   config.num_ranks = stages > 0 ? stages / config.chunks : parallel.workers / config.copies;
-  if (config.num_ranks < 1 || config.num_ranks * config.copies > parallel.workers) {
+  if (config.num_ranks < 1 || int64_t{config.num_ranks} * config.copies > parallel.workers) {
     refuse(replicas.empty() ? "stages" : "replicas",
            fmt::format("{} replicas of {} ranks do not fit on {} workers", config.copies,
                        std::max(config.num_ranks, 1), parallel.workers));
@@ -176,6 +177,8 @@ bool has_flush(const ScheduleBuiltin& builtin) {
 }
 
 namespace {
+
+constexpr int kChunkLimit = 4096;
 
 // The config as the builtin sees it: sizes sane, chunks filled in, one copy.
 ScheduleConfig checked_config(const ScheduleEntry& entry, const ScheduleConfig& config) {
@@ -213,6 +216,22 @@ ScheduleConfig checked_config(const ScheduleEntry& entry, const ScheduleConfig& 
                 fmt::format("schedule {} holds one stage per rank, found chunks = {}; set chunks = "
                             "1, or use 1f1b-interleaved or breadth-first",
                             entry.name, shape.chunks));
+  }
+  if (shape.chunks > kChunkLimit) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("schedule {}: expected at most {} chunks, found {}", entry.name,
+                            kChunkLimit, shape.chunks));
+  }
+  const double stages = static_cast<double>(shape.num_stages()) * shape.chunks;
+  const int replicas = config.replicas.empty() ? 1 : std::ranges::max(config.replicas);
+  const double microbatches =
+      static_cast<double>(config.num_microbatches) * config.copies * replicas;
+  if (stages * microbatches > static_cast<double>(kScheduleSizeLimit)) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format("schedule {}: {:.0f} stages x {:.0f} microbatches of all replicas exceed the "
+                    "limit of {}; use fewer",
+                    entry.name, stages, microbatches, kScheduleSizeLimit));
   }
   if (const std::optional<std::string> reason = entry.builtin->offers(shape)) {
     throw Error(ErrorCode::kUnsupported, fmt::format("schedule {}: {}", entry.name, *reason));

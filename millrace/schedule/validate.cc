@@ -138,8 +138,9 @@ void throw_findings(const std::vector<Finding>& findings, const ActionLists& lis
   if (findings.empty()) {
     return;
   }
-  std::string text = fmt::format("schedule {} cannot run: {} finding{}", name, findings.size(),
-                                 findings.size() == 1 ? "" : "s");
+  std::string text = fmt::format("schedule {} cannot run: {}{} finding{}", name,
+                                 findings.size() >= internal::kMaxFindings ? "at least " : "",
+                                 findings.size(), findings.size() == 1 ? "" : "s");
   std::size_t number = 0;
   for (const Finding& finding : findings) {
     text += fmt::format("\n{}. {}", ++number, finding.text);

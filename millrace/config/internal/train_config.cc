@@ -8,6 +8,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/config/internal/choice.h"
+#include "millrace/core/limits.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
 
@@ -177,7 +178,8 @@ TrainConfig train_from(Reader& reader) {
   if (reader.raw("max_steps") != nullptr) {
     config.max_steps = reader.count("max_steps", 1);
   }
-  config.batch = reader.count("batch", 1, config.batch);
+  constexpr int64_t kBatchLimit = int64_t{1} << 30;
+  config.batch = bounded_count(reader, "batch", 1, kBatchLimit, config.batch);
   read_optimizer(reader, config);
   read_lr(reader, config);
   if (reader.raw("clip_norm") != nullptr) {

@@ -90,6 +90,9 @@ std::string in_words(const Action& action) {
 }
 
 void Check::add(Place place, const std::string& text) {
+  if (full()) {
+    return;
+  }
   findings.push_back({fmt::format("rank {}, action {} ({}): {}", place.rank, place.index,
                                   to_string(at(place)), text),
                       place.rank, place.index});
@@ -154,13 +157,13 @@ Places::Places(Check& check) : num_microbatches_(check.num_microbatches) {
   for (std::size_t rank = 0; rank < check.lists.size(); ++rank) {
     const ActionList& list = check.lists[rank];
     usable_.emplace_back(list.size(), false);
-    for (std::size_t i = 0; i < list.size(); ++i) {
+    for (std::size_t i = 0; i < list.size() && !check.full(); ++i) {
       const Place place{static_cast<int32_t>(rank), static_cast<uint32_t>(i)};
       if (!is_compute(list[i].kind) || !check_bounds(check, place)) {
         continue;
       }
       usable_[rank][i] = true;
-      for (int64_t m = list[i].first; m <= list[i].last; ++m) {
+      for (int64_t m = list[i].first; m <= list[i].last && !check.full(); ++m) {
         Place& known = cells_[cell(list[i].kind, list[i].stage, m)];
         if (known.known()) {
           check.add(place, fmt::format("{} of stage {}, microbatch {} already appears on rank {} "
@@ -193,7 +196,7 @@ Place Places::last_backward(int stage, int64_t microbatch) const {
 void check_pairs(Check& check, const Places& places) {
   for (int stage = 0; stage < check.num_stages; ++stage) {
     int64_t absent_from = kNone;
-    for (int64_t m = 0; m < check.num_microbatches; ++m) {
+    for (int64_t m = 0; m < check.num_microbatches && !check.full(); ++m) {
       const bool present = places.at(ActionKind::kForward, stage, m).known() ||
                            places.gradient(stage, m).known() ||
                            places.last_backward(stage, m).known();
@@ -207,7 +210,7 @@ void check_pairs(Check& check, const Places& places) {
         check_cell(check, places, stage, m);
       }
     }
-    if (absent_from != kNone) {
+    if (absent_from != kNone && !check.full()) {
       report_absent(check, stage, absent_from, check.num_microbatches - 1);
     }
   }

@@ -18,6 +18,8 @@ struct Place {
   bool known() const { return rank >= 0; }
 };
 
+inline constexpr std::size_t kMaxFindings = 1000;
+
 // What the checks know about the lists and what they have found so far.
 struct Check {
   const ActionLists& lists;
@@ -31,6 +33,8 @@ struct Check {
   const Action& at(Place place) const {
     return lists[static_cast<std::size_t>(place.rank)][place.index];
   }
+  // Checks stop here: a damaged file can have a fault for every stage and microbatch.
+  bool full() const { return findings.size() >= kMaxFindings; }
   // Adds a finding that begins with the action's coordinates.
   void add(Place place, const std::string& text);
 };

@@ -9,6 +9,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/core/lr_schedule.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/placed.h"
@@ -96,6 +97,12 @@ void Planning::check() {
                             job_.data().train->size(), kMostSamples))
         .at_key("data");
   }
+  if (const auto& test = job_.data().test; test != nullptr && test->size() > kMostSamples) {
+    throw Error(ErrorCode::kUnsupported, fmt::format("{} test samples; at most {} are supported",
+                                                     test->size(), kMostSamples))
+        .at_key("data");
+  }
+  total_steps(train(), (job_.data().train->size() - 1) / train().batch + 1);  // rejects an overflow
   if (parallel().stages && *parallel().stages > num_layers) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("{} stages for the {} layers of {}; use at most {}", *parallel().stages,

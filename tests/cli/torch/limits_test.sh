@@ -30,6 +30,14 @@ rejected 'limit of 9223372036854775807 steps' train run.toml --set train.epochs=
 rejected 'depth: expected at most 5000' train run.toml --set model.depth=$huge
 rejected 'width: expected at most 16777216' train run.toml --set model.width=$huge
 rejected 'parameters; the limit is 1e\+12' train run.toml --set model.width=16777216
+rejected 'limit of 9223372036854775807 steps' train run.toml --set train.epochs=$huge --dry-run
+rejected 'batch: expected at most 1073741824' train run.toml --set train.batch=$huge
+rejected 'test samples; at most 1000000000' train run.toml --set data.test_samples=$huge
+rejected 'limit of 4194304' train run.toml --set parallel.schedule=1f1b --set train.batch=$((1 << 30)) \
+  --set parallel.microbatches=$((1 << 30))
+rejected 'at most 4096 chunks' schedule --name 1f1b-interleaved --ranks 2 --microbatches 2 --chunks 100000
+schedule 'microbatches 1000000 actions { rank 0' 1 "\"$(printf '0F0-999999 %.0s' {1..5000})\"" '}'
+rejected 'expected it once' schedule --file long.sched --ranks 1
 
 "$MILLRACE" train run.toml --set train.epochs=$huge --set train.max_steps=3 --run-dir short > out 2> err ||
   complain "many epochs with max_steps: $(cat err)"
