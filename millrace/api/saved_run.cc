@@ -73,7 +73,7 @@ struct SavedRun {
         dir(run_dir_of(path)) {
     update_catalog();
     config = stored_config(dir);
-    inherit_split(checkpoint.manifest, config);
+    inherit_data_options(checkpoint.manifest, config);
     if (std::filesystem::exists(dir / kModelFolder)) {
       workload.model = read_model_folder(dir / kModelFolder);
     } else if (config.data.name.empty()) {
@@ -97,10 +97,10 @@ struct SavedRun {
     std::vector<IdentityDifference> changes =
         compare_identities(checkpoint.manifest.identity, run_identity(config, workload));
     std::erase_if(changes, [](const IdentityDifference& change) {
-      return change.key != "data.classes" && change.key != "data.train" &&
+      return change.key != "data.class_names" && change.key != "data.train" &&
              change.key != "data.test";
     });
-    if (changes.size() > 1 && changes.front().key == "data.classes") {
+    if (changes.size() > 1 && changes.front().key == "data.class_names") {
       throw Error(
           ErrorCode::kInvalidArgument,
           fmt::format(

@@ -17,6 +17,7 @@
 #include "millrace/base/file.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/launch/threads.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/report/output.h"
@@ -168,7 +169,9 @@ class Trainer::Impl {
 
   TrainingLoop& loop() {
     if (!loop_) {
-      run();
+      if (run().config.emulates_model()) {
+        check_threads();
+      }
       membership_.planned(prepared_->plan, prepared_->reductions);
       loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks());
       if (resume_) {
@@ -230,6 +233,11 @@ class Trainer::Impl {
   }
 
  private:
+  void check_threads() const {
+    check_thread_limit((config_.parallel.workers + place_.num_processes - 1) /
+                       place_.num_processes);
+  }
+
   void join() {
     if (!std::exchange(joined_, true)) {
       membership_.join(config_.parallel.workers, config_.parallel.timeout_s,
@@ -242,7 +250,18 @@ class Trainer::Impl {
   }
 
   void prepare_run() {
+    if (!config_.emulates_model()) {  // planning for one starts no thread
+      check_threads();
+    }
+    if (config_.parallel.max_restarts > 0 && place_.attempt.launch_id.empty() &&
+        place_.num_processes == 1) {
+      callback_.on_note(
+          "max_restarts has no effect without a launcher; use launch_processes() or `processes`");
+    }
     join();
+    if (const std::string note = membership_.network_note(); !note.empty()) {
+      callback_.on_note(note);
+    }
     internal::PreparedRun prepared =
         internal::set_up_run({.config = config_,
                               .workload = workload_,

@@ -93,7 +93,8 @@ Row prepare_row(const std::string& name, const CompareArgs& args, const PrepareO
 
 void measure(Row& row) {
   const ResolvedRun& job = *row.job;
-  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed);
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed,
+                          job.config.train.drop_last);
   row.steps = std::min(row.steps, order.steps_per_epoch());
   Session session(session_setup(job));
   const Callback hooks{.on_step = [&row](const StepEvent& event) { row.loss = event.loss; }};
@@ -118,7 +119,8 @@ void measure(Row& row) {
 // A run of its own, since the measuring costs time.
 void measure_stash(Row& row) {
   const ResolvedRun& job = *row.job;
-  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed);
+  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed,
+                          job.config.train.drop_last);
   SessionSetup setup = session_setup(job);
   setup.measures_stash = true;
   Session session(setup);

@@ -88,7 +88,8 @@ StageTimes mean_times(const Trace& trace) {
 }
 
 int64_t steps_per_epoch(const ResolvedRun& job) {
-  return SampleOrder(job.data().train->size(), job.config.train.batch, job.config.train.seed)
+  return SampleOrder(job.data().train->size(), job.config.train.batch, job.config.train.seed,
+                     job.config.train.drop_last)
       .steps_per_epoch();
 }
 
@@ -108,7 +109,8 @@ double predict_run_s(const ResolvedRun& job) {
 // Trains and evaluates one run.
 void run(const ResolvedRun& job, Contender& contender) {
   const RunConfig& config = job.config;
-  const SampleOrder order(job.data().train->size(), config.train.batch, config.train.seed);
+  const SampleOrder order(job.data().train->size(), config.train.batch, config.train.seed,
+                          config.train.drop_last);
   Session session(session_setup(job));
   int64_t left = total_steps(config.train, order.steps_per_epoch());
   double train_s = 0;

@@ -135,7 +135,7 @@ std::vector<IdentityDifference> compare_identities(const RunIdentity& before,
   }
   std::vector<IdentityDifference> differences;
   if (before.classes != after.classes) {
-    differences.push_back({"data.classes", differing_classes(before.classes, after.classes),
+    differences.push_back({"data.class_names", differing_classes(before.classes, after.classes),
                            differing_classes(after.classes, before.classes)});
   }
   for (auto& [key, difference] : all) {

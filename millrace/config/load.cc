@@ -198,6 +198,9 @@ class Checker {
     const bool number =
         !standard.empty() && standard.find_first_not_of("+-.0123456789e") == std::string::npos;
     const bool whole = number && standard.find_first_of(".e") == std::string::npos;
+    if (number && std::string_view(table) == "data" && value.kind == Value::Kind::kArray) {
+      return;  // a value per axis or channel, which the dataset checks
+    }
     const bool fits = yes_or_no ? value.kind == Value::Kind::kBool
                       : whole   ? value.kind == Value::Kind::kInteger
                       : number

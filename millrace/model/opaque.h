@@ -16,8 +16,8 @@
 namespace millrace {
 
 // A module whose forward takes one to four tensors [B, ...] and returns one tensor [B, ...]. Its
-// parameters become the layer's and start at the values that they have in the module; call
-// torch::manual_seed before making it for equal runs.
+// parameters become the layer's and start at the values that they have in the module. While a
+// registered model is made, libtorch is seeded from train.seed; otherwise call torch::manual_seed.
 //
 // Every microbatch in flight has a copy of the module of its own, whose parameters are views of the
 // weight version that its forward reads. Autograd ties a backward to its forward's weights, so

@@ -191,6 +191,7 @@ int exit_status_of(const Error& error) {
     case ErrorCode::kTimeout:
     case ErrorCode::kPeerLost:
     case ErrorCode::kOutOfMemory:
+    case ErrorCode::kDiverged:
     case ErrorCode::kInternal:
       return 1;
   }

@@ -90,10 +90,7 @@ Callback print_progress(Output& output) {
   callback.on_recovery = print_event;
   callback.on_done = [&output](const DoneEvent& event) { output.line(to_value(event)); };
   // From every process. The launcher prefixes the line with the process's number.
-  callback.on_stall = [&output](const std::string& text) {
-    output.end_progress();
-    fmt::print(stderr, "{}\n", text);
-  };
+  callback.on_stall = [&output](const std::string& text) { output.warning(text + "\n"); };
   return callback;
 }
 

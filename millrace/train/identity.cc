@@ -10,6 +10,7 @@
 #include <fstream>
 #include <map>
 #include <optional>
+#include <tuple>
 
 #include "millrace/base/file.h"
 #include "millrace/base/host_name.h"
@@ -219,14 +220,16 @@ void check_same_identity(World& world, const RunIdentity& identity) {
   }
 }
 
-void inherit_split(const CheckpointManifest& checkpoint, RunConfig& config) {
-  if (config.data.name != "image-folder" || config.data.options.find("split") != nullptr) {
-    return;
-  }
-  const auto saved = checkpoint.identity.values.find("data.split");
-  if (checkpoint.version == 1 ||
-      (saved != checkpoint.identity.values.end() && saved->second == "row")) {
-    config.data.options.set("split", Value::of("row"));
+void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config) {
+  for (const auto& [dataset, key, value] :
+       {std::tuple("image-folder", "split", Value::of("row")),
+        std::tuple("fashion-mnist", "classes", Value::of(10))}) {
+    const auto saved = checkpoint.identity.values.find(fmt::format("data.{}", key));
+    const bool had_it = checkpoint.version == 1 || (saved != checkpoint.identity.values.end() &&
+                                                    saved->second == setting_text(value));
+    if (had_it && config.data.name == dataset && config.data.options.find(key) == nullptr) {
+      config.data.options.set(key, value);
+    }
   }
 }
 

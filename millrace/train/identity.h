@@ -17,9 +17,9 @@ RunIdentity run_identity(const RunConfig& config, const Workload& workload);
 // Collective. Throws Error(kInvalidArgument), naming a host and what differs there.
 void check_same_identity(World& world, const RunIdentity& identity);
 
-// Gives options that decide the test split the values under which the checkpoint was trained,
-// unless `config` sets them.
-void inherit_split(const CheckpointManifest& checkpoint, RunConfig& config);
+// A checkpoint of version 1, and any that continues from one, was trained under other defaults for
+// the test split and the number of classes. Sets those, unless `config` has its own.
+void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config);
 
 // Eight hexadecimal digits.
 std::string digest_of(const std::string& text);

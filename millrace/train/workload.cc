@@ -1,8 +1,10 @@
 #include "millrace/train/workload.h"
 
+#include <ATen/CPUGeneratorImpl.h>
 #include <fmt/format.h>
 
 #include <filesystem>
+#include <mutex>
 
 #include "millrace/base/error.h"
 #include "millrace/checkpoint/safetensors.h"
@@ -11,8 +13,33 @@
 #include "millrace/model/graph/converted.h"
 
 namespace millrace {
+namespace {
+
+// Seeds libtorch's generator while it lives, so that a user's modules and data come out the same in
+// every process.
+class SeededLibtorch {
+ public:
+  explicit SeededLibtorch(uint64_t seed) {
+    const std::lock_guard lock(generator_.mutex());
+    before_ = generator_.get_state();
+    generator_.set_current_seed(seed);
+  }
+  ~SeededLibtorch() {
+    const std::lock_guard lock(generator_.mutex());
+    generator_.set_state(before_);
+  }
+  SeededLibtorch(const SeededLibtorch&) = delete;
+  SeededLibtorch& operator=(const SeededLibtorch&) = delete;
+
+ private:
+  at::Generator generator_ = at::detail::getDefaultCPUGenerator();
+  at::Tensor before_;
+};
+
+}  // namespace
 
 DataSplits make_data(const RunConfig& config) {
+  const SeededLibtorch seeded(config.train.seed);
   Document options{"[data]", config.data.options};
   Reader reader(options);
   DataSplits data = find_dataset(config.data.name).make(reader, config.train.seed);
@@ -41,6 +68,7 @@ Workload load_workload(const RunConfig& config) {
     check_fit(workload.model, *workload.data.train);
     return workload;
   }
+  const SeededLibtorch seeded(config.train.seed);
   const ModelEntry& model = find_model(config.model.name);
   Document model_options{"[model]", config.model.options};
   Reader model_reader(model_options);

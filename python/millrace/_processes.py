@@ -6,6 +6,7 @@ They run none of the user's code, so a script needs no ``__main__`` guard and a 
 import contextlib
 import os
 import pickle
+import signal
 import socket
 import subprocess
 import sys
@@ -98,6 +99,8 @@ _START = (
 
 def follow(descriptor: int) -> None:
     """The main loop of a started process. Its errors reach process 0 through the backend."""
+    for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):  # process 0 stops the run and saves
+        signal.signal(number, signal.SIG_IGN)
     connection = Connection(descriptor)
     trainer = None
     tensors: dict[str, torch.Tensor] = {}

@@ -58,7 +58,7 @@ def train(
     Raises:
         Error: The input was rejected or the run failed.
         KeyboardInterrupt: After Ctrl-C, once a checkpoint has been saved.
-        SystemExit: The same after SIGTERM or SIGUSR1, unless the program handles them itself.
+        SystemExit: The same after SIGTERM, SIGUSR1 or SIGHUP, unless the program handles them itself.
     """
     settings = [f"{key}={_toml_value(value)}" for key, value in (overrides or {}).items()]
     sys.stdout.flush()

@@ -24,7 +24,10 @@ namespace fs = std::filesystem;
 
 constexpr const char* kRunStartFile = "run.json";
 constexpr const char* kDefaultParent = "runs";
-constexpr double kLockWaitS = 1;  // a killed process may still be closing its files
+// A killed process may still be closing its files. One behind a dropped ssh connection takes
+// longer.
+constexpr double kLockWaitS = 1;
+constexpr double kRestartLockWaitS = 30;
 
 bool holds_run(const fs::path& dir) {
   std::error_code ignored;
@@ -55,13 +58,13 @@ std::string folder_of_launch(const TrainerOptions& options, const std::string& n
 
 }  // namespace
 
-FolderLock::FolderLock(const std::string& dir) {
+FolderLock::FolderLock(const std::string& dir, bool after_restart) {
   const std::string file = dir + "/.lock";
   descriptor_ = ::open(file.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0666);
   if (descriptor_ < 0) {
     throw_write_error(file, errno);
   }
-  const double deadline_s = monotonic_s() + kLockWaitS;
+  const double deadline_s = monotonic_s() + (after_restart ? kRestartLockWaitS : kLockWaitS);
   // Other errors come from a file system without locks, where the run continues unprotected.
   while (::flock(descriptor_, LOCK_EX | LOCK_NB) != 0 && (errno == EWOULDBLOCK || errno == EINTR)) {
     if (monotonic_s() > deadline_s) {
@@ -148,7 +151,7 @@ void RunDirectory::claim() {
     }
   };
   check_unused();  // before the lock's file is made
-  lock_.emplace(path_);
+  lock_.emplace(path_, attempt_.restarts > 0);
   check_unused();
 }
 

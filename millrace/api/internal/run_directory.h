@@ -13,7 +13,7 @@ namespace millrace::internal {
 class FolderLock {
  public:
   // Throws Error(kInvalidArgument) if another run holds the folder.
-  explicit FolderLock(const std::string& dir);
+  explicit FolderLock(const std::string& dir, bool after_restart = false);
   ~FolderLock();
   FolderLock(const FolderLock&) = delete;
   FolderLock& operator=(const FolderLock&) = delete;

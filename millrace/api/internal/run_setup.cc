@@ -93,7 +93,7 @@ PreparedRun set_up_run(RunSetup setup) {
   const std::string where = setup.directory != nullptr ? setup.directory->resume() : setup.resume;
   std::optional<ResumePoint> point = find_resume_point(world, where, !repeats);
   if (point) {
-    inherit_split(point->manifest, setup.config);
+    inherit_data_options(point->manifest, setup.config);
   }
   if (setup.workload == nullptr) {
     setup.workload = std::make_shared<Workload>(load_workload(setup.config));

@@ -10,7 +10,6 @@
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/restart.h"
-#include "millrace/launch/threads.h"
 #include "millrace/train/membership.h"
 
 namespace millrace::cli {
@@ -18,14 +17,6 @@ namespace {
 
 // A process that got no signal itself was stopped by the others.
 int interrupted_status() { return 128 + (stop_signal() != 0 ? stop_signal() : SIGTERM); }
-
-void check_threads_of_ranks(const RunConfig& config, const WorldPlace& place, bool dry_run) {
-  if (dry_run && config.emulates_model()) {
-    return;  // nothing is measured, so no thread is started
-  }
-  const int workers = place.attempt.workers > 0 ? place.attempt.workers : config.parallel.workers;
-  check_thread_limit((workers + place.num_processes - 1) / place.num_processes);
-}
 
 }  // namespace
 
@@ -39,7 +30,6 @@ int run_train(const TrainArgs& args, Output& output) {
   std::optional<Trainer> trainer;
   try {
     const RunConfig config = read_run_config(args.run.config, all_settings(args));
-    check_threads_of_ranks(config, place, args.dry_run);
     if (const std::string note = foreign_launcher_note(place, config.parallel); !note.empty()) {
       output.text(note + "\n");
     }

@@ -31,7 +31,7 @@ int64_t first_nonfinite(const T* values, int64_t count) {
 }
 
 Error divergence_error(const std::string& parameter, int stage, int64_t step) {
-  return Error(ErrorCode::kInternal,
+  return Error(ErrorCode::kDiverged,
                fmt::format("the gradient of \"{}\" in stage {} is NaN or infinite at step {}: "
                            "training has diverged; try a smaller lr, or set on_nonfinite = "
                            "\"skip\" or \"continue\"",

@@ -314,7 +314,6 @@ void check_decentralized(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  mix(run.num_steps());
   expect_end(run, judge, weights);
 }
 
