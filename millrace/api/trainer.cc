@@ -219,7 +219,7 @@ class Trainer::Impl {
     if (!closed_) {
       guarded([this] {
         loop_.reset();
-        membership_.leave();
+        leave();
       });
       release();
     }
@@ -233,6 +233,18 @@ class Trainer::Impl {
   }
 
  private:
+  void leave() {
+    try {
+      membership_.leave();
+    } catch (const Error& error) {
+      // The work is done, and such a run does not end for a lost process.
+      if (!config_.parallel.replicates() || error.code() != ErrorCode::kTimeout) {
+        throw;
+      }
+      membership_.at(JobPhase::kDone);
+    }
+  }
+
   void check_threads() const {
     check_thread_limit((config_.parallel.workers + place_.num_processes - 1) /
                        place_.num_processes);
@@ -304,12 +316,10 @@ class Trainer::Impl {
     const bool is_new = directory_->create();
     run_dir_ = directory_->path();
     // The records of a finished run stay as they are.
-    keeps_records_ = directory_->continues() && is_finished && is_finished() &&
-                     std::filesystem::exists(run_dir_ + "/" + kTraceFile);
+    keeps_records_ = place_.attempt.restarts == 0 && directory_->continues() && is_finished &&
+                     is_finished() && std::filesystem::exists(run_dir_ + "/" + kTraceFile);
     int64_t last_logged = first_step_;
-    if (keeps_records_) {
-      set_logs({.on_recovery = write_metrics(run_dir_ + "/" + kMetricsFile).on_recovery});
-    } else {
+    if (!keeps_records_) {
       write_inputs(is_new);
       last_logged = start_logs(first_step_, directory_->continues());
     }
@@ -337,7 +347,6 @@ class Trainer::Impl {
 
   // With `rewinds`, drops what was logged after `step`. Returns the last step that was logged.
   int64_t start_logs(int64_t step, bool rewinds) {
-    set_logs({});
     const std::string metrics_file = run_dir_ + "/" + kMetricsFile;
     const int64_t last = rewinds ? rewind_metrics(metrics_file, step) : step;
     Callback logs = write_metrics(metrics_file);
@@ -369,13 +378,7 @@ class Trainer::Impl {
                   membership_.planned(after.plan, after.reductions);
                   return Survivors{membership_.world(), std::move(after), regrouping.cause};
                 },
-            .world = [this] { return regrouped_ ? membership_.world() : nullptr; },
-            .roll_back =
-                [this](int64_t step) {
-                  if (directory_) {
-                    start_logs(step, true);
-                  }
-                }};
+            .world = [this] { return regrouped_ ? membership_.world() : nullptr; }};
   }
 
   void adopt_new_plan() {

@@ -102,7 +102,10 @@ void measure(Row& row) {
   const Trace trace = session.trace();
   row.measured_s.push_back(trace.step_s);
   double bytes = 0;
-  for (const RankTrace& rank : trace.ranks) {
+  int64_t skipped = 0;
+  const Trace recorded = after_gap(trace);
+  for (const RankTrace& rank : recorded.ranks) {
+    skipped = rank.gap ? rank.gap->steps : skipped;
     for (const TraceEvent& event : rank.events) {
       bytes += is_receive(event.action.kind) ? 0.0 : static_cast<double>(event.bytes);
     }
@@ -113,7 +116,7 @@ void measure(Row& row) {
   }
   const double all_s = static_cast<double>(trace.ranks.size() * trace.num_steps) * trace.step_s;
   row.bubbles.push_back(all_s > 0 ? 1 - busy_s / all_s : 0);
-  row.bytes = bytes / static_cast<double>(std::max<int64_t>(1, trace.num_steps));
+  row.bytes = bytes / static_cast<double>(std::max<int64_t>(1, trace.num_steps - skipped));
 }
 
 // A run of its own, since the measuring costs time.

@@ -178,6 +178,7 @@ Session::Session(const SessionSetup& setup)
     worker.dtype = setup_.model->dtype();
     worker.computes_on = compute_device(setup_.train.device, world_->place_on_host(rank));
     worker.trace_origin_s = origin_s;
+    worker.max_trace_events = trace_events_per_rank(setup_.plan.num_used_ranks());
     worker.divide_twice = setup_.divide_twice;
     const auto r = static_cast<std::size_t>(rank);
     communicators_[r] = world_->communicator(rank);
@@ -289,7 +290,6 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
   coordination_->begin(gate, board);
   segment.board = &coordination_->reporter();
 
-  segment_starts_.push_back(steps_done_);
   int64_t steps_done = 0;
   std::exception_ptr failure;
   std::thread team([&] {
@@ -312,7 +312,6 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
   if (hook_failure) {
     std::rethrow_exception(hook_failure);
   }
-  steps_done_ += steps_done;
   return steps_done;
 }
 

@@ -130,7 +130,8 @@ class Session {
   // done, when it is of another rule or layout. Throws kBadFile.
   bool load_replicas(const ReplicaState& state);
 
-  // Of everything trained so far, in every process. Of emulated devices, in their own seconds.
+  // Of everything trained so far. Collective; only process 0 gets all ranks. Of emulated devices,
+  // in their own seconds.
   Trace trace() const;
   // Of some of its steps, each rank's times a step (num_steps 1): Recorder::recent_steps() of all
   // ranks of this process, once they have done them. Also from a hook of train().
@@ -182,8 +183,6 @@ class Session {
   std::vector<int> ranks_;                                    // of this process, used ones
   std::vector<std::unique_ptr<Communicator>> communicators_;  // by rank; null when idle
   std::vector<std::unique_ptr<Worker>> workers_;
-  std::vector<int64_t> segment_starts_;
-  int64_t steps_done_ = 0;
   double waits_told_s_ = 0;
 };
 

@@ -46,8 +46,6 @@ struct RecoveryHooks {
   std::function<Survivors(const Error& failure, const ResolvedRun& run)> regroup;
   // The world that regroup() joined, also if it threw later; null if it joined none.
   std::function<World*()> world;
-  // Training is about to repeat the steps after this one.
-  std::function<void(int64_t step)> roll_back;
 };
 
 class TrainingLoop {

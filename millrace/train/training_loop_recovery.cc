@@ -91,7 +91,6 @@ void TrainingLoop::continue_on(Survivors survivors, const Error& failure) {
   if (run_.config.parallel.replan != "never") {
     next_replan_ = position_.step + in_whole_rounds(Recorder::kFirstSteps);
   }
-  hooks_.roll_back(position_.step);
   callback_.on_recovery({"regroup", survivors.cause, position_.step, reached - position_.step,
                          run_.config.parallel.workers});
   callback_.on_replan(run_.plan);
