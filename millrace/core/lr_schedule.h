@@ -10,7 +10,8 @@
 
 namespace millrace {
 
-// Updates of a whole run: epochs x steps an epoch, or max_steps where that is less.
+// Updates of a whole run: epochs x steps an epoch, or max_steps where that is less. Throws
+// Error(kInvalidArgument) if the result does not fit 64 bits.
 int64_t total_steps(const TrainConfig& config, int64_t steps_per_epoch);
 
 // Where an update stands.

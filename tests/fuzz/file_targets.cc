@@ -59,11 +59,13 @@ std::vector<std::string> csv_seeds() {
           ",filename,class\n0,x/a.png,cat\n1,x/b.png,dog\n"};
 }
 
+bool is_pretend_file(const std::string& path) {
+  return path.ends_with(".png") && path.find_first_of(",;\t") == std::string::npos;
+}
+
 void parse_labels(const std::string& input) {
   const internal::LabelTable table = internal::parse_label_table(
-      input, "labels.csv", {.folder = "/data", .is_file = [](const std::string& path) {
-                              return path.ends_with(".png");
-                            }});
+      input, "labels.csv", {.folder = "/data", .is_file = is_pretend_file});
   MILLRACE_CHECK(!table.rows.empty());
 }
 
