@@ -31,7 +31,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       ours = top == "millrace"
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
       free = folder == "cli" || !ours
-      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\//
+      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || folder == "fuzz" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\//
       if (ours && !free && !(folder in known)) report("the folder has no millrace_folder() line in CMakeLists.txt")
     }
 
@@ -43,7 +43,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       if (part[1] == "python" && top == "python") next
       if (part[1] != "millrace" || n < 3) { report("name it from the repository root: " $0); next }
       if (folder == "config" && quoted[2] ~ /\.def$/) next  # names and text only: config lists them without libtorch
-      if (part[3] == "internal" && target != folder) report("private to " target ": " $0)
+      if (part[3] == "internal" && target != folder && folder != "fuzz") report("private to " target ": " $0)
       if ((target in torch) && !with_torch) report(target " needs libtorch: " $0)
       else if (ours && !free && !((folder, target) in may)) report(folder " may not include " target ": " $0)
     }
