@@ -482,6 +482,11 @@ DoneEvent Trainer::fit(BatchStream& train, BatchStream* test, int64_t epochs) {
         ErrorCode::kInvalidArgument,
         "fit() on streams needs at least one epoch, and a trainer that was given an example batch");
   }
+  constexpr int64_t kMostEpochs = 1'000'000'000;  // so that no count of steps overflows
+  if (epochs > kMostEpochs) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("expected at most {} epochs, found {}", kMostEpochs, epochs));
+  }
   const EpochStreams streams{train, test, epochs};
   return impl_->guarded([&] { return impl_->fit(&streams); });
 }

@@ -46,4 +46,14 @@ std::vector<int64_t> SampleOrder::epoch(int64_t epoch) const {
   return order;
 }
 
+std::shared_ptr<const std::vector<int64_t>> SampleOrder::shared_epoch(int64_t epoch) const {
+  const std::lock_guard lock(last_->mutex);
+  if (last_->indices == nullptr || last_->epoch != epoch) {
+    last_->indices.reset();  // first, so that two orders are never held at once
+    last_->indices = std::make_shared<const std::vector<int64_t>>(this->epoch(epoch));
+    last_->epoch = epoch;
+  }
+  return last_->indices;
+}
+
 }  // namespace millrace

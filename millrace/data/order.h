@@ -4,6 +4,8 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
+#include <mutex>
 #include <vector>
 
 namespace millrace {
@@ -22,12 +24,21 @@ class SampleOrder {
   // The sample indices of an epoch, in order of use. Pure: the same on every call, thread and
   // machine.
   std::vector<int64_t> epoch(int64_t epoch) const;
+  // The same, shuffled only once for consecutive calls with one epoch. Thread-safe.
+  std::shared_ptr<const std::vector<int64_t>> shared_epoch(int64_t epoch) const;
 
  private:
+  struct LastEpoch {
+    std::mutex mutex;
+    int64_t epoch = 0;
+    std::shared_ptr<const std::vector<int64_t>> indices;
+  };
+
   int64_t num_samples_;
   int64_t num_used_;  // per epoch
   int64_t batch_;
   uint64_t seed_;
+  std::shared_ptr<LastEpoch> last_ = std::make_shared<LastEpoch>();
 };
 
 }  // namespace millrace

@@ -115,7 +115,7 @@ void check_runs(const ResolvedRun& job) {
   internal::check_backward_weights(
       job.model(), stage_layers(job.plan, job.model()),
       lower(schedule, job.plan, steps, stage_links(job.plan, job.model().edges()),
-            job.config.train.clip_norm.has_value()));
+            needs_gradient_norm(job.config.train)));
 }
 
 // The plan that the planner makes now, whether or not it is better.

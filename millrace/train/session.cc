@@ -240,8 +240,9 @@ int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t
     return 0;
   }
   const std::unique_ptr<Dataset> augmented = dataset.in_epoch(setup_.train.seed, epoch);
-  const DatasetFeed feed(augmented ? *augmented : dataset, order.epoch(epoch), setup_.train.batch,
-                         first_step, num_parts(), setup_.model->dtype(), setup_.model);
+  const DatasetFeed feed(augmented ? *augmented : dataset, order.shared_epoch(epoch),
+                         setup_.train.batch, first_step, num_parts(), setup_.model->dtype(),
+                         setup_.model);
   const int64_t steps_per_epoch = order.steps_per_epoch();
   return train_steps(feed, nullptr,
                      {epoch * steps_per_epoch + first_step, epoch, first_step, steps_per_epoch},

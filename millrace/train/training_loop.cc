@@ -24,9 +24,8 @@ namespace {
 constexpr int64_t kReplanInterval = 200;
 constexpr int64_t kReplanMeasuredSteps = 20;
 
-// A schedule without a flush is lowered for all steps of a segment, so a stream of unknown length
-// drains after this many.
-constexpr int64_t kStreamSegmentSteps = 4096;
+// The segment of a stream of unknown length ends with the stream.
+constexpr int64_t kStreamSegmentSteps = int64_t{1} << 40;
 
 }  // namespace
 

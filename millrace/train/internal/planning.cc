@@ -89,7 +89,7 @@ void Planning::check() {
     return;  // the rest was checked when the plan was made
   }
   const auto num_layers = static_cast<int>(job_.model().layers.size());
-  // An epoch's order and the actions of a pipeline without a flush are held in memory.
+  // An epoch's order is held in memory.
   constexpr int64_t kMostSamples = 1'000'000'000;
   if (job_.data().train->size() > kMostSamples) {
     throw Error(ErrorCode::kUnsupported,
@@ -423,7 +423,7 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
 PlanSimulation Planning::of_this_run() const {
   PlanSimulation run{.policy = parallel().policy,
                      .optimizer_buffers = static_cast<int>(optimizer_state(train()).buffers.size()),
-                     .clips = train().clip_norm.has_value(),
+                     .clips = needs_gradient_norm(train()),
                      .all_reduce_s = all_reduce_s(job_.reductions),
                      .seed = train().seed,
                      .overlaps = !job_.emulation || !emulates_devices(*job_.emulation),
