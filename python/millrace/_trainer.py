@@ -282,6 +282,7 @@ class Trainer:
         self._check_open()
         if self._graphs is None:
             trained = [name for group in self._optimizer.parameters for name in group]
+            self._listener.say(f"converting {type(self._model).__name__}")
             graphs = Graphs(self._model, self._loss, batch, trained, self._engine)
             example = graphs.training_tensors(batch)
             keys = self._optimizer.train_keys(graphs.trained)
