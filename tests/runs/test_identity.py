@@ -50,6 +50,10 @@ def write_images(folder, rows=None):
     return rows
 
 
+def evaluate(run, cwd="."):
+    return json.JSONDecoder().raw_decode(finish(start("eval", run, "--json", cwd=cwd)))[0]
+
+
 def test_model_options_and_data_must_stay_and_other_changes_are_listed():
     write_text()
     train(*SMALL_GPT, "model.heads=2", "--run-dir", "run")
@@ -87,13 +91,13 @@ def test_hosts_with_other_plan_files_are_rejected():
 def test_eval_follows_the_data_and_reports_changes():
     rows = write_images(".")
     train("--run-dir", "run")
-    expected = json.loads(finish(start("eval", "run", "--json")))
+    expected = evaluate("run")
     assert expected["notes"] == []
 
     Path("elsewhere").mkdir()
-    assert json.loads(finish(start("eval", "../run", "--json", cwd="elsewhere"))) == expected
+    assert evaluate("../run", cwd="elsewhere") == expected
     write_images(".", sorted(rows))
-    assert json.loads(finish(start("eval", "run", "--json"))) == expected
+    assert evaluate("run") == expected
 
     write_images(".", [row.replace("cat", "tabby") for row in rows])
     output = finish(start("eval", "run"), 2)

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -94,9 +93,11 @@ def test_without_a_complete_replica_the_run_fails_and_says_why(hosts):
 def test_the_launcher_lets_the_survivors_continue():
     launcher = start(*train_command(*JOB, *BOTH, "--processes", "4"))
     wait_for_step(25, launcher)
-    children = subprocess.check_output(["ps", "-o", "pid=", "--ppid", str(launcher.pid)], text=True).split()
+    children = Path(f"/proc/{launcher.pid}/task/{launcher.pid}/children").read_text().split()
     (victim,) = [
-        pid for pid in children if b"RANK=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        pid
+        for pid in children
+        if b"MILLRACE_PROCESS=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     ]
     os.kill(int(victim), signal.SIGKILL)
     finish(launcher)
@@ -108,3 +109,11 @@ def test_a_divergence_is_not_mistaken_for_a_lost_process(hosts):
     processes = hosts(*BOTH, "train.lr=1e200")
     assert "diverged" in finish(processes[0], 1)
     assert not events("run", "recovery")
+
+
+@pytest.mark.skipif(
+    os.environ.get("MILLRACE_FULL") != "1", reason="needs mpirun, which ./check --full installs"
+)
+def test_mpi_is_rejected():
+    as_root = {"OMPI_ALLOW_RUN_AS_ROOT": 1, "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": 1}
+    assert "cannot regroup" in train(*BOTH, "--processes", "2", "--backend", "mpi", status=2, **as_root)

@@ -245,6 +245,26 @@ TEST(Processes, AResumedRunTakesUpWhatEachReplicaHad) {
   }
 }
 
+TEST(Processes, ReplicasThatStartFromOtherWeightsAreRejected) {
+  const Model model = testing::mlp4();
+  const Plan plan = plan_of(model, {7}, 2, "1f1b");
+  Worlds worlds = joined_worlds(2, 2, 60);
+  const auto errors = run_ranks(2, [&](int process) {
+    JoinedWorld& world = *worlds[static_cast<std::size_t>(process)];
+    Session session(
+        {.model = &model, .world = &world, .plan = plan, .policy = "", .train = config_of(6)});
+    EXPECT_NO_THROW(check_equal_weights(session, plan));
+    session.held(0, process).versions.newest()[0].add_(process);
+    check_equal_weights(session, plan);
+  });
+  for (const auto& error : errors) {
+    ASSERT_TRUE(error.has_value());
+    EXPECT_TRUE(
+        error->message().starts_with("process 1 starts from other values of linear1.weight"))
+        << error->what();
+  }
+}
+
 TEST(Processes, AStopThatAnyAsksForDrainsAll) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(400);
