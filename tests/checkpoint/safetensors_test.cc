@@ -7,6 +7,7 @@
 #include "millrace/checkpoint/checkpoint.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
+#include "tests/support/torch/checkpoints.h"
 
 namespace millrace {
 namespace {

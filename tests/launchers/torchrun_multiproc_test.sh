@@ -33,4 +33,13 @@ kill_one_on node1
 wait $! || complain "started anew: status $?"
 expect_as_threads try1
 
+# One command line serves the first start and the restart.
+on node1 "${torchrun[@]}" --nproc_per_node 2 --max_restarts 1 "${train[@]}" "$work/auto" --resume auto \
+  --set train.checkpoint_every_steps=8 --set parallel.link_delay_s=0.03 &> "$work/out" &
+await_steps auto
+kill_one_on node1
+wait $! || complain "--resume auto: status $?"
+grep -q "resumed from" "$work/out" || complain "--resume auto began anew: $(tail -20 "$work/out")"
+expect_as_threads auto
+
 exit $((failed > 0))
