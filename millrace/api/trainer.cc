@@ -175,7 +175,9 @@ class Trainer::Impl {
       membership_.planned(prepared_->plan, prepared_->reductions);
       loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks());
       if (resume_) {
-        loop_->resume(*std::exchange(resume_, std::nullopt));
+        for (const std::string& note : loop_->resume(*std::exchange(resume_, std::nullopt))) {
+          callback_.on_note(start_notes_.emplace_back(note));
+        }
       } else if (membership_.world() != nullptr && run().model().converted == nullptr) {
         check_equal_weights(loop_->session(), run().plan);
       }
@@ -200,6 +202,11 @@ class Trainer::Impl {
     std::error_code ignored;
     if (membership_.leads() && !run_dir.empty() &&
         !std::filesystem::equivalent(run_dir, run_dir_, ignored)) {
+      if (std::filesystem::exists(run_dir + "/" + kConfigFile) &&
+          !std::filesystem::equivalent(run_dir, directory_->path(), ignored)) {
+        throw Error(ErrorCode::kInvalidArgument, "this folder holds another run; save elsewhere")
+            .in_file(run_dir);
+      }
       make_directories(run_dir);
       lock.emplace(run_dir);
     }
@@ -286,6 +293,7 @@ class Trainer::Impl {
                               .directory = directory_ ? &*directory_ : nullptr,
                               .resume = options_.resume});
     resume_ = std::move(prepared.resume);
+    start_notes_ = std::move(prepared.notes);
     callback_.on_summary(describe(prepared_.emplace(std::move(prepared.run))));
   }
 
@@ -323,7 +331,8 @@ class Trainer::Impl {
       write_inputs(is_new);
       last_logged = start_logs(first_step_, directory_->continues());
     }
-    callback_.on_start({run_dir_, run().notes});
+    start_notes_.insert(start_notes_.end(), run().notes.begin(), run().notes.end());
+    callback_.on_start({run_dir_, start_notes_});
     if (place_.attempt.restarts > 0) {
       callback_.on_recovery({"restart", place_.attempt.cause, first_step_,
                              std::max<int64_t>(0, last_logged - first_step_),
@@ -416,6 +425,7 @@ class Trainer::Impl {
   std::optional<ResumePoint> resume_;                // until it is loaded
   std::optional<ResolvedRun> prepared_;
   std::optional<TrainingLoop> loop_;
+  std::vector<std::string> start_notes_;  // printed before the log began
   int64_t first_step_ = 0;
   std::string run_dir_;  // in process 0
   bool joined_ = false;

@@ -157,7 +157,7 @@ MethodOptions codec_options_from(Reader& reader, const std::string& codec) {
         throw reader.error(key, fmt::format("this is an option of codec {}, but the codec is {}",
                                             entry.name, in_quotes(codec)));
       }
-      options[key] = static_cast<double>(bounded_count(reader, key.c_str(), 1, kMaxBits, 1));
+      options[key] = static_cast<double>(bounded_count(reader, key, 1, kMaxBits, 1));
     }
   }
   return options;

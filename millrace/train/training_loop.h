@@ -6,6 +6,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "millrace/core/events.h"
 #include "millrace/core/trace.h"
@@ -58,8 +59,8 @@ class TrainingLoop {
   Session& session() { return *session_; }
   int64_t steps_done() const { return position_.step; }
 
-  // Continues from a checkpoint that check_resume() has accepted.
-  void resume(const ResumePoint& point);
+  // Continues from a checkpoint that check_resume() has accepted. Returns notes for the user.
+  std::vector<std::string> resume(const ResumePoint& point);
   // Whether fit() would make no step.
   bool is_finished(const EpochStreams* streams) const;
 

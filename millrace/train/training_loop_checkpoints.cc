@@ -16,10 +16,11 @@ std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/chec
 
 }  // namespace
 
-void TrainingLoop::resume(const ResumePoint& point) {
+std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
   const CheckpointManifest& manifest = point.manifest;
+  std::vector<std::string> notes;
   if (!load_session(*session_, point)) {
-    callback_.on_note(
+    notes.emplace_back(
         "the checkpoint's per-replica state is of another rule or layout: all replicas start from "
         "the consensus weights");
   }
@@ -37,14 +38,15 @@ void TrainingLoop::resume(const ResumePoint& point) {
   }
   run_.identity.values["run.resumed_from"] = fmt::format(
       "step {} with digest {}", manifest.step, digest_of(to_json(to_value(manifest), -1)));
-  callback_.on_note(fmt::format("resumed from {} at step {}", point.path, position_.step));
+  notes.emplace_back(fmt::format("resumed from {} at step {}", point.path, position_.step));
   const auto plan = manifest.identity.values.find("run.plan");
   if (plan != manifest.identity.values.end() && plan->second != describe(run_.plan)) {
-    callback_.on_note(fmt::format("the plan is {} (was {})", describe(run_.plan), plan->second));
+    notes.emplace_back(fmt::format("the plan is {} (was {})", describe(run_.plan), plan->second));
   }
   if (reached_last_step()) {
-    callback_.on_note("nothing is left to train: the checkpoint is at this run's last step");
+    notes.emplace_back("nothing is left to train: the checkpoint is at this run's last step");
   }
+  return notes;
 }
 
 void TrainingLoop::check_stream(BatchStream& stream) {

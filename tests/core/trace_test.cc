@@ -13,7 +13,6 @@ using testing::Draws;
 using testing::expect_round_trip;
 using ::testing::HasSubstr;
 using testing::with;
-using testing::without;
 
 Trace random_trace(uint64_t seed) {
   Draws draws(seed);

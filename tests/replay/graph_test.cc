@@ -1,5 +1,6 @@
 #include "millrace/replay/graph.h"
 
+#include <fmt/format.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -38,14 +39,14 @@ Trace pipeline(int steps) {
                                            {"0SEND_F" + m + ">1", t + 1, t + 1, 0, 100},
                                            {"0RECV_B" + m + "<1", t + 1, t + 7, 6, 100},
                                            {"0B" + m, t + 7, t + 8},
-                                           {"0STEP" + m + "@" + v, t + 8, t + 8.5}})) {
+                                           {fmt::format("0STEP{}@{}", m, v), t + 8, t + 8.5}})) {
       trace.ranks[0].events.push_back(event);
     }
     for (const TraceEvent& event : events({{"1RECV_F" + m + "<0", t, t + 2, 2, 100},
                                            {"1F" + m, t + 2, t + 4},
                                            {"1B" + m, t + 4, t + 6},
                                            {"1SEND_B" + m + ">0", t + 6, t + 6, 0, 100},
-                                           {"1STEP" + m + "@" + v, t + 6, t + 6.5}})) {
+                                           {fmt::format("1STEP{}@{}", m, v), t + 6, t + 6.5}})) {
       trace.ranks[1].events.push_back(event);
     }
   }

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from PIL import Image
-from runs import TWO_STAGES, finish, start, start_hosts, train, weights
+from runs import TWO_STAGES, events, finish, start, start_hosts, train, weights
 
 TEXT = """
 [model]
@@ -63,6 +63,9 @@ def test_model_options_and_data_must_stay_and_other_changes_are_listed():
     assert "data.train" in train(*resume, "model.heads=2", status=2)
     write_text()
     assert "train.lr = 0.01 (was 0.05)" in train(*resume, "model.heads=2", "train.lr=0.01")
+    logged = " ".join(event["text"] for event in events("run", "note"))
+    assert "train.lr = 0.01 (was 0.05)" in logged
+    assert "resumed from" in logged
 
 
 def test_hosts_with_rows_in_another_order_train_the_same_and_other_labels_are_rejected():
@@ -92,7 +95,7 @@ def test_eval_follows_the_data_and_reports_changes():
     rows = write_images(".")
     train("--run-dir", "run")
     expected = evaluate("run")
-    assert expected["notes"] == []
+    assert "notes" not in expected
 
     Path("elsewhere").mkdir()
     assert evaluate("../run", cwd="elsewhere") == expected
@@ -104,7 +107,7 @@ def test_eval_follows_the_data_and_reports_changes():
     assert "`cat`" in output
     assert "`tabby`" in output
     write_images(".", [row.replace("dog", "hound") for row in rows])  # the numbers stay
-    assert "`hound`" in finish(start("eval", "run"))
+    assert "`hound`" in evaluate("run")["notes"][0]
 
     shutil.rmtree("pets")
     assert "pets" in finish(start("eval", "run"), 2)

@@ -254,6 +254,7 @@ TEST(Schedules, RecomputingNeverMovesRunningStatistics) {
         config.data.options.set("height", Value::of(8));
         config.data.options.set("width", Value::of(8));
         config.train.batch = 8;
+        config.train.max_steps = 2;
         config.train.batch_norm = rule;
         const auto state = [&](const char* mode) {
           config.parallel.recompute = parse_recompute(mode);

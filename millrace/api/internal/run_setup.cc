@@ -87,6 +87,10 @@ std::string settings_digest(const RunIdentity& identity) {
 
 PreparedRun set_up_run(RunSetup setup) {
   World* world = setup.options.world;
+  const Callback callback = setup.options.callback;
+  std::vector<std::string> notes;
+  setup.options.callback.on_note.append(
+      [&notes](const std::string& note) { notes.push_back(note); });
   const bool repeats =
       !from_process_0(world, setup.directory != nullptr && setup.directory->repeats() ? "yes" : "")
            .empty();
@@ -124,6 +128,7 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   keep_stored_plan(setup, identity);
 
+  setup.options.callback = callback;
   ResolvedRun run = prepare(setup.config, setup.options, setup.workload);
   run.identity = identity;
   const std::string plan =
@@ -133,7 +138,7 @@ PreparedRun set_up_run(RunSetup setup) {
         ErrorCode::kInvalidArgument,
         "this process made another plan than process 0; use one version of Millrace on all hosts");
   }
-  return {std::move(run), std::move(point)};
+  return {std::move(run), std::move(point), std::move(notes)};
 }
 
 ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<int>& ranks,

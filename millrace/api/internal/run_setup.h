@@ -5,6 +5,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/train/checkpointing.h"
@@ -24,6 +25,7 @@ struct RunSetup {
 struct PreparedRun {
   ResolvedRun run;
   std::optional<ResumePoint> resume;
+  std::vector<std::string> notes;  // about the data and the checkpoint; the callback has had them
 };
 
 // Rejects a checkpoint or a process that does not fit before anything is measured.

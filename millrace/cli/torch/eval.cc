@@ -1,6 +1,8 @@
 // millrace eval
 #include <fmt/format.h>
 
+#include <utility>
+
 #include "millrace/api/trainer.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
@@ -11,10 +13,13 @@ namespace millrace::cli {
 int run_eval(const EvalArgs& args, Output& output) {
   const auto [checkpoint, event, notes] = evaluate_checkpoint(args.dir);
   Value document = to_value(event);
-  Value& listed = document.set("notes", Value::list());
+  Value listed = Value::list();
   for (const std::string& note : notes) {
     listed.push(Value::of(note));
     output.text(fmt::format("note: {}\n", note));
+  }
+  if (!notes.empty()) {
+    document.set("notes", std::move(listed));
   }
   output.document(document);
   if (event.predictions == 0) {

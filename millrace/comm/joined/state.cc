@@ -174,7 +174,7 @@ void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tens
     case Frame::Kind::kMessage: {
       at::Tensor tensor;
       if (frame.dtype != Fingerprint::kNoTensor) {
-        tensor = payload;
+        tensor = std::move(payload);
         if (frame.is_inline()) {
           tensor = empty_like_frame(frame);
           std::memcpy(tensor.data_ptr(), frame.inlined.data(), frame.bytes);

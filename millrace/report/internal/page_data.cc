@@ -35,7 +35,7 @@ std::string integer(int64_t value) { return fmt::format("{}", value); }
 // Adds to `sums` and `weights` each step's exponential mean over itself and what came before it in
 // this order.
 template <typename Losses, typename Numbers>
-void add_one_sided(Losses begin, Losses end, double keep, Numbers sums, Numbers weights) {
+void add_one_sided(Losses begin, const Losses& end, double keep, Numbers sums, Numbers weights) {
   double sum = 0;
   double weight = 0;
   for (; begin != end; ++begin, ++sums, ++weights) {

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A full disk at several moments: status 1, one line, nothing half-written.
+# A full disk at several moments: nothing half-written; status 1 and one line, unless only the report
+# is missing.
 self=$(realpath "${BASH_SOURCE[0]}")
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 mkdir disk
@@ -21,9 +22,14 @@ for filled in 0 100 185; do
   head -c "${filled}k" /dev/zero > disk/filler
   "$MILLRACE" train run.toml --set train.epochs=3 --run-dir disk/run > out 2> err
   status=$?
-  [[ $status == 1 ]] || complain "$filled kB taken: status $status, expected 1"
-  [[ $(wc -l < err) == 1 ]] || complain "$filled kB taken: expected one line, found: $(cat err)"
-  grep -q '^millrace: disk/run.*No space left' err || complain "$filled kB taken: $(cat err)"
+  if ((filled < 185)); then
+    [[ $status == 0 ]] || complain "$filled kB taken: status $status, expected 0: $(cat err)"
+    grep -q '^warning: the report was not written.*No space left' out || complain "$filled kB taken: $(tail -5 out)"
+  else
+    [[ $status == 1 ]] || complain "$filled kB taken: status $status, expected 1"
+    [[ $(wc -l < err) == 1 ]] || complain "$filled kB taken: expected one line, found: $(cat err)"
+    grep -q '^millrace: disk/run.*No space left' err || complain "$filled kB taken: $(cat err)"
+  fi
   [[ -z $(find disk -name '*.tmp.*' -o -name '.step-*') ]] || complain "$filled kB taken: left $(find disk)"
   # Whatever was saved before still loads.
   [[ ! -e disk/run/checkpoints/latest ]] || "$MILLRACE" eval disk/run > out 2> err ||

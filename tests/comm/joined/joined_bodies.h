@@ -59,7 +59,7 @@ inline void sum_exactly(int rank, Communicator& comm) {
   std::iota(ranks.begin(), ranks.end(), 0);
   const std::unique_ptr<Group> group = comm.group(ranks, 3);
   const std::unique_ptr<Group> second = comm.group(ranks, 3);
-  const double factor = num_ranks * (num_ranks + 1) / 2;
+  const double factor = num_ranks * (num_ranks + 1) / 2.0;
   for (const int64_t size : {0, 1, 2, 7, 1000, 100'001}) {
     for (const at::ScalarType type : {at::kFloat, at::kDouble}) {
       const at::Tensor base = at::arange(size, at::kDouble).remainder(97).to(type);

@@ -26,7 +26,7 @@ constexpr double kTimeoutS = 60;
 
 int variable(const char* name) {
   const char* text = std::getenv(name);
-  return text == nullptr ? -1 : std::atoi(text);
+  return text == nullptr ? -1 : std::stoi(text);
 }
 
 WorldPlace own_place() {

@@ -40,12 +40,12 @@ Schedule with_warm_up(const std::string& expression) {
 
 TEST(ScheduleLanguageLimits, AnExpressionHasUpToTenThousandOperators) {
   EXPECT_EQ(with_warm_up("10002" + repeated("-1", 10'000)), with_warm_up("2"));
+  const std::string start = kLinear + kPasses + "warm_up ";
   for (const std::string& expression :
        {"0" + repeated("+0", 10'001), "0" + repeated("+0", 200'000),
         "1" + repeated(" and 1", 200'000), "1" + repeated(">1", 200'000),
         "min(1" + repeated(",1", 200'000) + ")", "0" + repeated("+(1*1)", 6000)}) {
-    EXPECT_THAT(rejection(kLinear + kPasses + "warm_up " + expression),
-                HasSubstr("limit of 10000 operators"));
+    EXPECT_THAT(rejection(start + expression), HasSubstr("limit of 10000 operators"));
   }
 }
 
