@@ -109,7 +109,8 @@ class Batches:
         return itertools.islice(batches, count, None)
 
     def _in_order(self) -> Iterator[Any]:
-        items, size = iter(self._data), self._size
+        items: Iterator[Any] = iter(self._data)
+        size = self._size
         if size is None:
             return items
         groups = iter(lambda: list(itertools.islice(items, size)), [])
