@@ -331,6 +331,9 @@ class Trainer::Impl {
       write_inputs(is_new);
       last_logged = start_logs(first_step_, directory_->continues());
     }
+    for (const std::string& note : start_notes_) {
+      logs_.on_note(note);
+    }
     start_notes_.insert(start_notes_.end(), run().notes.begin(), run().notes.end());
     callback_.on_start({run_dir_, start_notes_});
     if (place_.attempt.restarts > 0) {

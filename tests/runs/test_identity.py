@@ -51,7 +51,8 @@ def write_images(folder, rows=None):
 
 
 def evaluate(run, cwd="."):
-    return json.JSONDecoder().raw_decode(finish(start("eval", run, "--json", cwd=cwd)))[0]
+    output = finish(start("eval", run, "--json", cwd=cwd))  # with the text of standard error
+    return json.JSONDecoder().raw_decode(output, output.index("{"))[0]
 
 
 def test_model_options_and_data_must_stay_and_other_changes_are_listed():
