@@ -43,7 +43,8 @@ struct Cluster {
   double action_overhead_s = 0;      // a rank's own cost per action, measured; 0 when unknown
   std::vector<NetworkLevel> levels;  // innermost first, at least one
   std::vector<LinkOverride> links;
-  std::string measured_on;  // machine's name when measured, else empty
+  std::vector<double> device_memory_bytes{};  // one per device, where they differ
+  std::string measured_on;                    // machine's name when measured, else empty
 
   int num_devices() const;  // product of level sizes
   double speed_of(int device) const;

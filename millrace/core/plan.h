@@ -82,7 +82,8 @@ struct Plan {
   // Ranks that hold a part each of every layer that can be split, for each replica of a stage. A
   // stage's ranks then come replica by replica, the parts of one beside one another.
   int split_parts = 1;
-  int workers = 1;  // ranks there are; a plan may leave some idle
+  int64_t bucket_bytes = 0;  // of the all-reduce that overlaps with the backward; 0: no overlap
+  int workers = 1;           // ranks there are; a plan may leave some idle
   std::vector<PlanStage> stages;
   // What the planner minimised, by its own formula, and PipeDream's formula for this plan and two
   // others; seconds per minibatch, 0 when unknown.

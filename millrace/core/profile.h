@@ -47,6 +47,7 @@ struct LayerProfile {
   std::vector<int64_t> output_shape;
   std::vector<int64_t> weight_shape;
   int64_t most_parts = 1;              // that it can be split in, see Plan::split_parts
+  int64_t workspace_bytes = 0;         // temporary, within one of its passes
   std::vector<std::string> estimated;  // names of fields above that were not measured
 
   double flops() const { return forward_flops + input_gradient_flops + weight_gradient_flops; }

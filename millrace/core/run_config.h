@@ -72,6 +72,11 @@ struct ParallelConfig {
   int64_t chain_replication_steps = 0;
   int64_t global_replication_steps = 0;
   bool replicates() const { return chain_replication_steps > 0 || global_replication_steps > 0; }
+  // The memory that one rank may use. Unset: its share of its host's memory, or of its GPU's.
+  std::optional<int64_t> memory_bytes;
+  // Gradients are all-reduced in buckets of about this size during the backward pass. 0: once,
+  // after it. Unset: whichever is faster.
+  std::optional<int64_t> bucket_bytes;
   // Which of schedule, rule, microbatches, recompute and split the file does not name and so leaves
   // to a planner that chooses them; empty where the planner does not, and once it has chosen.
   std::vector<std::string> free;
@@ -142,6 +147,11 @@ struct TrainConfig {
   // Who prepares the next microbatches' samples: a thread beside each rank, or the rank itself.
   std::string loading = "parallel";  // or "inline"
   std::string dtype = "float32";
+  // "bf16" or "fp16": mixed precision, with float32 master weights. "full": everything in `dtype`.
+  std::string precision = "full";
+  std::string reduction_dtype = "float32";  // of gradients between replicas, in mixed precision
+  double loss_scale = 65536;                // the initial one, under "fp16"
+  int64_t loss_scale_steps = 2000;          // without an overflow, after which the scale doubles
   // What layers compute on: "cpu"; "cuda:N"; or "cuda", of which each rank of a host takes the
   // next.
   std::string device = "cpu";
