@@ -37,6 +37,9 @@ void keep_freed_memory() {
   ::mallopt(M_MMAP_THRESHOLD, kMaxThreshold);
   ::mallopt(M_TRIM_THRESHOLD, std::numeric_limits<int>::max());
   ::mallopt(M_TOP_PAD, 64 << 20);
+  // Aligned allocations, as of tensors, leave small remainders. In fast bins these keep their free
+  // neighbours from merging, and the heap grows with every step.
+  ::mallopt(M_MXFAST, 0);
 #endif
 }
 
