@@ -22,7 +22,8 @@ std::string found(const Value& value) {
     case Value::Kind::kInteger:
       return fmt::format("{}", value.integer);
     case Value::Kind::kFloat:
-      return fmt::format("{}", value.number);
+      // With its decimal point, or 1.0 would be reported as "expected a whole number, found 1".
+      return std::isfinite(value.number) ? to_json(value, -1) : fmt::format("{}", value.number);
     case Value::Kind::kString:
       return "the text " + in_quotes(value.string);
     case Value::Kind::kArray:

@@ -50,6 +50,13 @@ TEST(ReaderTest, FallbacksHoldOnlyForAbsentKeys) {
   EXPECT_THROW(reader.integer("text", 9), Error);
 }
 
+TEST(ReaderTest, AWholeFloatIsShownWithItsDecimalPoint) {
+  const Document d = parse_json(R"({"artifact": "plan", "version": 1.0})", "f.json");
+  Reader reader(d);
+  EXPECT_STREQ(caught([&] { expect_artifact(reader, "plan", 1); }).what(),
+               "f.json:1: version: expected a whole number, found 1.0");
+}
+
 TEST(ReaderTest, WrongTypesNameKeyLineExpectedAndFound) {
   const Document d = document();
   Reader reader(d);
