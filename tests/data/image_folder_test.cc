@@ -315,6 +315,24 @@ TEST_F(ImageFolder, TrainAndValFoldersAreTheTwoSets) {
   EXPECT_EQ(dots_of(*splits.test), (Dots{{3, 1}}));
 }
 
+TEST_F(ImageFolder, SetFoldersMayBeSpelledOtherwiseAndRunsAreNoSet) {
+  write_dot("a/Training/cat/a.png", 1);
+  write_dot("a/Training/dog/b.png", 2);
+  write_dot("a/Training/dog/c.png", 3);
+  std::filesystem::create_directories(path_ / "a/runs/first");
+  write("a/runs/first/plan.json", "{}");
+  const auto open_a = [this] {
+    const Document options = parse_json(R"({"path": ")" + (path_ / "a").string() + "\"}", "");
+    Reader reader(options);
+    return find_dataset("image-folder").make(reader, 1);
+  };
+  EXPECT_EQ(open_a().train->class_name(1), "dog");
+  write_dot("a/testing/dog/a.png", 4);
+  const DataSplits splits = open_a();
+  EXPECT_EQ(dots_of(*splits.train), (Dots{{1, 0}, {2, 1}, {3, 1}}));
+  EXPECT_EQ(dots_of(*splits.test), (Dots{{4, 1}}));
+}
+
 TEST_F(ImageFolder, TheFingerprintFollowsNamesLabelsAndContent) {
   for (int i = 0; i < 20; ++i) {
     write_dot((i % 2 == 0 ? "a/cat/" : "a/dog/") + std::to_string(i) + ".png", i);

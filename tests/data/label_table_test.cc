@@ -66,6 +66,11 @@ TEST(LabelTableTest, OrdinaryFilesGiveTheCleanFilesRows) {
   }
 }
 
+TEST(LabelTableTest, ANumericLabelIsNotTakenForAFileWithoutItsExtension) {
+  EXPECT_THAT(labels_of("id,label\n0,1\n1,0\n"), ElementsAre("0.png=1", "1.png=0"));
+  EXPECT_THAT(labels_of("Class,ID\n1,0\n1,1\n"), ElementsAre("0.png=1", "1.png=1"));
+}
+
 TEST(LabelTableTest, SeparatorsInsideValues) {
   EXPECT_THAT(labels_of("0.png;cat, tabby\n1.png;dog, small"),
               ElementsAre("0.png=cat, tabby", "1.png=dog, small"));

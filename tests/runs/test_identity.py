@@ -92,6 +92,28 @@ def test_hosts_with_other_plan_files_are_rejected():
         assert "`plan.json` with digest" in finish(process, 2)
 
 
+def test_hosts_with_other_schedule_files_are_rejected():
+    for folder, warm_up in (("a", "M"), ("b", "1")):
+        Path(folder).mkdir()
+        Path(folder, "own.sched").write_text(
+            'schedule "own" placement linear forwards { repeat M { F(r) } }'
+            f" backwards {{ repeat M {{ B(r) }} }} warm_up {warm_up}"
+        )
+    for process in start_hosts(["a", "b"], *TWO_STAGES, "parallel.schedule=own.sched"):
+        assert "`own.sched` with digest" in finish(process, 2)
+
+
+def test_a_run_inside_its_class_folders_prints_them_and_is_no_class_itself():
+    for number, label in enumerate(["cat", "dog", "tiger"] * 6):
+        Path(label).mkdir(exist_ok=True)
+        Image.new("L", (4, 4), number).save(f"{label}/{number}.png")
+    Path("run.toml").write_text(IMAGES.replace('"pets"', '"."'))
+    classes = "`cat` (6), `dog` (6), `tiger` (6)"
+    assert classes in train()
+    assert classes in train("--resume", "runs/run", "--run-dir", "more", "train.epochs=3")
+    assert "notes" not in evaluate("more")
+
+
 def test_eval_follows_the_data_and_reports_changes():
     rows = write_images(".")
     train("--run-dir", "run")

@@ -42,6 +42,38 @@ FolderContent content_of(const std::filesystem::path& folder) {
   return content;
 }
 
+bool is_run_folder(const std::filesystem::path& folder) {
+  std::error_code ignored;
+  return std::filesystem::exists(folder / ".lock", ignored) ||
+         std::filesystem::exists(folder / "plan.json", ignored);
+}
+
+// Whether `folder` is a run folder or holds only run folders, as `runs` does. A run that is started
+// inside its data creates these, and must find the same classes when it is resumed or evaluated.
+bool is_output_of_runs(const std::filesystem::path& folder) {
+  const bool is_run = is_run_folder(folder);
+  bool holds_runs = false;
+  std::error_code failure;
+  for (std::filesystem::directory_iterator entry(folder, failure), end; !failure && entry != end;
+       entry.increment(failure)) {
+    const std::string name = entry->path().filename().string();
+    std::error_code ignored;
+    const bool is_subfolder = !is_run && !is_hidden(name) && entry->is_directory(ignored);
+    if (is_subfolder ? !is_run_folder(entry->path()) : has_image_extension(name)) {
+      return false;
+    }
+    holds_runs = holds_runs || is_subfolder;
+  }
+  return is_run || holds_runs;
+}
+
+FolderContent content_without_runs(const std::filesystem::path& folder) {
+  FolderContent content = content_of(folder);
+  std::erase_if(content.folders,
+                [&folder](const std::string& name) { return is_output_of_runs(folder / name); });
+  return content;
+}
+
 // Paths relative to `folder`. No folder is entered twice, and `parent` not at all, so that cycles
 // of links end.
 std::vector<std::string> files_below(const std::filesystem::path& folder,
@@ -70,13 +102,13 @@ std::vector<std::string> files_below(const std::filesystem::path& folder,
 }  // namespace
 
 std::vector<std::string> subfolders(const std::filesystem::path& folder) {
-  return content_of(folder).folders;
+  return content_without_runs(folder).folders;
 }
 
 std::vector<LabeledFile> list_class_folders(const std::filesystem::path& root,
                                             const std::string& folder,
                                             std::vector<std::string>& notes) {
-  const FolderContent top = content_of(root / folder);
+  const FolderContent top = content_without_runs(root / folder);
   std::vector<LabeledFile> images;
   std::vector<std::string> skipped;
   for (const std::string& label : top.folders) {

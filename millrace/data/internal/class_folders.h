@@ -9,7 +9,7 @@
 
 namespace millrace::internal {
 
-// The names of the folders in `folder`, sorted, without hidden ones.
+// The names of the folders in `folder`, sorted, without hidden ones and the output of runs.
 std::vector<std::string> subfolders(const std::filesystem::path& folder);
 
 // The PNG and JPEG files at any depth in the subfolders of root/folder, labelled with the

@@ -9,6 +9,7 @@
 #include <map>
 #include <optional>
 #include <set>
+#include <span>
 #include <tuple>
 #include <utility>
 
@@ -17,6 +18,7 @@
 #include "millrace/base/text.h"
 #include "millrace/data/internal/class_folders.h"
 #include "millrace/data/internal/data_path.h"
+#include "millrace/data/internal/folded_name.h"
 #include "millrace/data/internal/label_table.h"
 #include "millrace/data/internal/row_split.h"
 
@@ -28,7 +30,10 @@ namespace fs = std::filesystem;
 constexpr int64_t kMaxNumericClasses = 100000;
 constexpr uint64_t kMaxLabelTableBytes = uint64_t{1} << 30;
 constexpr const char* kDefaultTable = "labels.csv";
-constexpr std::array kTestFolders = {"val", "valid", "validation", "test"};
+// As folded_name gives them, in order of preference.
+constexpr auto kTrainFolders = std::to_array<std::string_view>({"train", "training"});
+constexpr auto kTestFolders =
+    std::to_array<std::string_view>({"val", "valid", "validation", "test", "testing"});
 
 // Pandas writes whole numbers as "3.0" in a column that has had a missing value.
 std::optional<int64_t> class_number(std::string_view label, bool allows_point) {
@@ -129,8 +134,17 @@ class ImageSetFinder {
     return fs::is_directory(at(name), ignored);
   }
 
-  bool has_class_folders(const std::string& name) const {
-    return is_folder(name) && !subfolders(at(name)).empty();
+  // The first of `names` that is among `folders` and has class folders; empty if there is none.
+  std::string set_folder(const std::vector<std::string>& folders,
+                         std::span<const std::string_view> names) const {
+    for (const std::string_view name : names) {
+      for (const std::string& folder : folders) {
+        if (folded_name(folder) == name && !subfolders(at(folder)).empty()) {
+          return folder;
+        }
+      }
+    }
+    return "";
   }
 
   // labels.csv; else train/CLASS, with val/CLASS or test/CLASS; else the class folders themselves.
@@ -142,21 +156,19 @@ class ImageSetFinder {
     }
     const std::vector<std::string> folders = subfolders(sets_.folder);
     const auto is_test_folder = [](const std::string& name) {
-      return std::ranges::find(kTestFolders, name) != kTestFolders.end();
+      return std::ranges::find(kTestFolders, folded_name(name)) != kTestFolders.end();
     };
     // Otherwise `train` is a class, as among vehicles.
     const bool has_sets = folders.size() == 1 || std::ranges::any_of(folders, is_test_folder);
-    if (!has_sets || !has_class_folders("train")) {
+    labels_ = has_sets ? set_folder(folders, kTrainFolders) : "";
+    if (labels_.empty()) {
       return;
     }
-    labels_ = "train";
-    for (const char* name : kTestFolders) {
-      if (test_labels_.empty() && has_class_folders(name)) {
-        test_labels_ = name;
-      }
+    if (test_labels_.empty()) {
+      test_labels_ = set_folder(folders, kTestFolders);
     }
     sets_.notes.push_back(
-        fmt::format("the class folders are in `train`, and the test set is {}",
+        fmt::format("the class folders are in {}, and the test set is {}", in_quotes(labels_),
                     test_labels_.empty() ? "split off from them" : in_quotes(test_labels_)));
   }
 

@@ -238,8 +238,10 @@ class LabelTableParser {
     std::vector<int> scores;
     for (std::size_t column = 0; column < width_; ++column) {
       const std::string& cell = cell_of(leading_[0], column);
-      // Row number 0 is not the file 0.png.
-      const bool exists = find_image(cell) && (is_image_name(cell) || !has_index_header(column));
+      // Neither row number 0 nor label 0 is the file 0.png.
+      const bool has_other_role =
+          has_index_header(column) || is_one_of(cell_of(header_, column), kLabelHeaders);
+      const bool exists = find_image(cell) && (is_image_name(cell) || !has_other_role);
       scores.push_back((is_image_name(cell) ? 4 : 0) + (exists ? 2 : 0) +
                        (is_one_of(cell_of(header_, column), kFileHeaders) ? 1 : 0));
     }
