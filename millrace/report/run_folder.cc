@@ -1,5 +1,6 @@
 #include "millrace/report/run_folder.h"
 
+#include <algorithm>
 #include <filesystem>
 #include <optional>
 #include <vector>
@@ -23,6 +24,35 @@ std::optional<Trace> read_trace(const std::string& path) {
     return std::nullopt;
   }
   return trace_from(read_document(path));
+}
+
+// The earliest start of an event that does not fit in a trace file; nothing if all fit.
+std::optional<double> first_dropped_start_s(const Trace& trace) {
+  std::vector<double> starts_s;
+  for (const RankTrace& rank : trace.ranks) {
+    for (const std::vector<TraceEvent>* events : {&rank.events, &rank.beside}) {
+      for (const TraceEvent& event : *events) {
+        starts_s.push_back(event.start_s);
+      }
+    }
+  }
+  if (starts_s.size() <= kMaxTraceEvents) {
+    return std::nullopt;
+  }
+  std::ranges::nth_element(starts_s, starts_s.begin() + std::ptrdiff_t{kMaxTraceEvents});
+  return starts_s[kMaxTraceEvents];
+}
+
+Trace with_earliest_events(Trace trace) {
+  if (const std::optional<double> end_s = first_dropped_start_s(trace)) {
+    const auto is_late = [&end_s](const TraceEvent& event) { return event.start_s >= *end_s; };
+    trace.complete = false;
+    for (RankTrace& rank : trace.ranks) {
+      std::erase_if(rank.events, is_late);
+      std::erase_if(rank.beside, is_late);
+    }
+  }
+  return trace;
 }
 
 }  // namespace
@@ -56,6 +86,11 @@ RunReport read_run(const std::string& run_dir) {
     internal::read_metrics(metrics, report);
   }
   return report;
+}
+
+void write_prediction(const std::string& run_dir, const Trace& predicted) {
+  write_file_atomically(path_of(run_dir, kPredictionFile),
+                        to_json(to_value(with_earliest_events(predicted))) + "\n");
 }
 
 void write_perfetto(const std::string& run_dir, const RunReport& report) {

@@ -28,6 +28,10 @@ inline constexpr const char* kCheckpointsFolder = "checkpoints";
 RunReport read_run(const std::string& run_dir);
 RunReport read_run_without_metrics(const std::string& run_dir);
 
+// Writes prediction.json. Of more than kMaxTraceEvents events it keeps the earliest; the totals
+// still cover all.
+void write_prediction(const std::string& run_dir, const Trace& predicted);
+
 // Writes report.html and trace.perfetto.json from the folder's other files; returns the page's
 // path.
 std::string write_report(const std::string& run_dir);
