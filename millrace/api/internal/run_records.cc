@@ -67,7 +67,7 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   write(kProfileFile, to_value(run.profile));
   write(kClusterFile, to_value(run.cluster));
   write(kPlanFile, to_value(run.plan));
-  write(kPredictionFile, to_value(run.predicted.trace));
+  write_prediction(dir, run.predicted.trace);
 }
 
 void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback) {
