@@ -1,6 +1,7 @@
 // bench rules: every exchange rule on one configuration with the same samples, over several seeds:
 // what it comes to, how long it takes beside its prediction, and what its replicas do meanwhile.
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cmath>
@@ -25,7 +26,8 @@ struct Contender {
   ResolvedRun job{};                    // of the first seed
   std::vector<double> accuracies{};
   std::vector<double> train_s{};
-  std::vector<StageTimes> times{};  // of all replicas, one a run
+  std::vector<StageTimes> times{};    // of all replicas, one a run
+  std::vector<int> diverged_seeds{};  // these runs have no other result
 };
 
 Contender contender_of(const std::string& text) {
@@ -150,6 +152,18 @@ double median_of(const std::vector<StageTimes>& times, double StageTimes::*part)
   return median(std::move(values));
 }
 
+// Adds the seeds that diverged to the contender's row, and returns a line about them, if any.
+std::string report_divergence(const Contender& contender, Value& row) {
+  Value& seeds = row.set("diverged_seeds", Value::list());
+  for (const int seed : contender.diverged_seeds) {
+    seeds.push(Value::of(seed));
+  }
+  return contender.diverged_seeds.empty()
+             ? ""
+             : fmt::format("{} diverged with seed {}; the table leaves out those runs\n",
+                           contender.text, fmt::join(contender.diverged_seeds, ", "));
+}
+
 }  // namespace
 
 void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
@@ -164,7 +178,14 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
     for (Contender& contender : contenders) {
       output.progress(fmt::format("{}: run {} of {}", contender.text, seed, args.repeats));
       ResolvedRun job = prepare(config_of(args, contender, seed), options);
-      run(job, contender);
+      try {
+        run(job, contender);
+      } catch (const Error& error) {
+        if (error.code() != ErrorCode::kDiverged) {
+          throw;
+        }
+        contender.diverged_seeds.push_back(seed);
+      }
       if (seed == 1) {
         contender.job = std::move(job);
       }
@@ -177,7 +198,16 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
   TextTable table({"rule", "accuracy", "spread", "trained in", "predicted", "difference",
                    "per step:", "compute", "communicate", "synchronise", "wait", "update"});
   Value& rows = answer.set("rules", Value::list());
+  std::string divergences;
   for (const Contender& contender : contenders) {
+    Value row = Value::map();
+    row.set("rule", Value::of(contender.text));
+    divergences += report_divergence(contender, row);
+    if (contender.train_s.empty()) {
+      table.row({contender.text, "diverged", "-", "-", "-", "-", "", "-", "-", "-", "-", "-"});
+      rows.push(row);
+      continue;
+    }
     const double took_s = median(contender.train_s);
     const double predicted_s = predict_run_s(contender.job);
     const auto part = [&](double StageTimes::*which) { return median_of(contender.times, which); };
@@ -191,8 +221,6 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
          format_seconds(part(&StageTimes::communicate_s)),
          format_seconds(part(&StageTimes::synchronise_s)),
          format_seconds(part(&StageTimes::wait_s)), format_seconds(part(&StageTimes::update_s))});
-    Value row = Value::map();
-    row.set("rule", Value::of(contender.text));
     Value& accuracies = row.set("accuracies", Value::list());
     for (const double accuracy : contender.accuracies) {
       accuracies.push(Value::of(accuracy));
@@ -212,7 +240,7 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
   answer.set("steps", Value::of(steps));
   output.text(fmt::format("{} steps of batch {}, seeds 1 to {}\n", steps,
                           first.job.config.train.batch, args.repeats));
-  output.text(table.str());
+  output.text(table.str() + divergences);
 }
 
 }  // namespace millrace::bench
