@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from image_runs import peak_memory_kib
 from PIL import Image, ImageOps
 
 MILLRACE = Path(os.environ["MILLRACE"])
@@ -180,27 +181,5 @@ def test_a_huge_image_is_rejected_by_its_header(load):
 
 def test_memory_does_not_grow_with_the_images(tmp_path):
     """16,000 images of 224 x 224 are 2.4 GB of pixels."""
-    content = saved(Image.new("RGB", (224, 224), "teal"), "JPEG")
-
-    def peak_memory(count):
-        folder = tmp_path / str(count)
-        for label in "ab":
-            (folder / label).mkdir(parents=True)
-            first = folder / label / "0.jpg"
-            first.write_bytes(content)
-            for number in range(1, count // 2):
-                (folder / label / f"{number}.jpg").hardlink_to(first)
-        (folder / ".test/a").mkdir(parents=True)
-        (folder / ".test/a/0.jpg").write_bytes(content)
-        (folder / "run.toml").write_text(
-            '[model]\nname = "mlp"\ndepth = 2\nwidth = 2\n[train]\nbatch = 4\nmax_steps = 2\nlr = 1e-6\n'
-            '[data]\nname = "image-folder"\npath = "."\ntest_labels = ".test"\n'
-        )
-        environment = {**os.environ, "MILLRACE_CACHE": str(folder / ".cache")}
-        command = [MILLRACE, "train", "run.toml", "--run-dir", ".run"]
-        with subprocess.Popen(command, cwd=folder, env=environment) as process:
-            _, status, usage = os.wait4(process.pid, 0)
-        assert status == 0
-        return usage.ru_maxrss
-
-    assert peak_memory(16000) < 1.2 * peak_memory(1600)
+    few, many = (peak_memory_kib(tmp_path, count, "train.max_steps=2") for count in (1600, 16000))
+    assert many < 1.2 * few

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -103,6 +104,26 @@ def test_the_launcher_lets_the_survivors_continue():
     finish(launcher)
     assert [event["method"] for event in events("run", "recovery")] == ["regroup"]
     assert_unbroken_bits()
+
+
+def test_replication_sends_each_share_once_and_is_a_small_part_of_the_traffic():
+    """At the paper's intervals. The share depends on the ratio of state to boundary tensors."""
+    layout = ["parallel.workers=4", "parallel.stages=4", "parallel.plan=equal-layers", "--processes", "4"]
+    intervals = {"chain": 50, "global": 100}
+    settings = [f"parallel.{kind}_replication_steps={steps}" for kind, steps in intervals.items()]
+    output = train(*JOB, *layout, *settings, "--run-dir", "run")
+    reported = 1000 * float(re.search(r"replication sent ([\d.]+) kB", output)[1])
+
+    first_stage = json.loads(Path("run/plan.json").read_text())["stages"][0]["layers"]
+    tensors = json.loads((latest("run") / "manifest.json").read_text())["tensors"]
+    sent_once = sum(8 * np.prod(each["shape"]) for each in tensors if each["layer"] not in first_stage)
+    snapshots = sum(1 + STEPS // steps for steps in intervals.values())
+    assert reported == pytest.approx(snapshots * sent_once, abs=50)  # printed in units of 0.1 kB
+
+    ranks = json.loads(Path("run/trace.json").read_text())["ranks"]
+    transferred = sum(event.get("bytes", 0) for rank in ranks for event in rank["events"])
+    pipeline = transferred / 2  # a send and a receive record each message
+    assert reported <= 0.05 * (pipeline + reported)
 
 
 def test_a_divergence_is_not_mistaken_for_a_lost_process(hosts):
