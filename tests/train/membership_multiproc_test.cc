@@ -469,6 +469,7 @@ TEST(MembershipNetwork, AProcessConnectsOnlyToWhomItTalks) {
     Membership membership(place);
     membership.join(8, kNeverS, "");
     sum_step(*membership.world());
+    membership.world()->exchange("text", kPatienceS);  // through process 0, not all to all
     const std::size_t sockets = own_sockets().size() - inherited;
     membership.world()->exchange("", kPatienceS);
     membership.leave();

@@ -68,6 +68,7 @@ Outcome run(const Model& model, const Plan& plan, const TrainConfig& config,
       outcome.trace = trace;
     } else {
       EXPECT_EQ(evaluated.samples, data.size());
+      EXPECT_EQ(trace.ranks.size(), world.local_ranks().size()) << "traces go to process 0 alone";
     }
     world.close(30);
   });
