@@ -1,59 +1,28 @@
 #include "millrace/model/graph/arguments.h"
 
 #include <ATen/ScalarOps.h>
+#include <c10/util/accumulate.h>
 #include <fmt/format.h>
 
-#include <cstdlib>
+#include <algorithm>
 #include <exception>
-#include <map>
 #include <optional>
 #include <utility>
 
 namespace millrace::internal {
 namespace {
 
-GraphArgument constant_argument(c10::IValue value) {
+CompiledArgument constant_argument(c10::IValue value) {
   return [value = std::move(value)](const Tensors&, SymbolValues) { return value; };
 }
 
-// The text of {"KEY": "text"}; empty for anything else.
-std::string tagged_text(const Value& value, const char* key) {
-  const Value* found = value.object.size() == 1 ? value.find(key) : nullptr;
-  return found == nullptr ? "" : found->string;
-}
-
-std::optional<c10::Scalar> literal_number(const Value& value) {
-  if (value.kind == Value::Kind::kBool) {
-    return value.boolean;
-  }
-  if (value.kind == Value::Kind::kInteger) {
-    return value.integer;
-  }
-  if (value.kind == Value::Kind::kFloat) {
-    return value.number;
-  }
-  const std::string text = tagged_text(value, "float");
-  if (text == "inf" || text == "-inf" || text == "nan") {
-    return std::strtod(text.c_str(), nullptr);
-  }
-  return std::nullopt;
-}
-
-// A dtype, layout or memory format, which schemas pass as integers.
-std::optional<c10::IValue> enumerator(const Value& value) {
-  static const std::map<std::string, c10::MemoryFormat> formats = {
-      {"contiguous_format", c10::MemoryFormat::Contiguous},
-      {"preserve_format", c10::MemoryFormat::Preserve},
-      {"channels_last", c10::MemoryFormat::ChannelsLast},
-      {"channels_last_3d", c10::MemoryFormat::ChannelsLast3d}};
-  if (const std::optional<at::ScalarType> dtype = find_dtype(tagged_text(value, "dtype"))) {
-    return c10::IValue(*dtype);
-  }
-  if (tagged_text(value, "layout") == "strided") {
-    return c10::IValue(c10::kStrided);
-  }
-  const auto format = formats.find(tagged_text(value, "memory_format"));
-  return format == formats.end() ? std::nullopt : std::optional(c10::IValue(format->second));
+at::IntArrayRef read_dimensions(const Dimensions& wanted, const Tensors& values) {
+  const at::IntArrayRef sizes = values[wanted.of.index].sizes();
+  const auto place = [rank = std::ssize(sizes)](int64_t dim) {
+    return static_cast<std::size_t>(std::clamp<int64_t>(dim < 0 ? dim + rank : dim, 0, rank));
+  };
+  const std::size_t begin = place(wanted.begin);
+  return sizes.slice(begin, std::max(begin, place(wanted.end)) - begin);
 }
 
 using NumberConversion = c10::IValue (*)(const c10::Scalar&);
@@ -81,94 +50,120 @@ NumberConversion number_conversion(c10::TypeKind kind) {
   }
 }
 
-struct ArgumentParser {
-  const c10::Argument& argument;
-  const std::vector<std::string>& symbols;
-  const std::function<std::size_t(const std::string&)>& find_value;
+struct CompiledListItem {
+  CompiledArgument one;  // null: all of `several`
+  Dimensions several{};
+};
 
-  GraphArgument parse(const Value& value, const c10::TypePtr& type) const {
+struct ArgumentCompiler {
+  const c10::Argument& expected;
+
+  CompiledArgument compile(const GraphArgument& given, const c10::TypePtr& type) const {
     const c10::TypeKind kind = type->kind();
+    const auto* constant = given.as<c10::IValue>();
+    const auto* value = given.as<GraphValue>();
+    const bool none =
+        (constant != nullptr && constant->isNone()) || (value != nullptr && !value->defined());
     if (kind == c10::TypeKind::OptionalType) {
-      return value.kind == Value::Kind::kNull ? constant_argument({})
-                                              : parse(value, type->containedType(0));
+      return none ? constant_argument({}) : compile(given, type->containedType(0));
     }
     if (kind == c10::TypeKind::ListType) {
-      return parse_list(value, type->containedType(0));
+      return compile_list(given, type->containedType(0));
     }
-    const std::string name = tagged_text(value, "value");
-    if (kind == c10::TypeKind::TensorType && !name.empty()) {
-      return [index = find_value(name)](const Tensors& values, SymbolValues) {
+    if (kind == c10::TypeKind::TensorType && none) {
+      return constant_argument(at::Tensor());
+    }
+    if (kind == c10::TypeKind::TensorType && value != nullptr) {
+      return [index = value->index](const Tensors& values, SymbolValues) {
         return c10::IValue(values[index]);
       };
     }
-    if (kind == c10::TypeKind::TensorType && value.kind == Value::Kind::kNull) {
-      return constant_argument(at::Tensor());
+    if (constant != nullptr && ((kind == c10::TypeKind::StringType && constant->isString()) ||
+                                (kind == c10::TypeKind::DeviceObjType && constant->isDevice()))) {
+      return constant_argument(*constant);
     }
-    if (kind == c10::TypeKind::StringType && value.kind == Value::Kind::kString) {
-      return constant_argument(value.string);
-    }
-    if (kind == c10::TypeKind::DeviceObjType && tagged_text(value, "device") == "cpu") {
-      return constant_argument(c10::Device(c10::kCPU));
-    }
-    if (const auto named = enumerator(value); named && kind == c10::TypeKind::IntType) {
-      return constant_argument(*named);
-    }
-    return parse_number(value, number_conversion(kind));
+    return compile_number(given, number_conversion(kind));
   }
 
-  GraphArgument parse_number(const Value& value, NumberConversion convert) const {
-    const std::optional<c10::Scalar> number = literal_number(value);
-    const Value* size = value.find("size");
-    if (convert == nullptr || (!number && size == nullptr)) {
-      reject(value);
+  CompiledArgument compile_number(const GraphArgument& given, NumberConversion convert) const {
+    if (convert == nullptr) {
+      reject(given);
     }
-    if (number) {
-      try {
-        return constant_argument(convert(*number));
-      } catch (const std::exception&) {  // out of range, such as infinity for an integer
-        reject(value);
-      }
+    if (const auto* size = given.as<SizeExpression>()) {
+      return [convert, expression = *size](const Tensors&, SymbolValues symbols) {
+        return convert(expression.evaluate(symbols));
+      };
     }
-    return [convert, expression = SizeExpression(*size, symbols)](
-               const Tensors&, SymbolValues sizes) { return convert(expression.evaluate(sizes)); };
+    if (const auto* sizes = given.as<Dimensions>(); sizes != nullptr && sizes->product) {
+      return [convert, wanted = *sizes](const Tensors& values, SymbolValues) {
+        return convert(c10::multiply_integers(read_dimensions(wanted, values)));
+      };
+    }
+    const auto* constant = given.as<c10::IValue>();
+    if (constant == nullptr || !constant->isScalar()) {
+      reject(given);
+    }
+    try {
+      return constant_argument(convert(constant->toScalar()));
+    } catch (const std::exception&) {  // out of range, such as infinity for an integer
+      reject(given);
+    }
   }
 
-  GraphArgument parse_list(const Value& value, const c10::TypePtr& element) const {
-    std::vector<GraphArgument> items;
-    if (value.kind == Value::Kind::kArray) {
-      for (const Value& item : value.array) {
-        items.push_back(parse(item, element));
-      }
-    } else if (const std::optional<int32_t> size = argument.N()) {  // int[2] stride = 1
-      items.assign(static_cast<std::size_t>(*size), parse(value, element));
-    } else {
-      reject(value);
+  GraphList items_of(const GraphArgument& given) const {
+    if (const auto* items = given.as<GraphList>()) {
+      return *items;
     }
+    const std::optional<int32_t> size = expected.N();  // int[2] stride = 1
+    if (!size) {
+      reject(given);
+    }
+    GraphList repeated(static_cast<std::size_t>(*size), given);
+    return repeated;
+  }
+
+  CompiledArgument compile_list(const GraphArgument& given, const c10::TypePtr& element) const {
     const c10::TypePtr stored =
         element->kind() == c10::TypeKind::SymIntType ? c10::TypePtr(c10::IntType::get()) : element;
-    return [stored, items = std::move(items)](const Tensors& values, SymbolValues sizes) {
+    const bool integers = stored->kind() == c10::TypeKind::IntType;
+    std::vector<CompiledListItem> items;
+    bool constant = true;
+    for (const GraphArgument& item : items_of(given)) {
+      const auto* sizes = item.as<Dimensions>();
+      items.push_back(integers && sizes != nullptr && !sizes->product
+                          ? CompiledListItem{nullptr, *sizes}
+                          : CompiledListItem{compile(item, element)});
+      constant = constant && item.as<c10::IValue>() != nullptr;
+    }
+    CompiledArgument make = [stored, items = std::move(items)](const Tensors& values,
+                                                               SymbolValues symbols) {
       c10::impl::GenericList list(stored);
       list.reserve(items.size());
-      for (const GraphArgument& item : items) {
-        list.push_back(item(values, sizes));
+      for (const CompiledListItem& item : items) {
+        if (item.one) {
+          list.push_back(item.one(values, symbols));
+          continue;
+        }
+        for (const int64_t size : read_dimensions(item.several, values)) {
+          list.push_back(size);
+        }
       }
-      return c10::IValue(list);
+      return c10::IValue(std::move(list));
     };
+    return constant ? constant_argument(make({}, {})) : std::move(make);
   }
 
-  [[noreturn]] void reject(const Value& value) const {
+  [[noreturn]] void reject(const GraphArgument& given) const {
     throw Error(ErrorCode::kBadFile,
-                fmt::format("argument {}: expected {}, found {:.80}", argument.name(),
-                            argument.real_type()->str(), to_json(value, -1)));
+                fmt::format("argument {}: expected {}, found {:.80}", expected.name(),
+                            expected.real_type()->str(), to_string(given)));
   }
 };
 
 }  // namespace
 
-GraphArgument parse_argument(const Value& value, const c10::Argument& argument,
-                             const std::vector<std::string>& symbols,
-                             const std::function<std::size_t(const std::string&)>& find_value) {
-  return ArgumentParser{argument, symbols, find_value}.parse(value, argument.type());
+CompiledArgument compile_argument(const GraphArgument& given, const c10::Argument& expected) {
+  return ArgumentCompiler{expected}.compile(given, expected.type());
 }
 
 }  // namespace millrace::internal

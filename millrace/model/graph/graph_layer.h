@@ -1,17 +1,87 @@
-// The layer of a converted model: one graph each for the forward pass, the input gradient and the
-// weight gradient (docs/model-folder.md).
+// GraphLayer: the class of builtin and converted layers. It runs the operator graphs of its
+// definition. Any other Layer is opaque to passes.
+//
+// A pass copies definition(), replaces `graphs` and what else it changes, and makes a new layer.
 #pragma once
 
+#include <atomic>
+#include <functional>
 #include <map>
+#include <memory>
+#include <mutex>
 #include <string>
+#include <vector>
 
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/graph/graph.h"
+#include "millrace/model/layer.h"
 
-namespace millrace::internal {
+namespace millrace {
 
-// `previous`: the outputs of the layer before. `owners` has the first layer that lists each
-// parameter or buffer, and gains this layer's.
-LayerPtr graph_layer(Reader& reader, const ConvertedParts& parts, const TensorSpecs& previous,
-                     std::map<std::string, std::string>& owners);
+// Members without a comment are what the Layer method of that name returns or does. The functions
+// own what they capture, so a copy may outlive the layer.
+struct LayerDefinition {
+  static constexpr std::size_t kAnyInputs = 0;  // only for layers without weights
 
-}  // namespace millrace::internal
+  std::string name{};
+  const char* kind = "";
+  std::size_t num_inputs = 1;
+  std::vector<ParameterSpec> parameters{};
+  std::vector<BorrowedParameter> borrowed{};
+  std::vector<BufferSpec> buffers{};
+  std::vector<BufferSpec> accumulators{};
+  bool prefixes_tensor_names = true;  // with the layer's name
+  bool runs_on_devices = true;
+  bool mixes_samples = false;
+  bool joins_kept = false;
+  std::function<TensorSpecs(const Layer& layer, const TensorSpecs& inputs)> outputs{};
+  // Called at the first pass. Its graphs take inputs of every shape that `outputs` accepts.
+  std::function<LayerGraphs(std::size_t num_inputs)> graphs{};
+  // These may be empty.
+  std::function<double(const TensorSpecs& inputs)> flops{};
+  std::function<void(at::TensorList accumulators, at::TensorList buffers)> commit{};
+  std::function<LayerPtr(int part, int parts)> split{};
+};
+
+class GraphLayer final : public MultiOutputLayer {
+ public:
+  explicit GraphLayer(LayerDefinition definition);
+  ~GraphLayer() override;
+
+  const LayerDefinition& definition() const { return definition_; }
+
+  const char* kind() const override { return definition_.kind; }
+  std::string tensor_name(const std::string& own) const override;
+  TensorSpecs outputs(const TensorSpecs& inputs) const override;
+  std::vector<ParameterSpec> parameters() const override { return definition_.parameters; }
+  double forward_flops(const TensorSpecs& inputs) const override;
+  std::vector<BorrowedParameter> borrowed() const override { return definition_.borrowed; }
+  std::vector<BufferSpec> buffers() const override { return definition_.buffers; }
+  std::vector<BufferSpec> accumulators() const override { return definition_.accumulators; }
+  void commit(at::TensorList accumulators, at::TensorList buffers) const override;
+  bool runs_on_devices() const override { return definition_.runs_on_devices; }
+  bool mixes_samples() const override { return definition_.mixes_samples; }
+  bool joins_kept() const override { return definition_.joins_kept; }
+  LayerPtr split(int part, int parts) const override;
+
+  Tensors forward_all(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
+                      Tensors& saved) const override;
+  Tensors backward_input_all(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                             at::TensorList grads, bool need_input_gradient,
+                             Tensors& kept) const override;
+  void backward_weight(const LayerContext& context, const Tensors& kept,
+                       const Tensors& sums) const override;
+
+ private:
+  class Program;
+  const Program& program_for(std::size_t num_inputs) const;
+  bool takes_any_inputs() const { return definition_.num_inputs == LayerDefinition::kAnyInputs; }
+
+  LayerDefinition definition_;
+  mutable std::mutex mutex_;
+  mutable std::map<std::size_t, std::unique_ptr<const Program>> programs_;  // by number of inputs
+  mutable std::atomic<const Program*> latest_ = nullptr;                    // spares the lock
+};
+
+LayerPtr make_graph_layer(LayerDefinition definition);
+
+}  // namespace millrace

@@ -8,6 +8,8 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/graph/compiled_graph.h"
+#include "millrace/model/graph/graph_reader.h"
 #include "millrace/model/graph/sample_shape.h"
 #include "millrace/model/internal/native.h"
 
@@ -72,7 +74,7 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
     guards_.push_back({{holds == nullptr ? Value() : *holds, symbols_}, guard.text("text")});
     guard.finish();
   }
-  GraphScope scope{symbols_};
+  internal::GraphScope scope{symbols_};
   for (const std::string& name : value_names_) {
     statistics_values_.emplace_back();
     scope.add(name);
@@ -81,12 +83,12 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
     statistics_values_.push_back(tensor);
     scope.add("tensor." + name);
   }
-  if (manifest.has("statistics")) {
-    statistics_ = Graph(manifest.object("statistics"), scope);
-    statistics_.release_all_but({});
-  }
+  const Graph statistics = manifest.has("statistics")
+                               ? internal::read_graph(manifest.object("statistics"), scope)
+                               : Graph();
+  statistics_ = std::make_shared<CompiledGraph>(statistics);
   statistics_values_.resize(scope.values.size());
-  for (std::size_t i = 0; i < statistics_.num_outputs(); ++i) {
+  for (std::size_t i = 0; i < statistics.outputs.size(); ++i) {
     value_names_.push_back(fmt::format("statistic.{}", i));
   }
   value_names_.emplace_back("(sizes)");
@@ -217,7 +219,7 @@ Batch BatchSignature::microbatch(const Batch& whole, int64_t first, int64_t coun
     values[i] = tensors[i].to(inputs_[i].dtype).contiguous();
     tensors[i] = has_samples(i) ? values[i].narrow(0, first, count) : values[i];
   }
-  for (at::Tensor& statistic : statistics_.run(values, sizes)) {
+  for (at::Tensor& statistic : statistics_->run(values, sizes)) {
     tensors.push_back(std::move(statistic));
   }
   sizes[kMicrobatchSymbol] = count;

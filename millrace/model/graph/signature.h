@@ -3,14 +3,17 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
 #include <string>
 #include <vector>
 
 #include "millrace/model/batch.h"
-#include "millrace/model/graph/graph.h"
+#include "millrace/model/graph/size_expression.h"
 #include "millrace/model/model.h"
 
 namespace millrace {
+
+class CompiledGraph;
 
 // Reads the member "dtype" of a manifest's object.
 at::ScalarType read_dtype(Reader& reader);
@@ -69,7 +72,7 @@ class BatchSignature {
   std::vector<Input> inputs_;
   std::vector<Guard> guards_;
   std::vector<std::string> value_names_;
-  Graph statistics_;
+  std::shared_ptr<const CompiledGraph> statistics_;
   Tensors statistics_values_;  // the constants in their places; the inputs come first
 };
 

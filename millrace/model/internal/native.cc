@@ -1,6 +1,5 @@
 #include "millrace/model/internal/native.h"
 
-#include <ATen/ops/empty.h>
 #include <fmt/format.h>
 
 namespace millrace::internal {
@@ -27,12 +26,6 @@ void expect_float(const Layer& layer, const TensorSpec& input) {
   }
 }
 
-LayerPeers& peers(const Layer& layer, const LayerContext& context) {
-  MILLRACE_CHECK(context.peers != nullptr,
-                 "no tensor-parallel group for a shard of layer " + layer.name());
-  return *context.peers;
-}
-
 std::string shape_text(at::IntArrayRef sizes) {
   std::string text = "[";
   for (const int64_t size : sizes) {
@@ -43,18 +36,6 @@ std::string shape_text(at::IntArrayRef sizes) {
   }
   text += ']';
   return text;
-}
-
-at::Tensor shape_only(const at::Tensor& tensor) {
-  std::vector<int64_t> sizes = tensor.sizes().vec();
-  sizes[0] = 0;
-  return at::empty(sizes, tensor.options());
-}
-
-std::vector<int64_t> with_batch(int64_t batch, const at::Tensor& shape) {
-  std::vector<int64_t> sizes = shape.sizes().vec();
-  sizes[0] = batch;
-  return sizes;
 }
 
 }  // namespace millrace::internal

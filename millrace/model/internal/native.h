@@ -24,16 +24,8 @@ const TensorSpec& one_input(const Layer& layer, const TensorSpecs& inputs);
 // Refuses what is neither float32 nor float64.
 void expect_float(const Layer& layer, const TensorSpec& input);
 
-// Where a layer that is a part meets the others.
-LayerPeers& peers(const Layer& layer, const LayerContext& context);
-
 // "[20, 28, 28]"
 std::string shape_text(at::IntArrayRef sizes);
-
-// For a shape that is only known from a tensor in forward and needed in backward: [0, sample
-// shape...], no bytes. The batch size comes from the gradient.
-at::Tensor shape_only(const at::Tensor& tensor);
-std::vector<int64_t> with_batch(int64_t batch, const at::Tensor& shape);
 
 // Calls f(T{}) with the C++ type of a floating dtype.
 template <typename F>

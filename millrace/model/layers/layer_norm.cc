@@ -1,99 +1,52 @@
-#include <ATen/ops/native_layer_norm.h>
-#include <ATen/ops/native_layer_norm_backward.h>
 #include <fmt/format.h>
 
 #include <utility>
 
-#include "millrace/model/internal/native.h"
+#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
 namespace {
 
-using internal::NativeGuard;
-
-constexpr double kEpsilon = 1e-5;
-
-class LayerNorm final : public Layer {
- public:
-  LayerNorm(std::string name, int64_t width) : Layer(std::move(name)), width_(width) {
-    if (width < 1) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("layer \"{}\" (layer_norm): the width must be at least 1, found {}",
-                              this->name(), width));
-    }
-  }
-
-  const char* kind() const override { return "layer_norm"; }
-  bool runs_on_devices() const override { return true; }
-  bool joins_kept() const override { return true; }
-
-  TensorSpec output(const TensorSpecs& inputs) const override {
-    const TensorSpec& input = internal::one_input(*this, inputs);
-    internal::expect_float(*this, input);
-    if (input.sample_shape.empty() || input.sample_shape.back() != width_) {
-      internal::refuse_input(*this, fmt::format("a last dimension of {}", width_), input);
-    }
-    return input;
-  }
-
-  double forward_flops(const TensorSpecs& inputs) const override {
-    return static_cast<double>(inputs[0].sample_elements());
-  }
-  std::vector<ParameterSpec> parameters() const override {
-    return {{"weight", {width_}, 0, 1}, {"bias", {width_}, 0, 0}};
-  }
-
-  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
-                     Tensors& saved) const override {
-    const NativeGuard guard;
-    const at::Tensor input = inputs[0].contiguous();
-    auto [out, mean, inverse] =
-        at::native_layer_norm(input, {width_}, weights[0], weights[1], kEpsilon);
-    if (context.training) {
-      saved = {input, std::move(mean), std::move(inverse)};
-    }
-    return std::move(out);
-  }
-
-  Tensors backward_input(const LayerContext&, Tensors& saved, const Tensors& weights,
-                         const at::Tensor& grad, bool need_input_gradient,
-                         Tensors& kept) const override {
-    const NativeGuard guard;
-    kept = {std::move(saved[0]), std::move(saved[1]), std::move(saved[2]), grad.contiguous()};
-    saved.clear();
-    if (!need_input_gradient) {
-      return {};
-    }
-    return {std::get<0>(differentiate(kept, weights[0], {true, false, false}))};
-  }
-
-  void backward_weight(const LayerContext&, const Tensors& kept,
-                       const Tensors& sums) const override {
-    const NativeGuard guard;
-    // The gradients of weight and bias need no values of either: a sum's shape will do.
-    const auto [unused, weight, bias] = differentiate(kept, sums[0], {false, true, true});
-    at::Tensor weight_sum = sums[0];
-    weight_sum.add_(weight);
-    at::Tensor bias_sum = sums[1];
-    bias_sum.add_(bias);
-  }
-
- private:
-  std::tuple<at::Tensor, at::Tensor, at::Tensor> differentiate(const Tensors& kept,
-                                                               const at::Tensor& weight,
-                                                               std::array<bool, 3> wanted) const {
-    return at::native_layer_norm_backward(kept[3], kept[0], {width_}, kept[1], kept[2], weight,
-                                          weight, wanted);
-  }
-
-  int64_t width_;
-};
+LayerGraphs layer_norm_graphs(int64_t width) {
+  constexpr double kLayerNormEpsilon = 1e-5;
+  internal::LayerBuilder g(2);
+  const GraphValue x = g.forward("aten::contiguous", {g.input});
+  // The output, the mean, and one over the deviation.
+  const GraphValues y =
+      g.forward.call("aten::native_layer_norm",
+                     {x, GraphList{width}, g.weight(0), g.weight(1), kLayerNormEpsilon}, 3);
+  const auto differentiate = [&](const GraphBuilder& pass, GraphValue weight, GraphList wanted) {
+    return pass.call(
+        "aten::native_layer_norm_backward",
+        {g.gradient, x, GraphList{width}, y[1], y[2], weight, weight, std::move(wanted)}, 3);
+  };
+  const GraphValue dx = differentiate(g.backward, g.weight(0), {true, false, false})[0];
+  // The gradients of weight and bias need only their shape.
+  const GraphValues dw = differentiate(g.backward_weight, g.graphs.sums[0], {false, true, true});
+  return g.finish(y[0], dx, {dw[1], dw[2]});
+}
 
 }  // namespace
 
 LayerPtr layer_norm(std::string name, int64_t width) {
-  return std::make_unique<LayerNorm>(std::move(name), width);
+  if (width < 1) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("layer \"{}\" (layer_norm): the width must be at least 1, found {}",
+                            name, width));
+  }
+  LayerDefinition layer{.name = std::move(name), .kind = "layer_norm", .joins_kept = true};
+  layer.parameters = {{"weight", {width}, 0, 1}, {"bias", {width}, 0, 0}};
+  layer.outputs = [width](const Layer& self, const TensorSpecs& inputs) {
+    const TensorSpec& input = internal::float_input(self, inputs);
+    if (input.sample_shape.empty() || input.sample_shape.back() != width) {
+      internal::refuse_input(self, fmt::format("a last dimension of {}", width), input);
+    }
+    return inputs;
+  };
+  layer.flops = &internal::flop_per_element;
+  layer.graphs = [width](std::size_t) { return layer_norm_graphs(width); };
+  return make_graph_layer(std::move(layer));
 }
 
 }  // namespace millrace

@@ -13,7 +13,6 @@
 #include <ATen/ops/empty_like.h>
 #include <ATen/ops/mm.h>
 #include <ATen/ops/mul.h>
-#include <ATen/ops/sum.h>
 #include <ATen/ops/tanh.h>
 #include <ATen/ops/zeros.h>
 #include <fmt/format.h>
@@ -21,13 +20,12 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/model/internal/native.h"
+#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
 namespace {
-
-using internal::NativeGuard;
 
 // One step of one sample. `state_grad` comes in as the gradient of h, `cell_grad` as what later
 // steps want of c; it leaves as what this step wants of the cell before. `before` is null at the
@@ -52,184 +50,187 @@ void step_back(const T* __restrict gates, const T* __restrict tanh_cell, const T
   }
 }
 
-class Lstm final : public Layer {
- public:
-  Lstm(std::string name, int64_t in, int64_t hidden)
-      : Layer(std::move(name)), in_(in), hidden_(hidden), own_{0, hidden} {
-    if (in < 1 || hidden < 1) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("layer \"{}\" (lstm): inputs and hidden units must be at least 1, "
-                              "found {} and {}",
-                              this->name(), in, hidden));
+// `gates` comes in as the input's share of the gates. It is returned activated, with the cells of
+// this shard and the states of all.
+Tensors lstm_kernel(const KernelCall& call) {
+  const at::Tensor& gates_TBG = call.tensor(0);
+  const at::Tensor& weight_hidden = call.tensor(1);
+  const int64_t length = gates_TBG.size(0);
+  const int64_t batch = gates_TBG.size(1);
+  const int64_t units = gates_TBG.size(2) / 4;
+  const int64_t hidden = weight_hidden.size(1);
+  at::Tensor cells_TBN = at::empty({length, batch, units}, gates_TBG.options());
+  at::Tensor states_TBN = at::empty({length, batch, hidden}, gates_TBG.options());
+  for (int64_t t = 0; t < length; ++t) {
+    at::Tensor gates = gates_TBG.select(0, t);
+    if (t > 0) {
+      gates.addmm_(states_TBN.select(0, t - 1), weight_hidden.t());
+    }
+    const at::Tensor input_and_forget = gates.narrow(1, 0, 2 * units).sigmoid_();
+    const at::Tensor cell_gate = gates.narrow(1, 2 * units, units).tanh_();
+    const at::Tensor output_gate = gates.narrow(1, 3 * units, units).sigmoid_();
+    at::Tensor cell = cells_TBN.select(0, t);
+    at::mul_out(cell, input_and_forget.narrow(1, 0, units), cell_gate);
+    if (t > 0) {
+      cell.addcmul_(input_and_forget.narrow(1, units, units), cells_TBN.select(0, t - 1));
+    }
+    at::Tensor state = states_TBN.select(0, t);
+    if (units < hidden) {
+      state.copy_(call.peers().gather(at::mul(output_gate, at::tanh(cell)), 1));
+    } else {
+      at::mul_out(state, output_gate, at::tanh(cell));
     }
   }
+  return {gates_TBG, std::move(cells_TBN), std::move(states_TBN)};
+}
 
-  // Hidden units `own` of it.
-  Lstm(const Lstm& whole, RowRange own)
-      : Layer(whole.name()), in_(whole.in_), hidden_(whole.hidden_), own_(own) {}
-
-  const char* kind() const override { return "lstm"; }
-  std::unique_ptr<Layer> split(int part, int parts) const override {
-    return hidden_ >= parts ? std::make_unique<Lstm>(*this, rows_of_part(hidden_, part, parts))
-                            : nullptr;
-  }
-
-  TensorSpec output(const TensorSpecs& inputs) const override {
-    const TensorSpec& input = internal::one_input(*this, inputs);
-    internal::expect_float(*this, input);
-    if (input.sample_shape.size() != 2 || input.sample_shape[1] != in_) {
-      internal::refuse_input(*this, fmt::format("[length, {}]", in_), input);
+// The gradients of the gates before their activations, all steps. `grad` is [B, T, hidden].
+Tensors lstm_backward_kernel(const KernelCall& call) {
+  const at::Tensor& gates_TBG = call.tensor(1);
+  const at::Tensor& cells_TBN = call.tensor(2);
+  const at::Tensor& weight_hidden = call.tensor(3);
+  const int64_t first_unit = call.integer(4);
+  const int64_t units = cells_TBN.size(2);
+  const bool is_shard = units < weight_hidden.size(1);
+  const at::Tensor grad_TBN =
+      call.tensor(0).transpose(0, 1).narrow(2, first_unit, units).contiguous();
+  const at::Tensor tanh_cells_TBN = at::tanh(cells_TBN);
+  at::Tensor gate_grad_TBG = at::empty_like(gates_TBG);
+  const int64_t length = gates_TBG.size(0);
+  const int64_t batch = gates_TBG.size(1);
+  at::Tensor cell_grad_BN = at::zeros({batch, units}, gates_TBG.options());
+  for (int64_t t = length - 1; t >= 0; --t) {
+    at::Tensor state_grad_BN = grad_TBN.select(0, t);
+    if (t + 1 < length && is_shard) {
+      const at::Tensor back_BN =
+          call.peers().sum(at::mm(gate_grad_TBG.select(0, t + 1), weight_hidden));
+      state_grad_BN = at::add(state_grad_BN, back_BN.narrow(1, first_unit, units));
+    } else if (t + 1 < length) {
+      state_grad_BN = at::addmm(state_grad_BN, gate_grad_TBG.select(0, t + 1), weight_hidden);
     }
-    return {{input.sample_shape[0], hidden_}, input.dtype};
+    internal::with_float_type(gates_TBG.scalar_type(), [&](auto zero) {
+      using T = decltype(zero);
+      const int64_t first = t * batch * units;
+      const int64_t before = first - batch * units;
+      for (int64_t row = 0; row < batch * units; row += units) {
+        step_back<T>(gates_TBG.data_ptr<T>() + 4 * (first + row),
+                     tanh_cells_TBN.data_ptr<T>() + first + row,
+                     t == 0 ? nullptr : cells_TBN.data_ptr<T>() + before + row,
+                     state_grad_BN.data_ptr<T>() + row, units, cell_grad_BN.data_ptr<T>() + row,
+                     gate_grad_TBG.data_ptr<T>() + 4 * (first + row));
+      }
+    });
   }
+  return {std::move(gate_grad_TBG)};
+}
 
+const InternalOperator kLstmOperator(
+    "millrace::lstm_(Tensor(a!) gates, Tensor weight_hidden) -> (Tensor(a!), Tensor, Tensor)",
+    &lstm_kernel);
+const InternalOperator kLstmBackwardOperator(
+    "millrace::lstm_backward(Tensor grad, Tensor gates, Tensor cells, Tensor weight_hidden, "
+    "int first_unit) -> Tensor",
+    &lstm_backward_kernel);
+
+struct LstmShape {
+  int64_t in;
+  int64_t hidden;  // of the whole layer
+  RowRange own;    // the hidden units that this shard has
+
+  int64_t units() const { return own.end - own.begin; }
+  bool is_shard() const { return units() < hidden; }
+};
+
+// [T, B, X] as the matrix of its rows.
+GraphValue sequence_rows(const GraphBuilder& op, GraphValue x) {
+  return op("aten::reshape", {x, GraphList{product_of(x, 0, 2), size_of(x, 2)}});
+}
+
+GraphValue swap_time_and_batch(const GraphBuilder& op, GraphValue x) {
+  return op("aten::contiguous", {op("aten::transpose.int", {x, 0, 1})});
+}
+
+GraphValues lstm_weight_gradients(const GraphBuilder& op, GraphValue x_TBE, GraphValue states_TBN,
+                                  GraphValue dgates_TBG) {
+  const auto product = [&op](GraphValue gradient, GraphValue input) {
+    const GraphValue transposed = op("aten::t", {sequence_rows(op, gradient)});
+    return op("aten::mm", {transposed, sequence_rows(op, input)});
+  };
+  // The state that a step read is that of the step before; the first read none.
+  const GraphValue later_TBG = op("aten::slice.Tensor", {dgates_TBG, 0, 1});
+  const GraphValue earlier_TBN = op("aten::slice.Tensor", {states_TBN, 0, 0, -1});
+  return {product(dgates_TBG, x_TBE), product(later_TBG, earlier_TBN),
+          op("aten::sum.dim_IntList", {sequence_rows(op, dgates_TBG), GraphList{0}})};
+}
+
+LayerGraphs lstm_graphs(const LstmShape& shape) {
+  internal::LayerBuilder g(3);
+  const GraphValue x_TBE = swap_time_and_batch(g.forward, g.input);
+  GraphValue gates = g.forward("aten::addmm", {g.weight(2), sequence_rows(g.forward, x_TBE),
+                                               g.forward("aten::t", {g.weight(0)})});
+  gates = g.forward("aten::view", {gates, GraphList{sizes_of(x_TBE, 0, 2), 4 * shape.units()}});
+  const GraphValues steps = g.forward.call("millrace::lstm_", {gates, g.weight(1)}, 3);
+  const GraphValue states_TBN = steps[2];
+  const GraphValue y = swap_time_and_batch(g.forward, states_TBN);
+
+  const GraphValue dgates_TBG = g.backward(
+      "millrace::lstm_backward", {g.gradient, steps[0], steps[1], g.weight(1), shape.own.begin});
+  GraphValue dx = g.backward("aten::mm", {sequence_rows(g.backward, dgates_TBG), g.weight(0)});
+  if (shape.is_shard()) {
+    dx = g.backward("millrace::all_reduce", {dx});
+  }
+  dx = g.backward("aten::view", {dx, GraphList{sizes_of(x_TBE, 0)}});
+  dx = swap_time_and_batch(g.backward, dx);
+  return g.finish(y, dx, lstm_weight_gradients(g.backward_weight, x_TBE, states_TBN, dgates_TBG));
+}
+
+std::vector<ParameterSpec> lstm_parameters(const LstmShape& shape) {
+  const double bound = 1.0 / std::sqrt(static_cast<double>(shape.hidden));
+  std::vector<RowRange> rows;
+  for (int64_t gate = 0; shape.is_shard() && gate < 4; ++gate) {
+    rows.push_back({gate * shape.hidden + shape.own.begin, gate * shape.hidden + shape.own.end});
+  }
+  return {{"weight_input", {4 * shape.units(), shape.in}, bound, 0, {}, rows},
+          {"weight_hidden", {4 * shape.units(), shape.hidden}, bound, 0, {}, rows},
+          {"bias", {4 * shape.units()}, bound, 0, {}, rows}};
+}
+
+LayerPtr lstm_layer(std::string name, const LstmShape& shape) {
+  LayerDefinition layer{.name = std::move(name), .kind = "lstm", .runs_on_devices = false};
+  layer.parameters = lstm_parameters(shape);
+  layer.outputs = [shape](const Layer& self, const TensorSpecs& inputs) {
+    const TensorSpec& input = internal::float_input(self, inputs);
+    if (input.sample_shape.size() != 2 || input.sample_shape[1] != shape.in) {
+      internal::refuse_input(self, fmt::format("[length, {}]", shape.in), input);
+    }
+    return TensorSpecs{TensorSpec{{input.sample_shape[0], shape.hidden}, input.dtype}};
+  };
   // The products alone: four gates of each unit, from the input at every step and from the state at
   // every step but the first.
-  double forward_flops(const TensorSpecs& inputs) const override {
+  layer.flops = [shape](const TensorSpecs& inputs) {
     const auto length = static_cast<double>(inputs[0].sample_shape[0]);
-    return 8 * static_cast<double>(units()) *
-           (length * static_cast<double>(in_) + (length - 1) * static_cast<double>(hidden_));
-  }
-  std::vector<ParameterSpec> parameters() const override {
-    const double bound = 1.0 / std::sqrt(static_cast<double>(hidden_));
-    std::vector<ParameterSpec> specs = {{"weight_input", {4 * units(), in_}, bound},
-                                        {"weight_hidden", {4 * units(), hidden_}, bound},
-                                        {"bias", {4 * units()}, bound}};
-    for (ParameterSpec& spec : specs) {
-      for (int64_t gate = 0; is_part() && gate < 4; ++gate) {
-        spec.rows.push_back({gate * hidden_ + own_.begin, gate * hidden_ + own_.end});
-      }
-    }
-    return specs;
-  }
-
-  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
-                     Tensors& saved) const override {
-    const NativeGuard guard;
-    const int64_t batch = inputs[0].size(0);
-    const int64_t length = inputs[0].size(1);
-    at::Tensor input_TBE = inputs[0].transpose(0, 1).contiguous();
-    at::Tensor gates_TBG =
-        at::addmm(weights[2], matrix(input_TBE), weights[0].t()).view({length, batch, 4 * units()});
-    at::Tensor cells_TBN = at::empty({length, batch, units()}, input_TBE.options());
-    at::Tensor states_TBN = at::empty({length, batch, hidden_}, input_TBE.options());
-    for (int64_t t = 0; t < length; ++t) {
-      at::Tensor gates = gates_TBG.select(0, t);
-      if (t > 0) {
-        gates.addmm_(states_TBN.select(0, t - 1), weights[1].t());
-      }
-      const at::Tensor input_and_forget = gates.narrow(1, 0, 2 * units()).sigmoid_();
-      const at::Tensor cell_gate = gates.narrow(1, 2 * units(), units()).tanh_();
-      const at::Tensor output_gate = gates.narrow(1, 3 * units(), units()).sigmoid_();
-      at::Tensor cell = cells_TBN.select(0, t);
-      at::mul_out(cell, input_and_forget.narrow(1, 0, units()), cell_gate);
-      if (t > 0) {
-        cell.addcmul_(input_and_forget.narrow(1, units(), units()), cells_TBN.select(0, t - 1));
-      }
-      at::Tensor state = states_TBN.select(0, t);
-      if (is_part()) {
-        state.copy_(
-            internal::peers(*this, context).gather(at::mul(output_gate, at::tanh(cell)), 1));
-      } else {
-        at::mul_out(state, output_gate, at::tanh(cell));
-      }
-    }
-    at::Tensor out = states_TBN.transpose(0, 1).contiguous();
-    if (context.training) {
-      saved = {std::move(input_TBE), std::move(gates_TBG), std::move(cells_TBN),
-               std::move(states_TBN)};
-    }
-    return out;
-  }
-
-  Tensors backward_input(const LayerContext& context, Tensors& saved, const Tensors& weights,
-                         const at::Tensor& grad, bool need_input_gradient,
-                         Tensors& kept) const override {
-    const NativeGuard guard;
-    at::Tensor gate_grad_TBG = back_through_time(context, saved[1], saved[2], weights[1], grad);
-    Tensors result;
-    if (need_input_gradient) {
-      at::Tensor back = at::mm(matrix(gate_grad_TBG), weights[0]);
-      if (is_part()) {
-        back = internal::peers(*this, context).sum(std::move(back));
-      }
-      const at::Tensor back_TBE = back.view({grad.size(1), grad.size(0), in_});
-      result.push_back(back_TBE.transpose(0, 1).contiguous());
-    }
-    kept = {std::move(saved[0]), std::move(saved[3]), std::move(gate_grad_TBG)};
-    saved.clear();
-    return result;
-  }
-
-  void backward_weight(const LayerContext&, const Tensors& kept,
-                       const Tensors& sums) const override {
-    const NativeGuard guard;
-    const at::Tensor& states_TBN = kept[1];
-    const at::Tensor& gate_grad_TBG = kept[2];
-    at::Tensor input_sum = sums[0];
-    input_sum.addmm_(matrix(gate_grad_TBG).t(), matrix(kept[0]));
-    // The state that a step read is that of the step before; the first read none.
-    const int64_t later = states_TBN.size(0) - 1;
-    if (later > 0) {
-      at::Tensor hidden_sum = sums[1];
-      hidden_sum.addmm_(matrix(gate_grad_TBG.narrow(0, 1, later)).t(),
-                        matrix(states_TBN.narrow(0, 0, later)));
-    }
-    at::Tensor bias_sum = sums[2];
-    bias_sum.add_(at::sum(matrix(gate_grad_TBG), {0}));
-  }
-
- private:
-  // [T, B, ...] as the matrix of its rows.
-  static at::Tensor matrix(const at::Tensor& tensor) { return tensor.flatten(0, 1); }
-
-  // The gradients of the gates before their activations, all steps.
-  at::Tensor back_through_time(const LayerContext& context, const at::Tensor& gates_TBG,
-                               const at::Tensor& cells_TBN, const at::Tensor& weight_hidden,
-                               const at::Tensor& grad) const {
-    const at::Tensor grad_TBN = grad.transpose(0, 1).narrow(2, own_.begin, units()).contiguous();
-    const at::Tensor tanh_cells_TBN = at::tanh(cells_TBN);
-    at::Tensor gate_grad_TBG = at::empty_like(gates_TBG);
-    const int64_t length = gates_TBG.size(0);
-    const int64_t batch = gates_TBG.size(1);
-    at::Tensor cell_grad_BN = at::zeros({batch, units()}, gates_TBG.options());
-    for (int64_t t = length - 1; t >= 0; --t) {
-      at::Tensor state_grad_BN = grad_TBN.select(0, t);
-      if (t + 1 < length && is_part()) {
-        const at::Tensor back_BN = internal::peers(*this, context)
-                                       .sum(at::mm(gate_grad_TBG.select(0, t + 1), weight_hidden));
-        state_grad_BN = at::add(state_grad_BN, back_BN.narrow(1, own_.begin, units()));
-      } else if (t + 1 < length) {
-        state_grad_BN = at::addmm(state_grad_BN, gate_grad_TBG.select(0, t + 1), weight_hidden);
-      }
-      internal::with_float_type(gates_TBG.scalar_type(), [&](auto zero) {
-        using T = decltype(zero);
-        const int64_t first = t * batch * units();
-        const int64_t before = first - batch * units();
-        for (int64_t row = 0; row < batch * units(); row += units()) {
-          step_back<T>(gates_TBG.data_ptr<T>() + 4 * (first + row),
-                       tanh_cells_TBN.data_ptr<T>() + first + row,
-                       t == 0 ? nullptr : cells_TBN.data_ptr<T>() + before + row,
-                       state_grad_BN.data_ptr<T>() + row, units(), cell_grad_BN.data_ptr<T>() + row,
-                       gate_grad_TBG.data_ptr<T>() + 4 * (first + row));
-        }
-      });
-    }
-    return gate_grad_TBG;
-  }
-
-  int64_t units() const { return own_.end - own_.begin; }
-  bool is_part() const { return units() < hidden_; }
-
-  int64_t in_;
-  int64_t hidden_;  // of the whole
-  RowRange own_;    // hidden units of the whole that are here
-};
+    return 8 * static_cast<double>(shape.units()) *
+           (length * static_cast<double>(shape.in) +
+            (length - 1) * static_cast<double>(shape.hidden));
+  };
+  layer.graphs = [shape](std::size_t) { return lstm_graphs(shape); };
+  layer.split = [shape, whole = layer.name](int part, int parts) {
+    const LstmShape shard{shape.in, shape.hidden, rows_of_part(shape.hidden, part, parts)};
+    return shape.hidden >= parts ? lstm_layer(whole, shard) : nullptr;
+  };
+  return make_graph_layer(std::move(layer));
+}
 
 }  // namespace
 
 LayerPtr lstm(std::string name, int64_t in, int64_t hidden) {
-  return std::make_unique<Lstm>(std::move(name), in, hidden);
+  if (in < 1 || hidden < 1) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("layer \"{}\" (lstm): inputs and hidden units must be at least 1, "
+                            "found {} and {}",
+                            name, in, hidden));
+  }
+  return lstm_layer(std::move(name), {in, hidden, {0, hidden}});
 }
 
 }  // namespace millrace

@@ -3,134 +3,114 @@
 #include <ATen/ops/max_pool2d_with_indices_backward.h>
 #include <fmt/format.h>
 
-#include <array>
 #include <utility>
+#include <vector>
 
-#include "millrace/model/internal/native.h"
+#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/internal/pool_kernels.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
 namespace {
 
-using internal::NativeGuard;
-using internal::PoolShape;
+// Calls f(T{}, Index{}) with the C++ types of the values and of the places in a window.
+template <typename F>
+void with_pool_types(const at::Tensor& values, const at::Tensor& where, const F& f) {
+  internal::with_float_type(values.scalar_type(), [&](auto zero) {
+    where.scalar_type() == at::kByte ? f(zero, uint8_t{}) : f(zero, int32_t{});
+  });
+}
 
-class MaxPool2d final : public Layer {
- public:
-  MaxPool2d(std::string name, int64_t size)
-      : Layer(std::move(name)), size_(size), window_{size, size} {
-    if (size < 1) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("layer \"{}\" (max_pool2d): the window must be at least 1, found {}",
-                              this->name(), size));
-    }
+internal::PoolShape pool_shape_of(const at::Tensor& image, int64_t size) {
+  return {image.size(0) * image.size(1), image.size(2), image.size(3), size};
+}
+
+// Returns the output, the places of the maxima, and a tensor with the input's sizes from dimension
+// 1 on. Devices use libtorch's kernels, which need the input itself for that.
+Tensors max_pool_kernel(const KernelCall& call) {
+  const at::Tensor input = call.tensor(0).contiguous();
+  const int64_t size = call.integer(1);
+  if (!input.is_cpu()) {
+    auto [out, where] = at::max_pool2d_with_indices(input, {size, size}, {size, size});
+    return {std::move(out), std::move(where), input};
   }
+  const internal::PoolShape shape = pool_shape_of(input, size);
+  at::Tensor out = at::empty({input.size(0), input.size(1), shape.out_height(), shape.out_width()},
+                             input.options());
+  at::Tensor where = at::empty(out.sizes(), size <= internal::kMaxSmallPool ? at::kByte : at::kInt);
+  with_pool_types(input, where, [&](auto zero, auto place) {
+    using T = decltype(zero);
+    internal::max_pool_forward(shape, input.data_ptr<T>(), out.data_ptr<T>(),
+                               where.data_ptr<decltype(place)>());
+  });
+  return {std::move(out), std::move(where),
+          at::empty({0, input.size(1), input.size(2), input.size(3)}, input.options())};
+}
 
-  const char* kind() const override { return "max_pool2d"; }
-  bool runs_on_devices() const override { return true; }
-
-  TensorSpec output(const TensorSpecs& inputs) const override {
-    const TensorSpec& input = internal::one_input(*this, inputs);
-    internal::expect_float(*this, input);
-    const std::vector<int64_t>& shape = input.sample_shape;
-    if (shape.size() != 3 || shape[1] < size_ || shape[2] < size_) {
-      internal::refuse_input(
-          *this,
-          fmt::format("[channels, height, width] with height and width of at least {}", size_),
-          input);
-    }
-    return {{shape[0], shape[1] / size_, shape[2] / size_}, input.dtype};
+Tensors max_pool_backward_kernel(const KernelCall& call) {
+  const at::Tensor grad = call.tensor(0).contiguous();
+  const at::Tensor& where = call.tensor(1);
+  const at::Tensor& like = call.tensor(2);
+  const int64_t size = call.integer(3);
+  if (!grad.is_cpu()) {
+    return {at::max_pool2d_with_indices_backward(grad, like, {size, size}, {size, size},
+                                                 /*padding=*/{0, 0}, /*dilation=*/{1, 1},
+                                                 /*ceil_mode=*/false, where)};
   }
+  at::Tensor back =
+      at::empty({grad.size(0), like.size(1), like.size(2), like.size(3)}, grad.options());
+  with_pool_types(grad, where, [&](auto zero, auto place) {
+    using T = decltype(zero);
+    internal::max_pool_backward(pool_shape_of(back, size), grad.data_ptr<T>(),
+                                where.data_ptr<decltype(place)>(), back.data_ptr<T>());
+  });
+  return {std::move(back)};
+}
 
-  // A comparison an element of the window.
-  double forward_flops(const TensorSpecs& inputs) const override {
-    return static_cast<double>(output(inputs).sample_elements() * size_ * size_);
-  }
-  std::vector<ParameterSpec> parameters() const override { return {}; }
+const InternalOperator kMaxPoolOperator(
+    "millrace::max_pool2d(Tensor self, int size) -> (Tensor, Tensor, Tensor)", &max_pool_kernel);
+const InternalOperator kMaxPoolBackwardOperator(
+    "millrace::max_pool2d_backward(Tensor grad, Tensor where, Tensor like, int size) -> Tensor",
+    &max_pool_backward_kernel);
 
-  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors&,
-                     Tensors& saved) const override {
-    const NativeGuard guard;
-    const at::Tensor source = inputs[0].contiguous();
-    if (!source.device().is_cpu()) {
-      auto [result, places] = at::max_pool2d_with_indices(source, window(), window());
-      if (context.training) {
-        saved = {std::move(places), source};
-      }
-      return std::move(result);
-    }
-    const PoolShape shape = shape_of(source);
-    const std::vector<int64_t> sizes = {source.size(0), source.size(1), shape.out_height(),
-                                        shape.out_width()};
-    at::Tensor out = at::empty(sizes, source.options());
-    at::Tensor where = at::empty(sizes, source.options().dtype(small() ? at::kByte : at::kInt));
-    internal::with_float_type(source.scalar_type(), [&](auto zero) {
-      using T = decltype(zero);
-      if (small()) {
-        internal::max_pool_forward(shape, source.data_ptr<T>(), out.data_ptr<T>(),
-                                   where.data_ptr<uint8_t>());
-      } else {
-        internal::max_pool_forward(shape, source.data_ptr<T>(), out.data_ptr<T>(),
-                                   where.data_ptr<int32_t>());
-      }
-    });
-    if (context.training) {
-      saved = {std::move(where), internal::shape_only(source)};
-    }
-    return out;
-  }
+LayerGraphs max_pool_graphs(int64_t size) {
+  internal::LayerBuilder g;
+  const GraphValues y = g.forward.call("millrace::max_pool2d", {g.input, size}, 3);
+  return g.finish(y[0],
+                  g.backward("millrace::max_pool2d_backward", {g.gradient, y[1], y[2], size}));
+}
 
-  Tensors backward_input(const LayerContext&, Tensors& saved, const Tensors&,
-                         const at::Tensor& grad, bool need_input_gradient,
-                         Tensors&) const override {
-    const NativeGuard guard;
-    Tensors results;
-    if (need_input_gradient && !grad.device().is_cpu()) {
-      constexpr std::array<int64_t, 2> kNoPadding = {0, 0};
-      constexpr std::array<int64_t, 2> kDilation = {1, 1};
-      results.push_back(at::max_pool2d_with_indices_backward(grad.contiguous(), saved[1], window(),
-                                                             window(), kNoPadding, kDilation,
-                                                             /*ceil_mode=*/false, saved[0]));
-    } else if (need_input_gradient) {
-      const at::Tensor source = grad.contiguous();
-      const at::Tensor& where = saved[0];
-      at::Tensor result =
-          at::empty(internal::with_batch(source.size(0), saved[1]), source.options());
-      const PoolShape shape = shape_of(result);
-      internal::with_float_type(source.scalar_type(), [&](auto zero) {
-        using T = decltype(zero);
-        if (small()) {
-          internal::max_pool_backward(shape, source.data_ptr<T>(), where.data_ptr<uint8_t>(),
-                                      result.data_ptr<T>());
-        } else {
-          internal::max_pool_backward(shape, source.data_ptr<T>(), where.data_ptr<int32_t>(),
-                                      result.data_ptr<T>());
-        }
-      });
-      results.push_back(std::move(result));
-    }
-    saved.clear();
-    return results;
-  }
-
-  void backward_weight(const LayerContext&, const Tensors&, const Tensors&) const override {}
-
- private:
-  at::IntArrayRef window() const { return window_; }
-  bool small() const { return size_ <= internal::kMaxSmallPool; }
-  PoolShape shape_of(const at::Tensor& image) const {
-    return {image.size(0) * image.size(1), image.size(2), image.size(3), size_};
-  }
-
-  int64_t size_;
-  std::array<int64_t, 2> window_;  // for libtorch's own passes, on devices
-};
+TensorSpec pooled_spec(const TensorSpec& input, int64_t size) {
+  const std::vector<int64_t>& shape = input.sample_shape;
+  return {{shape.at(0), shape.at(1) / size, shape.at(2) / size}, input.dtype};
+}
 
 }  // namespace
 
 LayerPtr max_pool2d(std::string name, int64_t size) {
-  return std::make_unique<MaxPool2d>(std::move(name), size);
+  if (size < 1) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("layer \"{}\" (max_pool2d): the window must be at least 1, found {}",
+                            name, size));
+  }
+  LayerDefinition layer{.name = std::move(name), .kind = "max_pool2d"};
+  layer.outputs = [size](const Layer& self, const TensorSpecs& inputs) {
+    const TensorSpec& input = internal::float_input(self, inputs);
+    const std::vector<int64_t>& shape = input.sample_shape;
+    if (shape.size() != 3 || shape[1] < size || shape[2] < size) {
+      internal::refuse_input(
+          self, fmt::format("[channels, height, width] with height and width of at least {}", size),
+          input);
+    }
+    return TensorSpecs{pooled_spec(input, size)};
+  };
+  // One comparison per element of a window.
+  layer.flops = [size](const TensorSpecs& inputs) {
+    return static_cast<double>(pooled_spec(inputs[0], size).sample_elements() * size * size);
+  };
+  layer.graphs = [size](std::size_t) { return max_pool_graphs(size); };
+  return make_graph_layer(std::move(layer));
 }
 
 }  // namespace millrace

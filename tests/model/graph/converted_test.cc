@@ -78,6 +78,7 @@ TEST(ConvertedModel, OnlyPureTensorOperatorsAndSoundManifestsLoad) {
            {"aten::sum", "aten::_print", "not a tensor operator"},
            {"aten::sum", "aten::zero_", "modifies an argument"},
            {"aten::sum", "aten::rand_like", "random generator"},
+           {"aten::sum", "millrace::all_reduce", "is internal"},
            {"aten::sum", "aten::no_such", "has no operator"},
            {"aten::sum", "aten::mm", "takes 2 arguments"},
            {"input.0", "loss", "no value"},

@@ -1,0 +1,169 @@
+#include "millrace/model/graph/accumulation.h"
+
+#include <algorithm>
+#include <map>
+#include <set>
+#include <utility>
+#include <vector>
+
+#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/internal/native.h"
+
+namespace millrace {
+namespace {
+
+Tensors accumulate_kernel(const KernelCall& call) {
+  if (call.tensor(1).defined()) {
+    call.tensor(0).add_(call.tensor(1));
+  }
+  return {};
+}
+
+// In the order of the indices, so that a row that is used twice always adds alike.
+template <typename T>
+void add_table_rows(const at::Tensor& sum, const at::Tensor& rows, const at::Tensor& indices,
+                    int64_t padding) {
+  const int64_t width = sum.size(1);
+  const T* from = rows.const_data_ptr<T>();
+  T* table = sum.data_ptr<T>();
+  for (const int64_t index : at::IntArrayRef(indices.const_data_ptr<int64_t>(),
+                                             static_cast<std::size_t>(indices.numel()))) {
+    if (index != padding) {
+      TORCH_CHECK(index >= 0 && index < sum.size(0), "index ", index, " is out of range");
+      T* to = table + index * width;
+      for (int64_t k = 0; k < width; ++k) {
+        to[k] += from[k];
+      }
+    }
+    from += width;
+  }
+}
+
+// Its arguments may come from a model folder, so it checks them.
+Tensors accumulate_rows_kernel(const KernelCall& call) {
+  const at::Tensor& sum = call.tensor(0);
+  TORCH_CHECK(sum.dim() == 2, "expected a table of two dimensions");
+  const at::Tensor indices = call.tensor(2).to(at::kLong).contiguous().view({-1});
+  at::Tensor rows =
+      call.tensor(1).to(sum.scalar_type()).contiguous().view({indices.numel(), sum.size(1)});
+  const int64_t padding = call.integer(3);
+  if (sum.is_cpu() && sum.is_contiguous() &&
+      (sum.scalar_type() == at::kFloat || sum.scalar_type() == at::kDouble)) {
+    internal::with_float_type(sum.scalar_type(), [&](auto zero) {
+      add_table_rows<decltype(zero)>(sum, rows, indices, padding);
+    });
+    return {};
+  }
+  if (padding >= 0) {
+    rows = rows.masked_fill(indices.eq(padding).unsqueeze(1), 0);
+  }
+  // Unlike index_add_, it adds the rows of one index in a fixed order on a GPU.
+  sum.index_put_(c10::List<std::optional<at::Tensor>>({indices}), rows, /*accumulate=*/true);
+  return {};
+}
+
+const InternalOperator kAccumulateOperator(
+    "millrace::accumulate_(Tensor(a!) sum, Tensor gradient) -> ()", &accumulate_kernel);
+const InternalOperator kAccumulateRowsOperator(
+    "millrace::accumulate_rows_(Tensor(a!) sum, Tensor rows, Tensor indices, int padding) -> ()",
+    &accumulate_rows_kernel);
+
+bool is_constant_false(const GraphArgument& argument) {
+  const auto* constant = argument.as<c10::IValue>();
+  return constant != nullptr && constant->isBool() && !constant->toBool();
+}
+
+class AccumulationPass {
+ public:
+  explicit AccumulationPass(LayerGraphs& layer) : layer_(layer), graph_(layer.weight_gradient) {
+    for (const GraphNode& node : graph_.nodes) {
+      for (const GraphValue read : reads_of(node)) {
+        ++uses_[read];
+      }
+      for (const GraphValue output : node.outputs) {
+        producers_[output] = &node;
+      }
+    }
+    for (const GraphValue output : graph_.outputs) {
+      ++uses_[output];
+    }
+  }
+
+  Graph run() {
+    std::map<const GraphNode*, Graph> after;  // null: before all nodes
+    for (std::size_t w = 0; w < graph_.outputs.size(); ++w) {
+      if (const GraphValue gradient = graph_.outputs[w]; gradient.defined()) {
+        add_to(layer_.sums.at(w), gradient, GraphBuilder(layer_, after[producers_[gradient]]));
+      }
+    }
+    Graph result = std::move(after[nullptr]);
+    for (const GraphNode& node : graph_.nodes) {
+      if (!replaced_.contains(&node)) {
+        result.nodes.push_back(node);
+      }
+      const std::vector<GraphNode>& added = after[&node].nodes;
+      result.nodes.insert(result.nodes.end(), added.begin(), added.end());
+    }
+    return result;
+  }
+
+ private:
+  // The node that computes `gradient` with the operator `op`, if nothing else reads its result.
+  const GraphNode* sole_producer(const GraphArgument& gradient, const char* op) {
+    const auto* value = gradient.as<GraphValue>();
+    const GraphNode* node = value == nullptr || uses_[*value] != 1 ? nullptr : producers_[*value];
+    return node != nullptr && node->op == op && node->outputs.size() == 1 ? node : nullptr;
+  }
+
+  // Removes the node, and returns its arguments.
+  const GraphList& replace(const GraphNode* node) {
+    replaced_.insert(node);
+    return node->arguments;
+  }
+
+  // Moves the transposes and slices that produce `gradient` to the side of the sum.
+  void move_views(GraphValue& sum, GraphArgument& gradient, const GraphBuilder& emit) {
+    while (true) {
+      if (const GraphNode* transpose = sole_producer(gradient, "aten::t")) {
+        gradient = replace(transpose)[0];
+        if (const GraphNode* inverse = sole_producer(gradient, "aten::t")) {
+          gradient = replace(inverse)[0];
+        } else {
+          sum = emit("aten::t", {sum});
+        }
+      } else if (const GraphNode* slice = sole_producer(gradient, "aten::slice_backward")) {
+        const GraphList& given = replace(slice);
+        gradient = given[0];
+        sum = emit("aten::slice.Tensor", {sum, given[2], given[3], given[4], given[5]});
+      } else {
+        return;
+      }
+    }
+  }
+
+  void add_to(GraphValue sum, GraphArgument gradient, const GraphBuilder& emit) {
+    move_views(sum, gradient, emit);
+    const GraphNode* lookup = sole_producer(gradient, "aten::embedding_dense_backward");
+    if (const GraphNode* product = sole_producer(gradient, "aten::mm")) {
+      const GraphList& given = replace(product);
+      emit("aten::addmm_", {sum, given[0], given[1]});
+    } else if (lookup != nullptr && is_constant_false(lookup->arguments[4])) {  // no scaling
+      const GraphList& given = replace(lookup);
+      emit.call("millrace::accumulate_rows_", {sum, given[0], given[1], given[3]}, 0);
+    } else {
+      emit.call("millrace::accumulate_", {sum, gradient}, 0);
+    }
+  }
+
+  LayerGraphs& layer_;
+  const Graph& graph_;
+  std::map<GraphValue, int> uses_;
+  std::map<GraphValue, const GraphNode*> producers_;
+  std::set<const GraphNode*> replaced_;
+};
+
+}  // namespace
+
+Graph accumulating_graph(LayerGraphs& layer) { return AccumulationPass(layer).run(); }
+
+}  // namespace millrace

@@ -1,0 +1,180 @@
+#include "millrace/model/graph/compiled_graph.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <map>
+#include <stdexcept>
+#include <utility>
+
+#include "millrace/base/text.h"
+#include "millrace/model/graph/arguments.h"
+#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/internal/native.h"
+
+namespace millrace {
+namespace {
+
+// Tries to make an operator's first argument its result, without a new tensor.
+using OperatorShortcut = bool (*)(const torch::jit::Stack& arguments);
+
+bool has_that_shape(const torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  const c10::ArrayRef<c10::IValue> shape = arguments[1].toListRef();
+  return self.defined() &&
+         std::equal(shape.begin(), shape.end(), self.sizes().begin(), self.sizes().end(),
+                    [](const c10::IValue& wanted, int64_t size) { return wanted.toInt() == size; });
+}
+
+bool is_contiguous_already(const torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  return self.defined() && arguments[1].toMemoryFormat() == at::MemoryFormat::Contiguous &&
+         self.is_contiguous();
+}
+
+// Type promotion may change the dtype of integers and of tensors without dimensions.
+bool can_hold_result(const at::Tensor& self) {
+  return is_exclusive(self) && self.is_floating_point() && self.dim() > 0;
+}
+
+bool scale_in_place(const torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  if (!can_hold_result(self)) {
+    return false;
+  }
+  self.mul_(arguments[1].toScalar());
+  return true;
+}
+
+bool add_in_place(const torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  const at::Tensor& other = arguments[1].toTensor();
+  if (!can_hold_result(self) || !other.defined() || !self.is_same_size(other) ||
+      self.scalar_type() != other.scalar_type()) {
+    return false;
+  }
+  self.add_(other, arguments[2].toScalar());
+  return true;
+}
+
+OperatorShortcut find_shortcut(const std::string& op) {
+  static const std::map<std::string, OperatorShortcut> shortcuts = {
+      {"aten::view", &has_that_shape},
+      {"aten::reshape", &has_that_shape},
+      {"aten::contiguous", &is_contiguous_already},
+      {"aten::mul.Scalar", &scale_in_place},
+      {"aten::add.Tensor", &add_in_place}};
+  const auto found = shortcuts.find(op);
+  return found == shortcuts.end() ? nullptr : found->second;
+}
+
+void store_results(torch::jit::Stack& results, const GraphValues& outputs, Tensors& values) {
+  std::size_t count = 0;
+  const auto store = [&](at::Tensor tensor) {
+    if (count < outputs.size() && outputs[count].defined()) {
+      values[outputs[count].index] = std::move(tensor);
+    }
+    ++count;
+  };
+  for (c10::IValue& result : results) {
+    if (result.isList()) {
+      for (const c10::IValue& item : result.toListRef()) {
+        store(item.toTensor());
+      }
+    } else {
+      store(result.isTensor() ? std::move(result).toTensor() : at::Tensor());
+    }
+  }
+  TORCH_CHECK(count == outputs.size(), "it returned ", count, " tensors, and the graph expects ",
+              outputs.size());
+}
+
+}  // namespace
+
+struct CompiledGraph::Step {
+  GraphOperator op;
+  OperatorShortcut shortcut = nullptr;
+  std::vector<internal::CompiledArgument> arguments{};
+  GraphValues outputs{};  // no value where nothing reads it
+  GraphValues last_reads{};
+
+  // Replaces the arguments on the stack by the results.
+  void call(torch::jit::Stack& stack, const LayerContext& context, const std::string& layer) const {
+    if (op.kernel != nullptr) {
+      Tensors results = op.kernel({context, layer, stack, outputs});
+      stack.assign(std::make_move_iterator(results.begin()),
+                   std::make_move_iterator(results.end()));
+    } else if (shortcut != nullptr && shortcut(stack)) {
+      stack.resize(1);
+    } else {
+      op.dispatch(stack);
+    }
+  }
+};
+
+CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string layer)
+    : outputs_(graph.outputs), layer_(std::move(layer)) {
+  ValueSet live = std::move(kept);
+  live.insert(outputs_.begin(), outputs_.end());
+  for (auto node = graph.nodes.rbegin(); node != graph.nodes.rend(); ++node) {
+    Step step{find_graph_operator(node->op), find_shortcut(node->op)};
+    const std::vector<c10::Argument>& expected = step.op.schema().arguments();
+    MILLRACE_CHECK(node->arguments.size() == expected.size(), "arguments of " + node->op);
+    for (std::size_t i = 0; i < expected.size(); ++i) {
+      step.arguments.push_back(internal::compile_argument(node->arguments[i], expected[i]));
+    }
+    for (const GraphValue output : node->outputs) {
+      step.outputs.push_back(live.contains(output) ? output : GraphValue());
+    }
+    for (const GraphValue read : reads_of(*node)) {
+      if (live.insert(read).second) {
+        step.last_reads.push_back(read);
+      }
+    }
+    steps_.push_back(std::move(step));
+  }
+  std::reverse(steps_.begin(), steps_.end());
+}
+
+CompiledGraph::~CompiledGraph() = default;
+
+void CompiledGraph::fail(const Step& step, const std::string& reason) const {
+  const bool memory = reason.find("allocate memory") != std::string::npos;
+  throw Error(memory ? ErrorCode::kOutOfMemory : ErrorCode::kInvalidArgument,
+              fmt::format("{}{} failed: {}{}",
+                          layer_.empty() ? "" : fmt::format("layer {}: ", in_quotes(layer_)),
+                          step.op.schema().name(), reason,
+                          memory ? "; use a smaller batch or more microbatches" : ""));
+}
+
+Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
+                           const LayerContext& context) const {
+  const internal::NativeGuard guard;
+  torch::jit::Stack stack;
+  for (const Step& step : steps_) {
+    try {
+      stack.reserve(step.arguments.size());
+      for (const internal::CompiledArgument& argument : step.arguments) {
+        stack.push_back(argument(values, symbols));
+      }
+      for (const GraphValue value : step.last_reads) {
+        values[value.index].reset();
+      }
+      step.call(stack, context, layer_);
+      store_results(stack, step.outputs, values);
+    } catch (const c10::Error& error) {
+      fail(step, error.msg());
+    } catch (const std::runtime_error& error) {  // a size that does not fit its argument's type
+      fail(step, error.what());
+    }
+    stack.clear();
+  }
+  Tensors outputs;
+  outputs.reserve(outputs_.size());
+  for (const GraphValue value : outputs_) {
+    outputs.push_back(value.defined() ? values[value.index] : at::Tensor());
+  }
+  return outputs;
+}
+
+}  // namespace millrace

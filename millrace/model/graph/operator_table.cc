@@ -1,0 +1,86 @@
+#include "millrace/model/graph/operator_table.h"
+
+#include <ATen/core/dispatch/Dispatcher.h>
+#include <fmt/format.h>
+#include <torch/csrc/jit/frontend/function_schema_parser.h>
+
+#include <cstring>
+#include <map>
+#include <optional>
+#include <utility>
+
+#include "millrace/base/text.h"
+
+namespace millrace {
+namespace {
+
+// By name. Written only while the library loads.
+std::map<std::string, std::pair<const char*, Kernel>>& internal_operators() {
+  static std::map<std::string, std::pair<const char*, Kernel>> operators;
+  return operators;
+}
+
+Tensors all_reduce_kernel(const KernelCall& call) {
+  const at::Tensor& own = call.tensor(0);
+  return {call.peers().sum(is_exclusive(own) ? std::move(call.arguments[0]).toTensor()
+                                             : own.clone(at::MemoryFormat::Contiguous))};
+}
+
+Tensors all_gather_kernel(const KernelCall& call) {
+  return {call.peers().gather(call.tensor(0), call.integer(1))};
+}
+
+const InternalOperator kAllReduceOperator("millrace::all_reduce(Tensor self) -> Tensor",
+                                          &all_reduce_kernel);
+const InternalOperator kAllGatherOperator("millrace::all_gather(Tensor self, int dim) -> Tensor",
+                                          &all_gather_kernel);
+
+}  // namespace
+
+LayerPeers& KernelCall::peers() const {
+  MILLRACE_CHECK(context.peers != nullptr,
+                 "no tensor-parallel group for a shard of layer " + layer);
+  return *context.peers;
+}
+
+InternalOperator::InternalOperator(const char* schema, Kernel kernel) {
+  internal_operators()[std::string(schema, std::strcspn(schema, "("))] = {schema, kernel};
+}
+
+const c10::FunctionSchema& GraphOperator::schema() const {
+  return handle == nullptr ? *kernel_schema : handle->schema();
+}
+
+bool GraphOperator::is_random() const {
+  // The fused attention kernel has the tag, but rejects dropout.
+  return handle != nullptr && handle->hasTag(at::Tag::nondeterministic_seeded) &&
+         !schema().name().starts_with("aten::_scaled_dot_product_flash_attention_for_cpu");
+}
+
+void GraphOperator::dispatch(torch::jit::Stack& stack) const { handle->callBoxed(stack); }
+
+GraphOperator find_graph_operator(const std::string& name) {
+  if (const auto own = internal_operators().find(name); own != internal_operators().end()) {
+    const auto& [schema, kernel] = own->second;
+    return {kernel, std::make_shared<c10::FunctionSchema>(torch::jit::parseSchema(schema))};
+  }
+  const std::size_t dot = name.find('.');
+  const std::string overload = dot == std::string::npos ? "" : name.substr(dot + 1);
+  const std::optional<c10::OperatorHandle> op = c10::Dispatcher::singleton().findSchema(
+      {name.substr(0, dot), overload == "default" ? "" : overload});
+  if (!op) {
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("this libtorch has no operator {}; convert the model again", in_quotes(name)));
+  }
+  return {.handle = std::make_shared<c10::OperatorHandle>(*op)};
+}
+
+bool is_exclusive(const at::Tensor& tensor) {
+  // Storage that is not resizable wraps memory that someone else owns.
+  return tensor.defined() && tensor.use_count() == 1 && tensor.has_storage() &&
+         tensor.storage().use_count() == 1 && tensor.storage().resizable() &&
+         tensor.is_contiguous();
+}
+
+}  // namespace millrace

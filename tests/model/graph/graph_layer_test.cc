@@ -1,0 +1,132 @@
+// Layers as operator graphs: rewriting them, and what the executor may do in place.
+#include "millrace/model/graph/graph_layer.h"
+
+#include <ATen/ops/embedding_dense_backward.h>
+#include <ATen/ops/tensor.h>
+#include <gmock/gmock.h>
+
+#include <string>
+
+#include "millrace/model/graph/accumulation.h"
+#include "millrace/model/graph/compiled_graph.h"
+#include "millrace/model/layers.h"
+#include "tests/model/reference.h"
+
+namespace millrace::testing {
+namespace {
+
+using ::testing::ElementsAre;
+
+LayerDefinition definition_of(const LayerPtr& layer) {
+  return dynamic_cast<const GraphLayer&>(*layer).definition();
+}
+
+std::vector<std::string> operators_of(const Graph& graph) {
+  std::vector<std::string> names;
+  for (const GraphNode& node : graph.nodes) {
+    names.push_back(node.op);
+  }
+  return names;
+}
+
+TEST(GraphLayer, ARewrittenDefinitionMakesALayer) {
+  LayerDefinition definition = definition_of(linear("fc", 3, 2, /*bias=*/false));
+  definition.graphs = [original = definition.graphs](std::size_t num_inputs) {
+    LayerGraphs graphs = original(num_inputs);
+    GraphValue& output = graphs.forward.outputs[0];
+    output = GraphBuilder(graphs, graphs.forward)("aten::neg", {output});
+    return graphs;
+  };
+  const at::Tensor x = random_tensor({4, 5, 3}, at::kDouble, 1);
+  const at::Tensor weight = random_tensor({2, 3}, at::kDouble, 2);
+  Tensors saved;
+  const at::Tensor y = make_graph_layer(definition)->forward({}, x, {weight}, saved);
+  EXPECT_LE(difference(y, x.matmul(weight.t()).neg()), 1e-12);
+}
+
+TEST(GraphLayer, AShardHasCollectiveNodes) {
+  const LayerGraphs graphs = definition_of(conv2d("c", 2, 4, 3)->split(1, 2)).graphs(1);
+  EXPECT_THAT(operators_of(graphs.forward),
+              ElementsAre("aten::convolution", "millrace::all_gather"));
+  EXPECT_THAT(to_string(graphs.input_gradient), ::testing::HasSubstr("= millrace::all_reduce(%"));
+}
+
+TEST(GraphLayer, OneSumTakesDifferentNumbersOfInputs) {
+  const LayerPtr layer = add("sum");
+  const at::Tensor x = random_tensor({2, 3}, at::kFloat, 1);
+  Tensors of_three;
+  Tensors of_two;
+  Tensors kept;
+  layer->forward({}, {x, x, x}, {}, of_three);
+  layer->forward({}, {x, x}, {}, of_two);
+  EXPECT_EQ(layer->backward_input({}, of_three, {}, x, true, kept).size(), 3U);
+  EXPECT_EQ(layer->backward_input({}, of_two, {}, x, true, kept).size(), 2U);
+}
+
+TEST(CompiledGraph, OverwritesOnlyWhatNothingElseRefersTo) {
+  LayerGraphs graphs = new_layer_graphs(1, 0);
+  const GraphBuilder op(graphs, graphs.forward);
+  graphs.forward.outputs = {op("aten::mul.Scalar", {op("aten::t", {graphs.inputs[0]}), 2})};
+  const CompiledGraph compiled(graphs.forward);
+  const auto run = [&](at::Tensor input) {
+    Tensors values(graphs.num_values);
+    values[graphs.inputs[0].index] = std::move(input);
+    return compiled.run(values, {}).front();
+  };
+  at::Tensor x = random_tensor({5}, at::kDouble, 1);
+  const at::Tensor doubled = x.mul(2);
+  const void* memory = x.data_ptr();
+  EXPECT_NE(run(x).data_ptr(), memory);
+  const at::Tensor result = run(std::move(x));
+  EXPECT_EQ(result.data_ptr(), memory);
+  EXPECT_TRUE(same_bits(result, doubled));
+}
+
+// Runs the weight-gradient graph of a layer with one input and one weight. Returns its operators.
+std::vector<std::string> accumulate_into(const at::Tensor& sum, LayerGraphs graphs,
+                                         const at::Tensor& input, const at::Tensor& gradient) {
+  const Graph graph = accumulating_graph(graphs);
+  Tensors values(graphs.num_values);
+  values[graphs.inputs[0].index] = input;
+  values[graphs.gradients[0].index] = gradient;
+  values[graphs.sums[0].index] = sum;
+  CompiledGraph(graph).run(values, {});
+  return operators_of(graph);
+}
+
+TEST(Accumulation, AProductAddsIntoTheSumThroughTransposes) {
+  const at::Tensor x = random_tensor({3, 4}, at::kDouble, 1);
+  const at::Tensor dy = random_tensor({4, 2}, at::kDouble, 2);
+  for (int transposes = 0; transposes < 4; ++transposes) {
+    LayerGraphs graphs = new_layer_graphs(1, 1);
+    const GraphBuilder op(graphs, graphs.weight_gradient);
+    GraphValue gradient = op("aten::mm", {graphs.inputs[0], graphs.gradients[0]});
+    at::Tensor expected = x.mm(dy);
+    for (int i = 0; i < transposes; ++i) {
+      gradient = op("aten::t", {gradient});
+      expected = expected.t();
+    }
+    graphs.weight_gradient.outputs = {gradient};
+    const at::Tensor sum = expected.new_ones(expected.sizes());
+    const std::vector<std::string> operators = accumulate_into(sum, graphs, x, dy);
+    EXPECT_EQ(std::ssize(operators), 1 + transposes % 2);
+    EXPECT_EQ(operators.back(), "aten::addmm_");
+    EXPECT_LE(difference(sum, expected.add(1)), 1e-12) << transposes;
+  }
+}
+
+TEST(Accumulation, AnEmbeddingGradientSkipsPaddingAndChecksIndices) {
+  LayerGraphs graphs = new_layer_graphs(1, 1);
+  graphs.weight_gradient.outputs = {GraphBuilder(graphs, graphs.weight_gradient)(
+      "aten::embedding_dense_backward", {graphs.gradients[0], graphs.inputs[0], 4, 1, false})};
+  const at::Tensor indices = at::tensor({3, 1, 0, 3}, at::kInt);
+  const at::Tensor dy = random_tensor({4, 2}, at::kDouble, 1);
+  const at::Tensor sum = dy.new_ones({4, 2});
+  EXPECT_THAT(accumulate_into(sum, graphs, indices, dy), ElementsAre("millrace::accumulate_rows_"));
+  EXPECT_LE(difference(sum, at::embedding_dense_backward(dy, indices, 4, 1, false).add(1)), 1e-12);
+  EXPECT_THAT(message_of([&] { accumulate_into(sum, graphs, indices.add(1), dy); }),
+              ::testing::HasSubstr("index 4 is out of range"));
+}
+
+}  // namespace
+}  // namespace millrace::testing
