@@ -42,7 +42,7 @@ millrace_fuzzed(data -O0
 millrace_fuzzed(launch -O0 millrace/launch/hosts.cc)
 millrace_fuzzed(comm -O0 millrace/comm/frame.cc millrace/comm/control/message.cc)
 millrace_fuzzed(model -O0
-  millrace/model/graph/arguments.cc millrace/model/graph/converted.cc millrace/model/graph/graph*.cc
-  millrace/model/graph/si*.cc)
+  millrace/model/graph/arguments.cc millrace/model/graph/co*.cc millrace/model/graph/*_reader.cc
+  millrace/model/graph/graph.cc millrace/model/graph/si*.cc)
 millrace_fuzzed(checkpoint -O0 millrace/checkpoint/safetensors*.cc)
 millrace_fuzzed(targets -O0 tests/fuzz/*target*.cc tests/fuzz/libfuzzer_main.cc)

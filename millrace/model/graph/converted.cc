@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/model/graph/graph_layer.h"
+#include "millrace/model/graph/layer_reader.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace {
@@ -128,7 +128,7 @@ Model read_converted(const Document& manifest, const StateDict& tensors) {
   TensorSpecs previous;
   for (Reader& layer : reader.objects("layers")) {
     const int before = static_cast<int>(model.layers.size()) - 1;
-    model.append(internal::graph_layer(layer, *parts, previous, owners),
+    model.append(internal::read_converted_layer(layer, *parts, previous, owners),
                  before < 0 ? std::vector{kModelInput} : std::vector{before, kModelInput});
     previous = model.layers.back()->outputs({});
   }
