@@ -31,8 +31,6 @@ const std::vector<Constraint>& constraints() {
       {kSharding, kLoadBalancing, "parallel.deal",
        "replicas that share state must run the same number of microbatches",
        "set deal = \"fixed\""},
-      {kSharding, kTensorParallel, "parallel.shard", "ZeRO shards whole layers",
-       "set shard or split to \"none\""},
       {kZero3, kWrappedModule, "parallel.shard",
        "autograd keeps the weights from the forward to the backward, while ZeRO-3 frees them",
        "set shard = \"zero-2\", or use a native layer"},

@@ -16,4 +16,22 @@ ShardRange shard_range(int member, int members, int64_t elements) {
   return {border(member), border(member + 1)};
 }
 
+ShardRange intersection(ShardRange a, ShardRange b) {
+  const int64_t begin = std::max(a.begin, b.begin);
+  return {begin, std::max(begin, std::min(a.end, b.end))};
+}
+
+std::vector<ShardUnit> shard_units(const std::vector<int64_t>& layer_bytes, int64_t unit_bytes) {
+  std::vector<ShardUnit> units(1);
+  for (const int64_t bytes : layer_bytes) {
+    const ShardUnit last = units.back();
+    if (bytes > 0 && last.bytes > 0 && last.bytes + bytes > unit_bytes) {
+      units.push_back({last.end_layer, last.end_layer, 0});
+    }
+    ++units.back().end_layer;
+    units.back().bytes += bytes;
+  }
+  return units;
+}
+
 }  // namespace millrace

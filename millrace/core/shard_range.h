@@ -1,8 +1,9 @@
-// The one definition of which part of a sharded stage's flat buffers each of its replicas keeps
-// (see Shard in core/plan.h). Pure function.
+// How ZeRO divides a stage: into units of consecutive layers, and each unit over the stage's
+// replicas (see Shard in core/plan.h). Pure functions.
 #pragma once
 
 #include <cstdint>
+#include <vector>
 
 namespace millrace {
 
@@ -18,5 +19,23 @@ struct ShardRange {
 // and begin on multiples of 16 elements, sizes as equal as that allows; empty where there are
 // fewer multiples than members.
 ShardRange shard_range(int member, int members, int64_t elements);
+
+// The elements in both; empty if there are none.
+ShardRange intersection(ShardRange a, ShardRange b);
+
+// Smaller layers are merged up to this size, so that a message's latency does not dominate.
+inline constexpr int64_t kShardUnitBytes = 1 << 20;
+
+// Layers [first_layer, end_layer) of a stage, which are gathered and reduced together.
+struct ShardUnit {
+  int first_layer = 0;
+  int end_layer = 0;
+  int64_t bytes = 0;
+};
+
+// Divides layers with these parameter sizes into at least one unit. A unit is larger than
+// `unit_bytes` only if it has a single layer with parameters.
+std::vector<ShardUnit> shard_units(const std::vector<int64_t>& layer_bytes,
+                                   int64_t unit_bytes = kShardUnitBytes);
 
 }  // namespace millrace

@@ -1,8 +1,8 @@
 #include "millrace/exchange/shard_group.h"
 
-#include <ATen/ops/empty.h>
-
 #include <algorithm>
+#include <array>
+#include <functional>
 #include <utility>
 
 #include "millrace/base/error.h"
@@ -11,138 +11,104 @@
 namespace millrace {
 namespace {
 
-at::Tensor slice(const at::Tensor& whole, ShardRange range) {
-  return whole.narrow(0, range.begin, range.size());
-}
-
+// Block by block, because `sum` may be one of the shards.
 template <class T>
-void sum_parts(const std::vector<at::Tensor>& parts, at::Tensor& out) {
-  std::vector<const T*> buffers;
-  buffers.reserve(parts.size());
-  for (const at::Tensor& part : parts) {
-    buffers.push_back(part.data_ptr<T>());
+void sum_shards(const std::vector<at::Tensor>& shards, const at::Tensor& sum, bool adds) {
+  constexpr int64_t kBlock = 2048;
+  std::array<T, kBlock> block{};
+  std::vector<const T*> sources(shards.size());
+  for (int64_t begin = 0; begin < sum.numel(); begin += kBlock) {
+    const int64_t count = std::min(kBlock, sum.numel() - begin);
+    for (std::size_t i = 0; i < shards.size(); ++i) {
+      sources[i] = shards[i].const_data_ptr<T>() + begin;
+    }
+    sum_into<T>(sources, count, block.data());
+    T* out = sum.data_ptr<T>() + begin;
+    if (adds) {
+      std::transform(out, out + count, block.begin(), out, std::plus<>());
+    } else {
+      std::copy_n(block.begin(), count, out);
+    }
   }
-  sum_into<T>(buffers, out.numel(), out.data_ptr<T>());
 }
 
 }  // namespace
 
-ShardGroup::ShardGroup(Communicator& communicator, int stage, std::vector<int> ranks,
-                       int64_t elements)
+ShardGroup::ShardGroup(Communicator& communicator, int stage, std::vector<int> ranks)
     : communicator_(communicator),
       stage_(stage),
       ranks_(std::move(ranks)),
-      member_(static_cast<int>(std::find(ranks_.begin(), ranks_.end(), communicator.rank()) -
-                               ranks_.begin())),
-      elements_(elements) {
+      member_(static_cast<int>(std::ranges::find(ranks_, communicator.rank()) - ranks_.begin())) {
   MILLRACE_CHECK(member_ < num_members(), "the rank is not a replica of the stage");
 }
 
-void ShardGroup::send(int member, const at::Tensor& part, Transfer& transfer) {
-  if (part.numel() == 0) {
-    return;  // the receiver knows as much
-  }
-  const MessageTag tag{
-      .kind = kShardMessage, .stage = stage_, .microbatch = call_, .to_stage = stage_};
-  transfer.bytes += communicator_.send(ranks_[static_cast<std::size_t>(member)], tag, part).bytes;
+at::Tensor ShardGroup::shard_of(const at::Tensor& whole, int member) const {
+  const ShardRange range = shard_range(member, num_members(), whole.numel());
+  return whole.narrow(0, range.begin, range.size());
 }
 
-at::Tensor ShardGroup::receive(int member, const at::Tensor& like, Transfer& transfer) {
-  if (like.numel() == 0) {
-    return like;
-  }
-  const MessageTag tag{
-      .kind = kShardMessage, .stage = stage_, .microbatch = call_, .to_stage = stage_};
-  const Fingerprint expected = fingerprint_of(like);
+MessageTag ShardGroup::tag(int64_t number) const {
+  return {.kind = kShardMessage, .stage = stage_, .microbatch = number, .to_stage = stage_};
+}
+
+// An empty shard is a message too: it tells the receiver how far this replica has come.
+void ShardGroup::send(int member, const at::Tensor& shard) {
+  const int rank = ranks_[static_cast<std::size_t>(member)];
+  transfer_.bytes +=
+      communicator_.send(rank, tag(num_started_), shard.numel() > 0 ? shard : at::Tensor()).bytes;
+}
+
+at::Tensor ShardGroup::receive(int member, int64_t number, const at::Tensor& like) {
+  const Fingerprint expected = fingerprint_of(like.numel() > 0 ? like : at::Tensor());
   Transfer received;
-  at::Tensor part =
-      communicator_.receive(ranks_[static_cast<std::size_t>(member)], tag, &expected, &received);
-  transfer.wait_s += received.wait_s;
-  return part;
+  const at::Tensor shard = communicator_.receive(ranks_[static_cast<std::size_t>(member)],
+                                                 tag(number), &expected, &received);
+  transfer_.wait_s += received.wait_s;
+  return shard.defined() ? shard : like;
 }
 
-Transfer ShardGroup::reduce_scatter(const at::Tensor& whole, at::Tensor& sum, bool adds) {
-  MILLRACE_CHECK(whole.numel() == elements_ && sum.numel() == own().size());
-  ++call_;
-  Transfer transfer;
-  for (int other = 0; other < num_members(); ++other) {
-    if (other != member_) {
-      send(other, slice(whole, range(other)), transfer);
+ShardGroup::Pending ShardGroup::start_all_gather(const at::Tensor& own) {
+  ++num_started_;
+  for (int step = 1; step < num_members(); ++step) {
+    send((member_ + step) % num_members(), own);
+  }
+  return {num_started_, own};
+}
+
+void ShardGroup::finish_all_gather(const Pending& pending, const at::Tensor& whole) {
+  for (int step = 0; step < num_members(); ++step) {
+    const int other = (member_ + num_members() - step) % num_members();
+    const at::Tensor place = shard_of(whole, other);
+    const at::Tensor shard = step == 0 ? pending.own : receive(other, pending.number, place);
+    if (place.numel() > 0 && place.const_data_ptr() != shard.const_data_ptr()) {
+      place.copy_(shard);
     }
   }
-  const at::Tensor own_part = slice(whole, own());
-  std::vector<at::Tensor> parts;
-  for (int other = 0; other < num_members(); ++other) {
-    parts.push_back(other == member_ ? own_part : receive(other, own_part, transfer));
+}
+
+ShardGroup::Pending ShardGroup::start_reduce_scatter(const at::Tensor& whole) {
+  ++num_started_;
+  for (int step = 1; step < num_members(); ++step) {
+    const int other = (member_ + step) % num_members();
+    send(other, shard_of(whole, other));
   }
-  at::Tensor total = at::empty(own_part.sizes(), own_part.options());
-  if (whole.scalar_type() == at::kDouble) {
-    sum_parts<double>(parts, total);
+  return {num_started_, shard_of(whole, member_)};
+}
+
+void ShardGroup::finish_reduce_scatter(const Pending& pending, const at::Tensor& sum, bool adds) {
+  MILLRACE_CHECK(sum.numel() == pending.own.numel());
+  std::vector<at::Tensor> shards;
+  for (int other = 0; other < num_members(); ++other) {
+    shards.push_back(other == member_ ? pending.own : receive(other, pending.number, pending.own));
+  }
+  if (sum.scalar_type() == at::kDouble) {
+    sum_shards<double>(shards, sum, adds);
   } else {
-    MILLRACE_CHECK(whole.scalar_type() == at::kFloat, "gradients are float32 or float64");
-    sum_parts<float>(parts, total);
+    MILLRACE_CHECK(sum.scalar_type() == at::kFloat, "gradients are float32 or float64");
+    sum_shards<float>(shards, sum, adds);
   }
-  if (adds) {
-    sum.add_(total);
-  } else {
-    sum.copy_(total);
-  }
-  return transfer;
 }
 
-Transfer ShardGroup::all_gather(const at::Tensor& own_part, at::Tensor& whole) {
-  MILLRACE_CHECK(whole.numel() == elements_ && own_part.numel() == own().size());
-  ++call_;
-  Transfer transfer;
-  for (int other = 0; other < num_members(); ++other) {
-    if (other != member_) {
-      send(other, own_part, transfer);
-    }
-  }
-  for (int other = 0; other < num_members(); ++other) {
-    at::Tensor place = slice(whole, range(other));
-    if (other != member_) {
-      place.copy_(receive(other, place, transfer));
-    } else if (place.numel() > 0 && place.data_ptr() != own_part.data_ptr()) {
-      place.copy_(own_part);
-    }
-  }
-  return transfer;
-}
-
-at::Tensor ShardGroup::join(const at::Tensor& own_part) {
-  at::Tensor whole = at::empty({elements_}, own_part.options());
-  all_gather(own_part.clone(), whole);
-  return whole;
-}
-
-at::Tensor ShardGroup::join_at(int root, const at::Tensor& own_part) {
-  ++call_;
-  Transfer transfer;
-  if (member_ != root) {
-    send(root, own_part.clone(), transfer);
-    return {};
-  }
-  at::Tensor whole = at::empty({elements_}, own_part.options());
-  for (int other = 0; other < num_members(); ++other) {
-    at::Tensor place = slice(whole, range(other));
-    place.copy_(other == member_ ? own_part : receive(other, place, transfer));
-  }
-  return whole;
-}
-
-std::vector<at::Tensor> ShardGroup::collect(int root, const at::Tensor& own_part) {
-  ++call_;
-  Transfer transfer;
-  std::vector<at::Tensor> all;
-  if (member_ != root) {
-    send(root, own_part.clone(), transfer);
-    return all;
-  }
-  for (int other = 0; other < num_members(); ++other) {
-    all.push_back(other == member_ ? own_part.clone() : receive(other, own_part, transfer));
-  }
-  return all;
-}
+Transfer ShardGroup::take_transfer() { return std::exchange(transfer_, Transfer{}); }
 
 }  // namespace millrace

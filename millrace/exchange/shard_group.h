@@ -1,10 +1,11 @@
-// ShardGroup: how the replicas of a sharded stage exchange: reduce-scatter and all-gather of flat
-// buffers, by messages that every engine carries. Each replica sends every other one what that one
-// needs, so that it sends (P-1)/P of the buffer in either, the least that there is.
+// ShardGroup: reduce-scatter and all-gather among the replicas of a sharded stage, by messages that
+// every backend carries. Each replica sends (P-1)/P of the buffer in either. A buffer is divided as
+// shard_range() says.
 //
-// One object a replica, used from its rank's thread; all replicas make the same calls in the same
-// order. What is handed over is not copied where the engine can do without: see what each call says
-// about its buffers.
+// A collective is started, which never blocks, and finished later; several may be in progress. One
+// object per replica, used from its rank's thread; all replicas start the same collectives in the
+// same order. What is sent is not copied: do not write to it until a collective has finished that
+// the others start after they finish this one.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -17,47 +18,49 @@
 
 namespace millrace {
 
-// MessageTag::kind of its messages; `stage` is the stage, `microbatch` counts calls.
+// MessageTag::kind of its messages; `stage` is the stage, `microbatch` counts collectives.
 inline constexpr uint8_t kShardMessage = 113;
 
 class ShardGroup {
  public:
-  // `ranks`: the stage's, ascending, this one among them; `elements`: of its flat buffers.
-  ShardGroup(Communicator& communicator, int stage, std::vector<int> ranks, int64_t elements);
+  // A collective that was started, and this replica's contribution to it.
+  struct Pending {
+    int64_t number = 0;
+    at::Tensor own;
+  };
+
+  // `ranks`: the stage's, ascending, this one among them.
+  ShardGroup(Communicator& communicator, int stage, std::vector<int> ranks);
 
   int num_members() const { return static_cast<int>(ranks_.size()); }
   int member() const { return member_; }
-  ShardRange range(int member) const { return shard_range(member, num_members(), elements_); }
-  ShardRange own() const { return range(member_); }
 
-  // All of these block until the other replicas' parts are here, and throw what
-  // Communicator::receive throws. They return what was waited and what this replica sent.
-  //
-  // `sum` [own().size()] becomes the sum of all replicas' `whole` [elements] over the own range, or
-  // with `adds` is increased by it, added in member order on every element: equal bits for any
-  // timing. Others read `whole` until they are through with the same call: it is not written to
-  // before a later call with them ended; `sum` may be the own range of it.
-  Transfer reduce_scatter(const at::Tensor& whole, at::Tensor& sum, bool adds);
-  // `whole` becomes all replicas' `own` [own().size()], joined. Others read `own` as above; it may
-  // be that range of `whole`.
-  Transfer all_gather(const at::Tensor& own, at::Tensor& whole);
-  // The same of copies, in a tensor of its own, for members that want it: all, or with `root` that
-  // one; an undefined tensor for the others. `own` may be written to at once.
-  at::Tensor join(const at::Tensor& own);
-  at::Tensor join_at(int root, const at::Tensor& own);
-  // One tensor of equal shape and dtype from each member, at `root`; empty at the others.
-  std::vector<at::Tensor> collect(int root, const at::Tensor& own);
+  // `whole` becomes all replicas' `own`, joined. `own` may be this replica's range of `whole`.
+  // Finishing blocks, and throws what Communicator::receive throws.
+  Pending start_all_gather(const at::Tensor& own);
+  void finish_all_gather(const Pending& pending, const at::Tensor& whole);
+
+  // `sum` becomes the sum of all replicas' `whole` over this replica's range, or with `adds` is
+  // increased by it. Members are added in order, so the bits do not depend on timing. `sum` may be
+  // that range of `whole`.
+  Pending start_reduce_scatter(const at::Tensor& whole);
+  void finish_reduce_scatter(const Pending& pending, const at::Tensor& sum, bool adds);
+
+  // What was sent and waited since the last call.
+  Transfer take_transfer();
 
  private:
-  void send(int member, const at::Tensor& part, Transfer& transfer);
-  at::Tensor receive(int member, const at::Tensor& like, Transfer& transfer);
+  at::Tensor shard_of(const at::Tensor& whole, int member) const;
+  MessageTag tag(int64_t number) const;
+  void send(int member, const at::Tensor& shard);
+  at::Tensor receive(int member, int64_t number, const at::Tensor& like);
 
   Communicator& communicator_;
   int stage_;
   std::vector<int> ranks_;
   int member_;
-  int64_t elements_;
-  int64_t call_ = 0;
+  int64_t num_started_ = 0;
+  Transfer transfer_;
 };
 
 }  // namespace millrace

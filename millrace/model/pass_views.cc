@@ -10,25 +10,29 @@
 namespace millrace {
 
 PassViews::PassViews(const Stage& stage, const at::Tensor& flat)
-    : flat_(flat), views_(stage.views(flat)) {
+    : PassViews(stage, flat, 0, stage.num_layers()) {}
+
+PassViews::PassViews(const Stage& stage, const at::Tensor& flat, int first, int end)
+    : flat_(flat), views_(stage.views(flat, first, end)) {
+  const int64_t offset = stage.flat_range(first).first;
   std::vector<std::size_t> there;
-  for (int l = 0; l < stage.num_layers(); ++l) {
-    const auto [begin, end] = stage.flat_range(l);
-    if (stage.device_of(l).is_cpu() || begin == end) {
+  for (int l = first; l < end; ++l) {
+    const Span span{stage.flat_range(l).first - offset, stage.flat_range(l).second - offset};
+    if (stage.device_of(l).is_cpu() || span.begin == span.end) {
       continue;
     }
-    there.push_back(static_cast<std::size_t>(l));
-    if (!spans_.empty() && spans_.back().end == begin) {
-      spans_.back().end = end;
+    there.push_back(static_cast<std::size_t>(l - first));
+    if (!spans_.empty() && spans_.back().end == span.begin) {
+      spans_.back().end = span.end;
     } else {
-      spans_.push_back({begin, end});
+      spans_.push_back(span);
     }
   }
   if (there.empty()) {
     return;
   }
   copy_ = at::zeros(flat.sizes(), flat.options().device(stage.device()));
-  WeightViews copies = stage.views(copy_);
+  WeightViews copies = stage.views(copy_, first, end);
   for (const std::size_t l : there) {
     views_[l] = std::move(copies[l]);
   }

@@ -19,6 +19,8 @@ class PassViews {
   PassViews() = default;  // of no buffer: get() is empty
   // The copy starts at zero. Shares memory with `flat`.
   PassViews(const Stage& stage, const at::Tensor& flat);
+  // Of layers [first, end) and their part of the buffer. Layers and elements count from its start.
+  PassViews(const Stage& stage, const at::Tensor& flat, int first, int end);
 
   const WeightViews& get() const { return views_; }
 

@@ -6,6 +6,8 @@
 
 #include <algorithm>
 
+#include "millrace/model/stage.h"
+
 namespace millrace {
 namespace {
 
@@ -59,6 +61,27 @@ at::Tensor rows_of(const at::Tensor& whole, const std::vector<RowRange>& rows) {
     pieces.push_back(whole.narrow(0, range.begin, range.end - range.begin));
   }
   return at::cat(pieces, 0);
+}
+
+std::vector<ShardRange> ranges_in_whole(const ParameterSlot& slot, ShardRange own) {
+  if (own.size() == 0) {
+    return {};
+  }
+  if (slot.rows.empty()) {
+    return {own};
+  }
+  const int64_t row = slot.elements / slot.shape.front();
+  std::vector<ShardRange> ranges;
+  int64_t first = 0;  // of these rows, among the slot's elements
+  for (const RowRange& rows : slot.rows) {
+    const int64_t count = (rows.end - rows.begin) * row;
+    const int64_t shift = rows.begin * row - first;
+    if (const ShardRange range = intersection(own, {first, first + count}); range.size() > 0) {
+      ranges.push_back({range.begin + shift, range.end + shift});
+    }
+    first += count;
+  }
+  return ranges;
 }
 
 at::Tensor joined(const std::vector<PartialTensor>& parts) {

@@ -14,9 +14,12 @@
 #include <string>
 #include <vector>
 
+#include "millrace/core/shard_range.h"
 #include "millrace/model/model.h"
 
 namespace millrace {
+
+struct ParameterSlot;
 
 // In how many parts a layer of the model can be split at most; 1 where it stays whole.
 int most_parts(const Model& model, const Layer& layer);
@@ -27,6 +30,10 @@ std::set<std::string> split_layers(const Model& model, int parts);
 // The rows of a whole parameter that a part has, in their order: a copy; without rows the whole.
 // Throws Error(kInvalidArgument) where the parameter has fewer.
 at::Tensor rows_of(const at::Tensor& whole, const std::vector<RowRange>& rows);
+
+// Where the elements `own` of a stage's parameter lie in the flattened whole parameter, in order.
+// No range is empty.
+std::vector<ShardRange> ranges_in_whole(const ParameterSlot& slot, ShardRange own);
 
 // A part of a parameter, or of what is kept for one.
 struct PartialTensor {

@@ -19,23 +19,23 @@ namespace {
 
 using internal::NativeGuard;
 
-template <typename T>
-void fill(T* out, const ParameterSpec& parameter, const RandomKey& key) {
-  const int64_t elements = parameter.elements();
-  std::vector<RowRange> rows = parameter.rows;
-  int64_t row_elements = 1;
-  if (rows.empty()) {
-    rows.push_back({0, elements});
-  } else {
-    row_elements = elements / parameter.shape.front();
+// Writes the initial values of the elements `range` of the whole parameter.
+void initialize_range(const at::Tensor& out, const ParameterSpec& parameter, ShardRange range,
+                      const RandomKey& key) {
+  if (parameter.initial.defined()) {
+    const at::Tensor whole =
+        parameter.rows.empty() ? parameter.initial.expand(parameter.shape) : parameter.initial;
+    out.copy_(whole.reshape({-1}).narrow(0, range.begin, range.size()));
+    return;
   }
-  // A draw is an element's of the whole parameter.
-  for (const RowRange& range : rows) {
-    for (int64_t i = range.begin * row_elements; i < range.end * row_elements; ++i) {
+  internal::with_float_type(out.scalar_type(), [&](auto zero) {
+    using T = decltype(zero);
+    T* next = out.data_ptr<T>();
+    for (int64_t i = range.begin; i < range.end; ++i) {
       const double draw = 2.0 * key.uniform(static_cast<uint64_t>(i)) - 1.0;
-      *out++ = static_cast<T>(parameter.constant + parameter.bound * draw);
+      *next++ = static_cast<T>(parameter.constant + parameter.bound * draw);
     }
-  }
+  });
 }
 
 // A tensor at a border of the stage must be [B, sample shape...] of the contract's dtype.
@@ -78,15 +78,13 @@ void accumulate(at::Tensor& sum, bool& owned, at::Tensor part) {
 
 }  // namespace
 
-const Tensors& Stage::given(std::size_t step, const WeightViews& views, Tensors& own) const {
-  if (steps_[step].borrowed.empty()) {
-    return views[step];
-  }
-  own = at::TensorList(views[step]).slice(0, steps_[step].num_own).vec();
+Tensors Stage::given(std::size_t step, PassParameters& parameters, ViewsOf views_of) const {
+  Tensors views = (parameters.*views_of)(static_cast<int>(step));
+  views.resize(steps_[step].num_own);
   for (const auto& [owner, parameter] : steps_[step].borrowed) {
-    own.push_back(views[owner][parameter]);
+    views.push_back((parameters.*views_of)(static_cast<int>(owner))[parameter]);
   }
-  return own;
+  return views;
 }
 
 bool Stage::takes_data() const {
@@ -115,6 +113,20 @@ std::pair<int64_t, int64_t> Stage::flat_range(int index) const {
   const Step& step = steps_.at(static_cast<std::size_t>(index));
   return {step.flat_begin, step.flat_end};
 }
+
+int Stage::last_user(int first, int end) const {
+  const auto is_among = [&](const auto& borrowed) {
+    return std::cmp_greater_equal(borrowed.first, first) && std::cmp_less(borrowed.first, end);
+  };
+  int last = num_layers() - 1;
+  while (last >= end &&
+         std::ranges::none_of(steps_[static_cast<std::size_t>(last)].borrowed, is_among)) {
+    --last;
+  }
+  return last;
+}
+
+at::ScalarType Stage::dtype() const { return model_->dtype(); }
 
 at::Tensor Stage::new_flat() const {
   return at::zeros({flat_elements_}, at::TensorOptions().dtype(model_->dtype()));
@@ -151,45 +163,51 @@ void Stage::commit(const Tensors& accumulators, const Tensors& buffers) const {
   }
 }
 
-void Stage::initialize(at::Tensor& flat, uint64_t seed) const {
+void Stage::initialize(at::Tensor& flat, uint64_t seed) const { initialize(flat, 0, seed); }
+
+void Stage::initialize(const at::Tensor& piece, int64_t first, uint64_t seed) const {
   const NativeGuard guard;
   const RandomKey key = RandomKey(seed).with("init");
   for (std::size_t s = 0; s < slots_.size(); ++s) {
     const auto& [owner, parameter] = initial_[s];
-    const at::Tensor view =
-        flat.narrow(0, slots_[s].offset, slots_[s].elements).view(slots_[s].shape);
-    if (parameter.initial.defined()) {
-      view.copy_(rows_of(parameter.initial, parameter.rows));
-      continue;
+    const ParameterSlot& slot = slots_[s];
+    const ShardRange wanted = intersection(
+        {first - slot.offset, first + piece.numel() - slot.offset}, {0, slot.elements});
+    int64_t next = slot.offset + wanted.begin - first;
+    for (const ShardRange range : ranges_in_whole(slot, wanted)) {
+      initialize_range(piece.narrow(0, next, range.size()), parameter, range,
+                       key.with(owner).with(parameter.name));
+      next += range.size();
     }
-    const RandomKey own = key.with(owner).with(parameter.name);
-    internal::with_float_type(view.scalar_type(), [&](auto zero) {
-      fill(view.data_ptr<decltype(zero)>(), initial_[s].second, own);
-    });
   }
 }
 
-WeightViews Stage::views(const at::Tensor& flat) const {
-  MILLRACE_CHECK(flat.dim() == 1 && flat.numel() == flat_elements_ && flat.is_contiguous(),
-                 "not a flat buffer of this stage");
+WeightViews Stage::views(const at::Tensor& flat) const { return views(flat, 0, num_layers()); }
+
+WeightViews Stage::views(const at::Tensor& flat, int first, int end) const {
+  const int64_t begin = flat_range(first).first;
+  MILLRACE_CHECK(
+      flat.dim() == 1 && flat.numel() == flat_range(end - 1).second - begin && flat.is_contiguous(),
+      "not a flat buffer of this stage");
   const NativeGuard guard;
-  WeightViews result(static_cast<std::size_t>(num_layers()));
+  WeightViews result(static_cast<std::size_t>(end - first));
   auto slot = slots_.begin();
-  for (int i = 0; i < num_layers(); ++i) {
+  for (int i = 0; i < end; ++i) {
     for (; slot != slots_.end() && slot->layer == layer(i).name(); ++slot) {
-      result[static_cast<std::size_t>(i)].push_back(
-          flat.narrow(0, slot->offset, slot->elements).view(slot->shape));
+      if (i >= first) {
+        result[static_cast<std::size_t>(i - first)].push_back(
+            flat.narrow(0, slot->offset - begin, slot->elements).view(slot->shape));
+      }
     }
   }
   return result;
 }
 
 Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
-                       const WeightViews& weights, const at::Tensor& target, Stash& stash,
+                       PassParameters& parameters, const at::Tensor& target, Stash& stash,
                        LossSums& sums) const {
   const NativeGuard guard;
-  MILLRACE_CHECK(weights.size() == steps_.size() && inputs.size() == inputs_.size() &&
-                 context.buffers.size() == buffer_slots_.size());
+  MILLRACE_CHECK(inputs.size() == inputs_.size() && context.buffers.size() == buffer_slots_.size());
   stash.saved.assign(steps_.size(), {});
   stash.kept.assign(steps_.size(), {});
   stash.loss_gradients.clear();
@@ -204,7 +222,6 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   }
   LayerContext own = context;
   Tensors gathered;
-  Tensors shared;
   for (std::size_t i = 0; i < steps_.size(); ++i) {
     const Step& step = steps_[i];
     own.buffers = context.buffers.slice(step.first_buffer, step.num_buffers);
@@ -221,7 +238,10 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
       }
       taken = gathered;
     }
-    Tensors made = step.layer->forward_all(own, taken, given(i, weights, shared), stash.saved[i]);
+    parameters.enter(Pass::kForward, static_cast<int>(i));
+    Tensors made = step.layer->forward_all(
+        own, taken, given(i, parameters, &PassParameters::weights), stash.saved[i]);
+    parameters.leave(Pass::kForward, static_cast<int>(i));
     MILLRACE_CHECK(made.size() == step.num_outputs,
                    "layer " + step.layer->name() + " must return one tensor per output");
     std::ranges::move(made, values.begin() + static_cast<std::ptrdiff_t>(step.first_output));
@@ -276,9 +296,27 @@ at::Tensor Stage::take_gradient(std::size_t value, Tensors& pending,
   return sum;
 }
 
-Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
-                         c10::ArrayRef<BorderGradient> gradients, const WeightViews* sums,
-                         const LayerDone& done) const {
+// The input-gradient half of one layer.
+Tensors Stage::step_back(std::size_t index, Stash& stash, const Tensors& weights,
+                         Tensors grads) const {
+  const Step& step = steps_[index];
+  MILLRACE_CHECK(grads.size() > 1 || grads.front().defined() || model_->converted != nullptr,
+                 "no gradient for layer " + step.layer->name());
+  for (at::Tensor& grad : grads) {
+    move_to(grad, step.device);
+  }
+  if (stash.keeps_inputs_only) {
+    recompute(index, stash, weights);
+  }
+  Tensors back = step.layer->backward_input_all(stash.context, stash.saved[index], weights, grads,
+                                                step.need_input_gradient, stash.kept[index]);
+  MILLRACE_CHECK(back.size() == (step.need_input_gradient ? step.sources.size() : 0),
+                 "layer " + step.layer->name() + " must return one gradient per input");
+  return back;
+}
+
+Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
+                         c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const {
   const NativeGuard guard;
   MILLRACE_CHECK(stash.saved.size() == steps_.size() && stash.kept.size() == steps_.size() &&
                      (!is_last_ || !stash.loss_gradients.empty()),
@@ -291,7 +329,6 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
     }
   }
   Tensors pending(first_use_.back());
-  Tensors shared;
   for (std::size_t i = steps_.size(); i-- > 0;) {
     const Step& step = steps_[i];
     const bool makes_loss = is_last_ && i + 1 == steps_.size();
@@ -299,27 +336,18 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
     for (std::size_t k = grads.size(); k < step.num_outputs; ++k) {
       grads.push_back(take_gradient(step.first_output + k, pending, gradients));
     }
-    if (!step.has_backward) {
-      continue;
+    parameters.enter(pass, static_cast<int>(i));
+    Tensors back;
+    if (step.has_backward) {
+      back = step_back(i, stash, given(i, parameters, &PassParameters::weights), std::move(grads));
     }
-    MILLRACE_CHECK(grads.size() > 1 || grads.front().defined() || model_->converted != nullptr,
-                   "no gradient for layer " + step.layer->name());
-    for (at::Tensor& grad : grads) {
-      move_to(grad, step.device);
-    }
-    const Tensors& own = given(i, weights, shared);
-    if (stash.keeps_inputs_only) {
-      recompute(i, stash, own);
-    }
-    Tensors back = step.layer->backward_input_all(stash.context, stash.saved[i], own, grads,
-                                                  step.need_input_gradient, stash.kept[i]);
-    MILLRACE_CHECK(back.size() == (step.need_input_gradient ? step.sources.size() : 0),
-                   "layer " + step.layer->name() + " must return one gradient per input");
-    if (sums != nullptr) {
-      step.layer->backward_weight(stash.context, stash.kept[i], given(i, *sums, shared));
+    if (step.has_backward && pass == Pass::kBackward) {
+      step.layer->backward_weight(stash.context, stash.kept[i],
+                                  given(i, parameters, &PassParameters::sums));
       stash.kept[i].clear();
       tell(step, done);
     }
+    parameters.leave(pass, static_cast<int>(i));
     for (std::size_t k = 0; k < back.size(); ++k) {
       pending[static_cast<std::size_t>(step.uses[k])] = std::move(back[k]);
     }
@@ -335,17 +363,25 @@ Tensors Stage::walk_back(Stash& stash, const WeightViews& weights,
   return result;
 }
 
-Tensors Stage::backward(Stash& stash, const WeightViews& weights,
-                        c10::ArrayRef<BorderGradient> gradients, const WeightViews& sums,
-                        const LayerDone& done) const {
-  Tensors result = walk_back(stash, weights, gradients, &sums, done);
+Tensors Stage::backward(Stash& stash, PassParameters& parameters,
+                        c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const {
+  Tensors result = walk_back(Pass::kBackward, stash, parameters, gradients, done);
   stash.kept.clear();
   return result;
 }
 
-Tensors Stage::backward_input(Stash& stash, const WeightViews& weights,
+Tensors Stage::backward_input(Stash& stash, PassParameters& parameters,
                               c10::ArrayRef<BorderGradient> gradients) const {
-  return walk_back(stash, weights, gradients, nullptr, {});
+  return walk_back(Pass::kInputGradient, stash, parameters, gradients, {});
+}
+
+void Stage::skip(Pass pass, PassParameters& parameters) const {
+  const NativeGuard guard;
+  for (int i = 0; i < num_layers(); ++i) {
+    const int layer = pass == Pass::kForward ? i : num_layers() - 1 - i;
+    parameters.enter(pass, layer);
+    parameters.leave(pass, layer);
+  }
 }
 
 void Stage::tell_all(const LayerDone& done) const {
@@ -370,40 +406,75 @@ void Stage::recompute(std::size_t index, Stash& stash, const Tensors& weights) c
   step.layer->forward_all(own, inputs, weights, stash.saved[index]);
 }
 
-void Stage::backward_weight(c10::ArrayRef<Stash*> stashes, const WeightViews& sums,
+void Stage::add_weight_gradients(std::size_t index, c10::ArrayRef<Stash*> stashes,
+                                 const Tensors& sums) const {
+  const Layer& layer = *steps_[index].layer;
+  if (stashes.size() < 2 || !layer.joins_kept()) {
+    for (const Stash* stash : stashes) {
+      layer.backward_weight(stash->context, stash->kept[index], sums);
+    }
+    return;
+  }
+  Tensors joined;
+  for (std::size_t k = 0; k < stashes.front()->kept[index].size(); ++k) {
+    Tensors parts;
+    for (const Stash* stash : stashes) {
+      parts.push_back(stash->kept[index][k]);
+    }
+    joined.push_back(at::cat(parts));
+  }
+  layer.backward_weight(stashes.front()->context, joined, sums);
+}
+
+void Stage::backward_weight(c10::ArrayRef<Stash*> stashes, PassParameters& parameters,
                             const LayerDone& done) const {
   const NativeGuard guard;
   for (const Stash* stash : stashes) {
     MILLRACE_CHECK(stash->kept.size() == steps_.size(),
                    "the weight-gradient pass ran before its input-gradient pass");
   }
-  Tensors shared;
   // The same order as in backward, so that both sum alike to the last bit.
   for (std::size_t i = steps_.size(); i-- > 0;) {
-    const Layer& layer = *steps_[i].layer;
-    if (steps_[i].has_backward && stashes.size() > 1 && layer.joins_kept()) {
-      Tensors joined;
-      for (std::size_t k = 0; k < stashes.front()->kept[i].size(); ++k) {
-        Tensors parts;
-        for (const Stash* stash : stashes) {
-          parts.push_back(stash->kept[i][k]);
-        }
-        joined.push_back(at::cat(parts));
-      }
-      layer.backward_weight(stashes.front()->context, joined, given(i, sums, shared));
-    } else if (steps_[i].has_backward) {
-      for (const Stash* stash : stashes) {
-        layer.backward_weight(stash->context, stash->kept[i], given(i, sums, shared));
-      }
+    parameters.enter(Pass::kWeightGradient, static_cast<int>(i));
+    if (steps_[i].has_backward) {
+      add_weight_gradients(i, stashes, given(i, parameters, &PassParameters::sums));
     }
     for (Stash* stash : stashes) {
       stash->kept[i].clear();
     }
     tell(steps_[i], done);
+    parameters.leave(Pass::kWeightGradient, static_cast<int>(i));
   }
   for (Stash* stash : stashes) {
     stash->kept.clear();
   }
+}
+
+Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
+                       const WeightViews& weights, const at::Tensor& target, Stash& stash,
+                       LossSums& sums) const {
+  MILLRACE_CHECK(weights.size() == steps_.size());
+  WholeParameters parameters(&weights, nullptr);
+  return forward(context, inputs, parameters, target, stash, sums);
+}
+
+Tensors Stage::backward(Stash& stash, const WeightViews& weights,
+                        c10::ArrayRef<BorderGradient> gradients, const WeightViews& sums,
+                        const LayerDone& done) const {
+  WholeParameters parameters(&weights, &sums);
+  return backward(stash, parameters, gradients, done);
+}
+
+Tensors Stage::backward_input(Stash& stash, const WeightViews& weights,
+                              c10::ArrayRef<BorderGradient> gradients) const {
+  WholeParameters parameters(&weights, nullptr);
+  return backward_input(stash, parameters, gradients);
+}
+
+void Stage::backward_weight(c10::ArrayRef<Stash*> stashes, const WeightViews& sums,
+                            const LayerDone& done) const {
+  WholeParameters parameters(nullptr, &sums);
+  backward_weight(stashes, parameters, done);
 }
 
 }  // namespace millrace

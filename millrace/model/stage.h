@@ -26,6 +26,7 @@
 #include <vector>
 
 #include "millrace/model/model.h"
+#include "millrace/model/pass_parameters.h"
 
 namespace millrace {
 
@@ -64,10 +65,6 @@ struct BorderGradient {
   int consumer = 0;  // its stage
   at::Tensor tensor;
 };
-
-// Views of one flat buffer, per layer in stage order, per parameter of its own. Made once per live
-// version.
-using WeightViews = std::vector<Tensors>;
 
 // What a microbatch leaves between its forward and its backward.
 struct Stash {
@@ -130,11 +127,18 @@ class Stage {
   int64_t flat_elements() const { return flat_elements_; }  // padding included (always zero)
   // First and one past the last element of a layer's own parameters, padding included.
   std::pair<int64_t, int64_t> flat_range(int index) const;
+  // The last layer that is among [first, end) or borrows a parameter of one of them.
+  int last_user(int first, int end) const;
+  at::ScalarType dtype() const;  // of the flat buffers
 
   at::Tensor new_flat() const;  // zeros
   void initialize(at::Tensor& flat,
                   uint64_t seed) const;  // initial values by (seed, layer, parameter)
+  // The same for a `piece` of the flat buffer that starts at element `first`.
+  void initialize(const at::Tensor& piece, int64_t first, uint64_t seed) const;
   WeightViews views(const at::Tensor& flat) const;
+  // Of layers [first, end), given their part of the flat buffer.
+  WeightViews views(const at::Tensor& flat, int first, int end) const;
 
   const std::vector<BufferSlot>& buffer_slots() const { return buffer_slots_; }
   Tensors new_buffers() const;  // initial values, one tensor a slot
@@ -148,7 +152,7 @@ class Stage {
   // before the backward. An input or gradient of another shape or dtype than the contract's is
   // Error(kInvalidArgument). `context.buffers` holds the stage's buffers.
   // Outside training, a last stage without a target returns the model's outputs instead.
-  Tensors forward(const LayerContext& context, at::TensorList inputs, const WeightViews& weights,
+  Tensors forward(const LayerContext& context, at::TensorList inputs, PassParameters& parameters,
                   const at::Tensor& target, Stash& stash, LossSums& sums) const;
 
   // Both halves, layer by layer: adds weight gradients of the loss sum into `sums`; returns one
@@ -156,14 +160,26 @@ class Stage {
   // order of the layers that consume them; an output with several consumer stages has several, the
   // model's own output none. Each tensor's gradients are summed in the order of its consumers:
   // those in this stage, then those outside. Frees the stash as it goes.
+  Tensors backward(Stash& stash, PassParameters& parameters,
+                   c10::ArrayRef<BorderGradient> gradients, const LayerDone& done = {}) const;
+  Tensors backward_input(Stash& stash, PassParameters& parameters,
+                         c10::ArrayRef<BorderGradient> gradients) const;
+  // What a backward tells, when there is none.
+  void tell_all(const LayerDone& done) const;
+  // Of several microbatches at once, ascending: where a layer can, as one larger call.
+  void backward_weight(c10::ArrayRef<Stash*> stashes, PassParameters& parameters,
+                       const LayerDone& done = {}) const;
+  // The pass of an empty microbatch: enters and leaves every layer, and computes nothing.
+  void skip(Pass pass, PassParameters& parameters) const;
+
+  // The four passes on WholeParameters.
+  Tensors forward(const LayerContext& context, at::TensorList inputs, const WeightViews& weights,
+                  const at::Tensor& target, Stash& stash, LossSums& sums) const;
   Tensors backward(Stash& stash, const WeightViews& weights,
                    c10::ArrayRef<BorderGradient> gradients, const WeightViews& sums,
                    const LayerDone& done = {}) const;
   Tensors backward_input(Stash& stash, const WeightViews& weights,
                          c10::ArrayRef<BorderGradient> gradients) const;
-  // What a backward tells, when there is none.
-  void tell_all(const LayerDone& done) const;
-  // Of several microbatches at once, ascending: where a layer can, as one larger call.
   void backward_weight(c10::ArrayRef<Stash*> stashes, const WeightViews& sums,
                        const LayerDone& done = {}) const;
 
@@ -201,11 +217,14 @@ class Stage {
       std::map<std::pair<std::string, std::string>, std::pair<std::size_t, std::size_t>>;
   void place_parameters(std::size_t index, ParameterPlaces& places);
   void find_devices();
-  // What layer `step` is given of a flat buffer's views. Made in `own` where it borrows some.
-  const Tensors& given(std::size_t step, const WeightViews& views, Tensors& own) const;
-  Tensors walk_back(Stash& stash, const WeightViews& weights,
-                    c10::ArrayRef<BorderGradient> gradients, const WeightViews* sums,
-                    const LayerDone& done) const;
+  // The weights or sums that layer `step` is given: its own, then those that it borrows.
+  using ViewsOf = const Tensors& (PassParameters::*)(int);
+  Tensors given(std::size_t step, PassParameters& parameters, ViewsOf views_of) const;
+  Tensors walk_back(Pass pass, Stash& stash, PassParameters& parameters,
+                    c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const;
+  Tensors step_back(std::size_t index, Stash& stash, const Tensors& weights, Tensors grads) const;
+  void add_weight_gradients(std::size_t index, c10::ArrayRef<Stash*> stashes,
+                            const Tensors& sums) const;
   static void tell(const Step& step, const LayerDone& done);
   void recompute(std::size_t index, Stash& stash, const Tensors& weights) const;
   at::Tensor take_gradient(std::size_t value, Tensors& pending,

@@ -141,7 +141,8 @@ std::vector<Hyperparameters> Optimizer::settings_for(const UpdateFactors& factor
 
 template <typename T>
 void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
-                                  at::Tensor& gradient_sum, const UpdateFactors& factors) {
+                                  at::Tensor& gradient_sum, const UpdateFactors& factors,
+                                  at::IntArrayRef whole_offsets) {
   const std::vector<Hyperparameters> settings = settings_for(factors);
   const std::vector<int64_t>& offsets = layout_.offsets;
   double* ages = updates_.defined() ? updates_.data_ptr<double>() : nullptr;
@@ -150,9 +151,13 @@ void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
     if (ages != nullptr) {
       ages[p] += 1;
     }
-    update_parameter(ParameterUpdate<T>{.current = current.data_ptr<T>() + offsets[p],
-                                        .target = target.data_ptr<T>() + offsets[p],
-                                        .gradient = gradient_sum.data_ptr<T>() + offsets[p],
+    const auto start_in = [&](const at::Tensor& buffer) {
+      return buffer.data_ptr<T>() +
+             (buffer.numel() > layout_.elements ? whole_offsets[p] : offsets[p]);
+    };
+    update_parameter(ParameterUpdate<T>{.current = start_in(current),
+                                        .target = start_in(target),
+                                        .gradient = start_in(gradient_sum),
                                         .offset = offsets[p],
                                         .count = end - offsets[p],
                                         .samples = static_cast<T>(factors.samples),
@@ -165,13 +170,21 @@ void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
 
 void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
                        const UpdateFactors& factors) {
-  MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
   MILLRACE_CHECK(current.numel() == layout_.elements && target.numel() == layout_.elements &&
                  gradient_sum.numel() == layout_.elements);
+  update(current, target, gradient_sum, factors, layout_.offsets);
+}
+
+void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                       const UpdateFactors& factors, at::IntArrayRef whole_offsets) {
+  MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
+  MILLRACE_CHECK(whole_offsets.size() == layout_.offsets.size() &&
+                 std::min({current.numel(), target.numel(), gradient_sum.numel()}) >=
+                     layout_.elements);
   if (layout_.dtype == at::kDouble) {
-    update_parameters<double>(current, target, gradient_sum, factors);
+    update_parameters<double>(current, target, gradient_sum, factors, whole_offsets);
   } else {
-    update_parameters<float>(current, target, gradient_sum, factors);
+    update_parameters<float>(current, target, gradient_sum, factors, whole_offsets);
   }
 }
 

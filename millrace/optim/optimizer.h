@@ -90,6 +90,10 @@ class Optimizer {
   // out of range or needs a state buffer that the configuration did not.
   void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
               const UpdateFactors& factors);
+  // The same for the optimizer of a ZeRO shard. A buffer that is larger than the layout is the
+  // whole stage's, where the shard's part of parameter p starts at `whole_offsets[p]`.
+  void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+              const UpdateFactors& factors, at::IntArrayRef whole_offsets);
 
   // Flat like the weights; they share memory with the optimizer.
   const std::vector<OptimizerBuffer>& state() const { return state_; }
@@ -124,7 +128,7 @@ class Optimizer {
   std::vector<Hyperparameters> settings_for(const UpdateFactors& factors) const;
   template <typename T>
   void update_parameters(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
-                         const UpdateFactors& factors);
+                         const UpdateFactors& factors, at::IntArrayRef whole_offsets);
 
   FlatLayout layout_;
   Hyperparameters defaults_;

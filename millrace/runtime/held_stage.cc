@@ -11,25 +11,15 @@
 namespace millrace {
 namespace {
 
+// Whether the replicas divide at least what `level` divides.
+bool shards(const StageSetup& setup, Shard level) {
+  return setup.shard >= level && setup.replicas.size() > 1;
+}
+
 at::Tensor initial_weights(const Stage& stage, uint64_t seed) {
   at::Tensor flat = stage.new_flat();
   stage.initialize(flat, seed);
   return flat;
-}
-
-bool shards(const StageSetup& setup) {
-  return setup.shard != Shard::kNothing && setup.replicas.size() > 1;
-}
-
-FlatLayout layout_of(const Stage& stage, const StageSetup& setup, at::ScalarType dtype, int rank) {
-  if (!shards(setup)) {
-    return flat_layout(stage, dtype);
-  }
-  const auto member = std::find(setup.replicas.begin(), setup.replicas.end(), rank);
-  const ShardRange own =
-      shard_range(static_cast<int>(member - setup.replicas.begin()),
-                  static_cast<int>(setup.replicas.size()), stage.flat_elements());
-  return shard_layout(stage, own, dtype).flat;
 }
 
 }  // namespace
@@ -45,11 +35,10 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
       stage(*worker.model, setup.layers,
             {setup.part, std::max(1, static_cast<int>(setup.parts.size()))}, worker.computes_on),
       borders(*worker.model, stage, worker.stage_of_layer),
-      versions(stage, initial_weights(stage, worker.seed)),
-      optimizer(
-          make_optimizer(worker.train, layout_of(stage, setup, worker.dtype, communicator.rank()))),
-      gradient(stage.new_flat()),
-      gradient_views(stage, gradient),
+      versions(stage,
+               shards(setup, Shard::kZero3) ? at::Tensor() : initial_weights(stage, worker.seed)),
+      gradient(shards(setup, Shard::kZero2) ? at::Tensor() : stage.new_flat()),
+      gradient_views(gradient.defined() ? PassViews(stage, gradient) : PassViews()),
       buffers(stage.new_buffers()) {
   if (worker.train.batch_norm == "deferred") {
     accumulators = stage.new_accumulators();
@@ -57,11 +46,12 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
   if (setup.replicas.size() > 1 && !buffers.empty()) {
     buffer_group = communicator.group(setup.replicas);
   }
-  if (shards(setup)) {
+  if (shards(setup, Shard::kZero1)) {
     MILLRACE_CHECK(worker.rule == "bsp", "ZeRO sharding requires rule = \"bsp\"");
     sharded = std::make_unique<ShardedState>(
-        setup.shard, ShardGroup(communicator, setup.stage, setup.replicas, stage.flat_elements()),
-        ShardedState::Parts{stage, versions, gradient, gradient_views, *optimizer});
+        setup.shard, ShardGroup(communicator, setup.stage, setup.replicas),
+        ShardedState::Whole{stage, versions, gradient, gradient_views}, setup.unit_bytes,
+        worker.seed);
   } else if (setup.replicas.size() > 1) {
     ExchangeSetup own{.rule = worker.rule,
                       .rule_options = worker.rule_options,
@@ -78,13 +68,18 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
     }
     exchange = std::make_unique<Exchange>(own, communicator);
   }
+  optimizer = make_optimizer(worker.train, sharded != nullptr ? sharded->layout().packed()
+                                                              : flat_layout(stage, worker.dtype));
 }
 
 MemoryUse HeldStage::memory() const {
   MemoryUse use;
-  use.weight_bytes = sharded != nullptr ? sharded->weight_bytes() : versions.bytes();
-  use.gradient_bytes =
-      sharded != nullptr ? sharded->gradient_bytes() : static_cast<int64_t>(gradient.nbytes());
+  use.weight_bytes = versions.bytes();
+  use.gradient_bytes = gradient.defined() ? static_cast<int64_t>(gradient.nbytes()) : 0;
+  if (sharded != nullptr) {
+    use.weight_bytes += sharded->weight_bytes();
+    use.gradient_bytes += sharded->gradient_bytes();
+  }
   for (const OptimizerBuffer& buffer : optimizer->state()) {
     use.optimizer_bytes += static_cast<int64_t>(buffer.tensor.nbytes());
   }
@@ -97,24 +92,34 @@ void HeldStage::collect_gradient() {
   }
 }
 
-std::pair<at::Tensor, int64_t> HeldStage::reduced_gradient() const {
+std::vector<ShardRange> HeldStage::updated_ranges() const {
   if (sharded == nullptr) {
-    return {gradient, 0};
+    return {{0, stage.flat_elements()}};
   }
-  return {sharded->gradient(), sharded->group().own().begin};
+  std::vector<ShardRange> ranges;
+  for (const ShardLayout::Unit& unit : sharded->layout().units()) {
+    ranges.push_back(unit.own);
+  }
+  return ranges;
+}
+
+at::Tensor HeldStage::reduced_gradient(ShardRange range) const {
+  return sharded == nullptr ? gradient.narrow(0, range.begin, range.size())
+                            : sharded->layout().view(sharded->gradient(), range);
 }
 
 double HeldStage::squared_gradient_norm() const {
-  const auto [sums, first] = reduced_gradient();
-  if (part == 0 && std::ranges::none_of(stage.slots(), &ParameterSlot::is_copy)) {
-    return squared_norm(sums);
-  }
   double sum = 0;
+  if (part == 0 && std::ranges::none_of(stage.slots(), &ParameterSlot::is_copy)) {
+    for (const ShardRange range : updated_ranges()) {
+      sum += squared_norm(reduced_gradient(range));
+    }
+    return sum;
+  }
   for (const ParameterSlot& slot : stage.slots()) {
-    const int64_t begin = std::max<int64_t>(slot.offset - first, 0);
-    const int64_t end = std::min(slot.offset + slot.elements - first, sums.numel());
-    if (begin < end && !slot.is_copy && (part == 0 || !slot.rows.empty())) {
-      sum += squared_norm(sums.narrow(0, begin, end - begin));
+    if (!slot.is_copy && (part == 0 || !slot.rows.empty())) {
+      const ShardRange all{slot.offset, slot.offset + slot.elements};
+      sum += squared_norm(reduced_gradient(sharded == nullptr ? all : sharded->layout().own(slot)));
     }
   }
   return sum;

@@ -31,6 +31,7 @@ struct StageSetup {
   Shard shard = Shard::kNothing;  // what they divide, where there are several
   int part = 0;                   // of split layers
   std::vector<int> parts{};       // world ranks of the replica's parts, in order; empty: not split
+  int64_t unit_bytes = kShardUnitBytes;  // up to which ZeRO merges layers
 };
 
 struct HeldStage {
@@ -40,10 +41,11 @@ struct HeldStage {
   // All that backwards added is in `gradient`.
   void collect_gradient();
 
-  // The gradient sums that this rank updates, and the place of their first in the flat buffer.
-  std::pair<at::Tensor, int64_t> reduced_gradient() const;
-  // Their squared norm. Part 0 counts what all parts have, and a tied parameter counts at its
-  // owner.
+  // The ranges of the flat buffer that this rank updates, and the gradient sums of a part of one.
+  std::vector<ShardRange> updated_ranges() const;
+  at::Tensor reduced_gradient(ShardRange range) const;
+  // The squared norm of all of them. Part 0 counts what all parts have, and a tied parameter counts
+  // at its owner.
   double squared_gradient_norm() const;
   // Where split layers meet; null where none are.
   LayerPeers* layer_peers() const { return peers.get(); }
@@ -57,7 +59,7 @@ struct HeldStage {
   StageBorders borders;
   WeightVersions versions;
   std::unique_ptr<Optimizer> optimizer;
-  at::Tensor gradient;  // flat sums; of a sharded stage undefined where nothing needs them whole
+  at::Tensor gradient;  // flat sums; undefined under zero-2 and zero-3
   PassViews gradient_views;
   bool has_uncollected = false;  // backwards added to gradient_views since collect_gradient()
   Tensors buffers;             // in buffer_slots() order: no versions, updated in order of forwards

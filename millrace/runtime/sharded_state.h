@@ -1,77 +1,112 @@
-// ShardedState: what a replica of a sharded stage keeps of its weights, gradient and optimizer
-// state, and how that becomes whole and a shard again where GATHER, FREE and REDUCE stand
-// (schedule/shard.h). Memory that is not needed is really given back: of zero-3 a replica holds its
-// shard of the weights between runs, of zero-2 and zero-3 its shard of the gradient.
+// ShardedState: one replica's weights and gradient sums of a ZeRO stage. It gathers and reduces
+// them unit by unit (runtime/shard_layout.h), at one of two times:
+// - per visit: GATHER gathers all units, FREE frees them, and REDUCE reduces all of them;
+// - layerwise: a pass gathers a unit before its first layer, while the next unit is on its way, and
+//   frees it after its last. A backward then starts the unit's reduction and goes on.
 //
 // Part of a HeldStage; used from the rank's thread only. Source: "ZeRO: Memory Optimizations Toward
-// Training Trillion Parameter Models" (SC'20), section 5.
+// Training Trillion Parameter Models" (SC'20), sections 5 and 7.
 #pragma once
 
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
+#include <functional>
+#include <optional>
 #include <vector>
 
 #include "millrace/core/plan.h"
 #include "millrace/exchange/shard_group.h"
-#include "millrace/model/stage.h"
-#include "millrace/optim/optimizer.h"
+#include "millrace/model/pass_parameters.h"
+#include "millrace/runtime/shard_layout.h"
 #include "millrace/runtime/versions.h"
 
 namespace millrace {
 
-// The parameters that a range of the flat buffer meets, and how they lie in it.
-struct ShardLayout {
-  FlatLayout flat;
-  std::vector<std::size_t> slots;  // indices into Stage::slots()
-};
-ShardLayout shard_layout(const Stage& stage, ShardRange range, at::ScalarType dtype);
-
-class ShardedState {
+class ShardedState final : public PassParameters {
  public:
-  // What it turns into shards: the stage's initial weights in `versions`, and the buffer of
-  // gradient sums. All of these outlive it.
-  struct Parts {
+  // What the stage keeps whole. All of it outlives the state.
+  struct Whole {
     const Stage& stage;
-    WeightVersions& versions;
-    at::Tensor& gradient;
-    PassViews& gradient_views;
-    Optimizer& optimizer;  // of shard_layout()
+    WeightVersions& versions;         // has no buffer under zero-3
+    const at::Tensor& gradient;       // defined under zero-1 only
+    const PassViews& gradient_views;  // of `gradient`
   };
-  ShardedState(Shard shard, ShardGroup group, const Parts& parts);
+  // Under zero-3, initializes the replica's shard of the weights from `seed`.
+  ShardedState(Shard shard, ShardGroup group, const Whole& whole, int64_t unit_bytes,
+               uint64_t seed);
 
-  // Weights are whole in `versions` from now on. Collective.
-  Transfer gather();
-  // Of zero-3: only the shard stays.
+  // Before a segment. If `layerwise`, all replicas must run the same passes; see Stage::skip().
+  // `on_allocation` is called whenever a unit has become whole.
+  void begin_segment(bool layerwise, std::function<void()> on_allocation = {});
+
+  // The schedule's actions. Collective.
+  void gather();
   void free();
-  bool is_freed() const { return freed_; }  // weights are not whole
-  bool frees() const { return shard_ == Shard::kZero3; }
+  void reduce();
 
-  // Before a backward: there is a whole buffer for its sums.
-  void prepare_gradient();
-  // The sums over all replicas' buffers join the shard's; collective.
-  Transfer reduce();
+  void enter(Pass pass, int layer) override;
+  const Tensors& weights(int layer) override;
+  const Tensors& sums(int layer) override;
+  void leave(Pass pass, int layer) override;
 
-  // The replica's shard of weights and of gradient sums; they share memory.
+  const ShardLayout& layout() const { return layout_; }
+  bool shards_weights() const { return shard_ == Shard::kZero3; }
+  // The buffers with the replica's shard: packed if that state is sharded, else whole.
   at::Tensor weights();
-  at::Tensor gradient();
-  ShardGroup& group() { return group_; }
+  at::Tensor gradient() const;
+  // A whole copy of one of these two, made of every replica's shard. Collective.
+  at::Tensor join(const at::Tensor& buffer);
 
-  // Indices into Stage::slots() of the parameters that the shard meets, in the optimizer's order.
-  const std::vector<std::size_t>& slots() const { return slots_; }
-
-  // Bytes of weights and of gradients that are here now.
+  // What was sent and waited since the last call.
+  Transfer take_transfer() { return group_.take_transfer(); }
+  // Bytes that this object holds now.
   int64_t weight_bytes() const;
   int64_t gradient_bytes() const;
 
  private:
+  // The weights or the gradient of one unit, while they are whole.
+  struct UnitBuffer {
+    at::Tensor flat;
+    PassViews views;
+  };
+  struct Reduction {
+    std::size_t unit = 0;
+    ShardGroup::Pending pending;
+  };
+
+  const ShardLayout::Unit& unit(std::size_t index) const { return layout_.units()[index]; }
+  const Tensors& views_of(const std::vector<UnitBuffer>& buffers, int layer) const;
+  void hold(std::size_t index, at::Tensor flat, UnitBuffer& buffer);
+  ShardGroup::Pending start_gather(std::size_t index);
+  at::Tensor take_gather_buffer(int64_t elements);
+  void gather_next(Pass pass);
+  void free_unit(std::size_t index);
+  void prepare_sums(std::size_t index);
+  void start_reduction(std::size_t index);
+  void finish_reduction();
+
   Shard shard_;
   ShardGroup group_;
-  Parts parts_;
-  std::vector<std::size_t> slots_;
-  at::Tensor weights_;   // of zero-3: the shard
-  at::Tensor gradient_;  // of zero-2 and zero-3: the shard
-  bool freed_ = false;
+  Whole whole_;
+  ShardLayout layout_;
+  at::Tensor weights_;   // packed; zero-3 only
+  at::Tensor gradient_;  // packed; zero-2 and zero-3 only
+
+  // By layer: the units that it is the first, and the last, to need.
+  std::vector<std::vector<std::size_t>> first_needed_;
+  std::vector<std::vector<std::size_t>> last_needed_;
+  std::vector<std::size_t> unit_of_layer_;
+  std::vector<std::size_t> backward_order_;  // of the units' gathers
+
+  bool layerwise_ = false;
+  std::function<void()> on_allocation_;
+  std::vector<UnitBuffer> unit_weights_;
+  std::vector<UnitBuffer> unit_sums_;
+  Tensors spare_;                 // gather buffers to reuse
+  std::size_t num_gathered_ = 0;  // units, in this pass
+  ShardGroup::Pending prefetch_;  // of the next unit of this pass
+  std::optional<Reduction> reduction_;
 };
 
 }  // namespace millrace

@@ -14,11 +14,6 @@ namespace {
 
 constexpr uint8_t kTieMessage = 114;
 
-ShardRange overlap_of(ShardRange a, ShardRange b) {
-  const int64_t begin = std::max(a.begin, b.begin);
-  return {begin, std::max(begin, std::min(a.end, b.end))};
-}
-
 }  // namespace
 
 TiedGradients::TiedGradients(const WorkerSetup& setup, Communicator& communicator)
@@ -39,14 +34,17 @@ TiedGradients::TiedGradients(const WorkerSetup& setup, Communicator& communicato
     const std::vector<int>& ranks = setup.stage_replicas[s];
     const auto num_ranks = static_cast<int>(ranks.size());
     const bool sharded = own.shard != Shard::kNothing && num_ranks > 1;
+    std::vector<ShardLayout> layouts;
+    for (int member = 0; sharded && member < num_ranks; ++member) {
+      layouts.emplace_back(stage, member, num_ranks, own.unit_bytes);
+    }
     for (const ParameterSlot& slot : stage.slots()) {
       Holder holder{static_cast<int>(s), slot.offset, ranks, {}, sharded};
-      for (int member = 0; member < num_ranks; ++member) {
-        const ShardRange held = sharded ? shard_range(member, num_ranks, stage.flat_elements())
-                                        : ShardRange{0, stage.flat_elements()};
-        holder.ranges.push_back(
-            overlap_of({held.begin - slot.offset, held.end - slot.offset}, {0, slot.elements}));
+      for (const ShardLayout& layout : layouts) {
+        const ShardRange held = layout.own(slot);
+        holder.ranges.push_back({held.begin - slot.offset, held.end - slot.offset});
       }
+      holder.ranges.resize(ranks.size(), {0, slot.elements});
       by_name[slot.name].push_back(std::move(holder));
     }
   }
@@ -62,7 +60,7 @@ TiedGradients::TiedGradients(const WorkerSetup& setup, Communicator& communicato
 ShardRange TiedGradients::piece(const Holder& from, std::size_t sender, const Holder& to,
                                 std::size_t receiver) {
   const bool sends = from.sharded || receiver % from.ranks.size() == sender;
-  return sends ? overlap_of(from.ranges[sender], to.ranges[receiver]) : ShardRange{0, 0};
+  return sends ? intersection(from.ranges[sender], to.ranges[receiver]) : ShardRange{0, 0};
 }
 
 std::size_t TiedGradients::member_of(const Holder& holder) const {
@@ -71,8 +69,7 @@ std::size_t TiedGradients::member_of(const Holder& holder) const {
 }
 
 at::Tensor TiedGradients::elements(HeldStage& held, const Holder& holder, ShardRange range) {
-  const auto [gradient, first] = held.reduced_gradient();
-  return gradient.narrow(0, holder.offset + range.begin - first, range.size());
+  return held.reduced_gradient({holder.offset + range.begin, holder.offset + range.end});
 }
 
 MessageTag TiedGradients::tag(std::size_t tie, const Holder& from, const Holder& to) const {

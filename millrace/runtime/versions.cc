@@ -8,7 +8,7 @@ namespace millrace {
 
 WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(&stage) {
   Buffer buffer;
-  buffer.views = PassViews(stage, initial);
+  buffer.views = initial.defined() ? PassViews(stage, initial) : PassViews();
   buffer.flat = std::move(initial);
   buffer.version = 0;
   buffers_.push_back(std::move(buffer));
@@ -66,7 +66,7 @@ WeightVersions::Buffer& WeightVersions::find(int64_t version) {
 
 const WeightViews& WeightVersions::read(int64_t version) {
   Buffer& buffer = find(version);
-  MILLRACE_CHECK(buffer.flat.defined(), "sharded weights were read before GATHER");
+  MILLRACE_CHECK(buffer.flat.defined(), "a zero-3 stage has no whole weights");
   if (std::exchange(buffer.written, false)) {
     buffer.views.upload();
   }
@@ -135,18 +135,6 @@ void WeightVersions::aggregate() {
     mean.add_(flat(newest_version_ - age));
   }
   mean.div_(static_cast<double>(count));
-}
-
-void WeightVersions::release() {
-  MILLRACE_CHECK(buffers_.size() == 1, "a sharded stage must have exactly one weight version");
-  buffers_.front().flat.reset();
-  buffers_.front().views = PassViews();
-}
-
-void WeightVersions::restore(at::Tensor flat) {
-  buffers_.front().views = PassViews(*stage_, flat);
-  buffers_.front().flat = std::move(flat);
-  buffers_.front().written = true;
 }
 
 int64_t WeightVersions::bytes() const {

@@ -18,7 +18,8 @@ namespace millrace {
 
 class WeightVersions {
  public:
-  // `initial` becomes version 0 of the first segment.
+  // `initial` becomes version 0 of the first segment. Undefined under zero-3: versions are then
+  // only counted, and read() throws.
   WeightVersions(const Stage& stage, at::Tensor initial);
 
   // Starts a segment: the newest weights become version 0, and those of `actions` (annotated) that
@@ -46,10 +47,6 @@ class WeightVersions {
   int64_t newest_version() const { return newest_version_; }
   int peak_live() const { return peak_live_; }  // versions, over all segments
 
-  // Of a sharded stage, which has one version: its memory is given back, and read() throws, until
-  // restore() brings the same weights in another buffer.
-  void release();
-  void restore(at::Tensor flat);
   int64_t bytes() const;  // of all buffers now
 
  private:

@@ -98,7 +98,7 @@ LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed, cons
                           std::vector<Tensors>* outputs) {
   Evaluation handler(*this, lowered, feed, model, outputs);
   interpret(lowered, communicator_->rank(), 1, handler);
-  return handler.sums();
+  return handler.finish();
 }
 
 void Worker::finish(const Action& action, int64_t step, int64_t samples, double start_s) const {

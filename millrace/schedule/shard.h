@@ -32,6 +32,8 @@ bool is_sharded(const LoweredSchedule& lowered, int stage);
 // is one run: 2N(P-1)/P under all three. Where a rank comes back to a stage for each microbatch, up
 // to 2M GATHERs and M REDUCEs.
 //
+// The passes of a layerwise stage (schedule/layerwise.h) do the work of these actions themselves.
+//
 // Throws Error(kUnsupported) when replicas of a stage would meet unequal numbers of times.
 void shard_lists(LoweredSchedule& lowered, Shard shard);
 

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cmath>
 #include <exception>
 #include <map>
 #include <optional>
@@ -152,6 +153,10 @@ Session::Session(const SessionSetup& setup)
       }
       std::sort(held.replicas.begin(), held.replicas.end());
       held.shard = setup_.plan.shard;
+      if (emulation_) {
+        held.unit_bytes = std::llround(kShardUnitBytes *
+                                       emulation_->parameter_scale(stage, setup_.model->dtype()));
+      }
       worker.stages.push_back(std::move(held));
     }
     worker.stage_of_layer = stage_of_layer;

@@ -165,7 +165,6 @@ class Session {
   void report_stalls(const Callback& callback);
   void average_buffers();
   class SettledWeights;
-  class WholeWeights;
   std::map<std::pair<int, int>, at::Tensor> settle();
   void visit_replicas(const std::function<void(const std::string& prefix, int rank, int stage,
                                                HeldStage& held)>& visit);

@@ -1,6 +1,5 @@
 // A session's tensors by name: the pieces that this process holds, and where values are loaded.
 #include <ATen/ops/zeros.h>
-#include <c10/util/accumulate.h>
 
 #include <algorithm>
 #include <map>
@@ -8,6 +7,7 @@
 #include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/model/split.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
@@ -32,6 +32,19 @@ std::vector<int64_t> whole_shape(const Model& model, const ParameterSlot& slot) 
   return slot.shape;
 }
 
+// `values` are the slot's elements from `first` on.
+HeldTensor held_part(const Model& model, const ParameterSlot& slot, int64_t first,
+                     const at::Tensor& values) {
+  HeldTensor tensor{
+      {slot.name, slot.layer, dtype_name(values.scalar_type()), whole_shape(model, slot)}, values};
+  if (values.numel() < slot.elements || tensor.whole.shape != slot.shape) {
+    for (const ShardRange range : ranges_in_whole(slot, {first, first + values.numel()})) {
+      tensor.ranges.insert(tensor.ranges.end(), {range.begin, range.end});
+    }
+  }
+  return tensor;
+}
+
 // Lists the parameters of one held stage, each followed by what the optimizer keeps for it.
 class ParameterLister {
  public:
@@ -39,53 +52,43 @@ class ParameterLister {
 
   // `weights`: flat, of the whole stage; undefined: the stage's own.
   std::vector<HeldTensor> list(const at::Tensor& weights) {
-    const ShardRange all{0, held_.stage.flat_elements()};
-    ShardedState* sharded = held_.sharded.get();
-    const ShardRange own = sharded != nullptr ? sharded->group().own() : all;
-    const at::Tensor own_weights = sharded != nullptr  ? sharded->weights()
-                                   : weights.defined() ? weights
-                                                       : held_.versions.newest();
+    const at::Tensor own_weights = held_.sharded != nullptr ? held_.sharded->weights()
+                                   : weights.defined()      ? weights
+                                                            : held_.versions.newest();
     for (std::size_t s = 0; s < held_.stage.slots().size(); ++s) {
-      add(s, "", own_weights, own);
+      add(held_.stage.slots()[s], "", own_weights);
       for (const OptimizerBuffer& buffer : held_.optimizer->state()) {
-        add(s, "/" + buffer.name, buffer.tensor, own);
+        add(held_.stage.slots()[s], "/" + buffer.name, buffer.tensor);
       }
       if (held_.optimizer->updates().defined()) {
-        add_update_count(s, own);
+        add_update_count(s);
       }
     }
     return std::move(tensors_);
   }
 
  private:
-  // `flat` holds the elements `own` of the stage's flat buffer.
-  void add(std::size_t index, const std::string& suffix, const at::Tensor& flat, ShardRange own) {
-    const ParameterSlot& slot = held_.stage.slots()[index];
-    const int64_t begin = std::clamp(slot.offset, own.begin, own.end);
-    const int64_t end = std::clamp(slot.offset + slot.elements, own.begin, own.end);
-    HeldTensor tensor{
-        {slot.name + suffix, slot.layer, dtype_name(flat.scalar_type()), whole_shape(model_, slot)},
-        flat.narrow(0, begin - own.begin, end - begin)};
-    tensor.place = next_place_++;
-    const bool in_shards = held_.sharded != nullptr && slot.elements > 0;
-    if (in_shards && begin == end) {
+  void add(const ParameterSlot& slot, const std::string& suffix, const at::Tensor& buffer) {
+    const int64_t place = next_place_++;
+    const ShardLayout* layout = held_.sharded == nullptr ? nullptr : &held_.sharded->layout();
+    const bool in_shards = layout != nullptr && slot.elements > 0;
+    const ShardRange own =
+        in_shards ? layout->own(slot) : ShardRange{slot.offset, slot.offset + slot.elements};
+    if (in_shards && own.size() == 0) {
       return;
     }
-    if (end - begin < slot.elements) {
-      MILLRACE_CHECK(slot.rows.empty(), "a sharded stage has no tensor parallelism");
-      tensor.ranges = {begin - slot.offset, end - slot.offset};
-    }
-    for (const RowRange& rows : slot.rows) {
-      const int64_t row = c10::multiply_integers(slot.shape.begin() + 1, slot.shape.end());
-      tensor.ranges.insert(tensor.ranges.end(), {rows.begin * row, rows.end * row});
-    }
+    const at::Tensor values =
+        layout == nullptr ? buffer.narrow(0, own.begin, own.size()) : layout->view(buffer, own);
+    HeldTensor tensor = held_part(model_, slot, own.begin - slot.offset, values);
+    tensor.whole.name += suffix;
+    tensor.place = place;
     tensor.is_offered = !slot.is_copy && (in_shards || held_.replica == 0) &&
                         (held_.part == 0 || !slot.rows.empty());
     tensors_.push_back(std::move(tensor));
   }
 
   // All shards of a parameter count alike. The one with its first element supplies the count.
-  void add_update_count(std::size_t index, ShardRange own) {
+  void add_update_count(std::size_t index) {
     const ParameterSlot& slot = held_.stage.slots()[index];
     HeldTensor tensor{{slot.name + "/updates", slot.layer, "float64", {}},
                       at::zeros({1}, at::kDouble)};
@@ -94,13 +97,13 @@ class ParameterLister {
     if (held_.sharded == nullptr) {
       tensor.values = held_.optimizer->updates().narrow(0, static_cast<int64_t>(index), 1);
     } else if (slot.elements > 0) {
-      const std::vector<std::size_t>& slots = held_.sharded->slots();
-      const auto found = std::ranges::find(slots, index);
-      if (found == slots.end()) {
+      const ShardLayout& layout = held_.sharded->layout();
+      const auto found = std::ranges::find(layout.slots(), index);
+      if (found == layout.slots().end()) {
         return;
       }
-      tensor.values = held_.optimizer->updates().narrow(0, found - slots.begin(), 1);
-      supplies = own.begin <= slot.offset && slot.offset < own.end;
+      tensor.values = held_.optimizer->updates().narrow(0, found - layout.slots().begin(), 1);
+      supplies = layout.own(slot).begin == slot.offset;
     }
     tensor.is_offered = supplies && !slot.is_copy && held_.part == 0;
     tensors_.push_back(std::move(tensor));
@@ -126,13 +129,12 @@ std::vector<HeldTensor> held_buffers(const HeldStage& held) {
 }
 
 // Without zero-3, a sharded stage also keeps the weights of the other shards.
-std::vector<HeldTensor> gathered_weights(const HeldStage& held) {
+std::vector<HeldTensor> gathered_weights(const Model& model, const HeldStage& held) {
   std::vector<HeldTensor> tensors;
-  if (held.sharded != nullptr && !held.sharded->is_freed()) {
+  if (held.sharded != nullptr && !held.sharded->shards_weights()) {
     for (const ParameterSlot& slot : held.stage.slots()) {
       const at::Tensor values = held.versions.newest().narrow(0, slot.offset, slot.elements);
-      tensors.push_back(
-          {{slot.name, slot.layer, dtype_name(values.scalar_type()), slot.shape}, values});
+      tensors.push_back(held_part(model, slot, 0, values));
     }
   }
   return tensors;
@@ -206,8 +208,9 @@ TensorLoaders Session::loaders() {
   for (const int rank : ranks_) {
     for (const int stage : setup_.plan.stages_of_rank(rank)) {
       HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
-      for (const std::vector<HeldTensor>& tensors : {ParameterLister(*setup_.model, held).list({}),
-                                                     gathered_weights(held), held_buffers(held)}) {
+      for (const std::vector<HeldTensor>& tensors :
+           {ParameterLister(*setup_.model, held).list({}), gathered_weights(*setup_.model, held),
+            held_buffers(held)}) {
         for (const HeldTensor& tensor : tensors) {
           targets[tensor.whole.name].push_back(tensor);
         }

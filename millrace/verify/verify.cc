@@ -92,7 +92,8 @@ std::vector<VerifiedMemory> gather_memory(const VerifiedRun& run, const Session&
     while (lines >> memory.rank >> peak.weight_bytes >> peak.gradient_bytes >>
            peak.optimizer_bytes >> peak.stash_bytes) {
       memory.predicted = run.job.predicted.ranks.at(static_cast<std::size_t>(memory.rank)).memory;
-      memory.predicted.border_bytes = 0;
+      memory.predicted.border_bytes = 0;  // these two are not measured
+      memory.predicted.workspace_bytes = 0;
       all.push_back(memory);
     }
   }

@@ -39,7 +39,6 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
       {{shard}, {no_flush}, {}, "parallel.shard"},
       {{shard}, {"parallel.rule=easgd"}, {}, "parallel.shard"},
       {{shard}, {on_demand}, {}, "parallel.deal"},
-      {{shard}, {}, {.tensor_parallel = 2}, "parallel.shard"},
       {{"parallel.shard=zero-3"}, {}, {.wrapped_layer = "out"}, "parallel.shard"},
       {{on_demand}, {}, {.tensor_parallel = 2}, "parallel.deal"},
       {{"emulate.time_scale=2"}, {}, {.tensor_parallel = 2}, "parallel.split"},

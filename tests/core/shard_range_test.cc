@@ -21,5 +21,14 @@ TEST(ShardRange, RangesCoverAllElementsInMemberOrder) {
   }
 }
 
+TEST(ShardUnits, SmallLayersAreMergedAndLargeOnesStandAlone) {
+  std::vector<std::vector<int64_t>> found;
+  for (const ShardUnit& unit : shard_units({0, 30, 0, 4, 6, 1, 25, 0}, 10)) {
+    found.push_back({unit.first_layer, unit.end_layer, unit.bytes});
+  }
+  EXPECT_EQ(found, (decltype(found){{0, 3, 30}, {3, 5, 10}, {5, 6, 1}, {6, 8, 25}}));
+  EXPECT_EQ(shard_units({0, 0}).size(), 1U);
+}
+
 }  // namespace
 }  // namespace millrace

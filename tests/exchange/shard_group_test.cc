@@ -4,7 +4,6 @@
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/equal.h>
-#include <ATen/ops/full.h>
 #include <ATen/ops/zeros.h>
 #include <gtest/gtest.h>
 
@@ -35,42 +34,38 @@ at::Tensor draws(int rank, int call, int64_t size, at::ScalarType dtype) {
   return values.to(dtype);
 }
 
-// What a rank sends in two reduce-scatters and two all-gathers.
+// Sums `whole` over all members in place.
+void reduce_and_gather(ShardGroup& group, const at::Tensor& whole) {
+  const ShardRange own = shard_range(group.member(), group.num_members(), whole.numel());
+  const at::Tensor slice = whole.narrow(0, own.begin, own.size());
+  group.finish_reduce_scatter(group.start_reduce_scatter(whole), slice, false);
+  group.finish_all_gather(group.start_all_gather(slice), whole);
+}
+
+// What a rank sends in four reduce-scatters and three all-gathers.
 int64_t check_rank(Communicator& communicator, int num, int64_t size, at::ScalarType dtype) {
   const int rank = communicator.rank();
-  ShardGroup group(communicator, 5, all_ranks(num), size);
+  ShardGroup group(communicator, 5, all_ranks(num));
   EXPECT_EQ(group.member(), rank);
-  const ShardRange own = group.own();
-  at::Tensor adding = at::zeros({own.size()}, dtype);
-  at::Tensor total = at::zeros({size}, dtype);
-  int64_t bytes = 0;
+  const at::Tensor adding = at::zeros({shard_range(rank, num, size).size()}, dtype);
+  const at::Tensor total = at::zeros({size}, dtype);
   for (int call = 0; call < 2; ++call) {
-    at::Tensor whole = draws(rank, call, size, dtype);
-    at::Tensor expected = draws(0, call, size, dtype);
+    const at::Tensor expected = draws(0, call, size, dtype);
     for (int other = 1; other < num; ++other) {
       expected.add_(draws(other, call, size, dtype));
     }
     total.add_(expected);
-    bytes += group.reduce_scatter(whole, adding, true).bytes;
-    at::Tensor in_place = draws(rank, call, size, dtype);
-    at::Tensor slice = in_place.narrow(0, own.begin, own.size());
-    group.reduce_scatter(in_place, slice, false);
-    bytes += group.all_gather(slice, in_place).bytes;
+    // This one stays in progress during the next two.
+    const ShardGroup::Pending pending = group.start_reduce_scatter(draws(rank, call, size, dtype));
+    const at::Tensor in_place = draws(rank, call, size, dtype);
+    reduce_and_gather(group, in_place);
     EXPECT_TRUE(at::equal(in_place, expected)) << num << " members, " << size << " elements";
+    group.finish_reduce_scatter(pending, adding, true);
   }
-  const at::Tensor joined = group.join(adding);
+  const at::Tensor joined = at::empty({size}, dtype);
+  group.finish_all_gather(group.start_all_gather(adding), joined);
   EXPECT_TRUE(at::equal(joined, total));
-  const int root = num / 2;
-  const at::Tensor at_root = group.join_at(root, adding);
-  EXPECT_EQ(at_root.defined(), rank == root);
-  EXPECT_TRUE(rank != root || at::equal(at_root, total));
-  const at::Tensor number = at::full({1}, static_cast<double>(rank), at::kDouble);
-  const std::vector<at::Tensor> numbers = group.collect(root, number);
-  EXPECT_EQ(numbers.size(), rank == root ? static_cast<std::size_t>(num) : 0U);
-  for (std::size_t i = 0; i < numbers.size(); ++i) {
-    EXPECT_EQ(*numbers[i].data_ptr<double>(), static_cast<double>(i));
-  }
-  return bytes;
+  return group.take_transfer().bytes;
 }
 
 TEST(ShardGroup, EqualsAnAllReduceBitForBitInOneProcess) {
@@ -85,17 +80,15 @@ TEST(ShardGroup, EqualsAnAllReduceBitForBitInOneProcess) {
           at::Tensor reduced = draws(rank, 0, size, dtype);
           at::Tensor parts = reduced.clone();
           own->group(all_ranks(num))->all_reduce_sum(reduced);
-          ShardGroup shards(*own, 6, all_ranks(num), size);
-          at::Tensor slice = parts.narrow(0, shards.own().begin, shards.own().size());
-          shards.reduce_scatter(parts, slice, false);
-          shards.all_gather(slice, parts);
+          ShardGroup shards(*own, 6, all_ranks(num));
+          reduce_and_gather(shards, parts);
           EXPECT_TRUE(at::equal(parts, reduced));
         });
         EXPECT_EQ(thrown(errors), "");
         // Over all members, (P-1) N in each call.
         const int64_t element = dtype == at::kDouble ? 8 : 4;
         EXPECT_EQ(std::accumulate(bytes.begin(), bytes.end(), int64_t{0}),
-                  4 * (num - 1) * size * element);
+                  7 * (num - 1) * size * element);
       }
     }
   }

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/schedule/layerwise.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/validate.h"
@@ -62,6 +63,28 @@ TEST(Shard, Zero1JoinsWeightsAtTheEnd) {
             "0F0@0 0SEND_F0>2 0RECV_B0<2 0B0@0 0REDUCE0-1 0NORM0-1 0STEP0-1@1 0GATHER0-1");
   EXPECT_EQ(lowered.shard, Shard::kZero1);
   EXPECT_EQ(findings_of(lowered), "");
+}
+
+TEST(Shard, StagesAreLayerwiseWhereReplicasCanRunInLockstep) {
+  EXPECT_TRUE(layerwise_stages(lowered_units("breadth-first", 2, 2, 2, Shard::kZero3)).empty());
+  EXPECT_TRUE(layerwise_stages(lowered_units("breadth-first", 1, 2, 2, Shard::kZero1)).empty());
+  Plan plan = plan_of(2, 2);
+  plan.shard = Shard::kZero3;
+  plan.microbatches = 2;
+  LoweredSchedule lowered =
+      lower(make_schedule("gpipe", schedule_config(plan)), plan, 1, chain_links(2));
+  EXPECT_EQ(layerwise_stages(lowered), (std::vector<int>{0, 1}));
+
+  // Rank 0 sends its first output only after a backward, which needs that output's gradient.
+  LoweredSchedule crossed = lowered;
+  ActionList& list = crossed.ranks[0];
+  const auto send = std::ranges::find(list, ActionKind::kSendForward, &Action::kind);
+  std::rotate(send, send + 1, std::ranges::find(list, ActionKind::kBackward, &Action::kind) + 1);
+  EXPECT_TRUE(layerwise_stages(crossed).empty());
+
+  ActionList& shorter = lowered.ranks[3];
+  shorter.erase(std::ranges::find(shorter, ActionKind::kForward, &Action::kind));
+  EXPECT_EQ(layerwise_stages(lowered), std::vector<int>{0});
 }
 
 TEST(Shard, Zero2ReducesBehindEachRunWithABackward) {

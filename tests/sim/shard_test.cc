@@ -122,6 +122,25 @@ TEST(SimulatedShards, MeasuredReductionsTakeHalfTheirTime) {
   EXPECT_DOUBLE_EQ(testing::event(s, 1, "0GATHER0-1").end_s, 6 + all_reduce_s);
 }
 
+// Units of 600, 300 and 300 bytes on 3 replicas, with 2 microbatches. A collective sends 400 bytes
+// to each other replica at 100 a second, and has 1 s of latency for each unit: 7 s.
+TEST(SimulatedShards, LayerwisePassesCommunicateAndHoldTheLargestUnits) {
+  const LoweredSchedule lowered = units(1, 3, 2, Shard::kZero3);
+  std::vector<StageCost> costs = {stage(1, 2, 0, kUnit)};
+  costs[0].unit_bytes = {300, 600, 300};
+  costs[0].workspace_bytes = 50;
+  const Cluster cluster = network(3, 100, 1);
+  const Simulation s = simulate({.lowered = lowered, .costs = costs, .cluster = cluster});
+  EXPECT_DOUBLE_EQ(s.step_s, 2 * (7 + 1) + 2 * (2 * 7 + 2));
+  EXPECT_EQ(testing::event(s, 0, "0F0").bytes, 800);
+  EXPECT_EQ(testing::event(s, 0, "0B0").bytes, 1600);
+  EXPECT_EQ(testing::event(s, 0, "0REDUCE0-1").bytes, 0);
+  const MemoryUse& memory = s.ranks[0].memory;
+  EXPECT_EQ(memory.weight_bytes, 400 + 600);
+  EXPECT_EQ(memory.gradient_bytes, 400 + 900);
+  EXPECT_EQ(memory.workspace_bytes, 50 + 2 * 600);
+}
+
 TEST(SimulatedShards, AnUpdateIsOfTheShard) {
   Profile profile;
   profile.samples_per_microbatch = 1;

@@ -1,5 +1,7 @@
 #include "millrace/runtime/internal/evaluation.h"
 
+#include <limits>
+
 #include "millrace/base/clock.h"
 
 namespace millrace {
@@ -20,8 +22,40 @@ Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, c
     }
   }
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
-    lanes_.try_emplace(held->index, worker, *held, model);
+    Lane& own = lanes_.try_emplace(held->index, worker, *held, model).first->second;
+    if (held->sharded != nullptr) {
+      held->sharded->begin_segment(/*layerwise=*/true);
+      const int64_t replicas =
+          std::ssize(lowered.stage_ranks[static_cast<std::size_t>(held->index)]) /
+          lowered.split_parts;
+      own.passes_left = (lowered.microbatches_per_step + replicas - 1) / replicas;
+    }
   }
+}
+
+// Every rank evaluates its stages in ascending order, so a stage's replicas can wait for each
+// other.
+Worker::Evaluation::Lane& Worker::Evaluation::lane(const Action& action) {
+  finish_stages_before(action.stage);
+  return lanes_.at(action.stage);
+}
+
+// A ZeRO-3 replica with fewer microbatches than the others still has to send them its shards.
+void Worker::Evaluation::finish_stages_before(int stage) {
+  for (auto& [index, own] : lanes_) {
+    ShardedState* sharded = own.held->sharded.get();
+    if (index < stage && sharded != nullptr && sharded->shards_weights()) {
+      for (; own.passes_left > 0; --own.passes_left) {
+        own.stage.skip(Pass::kForward, *sharded);
+      }
+      sharded->free();
+    }
+  }
+}
+
+LossSums Worker::Evaluation::finish() {
+  finish_stages_before(std::numeric_limits<int>::max());
+  return sums_;
 }
 
 Tensors& Worker::Evaluation::inputs(int stage, int64_t microbatch) {
@@ -44,12 +78,18 @@ void Worker::Evaluation::forward(const Action& action) {
       batch = feed_.part(action.first);
     }
     stage.set_data(batch, taken);
+    --own.passes_left;
+    HeldStage& held = *own.held;
+    WholeParameters whole(held.sharded == nullptr ? &held.versions.newest_views() : nullptr,
+                          nullptr);
+    PassParameters& parameters =
+        held.sharded == nullptr ? static_cast<PassParameters&>(whole) : *held.sharded;
     Stash stash;
     LossSums sums;
     own.outputs = stage.forward(
         LayerContext{
             .training = false, .buffers = own.held->buffers, .peers = own.held->layer_peers()},
-        taken, own.held->versions.newest_views(), batch.target, stash, sums);
+        taken, parameters, batch.target, stash, sums);
     if (own.held->part == 0) {  // all parts see the same samples
       sums_ += sums;
       if (model_outputs_ != nullptr && stage.is_last()) {

@@ -15,7 +15,8 @@ class Worker::Evaluation final : public ActionHandler {
   Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed, const Model& model,
              std::vector<Tensors>* outputs);
 
-  const LossSums& sums() const { return sums_; }
+  // After the last action. Returns the sums over this rank's microbatches.
+  LossSums finish();
 
   bool enter_step(int64_t /*step*/) override { return true; }
   void forward(const Action& action) override;
@@ -39,10 +40,12 @@ class Worker::Evaluation final : public ActionHandler {
     Stage stage;  // the held one's layers of the model that is evaluated
     StageBorders borders;
     Neighbours neighbours;
-    Tensors outputs;  // of the forward that ran last
+    Tensors outputs;          // of the forward that ran last
+    int64_t passes_left = 0;  // of as many as the stage's busiest replica runs
   };
   [[noreturn]] static void refuse(const Action& action);
-  Lane& lane(const Action& action) { return lanes_.at(action.stage); }
+  Lane& lane(const Action& action);
+  void finish_stages_before(int stage);
   // What a forward to come takes.
   Tensors& inputs(int stage, int64_t microbatch);
 

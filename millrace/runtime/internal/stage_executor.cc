@@ -35,7 +35,8 @@ int64_t StageExecutor::forward(const Action& action) {
 
 int64_t StageExecutor::backward(const Action& action) {
   const bool input_only = action.kind == ActionKind::kInputGradient;
-  const WeightViews& weights = backward_weights(action.version);
+  const Pass pass = input_only ? Pass::kInputGradient : Pass::kBackward;
+  PassParameters& parameters = parameters_of(pass, action.version);
   int64_t samples = 0;
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = slots_.at(m);
@@ -43,13 +44,15 @@ int64_t StageExecutor::backward(const Action& action) {
     if (!held_.stage.has_backward()) {
       slot.input_gradients.resize(held_.stage.inputs().size());
     } else if (slot.samples > 0) {
-      prepare_backward(slot, weights);
+      prepare_backward(slot, parameters);
       before_backward_();
       slot.input_gradients =
-          input_only ? held_.stage.backward_input(slot.stash, weights, slot.gradients)
-                     : held_.stage.backward(slot.stash, weights, slot.gradients,
-                                            held_.gradient_views.get(), update_.gradient_hook(m));
+          input_only ? held_.stage.backward_input(slot.stash, parameters, slot.gradients)
+                     : held_.stage.backward(slot.stash, parameters, slot.gradients,
+                                            update_.gradient_hook(m));
       slot.gradients.clear();
+    } else {
+      skip_backward(pass, parameters);
     }
     pass_gradients(slot);
     slot.computed = !input_only;
@@ -69,7 +72,7 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
     }
   }
   before_backward_();
-  held_.stage.backward_weight(stashes, held_.gradient_views.get(),
+  held_.stage.backward_weight(stashes, parameters_of(Pass::kWeightGradient, action.version),
                               update_.gradient_hook(action.last));
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = slots_.at(m);
@@ -125,15 +128,17 @@ void StageExecutor::count_stash(std::unordered_map<const void*, int64_t>& bytes_
 
 void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   slot.samples = context_.samples(held_.index, slot.microbatch);
+  PassParameters& parameters = parameters_of(Pass::kForward, version);
   LossSums sums;
   if (slot.samples > 0) {
     slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
-    slot.outputs =
-        run_layers(slot, held_.versions.read(version), held_.buffers, held_.accumulators, sums);
+    slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators, sums);
     held_.buffer_samples += slot.samples;
     if (held_.stage.is_last()) {
       slot.outputs.clear();  // the model's output has no consumer
     }
+  } else {
+    held_.stage.skip(Pass::kForward, parameters);
   }
   if (recompute_ == Recompute::kStage && held_.stage.has_backward()) {
     slot.stash = Stash{};
@@ -157,7 +162,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
 }
 
 // Loads the batch if the stage needs it and runs the forward pass of the stage's layers.
-Tensors StageExecutor::run_layers(Slot& slot, const WeightViews& weights, at::TensorList buffers,
+Tensors StageExecutor::run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,
                                   at::TensorList accumulators, LossSums& sums) {
   const Stage& stage = held_.stage;
   const int64_t index = context_.feed_index(held_.index, slot.microbatch);
@@ -170,7 +175,27 @@ Tensors StageExecutor::run_layers(Slot& slot, const WeightViews& weights, at::Te
                                    .buffers = buffers,
                                    .accumulators = accumulators,
                                    .peers = held_.layer_peers()};
-  return stage.forward(layer_context, slot.inputs, weights, batch.target, slot.stash, sums);
+  return stage.forward(layer_context, slot.inputs, parameters, batch.target, slot.stash, sums);
+}
+
+PassParameters& StageExecutor::parameters_of(Pass pass, int64_t version) {
+  if (held_.sharded != nullptr) {
+    return *held_.sharded;
+  }
+  const WeightViews* weights = nullptr;
+  if (pass != Pass::kWeightGradient) {
+    weights = pass == Pass::kForward ? &held_.versions.read(version) : &backward_weights(version);
+  }
+  whole_ = WholeParameters(weights, &held_.gradient_views.get());
+  return whole_;
+}
+
+// A replica with an empty microbatch still takes part in the collectives of the others' passes.
+void StageExecutor::skip_backward(Pass pass, PassParameters& parameters) {
+  if (recompute_ == Recompute::kStage) {
+    held_.stage.skip(Pass::kForward, parameters);
+  }
+  held_.stage.skip(pass, parameters);
 }
 
 // The weights for a backward pass: `version`, or, if the policy mixes versions, a weighted mean of
@@ -203,10 +228,10 @@ const WeightViews& StageExecutor::backward_weights(int64_t version) {
 
 // Sets up activation checkpointing and orders the output gradients. Recomputation writes to scratch
 // buffers because the original forward pass has already updated the real ones.
-void StageExecutor::prepare_backward(Slot& slot, const WeightViews& weights) {
+void StageExecutor::prepare_backward(Slot& slot, PassParameters& parameters) {
   if (recompute_ == Recompute::kStage) {
     LossSums ignored;
-    run_layers(slot, weights, scratch_buffers_, {}, ignored);
+    run_layers(slot, parameters, scratch_buffers_, {}, ignored);
     slot.inputs.clear();
   } else if (recompute_ == Recompute::kLayer) {
     slot.stash.context.buffers = scratch_buffers_;

@@ -38,10 +38,12 @@ class StageExecutor {
 
  private:
   void forward_microbatch(Slot& slot, int64_t version);
-  Tensors run_layers(Slot& slot, const WeightViews& weights, at::TensorList buffers,
+  Tensors run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,
                      at::TensorList accumulators, LossSums& sums);
+  PassParameters& parameters_of(Pass pass, int64_t version);
   const WeightViews& backward_weights(int64_t version);
-  void prepare_backward(Slot& slot, const WeightViews& weights);
+  void skip_backward(Pass pass, PassParameters& parameters);
+  void prepare_backward(Slot& slot, PassParameters& parameters);
   void pass_outputs(Slot& slot);
   void pass_gradients(Slot& slot);
 
@@ -57,6 +59,7 @@ class StageExecutor {
   Tensors scratch_buffers_;                // take the buffer updates of recomputed forward passes
   at::Tensor blended_;                     // weights under policy "blend"
   PassViews blended_views_;
+  WholeParameters whole_{nullptr, nullptr};  // of the current action, without ZeRO
 };
 
 }  // namespace millrace::internal

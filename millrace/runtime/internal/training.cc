@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/schedule/layerwise.h"
 
 namespace millrace {
 
@@ -16,9 +17,14 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
     : worker_(worker),
       context_(worker.setup_, segment, worker.communicator_->rank(), worker.stages_),
       by_index_(static_cast<std::size_t>(segment.schedule->lowered.num_stages)) {
+  const std::vector<int> layerwise = layerwise_stages(segment.schedule->lowered);
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
-    auto update =
-        internal::make_update_strategy(*held, context_, [this] { worker_.note_memory(); });
+    if (held->sharded != nullptr) {
+      held->sharded->begin_segment(std::ranges::binary_search(layerwise, held->index) &&
+                                       held->sharded->layout().units().size() > 1,
+                                   [&worker] { worker.note_memory(); });
+    }
+    auto update = internal::make_update_strategy(*held, context_);
     internal::StageExecutor executor(
         *held, context_, *update,
         Neighbours(held->stage, held->borders, *worker.communicator_, &worker.recorder_),
@@ -58,7 +64,7 @@ void Worker::Training::forward(const Action& action) {
 
 void Worker::Training::backward(const Action& action) {
   if (action.kind == ActionKind::kBackward) {
-    prepare_gradient(action);
+    stage_of(action).held.has_uncollected = true;
   }
   const double start_s = start(action);
   finish_pass(action, stage_of(action).executor.backward(action), start_s);
@@ -66,10 +72,8 @@ void Worker::Training::backward(const Action& action) {
 
 void Worker::Training::weight_gradient(const Action& action) {
   const double start_s = start(action);
-  prepare_gradient(action);
-  const int64_t samples = stage_of(action).executor.weight_gradient(action);
-  worker_.finish(action, context_.step_of(action.last), samples, start_s);
-  record(action, start_s);
+  stage_of(action).held.has_uncollected = true;
+  finish_pass(action, stage_of(action).executor.weight_gradient(action), start_s);
 }
 
 void Worker::Training::reduce(const Action& action) {
@@ -158,19 +162,19 @@ Transfer Worker::Training::sum_tied_gradients(const Action& action) {
                                                        : worker_.ties_.sum(worker_.stages_);
 }
 
-void Worker::Training::prepare_gradient(const Action& action) {
-  LocalStage& stage = stage_of(action);
-  stage.held.has_uncollected = true;
-  stage.update->prepare_gradient();
-}
-
-// Completes and records F, B or I. An emulated device starts once the batch is loaded.
+// Completes and records a pass. An emulated device does not compute while the pass waits for its
+// batch or for shards.
 void Worker::Training::finish_pass(const Action& action, int64_t samples, double start_s) {
-  const double load_wait_s = context_.take_load_wait_s();
-  worker_.finish(action, context_.step_of(action.last), samples, start_s + load_wait_s);
-  StagePeers* peers = stage_of(action).held.peers.get();
-  const Transfer moved = peers == nullptr ? Transfer{} : peers->take_transfer();
-  record(action, start_s, {load_wait_s + moved.wait_s, moved.bytes});
+  const HeldStage& held = stage_of(action).held;
+  Transfer transfer{.wait_s = context_.take_load_wait_s()};
+  if (held.sharded != nullptr) {
+    transfer += held.sharded->take_transfer();
+  }
+  worker_.finish(action, context_.step_of(action.last), samples, start_s + transfer.wait_s);
+  if (held.peers != nullptr) {
+    transfer += held.peers->take_transfer();
+  }
+  record(action, start_s, transfer);
 }
 
 void Worker::Training::record(const Action& action, double start_s, const Transfer& transfer) {

@@ -65,7 +65,6 @@ class Worker::Training final : public ActionHandler {
     return monotonic_s();
   }
   Transfer sum_tied_gradients(const Action& action);
-  void prepare_gradient(const Action& action);
   void finish_pass(const Action& action, int64_t samples, double start_s);
   void record(const Action& action, double start_s, const Transfer& transfer = {});
   void record_async_reductions(Action action);

@@ -21,10 +21,11 @@ class UpdateBase : public UpdateStrategy {
   }
 
   void check_gradient(const Action& action) override {
-    const auto [gradient, offset] = held_.reduced_gradient();
-    require_finite_gradient(
-        held_, gradient, offset,
-        context_.segment().first_step + context_.feed_step(context_.step_of(action.last)));
+    const int64_t step =
+        context_.segment().first_step + context_.feed_step(context_.step_of(action.last));
+    for (const ShardRange range : held_.updated_ranges()) {
+      require_finite_gradient(held_, held_.reduced_gradient(range), range.begin, step);
+    }
   }
 
  protected:
@@ -50,20 +51,21 @@ class UpdateBase : public UpdateStrategy {
     }
     if (observer_ != nullptr) {
       const int64_t segment_step = update_.step - context_.segment().first_step;
-      observer_->before_update(held_.index, observer_replica(), segment_step, full(gradient),
-                               samples, full(current));
+      const at::Tensor gradient_sum = full(gradient);
+      observer_->before_update(held_.index, held_.place, segment_step, gradient_sum, samples,
+                               full(current));
     }
     if (context_.skips()) {
       delta_only ? target.zero_() : target.copy_(current);
       gradient.zero_();
       return;
     }
-    held_.optimizer->update(current, target, gradient,
-                            {.samples = samples,
-                             .lr = update_.lr,
-                             .clip = context_.clip(),
-                             .delta_only = delta_only,
-                             .groups = &groups_});
+    optimize(current, target, gradient,
+             {.samples = samples,
+              .lr = update_.lr,
+              .clip = context_.clip(),
+              .delta_only = delta_only,
+              .groups = &groups_});
   }
 
   // Publishes the new weight version and the deferred batch norm statistics.
@@ -76,7 +78,7 @@ class UpdateBase : public UpdateStrategy {
       held_.stage.commit(held_.accumulators, held_.buffers);
     }
     if (observer_ != nullptr) {
-      observer_->after_update(held_.index, observer_replica(), context_.step_of(action.last),
+      observer_->after_update(held_.index, held_.place, context_.step_of(action.last),
                               full(weights()));
     }
   }
@@ -85,7 +87,10 @@ class UpdateBase : public UpdateStrategy {
   virtual at::Tensor weights() { return held_.versions.newest(); }
   // For the observer: the stage's whole buffer, given this rank's share of it.
   virtual at::Tensor full(const at::Tensor& share) { return share; }
-  virtual int observer_replica() const { return held_.place; }
+  virtual void optimize(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient,
+                        const UpdateFactors& factors) {
+    held_.optimizer->update(current, target, gradient, factors);
+  }
 
   HeldStage& held_;
   const SegmentContext& context_;
@@ -232,36 +237,31 @@ class ReplicatedUpdate final : public UpdateBase {
 
 class ShardedUpdate final : public UpdateBase {
  public:
-  ShardedUpdate(HeldStage& held, const SegmentContext& context, std::function<void()> on_allocation)
-      : UpdateBase(held, context),
-        state_(*held.sharded),
-        on_allocation_(std::move(on_allocation)) {}
-
-  void prepare_gradient() override {
-    state_.prepare_gradient();
-    on_allocation_();
-  }
+  ShardedUpdate(HeldStage& held, const SegmentContext& context)
+      : UpdateBase(held, context), state_(*held.sharded) {}
 
   Transfer reduce(const Action& /*action*/) override {
     held_.collect_gradient();
-    return state_.reduce();
+    state_.reduce();
+    return state_.take_transfer();
   }
 
   Transfer step(const Action& action) override {
     select_update(action);
-    at::Tensor gradient = state_.gradient();
-    inject_scale_fault(gradient, 0, gradient.numel());
+    for (const ShardRange range : held_.updated_ranges()) {
+      inject_scale_fault(held_.reduced_gradient(range), 0, range.size());
+    }
     held_.versions.buffer_for(action.version);  // in place: no action reads older weights
-    at::Tensor shard = weights();
-    run_optimizer(shard, shard, gradient, update_.samples, false);
+    at::Tensor buffer = weights();
+    at::Tensor gradient = state_.gradient();
+    run_optimizer(buffer, buffer, gradient, update_.samples, false);
     commit(action);
     return {};
   }
 
   Transfer gather() override {
-    const Transfer transfer = state_.gather();
-    on_allocation_();
-    return transfer;
+    state_.gather();
+    return state_.take_transfer();
   }
 
   void free() override { state_.free(); }
@@ -269,11 +269,13 @@ class ShardedUpdate final : public UpdateBase {
 
  private:
   at::Tensor weights() override { return state_.weights(); }
-  at::Tensor full(const at::Tensor& share) override { return state_.group().join(share); }
-  int observer_replica() const override { return held_.replica; }
+  at::Tensor full(const at::Tensor& share) override { return state_.join(share); }
+  void optimize(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient,
+                const UpdateFactors& factors) override {
+    held_.optimizer->update(current, target, gradient, factors, state_.layout().flat_offsets());
+  }
 
   ShardedState& state_;
-  std::function<void()> on_allocation_;
 };
 
 }  // namespace
@@ -288,10 +290,10 @@ Transfer UpdateStrategy::gather() {
 
 void UpdateStrategy::free() { throw Error(ErrorCode::kInternal, "FREE requires a sharded stage"); }
 
-std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held, const SegmentContext& context,
-                                                     std::function<void()> on_allocation) {
+std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held,
+                                                     const SegmentContext& context) {
   if (held.sharded != nullptr) {
-    return std::make_unique<ShardedUpdate>(held, context, std::move(on_allocation));
+    return std::make_unique<ShardedUpdate>(held, context);
   }
   if (held.exchange != nullptr) {
     return std::make_unique<ReplicatedUpdate>(held, context);

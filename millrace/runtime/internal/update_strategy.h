@@ -4,7 +4,6 @@
 // One object per stage and segment, used from the rank's thread only.
 #pragma once
 
-#include <functional>
 #include <memory>
 #include <vector>
 
@@ -21,8 +20,6 @@ class UpdateStrategy {
 
   // Receives the loss of each microbatch; last stage only.
   virtual void add_loss(const LossSums& /*sums*/) {}
-  // Called before every action that accumulates weight gradients.
-  virtual void prepare_gradient() {}
   // The per-layer callback for the backward pass of `microbatch`; empty unless the reduction
   // overlaps with that pass.
   virtual LayerDone gradient_hook(int64_t /*microbatch*/) { return {}; }
@@ -43,9 +40,8 @@ class UpdateStrategy {
   virtual std::vector<BesideReduction> take_async_reductions() { return {}; }
 };
 
-// `held` and `context` must outlive the result. `on_allocation` is called whenever a sharded stage
-// may have allocated full-size weights or gradients.
-std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held, const SegmentContext& context,
-                                                     std::function<void()> on_allocation);
+// `held` and `context` must outlive the result.
+std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held,
+                                                     const SegmentContext& context);
 
 }  // namespace millrace::internal

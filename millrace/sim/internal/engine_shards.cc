@@ -1,4 +1,4 @@
-// The engine's part for sharded stages: when the replicas' GATHERs and REDUCEs end.
+// The engine's part for sharded stages: when the replicas' all-gathers and reduce-scatters end.
 #include <algorithm>
 #include <utility>
 
@@ -6,6 +6,36 @@
 #include "millrace/sim/internal/engine.h"
 
 namespace millrace::internal {
+namespace {
+
+// How often an action all-gathers and reduce-scatters its whole stage.
+struct ShardCollectives {
+  int64_t gathers = 0;
+  int64_t reductions = 0;
+};
+
+ShardCollectives collectives_of(const Action& action, Shard shard, bool layerwise,
+                                const StageCost& cost) {
+  const int64_t gathers = layerwise && shard == Shard::kZero3 ? action.num_microbatches() : 0;
+  // Recomputing the whole stage is a forward pass of its own.
+  const int64_t backward_gathers = cost.recomputes_stage ? 2 * gathers : gathers;
+  switch (action.kind) {
+    case ActionKind::kForward:
+      return {gathers, 0};
+    case ActionKind::kBackward:
+      return {backward_gathers, layerwise ? action.num_microbatches() : 0};
+    case ActionKind::kInputGradient:
+      return {backward_gathers, 0};
+    case ActionKind::kWeightGradient:
+      return {0, layerwise ? 1 : 0};
+    case ActionKind::kGather:
+      return {layerwise && shard == Shard::kZero3 ? 0 : 1, 0};
+    default:
+      return {0, layerwise ? 0 : 1};
+  }
+}
+
+}  // namespace
 
 // Half of an all-reduce, where the speed of these was measured; else nothing: messages then.
 std::optional<double> Engine::shard_reduction_s(const std::vector<int>& ranks, double bytes) const {
@@ -22,18 +52,25 @@ std::optional<double> Engine::shard_reduction_s(const std::vector<int>& ranks, d
   return all_reduce_s(ranks, bytes) / 2;
 }
 
-// GATHER: each replica sends all others its shard of the weights. REDUCE: each sends every other
-// one that one's shard of its gradient.
-bool Engine::meet_shards(int rank) {
+// In an all-gather each replica sends all others its shard of the weights. In a reduce-scatter it
+// sends every other one that one's shard of its gradient. Both go unit by unit.
+std::optional<Engine::ShardTraffic> Engine::exchange_shards(int rank) {
   const Action& action = next_action(rank).action;
-  const bool gathers = action.kind == ActionKind::kGather;
+  const StageCost& cost = input_.costs[action.stage];
+  const ShardCollectives count =
+      collectives_of(action, input_.lowered.shard, runs_[rank].layerwise, cost);
+  if (count.gathers + count.reductions == 0) {
+    return ShardTraffic{.end_s = states_[rank].clock_s};
+  }
+  const auto num_units = static_cast<double>(std::max<std::size_t>(cost.unit_bytes.size(), 1));
+  const double rounds = static_cast<double>(count.gathers + count.reductions) * num_units;
   RankState& state = states_[rank];
   std::vector<ShardMeeting>& meetings = shard_meetings_[action.stage];
   std::vector<int> ranks = input_.lowered.stage_ranks[action.stage];
   std::sort(ranks.begin(), ranks.end());
   const int num_ranks = static_cast<int>(ranks.size());
   const auto own = std::find(ranks.begin(), ranks.end(), rank) - ranks.begin();
-  const int64_t bytes = input_.costs[action.stage].parameter_bytes;
+  const int64_t bytes = cost.parameter_bytes;
   const auto part_of = [&](int64_t member) {
     return bytes * (member + 1) / num_ranks - bytes * member / num_ranks;
   };
@@ -50,10 +87,12 @@ bool Engine::meet_shards(int rank) {
       if (ranks[member] == rank) {
         continue;
       }
-      const int64_t part = part_of(gathers ? own : static_cast<int64_t>(member));
-      double& here_s = meeting.parts_here_s[member];
-      here_s = std::max(
-          here_s, links_.carry(rank, ranks[member], state.clock_s, static_cast<double>(part)));
+      const int64_t part =
+          count.gathers * part_of(own) + count.reductions * part_of(static_cast<int64_t>(member));
+      const double arrival_s =
+          links_.carry(rank, ranks[member], state.clock_s, static_cast<double>(part)) +
+          (rounds - 1) * input_.cluster.latency_between(rank, ranks[member]);
+      meeting.parts_here_s[member] = std::max(meeting.parts_here_s[member], arrival_s);
       if (meeting.num_asked == num_ranks) {
         wake(ranks[member]);
       }
@@ -61,17 +100,27 @@ bool Engine::meet_shards(int rank) {
   }
   if (meeting.num_asked < num_ranks) {
     state.is_blocked = true;
-    return false;
+    return std::nullopt;
   }
   const double start_s = *std::exchange(state.shard_start_s, std::nullopt);
   ++done;
-  const std::optional<double> reduction_s = shard_reduction_s(ranks, static_cast<double>(bytes));
+  const std::optional<double> reduction_s =
+      shard_reduction_s(ranks, static_cast<double>(bytes) / num_units);
   const double end_s = reduction_s
-                           ? meeting.start_s + *reduction_s
+                           ? meeting.start_s + rounds * *reduction_s
                            : std::max(start_s, meeting.parts_here_s[static_cast<std::size_t>(own)]);
-  const int64_t sent = gathers ? part_of(own) * (num_ranks - 1) : bytes - part_of(own);
-  record(rank, start_s, end_s + input_.cluster.action_overhead_s, meeting.start_s - start_s, sent);
-  return true;
+  const int64_t sent =
+      count.gathers * part_of(own) * (num_ranks - 1) + count.reductions * (bytes - part_of(own));
+  return ShardTraffic{end_s, meeting.start_s - start_s, sent};
+}
+
+bool Engine::meet_shards(int rank) {
+  const std::optional<ShardTraffic> traffic = exchange_shards(rank);
+  if (traffic) {
+    record(rank, states_[rank].clock_s, traffic->end_s + input_.cluster.action_overhead_s,
+           traffic->wait_s, traffic->bytes);
+  }
+  return traffic.has_value();
 }
 
 void Engine::free(int rank) {

@@ -2,7 +2,9 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <functional>
 #include <map>
+#include <numeric>
 #include <tuple>
 #include <unordered_map>
 #include <utility>
@@ -84,12 +86,41 @@ class Ledger {
     return bytes - (bytes + replicas - 1) / replicas;
   }
 
+  int64_t largest_units_bytes(int stage, std::size_t count) const {
+    const StageCost& cost = costs_[stage];
+    std::vector<int64_t> largest(count);
+    std::ranges::partial_sort_copy(cost.unit_bytes, largest, std::greater<>());
+    return cost.unit_bytes.empty() ? cost.parameter_bytes
+                                   : std::accumulate(largest.begin(), largest.end(), int64_t{0});
+  }
+
+  // What a visit holds besides the shards. A layerwise pass computes with one unit's weights, and
+  // reduces one unit's gradient while it computes the next.
+  int64_t gathered_bytes(int stage) const {
+    return run_.layerwise ? largest_units_bytes(stage, 1) : costs_[stage].parameter_bytes;
+  }
+  int64_t unreduced_bytes(int stage) const {
+    return run_.layerwise ? largest_units_bytes(stage, 2) : costs_[stage].parameter_bytes;
+  }
+
+  // A layer's temporaries, and the other replicas' shards of two units for each collective that is
+  // in progress.
+  int64_t workspace_bytes(int stage) const {
+    if (!is_sharded(lowered_, stage)) {
+      return costs_[stage].workspace_bytes;
+    }
+    const auto replicas = std::ssize(lowered_.stage_ranks[stage]);
+    const int64_t collectives = run_.layerwise && lowered_.shard == Shard::kZero3 ? 2 : 1;
+    return costs_[stage].workspace_bytes +
+           collectives * largest_units_bytes(stage, 2) * (replicas - 1) / replicas;
+  }
+
   // Besides the shard of a gradient all of it is there while it is computed.
   void add_sums(std::size_t i) {
     const Action& action = run_.actions[i].action;
     Versions& stage = stages_[action.stage];
     if (!stage.has_sums && sharded_bytes(action.stage, Shard::kZero2) > 0) {
-      at_start(i).bytes.gradient_bytes = costs_[action.stage].parameter_bytes;
+      at_start(i).bytes.gradient_bytes = unreduced_bytes(action.stage);
       stage.has_sums = true;
     }
   }
@@ -99,17 +130,18 @@ class Ledger {
     const Action& action = run_.actions[i].action;
     const bool divides_weights = sharded_bytes(action.stage, Shard::kZero3) > 0;
     if (action.kind == ActionKind::kGather && divides_weights) {
-      at_start(i).bytes.weight_bytes = costs_[action.stage].parameter_bytes;
+      at_start(i).bytes.weight_bytes = gathered_bytes(action.stage);
     } else if (action.kind == ActionKind::kFree && divides_weights) {
-      at_end(i).bytes.weight_bytes = -costs_[action.stage].parameter_bytes;
+      at_end(i).bytes.weight_bytes = -gathered_bytes(action.stage);
     } else if (action.kind == ActionKind::kReduce && stages_[action.stage].has_sums) {
-      at_end(i).bytes.gradient_bytes = -costs_[action.stage].parameter_bytes;
+      at_end(i).bytes.gradient_bytes = -unreduced_bytes(action.stage);
       stages_[action.stage].has_sums = false;
     }
   }
 
   // What is there before the first action, and who reads each version last.
   void read_ahead() {
+    int64_t workspace = 0;  // one action runs at a time, so the largest of the rank's stages
     for (std::size_t i = 0; i < run_.actions.size(); ++i) {
       const Action& action = run_.actions[i].action;
       if (!stages_.contains(action.stage)) {
@@ -119,6 +151,9 @@ class Ledger {
         change.bytes.gradient_bytes = parameters - sharded_bytes(action.stage, Shard::kZero2);
         change.bytes.optimizer_bytes =
             optimizer_buffers_ * (parameters - sharded_bytes(action.stage, Shard::kZero1));
+        change.bytes.workspace_bytes =
+            std::max<int64_t>(0, workspace_bytes(action.stage) - workspace);
+        workspace += change.bytes.workspace_bytes;
         changes_.push_back(change);
       }
       Versions& versions = stages_[action.stage];
@@ -270,6 +305,7 @@ RankMemory memory_of(const RankRun& run, const LoweredSchedule& lowered,
     now.optimizer_bytes += change.bytes.optimizer_bytes;
     now.stash_bytes += change.bytes.stash_bytes;
     now.border_bytes += change.bytes.border_bytes;
+    now.workspace_bytes += change.bytes.workspace_bytes;
     in_flight += change.in_flight;
     int& of_stage = versions[change.stage];
     of_stage += change.versions;
@@ -278,6 +314,7 @@ RankMemory memory_of(const RankRun& run, const LoweredSchedule& lowered,
     raise(memory.peak.optimizer_bytes, now.optimizer_bytes);
     raise(memory.peak.stash_bytes, now.stash_bytes);
     raise(memory.peak.border_bytes, now.border_bytes);
+    raise(memory.peak.workspace_bytes, now.workspace_bytes);
     memory.peak_in_flight = std::max(memory.peak_in_flight, in_flight);
     memory.peak_weight_versions = std::max(memory.peak_weight_versions, of_stage);
     if (memory.curve.empty() || memory.curve.back().bytes != now.total()) {
