@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/core/shard_range.h"
 #include "millrace/sim/simulate.h"
 
 namespace millrace {
@@ -114,6 +115,18 @@ std::vector<GradientPiece> pieces_of(const std::vector<const LayerProfile*>& lay
   return pieces;
 }
 
+std::vector<int64_t> unit_bytes_of(const std::vector<const LayerProfile*>& layers) {
+  std::vector<int64_t> layer_bytes;
+  for (const LayerProfile* layer : layers) {
+    layer_bytes.push_back(layer->parameter_bytes);
+  }
+  std::vector<int64_t> bytes;
+  for (const ShardUnit& unit : shard_units(layer_bytes)) {
+    bytes.push_back(unit.bytes);
+  }
+  return bytes;
+}
+
 }  // namespace
 
 std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
@@ -150,6 +163,7 @@ std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
       cost.parameter_bytes += layer.parameter_bytes;
       cost.stash_bytes += layer.stash_bytes + (starts[index] ? layer.shared_stash_bytes : 0);
       cost.kept_bytes += layer.kept_bytes;
+      cost.workspace_bytes = std::max(cost.workspace_bytes, scaled(layer.workspace_bytes));
       largest_layer_bytes =
           std::max(largest_layer_bytes, layer.stash_bytes + layer.shared_stash_bytes);
     }
@@ -158,12 +172,14 @@ std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
     cost.kept_bytes = scaled(cost.kept_bytes);
     if (plan.recompute != Recompute::kNothing) {
       cost.recompute_s = cost.forward_s;
+      cost.recomputes_stage = plan.recompute == Recompute::kStage;
       cost.recomputed_bytes =
           plan.recompute == Recompute::kStage ? cost.stash_bytes : scaled(largest_layer_bytes);
       cost.stash_bytes = scaled(taken[static_cast<std::size_t>(s)]);
     }
     if (plan.shard != Shard::kNothing) {
       cost.update_s /= static_cast<double>(plan.stages[s].ranks.size());
+      cost.unit_bytes = unit_bytes_of(own);
     }
     cost.pieces = pieces_of(own, plan.recompute);
     costs.push_back(std::move(cost));

@@ -43,6 +43,9 @@ struct StageCost {
   // For rules that overlap, in the order of becoming final, which is from the last layer to the
   // first; together all elements. Empty: everything at the end.
   std::vector<GradientPiece> pieces{};
+  bool recomputes_stage = false;      // in one forward pass, not layer by layer
+  int64_t workspace_bytes = 0;        // the largest of its layers
+  std::vector<int64_t> unit_bytes{};  // of each ZeRO unit (core/shard_range.h); empty: one unit
 };
 
 // Sums the profile over each stage's layers and scales it to the samples of one part (see
@@ -170,7 +173,11 @@ struct Simulation {
 // reductions was measured (the cluster's all-reduce, or all_reduce_s), they start when the last
 // replica asks and take half of such a reduction's time. Replicas hold 1/P of what is sharded; the
 // rest is there from the start of a GATHER to the end of its FREE, and of gradients from the start
-// of the first B or W of a run to the end of its REDUCE. Throws Error(kInvalidArgument): with the
+// of the first B or W of a run to the end of its REDUCE. In a layerwise stage
+// (schedule/layerwise.h) each pass takes the time of its collectives before it computes, and holds
+// only the largest units. Shards being received count as workspace.
+//
+// Throws Error(kInvalidArgument): with the
 // grid when it deadlocks or a tensor is never received; when costs, ranks or num_steps do not fit
 // the schedule and the cluster. Errors of the rule pass through.
 Simulation simulate(const SimulationInput& input);

@@ -212,7 +212,7 @@ void check_equal_weights(Session& session, const Plan& plan) {
       const auto place = static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin());
       const HeldStage& held =
           session.held(stage, place / plan.split_parts, place % plan.split_parts);
-      if (held.sharded != nullptr && held.sharded->is_freed()) {
+      if (held.sharded != nullptr && held.sharded->shards_weights()) {
         continue;  // each value exists once
       }
       for (const ParameterSlot& slot : held.stage.slots()) {

@@ -170,6 +170,12 @@ double Emulation::message_bytes(const MessageTag& tag, const at::Tensor& tensor)
          static_cast<double>(tensor.size(0));
 }
 
+double Emulation::parameter_scale(int stage, at::ScalarType dtype) const {
+  const StageFacts& facts = stages_.at(static_cast<std::size_t>(stage));
+  const double bytes = facts.flat_elements * static_cast<double>(c10::elementSize(dtype));
+  return config_.profile && facts.parameter_bytes > 0 ? bytes / facts.parameter_bytes : 1;
+}
+
 // The share of a stage's parameters that the tensor is of its flat buffer.
 double Emulation::reduction_bytes(int stage, const at::Tensor& tensor) const {
   if (stage == Communicator::kNoStage) {

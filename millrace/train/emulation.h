@@ -56,6 +56,8 @@ class Emulation {
   double timeout_s(double configured_s) const;
 
   double time_scale() const { return config_.time_scale; }
+  // The size of a stage's parameters in the model that runs, over the size that they count as.
+  double parameter_scale(int stage, at::ScalarType dtype) const;
   // Measured times become the emulated devices' own.
   void unscale(Trace& trace) const;
 

@@ -67,42 +67,12 @@ class Session::SettledWeights {
   std::map<std::pair<int, int>, at::Tensor> weights_;
 };
 
-// While it lives the weights of stages that replicas hold in shards between steps are whole.
-class Session::WholeWeights {
- public:
-  explicit WholeWeights(Session& session) : session_(session) {
-    session_.run(
-        [this](int rank) { visit_freed(rank, [](ShardedState& sharded) { sharded.gather(); }); });
-  }
-  ~WholeWeights() {
-    for (const int rank : session_.ranks_) {
-      visit_freed(rank, [](ShardedState& sharded) { sharded.free(); });
-    }
-  }
-  WholeWeights(const WholeWeights&) = delete;
-  WholeWeights& operator=(const WholeWeights&) = delete;
-
- private:
-  template <typename Visit>
-  void visit_freed(int rank, const Visit& visit) {
-    for (const int stage : session_.setup_.plan.stages_of_rank(rank)) {
-      HeldStage& held = session_.workers_[static_cast<std::size_t>(rank)]->held(stage);
-      if (held.sharded != nullptr && held.sharded->frees()) {
-        visit(*held.sharded);
-      }
-    }
-  }
-
-  Session& session_;
-};
-
 // The sums of this process's ranks. `outputs`, if given, receives the model's outputs for each
 // batch; they are empty where it ended in another process.
 LossSums Session::run_forward(const Model& model, const NextWindow& next_window,
                               const std::function<bool()>& stop_requested,
                               std::vector<Tensors>* outputs) {
   average_buffers();
-  const WholeWeights whole(*this);
   const SettledWeights settled(*this);
   LossSums total;
   while (true) {

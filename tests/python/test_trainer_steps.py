@@ -100,6 +100,12 @@ def test_tied_weight_counts_once_in_the_clipped_norm(parallel):
     assert_steps_match(TiedModel(), token_loss, TOKEN_BATCHES, parallel=parallel, train={"clip_norm": 0.1})
 
 
+def test_zero_3_gathers_a_converted_model_layer_by_layer():
+    parallel = DATA_PARALLEL | {"shard": "zero-3", "microbatches": 2, "recompute": "layer"}
+    model = TiedModel(width=368)  # each block is a ZeRO unit
+    assert_steps_match(model, token_loss, TOKEN_BATCHES, parallel=parallel, train={"clip_norm": 0.1})
+
+
 def test_tied_weight_without_a_flush_is_rejected_before_profiling(capsys):
     model = TiedModel()
     parallel = {"workers": 2, "stages": 2, "schedule": "pipedream"}

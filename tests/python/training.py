@@ -16,12 +16,12 @@ LAYOUTS = {"two-stages": TWO_STAGES, "data-parallel": DATA_PARALLEL, "two-by-two
 class TiedModel(nn.Module):
     """A small language model in float64 whose head is its embedding."""
 
-    def __init__(self):
+    def __init__(self, width=6):
         super().__init__()
         torch.manual_seed(0)
-        self.embedding = nn.Embedding(11, 6)
-        self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(6, 6), nn.Tanh()) for _ in range(3))
-        self.head = nn.Linear(6, 11)
+        self.embedding = nn.Embedding(11, width)
+        self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(3))
+        self.head = nn.Linear(width, 11)
         self.head.weight = self.embedding.weight
         self.double()
 

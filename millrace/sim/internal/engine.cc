@@ -7,6 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/grid.h"
+#include "millrace/schedule/layerwise.h"
 #include "millrace/schedule/shard.h"
 
 namespace millrace::internal {
@@ -41,6 +42,11 @@ Engine::Engine(const SimulationInput& input) : input_(input), links_(input.clust
   states_.resize(runs_.size());
   stages_.resize(static_cast<std::size_t>(lowered.num_stages));
   shard_meetings_.resize(stages_.size());
+  for (const int stage : layerwise_stages(lowered)) {
+    for (const int rank : lowered.stage_ranks[stage]) {
+      runs_[rank].layerwise = input.costs[stage].unit_bytes.size() > 1;
+    }
+  }
   for (std::size_t rank = 0; rank < runs_.size(); ++rank) {
     states_[rank].wants_part = parts_ && !lowered.ranks[rank].empty();
     if (states_[rank].wants_part || !runs_[rank].actions.empty()) {
@@ -161,8 +167,7 @@ bool Engine::advance(int rank) {
   }
   const ActionKind kind = next_action(rank).action.kind;
   if (is_compute(kind)) {
-    compute(rank);
-    return true;
+    return compute(rank);
   }
   if (is_send(kind)) {
     send(rank);
@@ -185,7 +190,11 @@ bool Engine::advance(int rank) {
   return kind == ActionKind::kNorm ? norm(rank) : step(rank);
 }
 
-void Engine::compute(int rank) {
+bool Engine::compute(int rank) {
+  const std::optional<ShardTraffic> traffic = exchange_shards(rank);
+  if (!traffic) {
+    return false;
+  }
   const RunAction& run = next_action(rank);
   const Action& action = run.action;
   const double start_s = states_[rank].clock_s;
@@ -200,7 +209,9 @@ void Engine::compute(int rank) {
     held->port->set_update(update_of(rank, *held, update, run.step));
     announce(*held, start_s, work_s, action);
   }
-  record(rank, start_s, start_s + work_s + input_.cluster.action_overhead_s, 0, 0);
+  record(rank, start_s, traffic->end_s + work_s + input_.cluster.action_overhead_s,
+         traffic->end_s - start_s, traffic->bytes);
+  return true;
 }
 
 void Engine::send(int rank) {

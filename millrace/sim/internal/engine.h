@@ -65,6 +65,12 @@ class Engine final : public PortHost {
     double start_s = 0;                  // when the last replica so far asked
     std::vector<double> parts_here_s{};  // by member: when all parts so far are with it
   };
+  // The collectives of one action, on one rank.
+  struct ShardTraffic {
+    double end_s = 0;
+    double wait_s = 0;  // for the last replica
+    int64_t bytes = 0;  // sent
+  };
   // A stage with replicas that a rank holds.
   struct Held {
     int stage = 0;
@@ -112,7 +118,7 @@ class Engine final : public PortHost {
   bool begin(int rank);
   bool end(int rank);
   void pass_time(int rank, Held& held);
-  void compute(int rank);
+  bool compute(int rank);
   void announce(Held& held, double start_s, double work_s, const Action& action);
   void send(int rank);
   bool receive(int rank);
@@ -121,6 +127,7 @@ class Engine final : public PortHost {
   bool step(int rank);
   double all_reduce_s(const std::vector<int>& ranks, double bytes) const;
   bool meet_shards(int rank);
+  std::optional<ShardTraffic> exchange_shards(int rank);  // nothing: it has to wait
   std::optional<double> shard_reduction_s(const std::vector<int>& ranks, double bytes) const;
   void free(int rank);
   Update update_of(int rank, const Held& held, std::size_t index, int64_t step) const;

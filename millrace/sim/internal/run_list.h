@@ -22,6 +22,7 @@ struct RankRun {
   RankTrace trace;              // one event an action
   std::vector<double> taken_s;  // of a send: when the peer's RECV ended; else 0
   double ended_s = 0;           // after the last action and what the rule does behind it
+  bool layerwise = false;       // the rank's only stage is, and has several units
 };
 
 // Repeats (flush) or cuts (no flush: actions of later minibatches left out) each rank's list to the
