@@ -40,4 +40,4 @@ def test_tied_gpt_equals_the_reference(layout, processes):
     text = Path(__file__).parents[1] / "verify" / "text.txt"
     Path("run.toml").write_text(TIED_GPT.format(path=text) + LAYOUTS[layout])
     output = finish(start("verify", "run.toml", "--steps", 2, "--processes", processes))
-    assert "tied weights" in output
+    assert "equal: 2 steps" in output
