@@ -21,9 +21,9 @@ namespace {
 
 const std::vector<std::string>& measured_fields() {
   static const std::vector<std::string> kFields = {
-      "forward_s",   "input_gradient_s", "weight_gradient_s",
-      "update_s",    "output_bytes",     "parameter_bytes",
-      "stash_bytes", "kept_bytes",       "shared_stash_bytes"};
+      "forward_s",          "input_gradient_s", "weight_gradient_s", "update_s",
+      "output_bytes",       "parameter_bytes",  "stash_bytes",       "kept_bytes",
+      "shared_stash_bytes", "workspace_bytes"};
   return kFields;
 }
 
@@ -73,6 +73,7 @@ LayerProfile layer_from(Reader& reader) {
   layer.stash_bytes = bounded_count(reader, "stash_bytes", 0, kProfileBytesLimit);
   layer.kept_bytes = bounded_count(reader, "kept_bytes", 0, kProfileBytesLimit, layer.stash_bytes);
   layer.shared_stash_bytes = bounded_count(reader, "shared_stash_bytes", 0, kProfileBytesLimit, 0);
+  layer.workspace_bytes = bounded_count(reader, "workspace_bytes", 0, kProfileBytesLimit, 0);
   layer.forward_spread_s = bounded_seconds(reader, "forward_spread_s", 0.0);
   layer.input_gradient_spread_s = bounded_seconds(reader, "input_gradient_spread_s", 0.0);
   layer.weight_gradient_spread_s = bounded_seconds(reader, "weight_gradient_spread_s", 0.0);
@@ -182,6 +183,11 @@ Profile with_samples(Profile profile, int64_t samples) {
          {&layer.output_bytes, &layer.stash_bytes, &layer.kept_bytes, &layer.shared_stash_bytes}) {
       *bytes = static_cast<int64_t>(static_cast<double>(*bytes) * factor);
     }
+    // Temporaries up to the size of the parameters are taken to be their gradients.
+    const int64_t fixed = std::min(layer.workspace_bytes, layer.parameter_bytes);
+    const double scaled = static_cast<double>(layer.workspace_bytes - fixed) * factor;
+    layer.workspace_bytes = static_cast<int64_t>(
+        std::min(static_cast<double>(fixed) + scaled, static_cast<double>(kProfileBytesLimit)));
     layer.fixed_share /= time_factor;
   }
   profile.samples_per_microbatch = samples;
@@ -320,6 +326,9 @@ Value to_value(const Profile& profile) {
       item.set("input_shape", list_of(layer.input_shape));
       item.set("output_shape", list_of(layer.output_shape));
       item.set("weight_shape", list_of(layer.weight_shape));
+    }
+    if (layer.workspace_bytes > 0) {
+      item.set("workspace_bytes", Value::of(layer.workspace_bytes));
     }
     if (layer.most_parts > 1) {
       item.set("most_parts", Value::of(layer.most_parts));

@@ -1,176 +1,241 @@
 #include "millrace/profiler/profile_model.h"
 
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
 #include <algorithm>
-#include <atomic>
-#include <numeric>
+#include <map>
+#include <set>
+#include <span>
+#include <string_view>
+#include <typeinfo>
 #include <utility>
 #include <vector>
 
-#include "millrace/base/clock.h"
-#include "millrace/base/median.h"
+#include "millrace/base/heap.h"
 #include "millrace/model/device.h"
+#include "millrace/model/layer_groups.h"
+#include "millrace/model/split.h"
+#include "millrace/optim/optimizer.h"
 #include "millrace/profiler/internal/busy_ranks.h"
+#include "millrace/profiler/internal/measure_group.h"
 #include "millrace/profiler/internal/passes.h"
 #include "millrace/profiler/measure_peak.h"
 
 namespace millrace {
 namespace {
 
-using internal::LayerTimes;
-using internal::Passes;
-
-constexpr int kWarmUpPasses = 2;
-constexpr int kLeastPasses = 7;
-constexpr int kMostPasses = 400;
-// A core that other work shares computes at half its speed for seconds at a time. Passes count as
-// undisturbed within this factor of the quickest; without so many of them measuring goes on.
-constexpr double kUndisturbed = 1.05;
-constexpr std::size_t kLeastUndisturbed = 3;
-constexpr double kQuickUpdates = 0.25;
-
-// Half the distance between the first and the third quarter.
-double spread(std::vector<double> values) {
-  std::sort(values.begin(), values.end());
-  return (values[values.size() * 3 / 4] - values[values.size() / 4]) / 2;
+// Whether shapes and operators decide what the layer costs. A user's code can do any work beside
+// its operators, so each such layer is measured.
+bool has_known_cost(const Layer& layer) {
+  static const std::set<std::string_view> kKinds = {
+      "add",        "attention", "batch_norm2d", "conv2d",     "converted",
+      "dropout",    "embedding", "flatten",      "gelu",       "global_average_pool",
+      "layer_norm", "linear",    "lstm",         "max_pool2d", "position_embedding",
+      "relu",       "tanh"};
+  return kKinds.contains(layer.kind());
 }
 
-// Seconds of each pass through these layers, without updates.
-std::vector<double> pass_seconds(const std::vector<LayerTimes>& times) {
-  std::vector<double> seconds;
-  for (const LayerTimes& layer : times) {
-    seconds.resize(std::max(seconds.size(), layer.forward.size()));
-    for (std::size_t i = 0; i < layer.forward.size(); ++i) {
-      seconds[i] += layer.forward[i] + layer.input_gradient[i] + layer.weight_gradient[i];
+// All that measure_group() fills in.
+void copy_measured(const LayerProfile& from, LayerProfile& to) {
+  for (const auto seconds :
+       {&LayerProfile::forward_s, &LayerProfile::input_gradient_s, &LayerProfile::weight_gradient_s,
+        &LayerProfile::update_s, &LayerProfile::forward_spread_s,
+        &LayerProfile::input_gradient_spread_s, &LayerProfile::weight_gradient_spread_s}) {
+    to.*seconds = from.*seconds;
+  }
+  to.kept_bytes = from.kept_bytes;
+  to.workspace_bytes = from.workspace_bytes;
+}
+
+Batch first_samples(const ProfileRequest& request) {
+  std::vector<int64_t> indices(static_cast<std::size_t>(request.samples));
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    indices[i] = static_cast<int64_t>(i) % request.dataset->size();
+  }
+  return microbatch_of(
+      *request.model, request.dataset->get(indices.data(), request.samples, request.model->dtype()),
+      0, request.samples);
+}
+
+// Goes through the model group by group. A forward gives the next group real inputs and shows what
+// each layer computes; only a group with a new computation is then trained and timed.
+class LayerProfiler {
+ public:
+  explicit LayerProfiler(const ProfileRequest& request)
+      : request_(request),
+        model_(*request.model),
+        outputs_(layer_outputs(model_)),
+        activations_(first_samples(request)) {
+    std::vector<int64_t> bytes;
+    for (int l = 0; l < std::ssize(model_.layers); ++l) {
+      needs_input_gradient_.push_back(std::ranges::any_of(
+          model_.inputs_of(l), [this](int from) { return gets_gradient(from); }));
+      layers_.push_back(described(l));
+      keys_.push_back(static_key(l));
+      bytes.push_back(training_bytes(l));
     }
+    groups_ = group_layers(bytes, request.group_bytes);
   }
-  return seconds;
-}
 
-bool has_undisturbed(const std::vector<LayerTimes>& times) {
-  const std::vector<double> seconds = pass_seconds(times);
-  const double most = kUndisturbed * *std::min_element(seconds.begin(), seconds.end());
-  const auto count =
-      std::count_if(seconds.begin(), seconds.end(), [most](double each) { return each <= most; });
-  return static_cast<std::size_t>(count) >= kLeastUndisturbed;
-}
-
-// The quickest quarter of the passes, at least kLeastUndisturbed: whole passes, so that no layer is
-// taken from better times than another.
-std::vector<std::size_t> quickest_passes(const std::vector<LayerTimes>& times) {
-  const std::vector<double> seconds = pass_seconds(times);
-  std::vector<std::size_t> passes(seconds.size());
-  std::iota(passes.begin(), passes.end(), 0);
-  std::sort(passes.begin(), passes.end(),
-            [&seconds](std::size_t a, std::size_t b) { return seconds[a] < seconds[b]; });
-  passes.resize(std::min(passes.size(), std::max(kLeastUndisturbed, passes.size() / 4)));
-  return passes;
-}
-
-// Means, unlike medians, add up to the mean of the whole.
-double mean_of(const std::vector<double>& seconds, const std::vector<std::size_t>& passes) {
-  double sum = 0;
-  for (const std::size_t pass : passes) {
-    sum += seconds[pass];
-  }
-  return passes.empty() ? 0 : sum / static_cast<double>(passes.size());
-}
-
-void note_times(const LayerTimes& times, const std::vector<std::size_t>& passes,
-                bool needs_input_gradient, LayerProfile& layer) {
-  layer.forward_s = mean_of(times.forward, passes);
-  layer.weight_gradient_s = mean_of(times.weight_gradient, passes);
-  layer.update_s = quantile(times.update, kQuickUpdates);  // passes are not chosen by these
-  layer.forward_spread_s = spread(times.forward);
-  layer.weight_gradient_spread_s = spread(times.weight_gradient);
-  if (needs_input_gradient) {
-    layer.input_gradient_s = mean_of(times.input_gradient, passes);
-    layer.input_gradient_spread_s = spread(times.input_gradient);
-  }
-}
-
-// What the threads of one profile share.
-struct Measuring {
-  explicit Measuring(const ProfileRequest& asked)
-      : request(asked), meeting(asked.busy_ranks, done) {}
-
-  const ProfileRequest& request;
-  std::atomic<int> num_begun{0};
-  std::atomic<bool> done{false};
-  internal::UpdateBarrier meeting;
-};
-
-std::vector<LayerTimes> time_passes(Measuring& measuring, Passes& passes) {
-  const ProfileRequest& request = measuring.request;
-  std::vector<LayerTimes> times(passes.num_layers());
-  const double begin_s = monotonic_s();
-  for (int passed = 1; !measuring.done; ++passed) {
-    passes.run(&times);
-    const double spent_s = monotonic_s() - begin_s;
-    if (request.progress) {
-      request.progress(
-          std::min({1.0, spent_s / request.seconds, static_cast<double>(passed) / kLeastPasses}));
+  std::vector<LayerProfile> run() {
+    ProfileRequest of_group = request_;
+    const double share = 1.0 / static_cast<double>(num_distinct_groups());
+    of_group.seconds *= share;
+    of_group.limit_s *= share;
+    for (std::size_t g = 0; g < groups_.size(); ++g) {
+      of_group.progress = [this, g](double fraction) {
+        if (request_.progress) {
+          request_.progress((static_cast<double>(g) + fraction) /
+                            static_cast<double>(groups_.size()));
+        }
+      };
+      profile_group(of_group, groups_[g]);
+      of_group.progress(1);
     }
-    const bool enough = passed >= kLeastPasses && spent_s >= request.seconds &&
-                        (has_undisturbed(times) || spent_s >= request.patience * request.seconds);
-    if (enough || passed >= kMostPasses || spent_s >= request.limit_s) {
-      break;
+    for (std::size_t l = 0; l < layers_.size(); ++l) {
+      if (!needs_input_gradient_[l]) {  // what was measured there is no work
+        layers_[l].input_gradient_s = layers_[l].input_gradient_spread_s = 0;
+      }
     }
+    return std::move(layers_);
   }
-  return times;
-}
 
-Passes own_passes(Measuring& measuring) {
-  const ProfileRequest& request = measuring.request;
-  const at::Device device =
-      compute_device(request.train.device, request.place + measuring.num_begun++);
-  return {request, measuring.meeting, device};
-}
+ private:
+  bool gets_gradient(int producer) const {
+    const auto l = static_cast<std::size_t>(producer);
+    return producer != kModelInput && std::ranges::any_of(outputs_[l], &TensorSpec::has_gradient) &&
+           (needs_input_gradient_[l] || !model_.layers[l]->parameters().empty() ||
+            !model_.layers[l]->borrowed().empty());
+  }
 
-std::vector<LayerProfile> measure(Measuring& measuring) {
-  const bool timed = measuring.request.timed;
-  Passes passes = own_passes(measuring);
-  const double begin_s = monotonic_s();
-  for (int i = 0; i < (timed ? kWarmUpPasses : 1); ++i) {
-    passes.run(nullptr);
-    if (monotonic_s() - begin_s >= measuring.request.limit_s / kWarmUpPasses) {
-      break;
+  // What follows from shapes. Each half of the backward that exists costs as much as the forward.
+  LayerProfile described(int index) const {
+    const auto l = static_cast<std::size_t>(index);
+    const Layer& of = *model_.layers[l];
+    const TensorSpecs inputs = layer_inputs(model_, outputs_, index);
+    LayerProfile layer;
+    layer.name = of.name();
+    layer.kind = of.kind();
+    layer.most_parts = most_parts(model_, of);
+    layer.input_shape = inputs.front().sample_shape;
+    layer.output_shape = outputs_[l].front().sample_shape;
+    const std::vector<ParameterSpec> own = of.parameters();
+    const std::vector<BorrowedParameter> borrowed = of.borrowed();
+    if (!own.empty()) {
+      layer.weight_shape = own.front().shape;
+    } else if (!borrowed.empty()) {
+      layer.weight_shape = borrowed.front().shape;
     }
+    layer.forward_flops = of.forward_flops(inputs) * static_cast<double>(request_.samples);
+    layer.input_gradient_flops = needs_input_gradient_[l] ? layer.forward_flops : 0;
+    layer.weight_gradient_flops = own.empty() && borrowed.empty() ? 0 : layer.forward_flops;
+    return layer;
   }
-  std::vector<LayerProfile> layers(passes.num_layers());
-  for (std::size_t l = 0; l < layers.size(); ++l) {
-    passes.describe(l, layers[l]);
+
+  // What two identical layers have in common before they have run.
+  std::string static_key(int index) const {
+    const auto l = static_cast<std::size_t>(index);
+    const Layer& layer = *model_.layers[l];
+    if (!has_known_cost(layer) || l + 1 == model_.layers.size()) {  // the last includes the loss
+      return fmt::format("layer {};", l);
+    }
+    std::string key = fmt::format("{} {} {} {:d}", layer.kind(), typeid(layer).name(),
+                                  layers_[l].forward_flops, bool{needs_input_gradient_[l]});
+    for (const TensorSpecs& specs : {layer_inputs(model_, outputs_, index), outputs_[l]}) {
+      for (const TensorSpec& spec : specs) {
+        key += fmt::format(" {} {:d}", to_string(spec), spec.has_gradient);
+      }
+      key += ";";
+    }
+    const auto add_shapes = [&key](const auto& specs) {
+      for (const auto& spec : specs) {
+        key += fmt::format("[{}]", fmt::join(spec.shape, ","));
+      }
+      key += ";";
+    };
+    add_shapes(layer.parameters());
+    add_shapes(layer.borrowed());
+    add_shapes(layer.buffers());
+    return key;
   }
-  if (timed) {
-    const std::vector<LayerTimes> times = time_passes(measuring, passes);
-    if (!measuring.done) {
-      const std::vector<std::size_t> quickest = quickest_passes(times);
-      for (std::size_t l = 0; l < layers.size(); ++l) {
-        note_times(times[l], quickest, passes.needs_input_gradient(l), layers[l]);
+
+  // Weights, gradients, optimizer state and outputs.
+  int64_t training_bytes(int index) const {
+    const auto l = static_cast<std::size_t>(index);
+    int64_t bytes = weight_bytes(*model_.layers[l], model_.dtype()) *
+                    (2 + std::ssize(optimizer_state(request_.train).buffers));
+    for (const TensorSpec& output : outputs_[l]) {
+      bytes += output.sample_bytes() * request_.samples;
+    }
+    return bytes;
+  }
+
+  // How many groups will be timed, as far as shapes tell.
+  int num_distinct_groups() const {
+    std::set<std::string> seen;
+    int count = 0;
+    for (const std::vector<int>& group : groups_) {
+      const std::size_t before = seen.size();
+      for (const int l : group) {
+        seen.insert(keys_[static_cast<std::size_t>(l)]);
+      }
+      count += seen.size() > before ? 1 : 0;
+    }
+    return count;
+  }
+
+  void profile_group(const ProfileRequest& request, const std::vector<int>& group) {
+    const auto first = static_cast<std::size_t>(group.front());
+    const std::span<LayerProfile> layers = std::span(layers_).subspan(first, group.size());
+    const std::span<std::string> keys = std::span(keys_).subspan(first, group.size());
+    const Activations inputs = activations_;
+    const std::vector<std::string> calls = survey(group, layers);
+    for (std::size_t l = 0; l < keys.size(); ++l) {
+      keys[l] += calls[l];
+    }
+    if (!std::ranges::all_of(keys, [this](const auto& key) { return measured_.contains(key); })) {
+      internal::measure_group(request, group, inputs, layers);
+    }
+    for (std::size_t l = 0; l < keys.size(); ++l) {
+      const std::size_t twin = measured_.try_emplace(keys[l], first + l).first->second;
+      if (twin < first) {
+        copy_measured(layers_[twin], layers[l]);
       }
     }
   }
-  measuring.done = true;
-  return layers;
-}
 
-void keep_busy(Measuring& measuring) {
-  Passes passes = own_passes(measuring);
-  while (!measuring.done) {
-    passes.run(nullptr);
+  std::vector<std::string> survey(const std::vector<int>& group, std::span<LayerProfile> layers) {
+    std::vector<std::string> calls;
+    const auto forward = [&] {
+      const TransientMemory transient;
+      calls =
+          internal::Passes(request_, group, compute_device(request_.train.device, request_.place))
+              .survey(activations_, stashed_, layers);
+    };
+    internal::run_among_busy(1, forward, {}, [] {});
+    return calls;
   }
-}
+
+  const ProfileRequest& request_;
+  const Model& model_;
+  const std::vector<TensorSpecs> outputs_;
+  Activations activations_;  // that the next group takes
+  Tensors stashed_;          // those of them that a layer has saved
+  std::vector<bool> needs_input_gradient_;
+  std::vector<LayerProfile> layers_;
+  std::vector<std::string> keys_;  // equal for identical layers; complete after a layer's survey
+  std::vector<std::vector<int>> groups_;
+  std::map<std::string, std::size_t> measured_;  // by key: the first such layer
+};
 
 }  // namespace
 
 Profile profile_model(const ProfileRequest& request) {
   MILLRACE_CHECK(request.model != nullptr && request.dataset != nullptr && request.samples >= 1);
   check_model(*request.model);
-  Measuring measuring(request);
   Profile profile;
-  internal::run_among_busy(
-      request.busy_ranks, [&] { profile.layers = measure(measuring); },
-      [&] { keep_busy(measuring); }, [&] { measuring.done = true; });
-
+  profile.layers = LayerProfiler(request).run();
   profile.model = request.model->name;
   profile.machine = request.machine;
   profile.dtype = request.model->dtype() == at::kDouble ? "float64" : "float32";

@@ -25,20 +25,27 @@ struct ProfileRequest {
   int other_ranks = 0;   // of other processes, on the same cores
   TrainConfig train;     // its optimizer, for update_s, and its device
   int place = 0;         // of the first of these ranks among those of the host, for the device
-  double seconds = 1.5;  // spent measuring layers, at least; and at least 7 repeats
+  double seconds = 1.5;  // shared among the groups that are timed; each has at least 7 repeats
   double patience = 3;   // so many times `seconds` at most, where passes differ much
   // Once warming up or measuring has taken this long, its fewest repeats no longer apply.
   double limit_s = std::numeric_limits<double>::infinity();
   bool timed = true;    // false: one pass, which counts bytes; all seconds are 0
   bool peak = true;     // whether the peak of products is measured too, where times are
   std::string machine;  // recorded in the profile
-  std::function<void(double fraction)> progress;  // may be empty; called from the measuring thread
+  std::function<void(double fraction)> progress;  // may be empty; called from one thread at a time
+  // Of weights, gradients, optimizer state and outputs that a rank holds at once; see group_layers.
+  // More than a core's caches, so that repeated passes find the weights as cold as a run does.
+  int64_t group_bytes = 64 << 20;
 };
 
-// Times are those of the quickest quarter of repeated passes through the whole model, so that a
-// layer meets the caches as its neighbours leave them, and no other program's work counts as the
-// model's. The last layer's forward includes the loss; fetching samples is no part: it goes on
-// beside training. Behind them the peak of products is measured, in a fifth of the time.
+// Holds one group of consecutive layers at a time. A layer takes the figures of an identical one in
+// an earlier group: one of the same kind and shapes that calls the same operators with the same
+// arguments. A user's own layers are never identical.
+//
+// Times are those of the quickest quarter of repeated passes through a group, so that a layer meets
+// the caches as its neighbours leave them, and no other program's work counts as the model's. The
+// last layer's forward includes the loss; fetching samples is left out. The peak of matrix products
+// is measured afterwards, in a fifth of the time.
 // Times are those of a rank with a core of its own: where ranks outnumber cores, processor time is
 // taken, since the clock would tell how lucky a pass was (see sim/shared_cores.h).
 Profile profile_model(const ProfileRequest& request);

@@ -1,5 +1,8 @@
 #include "millrace/profiler/internal/passes.h"
 
+#include <ATen/CPUGeneratorImpl.h>
+#include <ATen/ops/empty.h>
+
 #include <algorithm>
 #include <chrono>
 #include <utility>
@@ -7,29 +10,10 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/model/device.h"
-#include "millrace/model/split.h"
+#include "millrace/profiler/internal/operator_watch.h"
 
 namespace millrace::internal {
 namespace {
-
-// What a layer is and how much it computes for `samples` samples; `inputs` are its own, `output`
-// what it makes of them. The halves of the backward cost as much again, as far as there are any.
-void describe_work(const Layer& of, const TensorSpecs& inputs, const TensorSpec& output,
-                   bool needs_input_gradient, int64_t samples, LayerProfile& layer) {
-  layer.kind = of.kind();
-  layer.input_shape = inputs.front().sample_shape;
-  layer.output_shape = output.sample_shape;
-  const std::vector<ParameterSpec> own = of.parameters();
-  const std::vector<BorrowedParameter> borrowed = of.borrowed();
-  if (!own.empty()) {
-    layer.weight_shape = own.front().shape;
-  } else if (!borrowed.empty()) {
-    layer.weight_shape = borrowed.front().shape;
-  }
-  layer.forward_flops = of.forward_flops(inputs) * static_cast<double>(samples);
-  layer.input_gradient_flops = needs_input_gradient ? layer.forward_flops : 0;
-  layer.weight_gradient_flops = own.empty() && borrowed.empty() ? 0 : layer.forward_flops;
-}
 
 int64_t bytes_of(const at::Tensor& tensor) {
   return tensor.defined() ? tensor.numel() * static_cast<int64_t>(tensor.element_size()) : 0;
@@ -41,6 +25,35 @@ int64_t bytes_of(const Tensors& tensors) {
     bytes += bytes_of(tensor);
   }
   return bytes;
+}
+
+bool has_tensor_at(const Tensors& tensors, const at::Tensor& tensor) {
+  return std::ranges::any_of(tensors, [&](const at::Tensor& other) {
+    return other.defined() && other.data_ptr() == tensor.data_ptr();
+  });
+}
+
+// Adds to `counted` the tensors that it lacks, and returns their bytes. Holding them keeps another
+// tensor from getting the same address.
+int64_t count_new(const std::vector<Tensors>& lists, Tensors& counted) {
+  int64_t bytes = 0;
+  for (const Tensors& tensors : lists) {
+    for (const at::Tensor& tensor : tensors) {
+      if (bytes_of(tensor) > 0 && !has_tensor_at(counted, tensor)) {
+        counted.push_back(tensor);
+        bytes += bytes_of(tensor);
+      }
+    }
+  }
+  return bytes;
+}
+
+// Random, because a normalization turns a constant gradient into zeros.
+at::Tensor stand_in_gradient(const at::Tensor& output) {
+  constexpr double kBound = 1e-3;
+  return at::empty(output.sizes(), output.scalar_type())
+      .uniform_(-kBound, kBound, at::detail::createCPUGenerator(1))
+      .to(output.device());
 }
 
 }  // namespace
@@ -57,192 +70,151 @@ void UpdateBarrier::wait() {
   }
 }
 
-Passes::Passes(const ProfileRequest& request, UpdateBarrier& meeting, at::Device device)
-    : request_(request),
-      meeting_(meeting),
-      device_(device),
-      dtype_(request.model->dtype()),
-      outputs_(layer_outputs(*request.model)) {
-  const auto num_layers = static_cast<int>(request.model->layers.size());
-  last_user_.assign(request.model->layers.size(), num_layers);
-  for (int l = 0; l < num_layers; ++l) {
+Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at::Device device)
+    : request_(request), device_(device), last_users_(find_last_users(*request.model)) {
+  for (const int l : layers) {
     // Weights that it shares with another layer are a copy here: times and bytes are the same.
-    Part part{Stage(*request.model, std::vector<int>{l}, {}, device), {}, {}, {}, {}, {}, {}};
-    for (const Border& border : part.stage.inputs()) {
-      if (border.producer != kModelInput) {
-        last_user_[static_cast<std::size_t>(border.producer)] = l;
-      }
-    }
+    Part part{l, Stage(*request.model, std::vector<int>{l}, {}, device)};
     part.buffers = part.stage.new_buffers();
     part.weights = part.stage.new_flat();
     part.stage.initialize(part.weights, 1);
-    part.sums = part.stage.new_flat();
     part.weight_views = PassViews(part.stage, part.weights);
     part.weight_views.upload();
-    part.sum_views = PassViews(part.stage, part.sums);
-    if (part.stage.flat_elements() > 0) {
-      part.optimizer = make_optimizer(request.train, flat_layout(part.stage, dtype_));
-    }
     parts_.push_back(std::move(part));
-  }
-  indices_.resize(static_cast<std::size_t>(request.samples));
-  for (std::size_t i = 0; i < indices_.size(); ++i) {
-    indices_[i] = static_cast<int64_t>(i) % request.dataset->size();
   }
 }
 
-void Passes::run(std::vector<LayerTimes>* times) {
-  std::vector<Stash> stashes(parts_.size());
+Tensors Passes::forward(Part& part, const Activations& activations) const {
+  LossSums sums;
+  return part.stage.forward({.training = true, .buffers = part.buffers},
+                            activations.inputs_of(part.stage), part.weight_views.get(),
+                            activations.batch().target, part.stash, sums);
+}
+
+// A saved tensor that an earlier layer saved too is counted there.
+std::vector<std::string> Passes::survey(Activations& activations, Tensors& stashed,
+                                        std::span<LayerProfile> layers) {
+  std::vector<std::string> calls;
+  for (std::size_t l = 0; l < parts_.size(); ++l) {
+    Part& part = parts_[l];
+    const OperatorWatch watch;
+    const Tensors outputs = forward(part, activations);
+    calls.push_back(watch.calls());
+    const Stash stash = std::exchange(part.stash, {});
+    const int64_t own_bytes = count_new(stash.saved, stashed);
+    layers[l].parameter_bytes = bytes_of(part.weights);
+    layers[l].output_bytes = bytes_of(outputs);
+    layers[l].stash_bytes = own_bytes + bytes_of(stash.loss_gradients);
+    layers[l].shared_stash_bytes = bytes_of(stash.saved.front()) - own_bytes;
+    activations.add(part.stage, outputs);
+    activations.drop_used(part.layer, last_users_);
+    const Tensors alive = activations.tensors();
+    std::erase_if(stashed, [&](const at::Tensor& each) { return !has_tensor_at(alive, each); });
+  }
+  return calls;
+}
+
+void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
+  part.sums = part.stage.new_flat();
+  part.sum_views = PassViews(part.stage, part.sums);
+  if (part.stage.flat_elements() > 0) {
+    part.optimizer =
+        make_optimizer(request_.train, flat_layout(part.stage, request_.model->dtype()));
+  }
+  const int user = last_users_[static_cast<std::size_t>(part.layer)];
+  for (std::size_t k = 0; user > parts_.back().layer && k < outputs.size(); ++k) {
+    if (part.stage.outputs()[k].needs_gradient) {
+      part.from_later.push_back({static_cast<int>(k), user, stand_in_gradient(outputs[k])});
+    }
+  }
+}
+
+void Passes::step(Activations activations, UpdateBarrier& meeting, const Observer& observe) {
+  for (std::size_t l = 0; l < parts_.size(); ++l) {
+    Part& part = parts_[l];
+    Tensors outputs;
+    observe(l, &LayerTimes::forward, [&] { outputs = forward(part, activations); });
+    if (!part.sums.defined()) {
+      prepare_backward(part, outputs);
+    }
+    activations.add(part.stage, outputs);
+    activations.drop_used(part.layer, last_users_);
+  }
+  backward(observe);
+  meeting.wait();
+  for (std::size_t l = 0; l < parts_.size(); ++l) {
+    if (Part& part = parts_[l]; part.optimizer != nullptr) {
+      observe(l, &LayerTimes::update, [&] {
+        part.sum_views.collect(0, part.sums.numel());
+        part.optimizer->update(
+            part.weights, part.weights, part.sums,
+            {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
+        part.weight_views.upload();
+      });
+    }
+  }
+}
+
+void Passes::backward(const Observer& observe) {
+  // Per layer, the gradients that its users sent back: the last user's first.
+  std::vector<std::vector<BorderGradient>> back;
+  for (const Part& part : parts_) {
+    back.push_back(part.from_later);
+  }
+  for (std::size_t l = parts_.size(); l-- > 0;) {
+    Part& part = parts_[l];
+    std::ranges::reverse(back[l]);
+    Tensors own;
+    observe(l, &LayerTimes::input_gradient,
+            [&] { own = part.stage.backward_input(part.stash, part.weight_views.get(), back[l]); });
+    observe(l, &LayerTimes::weight_gradient,
+            [&] { part.stage.backward_weight({&part.stash}, part.sum_views.get()); });
+    back[l].clear();
+    for (std::size_t k = 0; k < own.size(); ++k) {
+      const Border& border = part.stage.inputs()[k];
+      if (own[k].defined() && border.producer >= parts_.front().layer) {
+        back[static_cast<std::size_t>(border.producer - parts_.front().layer)].push_back(
+            {border.output, part.layer, std::move(own[k])});
+      }
+    }
+  }
+}
+
+// The weight gradient's temporaries are added to those of the other passes, so that with_samples()
+// finds both the part that grows with the samples and the part that does not.
+void Passes::count_bytes(const Activations& inputs, UpdateBarrier& meeting,
+                         std::span<LayerProfile> layers) {
+  Tensors kept;
+  step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
+    OperatorWatch watch;
+    work();
+    int64_t& workspace = layers[l].workspace_bytes;
+    if (phase == &LayerTimes::weight_gradient) {
+      workspace += watch.temporary_bytes();
+    } else if (phase != &LayerTimes::update) {
+      workspace = std::max(workspace, watch.temporary_bytes());
+    }
+    if (phase == &LayerTimes::input_gradient) {
+      layers[l].kept_bytes = count_new(parts_[l].stash.kept, kept);
+    }
+  });
+}
+
+void Passes::run(const Activations& inputs, UpdateBarrier& meeting,
+                 std::vector<LayerTimes>* times) {
   const bool takes_turns =
       device_.is_cpu() && request_.busy_ranks + request_.other_ranks > num_usable_cores();
   const auto now_s = takes_turns ? thread_cpu_s : monotonic_s;
-  double mark = now_s();
-  const auto lap = [this, now_s, &mark] {
+  step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
     synchronize(device_);
-    const double now = now_s();
-    return now - std::exchange(mark, now);
-  };
-  const Batch batch = microbatch_of(
-      *request_.model, request_.dataset->get(indices_.data(), request_.samples, dtype_), 0,
-      request_.samples);
-  LossSums sums;
-  std::vector<Tensors> made(
-      parts_.size());  // what each layer made, until its last user has taken it
-  Tensors inputs;
-  for (std::size_t l = 0; l < parts_.size(); ++l) {
-    const Part& part = parts_[l];
-    part.stage.set_data(batch, inputs);
-    for (std::size_t k = 0; k < inputs.size(); ++k) {
-      if (const Border& border = part.stage.inputs()[k]; border.producer != kModelInput) {
-        inputs[k] = made[static_cast<std::size_t>(border.producer)]
-                        [static_cast<std::size_t>(border.output)];
-      }
-    }
-    const LayerContext context{.training = true, .buffers = part.buffers};
-    lap();
-    made[l] = part.stage.forward(context, inputs, part.weight_views.get(), batch.target, stashes[l],
-                                 sums);
-    const double seconds = lap();
+    const double begin_s = now_s();
+    work();
+    synchronize(device_);
+    const double seconds = now_s() - begin_s;
     if (times != nullptr) {
-      (*times)[l].forward.push_back(seconds);
-    } else {
-      note_bytes(l, made[l], stashes[l]);
+      ((*times)[l].*phase).push_back(seconds);
     }
-    inputs.clear();
-    for (const Border& border : part.stage.inputs()) {
-      if (border.producer != kModelInput &&
-          last_user_[static_cast<std::size_t>(border.producer)] == static_cast<int>(l)) {
-        made[static_cast<std::size_t>(border.producer)].clear();
-      }
-    }
-  }
-  // Per layer, the gradients that its users sent back: the last user's first.
-  std::vector<std::vector<BorderGradient>> back(parts_.size());
-  for (std::size_t l = parts_.size(); l-- > 0;) {
-    const Part& part = parts_[l];
-    std::reverse(back[l].begin(), back[l].end());
-    lap();
-    Tensors own = part.stage.backward_input(stashes[l], part.weight_views.get(), back[l]);
-    const double input_s = lap();
-    if (times == nullptr) {
-      note_kept(l, stashes[l]);
-    }
-    part.stage.backward_weight({&stashes[l]}, part.sum_views.get());
-    const double weight_s = lap();
-    back[l].clear();
-    for (std::size_t k = 0; k < own.size(); ++k) {
-      if (own[k].defined()) {
-        const Border& border = part.stage.inputs()[k];
-        back[static_cast<std::size_t>(border.producer)].push_back(
-            {border.output, static_cast<int>(l), std::move(own[k])});
-      }
-    }
-    if (times != nullptr) {
-      (*times)[l].input_gradient.push_back(input_s);
-      (*times)[l].weight_gradient.push_back(weight_s);
-    }
-  }
-  meeting_.wait();
-  for (std::size_t l = 0; l < parts_.size(); ++l) {
-    Part& part = parts_[l];
-    lap();
-    if (part.optimizer != nullptr) {
-      part.sum_views.collect(0, part.sums.numel());
-      part.optimizer->update(
-          part.weights, part.weights, part.sums,
-          {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
-      part.weight_views.upload();
-    }
-    if (times != nullptr) {
-      (*times)[l].update.push_back(part.optimizer == nullptr ? 0.0 : lap());
-    }
-  }
-}
-
-void Passes::describe(std::size_t l, LayerProfile& layer) const {
-  const Part& part = parts_[l];
-  layer.name = part.stage.layer(0).name();
-  layer.parameter_bytes = bytes_of(part.weights);
-  layer.output_bytes = part.output_bytes;
-  layer.stash_bytes = part.stash_bytes;
-  layer.kept_bytes = part.kept_bytes;
-  layer.shared_stash_bytes = part.shared_stash_bytes;
-  const Model& model = *request_.model;
-  layer.most_parts = most_parts(model, *model.layers[l]);
-  describe_work(part.stage.layer(0), layer_inputs(model, outputs_, static_cast<int>(l)),
-                outputs_[l].front(), needs_input_gradient(l), request_.samples, layer);
-}
-
-bool Passes::needs_input_gradient(std::size_t l) const {
-  const std::vector<Border>& inputs = parts_[l].stage.inputs();
-  return std::any_of(inputs.begin(), inputs.end(),
-                     [](const Border& border) { return border.needs_gradient; });
-}
-
-// A saved tensor that a neighbour saved too is counted where it was made.
-void Passes::note_bytes(std::size_t l, const Tensors& outputs, const Stash& stash) {
-  Part& part = parts_[l];
-  part.output_bytes = bytes_of(outputs);
-  part.stash_bytes = bytes_of(stash.loss_gradients);
-  part.shared_stash_bytes = 0;
-  for (const Tensors& tensors : stash.saved) {
-    for (const at::Tensor& tensor : tensors) {
-      const void* data = tensor.defined() ? tensor.data_ptr() : nullptr;
-      if (data == nullptr) {
-        continue;
-      }
-      if (std::find(seen_.begin(), seen_.end(), data) != seen_.end()) {
-        part.shared_stash_bytes += bytes_of(tensor);
-        continue;
-      }
-      seen_.push_back(data);
-      part.stash_bytes += bytes_of(tensor);
-    }
-  }
-  if (l + 1 == parts_.size()) {
-    seen_.clear();
-  }
-}
-
-// The same of what lives on to W. The tensors are held until all have been seen, so that no two
-// are at the same place.
-void Passes::note_kept(std::size_t l, const Stash& stash) {
-  Part& part = parts_[l];
-  part.kept_bytes = 0;
-  for (const Tensors& tensors : stash.kept) {
-    for (const at::Tensor& tensor : tensors) {
-      const bool known = std::any_of(kept_.begin(), kept_.end(), [&](const at::Tensor& other) {
-        return other.data_ptr() == tensor.data_ptr();
-      });
-      if (tensor.defined() && !known) {
-        kept_.push_back(tensor);
-        part.kept_bytes += bytes_of(tensor);
-      }
-    }
-  }
-  if (l == 0) {
-    kept_.clear();
-  }
+  });
 }
 
 }  // namespace millrace::internal

@@ -1,4 +1,4 @@
-// One thread's copy of a model, a stage a layer, and timed passes through it.
+// One thread's copy of a group of layers, a stage a layer, and passes through it.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -6,10 +6,14 @@
 #include <atomic>
 #include <condition_variable>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <mutex>
+#include <span>
+#include <string>
 #include <vector>
 
+#include "millrace/model/layer_groups.h"
 #include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
@@ -43,48 +47,50 @@ class UpdateBarrier {
   int64_t come_ = 0;
 };
 
-// One object a thread.
+// One object a thread. Lists are by place in the group.
 class Passes {
  public:
-  Passes(const ProfileRequest& request, UpdateBarrier& meeting, at::Device device);
+  // Allocates the weights. Gradients and optimizer state follow with the first backward.
+  Passes(const ProfileRequest& request, const std::vector<int>& layers, at::Device device);
 
-  // One forward, backward and update through all layers. `times`, by layer; null: warm up only.
-  void run(std::vector<LayerTimes>* times);
+  // One forward, which fills in the bytes of parameters, outputs and stashes, and advances
+  // `activations` past the group. Returns each layer's OperatorWatch::calls(). `stashed` has the
+  // activations that an earlier layer saved, and is updated too.
+  std::vector<std::string> survey(Activations& activations, Tensors& stashed,
+                                  std::span<LayerProfile> layers);
 
-  std::size_t num_layers() const { return parts_.size(); }
-  // All but the times.
-  void describe(std::size_t l, LayerProfile& layer) const;
-  // Nothing at or below the first weights needs one: what is measured there is no work.
-  bool needs_input_gradient(std::size_t l) const;
+  // One forward, backward and update, which fills in the kept and the workspace bytes.
+  void count_bytes(const Activations& inputs, UpdateBarrier& meeting,
+                   std::span<LayerProfile> layers);
+  // The same, timed. `times` may be null.
+  void run(const Activations& inputs, UpdateBarrier& meeting, std::vector<LayerTimes>* times);
 
  private:
   struct Part {
+    int layer;
     Stage stage;
-    at::Tensor weights;
-    at::Tensor sums;
-    PassViews weight_views;
-    PassViews sum_views;
-    Tensors buffers;
-    std::unique_ptr<Optimizer> optimizer;  // null for a layer without parameters
-    int64_t output_bytes = 0;
-    int64_t stash_bytes = 0;
-    int64_t kept_bytes = 0;
-    int64_t shared_stash_bytes = 0;
+    at::Tensor weights{};
+    PassViews weight_views{};
+    Tensors buffers{};
+    at::Tensor sums{};
+    PassViews sum_views{};
+    std::unique_ptr<Optimizer> optimizer{};    // null for a layer without parameters
+    std::vector<BorderGradient> from_later{};  // stand in for those of the groups after this one
+    Stash stash{};
   };
+  using Phase = std::vector<double> LayerTimes::*;
+  // Runs `work`, which is that phase of that layer.
+  using Observer = std::function<void(std::size_t l, Phase, const std::function<void()>& work)>;
 
-  void note_bytes(std::size_t l, const Tensors& outputs, const Stash& stash);
-  void note_kept(std::size_t l, const Stash& stash);
+  Tensors forward(Part& part, const Activations& activations) const;
+  void prepare_backward(Part& part, const Tensors& outputs) const;
+  void step(Activations activations, UpdateBarrier& meeting, const Observer& observe);
+  void backward(const Observer& observe);
 
   const ProfileRequest& request_;
-  UpdateBarrier& meeting_;
   at::Device device_;
-  at::ScalarType dtype_;
-  std::vector<TensorSpecs> outputs_;  // of each layer
+  std::vector<int> last_users_;
   std::vector<Part> parts_;
-  std::vector<int> last_user_;  // per layer: the last one that takes its output
-  std::vector<int64_t> indices_;
-  std::vector<const void*> seen_;
-  Tensors kept_;
 };
 
 }  // namespace millrace::internal

@@ -1,0 +1,63 @@
+#include "millrace/base/heap.h"
+
+#include <malloc.h>
+
+#include <cstdlib>
+#include <limits>
+#include <mutex>
+
+namespace millrace {
+namespace {
+
+std::mutex g_heap_mutex;
+bool g_heap_keeps = false;
+int g_heap_suspensions = 0;
+
+// Needs g_heap_mutex. A program that never asked to keep memory keeps its own settings.
+void apply_heap_settings() {
+#ifdef __GLIBC__
+  if (g_heap_keeps) {
+    constexpr int kDefaultThreshold = 128 << 10;
+    constexpr int kMaxThreshold = 32 << 20;  // glibc accepts no more
+    const bool keeps = g_heap_suspensions == 0;
+    ::mallopt(M_MMAP_THRESHOLD, keeps ? kMaxThreshold : kDefaultThreshold);
+    ::mallopt(M_TRIM_THRESHOLD, keeps ? std::numeric_limits<int>::max() : kDefaultThreshold);
+    ::mallopt(M_TOP_PAD, keeps ? 64 << 20 : kDefaultThreshold);
+  }
+#endif
+}
+
+void trim_heaps() {
+#ifdef __GLIBC__
+  // malloc_trim leaves the end of a thread's heap alone. Freeing 64 KiB or more shrinks it.
+  void* volatile block = std::malloc(96 << 10);
+  std::free(block);
+  ::malloc_trim(0);
+#endif
+}
+
+}  // namespace
+
+void keep_freed_memory() {
+  const std::lock_guard lock(g_heap_mutex);
+  g_heap_keeps = true;
+  apply_heap_settings();
+}
+
+void return_freed_memory() { const TransientMemory now; }
+
+TransientMemory::TransientMemory() {
+  const std::lock_guard lock(g_heap_mutex);
+  ++g_heap_suspensions;
+  apply_heap_settings();
+  trim_heaps();
+}
+
+TransientMemory::~TransientMemory() {
+  const std::lock_guard lock(g_heap_mutex);
+  trim_heaps();
+  --g_heap_suspensions;
+  apply_heap_settings();
+}
+
+}  // namespace millrace

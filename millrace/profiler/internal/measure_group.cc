@@ -1,0 +1,162 @@
+#include "millrace/profiler/internal/measure_group.h"
+
+#include <algorithm>
+#include <atomic>
+#include <numeric>
+#include <vector>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/heap.h"
+#include "millrace/base/median.h"
+#include "millrace/model/device.h"
+#include "millrace/profiler/internal/busy_ranks.h"
+#include "millrace/profiler/internal/passes.h"
+
+namespace millrace::internal {
+namespace {
+
+constexpr int kLeastPasses = 7;
+constexpr int kMostPasses = 400;
+// A core that other work shares computes at half its speed for seconds at a time. Passes count as
+// undisturbed within this factor of the quickest; without so many of them measuring goes on.
+constexpr double kUndisturbed = 1.05;
+constexpr std::size_t kLeastUndisturbed = 3;
+constexpr double kQuickUpdates = 0.25;
+
+// Half the distance between the first and the third quarter.
+double spread(std::vector<double> values) {
+  std::sort(values.begin(), values.end());
+  return (values[values.size() * 3 / 4] - values[values.size() / 4]) / 2;
+}
+
+// Seconds of each pass through these layers, without updates.
+std::vector<double> pass_seconds(const std::vector<LayerTimes>& times) {
+  std::vector<double> seconds;
+  for (const LayerTimes& layer : times) {
+    seconds.resize(std::max(seconds.size(), layer.forward.size()));
+    for (std::size_t i = 0; i < layer.forward.size(); ++i) {
+      seconds[i] += layer.forward[i] + layer.input_gradient[i] + layer.weight_gradient[i];
+    }
+  }
+  return seconds;
+}
+
+bool has_undisturbed(const std::vector<LayerTimes>& times) {
+  const std::vector<double> seconds = pass_seconds(times);
+  const double most = kUndisturbed * *std::min_element(seconds.begin(), seconds.end());
+  const auto count =
+      std::count_if(seconds.begin(), seconds.end(), [most](double each) { return each <= most; });
+  return static_cast<std::size_t>(count) >= kLeastUndisturbed;
+}
+
+// The quickest quarter of the passes, at least kLeastUndisturbed: whole passes, so that no layer is
+// taken from better times than another.
+std::vector<std::size_t> quickest_passes(const std::vector<LayerTimes>& times) {
+  const std::vector<double> seconds = pass_seconds(times);
+  std::vector<std::size_t> passes(seconds.size());
+  std::iota(passes.begin(), passes.end(), 0);
+  std::sort(passes.begin(), passes.end(),
+            [&seconds](std::size_t a, std::size_t b) { return seconds[a] < seconds[b]; });
+  passes.resize(std::min(passes.size(), std::max(kLeastUndisturbed, passes.size() / 4)));
+  return passes;
+}
+
+// Means, unlike medians, add up to the mean of the whole.
+double mean_of(const std::vector<double>& seconds, const std::vector<std::size_t>& passes) {
+  double sum = 0;
+  for (const std::size_t pass : passes) {
+    sum += seconds[pass];
+  }
+  return passes.empty() ? 0 : sum / static_cast<double>(passes.size());
+}
+
+void note_times(const LayerTimes& times, const std::vector<std::size_t>& passes,
+                LayerProfile& layer) {
+  layer.forward_s = mean_of(times.forward, passes);
+  layer.weight_gradient_s = mean_of(times.weight_gradient, passes);
+  if (!times.update.empty()) {
+    layer.update_s = quantile(times.update, kQuickUpdates);  // passes are not chosen by these
+  }
+  layer.forward_spread_s = spread(times.forward);
+  layer.weight_gradient_spread_s = spread(times.weight_gradient);
+  layer.input_gradient_s = mean_of(times.input_gradient, passes);
+  layer.input_gradient_spread_s = spread(times.input_gradient);
+}
+
+// What the threads that run one group share.
+struct GroupRun {
+  const ProfileRequest& request;
+  const std::vector<int>& group;
+  const Activations& inputs;
+  std::atomic<int> num_begun{0};
+  std::atomic<bool> done{false};
+  UpdateBarrier meeting{request.busy_ranks, done};
+
+  Passes own_passes() {
+    return {request, group, compute_device(request.train.device, request.place + num_begun++)};
+  }
+};
+
+std::vector<LayerTimes> time_passes(GroupRun& run, Passes& passes) {
+  const ProfileRequest& request = run.request;
+  std::vector<LayerTimes> times(run.group.size());
+  const double begin_s = monotonic_s();
+  for (int passed = 1; !run.done; ++passed) {
+    passes.run(run.inputs, run.meeting, &times);
+    const double spent_s = monotonic_s() - begin_s;
+    request.progress(
+        std::min({1.0, spent_s / request.seconds, static_cast<double>(passed) / kLeastPasses}));
+    const bool enough = passed >= kLeastPasses && spent_s >= request.seconds &&
+                        (has_undisturbed(times) || spent_s >= request.patience * request.seconds);
+    if (enough || passed >= kMostPasses || spent_s >= request.limit_s) {
+      break;
+    }
+  }
+  return times;
+}
+
+void measure_passes(GroupRun& run, std::span<LayerProfile> layers) {
+  Passes passes = run.own_passes();
+  const double begin_s = monotonic_s();
+  passes.count_bytes(run.inputs, run.meeting, layers);
+  if (run.request.timed) {
+    if (monotonic_s() - begin_s < run.request.limit_s / 2) {
+      passes.run(run.inputs, run.meeting, nullptr);  // a second pass to warm up
+    }
+    const std::vector<LayerTimes> times = time_passes(run, passes);
+    if (!run.done) {
+      const std::vector<std::size_t> quickest = quickest_passes(times);
+      for (std::size_t l = 0; l < layers.size(); ++l) {
+        note_times(times[l], quickest, layers[l]);
+      }
+    }
+  }
+  run.done = true;
+}
+
+void repeat_passes(GroupRun& run) {
+  Passes passes = run.own_passes();
+  while (!run.done) {
+    passes.run(run.inputs, run.meeting, nullptr);
+  }
+}
+
+}  // namespace
+
+void measure_group(const ProfileRequest& request, const std::vector<int>& group,
+                   const Activations& inputs, std::span<LayerProfile> layers) {
+  GroupRun run{request, group, inputs};
+  run_among_busy(
+      request.busy_ranks,
+      [&] {
+        measure_passes(run, layers);
+        return_freed_memory();
+      },
+      [&] {
+        repeat_passes(run);
+        return_freed_memory();
+      },
+      [&] { run.done = true; });
+}
+
+}  // namespace millrace::internal

@@ -1,0 +1,17 @@
+// Repeated passes through one group of layers, while the other ranks of the machine do the same.
+#pragma once
+
+#include <span>
+#include <vector>
+
+#include "millrace/model/layer_groups.h"
+#include "millrace/profiler/profile_model.h"
+
+namespace millrace::internal {
+
+// Fills in the times and the kept and workspace bytes of `layers`, which are those of `group`. The
+// request's seconds, limit and progress are this group's. Returns its memory to the system.
+void measure_group(const ProfileRequest& request, const std::vector<int>& group,
+                   const Activations& inputs, std::span<LayerProfile> layers);
+
+}  // namespace millrace::internal
