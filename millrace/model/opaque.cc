@@ -74,10 +74,24 @@ class ModuleCallee final : public Callee {
   torch::nn::AnyModule module_;
 };
 
+// Makes the callee's parameters views of the given weights.
+void bind_parameters(const Callee& callee, const Tensors& weights) {
+  Tensors parameters = callee.parameters();
+  MILLRACE_CHECK(parameters.size() == weights.size());
+  for (std::size_t p = 0; p < weights.size(); ++p) {
+    parameters[p].set_data(weights[p].detach());
+  }
+}
+
 // Callees that no microbatch has. Taken and given back by any thread.
 class Pool {
  public:
-  explicit Pool(std::function<std::unique_ptr<Callee>()> make) : make_(std::move(make)) {}
+  Pool(std::function<std::unique_ptr<Callee>()> make, const std::vector<ParameterSpec>& parameters)
+      : make_(std::move(make)) {
+    for (const ParameterSpec& parameter : parameters) {
+      initial_.push_back(parameter.initial);
+    }
+  }
 
   std::unique_ptr<Callee> take() {
     const std::lock_guard<std::mutex> lock(mutex_);
@@ -88,7 +102,9 @@ class Pool {
     free_.pop_back();
     return callee;
   }
+  // A view of its last weights would keep a whole stage's flat buffer alive.
   void give_back(std::unique_ptr<Callee> callee) {
+    bind_parameters(*callee, initial_);
     const std::lock_guard<std::mutex> lock(mutex_);
     free_.push_back(std::move(callee));
   }
@@ -96,6 +112,7 @@ class Pool {
  private:
   std::mutex mutex_;
   std::function<std::unique_ptr<Callee>()> make_;
+  Tensors initial_;
   std::vector<std::unique_ptr<Callee>> free_;
 };
 
@@ -118,7 +135,7 @@ class Opaque final : public Layer {
          std::function<std::unique_ptr<Callee>()> make)
       : Layer(std::move(name)),
         parameters_(std::move(parameters)),
-        pool_(std::make_shared<Pool>(std::move(make))) {}
+        pool_(std::make_shared<Pool>(std::move(make), parameters_)) {}
 
   const char* kind() const override { return "opaque"; }
   bool needs_forward_weights() const override { return !parameters_.empty(); }
@@ -146,7 +163,7 @@ class Opaque final : public Layer {
       weights.push_back(parameter.initial.to(dtype));
     }
     std::unique_ptr<Callee> callee = pool_->take();
-    bind(*callee, weights);
+    bind_parameters(*callee, weights);
     at::Tensor result;
     try {
       result = callee->call(samples, false);
@@ -168,7 +185,7 @@ class Opaque final : public Layer {
                      Tensors& saved) const override {
     const RecordingGuard guard(context.training);
     std::unique_ptr<Callee> callee = pool_->take();
-    bind(*callee, weights);
+    bind_parameters(*callee, weights);
     Tensors leaves;
     for (const at::Tensor& input : inputs) {
       leaves.push_back(input.detach());
@@ -243,22 +260,11 @@ class Opaque final : public Layer {
                             name(), what));
   }
 
-  // Makes the callee's parameters views of the given weights.
-  static void bind(const Callee& callee, const Tensors& weights) {
-    Tensors parameters = callee.parameters();
-    MILLRACE_CHECK(parameters.size() == weights.size());
-    for (std::size_t p = 0; p < weights.size(); ++p) {
-      parameters[p].set_data(weights[p].detach());
-    }
-  }
-
   std::vector<ParameterSpec> parameters_;
   std::shared_ptr<Pool> pool_;  // shared with leases that outlive a failed run's layer
 };
 
-// Copies of parameters that begin as the module's. Refuses modules that an opaque layer cannot
-// hold.
-std::vector<ParameterSpec> parameters_of(const std::string& layer, torch::nn::Module& module) {
+void refuse_buffers(const std::string& layer, const torch::nn::Module& module) {
   if (!module.buffers().empty()) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("layer \"{}\" (opaque): the module has a buffer, {}, and the module "
@@ -266,12 +272,16 @@ std::vector<ParameterSpec> parameters_of(const std::string& layer, torch::nn::Mo
                             "or derive a class from millrace::Layer with buffers()",
                             layer, module.named_buffers().front().key()));
   }
+}
+
+// Their initial values share the module's memory.
+std::vector<ParameterSpec> parameters_of(const torch::nn::Module& module) {
   std::vector<ParameterSpec> specs;
   for (const auto& parameter : module.named_parameters()) {
     ParameterSpec spec;
     spec.name = parameter.key();
     spec.shape = parameter.value().sizes().vec();
-    spec.initial = parameter.value().detach().clone();
+    spec.initial = parameter.value().detach();
     specs.push_back(std::move(spec));
   }
   return specs;
@@ -280,7 +290,7 @@ std::vector<ParameterSpec> parameters_of(const std::string& layer, torch::nn::Mo
 }  // namespace
 
 LayerPtr opaque_module(std::string name, torch::nn::AnyModule module) {
-  std::vector<ParameterSpec> parameters = parameters_of(name, *module.ptr());
+  refuse_buffers(name, *module.ptr());
   try {
     module = module.clone();
   } catch (const std::exception&) {
@@ -291,7 +301,7 @@ LayerPtr opaque_module(std::string name, torch::nn::AnyModule module) {
                     "parameters and submodules in reset()",
                     name, module.ptr()->name()));
   }
-  return std::make_unique<Opaque>(std::move(name), std::move(parameters), [module] {
+  return std::make_unique<Opaque>(std::move(name), parameters_of(*module.ptr()), [module] {
     return std::make_unique<ModuleCallee>(module.clone());
   });
 }

@@ -194,5 +194,18 @@ TEST(OpaqueLayer, RefusalsNameTheLayerAndWhatToImplement) {
   EXPECT_EQ(fc->output({{{3}}}), (TensorSpec{{2}}));
 }
 
+TEST(Opaque, AnIdleModuleKeepsNoStagesWeightsAlive) {
+  const Model model = model_of(true);
+  const Stage stage(model, 0, 1);
+  const at::Tensor flat = stage.new_flat();
+  {
+    Stash stash;
+    LossSums sums;
+    stage.forward({}, {at::zeros({2, 2, 5, 5}, at::kDouble)}, stage.views(flat), {}, stash, sums);
+    EXPECT_GT(flat.storage().use_count(), 1U);
+  }
+  EXPECT_EQ(flat.storage().use_count(), 1U);
+}
+
 }  // namespace
 }  // namespace millrace::testing
