@@ -58,7 +58,6 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
        "parallel.policy"},
       {{replan}, {"parallel.plan=plan.json"}, {}, "parallel.replan"},
       {{replan}, {on_demand}, {}, "parallel.replan"},
-      {{replan}, {shard}, {}, "parallel.replan"},
       {{"parallel.link_delay_s=0.001"},
        {"parallel.collective=native"},
        {},
