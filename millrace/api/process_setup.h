@@ -7,8 +7,4 @@ namespace millrace {
 // configuration checks and `list` know them.
 void update_catalog();
 
-// Stops glibc from returning freed memory to the system. Faulting in the activations again in every
-// step costs more than a small model's arithmetic.
-void keep_freed_memory();
-
 }  // namespace millrace

@@ -10,10 +10,13 @@
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/api/trainer.h"
+#include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/load.h"
+#include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/report/run_folder.h"
+#include "millrace/train/checkpoint_model.h"
 #include "millrace/train/identity.h"
 #include "millrace/train/init_weights.h"
 #include "millrace/train/training_loop.h"
@@ -113,17 +116,15 @@ struct SavedRun {
                : std::vector{"the data has changed since the checkpoint: " + describe(changes)};
   }
 
-  std::unique_ptr<Session> session() const {
+  void check_weights() const {
     check_tensors(checkpoint.manifest, workload.model, config.train, checkpoint.path);
-    Plan plan = plan_from(read_document(dir / kPlanFile));
-    if (config.parallel.schedule.ends_with("/" + plan.schedule)) {
-      plan.schedule = config.parallel.schedule;  // a file, as stored_config() found it
-    }
-    auto made = std::make_unique<Session>(session_setup(workload.model, plan, config));
-    for (const auto& [name, load] : made->loaders()) {
-      load(checkpoint.reader->read(name));
-    }
-    return made;
+  }
+
+  CheckpointModel open(ModelPurpose purpose) const {
+    check_weights();
+    const Plan plan = plan_from(read_document(dir / kPlanFile));
+    return {model_for(workload.model, purpose), *checkpoint.reader, plan,
+            compute_device(config.train.device, 0), resident_weight_bytes(plan)};
   }
 
   ResumePoint checkpoint;
@@ -142,14 +143,15 @@ CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
         .in_file(run.dir);
   }
   std::vector<std::string> notes = run.data_changes();
-  const LossSums sums = run.session()->evaluate(*run.workload.data.test, run.config.train.batch);
+  const LossSums sums =
+      run.open(ModelPurpose::kEvaluate).evaluate(*run.workload.data.test, run.config.train.batch);
   const CheckpointManifest& manifest = run.checkpoint.manifest;
   return {run.checkpoint.path, eval_event(sums, manifest.epoch, manifest.step), std::move(notes)};
 }
 
 SavedWeights read_weights(const std::string& run_or_checkpoint) {
   const SavedRun run(run_or_checkpoint);
-  check_tensors(run.checkpoint.manifest, run.workload.model, run.config.train, run.checkpoint.path);
+  run.check_weights();
   StateDict state;
   for (const std::string& name : state_names(run.workload.model)) {
     state[name] = run.checkpoint.reader->read(name);
@@ -158,12 +160,26 @@ SavedWeights read_weights(const std::string& run_or_checkpoint) {
           public_state(run.workload.model, state)};
 }
 
+CheckpointExport export_checkpoint(const std::string& run_or_checkpoint, const std::string& path,
+                                   int64_t max_shard_bytes) {
+  const SavedRun run(run_or_checkpoint);
+  run.check_weights();
+  const TransientMemory transient;
+  WeightsExporter exporter(run.workload.model, path, max_shard_bytes);
+  for (const std::string& name : export_order(run.workload.model)) {
+    exporter.write(run.checkpoint.reader->read(name));
+  }
+  return {run.checkpoint.path, run.checkpoint.manifest.step, exporter.commit()};
+}
+
 class Predictor::Impl {
  public:
-  explicit Impl(const std::string& path) : run(path), session(run.session()) { run.data_changes(); }
+  explicit Impl(const std::string& path) : run(path), model(run.open(ModelPurpose::kPredict)) {
+    run.data_changes();
+  }
 
   SavedRun run;
-  std::unique_ptr<Session> session;
+  CheckpointModel model;
 };
 
 Predictor::Predictor(const std::string& run_or_checkpoint)
@@ -190,7 +206,7 @@ std::vector<std::string> Predictor::input_names() const {
 std::vector<at::Tensor> Predictor::predict(const std::vector<at::Tensor>& inputs) {
   BatchList batches =
       internal::prediction_batches(inputs, impl_->run.workload.model, config().train.batch);
-  return internal::joined_outputs(impl_->session->predict(batches));
+  return internal::joined_outputs(impl_->model.predict(batches));
 }
 
 }  // namespace millrace

@@ -9,6 +9,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/checkpoint/export.h"
 #include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/model/model.h"
@@ -21,6 +22,16 @@ struct SavedWeights {
   StateDict tensors;  // parameters and buffers, without optimizer state
 };
 SavedWeights read_weights(const std::string& run_or_checkpoint);
+
+struct CheckpointExport {
+  std::string checkpoint;
+  int64_t step = 0;
+  ExportedFiles files;
+};
+// Writes the same tensors as safetensors, holding one at a time. WeightsExporter explains `path`
+// and `max_shard_bytes`.
+CheckpointExport export_checkpoint(const std::string& run_or_checkpoint, const std::string& path,
+                                   int64_t max_shard_bytes = 0);
 
 // A trained model in evaluation mode. Use one from one thread.
 class Predictor {

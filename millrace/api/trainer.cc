@@ -1,42 +1,20 @@
 #include "millrace/api/trainer.h"
 
-#include <ATen/Parallel.h>
 #include <fmt/format.h>
 
-#include <algorithm>
-#include <cstdlib>
-#include <exception>
-#include <filesystem>
 #include <set>
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
-#include "millrace/api/internal/run_records.h"
-#include "millrace/api/internal/run_setup.h"
+#include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
-#include "millrace/base/file.h"
 #include "millrace/config/load.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/launch/threads.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
-#include "millrace/report/output.h"
-#include "millrace/report/run_folder.h"
-#include "millrace/report/run_metrics.h"
-#include "millrace/report/tensorboard.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/train/membership.h"
-#include "millrace/train/training_loop.h"
 
 namespace millrace {
 namespace {
-
-JobPhase job_phase(RunPhase phase) {
-  if (phase == RunPhase::kTraining) {
-    return JobPhase::kTraining;
-  }
-  return phase == RunPhase::kEvaluating ? JobPhase::kEvaluating : JobPhase::kSaving;
-}
 
 RunConfig config_of_registered(const RunConfig& config) {
   update_catalog();
@@ -77,367 +55,6 @@ RunConfig load_config(const std::string& file, const std::vector<std::string>& o
 }
 
 DataSplits load_dataset(const RunConfig& config) { return make_data(config); }
-
-// Joins the world, plans and allocates, each when it is first needed, so that callbacks added after
-// construction see all of it.
-class Trainer::Impl {
- public:
-  // `workload`: null if `config` names it.
-  Impl(RunConfig config, std::shared_ptr<Workload> workload, TrainerOptions options)
-      : workload_(std::move(workload)),
-        options_(std::move(options)),
-        place_(options_.place ? *options_.place
-                              : find_world({.engine = options_.backend}, std::getenv)),
-        config_(place_.attempt.workers > 0
-                    ? with_fewer_workers(std::move(config), place_.attempt.workers)
-                    : std::move(config)),
-        membership_(place_) {
-    if (options_.keep_freed_memory) {
-      keep_freed_memory();
-    }
-    handlers_ = callback_ =
-        Callback{.on_first_steps =
-                     [this](const Trace& measured, int64_t first, int64_t last) {
-                       internal::compare_first_steps(run(), measured, first, last, callback_);
-                     },
-                 .on_replan = [this](const Plan& /*plan*/) { adopt_new_plan(); },
-                 .on_heartbeat =
-                     [this](RunPhase phase, int64_t step) {
-                       membership_.at_step(step);
-                       membership_.at(job_phase(phase));
-                     }};
-  }
-  ~Impl() {
-    if (std::uncaught_exceptions() > 0) {
-      release();  // without a goodbye, so that the other processes fail too
-      return;
-    }
-    try {
-      close();
-    } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): only close() can report it
-    }
-  }
-  Impl(const Impl&) = delete;
-  Impl& operator=(const Impl&) = delete;
-
-  bool launcher_has_error() const { return launcher_has_error_; }
-  bool is_closed() const { return closed_; }
-  bool streamed() const { return workload_ != nullptr && workload_->streamed; }
-
-  void add_callback(const Callback& callback) {
-    handlers_.append(membership_.leads() ? callback
-                                         : Callback{.on_stall = callback.on_stall,
-                                                    .on_heartbeat = callback.on_heartbeat,
-                                                    .stop_requested = callback.stop_requested});
-    set_logs(logs_);
-  }
-
-  // Runs `work`. If it fails, the other processes and the launcher are told, and the trainer
-  // closes.
-  template <typename Work>
-  auto guarded(const Work& work) {
-    if (closed_) {
-      throw Error(ErrorCode::kInvalidArgument, "the trainer is closed, or an earlier call failed");
-    }
-    try {
-      return work();
-    } catch (const Error& error) {
-      const bool by_stop =
-          error.code() == ErrorCode::kInterrupted || error.code() == ErrorCode::kPeerLost;
-      if (!loop_ && by_stop && callback_.should_stop()) {
-        membership_.interrupt(error);
-        release();
-        throw Error(ErrorCode::kInterrupted, "interrupted before training");
-      }
-      fail(error);
-      throw;
-    } catch (const std::exception& error) {
-      fail(as_error(error));
-      throw;
-    }
-  }
-
-  const ResolvedRun& run() {
-    if (loop_) {
-      return loop_->run();
-    }
-    if (!prepared_) {
-      prepare_run();
-    }
-    return *prepared_;
-  }
-
-  TrainingLoop& loop() {
-    if (!loop_) {
-      if (run().config.emulates_model()) {
-        check_threads();
-      }
-      membership_.planned(prepared_->plan, prepared_->reductions);
-      loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks());
-      if (resume_) {
-        for (const std::string& note : loop_->resume(*std::exchange(resume_, std::nullopt))) {
-          callback_.on_note(start_notes_.emplace_back(note));
-        }
-      } else if (membership_.world() != nullptr && run().model().converted == nullptr) {
-        check_equal_weights(loop_->session(), run().plan);
-      }
-      first_step_ = loop_->steps_done();
-    }
-    return *loop_;
-  }
-
-  // A run on streams logs its single steps too, if it was given a folder.
-  double step(const StepInput& input) {
-    if (run().workload->streamed && !options_.run_dir.empty()) {
-      start();
-    }
-    return loop().step(input);
-  }
-
-  void save(const std::string& run_dir) {
-    if (run_dir.empty()) {
-      start();
-    }
-    std::optional<internal::FolderLock> lock;
-    std::error_code ignored;
-    if (membership_.leads() && !run_dir.empty() &&
-        !std::filesystem::equivalent(run_dir, run_dir_, ignored)) {
-      if (std::filesystem::exists(run_dir + "/" + kConfigFile) &&
-          !std::filesystem::equivalent(run_dir, directory_->path(), ignored)) {
-        throw Error(ErrorCode::kInvalidArgument, "this folder holds another run; save elsewhere")
-            .in_file(run_dir);
-      }
-      make_directories(run_dir);
-      lock.emplace(run_dir);
-    }
-    loop().save(run_dir.empty() ? run_dir_ : run_dir);
-  }
-
-  DoneEvent fit(const EpochStreams* streams) {
-    start([&] { return loop().is_finished(streams); });
-    const TrainResult result = loop().fit(run_dir_, streams);
-    if (membership_.leads()) {
-      internal::finish_run(run(), result, callback_);
-    }
-    return result.done;
-  }
-
-  void close() {
-    if (!closed_) {
-      guarded([this] {
-        loop_.reset();
-        leave();
-      });
-      release();
-    }
-  }
-
-  void fail(const Error& error) {
-    if (!closed_) {
-      release();
-      launcher_has_error_ = membership_.fail(error);
-    }
-  }
-
- private:
-  void leave() {
-    try {
-      membership_.leave();
-    } catch (const Error& error) {
-      // The work is done, and such a run does not end for a lost process.
-      if (!config_.parallel.replicates() || error.code() != ErrorCode::kTimeout) {
-        throw;
-      }
-      membership_.at(JobPhase::kDone);
-    }
-  }
-
-  void check_threads() const {
-    check_thread_limit((config_.parallel.workers + place_.num_processes - 1) /
-                       place_.num_processes);
-  }
-
-  void join() {
-    if (!std::exchange(joined_, true)) {
-      membership_.join(config_.parallel.workers, config_.parallel.timeout_s,
-                       to_toml(to_value(config_)), config_.parallel.link_delay_s);
-      membership_.at(JobPhase::kPreparing);
-      if (membership_.leads()) {
-        directory_.emplace(options_, config_.name, place_.attempt);
-      }
-    }
-  }
-
-  void prepare_run() {
-    if (!config_.emulates_model()) {  // planning for one starts no thread
-      check_threads();
-    }
-    if (config_.parallel.max_restarts > 0 && place_.attempt.launch_id.empty() &&
-        place_.num_processes == 1) {
-      callback_.on_note(
-          "max_restarts has no effect without a launcher; use launch_processes() or `processes`");
-    }
-    join();
-    if (const std::string note = membership_.network_note(); !note.empty()) {
-      callback_.on_note(note);
-    }
-    internal::PreparedRun prepared =
-        internal::set_up_run({.config = config_,
-                              .workload = workload_,
-                              .optimizer_state = options_.optimizer_state,
-                              .options = {.cache_dir = default_cache_dir(),
-                                          .fresh = options_.fresh,
-                                          .profile_s = options_.profile_s,
-                                          .callback = callback_,
-                                          .world = membership_.joined()},
-                              .directory = directory_ ? &*directory_ : nullptr,
-                              .resume = options_.resume});
-    resume_ = std::move(prepared.resume);
-    start_notes_ = std::move(prepared.notes);
-    callback_.on_summary(describe(prepared_.emplace(std::move(prepared.run))));
-  }
-
-  // Makes the run folder and starts its log, once nothing can reject the run any more.
-  void start(const std::function<bool()>& is_finished = {}) {
-    if (started_) {
-      if (keeps_records_ && !(is_finished && is_finished())) {
-        keeps_records_ = false;
-        write_inputs(false);
-        start_logs(first_step_, true);
-      }
-      return;
-    }
-    join();
-    if (directory_) {
-      directory_->claim();
-    }
-    run();
-    // Several processes see a stop request together, before their first step.
-    if (!loop_ && membership_.world() == nullptr && callback_.should_stop()) {
-      throw Error(ErrorCode::kInterrupted, "interrupted");
-    }
-    loop();
-    started_ = true;
-    if (!directory_) {
-      return;
-    }
-    const bool is_new = directory_->create();
-    run_dir_ = directory_->path();
-    // The records of a finished run stay as they are.
-    keeps_records_ = place_.attempt.restarts == 0 && directory_->continues() && is_finished &&
-                     is_finished() && std::filesystem::exists(run_dir_ + "/" + kTraceFile);
-    int64_t last_logged = first_step_;
-    if (!keeps_records_) {
-      write_inputs(is_new);
-      last_logged = start_logs(first_step_, directory_->continues());
-    }
-    for (const std::string& note : start_notes_) {
-      logs_.on_note(note);
-    }
-    start_notes_.insert(start_notes_.end(), run().notes.begin(), run().notes.end());
-    callback_.on_start({run_dir_, start_notes_});
-    if (place_.attempt.restarts > 0) {
-      callback_.on_recovery({"restart", place_.attempt.cause, first_step_,
-                             std::max<int64_t>(0, last_logged - first_step_),
-                             config_.parallel.workers});
-    }
-  }
-
-  void write_inputs(bool folder_is_new) {
-    try {
-      directory_->record_start("");
-      internal::write_run_inputs(run_dir_, run());
-      directory_->record_start(internal::settings_digest(run().identity));
-    } catch (const Error&) {
-      if (folder_is_new) {
-        std::error_code ignored;
-        std::filesystem::remove_all(run_dir_, ignored);
-      }
-      throw;
-    }
-  }
-
-  // With `rewinds`, drops what was logged after `step`. Returns the last step that was logged.
-  int64_t start_logs(int64_t step, bool rewinds) {
-    const std::string metrics_file = run_dir_ + "/" + kMetricsFile;
-    const int64_t last = rewinds ? rewind_metrics(metrics_file, step) : step;
-    Callback logs = write_metrics(metrics_file);
-    logs.append(write_tensorboard(run_dir_, rewinds ? std::optional(step) : std::nullopt));
-    set_logs(std::move(logs));
-    return last;
-  }
-
-  void set_logs(Callback logs) {
-    callback_ = logs_ = std::move(logs);
-    callback_.append(handlers_);
-  }
-
-  RecoveryHooks recovery_hooks() {
-    return {.regroup =
-                [this](const Error& failure, const ResolvedRun& before) {
-                  const int num_processes = membership_.world()->num_processes();
-                  regrouped_ = false;
-                  const Regrouping regrouping = membership_.regroup(failure);
-                  regrouped_ = true;
-                  std::vector<int> ranks;
-                  for (const int process : regrouping.survivors) {
-                    const std::vector<int> own =
-                        ranks_of_process(before.config.parallel.workers, num_processes, process);
-                    ranks.insert(ranks.end(), own.begin(), own.end());
-                  }
-                  ResolvedRun after =
-                      internal::replan_for_survivors(before, ranks, membership_.joined());
-                  membership_.planned(after.plan, after.reductions);
-                  return Survivors{membership_.world(), std::move(after), regrouping.cause};
-                },
-            .world = [this] { return regrouped_ ? membership_.world() : nullptr; }};
-  }
-
-  void adopt_new_plan() {
-    membership_.planned(run().plan, run().reductions);
-    try {
-      if (membership_.leads()) {
-        internal::write_run_inputs(run_dir_, run());
-        if (run().plan.workers != config_.parallel.workers) {
-          directory_->record_start("");  // a restart has all workers again, and plans for them
-        }
-      }
-    } catch (const Error& error) {  // no reason to stop training
-      callback_.on_note(fmt::format("the new plan was not written: {}", error.what()));
-    }
-  }
-
-  void release() {
-    closed_ = true;
-    loop_.reset();
-    directory_.reset();
-    // Ranks set libtorch's default for new threads to 1.
-    at::set_num_threads(caller_threads_);
-  }
-
-  const std::shared_ptr<Workload> workload_;
-  const TrainerOptions options_;
-  const WorldPlace place_;
-  const RunConfig config_;
-  const int caller_threads_ = at::get_num_threads();
-  Membership membership_;
-  Callback logs_;                                    // write the run folder
-  Callback handlers_;                                // this object's and the user's
-  Callback callback_;                                // both
-  std::optional<internal::RunDirectory> directory_;  // in process 0
-  std::optional<ResumePoint> resume_;                // until it is loaded
-  std::optional<ResolvedRun> prepared_;
-  std::optional<TrainingLoop> loop_;
-  std::vector<std::string> start_notes_;  // printed before the log began
-  int64_t first_step_ = 0;
-  std::string run_dir_;  // in process 0
-  bool joined_ = false;
-  bool started_ = false;
-  bool keeps_records_ = false;
-  bool regrouped_ = false;
-  bool closed_ = false;
-  bool launcher_has_error_ = false;
-};
 
 Trainer::Trainer(const RunConfig& config, TrainerOptions options)
     : impl_(std::make_unique<Impl>(config_of_registered(config), nullptr, std::move(options))) {}
@@ -589,6 +206,19 @@ StateDict Trainer::optimizer_state() {
 
 void Trainer::save_checkpoint(const std::string& run_dir) {
   impl_->guarded([&] { impl_->save(run_dir); });
+}
+
+void Trainer::export_weights(const std::string& path, int64_t max_shard_bytes) {
+  if (path.empty() || max_shard_bytes < 0) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "export_weights() needs a path, and a max_shard_bytes of 0 or more");
+  }
+  const std::optional<Error> failure = impl_->guarded([&] {
+    return export_session(impl_->loop().session(), impl_->run().model(), path, max_shard_bytes);
+  });
+  if (failure) {
+    throw Error(*failure);
+  }
 }
 
 void Trainer::abort(const Error& error) { impl_->fail(error); }

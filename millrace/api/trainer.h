@@ -53,6 +53,8 @@ struct TrainerOptions {
   std::optional<WorldPlace> place{};
   // The optimizer's initial state, named as in optimizer_state().
   StateDict optimizer_state{};
+  // A file from `millrace profile`, used in place of profiling. Only process 0 reads it.
+  std::string profile{};
 };
 
 class Trainer {
@@ -108,6 +110,11 @@ class Trainer {
   // trainer's own run folder.
   void save_checkpoint(const std::string& run_dir = "");
 
+  // Process 0 writes the tensors of state_dict() as safetensors, a few at a time. If `path` is a
+  // folder or ends in '/', or `max_shard_bytes` is above 0, it writes shards (default: 5 GB) and an
+  // index, as Transformers does. A failure to write leaves the trainer open.
+  void export_weights(const std::string& path, int64_t max_shard_bytes = 0);
+
   // Frees the weights and waits until the other processes close too.
   void close();
   // Closes without waiting. The other processes fail with this error.
@@ -129,7 +136,7 @@ struct CheckpointEvaluation {
   std::vector<std::string> notes{};  // how the data differs from that of the run
 };
 
-// Evaluates a checkpoint, or a run folder's latest one, on that run's test set under its plan.
+// Evaluates a checkpoint, or a run folder's latest one, on that run's test set.
 CheckpointEvaluation evaluate_checkpoint(const std::string& path);
 
 }  // namespace millrace

@@ -23,6 +23,9 @@ void apply_heap_settings() {
     ::mallopt(M_MMAP_THRESHOLD, keeps ? kMaxThreshold : kDefaultThreshold);
     ::mallopt(M_TRIM_THRESHOLD, keeps ? std::numeric_limits<int>::max() : kDefaultThreshold);
     ::mallopt(M_TOP_PAD, keeps ? 64 << 20 : kDefaultThreshold);
+    // Aligned allocations, as of tensors, leave small remainders. In fast bins these keep their
+    // free neighbours from merging, and the heap grows with every step.
+    ::mallopt(M_MXFAST, 0);
   }
 #endif
 }

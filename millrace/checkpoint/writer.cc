@@ -180,4 +180,11 @@ std::string CheckpointWriter::commit(bool finite) {
   return dir_ / name_;
 }
 
+void replace_stream_state(const std::string& path, const std::string& state) {
+  const fs::path file = fs::path(path) / kManifestFile;
+  CheckpointManifest manifest = manifest_from(read_document(file));
+  manifest.stream_state = state;
+  write_file_atomically(file, to_json(to_value(manifest)) + "\n");
+}
+
 }  // namespace millrace

@@ -42,4 +42,7 @@ class CheckpointWriter {
   std::size_t written_ = 0;
 };
 
+// Replaces the stream_state in the manifest of the checkpoint at `path`, atomically.
+void replace_stream_state(const std::string& path, const std::string& state);
+
 }  // namespace millrace

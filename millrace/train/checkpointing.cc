@@ -12,6 +12,7 @@
 #include <utility>
 
 #include "millrace/base/file.h"
+#include "millrace/base/heap.h"
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/writer.h"
@@ -75,10 +76,26 @@ std::string open_own_copy(const std::string& where, ResumePoint& point) {
   return "";
 }
 
+// The pieces of only those tensors, to be transferred in that order.
+std::vector<StatePiece> pieces_in_order(Session& session, const std::vector<std::string>& names) {
+  std::map<std::string, int64_t> places;
+  for (const std::string& name : names) {
+    places.emplace(name, std::ssize(places));
+  }
+  std::vector<StatePiece> pieces = session.state_pieces();
+  std::erase_if(pieces,
+                [&](const StatePiece& piece) { return !places.contains(piece.whole.name); });
+  for (StatePiece& piece : pieces) {
+    piece.order = places.at(piece.whole.name);
+  }
+  return pieces;
+}
+
 }  // namespace
 
 std::string save_session(Session& session, const Model& model, const TrainConfig& config,
                          const std::string& dir, CheckpointManifest manifest) {
+  const TransientMemory transient;
   World& world = session.world();
   std::vector<StatePiece> pieces = session.state_pieces();
   const ReplicaState replicas = session.replica_state();
@@ -165,6 +182,7 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
 }
 
 bool load_session(Session& session, const ResumePoint& point) {
+  const TransientMemory transient;
   TensorLoaders loaders = session.loaders();
   const CheckpointManifest& manifest = point.manifest;
   std::vector<TensorEntry> entries = manifest.tensors;
@@ -201,6 +219,53 @@ bool load_session(Session& session, const ResumePoint& point) {
             });
   }
   return manifest.replica_tensors.empty() || (fits && session.load_replicas(replicas));
+}
+
+std::vector<StatePiece> take_state(Session& session) {
+  std::vector<StatePiece> pieces = session.state_pieces();
+  for (StatePiece& piece : pieces) {
+    piece.values = [values = piece.values()] { return values; };
+  }
+  return pieces;
+}
+
+int64_t load_pieces(Session& session, std::vector<StatePiece> offered) {
+  const TransientMemory transient;
+  const TensorLoaders loaders = session.loaders();
+  StateTransfer transfer(session.world(), std::move(offered));
+  transfer.run(
+      [&](const std::string& name) { return loaders.contains(name); },
+      [&](const TensorEntry& entry, const at::Tensor& tensor) { loaders.at(entry.name)(tensor); });
+  return transfer.bytes_sent();
+}
+
+std::optional<Error> export_session(Session& session, const Model& model, const std::string& path,
+                                    int64_t max_shard_bytes) {
+  const TransientMemory transient;
+  World& world = session.world();
+  std::optional<Error> failure;
+  const auto attempt = [&](const std::function<void()>& write) {
+    try {
+      if (world.leads() && !failure) {
+        write();
+      }
+    } catch (const Error& error) {
+      failure = error;
+    }
+  };
+  std::optional<WeightsExporter> exporter;
+  attempt([&] { exporter.emplace(model, path, max_shard_bytes); });
+  StateTransfer(world, pieces_in_order(session, export_order(model)))
+      .run([&](const std::string& /*name*/) { return exporter.has_value(); },
+           [&](const TensorEntry& /*entry*/, const at::Tensor& tensor) {
+             attempt([&] { exporter->write(tensor); });
+           });
+  attempt([&] { exporter->commit(); });
+  const std::string message = world.broadcast(failure ? failure->what() : "", kPatienceS);
+  if (!failure && !message.empty()) {
+    failure = Error(ErrorCode::kBadFile, "process 0 could not export the weights: " + message);
+  }
+  return failure;
 }
 
 void check_equal_weights(Session& session, const Plan& plan) {

@@ -5,8 +5,10 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/checkpoint/export.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
@@ -33,6 +35,17 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
 // Loads it into a session of any layout whose tensors it has (check_resume). Returns false if it
 // holds per-replica state that this rule or layout cannot use.
 bool load_session(Session& session, const ResumePoint& point);
+
+// This process's share of the state, which stays valid after the session is destroyed.
+std::vector<StatePiece> take_state(Session& session);
+// Loads what the processes offer into a session of any layout. A tensor travels only to the
+// processes that hold a part of it and did not offer it. Returns the bytes that all of them sent.
+int64_t load_pieces(Session& session, std::vector<StatePiece> offered);
+
+// Process 0 writes the weights with a WeightsExporter. If it cannot, all processes return its
+// error, and the session stays usable.
+std::optional<Error> export_session(Session& session, const Model& model, const std::string& path,
+                                    int64_t max_shard_bytes);
 
 // Throws Error(kInvalidArgument) if two processes hold different values of one parameter.
 void check_equal_weights(Session& session, const Plan& plan);

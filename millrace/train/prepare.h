@@ -36,6 +36,8 @@ struct PrepareOptions {
   std::optional<Plan> plan{};
   std::optional<Profile> profile{};
   std::optional<Cluster> cluster{};
+  // A profile that the leading process reads in place of measuring one; empty: none.
+  std::string profile_file{};
 };
 
 // One row of the table that shows what was considered.

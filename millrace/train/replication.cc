@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/train/checkpointing.h"
 
 namespace millrace {
 namespace {
@@ -109,12 +110,7 @@ std::optional<RunPosition> Replication::restore(Session& session) {
         offered.insert(offered.end(), pieces.begin(), pieces.end());
       }
     }
-    const TensorLoaders loaders = session.loaders();
-    StateTransfer(world, std::move(offered))
-        .run([&](const std::string& name) { return loaders.contains(name); },
-             [&](const TensorEntry& entry, const at::Tensor& tensor) {
-               loaders.at(entry.name)(tensor);
-             });
+    load_pieces(session, std::move(offered));
     return holders.position;
   }
   return std::nullopt;

@@ -95,14 +95,14 @@ class Session {
   // Into how many parts a step's batch is cut.
   int64_t num_parts() const { return schedule_.num_microbatches; }
 
-  // Every sample exactly once, `batch` at a time, through the pipeline, on the weights that the
-  // replicas agree on; sums over all, in every process. Training then goes on from its own.
+  // Every sample exactly once, in the microbatches of `batch`, on the weights that the replicas
+  // agree on; sums over all, in every process. Training then goes on from its own.
   LossSums evaluate(const Dataset& dataset, int64_t batch,
                     const std::function<bool()>& stop_requested = {});
   // The same for the rest of a stream's epoch.
   LossSums evaluate(BatchStream& stream, const std::function<bool()>& stop_requested = {});
 
-  // The model's outputs for each batch of a stream without targets, in every process.
+  // The model's outputs for each microbatch of a stream without targets, in every process.
   std::vector<Tensors> predict(BatchStream& stream);
 
   // Collective: returns the logical OR of `flag` over all processes.

@@ -13,6 +13,7 @@
 #include "millrace/model/graph/converted.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/train/between_processes.h"
+#include "millrace/train/forward_batches.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
@@ -100,7 +101,8 @@ LossSums Session::run_forward(const Model& model, const NextWindow& next_window,
 LossSums Session::run_forward(const Model& model, BatchStream& stream,
                               const std::function<bool()>& stop_requested,
                               std::vector<Tensors>* outputs) {
-  StreamFeed feed(stream, model);
+  MicrobatchStream microbatches(stream, model, setup_.plan);
+  StreamFeed feed(microbatches, model);
   int64_t count = 0;
   const auto next_window = [&](int64_t max_batches) {
     feed.advance(count);
@@ -113,12 +115,13 @@ LossSums Session::run_forward(const Model& model, BatchStream& stream,
 LossSums Session::evaluate(const Dataset& dataset, int64_t batch,
                            const std::function<bool()>& stop_requested) {
   const Model& model = model_for(*setup_.model, ModelPurpose::kEvaluate);
-  std::vector<int64_t> order(static_cast<std::size_t>(dataset.size()));
-  std::iota(order.begin(), order.end(), 0);
+  const auto order = std::make_shared<std::vector<int64_t>>(dataset.size());
+  std::iota(order->begin(), order->end(), 0);
+  const int64_t size = forward_microbatch_size(model, setup_.plan, batch);
   std::optional<DatasetFeed> feed;
   int64_t first = 0;
   const auto next_window = [&](int64_t max_batches) {
-    const DatasetFeed& rest = feed.emplace(dataset, order, batch, first, 1, model.dtype(), &model);
+    const DatasetFeed& rest = feed.emplace(dataset, order, size, first, 1, model.dtype(), &model);
     first += max_batches;
     return std::pair(&rest, std::min(max_batches, rest.num_steps()));
   };

@@ -16,7 +16,7 @@ namespace millrace {
 namespace {
 
 constexpr uint8_t kStateMessage = 120;  // above the kinds of actions and backends
-// Processes meet after so many bytes, or after one larger tensor. That bounds what is in flight.
+// Processes meet after at most so many bytes, or one larger tensor. That bounds what is in flight.
 constexpr int64_t kRoundBytes = 8 << 20;
 
 // The piece's ranges in bytes.
@@ -122,9 +122,12 @@ void StateTransfer::run(const std::function<bool(const std::string& name)>& want
   const std::unique_ptr<Communicator> communicator =
       world_.communicator(world_.local_ranks().front());
   for (std::size_t begin = 0, end = 0; begin < tensors_.size(); begin = end) {
-    for (int64_t bytes = 0; end < tensors_.size() && bytes < kRoundBytes; ++end) {
-      prepare(end);
+    for (int64_t bytes = 0; end < tensors_.size(); ++end) {
       bytes += stored_bytes(tensors_[end].front().piece.whole);
+      if (end > begin && bytes > kRoundBytes) {
+        break;
+      }
+      prepare(end);
     }
     // Slow work lies before this meeting or after the sends, so no receive waits for a disk.
     world_.exchange("", kPatienceS);

@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/heap.h"
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/model/graph/signature.h"
@@ -66,7 +67,7 @@ bool TrainingLoop::is_finished(const EpochStreams* streams) const {
 
 TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* streams) {
   MILLRACE_CHECK(streamed() == (streams != nullptr));
-  const int64_t first_step = position_.step;
+  fit_begin_step_ = position_.step;
   const int64_t first_samples = samples_;
   stopped_ = false;
   evaluated_at_ = -1;
@@ -98,7 +99,7 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
                                   format_bytes(static_cast<double>(replication_.bytes_sent()))));
   }
   result.done.run_dir = run_dir;
-  result.done.steps = position_.step - first_step;
+  result.done.steps = position_.step - fit_begin_step_;
   result.done.samples = samples_ - first_samples;
   result.done.train_s = (monotonic_s() - start_s) / time_scale_;
   result.done.interrupted = std::exchange(stopped_, false);
@@ -115,15 +116,17 @@ void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* st
       train_dataset_segment();
       replicate(false);
     }
+    // Saving comes first, so that an evaluation that fails loses no training.
+    if (due(run_.config.train.checkpoint_every_epochs) || checkpoint_is_due() ||
+        is_finished(streams)) {
+      save_unless_saved(run_dir);
+    }
     if (due(run_.config.train.eval_every_epochs)) {
       evaluate_test_set(streams, result);
     }
-    if (due(run_.config.train.checkpoint_every_epochs) || checkpoint_is_due()) {
-      save_unless_saved(run_dir);
-    }
   }
-  evaluate_test_set(streams, result);
   save_unless_saved(run_dir);
+  evaluate_test_set(streams, result);
   result.measured = session_->trace();
   fitted_epochs_ = stopped_ ? fitted_epochs_ : position_.epoch;
 }
@@ -136,6 +139,9 @@ void TrainingLoop::evaluate_test_set(const EpochStreams* streams, TrainResult& r
   evaluated_at_ = position_.step;
   result.evaluation = streams != nullptr ? evaluate(*streams->test) : evaluate(*run_.data().test);
   result.done.accuracy = result.evaluation ? result.evaluation->accuracy : result.done.accuracy;
+  if (position_.step > fit_begin_step_) {  // else the checkpoint may be another run's
+    update_saved_stream_state();
+  }
 }
 
 double TrainingLoop::step(const StepInput& input) {
@@ -233,10 +239,11 @@ LrSchedule TrainingLoop::lr_schedule() const {
 }
 
 // Only one session may listen to the other processes.
-void TrainingLoop::restart_session(const SessionSetup& setup, const StateDict& state) {
+void TrainingLoop::restart_session(const SessionSetup& setup, std::vector<StatePiece> state) {
+  const TransientMemory transient;
   session_.reset();
   session_ = std::make_unique<Session>(setup);
-  session_->load(state);
+  load_pieces(*session_, std::move(state));
 }
 
 bool TrainingLoop::due(int64_t epochs) const {
@@ -412,10 +419,10 @@ bool TrainingLoop::change_plan(const Trace& measured) {
       "after step {} the plan becomes {}, and was {}: predicted {} per step instead of {}",
       position_.step, describe(found->run.plan), describe(run_.plan),
       format_seconds(found->run.predicted.step_s), format_seconds(found->before_s)));
-  const StateDict state = by_name(session_->state_everywhere());
+  std::vector<StatePiece> state = take_state(*session_);
   run_ = std::move(found->run);
   callback_.on_replan(run_.plan);
-  restart_session(session_setup(run_, world_), state);
+  restart_session(session_setup(run_, world_), std::move(state));
   plan_step_ = position_.step;
   reported_first_steps_ = false;
   return true;

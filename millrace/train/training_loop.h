@@ -85,7 +85,7 @@ class TrainingLoop {
   void advance(int64_t steps);
   bool reached_last_step() const;
   LrSchedule lr_schedule() const;
-  void restart_session(const SessionSetup& setup, const StateDict& state);
+  void restart_session(const SessionSetup& setup, std::vector<StatePiece> state);
   double run_step(const StepInput& input, Callback callback, UpdateObserver* observer);
   // Whether something that happens every `epochs` epochs is due now.
   bool due(int64_t epochs) const;
@@ -105,6 +105,7 @@ class TrainingLoop {
   // Collective: whether checkpoint_every_steps or checkpoint_every_s asks for a checkpoint now.
   bool checkpoint_is_due();
   void save_unless_saved(const std::string& run_dir);
+  void update_saved_stream_state();
   bool replicates() const { return world_ != nullptr && run_.config.parallel.replicates(); }
   // Takes the snapshots that are due; with `all`, those of both kinds.
   void replicate(bool all);
@@ -132,10 +133,11 @@ class TrainingLoop {
   int64_t fitted_epochs_ = 0;  // of streams: where the last fit() that finished ended
   int64_t last_epoch_ = 1;     // and where the current one will
   int64_t samples_ = 0;
+  int64_t fit_begin_step_ = 0;
   int64_t plan_step_ = 0;               // at which the current plan began
   int64_t replan_interval_ = 0;         // steps
   std::optional<int64_t> next_replan_;  // step at which the planner runs again
-  std::string saved_in_;  // the checkpoints folder that holds the state at `saved_at_`
+  std::string saved_in_;                // the checkpoint that holds the state at `saved_at_`
   std::optional<RunPosition> saved_at_;
   double saved_s_ = 0;  // when fit() began or last saved
   int64_t evaluated_at_ = -1;

@@ -6,6 +6,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
+#include "millrace/checkpoint/writer.h"
 #include "millrace/train/identity.h"
 #include "millrace/train/training_loop.h"
 
@@ -28,7 +29,7 @@ std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
   position_.epoch = manifest.epoch;
   position_.step_in_epoch = manifest.step_in_epoch;
   saved_at_ = position_;
-  saved_in_ = std::filesystem::path(point.path).parent_path().string();
+  saved_in_ = point.path;
   stream_state_ = manifest.stream_state;
   resumed_identity_ = manifest.identity;
   for (const auto& [key, value] : manifest.identity.values) {
@@ -104,9 +105,24 @@ void TrainingLoop::save_unless_saved(const std::string& run_dir) {
   std::error_code ignored;
   const bool saved = session_->world().leads() && saved_at_ && saved_at_->step == position_.step &&
                      saved_at_->epoch == position_.epoch &&
-                     std::filesystem::equivalent(saved_in_, checkpoints_of(run_dir), ignored);
+                     std::filesystem::equivalent(std::filesystem::path(saved_in_).parent_path(),
+                                                 checkpoints_of(run_dir), ignored);
   if (!session_->all_reduce_or(saved)) {
     save(run_dir);
+  }
+}
+
+// Reading the test data may draw from the generator that orders the next epoch. A run that resumes
+// from this step does not evaluate it again, so its checkpoint gets the state after the evaluation.
+void TrainingLoop::update_saved_stream_state() {
+  if (stream_ == nullptr || !session_->world().leads() || !saved_at_ ||
+      saved_at_->step != position_.step || saved_at_->epoch != position_.epoch) {
+    return;
+  }
+  std::string state = stream_->state(position_.epoch, position_.step_in_epoch);
+  if (state != stream_state_) {
+    stream_state_ = std::move(state);
+    replace_stream_state(saved_in_, stream_state_);
   }
 }
 
@@ -131,7 +147,7 @@ void TrainingLoop::save(const std::string& run_dir) {
   const std::string path =
       save_session(*session_, run_.model(), config, checkpoints_of(run_dir), std::move(manifest));
   saved_at_ = position_;
-  saved_in_ = checkpoints_of(run_dir);
+  saved_in_ = path;
   saved_s_ = monotonic_s();
   if (session_->world().leads()) {
     callback_.on_checkpoint({path, position_.step});

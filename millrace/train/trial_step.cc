@@ -2,6 +2,7 @@
 
 #include <map>
 #include <mutex>
+#include <set>
 #include <utility>
 
 #include "millrace/train/between_processes.h"
@@ -44,7 +45,7 @@ class GradientRecorder final : public UpdateObserver {
 }  // namespace
 
 TrialStep TrainingLoop::try_step(const StepInput& input) {
-  const StateDict state = by_name(session_->state_everywhere());
+  const std::vector<StatePiece> state = take_state(*session_);
   const ReplicaState replicas = session_->replica_state();
   SessionSetup setup = session_setup(run_, world_);
   setup.plan.rule = "bsp";
@@ -57,10 +58,11 @@ TrialStep TrainingLoop::try_step(const StepInput& input) {
                   .lr_scale = lr_schedule().at(position_.step) / run_.config.train.lr};
   const std::vector<NamedTensor> gradients = recorder.named(*session_);
   trial.gradients = by_name(world_ == nullptr ? gradients : all_gather(*world_, gradients));
-  const StateDict after = by_name(session_->state_everywhere());
+  std::set<std::string> names;
   for (const auto& [name, gradient] : trial.gradients) {
-    trial.weights[name] = after.at(name);
+    names.insert(name);
   }
+  trial.weights = by_name(session_->state_everywhere(names));
   trial.part_sizes = split_evenly(input.batch.samples(), session_->num_parts());
   std::erase(trial.part_sizes, 0);
 

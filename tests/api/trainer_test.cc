@@ -9,9 +9,11 @@
 
 #include <cstdlib>
 #include <filesystem>
+#include <mutex>
 #include <numeric>
 
 #include "millrace/base/file.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/core/plan.h"
 #include "tests/base/caught.h"
 #include "tests/support/torch/tiny.h"
@@ -60,6 +62,35 @@ Batch batch_of(int64_t samples) {
   std::iota(indices.begin(), indices.end(), 0);
   return testing::mlp4_data(samples).get(indices.data(), samples, at::kDouble);
 }
+
+// Passes its input on, and notes the most samples that it has seen at once.
+class SampleCounter final : public Layer {
+ public:
+  struct Seen {
+    std::mutex mutex;
+    int64_t training = 0;
+    int64_t evaluating = 0;
+  };
+  explicit SampleCounter(Seen& seen) : Layer("counter"), seen_(seen) {}
+  const char* kind() const override { return "counter"; }
+  TensorSpec output(const TensorSpecs& inputs) const override { return inputs[0]; }
+  std::vector<ParameterSpec> parameters() const override { return {}; }
+  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors&,
+                     Tensors&) const override {
+    const std::lock_guard lock(seen_.mutex);
+    int64_t& most = context.training ? seen_.training : seen_.evaluating;
+    most = std::max(most, inputs[0].size(0));
+    return inputs[0];
+  }
+  Tensors backward_input(const LayerContext&, Tensors&, const Tensors&, const at::Tensor& grad,
+                         bool, Tensors&) const override {
+    return {grad};
+  }
+  void backward_weight(const LayerContext&, const Tensors&, const Tensors&) const override {}
+
+ private:
+  Seen& seen_;
+};
 
 class TrainerTest : public ::testing::Test {
  protected:
@@ -140,7 +171,7 @@ TEST_F(TrainerTest, FitCallsEveryCallbackAndWritesTheRunFolder) {
   trainer.add_callback(
       {.on_eval = [&](const EvalEvent& event) { events += std::to_string(event.epoch); }});
   const DoneEvent done = trainer.fit();
-  EXPECT_EQ(events, "[sssssE1CsssssE2C]");
+  EXPECT_EQ(events, "[sssssCE1sssssCE2]");
   EXPECT_EQ(done.samples, 72);
   EXPECT_TRUE(fs::exists(dir_ / "run/report.html"));
   EXPECT_EQ(trainer.state_dict().size(), 4U) << "without the optimizer's state";
@@ -223,6 +254,88 @@ TEST_F(TrainerTest, FactoriesMayCaptureState) {
       dir_ / "run.toml", {"model.name=captured", "data.name=captured", "train.dtype=float64"}));
   EXPECT_EQ(trainer.evaluate().samples, 9);
   EXPECT_EQ(calls, 1);
+}
+
+TEST_F(TrainerTest, ProfilingAndEvaluationRunNoMoreSamplesThanTraining) {
+  SampleCounter::Seen seen;
+  Model model = two_layers();
+  model.append(std::make_unique<SampleCounter>(seen));
+  Trainer trainer(load_config(dir_ / "run.toml", {"parallel.workers=2", "parallel.microbatches=2",
+                                                  "parallel.plan=data-parallel"}),
+                  std::move(model), batch_of(8), {.profile_s = 0});
+  trainer.plan();
+  EXPECT_EQ(seen.training, 2);
+  const double loss = reference_loss(trainer.state_dict(), batch_of(7)).item<double>();
+  BatchList batches({{batch_of(7)}});
+  EXPECT_NEAR(trainer.evaluate(batches).loss, loss, kRounding);
+  EXPECT_NEAR(trainer.evaluate(testing::mlp4_data(7)).loss, loss, kRounding);
+  EXPECT_EQ(trainer.predict(batch_of(21).input).size(0), 21);
+  EXPECT_EQ(seen.evaluating, 2);
+}
+
+TEST_F(TrainerTest, AProfileFromAFileReplacesProfiling) {
+  const std::string file = dir_ / "run" / "profile.json";
+  make({}, {.run_dir = dir_ / "run", .profile_s = 0}).fit();
+  Profile profile = profile_from(read_document(file));
+  profile.layers[0].forward_s = 100;
+  write_file_atomically(file, to_json(to_value(profile)));
+  EXPECT_GT(make({}, {.profile = file}).prediction().window_s, 100);
+  profile.layers[0].weight_shape = {32, 8};
+  write_file_atomically(file, to_json(to_value(profile)));
+  EXPECT_THAT(caught([&] { make({}, {.profile = file}).plan(); }).message(),
+              HasSubstr("another shape"));
+}
+
+TEST_F(TrainerTest, AnEpochIsSavedBeforeItIsEvaluated) {
+  const std::string run_dir = dir_ / "run";
+  Trainer trainer = make({}, {.run_dir = run_dir, .profile_s = 0});
+  std::vector<int64_t> saved;
+  trainer.add_callback({.on_eval = [&](const EvalEvent& /*event*/) {
+    saved.push_back(CheckpointReader(resolve_checkpoint(run_dir)).manifest().step);
+  }});
+  trainer.fit();
+  EXPECT_THAT(saved, ::testing::ElementsAre(5, 10));
+}
+
+// The test data advances a generator that the training data's state includes.
+TEST_F(TrainerTest, ACheckpointHasTheStreamsStateAfterItsEvaluation) {
+  struct Drawing final : BatchStream {
+    explicit Drawing(int& shared) : draws(shared) {}
+    void begin(int64_t epoch, int64_t skipped) override {
+      ++draws;
+      list.begin(epoch, skipped);
+    }
+    std::optional<StepInput> next() override { return list.next(); }
+    std::string state(int64_t, int64_t) override { return std::to_string(draws); }
+    int& draws;
+    BatchList list{{StepInput{batch_of(8)}}};
+  };
+  int draws = 0;
+  Drawing train(draws);
+  Drawing test(draws);
+  Trainer(load_config(dir_ / "run.toml"), two_layers(), batch_of(8),
+          {.run_dir = dir_ / "run", .profile_s = 0})
+      .fit(train, &test, 1);
+  EXPECT_EQ(CheckpointReader(resolve_checkpoint(dir_ / "run")).manifest().stream_state, "2");
+}
+
+TEST_F(TrainerTest, ExportsShardsWithAnIndexAndReplacesEarlierOnes) {
+  Trainer trainer = make({"parallel.workers=2", "parallel.stages=2"}, {.profile_s = 0});
+  trainer.step(batch_of(8));
+  const fs::path out = dir_ / "out";
+  EXPECT_THAT(caught([&] { trainer.export_weights(out / "model.safetensors"); }).message(),
+              HasSubstr("cannot write"));
+  trainer.export_weights(out, 1);
+  trainer.export_weights(out / "model.safetensors");
+  trainer.export_weights(out, 600);  // the tensors have 128, 1024, 32 and 512 bytes
+  EXPECT_EQ(std::distance(fs::directory_iterator(out), fs::directory_iterator()), 4);
+  const Document index = read_document(out / "model.safetensors.index.json");
+  EXPECT_EQ(Reader(index).object("metadata").integer("total_size"), 1696);
+  Reader files = Reader(index).object("weight_map");
+  EXPECT_EQ(files.text("out.bias"), "model-00003-of-00003.safetensors");
+  for (const auto& [name, tensor] : trainer.state_dict()) {
+    EXPECT_TRUE(at::equal(by_name(read_safetensors(out / files.text(name))).at(name), tensor));
+  }
 }
 
 }  // namespace

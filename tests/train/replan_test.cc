@@ -110,6 +110,27 @@ TEST_F(ReplanTest, ARunGoesOverToTheFasterPlanAndEndsWithTheSameWeights) {
   }
 }
 
+TEST_F(ReplanTest, ShardedStagesChangeTheirPlanToo) {
+  const auto sharded = [this](const std::string& replan) {
+    RunConfig config = job("pipedream", replan).config;
+    config.parallel.workers = 4;
+    config.parallel.replicas = {2};
+    config.parallel.shard = Shard::kZero3;
+    ResolvedRun run = prepare(config, {});
+    run.emulation->cluster.relative_speed = {1, 1, 0.25, 0.25};
+    return run;
+  };
+  ResolvedRun kept = sharded("never");
+  const auto expected = train_to_end(kept, "never");
+  ResolvedRun changed = sharded("once");
+  const auto state = train_to_end(changed, "once");
+  EXPECT_EQ(num_replans_, 1);
+  EXPECT_EQ(changed.plan.shard, Shard::kZero3);
+  for (const auto& [tensor, value] : expected) {
+    EXPECT_LT(internal::relative_difference(state.at(tensor), value), 1e-9) << tensor;
+  }
+}
+
 TEST_F(ReplanTest, OnlineLooksAgainAndKeepsWhatIsGood) {
   ResolvedRun changed = job("ftpipehd", "online");
   train_to_end(changed, "online");

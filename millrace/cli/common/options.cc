@@ -349,6 +349,8 @@ class Parser {
               "resume training from a run directory or checkpoint; auto: resume the run in "
               "--run-dir if it has a checkpoint, else start it")
         .text("--run-dir", train.run_dir, "DIR", "output directory; default: runs/NAME")
+        .text("--profile", train.profile, "FILE",
+              "plan with this profile, from `millrace profile`, instead of measuring one")
         .flag("--dry-run", train.dry_run, "show the plan and its prediction without training");
 
     Subcommand& verify =
@@ -414,7 +416,11 @@ class Parser {
         .positional("RUN", exported.dir, "run directory or checkpoint")
         .positional("FILE", exported.output, "the same as --out", false)
         .text("-o,--out,--output", exported.output, "FILE",
-              "output file; default: RUN/model.safetensors");
+              "output file, or a folder for shards; default: RUN/model.safetensors")
+        .count("--max-shard-bytes", exported.max_shard_bytes,
+               "write shards of at most this size and an index, as Transformers does; default "
+               "for a folder: 5 GB",
+               false);
 
     PredictArgs& predict = options_.predict;
     Subcommand& predict_command =

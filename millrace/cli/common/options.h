@@ -87,6 +87,7 @@ struct TrainArgs {
   std::string resume;   // a folder, or "auto"
   std::string run_dir;  // --run-dir; default runs/NAME, or runs/NAME-2 when it exists
   bool dry_run = false;
+  std::string profile{};  // --profile profile.json
 };
 
 struct VerifyArgs {
@@ -113,8 +114,9 @@ struct EvalArgs {
 };
 
 struct ExportArgs {
-  std::string dir;     // run folder or checkpoint
-  std::string output;  // empty: model.safetensors in `dir`
+  std::string dir;              // run folder or checkpoint
+  std::string output;           // empty: model.safetensors in `dir`
+  int64_t max_shard_bytes = 0;  // 0: not given
 };
 
 struct PredictArgs {

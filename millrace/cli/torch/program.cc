@@ -6,6 +6,7 @@
 #include <string>
 
 #include "millrace/api/process_setup.h"
+#include "millrace/base/heap.h"
 #include "millrace/bench/bench.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/common/options.h"

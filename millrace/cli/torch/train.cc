@@ -36,7 +36,8 @@ int run_train(const TrainArgs& args, Output& output) {
     trainer.emplace(config, TrainerOptions{.run_dir = args.run_dir,
                                            .resume = args.resume,
                                            .backend = args.launch.backend,
-                                           .fresh = args.run.fresh});
+                                           .fresh = args.run.fresh,
+                                           .profile = args.profile});
     trainer->add_callback(stop);
     trainer->add_callback(print_progress(output));
     trainer->add_callback(

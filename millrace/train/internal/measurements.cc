@@ -10,19 +10,21 @@
 
 #include "millrace/base/cores.h"
 #include "millrace/base/file.h"
+#include "millrace/base/heap.h"
 #include "millrace/base/text.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_collectives.h"
 #include "millrace/profiler/profile_model.h"
+#include "millrace/schedule/registry.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 6;
+constexpr int kCacheVersion = 7;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {
@@ -50,6 +52,29 @@ int64_t affordable_samples(const Model& model, int64_t samples) {
     flops += model.converted == nullptr ? 0 : layer->forward_flops({});
   }
   return std::clamp(static_cast<int64_t>(kMaxForwardFlops / flops), int64_t{1}, samples);
+}
+
+Profile profile_of_model(const Document& document, const Model& model) {
+  Profile profile = profile_from(document);
+  if (layer_names(profile) != model.layer_names() || profile.dtype != dtype_name(model.dtype())) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("this profile's layers or dtype are not those of {} in {}; make one "
+                            "with `millrace profile`",
+                            model.name, dtype_name(model.dtype())))
+        .in_file(document.file);
+  }
+  for (std::size_t l = 0; l < model.layers.size(); ++l) {
+    const std::vector<ParameterSpec> parameters = model.layers[l]->parameters();
+    const std::vector<int64_t>& shape = profile.layers[l].weight_shape;
+    if (!shape.empty() && !parameters.empty() && shape != parameters.front().shape) {
+      throw Error(ErrorCode::kBadFile,
+                  fmt::format("layer {} has weights of another shape in this profile; make one "
+                              "with `millrace profile`",
+                              in_quotes(profile.layers[l].name)))
+          .in_file(document.file);
+    }
+  }
+  return profile;
 }
 
 uint32_t crc32_of(const std::string& text) { return millrace::crc32_of(text.data(), text.size()); }
@@ -107,6 +132,7 @@ Document Measurements::shared(const std::function<std::optional<Value>()>& find,
   std::string text = options_.world->exchange(own ? to_json(*own, -1) : "", kPatienceS)[0];
   if (text.empty()) {
     const Value made = make();
+    return_freed_memory();
     text = options_.world->exchange(leads() ? to_json(made, -1) : "", kPatienceS)[0];
   }
   return parse_json(text, kFile);
@@ -192,28 +218,64 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
                   optimizer_key(config.train), machine_, samples, busy_ranks, others));
 }
 
-Profile Measurements::profile(int64_t samples) {
-  if (const int64_t measured = affordable_samples(job_.model(), samples); measured < samples) {
-    return with_samples(profile(measured), samples);
+// The largest microbatch of a replica. Before there is a plan, only replicas that the configuration
+// fixes divide it.
+int64_t Measurements::samples_of_a_rank() const {
+  const ParallelConfig& parallel = job_.config.parallel;
+  int64_t parts = 1;
+  if (!job_.plan.stages.empty()) {
+    parts = make_schedule(job_.plan.schedule, schedule_config(job_.plan)).num_microbatches;
+  } else if (const ScheduleBuiltin& schedule = *find_schedule(parallel.schedule).builtin;
+             has_flush(schedule)) {
+    if (parallel.plan == "data-parallel") {
+      parts = parallel.workers / num_parts(job_);
+    } else if (!parallel.replicas.empty()) {
+      parts = std::ranges::min(parallel.replicas);
+    }
+    parts *= parallel.microbatches;
   }
-  if (const auto known = profiles_.find(samples);
-      known != profiles_.end() && job_.model().converted != nullptr) {
+  return (job_.config.train.batch - 1) / std::max<int64_t>(1, parts) + 1;
+}
+
+Profile Measurements::given_profile() {
+  return profile_from(shared(
+      [this] {
+        return to_value(profile_of_model(read_document(options_.profile_file), job_.model()));
+      },
+      {}));
+}
+
+Profile Measurements::profile(int64_t samples) {
+  if (!options_.profile_file.empty()) {
+    return with_samples(given_profile(), samples);
+  }
+  const int64_t wanted = std::min(samples, samples_of_a_rank());
+  const int64_t measured = affordable_samples(job_.model(), wanted);
+  Profile profile = measured_profile(measured);
+  if (measured == samples) {
+    return profile;
+  }
+  if (measured == wanted && measured > 1) {  // plans with fewer replicas are compared with this one
+    note_fixed_shares(profile, measured_profile(fewer_samples(measured)));
+  }
+  return with_samples(std::move(profile), samples);
+}
+
+Profile Measurements::measured_profile(int64_t samples) {
+  const int busy_ranks = busy_here();
+  // All processes must agree on what is known, so the key counts the ranks of all.
+  const int used_ranks =
+      job_.plan.stages.empty() ? job_.config.parallel.workers : job_.plan.num_used_ranks();
+  const std::pair key(samples, job_.model().converted != nullptr ? 0 : used_ranks);
+  if (const auto known = profiles_.find(key); known != profiles_.end()) {
     return known->second;
   }
-  const int busy_ranks = busy_here();
   const std::string file = profile_file(samples, busy_ranks);
-  return profiles_[samples] = profile_from(shared(
+  return profiles_[key] = profile_from(shared(
              [&]() -> std::optional<Value> {
                Profile profile;
                const bool cached = from_cache(file, [&](const Document& document) {
-                 profile = profile_from(document);
-                 std::vector<std::string> names;
-                 for (const LayerProfile& layer : profile.layers) {
-                   names.push_back(layer.name);
-                 }
-                 if (names != job_.model().layer_names()) {
-                   throw Error(ErrorCode::kBadFile, "cached profile of another model");
-                 }
+                 profile = profile_of_model(document, job_.model());
                });
                if (!cached) {
                  return std::nullopt;

@@ -8,6 +8,7 @@
 #include <map>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/base/document.h"
@@ -32,7 +33,8 @@ class Measurements {
   std::vector<CollectiveFit> collectives();
   // The cores of the leading process, whose times stand for all, and the ranks that run on them.
   SharedCores shared_cores() const;
-  // Of the model at so many samples at a time, as many ranks busy here as the plan uses.
+  // Of the model at so many samples at a time, as many ranks busy here as the plan uses. It is
+  // measured at no more samples than a rank will run, as far as that is known, and scaled.
   Profile profile(int64_t samples);
 
  private:
@@ -46,6 +48,9 @@ class Measurements {
   Document shared(const std::function<std::optional<Value>()>& find,
                   const std::function<Value()>& make);
   int busy_here() const;
+  int64_t samples_of_a_rank() const;
+  Profile given_profile();
+  Profile measured_profile(int64_t samples);
   std::string profile_file(int64_t samples, int busy_ranks) const;
   Value measure_profile(const std::string& file, int64_t samples, int busy_ranks);
 
@@ -53,7 +58,8 @@ class Measurements {
   const PrepareOptions& options_;
   TellNote note_;
   std::string machine_;
-  std::map<int64_t, Profile> profiles_;  // by samples; a converted model is measured once for each
+  // By samples and used ranks; a converted model is measured once for any number of ranks.
+  std::map<std::pair<int64_t, int>, Profile> profiles_;
 };
 
 }  // namespace millrace::internal

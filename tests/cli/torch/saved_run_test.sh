@@ -30,6 +30,12 @@ grep -qa '"linear1.weight"' run/model.safetensors || complain "export: a weight 
 ends 0 '"path": "a.safetensors",.*"step": 20,' export run --out a.safetensors --json
 cmp -s a.safetensors run/model.safetensors || complain "export: --out wrote other bytes"
 ends 0 'at step 10' export run/checkpoints/step-00000010 b.safetensors
+ends 0 'wrote shards/model.safetensors.index.json: 6 tensors in 1 shard,' export run --out shards/
+cmp -s a.safetensors shards/model-00001-of-00001.safetensors || complain "export: a single shard has other bytes"
+ends 0 '"shards": 6' export run shards --max-shard-bytes 1 --json
+ends 2 'whole number of 1 or more' export run --max-shard-bytes 0
+ends 0 'this plan' train run.toml --dry-run --profile run/profile.json
+ends 2 'run/profile.json: .*another shape' train run.toml --dry-run --profile run/profile.json --set model.width=8
 ends 2 'found nothing there' export no/such/run
 ends 2 'cannot write' export run --out no/such/folder/a.safetensors
 
