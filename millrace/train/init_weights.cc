@@ -1,5 +1,6 @@
 #include "millrace/train/init_weights.h"
 
+#include <ATen/ops/empty.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -7,8 +8,9 @@
 #include <vector>
 
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/safetensors.h"
+#include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
 namespace {
@@ -26,8 +28,7 @@ std::vector<WantedTensor> wanted_tensors(const Model& model) {
   if (model.converted != nullptr) {
     for (const auto& [name, tensor] : model.converted->tensors) {
       if (!tensor.state_names.empty()) {
-        wanted.push_back({name, tensor.state_names, tensor.value.sizes().vec(),
-                          tensor.value.scalar_type(),
+        wanted.push_back({name, tensor.state_names, tensor.value.sizes().vec(), tensor.dtype,
                           tensor.kind == TensorKind::kConstant ? tensor.value : at::Tensor()});
       }
     }
@@ -49,6 +50,25 @@ std::vector<WantedTensor> wanted_tensors(const Model& model) {
   return wanted;
 }
 
+// Matrices stay in the file until a rank reads its part.
+at::Tensor initial_value(const at::Tensor& mapped, at::ScalarType dtype) {
+  if (mapped.dim() > 1 && is_mapped(mapped)) {
+    return mapped;
+  }
+  at::Tensor copy = at::empty(mapped.sizes(), dtype);
+  copy_initial(copy, mapped);
+  return copy;
+}
+
+// In place, because all graphs of the model share the tensor.
+void replace_constant(const WantedTensor& tensor, const at::Tensor& mapped) {
+  if (is_mapped(tensor.constant)) {
+    tensor.constant.set_data(initial_value(mapped, tensor.dtype));
+  } else {
+    copy_initial(tensor.constant, mapped);
+  }
+}
+
 std::string first_names(std::vector<std::string> names) {
   constexpr std::size_t kShown = 8;
   if (const std::size_t count = names.size(); count > kShown) {
@@ -61,7 +81,7 @@ std::string first_names(std::vector<std::string> names) {
 }  // namespace
 
 std::string apply_init_weights(Workload& workload, const std::string& file) {
-  const StateDict saved = by_name(read_safetensors(file));
+  const StateDict saved = map_weights(file);
   const std::vector<WantedTensor> wanted = wanted_tensors(workload.model);
   std::vector<std::string> kept;
   std::set<std::string> known;
@@ -74,9 +94,9 @@ std::string apply_init_weights(Workload& workload, const std::string& file) {
     } else if (const at::Tensor& value = saved.at(*key); !value.sizes().equals(tensor.shape)) {
       kept.push_back(tensor.name + " (another shape)");
     } else if (tensor.constant.defined()) {
-      tensor.constant.copy_(value);
+      replace_constant(tensor, value);
     } else {
-      workload.initial[tensor.name] = value.to(tensor.dtype);
+      workload.initial[tensor.name] = initial_value(value, tensor.dtype);
     }
   }
   std::vector<std::string> unused;

@@ -1,4 +1,4 @@
-// [train] init_weights: a run's initial weights from a safetensors file.
+// [train] init_weights: a run's initial weights from safetensors files (see map_weights).
 #pragma once
 
 #include <string>
@@ -8,9 +8,9 @@
 namespace millrace {
 
 // Matches the file's tensors by their names in the state dict. Parameters and buffers go into
-// `workload.initial`; a converted model's constants are overwritten. Tensors that the file lacks or
-// has in another shape, such as a new head, keep their own values. Returns a report of that. Throws
-// Error(kBadFile) if nothing matches.
+// `workload.initial`, matrices still mapped and in the file's dtype; a converted model's constants
+// are overwritten. Tensors that the file lacks or has in another shape, such as a new head, keep
+// their own values. Returns a report of that. Throws Error(kBadFile) if nothing matches.
 std::string apply_init_weights(Workload& workload, const std::string& file);
 
 }  // namespace millrace

@@ -7,7 +7,7 @@
 #include <mutex>
 
 #include "millrace/base/error.h"
-#include "millrace/checkpoint/safetensors.h"
+#include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/data/class_notes.h"
 #include "millrace/model/emulated.h"
 #include "millrace/model/graph/converted.h"
@@ -87,7 +87,7 @@ Workload load_workload(const RunConfig& config) {
 
 Model read_model_folder(const std::string& folder) {
   const Document training = read_document(folder + "/model.json");
-  const StateDict tensors = by_name(read_safetensors(folder + "/weights.safetensors"));
+  const StateDict tensors = map_weights(folder + "/weights.safetensors");
   const auto read_optional = [&](const char* name) -> std::shared_ptr<const Model> {
     const std::string file = fmt::format("{}/{}", folder, name);
     return std::filesystem::exists(file)

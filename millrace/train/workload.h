@@ -23,7 +23,8 @@ DataSplits make_data(const RunConfig& config);
 // Measures nothing. With [emulate] profile, the model is made from that profile.
 Workload load_workload(const RunConfig& config);
 
-// Reads a folder that millrace.convert wrote (docs/model-folder.md).
+// Reads a folder that millrace.convert wrote (docs/model-folder.md). Its tensors are mapped, so
+// the weights file must not be changed while the model lives.
 Model read_model_folder(const std::string& folder);
 
 // Throws Error(kInvalidArgument) if the model's shapes do not fit each other or the data.

@@ -1,4 +1,5 @@
-// The parsers that need libtorch: safetensors files and the manifests of converted models.
+// The parsers that need libtorch: safetensors files, their index, and the manifests of converted
+// models.
 #include <ATen/ops/ones.h>
 
 #include <cmath>
@@ -6,6 +7,7 @@
 #include "millrace/base/document.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/graph/converted.h"
 #include "tests/fuzz/target.h"
 
@@ -37,6 +39,17 @@ std::vector<std::string> safetensors_seeds() {
           R"({"a":{"dtype":"U8","shape":[2,2],"data_offsets":[0,4]},"__metadata__":{"k":"v"},)"
           R"("b":{"dtype":"F32","shape":[0,7],"data_offsets":[4,4]},)"
           R"("c":{"dtype":"BF16","shape":[],"data_offsets":[4,6]}}123456)"};
+}
+
+void parse_safetensors_index(const std::string& input) {
+  for (const auto& [name, file] : weight_map_from(parse_json(input, "index.json"))) {
+    MILLRACE_CHECK(!file.starts_with('/') && ("/" + file + "/").find("/../") == std::string::npos);
+  }
+}
+
+std::vector<std::string> safetensors_index_seeds() {
+  return {R"({"metadata": {"total_size": 8}, "weight_map": {"a.weight": "model-1.safetensors", )"
+          R"("b": "shards/2.safetensors"}})"};
 }
 
 // Loads the model and does not run it: the kernels that its graphs call are libtorch's.
@@ -89,6 +102,8 @@ std::vector<std::string> model_folder_seeds() {
 std::vector<FuzzTarget> tensor_targets() {
   return {{"safetensors", parse_safetensors, safetensors_seeds,
            split("BOOL I8 I16 I32 I64 F16 F64", ' ')},
+          {"safetensors_index", parse_safetensors_index, safetensors_index_seeds,
+           split("../ /.. // ./ \\u0000", ' ')},
           {"model_folder", parse_model_folder, model_folder_seeds,
            split("evaluate predict int64 bool add min max mod floor not key statistic.0 tensor.c "
                  "device cpu layout memory_format aten::view aten::cat aten::max_pool2d "

@@ -8,6 +8,7 @@
 #include "millrace/base/text.h"
 #include "millrace/model/graph/layer_reader.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
 namespace {
@@ -26,6 +27,12 @@ Enum read_enum(Reader& reader, const char* key, const std::vector<std::string>& 
   return static_cast<Enum>(found - names.begin());
 }
 
+// Weights that stay in their files are converted when they are read.
+bool can_supply(const at::Tensor& value, TensorKind kind, at::ScalarType dtype) {
+  return value.scalar_type() == dtype || (kind != TensorKind::kBuffer && is_mapped(value) &&
+                                          value.is_floating_point() && at::isFloatingType(dtype));
+}
+
 std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const StateDict& values) {
   std::map<std::string, ConvertedTensor> tensors;
   for (Reader& reader : manifest.objects("tensors")) {
@@ -34,7 +41,7 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
     const at::ScalarType dtype = read_dtype(reader);
     const std::vector<int64_t> shape = reader.integers("shape");
     const auto found = values.find(name);
-    if (found == values.end() || found->second.scalar_type() != dtype ||
+    if (found == values.end() || !can_supply(found->second, kind, dtype) ||
         !found->second.sizes().equals(shape)) {
       throw reader.error("name",
                          fmt::format("the weights have no tensor {} of {} {}", in_quotes(name),
@@ -43,7 +50,7 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
     if (kind == TensorKind::kParameter && dtype != read_dtype(manifest)) {
       throw reader.error("dtype", "all trained parameters must have the model's dtype");
     }
-    tensors[name] = {kind, found->second, reader.texts("state_names")};
+    tensors[name] = {kind, found->second, reader.texts("state_names"), dtype};
     reader.finish();
   }
   return tensors;
@@ -138,6 +145,8 @@ Model read_converted(const Document& manifest, const StateDict& tensors) {
 }
 
 }  // namespace
+
+at::Tensor ConvertedTensor::operand() const { return as_operand(value, dtype); }
 
 ConvertedParts::ConvertedParts(Reader& reader, const StateDict& values)
     : purpose(read_enum<ModelPurpose>(reader, "purpose", {"train", "evaluate", "predict"})),

@@ -16,8 +16,13 @@ enum class TensorKind { kParameter, kBuffer, kConstant };
 
 struct ConvertedTensor {
   TensorKind kind;
-  at::Tensor value;                      // of a parameter or buffer: the initial one
+  // Of a parameter or buffer: the initial one. It may be mapped from a file
+  // (model/mapped_tensor.h), and then has the file's dtype.
+  at::Tensor value;
   std::vector<std::string> state_names;  // its keys in PyTorch's state dict
+  at::ScalarType dtype;                  // that the graphs expect
+
+  at::Tensor operand() const;  // `value` in that dtype
 };
 
 struct ConvertedParts {

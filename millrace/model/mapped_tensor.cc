@@ -1,0 +1,204 @@
+#include "millrace/model/mapped_tensor.h"
+
+#include <ATen/ops/empty.h>
+#include <ATen/ops/from_blob.h>
+#include <c10/util/accumulate.h>
+#include <fcntl.h>
+#include <fmt/format.h>
+#include <sys/mman.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <map>
+#include <mutex>
+#include <span>
+#include <system_error>
+#include <tuple>
+
+#include "millrace/base/error.h"
+
+namespace millrace {
+namespace {
+
+constexpr int64_t kMappedChunkBytes = 8 << 20;
+// A page fault also maps its neighbours, up to the bounds of a huge page.
+constexpr int64_t kFaultAroundBytes = 2 << 20;
+
+struct MappedRange {
+  std::span<char> bytes;
+  // By address, number of elements and dtype.
+  std::map<std::tuple<const void*, int64_t, at::ScalarType>, at::Tensor> operands{};
+};
+
+struct MappedRanges {
+  std::mutex mutex;
+  std::map<const char*, MappedRange> by_end;
+
+  // Null if the tensor is not mapped. The caller holds the mutex.
+  MappedRange* find(const at::Tensor& tensor) {
+    if (!tensor.defined() || !tensor.is_cpu() || tensor.numel() == 0) {
+      return nullptr;
+    }
+    const auto* first = static_cast<const char*>(tensor.const_data_ptr());
+    const auto next = by_end.upper_bound(first);
+    const bool outside = next == by_end.end() || std::less<>()(first, next->second.bytes.data());
+    return outside ? nullptr : &next->second;
+  }
+};
+
+MappedRanges& mapped_ranges() {
+  static auto* const ranges = new MappedRanges;  // never destroyed: a tensor may outlive statics
+  return *ranges;
+}
+
+std::span<char> map_whole_file(const std::string& path) {
+  const int descriptor = ::open(path.c_str(), O_RDONLY | O_CLOEXEC);
+  struct stat status {};
+  void* address = MAP_FAILED;
+  if (descriptor >= 0 && ::fstat(descriptor, &status) == 0) {
+    address = ::mmap(nullptr, static_cast<std::size_t>(status.st_size), PROT_READ, MAP_PRIVATE,
+                     descriptor, 0);
+  }
+  const int failure = errno;
+  if (descriptor >= 0) {
+    ::close(descriptor);
+  }
+  if (address == MAP_FAILED) {
+    throw Error(ErrorCode::kBadFile,
+                "cannot map the file into memory: " + std::generic_category().message(failure))
+        .in_file(path);
+  }
+  return {static_cast<char*>(address), static_cast<std::size_t>(status.st_size)};
+}
+
+bool has_aligned_elements(const at::Tensor& tensor) {
+  return reinterpret_cast<std::uintptr_t>(tensor.const_data_ptr()) % tensor.itemsize() == 0;
+}
+
+// From the first byte of a tensor that is not empty to its last.
+int64_t spanned_bytes(const at::Tensor& tensor) {
+  int64_t elements = 1;
+  for (int64_t d = 0; d < tensor.dim(); ++d) {
+    elements += (tensor.size(d) - 1) * tensor.stride(d);
+  }
+  return elements * tensor.element_size();
+}
+
+void copy_mapped_chunk(const at::Tensor& destination, const at::Tensor& source) {
+  if (has_aligned_elements(source) || !source.is_contiguous()) {
+    destination.copy_(source);
+  } else {
+    const at::Tensor aligned = at::empty(source.sizes(), source.options());
+    std::memcpy(aligned.data_ptr(), source.const_data_ptr(), source.nbytes());
+    destination.copy_(aligned);
+  }
+  release_pages(source);
+}
+
+}  // namespace
+
+class MappedFile::Mapping {
+ public:
+  explicit Mapping(const std::string& path) : bytes_(map_whole_file(path)) {
+    const std::lock_guard lock(mapped_ranges().mutex);
+    mapped_ranges().by_end.emplace(bytes_.data() + bytes_.size(), MappedRange{bytes_});
+  }
+  ~Mapping() {
+    const std::lock_guard lock(mapped_ranges().mutex);
+    mapped_ranges().by_end.erase(bytes_.data() + bytes_.size());
+    ::munmap(bytes_.data(), bytes_.size());
+  }
+  Mapping(const Mapping&) = delete;
+  Mapping& operator=(const Mapping&) = delete;
+
+  std::span<char> bytes() const { return bytes_; }
+
+ private:
+  std::span<char> bytes_;
+};
+
+MappedFile::MappedFile(const std::string& path)
+    : path_(path), mapping_(std::make_shared<Mapping>(path)) {}
+
+at::Tensor MappedFile::tensor(int64_t offset, at::IntArrayRef shape, at::ScalarType dtype) const {
+  const int64_t bytes =
+      c10::multiply_integers(shape) * static_cast<int64_t>(c10::elementSize(dtype));
+  const std::span<char> file = mapping_->bytes();
+  if (offset < 0 || bytes > std::ssize(file) - offset) {
+    throw Error(ErrorCode::kBadFile, fmt::format("expected {} bytes at offset {} in a file of {}",
+                                                 bytes, offset, file.size()))
+        .in_file(path_);
+  }
+  if (bytes == 0) {
+    return at::empty(shape, dtype);
+  }
+  return at::from_blob(
+      file.data() + offset, shape, [mapping = mapping_](void* /*data*/) {}, at::dtype(dtype));
+}
+
+bool is_mapped(const at::Tensor& tensor) {
+  const std::lock_guard lock(mapped_ranges().mutex);
+  return mapped_ranges().find(tensor) != nullptr;
+}
+
+void copy_initial(const at::Tensor& destination, const at::Tensor& source) {
+  if (!is_mapped(source)) {
+    destination.copy_(source);
+    return;
+  }
+  MILLRACE_CHECK(destination.sizes().equals(source.sizes()));
+  if (source.dim() == 0) {
+    copy_mapped_chunk(destination, source);
+    return;
+  }
+  const int64_t rows = source.size(0);
+  const int64_t step = std::max<int64_t>(1, kMappedChunkBytes * rows / spanned_bytes(source));
+  for (int64_t row = 0; row < rows; row += step) {
+    copy_mapped_chunk(destination.slice(0, row, row + step), source.slice(0, row, row + step));
+  }
+}
+
+at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {
+  if (tensor.scalar_type() == dtype && has_aligned_elements(tensor)) {
+    return tensor;
+  }
+  const std::tuple key(tensor.const_data_ptr(), tensor.numel(), dtype);
+  std::unique_lock lock(mapped_ranges().mutex);
+  MappedRange* range = mapped_ranges().find(tensor);  // lives as long as the tensor
+  if (range == nullptr) {
+    return tensor.to(dtype);
+  }
+  MILLRACE_CHECK(tensor.is_contiguous());
+  if (!range->operands.contains(key)) {
+    lock.unlock();
+    const at::Tensor copy = at::empty(tensor.sizes(), dtype);
+    copy_initial(copy, tensor);
+    lock.lock();
+    range->operands.emplace(key, copy);
+  }
+  return range->operands.at(key).view(tensor.sizes());
+}
+
+void release_pages(const at::Tensor& tensor) {
+  const std::lock_guard lock(mapped_ranges().mutex);
+  if (const MappedRange* range = mapped_ranges().find(tensor); range != nullptr) {
+    const int64_t first = static_cast<const char*>(tensor.const_data_ptr()) - range->bytes.data();
+    const int64_t begin = std::max<int64_t>(0, first / kFaultAroundBytes - 1) * kFaultAroundBytes;
+    const int64_t end = std::min<int64_t>(first + spanned_bytes(tensor) + kFaultAroundBytes,
+                                          std::ssize(range->bytes));
+    ::madvise(range->bytes.data() + begin, static_cast<std::size_t>(end - begin), MADV_DONTNEED);
+  }
+}
+
+void release_mapped_memory() {
+  const std::lock_guard lock(mapped_ranges().mutex);
+  for (auto& [end, range] : mapped_ranges().by_end) {
+    range.operands.clear();
+    ::madvise(range.bytes.data(), range.bytes.size(), MADV_DONTNEED);
+  }
+}
+
+}  // namespace millrace
