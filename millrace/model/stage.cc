@@ -12,6 +12,7 @@
 #include "millrace/base/random.h"
 #include "millrace/model/device.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/model/split.h"
 
 namespace millrace {
@@ -25,7 +26,7 @@ void initialize_range(const at::Tensor& out, const ParameterSpec& parameter, Sha
   if (parameter.initial.defined()) {
     const at::Tensor whole =
         parameter.rows.empty() ? parameter.initial.expand(parameter.shape) : parameter.initial;
-    out.copy_(whole.reshape({-1}).narrow(0, range.begin, range.size()));
+    copy_initial(out, whole.reshape({-1}).narrow(0, range.begin, range.size()));
     return;
   }
   internal::with_float_type(out.scalar_type(), [&](auto zero) {

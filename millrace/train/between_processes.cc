@@ -14,6 +14,7 @@
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
@@ -143,15 +144,21 @@ void broadcast_initial_weights(World& world, const Model& model) {
   Tensors tensors;
   std::string shapes;
   for (const auto& [name, tensor] : model.converted->tensors) {
-    named.push_back({name, "", tensor.value});
-    tensors.push_back(tensor.value);
+    if (is_mapped(tensor.value)) {  // each process reads its own files, so compare a sample
+      const std::size_t bytes = std::min<std::size_t>(tensor.value.nbytes(), 4096);
+      shapes += std::to_string(crc32_of(tensor.value.const_data_ptr(), bytes));
+      release_pages(tensor.value);
+    } else {
+      named.push_back({name, "", tensor.value});
+      tensors.push_back(tensor.value);
+    }
     shapes += fmt::format("{} {} {}\n", name, static_cast<int>(tensor.kind),
                           fmt::join(tensor.value.sizes(), " "));
   }
   if (!same_text_everywhere(world, std::to_string(crc32_of(shapes.data(), shapes.size())))) {
     throw Error(ErrorCode::kInvalidArgument,
                 "the processes were given models with different parameters; build the same model "
-                "in every process");
+                "in every process, from the same weight files");
   }
   if (equal_everywhere(world, tensors)) {
     return;

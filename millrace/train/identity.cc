@@ -18,6 +18,7 @@
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/parse.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
@@ -142,6 +143,7 @@ void add_model_digests(const Model& model, IdentityValues& values) {
     for (const auto& [name, tensor] : model.converted->tensors) {
       if (tensor.kind == TensorKind::kConstant && !tensor.state_names.empty()) {
         sum = add_tensor(tensor.value, sum);
+        release_pages(tensor.value);
       }
     }
     values["graph.frozen_weights"] = fmt::format("digest {:08x}", sum);

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/model/split.h"
 #include "millrace/train/session.h"
 
@@ -142,19 +143,19 @@ std::vector<HeldTensor> gathered_weights(const Model& model, const HeldStage& he
 
 void copy_into(const HeldTensor& target, const at::Tensor& value) {
   if (!value.sizes().equals(target.whole.shape) ||
-      value.scalar_type() != target.values.scalar_type()) {
+      (value.scalar_type() != target.values.scalar_type() && !is_mapped(value))) {
     throw Error(ErrorCode::kBadFile,
                 "tensor " + target.whole.name + " has another shape or dtype than this model's");
   }
   if (target.ranges.empty()) {
-    target.values.copy_(value.reshape(target.values.sizes()));
+    copy_initial(target.values, value.reshape(target.values.sizes()));
     return;
   }
   const at::Tensor flat = value.reshape({-1});
   int64_t next = 0;
   for (std::size_t i = 0; i < target.ranges.size(); i += 2) {
     const int64_t count = target.ranges[i + 1] - target.ranges[i];
-    target.values.narrow(0, next, count).copy_(flat.narrow(0, target.ranges[i], count));
+    copy_initial(target.values.narrow(0, next, count), flat.narrow(0, target.ranges[i], count));
     next += count;
   }
 }

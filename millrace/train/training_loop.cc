@@ -14,6 +14,7 @@
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/model/graph/signature.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/replan.h"
 
@@ -55,6 +56,7 @@ TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callba
       time_scale_(run_.emulation ? run_.emulation->time_scale : 1),
       speed_(time_scale_) {
   session_->load(run_.workload->initial);
+  release_mapped_memory();  // frozen weights of other ranks' layers, which the profiler has read
   position_.steps_per_epoch = streamed() ? 0 : order_.steps_per_epoch();
   total_steps_ = streamed() ? run_.config.train.max_steps.value_or(0)
                             : total_steps(run_.config.train, order_.steps_per_epoch());

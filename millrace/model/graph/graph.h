@@ -83,6 +83,11 @@ struct Graph {
   GraphValues outputs;
 };
 
+struct GraphConstant {
+  at::Tensor stored;     // may be mapped from a file, in the file's dtype
+  at::ScalarType dtype;  // that the graphs expect
+};
+
 // The three passes of a layer. They share their values: whatever a later graph reads of an earlier
 // one is saved for it.
 struct LayerGraphs {
@@ -99,7 +104,7 @@ struct LayerGraphs {
   // The buffers before the forward pass, and their new values. Either may be empty.
   GraphValues buffers;
   GraphValues buffer_updates;
-  std::map<GraphValue, at::Tensor> constants;
+  std::map<GraphValue, GraphConstant> constants;
   // Of converted models: the input that holds the symbols of size expressions, and the key of
   // random draws (docs/model-folder.md).
   GraphValue symbols;

@@ -10,6 +10,7 @@
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
 namespace {
@@ -145,9 +146,9 @@ class GraphLayer::Program {
     for (const GraphValues* values : given) {
       erase_values(needed, *values);
     }
-    for (const auto& [value, tensor] : roles_.constants) {
+    for (const auto& [value, constant] : roles_.constants) {
       if (needed.erase(value) > 0) {
-        used_constants_[value] = tensor;
+        used_constants_[value] = constant;
       }
     }
     draws_ = needed.erase(roles_.key) > 0 || draws_;
@@ -164,8 +165,8 @@ class GraphLayer::Program {
       symbols = values[roles_.symbols.index];
       sizes = {symbols.const_data_ptr<int64_t>(), static_cast<std::size_t>(symbols.numel())};
     }
-    for (const auto& [value, tensor] : used_constants_) {
-      values[value.index] = tensor;
+    for (const auto& [value, constant] : used_constants_) {
+      values[value.index] = as_operand(constant.stored, constant.dtype);
     }
     if (draws_) {
       values[roles_.key.index] = at::tensor(
@@ -177,7 +178,7 @@ class GraphLayer::Program {
 
   LayerGraphs roles_;  // without its graphs
   at::Tensor tag_ = at::empty({0, std::ssize(roles_.inputs)});
-  std::map<GraphValue, at::Tensor> used_constants_;
+  std::map<GraphValue, GraphConstant> used_constants_;
   bool draws_ = false;
   GraphValues saved_;  // from the forward pass to the input gradient
   GraphValues kept_;   // from there to the weight gradient

@@ -60,7 +60,7 @@ struct ConvertedLayerReader {
     const std::size_t num_outputs = read_output_specs();
     read_flops();
     for (const auto& [name, tensor] : parts.tensors_of_kind(TensorKind::kConstant)) {
-      graphs.constants[scope.add("tensor." + name)] = tensor;
+      graphs.constants[scope.add("tensor." + name)] = {tensor, parts.tensors.at(name).dtype};
     }
     read_forward(num_outputs);
     if (parts.purpose == ModelPurpose::kTrain) {
