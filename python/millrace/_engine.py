@@ -37,17 +37,12 @@ class Engine:
         """``options`` are the run folder, the checkpoint to resume and the backend."""
         self._tensors = training.tensors
         example = [tensor.clone() for tensor in example]
-        arguments = (
-            json.dumps(config),
-            json.dumps(training.manifest),
-            self._tensors,
-            example,
-            optimizer_state,
-        )
+        texts = json.dumps(config), json.dumps(training.manifest)
+        rest = (example, optimizer_state, *options)
         place = None if self._others is None else self._others.place(0)
-        self._native = _native.Trainer(*arguments, *options, place, self._listener)
+        self._native = _native.Trainer(*texts, self._tensors, *rest, place, self._listener)
         if self._others is not None:
-            self._others.start_trainers((*arguments, *options))
+            self._others.start_trainers((*texts, training.weights.portable(self._tensors), *rest))
 
     def set_graphs(self, conversion: Conversion) -> None:
         assert self._native is not None
@@ -55,7 +50,7 @@ class Engine:
         self._native.set_graphs(manifest, conversion.tensors)
         if self._others is not None:
             added = {name: tensor for name, tensor in conversion.tensors.items() if name not in self._tensors}
-            self._others.send("set_graphs", manifest, added)
+            self._others.send("set_graphs", manifest, conversion.weights.portable(added))
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Calls a method of ``_native.Trainer`` in every process, and returns this one's result."""

@@ -11,16 +11,23 @@ from torch import Tensor
 from ._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from ._convert.batch import Loss, without_targets
 from ._convert.captured import CapturedValues
+from ._convert.weights import Weights
 from ._engine import Engine
 from ._errors import Error
 
 
 class Graphs:
     def __init__(
-        self, model: torch.nn.Module, loss: Loss | None, batch: Any, trained: Collection[str], engine: Engine
+        self,
+        model: torch.nn.Module,
+        loss: Loss | None,
+        batch: Any,
+        trained: Collection[str],
+        weights: Weights,
+        engine: Engine,
     ) -> None:
         self._model, self._loss, self._engine = model, loss, engine
-        self.training = convert_training(model, batch, loss, trained)
+        self.training = convert_training(model, batch, loss, trained, weights)
         self._captured = CapturedValues(model, loss)
         self.trained = {name for layer in self.training.manifest["layers"] for name in layer["parameters"]}
         self._current: dict[str, Conversion] = {}  # by purpose

@@ -20,6 +20,7 @@ import torch.distributed
 from . import _native
 from ._errors import Error
 from ._events import Listener
+from ._mapped import resolve
 
 _EXIT_S = 10
 
@@ -109,11 +110,11 @@ def follow(descriptor: int) -> None:
             method, arguments = message
             with contextlib.suppress(Error):
                 if method == "start":
-                    tensors = arguments[2]
-                    arguments += (connection.recv(), Listener())
+                    place, tensors = connection.recv(), resolve(arguments[2])
+                    arguments = (*arguments[:2], tensors, *arguments[3:], place, Listener())
                     trainer = _native.Trainer(*arguments)
                 elif method == "set_graphs" and trainer is not None:
-                    trainer.set_graphs(arguments[0], tensors | arguments[1])
+                    trainer.set_graphs(arguments[0], tensors | resolve(arguments[1]))
                 else:
                     getattr(trainer, method)(*arguments)
     os._exit(0)  # without waiting for processes that have gone

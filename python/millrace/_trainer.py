@@ -17,6 +17,8 @@ from torch.utils.data import DataLoader
 from . import _native
 from ._config import Config, Table
 from ._convert.batch import Loss
+from ._convert.state import substituted
+from ._convert.weights import FileWeights, open_weights
 from ._data import Batches, Collate, Stream
 from ._engine import Engine
 from ._errors import Error
@@ -25,6 +27,11 @@ from ._graphs import Graphs
 from ._optimizer import OptimizerReader, Settings
 from ._plan import Plan
 from ._verify import Verification, Verifier
+
+_DISCARDED = (
+    "the last steps are lost, because a model on the meta device gets no weights back; "
+    "call export_weights() or save_checkpoint() before closing, or pass run_dir"
+)
 
 
 class Trainer:
@@ -42,6 +49,8 @@ class Trainer:
             inside a model in ``train()`` stay so.
         optimizer: ``torch.optim.SGD``, ``Adam``, ``AdamW`` or ``RMSprop``, whose settings each step reads.
         loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss.
+        weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
+            either. Each process reads only its own part, and ``close`` writes nothing back.
         lr_scheduler: Advanced once per step.
         parallel: The ``[parallel]`` table of run.toml. What it leaves open is planned.
         rule: The ``[rule]`` table.
@@ -63,6 +72,7 @@ class Trainer:
         optimizer: torch.optim.Optimizer,
         *,
         loss: Loss | None = None,
+        weights: str | os.PathLike[str] | None = None,
         lr_scheduler: LRScheduler | None = None,
         parallel: Table | None = None,
         rule: Table | None = None,
@@ -88,6 +98,9 @@ class Trainer:
         self._model, self._loss = model, loss
         self._optimizer = OptimizerReader(model, optimizer, lr_scheduler)
         self._config = Config(parallel, rule, train, self._processes)
+        self._weights = open_weights(model, weights)
+        if self._weights.in_files and "init_weights" in self._config.train:
+            raise _invalid('weights= supplies the initial weights; leave out train["init_weights"]')
         self._options = (os.fspath(run_dir or ""), os.fspath(resume or ""), backend)
         self._listener = Listener(list(callbacks), verbose and process == 0)
         self._engine = Engine(1 if self._launched else processes, self._listener)
@@ -97,6 +110,7 @@ class Trainer:
         self._plan: Plan | None = None
         self._steps: int | None = None  # None until the workers hold the weights
         self._saved_steps = 0
+        self._taken_steps = 0  # when the user last took the weights
 
     def __enter__(self) -> "Trainer":
         return self
@@ -238,13 +252,24 @@ class Trainer:
         return result
 
     def state_dict(self) -> dict[str, Any]:
-        """A copy of the current weights, which the module loads with ``strict=True``."""
+        """A copy of the current weights, which the module loads with ``strict=True``.
+
+        Every process gets the whole model, even if the module is on the meta device.
+        """
+        if self._weights.in_files:
+            self._check_open()
+        if self._graphs is None or not self._finalizer.alive:
+            return self._copy_of_module()
         state = self._model.state_dict()
-        if self._graphs is not None and self._finalizer.alive:
-            self._count_steps()
-            state.update(self._engine.call("state_dict"))
-        else:
-            state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
+        self._taken_steps = self._count_steps()
+        state.update({key: t.to(state[key].dtype) for key, t in self._engine.call("state_dict").items()})
+        return state
+
+    def _copy_of_module(self) -> dict[str, Any]:
+        values = self._weights.read_all(self._model) if isinstance(self._weights, FileWeights) else {}
+        with substituted(self._model, values):
+            state = self._model.state_dict()
+        state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
         return state
 
     def save_checkpoint(self) -> Path | None:
@@ -257,14 +282,20 @@ class Trainer:
         return self.run_dir
 
     def close(self) -> None:
-        """Writes weights and state back to the model and the optimizer; ends threads and processes."""
+        """Writes weights and state back to the model and the optimizer; ends threads and processes.
+
+        A model on the meta device and its optimizer stay as they are.
+        """
         try:
             if self._engine.running and self._steps is not None:
-                self._model.load_state_dict(self.state_dict())
-                self._optimizer.write_state(self._engine.call("optimizer_state"), self._steps)
+                if not self._weights.in_files:
+                    self._model.load_state_dict(self.state_dict())
+                    self._optimizer.write_state(self._engine.call("optimizer_state"), self._steps)
                 if self._options[0] and self._steps:
                     self._save_if_changed()
-            elif self._steps and self._finalizer.alive:
+                if self._weights.in_files and self._steps not in (self._saved_steps, self._taken_steps):
+                    warnings.warn(_DISCARDED, stacklevel=2)
+            elif self._steps and self._finalizer.alive and not self._weights.in_files:
                 warnings.warn("the run failed, so the model keeps its initial weights", stacklevel=2)
         finally:
             self._finalizer.detach()
@@ -283,7 +314,7 @@ class Trainer:
         if self._graphs is None:
             trained = [name for group in self._optimizer.parameters for name in group]
             self._listener.say(f"converting {type(self._model).__name__}")
-            graphs = Graphs(self._model, self._loss, batch, trained, self._engine)
+            graphs = Graphs(self._model, self._loss, batch, trained, self._weights, self._engine)
             example = graphs.training_tensors(batch)
             keys = self._optimizer.train_keys(graphs.trained)
             self._settings = self._config.complete(graphs.training, len(example[0]), keys)

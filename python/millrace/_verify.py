@@ -4,7 +4,7 @@ import contextlib
 import json
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -12,6 +12,8 @@ from torch import Tensor
 
 from . import _native
 from ._convert import Conversion, eager_step
+from ._convert.state import substituted
+from ._convert.weights import FileWeights
 from ._engine import Engine
 from ._optimizer import OptimizerReader
 
@@ -77,12 +79,12 @@ class Verifier:
             "try_step", tensors, self.optimizer.current(step)
         )
         seed = self.config["train"].get("seed", 1)
-        with self._module_with(state):
+        with self._module_with(state) as current:
             expected_loss, expected = eager_step(
                 self.model, batch, self.loss, self.training, seed=seed, step=step, part_sizes=part_sizes
             )
-            slack = self._codec_error(tensors, part_sizes, seed, step) if self._encodes(plan) else {}
-            before = {name: self.training.tensors[name].clone() for name in gradients}
+            slack = self._codec_error(current, tensors, part_sizes, seed, step) if self._encodes(plan) else {}
+            before = {name: current.tensors[name].clone() for name in gradients}
         result._note("the loss", abs(loss - expected_loss), abs(expected_loss))
         self._compare(result, "gradient", gradients, expected, slack)
         after = self._updated_by_pytorch(before, gradients, optimizer_state, step, lr_scale)
@@ -94,8 +96,18 @@ class Verifier:
         return result
 
     @contextlib.contextmanager
-    def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[None]:
-        """The module temporarily holds the trainer's weights."""
+    def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[Conversion]:
+        """The module, and the conversion that this yields, temporarily hold the trainer's weights."""
+        if isinstance(self.training.weights, FileWeights):
+            tensors = self.training.tensors | {
+                entry["name"]: state[entry["state_names"][0]].to(getattr(torch, entry["dtype"]))
+                for entry in self.training.manifest["tensors"]
+                if entry["state_names"]
+            }
+            with substituted(self.model, tensors):
+                native = _native.Model(json.dumps(self.training.manifest), tensors)
+                yield replace(self.training, tensors=tensors, native=native)
+            return
         changing = [
             t for t in self.training.manifest["tensors"] if t["kind"] != "constant" and t["state_names"]
         ]
@@ -103,7 +115,7 @@ class Verifier:
         try:
             for entry in changing:
                 self.training.tensors[entry["name"]].copy_(state[entry["state_names"][0]])
-            yield
+            yield self.training
         finally:
             for name, value in saved.items():
                 self.training.tensors[name].copy_(value)
@@ -151,16 +163,16 @@ class Verifier:
         return self.config["parallel"].get("codec", "none") != "none" and self.processes > 1 and replicated
 
     def _codec_error(
-        self, tensors: list[Tensor], part_sizes: list[int], seed: int, step: int
+        self, current: Conversion, tensors: list[Tensor], part_sizes: list[int], seed: int, step: int
     ) -> dict[str, Tensor]:
         """The codec's bound for each element, which an all-reduce encodes once per process."""
         relative, of_largest, absolute = _native.codec_bound(json.dumps(self.config))
-        native, layers = self.training.native, range(len(self.training.manifest["layers"]))
+        native, layers = current.native, range(len(self.training.manifest["layers"]))
         buffers = [name for layer in self.training.manifest["layers"] for name in layer["buffers"]]
         magnitude: dict[str, Tensor] = {}
         for index, count in enumerate(part_sizes):
             microbatch = native.microbatch(tensors, sum(part_sizes[:index]), count)
-            scratch = {name: self.training.tensors[name].clone() for name in buffers}
+            scratch = {name: current.tensors[name].clone() for name in buffers}
             values: list[Tensor] = []
             passes = []
             for layer in layers:

@@ -1,8 +1,11 @@
-// _native.Model: a converted model, run layer by layer to compare it with its PyTorch module.
+// _native.Model: a converted model, run layer by layer to compare it with its PyTorch module;
+// and the mapped tensors that hold its weights.
 #include <tuple>
 #include <utility>
 
+#include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/model/mapped_tensor.h"
 #include "python/native/bindings.h"
 
 namespace millrace {
@@ -30,7 +33,7 @@ std::pair<std::vector<std::string>, Tensors> weights_of(const Model& model, cons
   Tensors weights;
   weights.reserve(names.size());
   for (const std::string& name : names) {
-    weights.push_back(model.converted->tensor(name, TensorKind::kParameter).contiguous());
+    weights.push_back(model.converted->tensors.at(name).operand().contiguous());
   }
   return {names, weights};
 }
@@ -80,6 +83,12 @@ std::pair<Tensors, StateDict> run_backward(const Model& model, std::size_t index
 
 void bind_model(py::module_& module) {
   using WithoutGil = py::call_guard<py::gil_scoped_release>;
+  module.def("map_weights", &map_weights, WithoutGil());
+  module.def("copy_initial", &copy_initial, WithoutGil());
+  module.def("as_operand", [](const at::Tensor& tensor, const at::Tensor& like) {
+    return as_operand(tensor, like.scalar_type());
+  });
+  module.def("release_mapped_memory", &release_mapped_memory);
   const py::class_<Microbatch> microbatch(module, "Microbatch");
   const py::class_<SavedForward> saved(module, "Saved");
   py::class_<Model, std::shared_ptr<Model>>(module, "Model")

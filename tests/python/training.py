@@ -52,6 +52,11 @@ def mlp():
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)).double()
 
 
+def on_meta(make, *args):
+    with torch.device("meta"):
+        return make(*args)
+
+
 def points(count, seed=0):
     generator = torch.Generator().manual_seed(seed)
     inputs = torch.randn(count, 4, generator=generator, dtype=torch.float64)

@@ -201,26 +201,34 @@ class Checker:
         except Error as error:
             raise Mismatch(path, f"its graphs fail ({error})") from error
 
+    def _add_microbatch(self, microbatch: Any, result: Result) -> None:
+        """With weights in files, a forward pass is repeated, because what it saves may hold weights."""
+        native, weights = self._native, self._task.weights
+        outputs: list[Tensor] = []
+        stash = []
+        for index, layer in enumerate(self._manifest["layers"]):
+            previous, buffers = outputs, {name: result.buffers[name].clone() for name in layer["buffers"]}
+            outputs, saved = native.forward(index, microbatch, previous, result.buffers, 0, 0)
+            stash.append((index, previous, buffers, None if weights.in_files else saved))
+            weights.release()
+        result.outputs = [result.outputs[0] + outputs[0]] if result.outputs else outputs
+        flowing = [torch.ones_like(outputs[0])]
+        while stash and self._task.training:
+            index, previous, buffers, saved = stash.pop()
+            if saved is None:
+                _, saved = native.forward(index, microbatch, previous, buffers, 0, 0)
+            flowing, gradients = native.backward(index, saved, flowing)
+            weights.release()
+            for name in list(gradients):
+                summary = weights.summary(gradients.pop(name))
+                result.gradients[name] = summary.add_(result.gradients.get(name, 0))
+
     def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
-        layers, native = self._manifest["layers"], self._native
+        layers = self._manifest["layers"]
         actual = Result([], buffers=self._buffers())
         for first, count in zip(itertools.accumulate([0, *parts]), parts, strict=False):
             with self._running(""):
-                microbatch = native.microbatch(inputs, first, count)
-                outputs: list[Tensor] = []
-                stash = []
-                for index in range(len(layers)):
-                    outputs, saved = native.forward(index, microbatch, outputs, actual.buffers, 0, 0)
-                    stash.append(saved)
-                actual.outputs = [actual.outputs[0] + outputs[0]] if first else outputs
-                flowing = [torch.ones_like(outputs[0])]
-                for index in reversed(range(len(layers) if self._task.training else 0)):
-                    flowing, gradients = native.backward(index, stash.pop(), flowing)
-                    for name, gradient in gradients.items():
-                        if name in actual.gradients:
-                            actual.gradients[name] += gradient
-                        else:
-                            actual.gradients[name] = gradient.clone()
+                self._add_microbatch(self._native.microbatch(inputs, first, count), actual)
         for name in expected.gradients.keys() ^ actual.gradients.keys():
             raise Mismatch(name.rpartition(".")[0], f"only one side has a gradient for '{name}'")
         groups = {name: layer["name"] for layer in layers for name in layer["parameters"]}
@@ -261,7 +269,8 @@ class Checker:
         whole = wanted | {"N": wanted["B"]}
         given = {value: trace.tensors[name].detach() for name, value in trace.sources.items()}
         given |= dict(zip(trace.inputs, inputs, strict=True))
-        replay(needed(program.nodes, program.statistics), given, lambda expr: sizes.evaluate(expr, whole))
+        with self._task.weights.loading():
+            replay(needed(program.nodes, program.statistics), given, lambda expr: sizes.evaluate(expr, whole))
         given |= {value: given[value][:count] for value in trace.inputs if value.shape[:1] == ("B",)}
         given[trace.key] = torch.tensor([0, 0, 0, count])
         with self._running(""):
@@ -270,6 +279,7 @@ class Checker:
         for index, layer in enumerate(layers):
             values = given | dict(zip(layer.previous, previous, strict=True))
             previous = self._check_layer(index, layer, microbatch, values, whole | {"B": count})
+            self._task.weights.release()
 
     def _check_layer(
         self, index: int, layer: Layer, microbatch: Any, given: dict[Value, Tensor], symbols: dict[str, int]
@@ -292,7 +302,8 @@ class Checker:
         def reference(jitter: int) -> list[_Compared]:
             leaves = {value: given[value].detach().requires_grad_() for value in gradients}
             values = given | leaves
-            with torch.enable_grad(), eager.Jitter(jitter) if jitter else contextlib.nullcontext():
+            disturbed = eager.Jitter(jitter) if jitter else contextlib.nullcontext()
+            with torch.enable_grad(), self._task.weights.loading(), disturbed:
                 replay(layer.nodes, values, lambda expr: sizes.evaluate(expr, symbols))
                 pairs = [(values[value], seed) for value, seed in zip(layer.outputs, seeds, strict=True)]
                 roots = [(root, seed) for root, seed in pairs if seed is not None and root.requires_grad]

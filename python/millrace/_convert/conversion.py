@@ -1,7 +1,8 @@
 """The steps of a conversion, from a module to a checked manifest."""
 
+import contextlib
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,15 +17,20 @@ from .check import Checker, Mismatch
 from .graph import Json
 from .rejection import invalid, module_name, unsupported
 from .trace import Task, Trace, TraceError
+from .weights import Weights
 
 
 @dataclass
 class Conversion:
-    """A manifest, its tensors, which share the module's storage, and its native interpreter."""
+    """A manifest, its tensors, and its native interpreter.
+
+    The tensors share the module's storage, or are read-only mappings of ``weights``' files.
+    """
 
     manifest: Json = field(repr=False)
     tensors: dict[str, Tensor] = field(repr=False)
     native: Any
+    weights: Weights
     _signature: Signature
     _structure: Any
     _batch_dims: list[int]
@@ -41,27 +47,42 @@ class Conversion:
 
 
 def convert_training(
-    model: torch.nn.Module, batch: Any, loss: Loss | None, trained: Collection[str] | None = None
+    model: torch.nn.Module,
+    batch: Any,
+    loss: Loss | None,
+    trained: Collection[str] | None = None,
+    weights: Weights | None = None,
 ) -> Conversion:
     """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient."""
-    task = _task(model, batch, loss, "train")
-    names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
-    every = dict(model.named_parameters(remove_duplicate=False))
-    for name in set(trained or ()) - every.keys():
-        raise invalid(f"the model has no parameter '{name}'")
-    held = every if trained is None else trained
-    task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-    return _convert(task, None)
+    with _task(model, batch, loss, "train", weights or Weights()) as task:
+        names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
+        every = dict(model.named_parameters(remove_duplicate=False))
+        for name in set(trained or ()) - every.keys():
+            raise invalid(f"the model has no parameter '{name}'")
+        held = every if trained is None else trained
+        task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
+        return _convert(task, None)
 
 
 def convert_evaluation(
     model: torch.nn.Module, batch: Any, loss: Loss | None, training: Conversion
 ) -> Conversion:
-    return _convert(_task(model, batch, loss, "evaluate", training), training)
+    return _convert_like(training, model, batch, loss, "evaluate")
 
 
 def convert_prediction(model: torch.nn.Module, inputs: Any, training: Conversion) -> Conversion:
-    return _convert(_task(model, inputs, None, "predict", training), training)
+    return _convert_like(training, model, inputs, None, "predict")
+
+
+def _convert_like(
+    training: Conversion, model: torch.nn.Module, batch: Any, loss: Loss | None, purpose: str
+) -> Conversion:
+    with _task(model, batch, loss, purpose, training.weights) as task:
+        # Python may not read what training changes.
+        task.trained = {
+            entry["name"] for entry in training.manifest["tensors"] if entry["kind"] != "constant"
+        }
+        return _convert(task, training)
 
 
 def eager_step(
@@ -76,7 +97,8 @@ def eager_step(
 ) -> tuple[float, dict[str, Tensor]]:
     """PyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
 
-    Batch normalization in training mode normalizes each part separately. The module stays unchanged.
+    Batch normalization in training mode normalizes each part separately. The module must hold its
+    weights, and stays unchanged.
     """
     inputs = conversion.flatten(batch)
     task = Task(model, loss, "train", conversion._signature, inputs, _parameters(conversion))
@@ -88,19 +110,16 @@ def _parameters(training: Conversion) -> set[str]:
     return {name for layer in training.manifest["layers"] for name in layer["parameters"]}
 
 
+@contextlib.contextmanager
 def _task(
-    model: torch.nn.Module, batch: Any, loss: Loss | None, purpose: str, training: Conversion | None = None
-) -> Task:
+    model: torch.nn.Module, batch: Any, loss: Loss | None, purpose: str, weights: Weights
+) -> Iterator[Task]:
     if not isinstance(model, torch.nn.Module):
         raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
-    state.reject_unsupported_state(model, purpose == "train")
-    signature = Signature(model, batch, has_target=loss is not None)
-    task = Task(model, loss, purpose, signature, signature.flatten(batch))
-    if training:  # Python may not read what training changes
-        task.trained = {
-            tensor["name"] for tensor in training.manifest["tensors"] if tensor["kind"] != "constant"
-        }
-    return task
+    with weights.attached(model):
+        state.reject_unsupported_state(model, purpose == "train")
+        signature = Signature(model, batch, has_target=loss is not None)
+        yield Task(model, loss, purpose, signature, signature.flatten(batch), weights=weights)
 
 
 def _convert(task: Task, training: Conversion | None) -> Conversion:
@@ -135,8 +154,7 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     with state.borrowed(task.model, task.training), state.quiet():
         trace = dimensions.trace_dynamic(task, dynamic)
     example = dimensions.example_sizes(task, [value.shape for value in trace.inputs])
-    # Unlike detach(), `data` keeps Millrace's own writes out of the versions that CapturedValues compares.
-    tensors = {name: tensor.data for name, tensor in trace.tensors.items()}
+    tensors = {name: task.weights.source(name, tensor) for name, tensor in trace.tensors.items()}
     key = cache.key(task, trace, training.manifest if training else None)
     result = cache.load(key)
     if result is None:
@@ -145,7 +163,7 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     result["example"] = example
     batch_dims = [node.named["batch_dim"] for node in trace.draws]
     native = _native.Model(json.dumps(result), tensors)
-    return Conversion(result, tensors, native, task.signature, trace.structure, batch_dims)
+    return Conversion(result, tensors, native, task.weights, task.signature, trace.structure, batch_dims)
 
 
 def _build(

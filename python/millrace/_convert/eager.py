@@ -1,6 +1,7 @@
 """The user's module run by PyTorch, with Millrace's random numbers: the reference for all checks."""
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -81,6 +82,24 @@ class _NormalizeParts(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
+def _gradients(task: Task, loss: Tensor) -> dict[str, Tensor]:
+    """Summarizes each gradient as soon as it is complete, so that autograd does not collect them all."""
+    trained = {name: tensor for name, tensor in task.model.named_parameters() if name in task.trained}
+    summaries = {}
+
+    def summarize(name: str, gradient: Tensor | None) -> Tensor | None:
+        if gradient is None:
+            return None
+        summaries[name] = task.weights.summary(gradient.to_dense())
+        return None if gradient.is_sparse else gradient.new_zeros(()).expand_as(gradient)
+
+    with contextlib.ExitStack() as hooks:
+        for name, tensor in trained.items():
+            hooks.enter_context(tensor.register_hook(functools.partial(summarize, name)))  # type: ignore[no-untyped-call]
+        torch.autograd.grad(loss, list(trained.values()), allow_unused=True)
+    return summaries
+
+
 def run(
     task: Task,
     inputs: Sequence[Tensor],
@@ -98,17 +117,16 @@ def run(
         for module in model.modules():
             for name, buffer in module._buffers.items():
                 module._buffers[name] = clones.get(id(buffer), buffer)
+        stack.enter_context(task.weights.loading())
         if jitter:
             stack.enter_context(Jitter(jitter))
         with _Draws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])), _NormalizeParts(part_sizes):
             output = task.signature.call(model, inputs)
             if task.purpose != "predict":
                 output = task.signature.loss(output, task.loss, inputs)
-        result = Result([part.detach() for part in pytree.tree_leaves(output) if isinstance(part, Tensor)])
+        parts = [part for part in pytree.tree_leaves(output) if isinstance(part, Tensor)]
+        result = Result([task.weights.load(part.detach()) for part in parts])
         if task.training:
-            trained = {name: tensor for name, tensor in model.named_parameters() if name in task.trained}
-            gradients = torch.autograd.grad(output, list(trained.values()), allow_unused=True)
-            pairs = zip(trained, gradients, strict=True)
-            result.gradients = {name: gradient.to_dense() for name, gradient in pairs if gradient is not None}
+            result.gradients = _gradients(task, output)
             result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
     return result

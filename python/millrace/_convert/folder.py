@@ -9,19 +9,25 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import save_file
 
 from .._errors import Error
+from . import weight_file
 from .batch import Loss, without_targets
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
 from .rejection import invalid
+from .weights import open_weights
 
 _MANIFESTS = ("model.json", "evaluate.json", "predict.json")
 _WEIGHTS = "weights.safetensors"
 
 
 def convert(
-    model: torch.nn.Module, example_batch: Any, path: str | os.PathLike[str], loss: Loss | None = None
+    model: torch.nn.Module,
+    example_batch: Any,
+    path: str | os.PathLike[str],
+    loss: Loss | None = None,
+    *,
+    weights: str | os.PathLike[str] | None = None,
 ) -> None:
     """Converts a PyTorch model into a folder that ``[model] path`` trains without Python.
 
@@ -34,12 +40,14 @@ def convert(
             Later batches may have other sizes and sequence lengths.
         path: The folder to write. An earlier model folder there is replaced.
         loss: ``loss(output, target)``. With ``None``, the model returns its loss.
+        weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
+            either. They are copied into the model folder in chunks.
 
     Raises:
         millrace.Error: The model cannot be converted, or ``path`` holds something else.
     """
     _reject_occupied(Path(path))
-    training = convert_training(model, example_batch, loss)
+    training = convert_training(model, example_batch, loss, weights=open_weights(model, weights))
     inputs = without_targets(example_batch, loss)
     evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))
     prediction = _optional("prediction", lambda: convert_prediction(model, inputs, training))
@@ -83,13 +91,11 @@ def write_folder(
     conversions = {
         name: c for name, c in zip(_MANIFESTS, (training, evaluation, prediction), strict=True) if c
     }
-    tensors, storages = {}, set()
-    for conversion in conversions.values():
-        for name, tensor in conversion.tensors.items():
-            if name not in tensors:
-                storage = tensor.untyped_storage().data_ptr()  # safetensors refuses shared memory
-                tensors[name] = (tensor.clone() if storage in storages else tensor).contiguous()
-                storages.add(storage)
+    tensors = {
+        entry["name"]: (conversion.tensors[entry["name"]], getattr(torch, entry["dtype"]))
+        for conversion in reversed(conversions.values())
+        for entry in conversion.manifest["tensors"]
+    }
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as aside:
@@ -97,8 +103,7 @@ def write_folder(
             draft.mkdir()
             for name, conversion in conversions.items():
                 (draft / name).write_text(json.dumps(conversion.manifest) + "\n")
-            save_file(tensors, draft / _WEIGHTS)
-            (draft / _WEIGHTS).chmod((draft / _MANIFESTS[0]).stat().st_mode)
+            weight_file.write(draft / _WEIGHTS, tensors)
             if folder.exists():
                 folder.rename(Path(aside) / "old")
             draft.rename(folder)

@@ -6,11 +6,12 @@ import pickle
 import random
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 import torch.utils.checkpoint
+from torch import Tensor
 from torch.nn.modules import transformer
 
 from .rejection import unsupported
@@ -61,6 +62,42 @@ class Snapshot:
             for container, items in contents:
                 container.clear()
                 (container.extend if isinstance(container, list) else container.update)(items)
+
+
+def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
+    """Parameters, buffers and other tensors of the state dict, each under its first name."""
+    first: dict[int, tuple[str, Tensor]] = {}
+    entries = model.state_dict(keep_vars=True).items()
+    for name, tensor in (*model.named_parameters(), *model.named_buffers(), *entries):
+        if isinstance(tensor, Tensor):
+            first.setdefault(id(tensor), (name, tensor))
+    return dict(first.values())
+
+
+@contextlib.contextmanager
+def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterator[None]:
+    """The model holds these values, by the names of ``named_tensors``. Tied tensors stay tied."""
+    replacements = {}
+    for name, tensor in named_tensors(model).items():
+        if name in values:
+            replacements[id(tensor)] = _in_place_of(tensor, values[name].detach())
+    before = Snapshot(model)
+    try:
+        for module in model.modules():
+            for holder in (module._parameters, module._buffers):
+                holder.update({name: replacements.get(id(old), old) for name, old in holder.items()})  # type: ignore[misc]
+        yield
+    finally:
+        before.restore()
+
+
+def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
+    if not isinstance(tensor, torch.nn.Parameter):
+        return value
+    parameter = torch.nn.Parameter(value, tensor.requires_grad)
+    # For reject_unsupported_state.
+    parameter._backward_hooks = tensor._backward_hooks or tensor._post_accumulate_grad_hooks or None
+    return parameter
 
 
 def _equal(value: Any, other: Any) -> bool:
@@ -128,6 +165,8 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
         path, _, leaf = name.rpartition(".")
         if torch.nn.parameter.is_lazy(tensor):
             raise unsupported(path, f"'{leaf}' is not initialized", "call the model once first")
+        if tensor.is_meta:
+            raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
         if tensor.device.type != "cpu":
             raise unsupported(path, f"'{leaf}' is on {tensor.device}", "call model.cpu() first")
         if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:

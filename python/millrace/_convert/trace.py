@@ -27,6 +27,7 @@ from .recorder import Recorder
 from .rejection import source_line, unsupported
 from .sizes import Expr
 from .symbolic import Symbols
+from .weights import Weights
 
 
 @dataclass
@@ -39,6 +40,7 @@ class Task:
     signature: Signature
     example: list[Tensor]
     trained: set[str] = field(default_factory=set)
+    weights: Weights = field(default_factory=Weights)
 
     @property
     def training(self) -> bool:
@@ -76,16 +78,6 @@ class TraceError(Exception):
     def __init__(self, rejection: Error) -> None:
         super().__init__(rejection.message)
         self.rejection = rejection
-
-
-def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Parameters, buffers and other tensors of the state dict, each under its first name."""
-    first: dict[int, tuple[str, Tensor]] = {}
-    entries = model.state_dict(keep_vars=True).items()
-    for name, tensor in (*model.named_parameters(), *model.named_buffers(), *entries):
-        if isinstance(tensor, Tensor):
-            first.setdefault(id(tensor), (name, tensor))
-    return dict(first.values())
 
 
 class _Tracer:
@@ -154,6 +146,9 @@ class _Tracer:
             return value
         name = self._names.get(id(tensor))
         if name is None:
+            if tensor.is_meta:
+                reason = "it reads a tensor on the meta device that is no parameter or buffer of the model"
+                raise self.recorder.reject(reason, 'create that tensor with device="cpu"')
             with _disable_current_modes():
                 tensor = tensor.detach()
                 content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
@@ -184,7 +179,7 @@ class _Tracer:
             self.decided[name] = self.recorder.reject(
                 f"Python reads '{name}', which training changes", advice
             )
-        values = {self.sources[name]: self.tensors[name] for name in names}
+        values = {self.sources[name]: self.task.weights.load(self.tensors[name]) for name in names}
         replay(nodes, values, int)
         return values[value]
 
@@ -214,7 +209,7 @@ def trace(task: Task, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, in
         Value(tensor.dtype, shape, name=f"input.{index}")
         for index, (tensor, shape) in enumerate(zip(task.example, shapes, strict=True))
     ]
-    tensors = named_tensors(model)
+    tensors = state.named_tensors(model)
     before, generators = state.Snapshot(model), state.generator_states(model)
     tracer = _Tracer(task, symbols, tensors)
     with contextlib.ExitStack() as stack:

@@ -1,0 +1,182 @@
+"""Where a conversion finds the values of a model's tensors: in the model, or in safetensors files."""
+
+import contextlib
+import ctypes
+import math
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+
+from .. import _native
+from .._mapped import InFile, read
+from . import meta_buffers, state, weight_names
+from .rejection import invalid
+
+_SUMMARY_ELEMENTS = 8191  # a prime, so that the rows and columns of a matrix spread over all sums
+_trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
+
+
+class Weights:
+    """The values are in the model."""
+
+    in_files = False
+
+    def attached(self, model: torch.nn.Module) -> AbstractContextManager[None]:
+        """Inside, the model's tensors are on the CPU. Their values are valid only under ``loading``."""
+        return contextlib.nullcontext()
+
+    def loading(self) -> AbstractContextManager[Any]:
+        """Inside, operators read the values of the attached model's tensors."""
+        return contextlib.nullcontext()
+
+    def load(self, tensor: Tensor) -> Tensor:
+        """The values of an attached tensor, or of a view of one."""
+        return tensor
+
+    def release(self) -> None:
+        """Frees what has been loaded."""
+
+    def source(self, name: str, tensor: Tensor) -> Tensor:
+        """What the native model keeps for an attached tensor."""
+        # Unlike detach(), `data` hides Millrace's own writes from CapturedValues.
+        return tensor.data
+
+    def summary(self, gradient: Tensor) -> Tensor:
+        """What the check keeps of a gradient: a linear function of it."""
+        return gradient
+
+    def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
+        """A conversion's tensors for another process, which calls ``resolve``."""
+        return dict(tensors)
+
+
+class FileWeights(Weights):
+    """The model is on the meta device. Its weight matrices stay mapped; buffers and vectors are read."""
+
+    in_files = True
+
+    def __init__(self, model: torch.nn.Module, path: str | os.PathLike[str]) -> None:
+        self.path = str(Path(path).absolute())
+        tensors = state.named_tensors(model)
+        if not any(tensor.is_meta for tensor in tensors.values()):
+            raise invalid(
+                "weights= is for a model on the meta device; build it under `with torch.device('meta')`, "
+                'or use train={"init_weights": ...}'
+            )
+        self._stored = _native.map_weights(self.path)
+        self._values = meta_buffers.recompute(model)
+        self._keys: dict[str, str] = {}  # of the mapped tensors
+        self._placeholders: dict[int, tuple[Tensor, Tensor]] = {}  # with their mapped tensors, by address
+        names = {id(tensor): name for name, tensor in tensors.items()}
+        entries = model.state_dict(keep_vars=True)
+        for entry, key in weight_names.match(model, self._stored, self.path).items():
+            tensor = entries[entry]
+            if isinstance(tensor, torch.nn.Parameter) and tensor.dim() > 1 and tensor.numel():
+                self._keys[names[id(tensor)]] = key
+            else:
+                self._values[names[id(tensor)]] = read(self._stored[key], tensor.dtype)
+
+    @contextlib.contextmanager
+    def attached(self, model: torch.nn.Module) -> Iterator[None]:
+        tensors = state.named_tensors(model)
+        blank = {name: _untouched_like(tensors[name]) for name in self._keys}
+        self._placeholders = {t.data_ptr(): (t, self._stored[self._keys[name]]) for name, t in blank.items()}
+        try:
+            with state.substituted(model, self._values | blank):
+                yield
+        finally:
+            self._placeholders = {}
+            self.release()
+
+    def loading(self) -> AbstractContextManager[Any]:
+        return _LoadOperands(self)
+
+    def is_placeholder(self, tensor: Any) -> bool:
+        dense = isinstance(tensor, Tensor) and tensor.layout == torch.strided
+        return dense and tensor.untyped_storage().data_ptr() in self._placeholders
+
+    def load(self, tensor: Tensor) -> Tensor:
+        if not self.is_placeholder(tensor):
+            return tensor
+        placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
+        with _disable_current_modes():
+            whole = _native.as_operand(stored, placeholder).view(tensor.dtype)
+            return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
+    def release(self) -> None:
+        _native.release_mapped_memory()
+        _trim_heap(0)  # small results between freed gradients keep glibc from reusing their memory
+
+    def source(self, name: str, tensor: Tensor) -> Tensor:
+        return self._stored[self._keys[name]] if name in self._keys else tensor.data
+
+    def summary(self, gradient: Tensor) -> Tensor:
+        """Sums of its elements with random signs, scaled to the size of one element."""
+        rows, rest = divmod(gradient.numel(), _SUMMARY_ELEMENTS)
+        if rows == 0:
+            return gradient
+        with _disable_current_modes():
+            signs = torch.randint(2, (rows,), generator=torch.Generator().manual_seed(0)) * 2 - 1
+            body, tail = gradient.reshape(-1).split_with_sizes([rows * _SUMMARY_ELEMENTS, rest])
+            sums = signs.to(gradient.dtype) @ body.view(rows, -1)
+            sums[:rest] += tail
+            return sums / math.sqrt(rows)
+
+    def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
+        return {
+            name: InFile(self.path, self._keys[name]) if name in self._keys else tensor
+            for name, tensor in tensors.items()
+        }
+
+    def read_all(self, model: torch.nn.Module) -> dict[str, Tensor]:
+        """A copy of every value that the model lacks, by name."""
+        tensors = state.named_tensors(model)
+        mapped = {name: self._stored[key] for name, key in self._keys.items()}
+        return {name: read(value, tensors[name].dtype) for name, value in (self._values | mapped).items()}
+
+
+class _LoadOperands(TorchDispatchMode):
+    """Autograd saves the placeholders, so the backward pass too holds one operator's weights at a time."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, weights: FileWeights) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._weights = weights
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        weights, kwargs = self._weights, kwargs or {}
+        if getattr(func, "is_view", True) or not any(
+            map(weights.is_placeholder, pytree.tree_leaves((args, kwargs)))
+        ):
+            return func(*args, **kwargs)
+
+        def operand(tensor: Tensor) -> Tensor:  # mapped memory is read-only
+            return weights.load(tensor).clone() if func._schema.is_mutable else weights.load(tensor)
+
+        args, kwargs = pytree.tree_map_only(weights.is_placeholder, operand, (args, kwargs))
+        try:
+            return func(*args, **kwargs)
+        finally:
+            weights.release()
+
+
+def open_weights(model: torch.nn.Module, path: str | os.PathLike[str] | None) -> Weights:
+    if path is None or not isinstance(model, torch.nn.Module):
+        return Weights()
+    if not isinstance(path, str | os.PathLike):
+        raise invalid(f"weights must be the path of a file or folder, not a {type(path).__name__}")
+    return FileWeights(model, path)
+
+
+def _untouched_like(tensor: Tensor) -> Tensor:
+    """Takes address space but no memory, even in deterministic mode, where ``torch.empty`` fills."""
+    storage = torch.UntypedStorage(tensor.numel() * tensor.element_size(), device="cpu")  # type: ignore[no-untyped-call]
+    return torch.empty(0, dtype=tensor.dtype, device="cpu").set_(storage).view(tensor.shape).detach()
