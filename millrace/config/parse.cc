@@ -193,6 +193,17 @@ void read_recovery(Reader& reader, ParallelConfig& config) {
   config.global_replication_steps = reader.count("global_replication_steps", 0, 0);
 }
 
+// Also written as 80e9, like the key of a cluster file.
+int64_t memory_bytes_from(Reader& reader) {
+  constexpr double kMaxBytes = 1e18;
+  const double bytes = reader.number("memory_bytes");
+  if (bytes < 1 || bytes > kMaxBytes) {
+    throw reader.error("memory_bytes",
+                       fmt::format("expected 1 to {:g} bytes, found {}", kMaxBytes, bytes));
+  }
+  return static_cast<int64_t>(bytes);
+}
+
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
   config.workers =
@@ -238,6 +249,12 @@ ParallelConfig parallel_from(Reader& reader) {
   config.replan = internal::choice(reader, "replan", {"never", "once", "online"}, config.replan);
   config.link_delay_s = reader.quantity("link_delay_s", config.link_delay_s);
   read_recovery(reader, config);
+  if (reader.raw("memory_bytes") != nullptr) {
+    config.memory_bytes = memory_bytes_from(reader);
+  }
+  if (reader.raw("bucket_bytes") != nullptr) {
+    config.bucket_bytes = reader.count("bucket_bytes", 0);
+  }
   const PlannerTraits planner = planner_traits(config.plan);
   if (planner.chooses_run) {
     for (const char* key : {"schedule", "rule", "microbatches", "recompute"}) {
@@ -427,6 +444,12 @@ Value to_value(const RunConfig& config) {
   }
   p.set("chain_replication_steps", Value::of(parallel.chain_replication_steps));
   p.set("global_replication_steps", Value::of(parallel.global_replication_steps));
+  if (parallel.memory_bytes) {
+    p.set("memory_bytes", Value::of(*parallel.memory_bytes));
+  }
+  if (parallel.bucket_bytes) {
+    p.set("bucket_bytes", Value::of(*parallel.bucket_bytes));
+  }
 
   if (!config.rule_options.object.empty()) {
     root.set("rule", config.rule_options);
