@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <limits>
 #include <map>
 #include <optional>
 #include <set>
@@ -367,6 +368,8 @@ Plan plan_from(const Document& document) {
     throw reader.error("shard", error.message());
   }
   plan.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
+  plan.bucket_bytes =
+      bounded_count(reader, "bucket_bytes", 0, std::numeric_limits<int64_t>::max(), 0);
   plan.objective_s = reader.quantity("objective_s", 0.0);
   plan.minibatch_s = reader.quantity("minibatch_s", 0.0);
   plan.data_parallel_minibatch_s = reader.quantity("data_parallel_minibatch_s", 0.0);
@@ -427,6 +430,9 @@ Value to_value(const Plan& plan) {
   root.set("recompute", Value::of(to_string(plan.recompute)));
   root.set("shard", Value::of(to_string(plan.shard)));
   root.set("split_parts", Value::of(plan.split_parts));
+  if (plan.bucket_bytes > 0) {
+    root.set("bucket_bytes", Value::of(plan.bucket_bytes));
+  }
   root.set("workers", Value::of(plan.workers));
   root.set("objective_s", Value::of(plan.objective_s));
   root.set("minibatch_s", Value::of(plan.minibatch_s));

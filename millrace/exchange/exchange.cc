@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/rule/buckets.h"
 
 namespace millrace {
 namespace {
@@ -13,12 +14,14 @@ namespace {
 PortPlace place_of(const ExchangeSetup& setup, int rank) {
   const auto own = std::find(setup.replicas.begin(), setup.replicas.end(), rank);
   MILLRACE_CHECK(own != setup.replicas.end(), "the rank is not a replica of the stage");
-  PortPlace place{.stage = setup.stage,
-                  .member = static_cast<int>(own - setup.replicas.begin()),
-                  .replicas = setup.replicas,
-                  .nodes = setup.nodes,
-                  .dtype = setup.dtype,
-                  .elements = setup.elements};
+  PortPlace place{
+      .stage = setup.stage,
+      .member = static_cast<int>(own - setup.replicas.begin()),
+      .replicas = setup.replicas,
+      .nodes = setup.nodes,
+      .dtype = setup.dtype,
+      .elements = setup.elements,
+      .concurrent = setup.buckets.concurrent && uses_buckets(setup.rule, setup.buckets.bytes)};
   if (place.nodes.empty()) {
     place.nodes.assign(setup.replicas.size(), 0);
   }
@@ -32,14 +35,14 @@ std::unique_ptr<Rule> make_rule(const ExchangeSetup& setup, int rank) {
   config.member = place_of(setup, rank).member;
   config.options = settle_rule(entry, setup.rule_options);
   config.seed = setup.seed;
-  return entry.make(config);
+  return planned_rule(entry, config, setup.buckets.bytes);
 }
 
 }  // namespace
 
 Exchange::Exchange(const ExchangeSetup& setup, Communicator& communicator)
-    : Exchange(setup, find_rule(setup.rule).traits, make_rule(setup, communicator.rank()),
-               communicator) {}
+    : Exchange(setup, planned_traits(find_rule(setup.rule), setup.buckets.bytes),
+               make_rule(setup, communicator.rank()), communicator) {}
 
 Exchange::Exchange(const ExchangeSetup& setup, const RuleTraits& traits, std::unique_ptr<Rule> rule,
                    Communicator& communicator)

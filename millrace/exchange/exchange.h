@@ -21,6 +21,13 @@
 
 namespace millrace {
 
+// The all-reduce of `bsp` that overlaps with the backward pass.
+struct BucketSetup {
+  int64_t bytes = 0;  // Plan::bucket_bytes
+  // Two buckets at a time: one is on the link while the other is summed or waits for a thread.
+  bool concurrent = true;
+};
+
 struct ExchangeSetup {
   std::string rule = "bsp";
   Value rule_options = Value::map();
@@ -31,6 +38,7 @@ struct ExchangeSetup {
   at::ScalarType dtype = at::kFloat;
   int64_t elements = 0;  // of weights and gradient
   RuleWork work{};       // of an emulated device; called by the server's thread, too
+  BucketSetup buckets{};
 };
 
 // The stage's flat buffers. In step() `target` becomes the next version; it may be `current`, the

@@ -24,7 +24,7 @@ TensorPort::TensorPort(PortPlace place, Communicator& communicator)
     : place_(std::move(place)), communicator_(communicator) {
   MILLRACE_CHECK(place_.dtype == at::kFloat || place_.dtype == at::kDouble,
                  "rules take float32 or float64");
-  meetings_.push_back({place_.replicas, nullptr, nullptr});
+  meetings_.push_back({place_.replicas, nullptr});
   if (place_.member != kServer) {
     meetings_.back().group = communicator_.group(place_.replicas, place_.stage);
   }
@@ -228,7 +228,8 @@ bool TensorPort::ready() {
     }
     case Want::kStarted: {
       const double start_s = monotonic_s();
-      background_.wait(want_.number);
+      lanes_.at(static_cast<std::size_t>(want_.number % num_lanes()))
+          .thread.wait(want_.number / num_lanes());
       transfer.wait_s = monotonic_s() - start_s;
       const std::lock_guard<std::mutex> lock(started_mutex_);
       const auto found = started_.find(want_.number);
@@ -250,32 +251,36 @@ int TensorPort::make_group(const std::vector<int>& members) {
   for (const int member : members) {
     ranks.push_back(rank_of(member));
   }
-  meetings_.push_back({ranks, communicator_.group(ranks, place_.stage), nullptr});
+  meetings_.push_back({ranks, communicator_.group(ranks, place_.stage)});
   return static_cast<int>(meetings_.size()) - 1;
 }
 
 int64_t TensorPort::start_all_reduce(Vector& vector, Range range, int group) {
   finish_work();
-  if (beside_ == nullptr) {
-    beside_ = communicator_.on_lane(rule_lane(place_.stage, RuleLane::kBackground));
-  }
   MILLRACE_CHECK(group >= 0 && static_cast<std::size_t>(group) < meetings_.size(),
                  fmt::format("group {}", group));
   const int64_t number = num_started_++;
+  const auto index = static_cast<std::size_t>(number % num_lanes());
+  BackgroundLane& lane = lanes_.at(index);
+  if (lane.communicator == nullptr) {
+    lane.communicator = communicator_.on_lane(
+        rule_lane(place_.stage, index == 0 ? RuleLane::kBackground : RuleLane::kSecondBackground));
+  }
+  const std::vector<int>& ranks = meetings_[static_cast<std::size_t>(group)].ranks;
   const double asked_s = monotonic_s();
-  const int64_t started =
-      background_.start([this, number, group, range, asked_s, tensor = elements(vector)] {
-        Meeting& meeting = meetings_[static_cast<std::size_t>(group)];
-        if (meeting.background == nullptr) {
-          meeting.background = beside_->group(meeting.ranks, place_.stage);
+  const int64_t started = lane.thread.start(
+      [this, &lane, &ranks, number, group, range, asked_s, tensor = elements(vector)] {
+        std::unique_ptr<Group>& members = lane.groups[group];
+        if (members == nullptr) {
+          members = lane.communicator->group(ranks, place_.stage);
         }
         BesideReduction done{.start_s = asked_s};
-        reduce(*meeting.background, tensor, range, done.transfer);
+        reduce(*members, tensor, range, done.transfer);
         done.end_s = monotonic_s();
         const std::lock_guard<std::mutex> lock(started_mutex_);
         started_[number] = done;
       });
-  MILLRACE_CHECK(started == number, "reductions are started by one thread");
+  MILLRACE_CHECK(started == number / num_lanes(), "reductions are started by one thread");
   return number;
 }
 

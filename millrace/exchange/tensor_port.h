@@ -8,6 +8,7 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <array>
 #include <deque>
 #include <functional>
 #include <map>
@@ -24,9 +25,9 @@
 namespace millrace {
 
 // The boxes of a rank at which threads of a stage's exchange receive.
-enum class RuleLane { kReplica, kServer, kBackground };
+enum class RuleLane { kReplica, kServer, kBackground, kSecondBackground };
 inline uint16_t rule_lane(int stage, RuleLane lane) {
-  return static_cast<uint16_t>(1 + 3 * stage + static_cast<int>(lane));
+  return static_cast<uint16_t>(1 + 4 * stage + static_cast<int>(lane));
 }
 
 // Who meets, and where. `member`: among `replicas`, or Port::kServer.
@@ -36,7 +37,8 @@ struct PortPlace {
   std::vector<int> replicas;  // world ranks of the stage, ascending
   std::vector<int> nodes;     // of each, numbered from 0
   at::ScalarType dtype = at::kFloat;
-  int64_t elements = 0;  // of weights and gradient
+  int64_t elements = 0;     // of weights and gradient
+  bool concurrent = false;  // background reductions take turns on two threads
 };
 
 // A reduction in the background, for the trace: from when the rule asked for it until it was done;
@@ -115,11 +117,17 @@ class TensorPort final : public Port {
   };
   struct Meeting {
     std::vector<int> ranks;
-    std::unique_ptr<Group> group;       // of the thread's own
-    std::unique_ptr<Group> background;  // of the background's; made there
+    std::unique_ptr<Group> group;  // of the thread's own
+  };
+  // A thread for background reductions, and what only it uses.
+  struct BackgroundLane {
+    std::unique_ptr<Communicator> communicator;
+    std::map<int, std::unique_ptr<Group>> groups;  // by the port's number for them
+    Background thread;                             // ends before what its work uses
   };
 
   static TensorVector& own(Vector& vector) { return static_cast<TensorVector&>(vector); }
+  int64_t num_lanes() const { return place_.concurrent ? 2 : 1; }
   void add_work(double updates);
   void set(TensorVector& vector, const at::Tensor& tensor);
   at::Tensor message_memory(int64_t size);
@@ -149,12 +157,12 @@ class TensorPort final : public Port {
   std::deque<Meeting> meetings_;  // by group; places stay
   Message taken_;
   Transfer transfer_;
-  std::unique_ptr<Communicator> beside_;  // the background's
   int64_t num_started_ = 0;
   std::map<int64_t, BesideReduction> started_;  // background reductions that are done, by number
   std::vector<BesideReduction> awaited_;
   std::mutex started_mutex_;
-  Background background_;  // ends before what its work uses
+  // Reduction n runs on lane n % num_lanes(). Last, so that the threads end first.
+  std::array<BackgroundLane, 2> lanes_;
 };
 
 }  // namespace millrace

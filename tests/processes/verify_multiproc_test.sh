@@ -23,6 +23,10 @@ for engine in $(engines); do
   for codec in bf16 quantize8; do
     ends "$codec" 0 "^covered: codec $codec" "${replicas[@]}" --as-configured --set parallel.codec=$codec
   done
+  buckets=(--set parallel.bucket_bytes=4096)
+  ends "buckets and a codec" 0 "^covered: codec quantize8" "${replicas[@]}" "${buckets[@]}" \
+    --as-configured --set parallel.codec=quantize8
+  ends "a fault under buckets" 1 '^NOT equal' "${replicas[@]}" "${buckets[@]}" --break scale
   ends "a fault under a codec" 1 '^NOT equal' "${replicas[@]}" --as-configured \
     --set parallel.codec=quantize8 --break scale
   ends "a codec on weights" 2 'does not support rule local-sgd with a codec' "${replicas[@]}" \

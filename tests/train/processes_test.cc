@@ -138,6 +138,30 @@ TEST(Processes, EveryLayoutTrainsAsOneProcess) {
   }
 }
 
+// Two replicas, so buckets cannot change a sum's rounding. The last batch has one sample, which
+// leaves a replica without a backward pass.
+TEST(Processes, BucketsGiveTheBitsOfOneAllReduce) {
+  const Model model = testing::mlp4();
+  const testing::TensorData data = testing::mlp4_data(25);
+  for (const auto& [schedule, microbatches, recompute] :
+       {std::tuple("1f1b", 2, Recompute::kNothing),
+        {"gpipe", 2, Recompute::kLayer},
+        {"zb-h1", 4, Recompute::kStage},
+        {"pipedream", 1, Recompute::kNothing}}) {
+    Plan plan = plan_of(model, {3, 4}, 2, schedule, microbatches);
+    plan.recompute = recompute;
+    TrainConfig config = config_of(8);
+    if (plan.schedule != "pipedream") {
+      config.clip_norm = 0.05;
+    }
+    const Outcome expected = run_alone(model, plan, config, data, 4);
+    plan.bucket_bytes = 1000;
+    const Outcome found = run(model, plan, config, data, 4, 4);
+    expect_same(found, expected, true, schedule);
+    EXPECT_GE(found.trace.ranks.at(0).beside.size(), 4U) << schedule;
+  }
+}
+
 // Every process knows its own, and all of them all.
 TEST(Processes, FirstStepsAreGathered) {
   const Model model = testing::mlp4();

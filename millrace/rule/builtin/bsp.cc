@@ -6,6 +6,8 @@
 // rule. There the velocities are summed (or the weights averaged) and divided by the number of
 // workers; here plain gradients are, by samples, which follows the same path when all hold equally
 // many.
+//
+// A plan with buckets runs rule/buckets.h in place of this object.
 #include "millrace/rule/rule.h"
 
 namespace millrace::builtin_rules {

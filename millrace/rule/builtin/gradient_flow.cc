@@ -28,6 +28,7 @@
 #include <vector>
 
 #include "millrace/rule/arithmetic.h"
+#include "millrace/rule/buckets.h"
 #include "millrace/rule/internal/chunks.h"
 #include "millrace/rule/internal/ready_ranges.h"
 #include "millrace/rule/rule.h"
@@ -45,50 +46,6 @@ struct Options {
   int64_t ramp = 0;
   double momentum = 0;
   double decay = 0;
-};
-
-// Elements of a message that reaches the threshold.
-int64_t threshold_elements(const Options& options, const Vector& vector) {
-  const int64_t element_bytes = vector.is_double ? 8 : 4;
-  return (options.threshold_bytes + element_bytes - 1) / element_bytes;
-}
-
-// Density 1: all gradients, the run's optimizer.
-class DenseFlow final : public Rule {
- public:
-  explicit DenseFlow(const Options& options) : options_(options) {}
-
-  Task gradients_ready(Port& port, Range range, bool last) override {
-    const int64_t threshold = threshold_elements(options_, port.gradient());
-    if (const std::optional<Range> joined = ready_.add(range, threshold)) {
-      reduce(port, *joined);
-    }
-    if (!last) {
-      co_return;
-    }
-    const std::vector<Range> rest = ready_.take_rest();
-    for (const Range& joined : rest) {
-      reduce(port, joined);
-    }
-    for (const int64_t number : under_way_) {
-      co_await port.reduced(number);
-    }
-    under_way_.clear();
-  }
-
-  Task step(Port& port) override {
-    port.apply(port.gradient(), port.update().samples);
-    co_return;
-  }
-
- private:
-  void reduce(Port& port, Range range) {
-    under_way_.push_back(port.start_all_reduce(port.gradient(), range, Port::kEverybody));
-  }
-
-  Options options_;
-  internal::ReadyRanges ready_;
-  std::vector<int64_t> under_way_;
 };
 
 // Density below 1: chunks of the mask, packed in the order in which they become ready.
@@ -115,7 +72,8 @@ class SparseFlow final : public Rule {
     }
     take_in(port, range);
     const int64_t waiting = packed_end_ - started_end_;
-    if (waiting > 0 && (last || waiting >= threshold_elements(options_, *packed_))) {
+    if (waiting > 0 &&
+        (last || waiting >= internal::elements_in(options_.threshold_bytes, *packed_))) {
       const Range message{started_end_, packed_end_};
       under_way_.push_back(port.start_all_reduce(*packed_, message, Port::kEverybody));
       started_end_ = packed_end_;
@@ -278,7 +236,7 @@ std::unique_ptr<Rule> gradient_flow(const RuleConfig& config) {
   options.momentum = optimizer_key(config, "momentum", 1);
   options.decay = optimizer_key(config, "decay", INFINITY);
   if (options.density == 1) {
-    return std::make_unique<DenseFlow>(options);
+    return bucketed_rule(options.threshold_bytes, false);
   }
   return std::make_unique<SparseFlow>(options);
 }

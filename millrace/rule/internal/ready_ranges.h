@@ -13,6 +13,12 @@
 
 namespace millrace::internal {
 
+// The fewest elements of `vector` that take at least `bytes`.
+inline int64_t elements_in(int64_t bytes, const Vector& vector) {
+  const int64_t element_bytes = vector.is_double ? 8 : 4;
+  return bytes / element_bytes + (bytes % element_bytes > 0 ? 1 : 0);
+}
+
 class ReadyRanges {
  public:
   // Takes in a range that is ready. Gives the joined range that it completes, when that has

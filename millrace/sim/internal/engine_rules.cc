@@ -10,6 +10,37 @@
 #include "millrace/sim/internal/engine.h"
 
 namespace millrace::internal {
+namespace {
+
+// A backward pass and the all-reduces of its finished layers on one core. While an all-reduce is
+// under way it takes a constant share of the core, and the pass gets the rest.
+class CoreSharing {
+ public:
+  CoreSharing() = default;
+  // The all-reduce of the whole gradient lasts `whole_s`, and needs the core for `core_s`.
+  CoreSharing(double whole_s, double core_s)
+      : whole_s_(whole_s), share_(core_s < whole_s ? core_s / whole_s : 1) {}
+
+  void start(double fraction_of_gradient) { backlog_s_ += fraction_of_gradient * whole_s_; }
+
+  // How late the pass is when it has computed for `computed_s`, which must not decrease.
+  double delay_at(double computed_s) {
+    const double work_s = computed_s - std::exchange(computed_s_, computed_s);
+    const double shared_s = share_ < 1 ? std::min(backlog_s_, work_s / (1 - share_)) : backlog_s_;
+    backlog_s_ -= shared_s;
+    delay_s_ += share_ * shared_s;
+    return delay_s_;
+  }
+
+ private:
+  double whole_s_ = 0;
+  double share_ = 0;
+  double backlog_s_ = 0;
+  double computed_s_ = 0;
+  double delay_s_ = 0;
+};
+
+}  // namespace
 
 // --- where rules act
 
@@ -54,23 +85,37 @@ void Engine::pass_time(int rank, Held& held) {
 }
 
 // Tells the rule of the pieces of a gradient as they become final, in the last of the microbatches
-// that `action` computes.
-void Engine::announce(Held& held, double start_s, double work_s, const Action& action) {
-  const std::vector<GradientPiece>& pieces = input_.costs[held.stage].pieces;
+// that `action` computes. Returns how much longer the action takes, because it shares its core
+// with their reductions.
+double Engine::announce(Held& held, double start_s, double work_s, const Action& action) {
+  const StageCost& cost = input_.costs[held.stage];
   const auto tell = [&held](Range range, double at_s) {
     held.port->run_aside(held.rule->gradients_ready(*held.port, range, false), at_s);
   };
+  held.announced = true;
+  if (cost.pieces.empty()) {
+    tell({0, held.port->num_elements()}, start_s + work_s);
+    return 0;
+  }
+  CoreSharing core;
+  if (input_.core_s_per_sent_byte > 0) {
+    std::vector<int> ranks = input_.lowered.stage_ranks[held.stage];
+    std::ranges::sort(ranks);
+    const auto bytes = static_cast<double>(cost.parameter_bytes);
+    const double sent = 2 * bytes * (1 - 1 / static_cast<double>(ranks.size()));
+    core = CoreSharing(all_reduce_s(ranks, bytes), sent * input_.core_s_per_sent_byte);
+  }
   const double one_s =
       work_s / static_cast<double>(std::max<int64_t>(action.num_microbatches(), 1));
   const double last_s = start_s + (work_s - one_s);
-  for (const GradientPiece& piece : pieces) {
+  for (const GradientPiece& piece : cost.pieces) {
     const bool half = action.kind == ActionKind::kWeightGradient;
-    tell(piece.range, last_s + one_s * (half ? piece.half_done : piece.done));
+    const double done_s = one_s * (half ? piece.half_done : piece.done);
+    tell(piece.range, last_s + done_s + core.delay_at(done_s));
+    core.start(static_cast<double>(piece.range.size()) /
+               static_cast<double>(held.port->num_elements()));
   }
-  if (pieces.empty()) {
-    tell({0, held.port->num_elements()}, start_s + work_s);
-  }
-  held.announced = true;
+  return core.delay_at(one_s);
 }
 
 bool Engine::reduce(int rank) {
