@@ -111,6 +111,7 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
       .rule = plan.rule,
       .num_steps = answer.chosen.num_steps};
   input.rule_options = plan.rule_options;
+  input.bucket_bytes = plan.bucket_bytes;
   input.num_steps = std::max(input.num_steps, representative_steps(lowered, plan.rule));
   input.link_bytes = link_bytes(plan, profile, lowered.links, samples);
   input.batch = static_cast<double>(*answer.batch);

@@ -62,6 +62,7 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
                       .dtype = worker.dtype,
                       .elements = stage.flat_elements(),
                       .work = worker.device ? worker.device->rule_work(setup.stage) : RuleWork()};
+    own.buckets = worker.buckets;
     for (const int rank : setup.replicas) {
       own.nodes.push_back(
           worker.node_of_rank.empty() ? 0 : worker.node_of_rank.at(static_cast<std::size_t>(rank)));

@@ -50,6 +50,7 @@ struct WorkerSetup {
   MethodOptions policy_options;  // those that are set
   std::string rule = "bsp";
   Value rule_options = Value::map();
+  BucketSetup buckets;
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
   TrainConfig train;              // its optimizer, clip_norm and on_nonfinite
   Recompute recompute = Recompute::kNothing;

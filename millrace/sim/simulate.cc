@@ -291,6 +291,8 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   }
   input.batch = static_cast<double>(batch);
   input.rule_options = plan.rule_options;
+  input.bucket_bytes = plan.bucket_bytes;
+  input.core_s_per_sent_byte = run.core_s_per_sent_byte;
   input.node_of_rank = run.node_of_rank;
   input.seed = run.seed;
   input.link_bytes = link_bytes(plan, profile, links, samples);

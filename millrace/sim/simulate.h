@@ -104,6 +104,10 @@ struct SimulationInput {
   // numbered by own steps. Error(kUnsupported) without a flush, or where the stages' replicas make
   // no such copies, each with as many microbatches.
   bool on_demand = false;
+  int64_t bucket_bytes = 0;  // see Plan
+  // Where no core is free for communication: the seconds that an overlapped all-reduce takes from
+  // the backward pass for each byte that a replica sends.
+  double core_s_per_sent_byte = 0;
 };
 
 // One world rank. Of an idle rank everything is 0 but bubble_fraction, which is 1 when there is a
@@ -160,7 +164,8 @@ struct Simulation {
 // device. An update lasts update_s; for the rule's own passes over vectors see
 // internal/rule_port.h. What a task waits for others is its
 // action's wait_s, what it sends and reduces its bytes. For a rule that overlaps, pieces of a
-// gradient become ready during the last backward of an update, which takes no longer for it.
+// gradient become ready during the last backward of an update, which takes longer only by
+// core_s_per_sent_byte.
 // What the rule keeps in vectors of its own is not part of the memory.
 //
 // Memory: a stash lives from the start of its F to the end of its B (or W); a received tensor from
@@ -209,6 +214,7 @@ struct PlanSimulation {
   // All steps of a run, so that the trace's window_s is what the run takes, its beginning and end
   // included; absent: as many as show what a step takes.
   std::optional<int64_t> num_steps{};
+  double core_s_per_sent_byte = 0;
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

@@ -175,6 +175,8 @@ Session::Session(const SessionSetup& setup)
     worker.policy_options = setup_.policy_options;
     worker.rule = setup_.plan.rule;
     worker.rule_options = setup_.plan.rule_options;
+    // Concurrent NCCL all-reduces on one GPU can deadlock.
+    worker.buckets = {.bytes = setup_.plan.bucket_bytes, .concurrent = world_->engine() != "nccl"};
     for (int other = 0; other < setup_.plan.workers; ++other) {
       worker.node_of_rank.push_back(world_->process_of(other));
     }

@@ -146,8 +146,6 @@ Model read_converted(const Document& manifest, const StateDict& tensors) {
 
 }  // namespace
 
-at::Tensor ConvertedTensor::operand() const { return as_operand(value, dtype); }
-
 ConvertedParts::ConvertedParts(Reader& reader, const StateDict& values)
     : purpose(read_enum<ModelPurpose>(reader, "purpose", {"train", "evaluate", "predict"})),
       tensors(read_tensor_list(reader, values)),

@@ -21,8 +21,6 @@ struct ConvertedTensor {
   at::Tensor value;
   std::vector<std::string> state_names;  // its keys in PyTorch's state dict
   at::ScalarType dtype;                  // that the graphs expect
-
-  at::Tensor operand() const;  // `value` in that dtype
 };
 
 struct ConvertedParts {

@@ -7,6 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/grid.h"
+#include "millrace/rule/buckets.h"
 #include "millrace/schedule/layerwise.h"
 #include "millrace/schedule/shard.h"
 
@@ -86,8 +87,8 @@ void Engine::hold_stages(int stage, const RuleTraits& traits) {
     Held held;
     held.stage = stage;
     held.port = &stages_[stage]->port(config.member);
-    held.rule =
-        input_.own_rule ? input_.own_rule->make(config) : find_rule(input_.rule).make(config);
+    held.rule = input_.own_rule ? input_.own_rule->make(config)
+                                : planned_rule(find_rule(input_.rule), config, input_.bucket_bytes);
     held.microbatches = microbatches_of(list, stage);
     if (traits.overlaps) {
       held.ends_update = updates_ended_by(list, stage);
@@ -207,7 +208,7 @@ bool Engine::compute(int rank) {
   if (held != nullptr && !held->ends_update.empty() && held->ends_update[run.index] >= 0) {
     const auto update = static_cast<std::size_t>(held->ends_update[run.index]);
     held->port->set_update(update_of(rank, *held, update, run.step));
-    announce(*held, start_s, work_s, action);
+    work_s += announce(*held, start_s, work_s, action);
   }
   record(rank, start_s, traffic->end_s + work_s + input_.cluster.action_overhead_s,
          traffic->end_s - start_s, traffic->bytes);

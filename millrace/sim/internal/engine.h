@@ -119,7 +119,7 @@ class Engine final : public PortHost {
   bool end(int rank);
   void pass_time(int rank, Held& held);
   bool compute(int rank);
-  void announce(Held& held, double start_s, double work_s, const Action& action);
+  double announce(Held& held, double start_s, double work_s, const Action& action);
   void send(int rank);
   bool receive(int rank);
   bool reduce(int rank);

@@ -6,6 +6,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/grid.h"
+#include "millrace/rule/buckets.h"
 
 namespace millrace::internal {
 namespace {
@@ -121,7 +122,8 @@ void check_input(const SimulationInput& input) {
 }
 
 RuleTraits traits_of_rule(const SimulationInput& input) {
-  return input.own_rule ? input.own_rule->traits : find_rule(input.rule).traits;
+  return input.own_rule ? input.own_rule->traits
+                        : planned_traits(find_rule(input.rule), input.bucket_bytes);
 }
 
 bool steps_are_alike(const RuleTraits& traits) {

@@ -16,6 +16,7 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
+#include "millrace/train/internal/bucket_choice.h"
 #include "millrace/train/internal/session_checks.h"
 
 namespace millrace::internal {
@@ -245,6 +246,7 @@ void Planning::plan() {
   job_.simulated_as = of_this_run();
   predict();
   share_cores();
+  plan_buckets(job_, world_, keeps_plan_ || parallel().plan_is_file());
   if (job_.plan.split_parts > 1) {
     job_.notes.push_back(split_note());
   }
