@@ -1,6 +1,7 @@
 // Wire: tensors between the processes of a world, carried by an engine that exists (c10d's Gloo, an
 // MPI). An engine is one implementation of this; `joined` builds ranks, deadlines and reductions on
-// it. Frames between two processes arrive in the order they were sent.
+// it. Between two processes, notes and failures arrive in the order they were sent, and so do the
+// messages of one kind.
 //
 // Process 0 and every other process exchange heartbeats and notice each other's loss. Other pairs
 // may be connected only on demand, so process 0 passes failures on.
@@ -18,7 +19,7 @@
 
 namespace millrace {
 
-// Who gets what arrives. Called on threads of the wire, one at a time for each sending process.
+// Who gets what arrives. Called on threads of the wire, possibly on several at once.
 class WireListener {
  public:
   virtual ~WireListener() = default;
@@ -54,7 +55,8 @@ class Wire {
 
   // Queues a frame and its payload (contiguous, CPU; not defined when inlined); never blocks; any
   // thread. The payload is held, and must not change, until it has left: sent(). Returns the number
-  // of the frame among those to `process`.
+  // of the frame for wait_sent(), which serves messages between the ranks of a plan; close() gives
+  // the other frames time to leave.
   virtual uint64_t send(int process, const Frame& frame, at::Tensor payload) = 0;
   // The payload of the next frame of this slot (> 0, of one frame at a time) from `process` is to
   // be received into `part`: an engine that must ask for a payload before it is sent can then ask

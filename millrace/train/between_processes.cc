@@ -20,8 +20,8 @@
 namespace millrace {
 namespace {
 
-constexpr uint8_t kGatherMessage = 121;
-constexpr uint8_t kBatchMessage = 122;
+constexpr uint8_t kGatherMessage = kFirstProcessKind;
+constexpr uint8_t kBatchMessage = kFirstProcessKind + 1;
 constexpr uint16_t kBatchLane = std::numeric_limits<uint16_t>::max();
 
 // The settings that can change between steps.
@@ -175,7 +175,7 @@ void broadcast_initial_weights(World& world, const Model& model) {
 SharedEpoch::SharedEpoch(BatchStream& stream, World* world)
     : stream_(stream), world_(world), length_(stream.length()) {
   if (world_ != nullptr) {
-    length_ = std::stoll(world_->exchange(std::to_string(length_), kPatienceS).front());
+    length_ = std::stoll(world_->broadcast(std::to_string(length_), kPatienceS));
     communicator_ = world_->communicator(world_->local_ranks().front())->on_lane(kBatchLane);
   }
 }

@@ -29,6 +29,8 @@ inline constexpr uint8_t kFirstEngineKind = 100;
 // A message between the replicas of a stage; `tensor` is the number that its exchange rule gives
 // such messages.
 inline constexpr uint8_t kRuleMessage = 112;
+// From here on: batches and state, which pass between processes whatever their place in the plan.
+inline constexpr uint8_t kFirstProcessKind = 200;
 
 // What a payload looks like: compared on receive, so that a wrong shape or dtype is an error that
 // shows both.

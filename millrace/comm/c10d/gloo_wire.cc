@@ -21,6 +21,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/comm/c10d/gloo_group.h"
+#include "millrace/comm/control/control_frames.h"
 
 namespace millrace {
 namespace {
@@ -32,7 +33,7 @@ constexpr int kFirstSlotTag = 16;  // payloads of slots have tags of their own f
 // A larger one is received where it belongs, which is known when the frame is here, and costs a
 // round trip more: Gloo sends nothing before the other side has asked for it.
 constexpr std::size_t kEagerBytes = 512 << 10;
-// After a send has failed, for the other's last words, which come by the other connection.
+// After a send has failed, for the other's last words, which come by another connection.
 constexpr std::chrono::seconds kLastWords(1);
 
 class GlooWire final : public Wire {
@@ -52,7 +53,7 @@ class GlooWire final : public Wire {
 
   ~GlooWire() override { close(0, true); }
 
-  // Once, before start().
+  // Once, before start(). A firewall or a wrong interface shows here.
   void connect_process_0() {
     std::map<int, std::future<GlooPair>> pairs;
     for_each_peer([&](int process, Peer& /*peer*/) {
@@ -97,11 +98,17 @@ class GlooWire final : public Wire {
     if (frame.kind == Frame::Kind::kAbort) {
       stop_connecting();
     }
+    if (takes_control_connection(frame, world_.process, process)) {
+      if (const std::shared_ptr<ControlPlane> control = control_.lock(); control && !closed_) {
+        send_control_frame(*control, process, frame, payload);
+      }
+      if (frame.kind != Frame::Kind::kBye) {  // which ends both connections
+        return 0;
+      }
+    }
     // A process that this one never talked to needs no bye, and hears of a failure from process 0.
     const bool is_last_word = frame.kind == Frame::Kind::kAbort || frame.kind == Frame::Kind::kBye;
-    if (is_permanent(process)) {
-      start_peer(process);  // an abort may be passed on before start() is through
-    } else if (!is_last_word && start_peer(process)) {
+    if (!is_last_word && start_peer(process)) {
       if (const std::shared_ptr<ControlPlane> control = control_.lock()) {
         control->request_connection(process);
       }
@@ -170,25 +177,14 @@ class GlooWire final : public Wire {
   }
 
   void close(double timeout_s, bool failed) override {
-    if (std::exchange(closed_, true)) {
+    if (owned_control_ == nullptr) {
       return;
     }
-    const double deadline_s = monotonic_s() + timeout_s;
     if (listener_ != nullptr && !failed) {
-      for_each_peer([&](int process, Peer&) {
-        Frame bye;
-        bye.kind = Frame::Kind::kBye;
-        send(process, bye, {});
-      });
-      for_each_peer([&](int /*process*/, Peer& peer) {
-        std::unique_lock lock(peer.mutex);
-        const double left_s = std::max(0.0, deadline_s - monotonic_s());
-        peer.changed.wait_for(lock, std::chrono::duration<double>(left_s), [&] {
-          return peer.lost || !peer.is_connected() ||
-                 (peer.heard_bye && peer.num_sent == peer.num_queued);
-        });
-      });
+      exchange_byes(timeout_s);
     }
+    closed_ = true;
+    owned_control_->flush(std::chrono::duration<double>(kLastWords).count());
     owned_control_->listen({});
     for_each_peer([&](int /*process*/, Peer& peer) {
       const std::lock_guard lock(peer.mutex);
@@ -258,13 +254,16 @@ class GlooWire final : public Wire {
     uint64_t num_queued = 0;
     uint64_t num_sent = 0;
     std::optional<std::string> send_failure;
+    ControlFrameReader control_frames;  // the control plane's listener alone uses it
     bool heard_bye = false;
+    bool heard_control_bye = false;
     bool lost = false;
     bool closing = false;
     std::thread receiver;
     std::thread sender;
 
     bool is_open() const { return started && !lost && !closing; }
+    bool has_left() const { return heard_bye || heard_control_bye; }
     bool is_connected() const { return pair.outgoing != nullptr; }
   };
 
@@ -278,7 +277,29 @@ class GlooWire final : public Wire {
   }
 
   Peer& peer_at(int process) { return *peers_.at(static_cast<std::size_t>(process)); }
-  bool is_permanent(int process) const { return process == 0 || world_.process == 0; }
+  bool has_control_connection(int process) const { return process == 0 || world_.process == 0; }
+  bool is_permanent(int process) const {
+    return has_control_connection(process) && std::max(process, world_.process) < kDirectProcesses;
+  }
+
+  void exchange_byes(double timeout_s) {
+    const double deadline_s = monotonic_s() + timeout_s;
+    for_each_peer([&](int process, Peer&) {
+      Frame bye;
+      bye.kind = Frame::Kind::kBye;
+      send(process, bye, {});
+    });
+    for_each_peer([&](int process, Peer& peer) {
+      std::unique_lock lock(peer.mutex);
+      const double left_s = std::max(0.0, deadline_s - monotonic_s());
+      peer.changed.wait_for(lock, std::chrono::duration<double>(left_s), [&] {
+        const bool tensors_done =
+            !peer.is_connected() || (peer.heard_bye && peer.num_sent == peer.num_queued);
+        return peer.lost ||
+               (tensors_done && (peer.heard_control_bye || !has_control_connection(process)));
+      });
+    });
+  }
 
   std::future<GlooPair> begin_pair(int process) {
     const std::string name = fmt::format("pair {} {}", std::min(process, world_.process),
@@ -344,7 +365,7 @@ class GlooWire final : public Wire {
     if (!is_permanent(process)) {
       std::future<GlooPair> pair = begin_pair(process);
       if (const auto problem = await_pair(pair, peer, [this] { return stopped_.load(); })) {
-        if (mark_lost(process, peer) && !stopped_) {
+        if (await_explanation(peer) && !stopped_) {
           listener_->on_silent(process, *problem);
         }
         return;
@@ -367,17 +388,40 @@ class GlooWire final : public Wire {
       case ControlEvent::Kind::kConnect:
         start_peer(event.process);
         break;
-      case ControlEvent::Kind::kLeft: {
-        // As a failed send: its last words may still be on their way.
-        const std::lock_guard lock(peer.mutex);
-        peer.send_failure = event.text;
-        peer.changed.notify_all();
+      case ControlEvent::Kind::kData:
+        take_control_data(event.process, peer, event.text);
         break;
-      }
+      case ControlEvent::Kind::kLeft:  // after its last words, which took the same connection
+        if (!mark_lost(peer)) {
+          listener_->on_lost(event.process, event.text);
+        }
+        break;
       case ControlEvent::Kind::kSilent:
         listener_->on_silent(event.process, event.text);
-        mark_lost(event.process, peer);
+        mark_lost(peer);
         break;
+    }
+  }
+
+  void take_control_data(int process, Peer& peer, const std::string& chunk) {
+    try {
+      auto received = peer.control_frames.read(chunk, *listener_);
+      if (received && received->frame.kind == Frame::Kind::kBye) {
+        const std::lock_guard lock(peer.mutex);
+        peer.heard_control_bye = true;
+        peer.changed.notify_all();
+      } else if (received) {
+        deliver(process, received->frame, std::move(received->payload));
+      }
+    } catch (const std::exception& error) {
+      listener_->on_lost(process, first_line_of(error));
+    }
+  }
+
+  void deliver(int process, const Frame& frame, at::Tensor payload) {
+    listener_->on_frame(process, frame, std::move(payload));
+    if (frame.kind == Frame::Kind::kAbort) {
+      stop_connecting();
     }
   }
 
@@ -502,10 +546,7 @@ class GlooWire final : public Wire {
         return false;
       }
     }
-    listener_->on_frame(process, frame, std::move(payload));
-    if (frame.kind == Frame::Kind::kAbort) {
-      stop_connecting();
-    }
+    deliver(process, frame, std::move(payload));
     return true;
   }
 
@@ -550,22 +591,28 @@ class GlooWire final : public Wire {
     }
   }
 
-  // Whether the loss is news.
-  bool mark_lost(int process, Peer& peer) {
+  // Returns whether the process had said bye.
+  static bool mark_lost(Peer& peer) {
+    const std::lock_guard lock(peer.mutex);
+    peer.lost = true;
+    peer.changed.notify_all();
+    return peer.has_left();
+  }
+
+  // After a Gloo connection has failed. Process 0 or the control connection is about to say what
+  // happened, and may know the cause. Returns whether the loss is still to be reported.
+  static bool await_explanation(Peer& peer) {
     std::unique_lock lock(peer.mutex);
     if (peer.closing || std::exchange(peer.lost, true)) {
       return false;
     }
     peer.changed.notify_all();
-    if (!is_permanent(process)) {
-      // Process 0 is about to say what happened, and it may know the cause.
-      peer.changed.wait_for(lock, kLastWords, [&] { return peer.heard_bye || peer.closing; });
-    }
-    return !peer.heard_bye && !peer.closing;
+    return !peer.changed.wait_for(lock, kLastWords,
+                                  [&] { return peer.has_left() || peer.closing; });
   }
 
   void lose(int process, Peer& peer, const std::string& why) {
-    if (mark_lost(process, peer)) {
+    if (await_explanation(peer)) {
       listener_->on_lost(process, why);
     }
   }
@@ -580,7 +627,7 @@ class GlooWire final : public Wire {
   std::vector<std::unique_ptr<Peer>> peers_;
   WireListener* listener_ = nullptr;
   std::atomic<bool> stopped_{false};  // see stop_connecting()
-  bool closed_ = false;
+  std::atomic<bool> closed_{false};
 };
 
 }  // namespace

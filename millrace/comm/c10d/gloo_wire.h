@@ -1,5 +1,6 @@
 // The wire over c10d's Gloo: TCP between the processes of a world, on CPUs. Process 0 is connected
-// to all others from the start. Two other processes connect when one first sends to the other.
+// to the first few others from the start. Other pairs connect when one first sends a tensor to the
+// other. What process 0 exchanges with all takes the control connections (control_frames.h).
 #pragma once
 
 #include <functional>
@@ -16,7 +17,7 @@ using MakeReduction = std::function<std::unique_ptr<NativeReduction>(
     c10::intrusive_ptr<c10d::Store> store, int index, int size)>;
 
 // The wire of the current generation of `control`, which it keeps alive until it closes. Blocks
-// until process 0 and this process are connected. `make_reduction`: for Wire::native(), where that
+// until this process's first connections are made. `make_reduction`: for Wire::native(), where that
 // is NCCL's. Throws kTimeout after `timeout_s`, and kPeerLost if a process is lost meanwhile.
 std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s,
                                 MakeReduction make_reduction = {});

@@ -39,7 +39,7 @@ std::optional<ControlMessage> ControlConnection::receive() {
       received_.erase(0, received_.size() - rest.size());
       return message;
     }
-    std::array<char, 4096> buffer{};
+    std::array<char, 64 << 10> buffer;
     const ssize_t count = ::recv(socket_.fd(), buffer.data(), buffer.size(), 0);
     if (count > 0) {
       received_.append(buffer.data(), static_cast<std::size_t>(count));

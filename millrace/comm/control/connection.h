@@ -19,6 +19,7 @@ class ControlConnection {
 
   const TcpSocket& socket() const { return socket_; }
   bool is_open() const { return socket_.is_open(); }
+  bool has_unsent() const { return !unsent_.empty(); }
   void close() { *this = ControlConnection(); }
   pollfd descriptor() const;  // what to wait for before the next receive()
 

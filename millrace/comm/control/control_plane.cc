@@ -22,6 +22,10 @@ constexpr double kLeastRegroupS = 60;
 // The limit of waits that heartbeats end much earlier if the other side is lost.
 constexpr std::chrono::hours kWhileAlive(24);
 
+// A heartbeat waits for at most one chunk, and a connection's turn ends after so many.
+constexpr std::size_t kDataChunkBytes = 64 << 10;
+constexpr int kChunksPerTurn = 16;
+
 std::chrono::duration<double> capped_wait(double seconds) {
   return std::min<std::chrono::duration<double>>(std::chrono::duration<double>(seconds),
                                                  kWhileAlive);
@@ -34,7 +38,7 @@ ControlPlane::ControlPlane(Rendezvous meeting, double timeout_s)
       hosts_(std::move(meeting.hosts)),
       address_(std::move(meeting.address)),
       clock_(static_cast<int>(hosts_.size()), timeout_s, monotonic_s()),
-      wake_fd_(::eventfd(0, EFD_CLOEXEC)) {
+      wake_fd_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
   for (auto& [member, connection] : meeting.connections) {
     peers_[member].connection = std::move(connection);
   }
@@ -69,16 +73,59 @@ void ControlPlane::listen(std::function<void(const ControlEvent&)> listener) {
 
 std::optional<ControlEvent> ControlPlane::pending_loss() const {
   const std::lock_guard lock(mutex_);
-  const auto found = std::ranges::find_if(
-      events_, [](const ControlEvent& each) { return each.kind != ControlEvent::Kind::kConnect; });
+  const auto found = std::ranges::find_if(events_, [](const ControlEvent& each) {
+    return each.kind == ControlEvent::Kind::kLeft || each.kind == ControlEvent::Kind::kSilent;
+  });
   return found == events_.end() ? std::nullopt : std::optional(*found);
 }
 
 void ControlPlane::request_connection(int process) {
   const std::lock_guard lock(mutex_);
-  MILLRACE_CHECK(!leads(), "process 0 is connected to all");
-  peers_.at(0).connection.send(
-      {ControlMessage::Kind::kConnect, generation_.number, static_cast<uint32_t>(process)});
+  const int member = generation_.members.at(static_cast<std::size_t>(process));
+  peers_.at(leads() ? member : 0)
+      .connection.send({ControlMessage::Kind::kConnect, generation_.number,
+                        static_cast<uint32_t>(leads() ? 0 : process)});
+}
+
+void ControlPlane::send(int process, std::string header, std::string_view body,
+                        std::shared_ptr<const void> owner) {
+  const std::lock_guard lock(mutex_);
+  Peer& peer = peers_.at(generation_.members.at(static_cast<std::size_t>(process)));
+  peer.queued.push_back({std::move(header), body, std::move(owner)});
+  send_queued(peer);
+  if (!peer.queued.empty() || peer.connection.has_unsent()) {
+    ::eventfd_write(wake_fd_, 1);
+  }
+}
+
+void ControlPlane::flush(double timeout_s) {
+  std::unique_lock lock(mutex_);
+  changed_.wait_for(lock, capped_wait(timeout_s), [this] {
+    return std::ranges::all_of(peers_, [](const auto& each) {
+      return each.second.queued.empty() && !each.second.connection.has_unsent();
+    });
+  });
+}
+
+void ControlPlane::send_queued(Peer& peer) {
+  if (!peer.connection.is_open()) {
+    peer.queued.clear();
+  }
+  for (int i = 0; i < kChunksPerTurn && !peer.queued.empty() && !peer.connection.has_unsent();
+       ++i) {
+    QueuedData& next = peer.queued.front();
+    ControlMessage message{ControlMessage::Kind::kData, generation_.number};
+    if (next.header.empty()) {
+      message.texts.emplace_back(next.body.substr(0, kDataChunkBytes));
+      next.body.remove_prefix(message.texts.front().size());
+    } else {
+      message.texts.push_back(std::exchange(next.header, {}));
+    }
+    peer.connection.send(message);
+    if (next.body.empty()) {
+      peer.queued.pop_front();
+    }
+  }
 }
 
 std::string ControlPlane::request(uint32_t generation, std::vector<std::string> texts,
@@ -199,6 +246,7 @@ void ControlPlane::begin_generation(uint32_t number, std::vector<int> members, s
   for (auto& [member, peer] : peers_) {
     peer.left = false;
     peer.joined = false;
+    peer.queued.clear();
   }
   events_.clear();
   store_ = {};
@@ -225,14 +273,19 @@ void ControlPlane::serve() {
   while (!stopping_) {
     std::vector<pollfd> descriptors = {{wake_fd_, POLLIN, 0}};
     std::vector<int> members;
+    bool has_work = false;
     for (const auto& [member, peer] : peers_) {
       descriptors.push_back(peer.connection.descriptor());
       members.push_back(member);
+      has_work |= peer.has_more || (!peer.queued.empty() && !peer.connection.has_unsent());
     }
-    const double next_beat_s = clock_.next_beat_s();
+    const double until_s = has_work ? 0 : clock_.next_beat_s();
     lock.unlock();
     deliver_events();
-    await_descriptors(descriptors, next_beat_s - monotonic_s());
+    await_descriptors(descriptors, until_s - monotonic_s());
+    if (eventfd_t count = 0; descriptors.front().revents != 0) {
+      ::eventfd_read(wake_fd_, &count);
+    }
     lock.lock();
     const bool beat = clock_.tick(monotonic_s());
     if (beat) {
@@ -242,12 +295,16 @@ void ControlPlane::serve() {
       const auto is_member = [&] {
         return peers_.contains(members[i]) && peers_.at(members[i]).fate.empty();
       };
-      if ((beat || descriptors[i + 1].revents != 0) && is_member()) {
+      if (is_member() &&
+          (beat || descriptors[i + 1].revents != 0 || peers_.at(members[i]).has_more)) {
         receive_from(members[i]);
       }
       if (beat && is_member() && clock_.is_silent(members[i])) {
         give_up_silent(members[i]);
       }
+    }
+    for (auto& [member, peer] : peers_) {
+      send_queued(peer);
     }
     changed_.notify_all();
   }
@@ -269,13 +326,18 @@ void ControlPlane::deliver_events() {
 }
 
 void ControlPlane::receive_from(int member) {
-  ControlConnection& connection = peers_.at(member).connection;
+  Peer& peer = peers_.at(member);
   try {
-    while (const std::optional<ControlMessage> message = connection.receive()) {
-      clock_.heard(member);
-      handle(member, *message);
+    peer.has_more = true;
+    for (int i = 0; i < kChunksPerTurn && peer.has_more; ++i) {
+      const std::optional<ControlMessage> message = peer.connection.receive();
+      peer.has_more = message.has_value();
+      if (message) {
+        clock_.heard(member);
+        handle(member, *message);
+      }
     }
-    if (!connection.is_open()) {
+    if (!peer.connection.is_open()) {
       lose(member, "ended", ControlEvent::Kind::kLeft,
            exclusion_.empty() ? "its connection was closed" : "it excluded this process");
     }
@@ -303,14 +365,17 @@ void ControlPlane::handle(int member, const ControlMessage& message) {
   switch (message.kind) {
     case Kind::kConnect: {
       const int other = generation_.members.at(message.number);
-      if (leads()) {
+      if (leads() && other != 0) {
         peers_.at(other).connection.send(
             {Kind::kConnect, message.generation, static_cast<uint32_t>(process_of(member))});
       } else {
-        events_.push_back({ControlEvent::Kind::kConnect, static_cast<int>(message.number)});
+        events_.push_back({ControlEvent::Kind::kConnect, process_of(leads() ? member : other)});
       }
       break;
     }
+    case Kind::kData:
+      events_.push_back({ControlEvent::Kind::kData, process_of(member), message.texts.at(0)});
+      break;
     case Kind::kRequest:
       answer(member, message);
       break;
@@ -369,6 +434,7 @@ void ControlPlane::lose(int member, const std::string& fate, ControlEvent::Kind 
                         const std::string& text) {
   Peer& peer = peers_.at(member);
   peer.connection.close();
+  peer.has_more = false;
   peer.fate = fate;
   events_.push_back({kind, leads() ? process_of(member) : 0, text});
 }

@@ -1,7 +1,8 @@
 // ControlPlane: the connections between process 0 and every other process that remain from the
-// rendezvous, served by one thread. They carry heartbeats, which no tensor can delay here, the
-// key-value store, and requests to connect. They outlive a failed world, so that its survivors can
-// agree on the next one. Each world is a generation with its own process numbers and store.
+// rendezvous, served by one thread. They carry heartbeats, the key-value store, requests to
+// connect, and data in chunks, which the other messages overtake. They outlive a failed world, so
+// that its survivors can agree on the next one. Each world is a generation with its own process
+// numbers and store.
 //
 // Thread-safe. Destroying it closes the connections, which the others see as this process's end.
 #pragma once
@@ -11,9 +12,11 @@
 #include <deque>
 #include <functional>
 #include <map>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <thread>
 #include <vector>
 
@@ -36,6 +39,7 @@ struct ControlEvent {
     kConnect,  // the process wants to send tensors to this one
     kLeft,     // it has ended, or given up this generation
     kSilent,   // it has sent no heartbeat for the timeout
+    kData,     // `text` is the next chunk of its data
   };
   Kind kind = Kind::kConnect;
   int process = 0;
@@ -60,6 +64,14 @@ class ControlPlane {
 
   void request_connection(int process);
 
+  // Queues `header` and `body` for a process that this one has a control connection to. They arrive
+  // in order as kData events: the header as one chunk, then the body in any number. `owner` keeps
+  // the body's memory, which is not copied as a whole. Never blocks.
+  void send(int process, std::string header, std::string_view body,
+            std::shared_ptr<const void> owner);
+  // Waits until the sockets have taken all queued data, at most `timeout_s`.
+  void flush(double timeout_s);
+
   // See KeyValueStore. Throws kTimeout, or kPeerLost once process 0 is lost or the generation is
   // over or cancelled.
   std::string request(uint32_t generation, std::vector<std::string> texts, double timeout_s);
@@ -74,7 +86,14 @@ class ControlPlane {
   bool commit();
 
  private:
+  struct QueuedData {
+    std::string header;  // empty once it is sent
+    std::string_view body;
+    std::shared_ptr<const void> owner;
+  };
   struct Peer {
+    std::deque<QueuedData> queued;
+    bool has_more = false;  // receive_from() has left messages for the next turn
     ControlConnection connection;
     std::string fate;     // why it is no longer a member: "ended", "froze", ...; empty: it is one
     bool left = false;    // it has given up this generation
@@ -87,6 +106,7 @@ class ControlPlane {
   bool leads() const { return member_ == 0; }
   int process_of(int member) const;
   void send_to_all(ControlMessage::Kind kind);
+  void send_queued(Peer& peer);
   void receive_from(int member);
   void handle(int member, const ControlMessage& message);
   void answer(int member, const ControlMessage& request);

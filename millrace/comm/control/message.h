@@ -32,6 +32,8 @@ struct ControlMessage {
     kJoined,     // the sender has joined the new world
     kCommit,     // all members have
     kExcluded,   // texts: why the receiver is no longer a member
+    // While a world lasts.
+    kData,  // texts: the next bytes of what ControlPlane::send() was given
   };
 
   Kind kind = Kind::kHeartbeat;

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <cstdlib>
 #include <utility>
 
 #include "millrace/base/clock.h"
@@ -10,6 +11,37 @@
 #include "millrace/comm/joined/state.h"
 
 namespace millrace {
+namespace {
+
+// Equal neighbours are sent once, behind their count. Most exchanges only confirm that all agree,
+// so their answer does not grow with the number of processes.
+std::string pack_text_runs(const std::vector<std::string>& texts) {
+  std::vector<std::string> runs;
+  for (auto first = texts.begin(); first != texts.end();) {
+    const auto end =
+        std::find_if(first, texts.end(), [&](const std::string& text) { return text != *first; });
+    runs.push_back(std::to_string(end - first));
+    runs.push_back(*first);
+    first = end;
+  }
+  return pack_texts(runs);
+}
+
+std::vector<std::string> unpack_text_runs(const std::string& packed, std::size_t num_texts) {
+  const std::vector<std::string> runs = unpack_texts(packed);
+  std::vector<std::string> texts;
+  for (std::size_t i = 0; i + 1 < runs.size() && texts.size() < num_texts; i += 2) {
+    const std::size_t count = std::strtoull(runs[i].c_str(), nullptr, 10);
+    texts.insert(texts.end(), std::min(count, num_texts), runs[i + 1]);
+  }
+  if (texts.size() != num_texts) {
+    throw Error(ErrorCode::kPeerLost,
+                "process 0 answered another call; all processes must make the same calls");
+  }
+  return texts;
+}
+
+}  // namespace
 
 void JoinedWorld::State::take_text(int from_process, int64_t number, std::string text) {
   const std::lock_guard lock(barrier_mutex);
@@ -102,10 +134,10 @@ std::vector<std::string> JoinedWorld::exchange(const std::string& own, double ti
   std::vector<std::string> all;
   const std::string packed = state_->barrier(own, timeout_s, [&](std::vector<std::string>& texts) {
     all = std::move(texts);
-    return pack_texts(all);
+    return pack_text_runs(all);
   });
   if (!leads()) {
-    all = unpack_texts(packed);
+    all = unpack_text_runs(packed, static_cast<std::size_t>(num_processes()));
   }
   return all;
 }

@@ -54,6 +54,7 @@ class JoinedWorld final : public World {
   void abort(const Error& cause) override;
   std::optional<Error> first_cause() const override;
   // All three are barriers that pass through process 0, at two messages for each other process.
+  // exchange() sends equal texts of consecutive processes once.
   // Whatever `timeout_s` is, they end when a process is lost or its heartbeats stop.
   std::vector<std::string> exchange(const std::string& own, double timeout_s) override;
   std::vector<std::string> gather(const std::string& own, double timeout_s) override;
