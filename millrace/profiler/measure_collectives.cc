@@ -70,6 +70,14 @@ double large_seconds(Group& group, const at::Tensor& rows) {
   return median(std::move(seconds));
 }
 
+// In a large world, "auto" leaves out the collectives that connect a process to all the others.
+bool scales(const JoinedWorld& world, const std::string& name) {
+  constexpr int kMostFullyConnected = 8;
+  const bool connects_all =
+      name == "asa" || name == "server" || (name == "native" && world.engine() == "gloo");
+  return !connects_all || world.num_processes() <= kMostFullyConnected;
+}
+
 std::vector<std::string> offered(const JoinedWorld& world, const std::string& collective) {
   std::vector<std::string> names;
   for (const CollectiveEntry& entry : collectives()) {
@@ -78,7 +86,7 @@ std::vector<std::string> offered(const JoinedWorld& world, const std::string& co
     config.elements = kPieceBytes / 4;
     const bool runs =
         entry.builtin == nullptr ? world.offers_native() : refusal(entry, config).empty();
-    if (runs && (collective == "auto" || collective == entry.name)) {
+    if (runs && (collective == "auto" ? scales(world, entry.name) : collective == entry.name)) {
       names.push_back(entry.name);
     }
   }

@@ -149,16 +149,21 @@ std::vector<Tensors> Session::predict(BatchStream& stream) {
 }
 
 LossSums Session::sum_over_processes(const LossSums& own) {
-  LossSums all;
-  const std::string sent = fmt::format("{:a} {} {} {} {:a}", own.loss, own.correct, own.samples,
-                                       own.predictions, own.weight);
-  for (const std::string& text : world_->exchange(sent, kPatienceS)) {
+  const auto to_text = [](const LossSums& sums) {
+    return fmt::format("{:a} {} {} {} {:a}", sums.loss, sums.correct, sums.samples,
+                       sums.predictions, sums.weight);
+  };
+  const auto from_text = [](const std::string& text) -> LossSums {
     const std::vector<std::string> parts = split(text, ' ');
-    all += {std::strtod(parts.at(0).c_str(), nullptr), std::stoll(parts.at(1)),
+    return {std::strtod(parts.at(0).c_str(), nullptr), std::stoll(parts.at(1)),
             std::stoll(parts.at(2)), std::stoll(parts.at(3)),
             std::strtod(parts.at(4).c_str(), nullptr)};
+  };
+  LossSums all;
+  for (const std::string& text : world_->gather(to_text(own), kPatienceS)) {
+    all += from_text(text);
   }
-  return all;
+  return from_text(world_->broadcast(to_text(all), kPatienceS));
 }
 
 // Replicas see different samples, so their running statistics differ. Each weighs by what it saw

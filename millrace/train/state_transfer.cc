@@ -15,7 +15,7 @@
 namespace millrace {
 namespace {
 
-constexpr uint8_t kStateMessage = 120;  // above the kinds of actions and backends
+constexpr uint8_t kStateMessage = kFirstProcessKind + 2;
 // Processes meet after at most so many bytes, or one larger tensor. That bounds what is in flight.
 constexpr int64_t kRoundBytes = 8 << 20;
 
