@@ -4,11 +4,14 @@
 #include <sched.h>
 
 #include <algorithm>
+#include <cmath>
 #include <ctime>
 #include <fstream>
+#include <limits>
 #include <thread>
 #include <vector>
 
+#include "millrace/base/cgroup.h"
 #include "millrace/base/host_name.h"
 
 namespace millrace {
@@ -28,6 +31,16 @@ std::vector<unsigned> usable_cores() {
   return cores;
 }
 
+// The tightest CPU quota. It is the whole machine if there is none.
+const CgroupLimit& cpu_quota() {
+  static const CgroupLimit quota = [] {
+    std::vector<CgroupLimit> limits = cgroup_cpu_limits();
+    limits.push_back({"", static_cast<double>(std::numeric_limits<int>::max())});
+    return std::ranges::min(limits, {}, &CgroupLimit::value);
+  }();
+  return quota;
+}
+
 double cpu_s(clockid_t clock) {
   timespec now{};
   ::clock_gettime(clock, &now);
@@ -36,14 +49,24 @@ double cpu_s(clockid_t clock) {
 
 }  // namespace
 
-int num_usable_cores() { return static_cast<int>(usable_cores().size()); }
+int num_usable_cores() {
+  return std::min(static_cast<int>(usable_cores().size()),
+                  static_cast<int>(std::ceil(cpu_quota().value)));
+}
 
-std::string usable_cores_id() {
+std::string machine_id() {
   std::string machine;
   if (std::ifstream file("/proc/sys/kernel/random/boot_id"); !(file >> machine)) {
     machine = own_host_name();
   }
-  return fmt::format("{}:{}", machine, fmt::join(usable_cores(), ","));
+  return machine;
+}
+
+std::string usable_cores_id() {
+  const std::vector<unsigned> cores = usable_cores();
+  const bool quota_binds = num_usable_cores() < std::ssize(cores);
+  return fmt::format("{}:{}{}", machine_id(), fmt::join(cores, ","),
+                     quota_binds ? ":" + cpu_quota().group : "");
 }
 
 double thread_cpu_s() { return cpu_s(CLOCK_THREAD_CPUTIME_ID); }

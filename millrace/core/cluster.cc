@@ -81,8 +81,25 @@ LinkOverride link_from(Reader& reader, int num_devices) {
   return link;
 }
 
+std::vector<double> memory_list(Reader& reader, int num_devices) {
+  std::vector<double> bytes = reader.numbers("memory_bytes");
+  if (std::ssize(bytes) != num_devices) {
+    throw reader.error(
+        "memory_bytes",
+        fmt::format("expected one number, or one for each of the {} devices, found {}", num_devices,
+                    bytes.size()));
+  }
+  if (const double least = std::ranges::min(bytes); least <= 0) {
+    throw reader.error("memory_bytes", fmt::format("expected more than 0 bytes, found {}", least));
+  }
+  return bytes;
+}
+
 void read_device(Cluster& cluster, Reader& reader) {
-  if (reader.raw("memory_bytes") != nullptr) {
+  const Value* memory = reader.raw("memory_bytes");
+  if (memory != nullptr && memory->kind == Value::Kind::kArray) {
+    cluster.set_memory(memory_list(reader, cluster.num_devices()));
+  } else if (memory != nullptr) {
     cluster.memory_bytes = positive(reader, "memory_bytes", "bytes");
   }
   const Value* speed = reader.raw("relative_speed");
@@ -144,6 +161,18 @@ double Cluster::speed_of(int device) const {
   MILLRACE_CHECK(device >= 0 && device < num_devices(), fmt::format("no device {}", device));
   return relative_speed.size() == 1 ? relative_speed[0]
                                     : relative_speed.at(static_cast<std::size_t>(device));
+}
+
+double Cluster::memory_of(int device) const {
+  return device_memory_bytes.empty() ? memory_bytes
+                                     : device_memory_bytes.at(static_cast<std::size_t>(device));
+}
+
+void Cluster::set_memory(std::vector<double> bytes) {
+  MILLRACE_CHECK(!bytes.empty());
+  const auto [least, most] = std::ranges::minmax(bytes);
+  memory_bytes = least;
+  device_memory_bytes = least == most ? std::vector<double>() : std::move(bytes);
 }
 
 const NetworkLevel& Cluster::level_between(int a, int b) const {
@@ -223,7 +252,14 @@ Value to_value(const Cluster& cluster) {
     root.set("measured_on", Value::of(cluster.measured_on));
   }
   Value& device = root.set("device", Value::map());
-  device.set("memory_bytes", Value::of(cluster.memory_bytes));
+  if (cluster.device_memory_bytes.empty()) {
+    device.set("memory_bytes", Value::of(cluster.memory_bytes));
+  } else {
+    Value& memory = device.set("memory_bytes", Value::list());
+    for (const double bytes : cluster.device_memory_bytes) {
+      memory.push(Value::of(bytes));
+    }
+  }
   if (cluster.relative_speed.size() == 1) {
     device.set("relative_speed", Value::of(cluster.relative_speed[0]));
   } else {

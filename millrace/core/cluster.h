@@ -38,7 +38,7 @@ struct LinkOverride {
 };
 
 struct Cluster {
-  double memory_bytes = 16e9;               // of each device
+  double memory_bytes = 16e9;               // of each device; the least, where they differ
   std::vector<double> relative_speed{1.0};  // one for all, or one a device; > 0
   double action_overhead_s = 0;      // a rank's own cost per action, measured; 0 when unknown
   std::vector<NetworkLevel> levels;  // innermost first, at least one
@@ -48,6 +48,9 @@ struct Cluster {
 
   int num_devices() const;  // product of level sizes
   double speed_of(int device) const;
+  double memory_of(int device) const;
+  // Sets both memory fields from one number for all devices, or one per device.
+  void set_memory(std::vector<double> bytes);
   // Bandwidth and latency between two different devices: the override, else the lowest common
   // level.
   const NetworkLevel& level_between(int a, int b) const;

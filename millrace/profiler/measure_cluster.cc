@@ -2,7 +2,6 @@
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/ones.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <array>
@@ -13,10 +12,12 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
+#include "millrace/base/host_memory.h"
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/profiler/internal/process_pair.h"
+#include "millrace/profiler/rank_memory.h"
 #include "millrace/runtime/team.h"
 
 namespace millrace {
@@ -202,14 +203,12 @@ std::string machine_name() {
   return name + ", " + std::to_string(num_usable_cores()) + " cores";
 }
 
-double machine_memory_bytes() {
-  return static_cast<double>(sysconf(_SC_PHYS_PAGES)) * static_cast<double>(sysconf(_SC_PAGESIZE));
-}
+double machine_memory_bytes() { return host_memory_bytes(); }
 
 Cluster measure_cluster(int workers, const std::string& machine) {
   Cluster cluster;
   cluster.measured_on = machine;
-  cluster.memory_bytes = machine_memory_bytes() / std::max(1, workers);
+  cluster.set_memory(measure_rank_memory(nullptr, workers, "cpu"));
   NetworkLevel level;
   level.size = workers;
   level.latency_s = measure_latency_s();
@@ -246,7 +245,7 @@ Cluster measure_cluster(World& world, const std::string& machine) {
       cluster.levels.push_back(alone);
     }
   }
-  cluster.memory_bytes = machine_memory_bytes() / std::max(1, world.num_ranks());
+  cluster.set_memory(measure_rank_memory(&world, world.num_ranks(), "cpu"));
   for (const NetworkLevel& level : measure_between(world, even)) {
     cluster.levels.push_back(level);
   }

@@ -25,6 +25,6 @@ Cluster measure_cluster(World& world, const std::string& machine);
 
 // Processor name, cores and memory of this machine: "AMD EPYC 7763, 2 cores".
 std::string machine_name();
-double machine_memory_bytes();
+double machine_memory_bytes();  // the lesser of its RAM and this process's cgroup limit
 
 }  // namespace millrace

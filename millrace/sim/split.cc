@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <limits>
 #include <map>
 #include <numeric>
 #include <string>
@@ -108,6 +109,15 @@ Cluster cluster_of_replicas(const Cluster& cluster, int parts) {
       speeds[r] = speeds[r * static_cast<std::size_t>(parts)];
     }
     speeds.resize(static_cast<std::size_t>(replicas));
+  }
+  if (!cluster.device_memory_bytes.empty()) {
+    std::vector<double> memory(static_cast<std::size_t>(replicas),
+                               std::numeric_limits<double>::max());
+    for (int device = 0; device < std::min(replicas * parts, cluster.num_devices()); ++device) {
+      double& least = memory[static_cast<std::size_t>(device / parts)];
+      least = std::min(least, cluster.memory_of(device));
+    }
+    result.set_memory(std::move(memory));
   }
   std::erase_if(result.links, [&](const LinkOverride& link) {
     return link.from % parts != 0 || link.to % parts != 0 ||

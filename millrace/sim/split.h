@@ -27,8 +27,8 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
 Cluster cluster_of_part(Cluster cluster, int parts);
 
 // For planners, which place replicas: device d stands for devices d x parts and on, as slow as the
-// slowest of them, with the links of the first. Where a replica would straddle a level's
-// components, all go by the links of the level above.
+// slowest and as small as the smallest of them, with the links of the first. Where a replica would
+// straddle a level's components, all go by the links of the level above.
 Cluster cluster_of_replicas(const Cluster& cluster, int parts);
 
 // The simulation of plan_of_part(plan, 0), told of all parts: they run in lockstep.

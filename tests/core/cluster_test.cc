@@ -128,6 +128,13 @@ TEST(ClusterTest, RandomClustersRoundTrip) {
         speed = draws.positive();
       }
     }
+    if (draws.coin()) {
+      std::vector<double> memory(static_cast<std::size_t>(cluster.num_devices()));
+      for (double& bytes : memory) {
+        bytes = draws.positive();
+      }
+      cluster.set_memory(memory);
+    }
     if (cluster.num_devices() > 1) {
       const int from = static_cast<int>(draws.between(1, cluster.num_devices() - 1));
       cluster.links.push_back({from, from - 1, draws.positive(), draws.zero_or_more()});
@@ -171,6 +178,8 @@ TEST(ClusterTest, RefusesWithKeyAndReason) {
   refuse("device.relative_speed", Value::list({Value::of(1.0), Value::of(2.0)}),
          "device.relative_speed", "each of the 8 devices, found 2");
   refuse("device.memory_bytes", Value::of(-1), "device.memory_bytes", "more than 0");
+  refuse("device.memory_bytes", Value::list({Value::of(1e9)}), "device.memory_bytes",
+         "each of the 8 devices, found 1");
   refuse("device.action_overhead_s", Value::of(-1), "device.action_overhead_s", "0 or more");
   refuse("link.0.from", Value::of(8), "link[0].from", "below 8");
   refuse("link.0.to", Value::of(-1), "link[0].to", "0 or more");

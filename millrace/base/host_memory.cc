@@ -1,0 +1,69 @@
+#include "millrace/base/host_memory.h"
+
+#include <unistd.h>
+
+#include <algorithm>
+#include <cmath>
+#include <fstream>
+#include <limits>
+#include <map>
+
+#include "millrace/base/cgroup.h"
+#include "millrace/base/cores.h"
+
+namespace millrace {
+namespace {
+
+double bytes_of_pages(double pages) { return pages * static_cast<double>(::sysconf(_SC_PAGESIZE)); }
+
+double anonymous_resident_bytes(const std::string& root) {
+  double size = 0;
+  double resident = 0;
+  double of_files = 0;
+  std::ifstream(root + "/proc/self/statm") >> size >> resident >> of_files;
+  return bytes_of_pages(resident - of_files);
+}
+
+}  // namespace
+
+std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root) {
+  const std::string host = machine_id();
+  const double used_bytes = anonymous_resident_bytes(root) / num_ranks;
+  std::vector<MemoryPool> pools = {
+      {host, bytes_of_pages(static_cast<double>(::sysconf(_SC_PHYS_PAGES))), used_bytes}};
+  for (const CgroupLimit& limit : cgroup_memory_limits(root)) {
+    pools.push_back({host + " cgroup " + limit.group, limit.value, used_bytes});
+  }
+  return pools;
+}
+
+double host_memory_bytes(const std::string& root) {
+  const std::vector<MemoryPool> pools = host_memory_pools(1, root);
+  return std::ranges::min_element(pools, {}, &MemoryPool::bytes)->bytes;
+}
+
+std::vector<double> memory_shares(const std::vector<std::vector<MemoryPool>>& pools_of_rank) {
+  struct Use {
+    double bytes = 0;
+    int num_ranks = 0;
+  };
+  std::map<std::string, Use> uses;
+  for (const std::vector<MemoryPool>& pools : pools_of_rank) {
+    for (const MemoryPool& pool : pools) {
+      uses[pool.id].bytes += pool.used_bytes;
+      ++uses[pool.id].num_ranks;
+    }
+  }
+  std::vector<double> shares;
+  for (const std::vector<MemoryPool>& pools : pools_of_rank) {
+    double share = std::numeric_limits<double>::max();
+    for (const MemoryPool& pool : pools) {
+      const Use& use = uses.at(pool.id);
+      share = std::min(share, (pool.bytes - use.bytes) / use.num_ranks);
+    }
+    shares.push_back(std::max(1.0, std::floor(share)));
+  }
+  return shares;
+}
+
+}  // namespace millrace

@@ -1,0 +1,16 @@
+// How much memory each rank of a run may use at this moment.
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "millrace/comm/world.h"
+
+namespace millrace {
+
+// Bytes for each of `workers` ranks that compute on `device`, as [train] names it: a rank's share
+// of its GPU's free memory, or else of its host's (base/host_memory.h). Collective over the
+// processes of `world`, which is null for a single process.
+std::vector<double> measure_rank_memory(World* world, int workers, const std::string& device);
+
+}  // namespace millrace
