@@ -201,6 +201,14 @@ Simulation simulate(const SimulationInput& input) {
   return simulation;
 }
 
+std::vector<MemoryUse> memory_by_rank(const Simulation& simulation) {
+  std::vector<MemoryUse> memory;
+  for (const RankSimulation& rank : simulation.ranks) {
+    memory.push_back(rank.memory);
+  }
+  return memory;
+}
+
 int64_t steady_steps(int num_ranks, int64_t microbatches, int64_t round_steps) {
   // To fill and to drain it takes as many as are in flight each; between them a long pipeline
   // need not run as many again to show its period.
@@ -250,6 +258,12 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
                       cluster_of_part(cluster, plan.split_parts), batch, run);
     spread_over_parts(simulation, plan);
     return simulation;
+  }
+  if (!run.ties.empty()) {
+    PlanSimulation untied = run;
+    untied.ties.clear();
+    return simulate_plan(plan, with_tied_copies(profile, run.ties, plan, cluster), cluster, batch,
+                         untied);
   }
   if (batch < 1) {
     throw Error(ErrorCode::kInvalidArgument,

@@ -16,6 +16,7 @@
 #include "millrace/core/schedule.h"
 #include "millrace/core/trace.h"
 #include "millrace/rule/rule.h"
+#include "millrace/sim/ties.h"
 
 namespace millrace {
 
@@ -138,6 +139,8 @@ struct Simulation {
   Trace trace;  // all steps; its window_s spans all actions, not only computing
 };
 
+std::vector<MemoryUse> memory_by_rank(const Simulation& simulation);  // the peaks
+
 // The window is from the first start to the last end of compute actions over used ranks, with a
 // flush of ONE step, the first (the trace may hold more); without a flush, of the whole segment.
 // step_s with a flush is the first step's makespan over ALL its actions, so that reductions and
@@ -215,6 +218,7 @@ struct PlanSimulation {
   // included; absent: as many as show what a step takes.
   std::optional<int64_t> num_steps{};
   double core_s_per_sent_byte = 0;
+  std::vector<TiedWeight> ties{};
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

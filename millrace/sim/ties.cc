@@ -1,0 +1,52 @@
+#include "millrace/sim/ties.h"
+
+#include <algorithm>
+#include <set>
+#include <tuple>
+
+#include "millrace/base/error.h"
+
+namespace millrace {
+namespace {
+
+const PlanStage& stage_holding(const Plan& plan, const std::string& layer) {
+  const auto found = std::ranges::find_if(plan.stages, [&layer](const PlanStage& stage) {
+    return std::ranges::find(stage.layers, layer) != stage.layers.end();
+  });
+  MILLRACE_CHECK(found != plan.stages.end(), "no stage holds " + layer);
+  return *found;
+}
+
+double tie_transfer_s(const Cluster& cluster, int from, int to, double bytes) {
+  return from == to
+             ? 0
+             : cluster.latency_between(from, to) + bytes / cluster.bandwidth_between(from, to);
+}
+
+}  // namespace
+
+Profile with_tied_copies(Profile profile, const std::vector<TiedWeight>& ties, const Plan& plan,
+                         const Cluster& cluster) {
+  std::set<std::tuple<const PlanStage*, std::string, std::string>> copies;
+  for (const TiedWeight& tie : ties) {
+    const PlanStage& home = stage_holding(plan, tie.owner);
+    const PlanStage& stage = stage_holding(plan, tie.user);
+    const auto owner = std::ranges::find(profile.layers, tie.owner, &LayerProfile::name);
+    const auto user = std::ranges::find(profile.layers, tie.user, &LayerProfile::name);
+    MILLRACE_CHECK(owner != profile.layers.end() && user != profile.layers.end(), tie.name);
+    if (&stage == &home || !copies.emplace(&stage, tie.owner, tie.name).second) {
+      continue;
+    }
+    const auto bytes = static_cast<double>(tie.bytes);
+    const double share =
+        bytes / std::max({1.0, bytes, static_cast<double>(owner->parameter_bytes)});
+    const double transfer_s =
+        tie_transfer_s(cluster, home.ranks.front(), stage.ranks.front(), bytes);
+    user->parameter_bytes += tie.bytes;
+    user->update_s += share * owner->update_s + transfer_s;
+    owner->update_s += transfer_s;
+  }
+  return profile;
+}
+
+}  // namespace millrace
