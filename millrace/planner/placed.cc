@@ -2,10 +2,10 @@
 
 #include <fmt/format.h>
 
-#include <limits>
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/memory/fit.h"
 
 namespace millrace {
 
@@ -22,10 +22,9 @@ Plan make_placed_plan(const std::string& planner, const PlanRequest& request,
                             schedule, made.num_stages, config.num_ranks, num_layers));
   }
   // One device a stage: the planner weighs stages, not ranks.
-  Cluster devices = request.cluster;
+  Cluster devices = without_memory_limit(request.cluster);
   devices.links.clear();
   devices.relative_speed = {1.0};
-  devices.memory_bytes = std::numeric_limits<double>::max();
   devices.levels.resize(1);
   devices.levels.front().size = made.num_stages;
   PlanRequest chain{.profile = request.profile,

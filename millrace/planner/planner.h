@@ -34,6 +34,7 @@ struct PlanRequest {
   std::optional<std::string> rule{};
   std::optional<int> microbatches{};  // as Plan's
   std::optional<Recompute> recompute{};
+  std::optional<Shard> shard{};
   Value rule_options = Value::map();  // of `rule`
   bool splits = true;  // whether a planner that can split layers (Plan::split_parts) may
   // What a run adds: optimizer state, which counts as memory, and what simulated plans need.
@@ -45,11 +46,13 @@ struct PlanRequest {
 };
 
 struct PlannerTraits {
-  // Sets the plan's schedule, microbatches, recompute and rule where the request leaves them free.
+  // Sets the plan's schedule, microbatches, recompute, shard and rule where the request leaves them
+  // free.
   bool chooses_run = false;
-  bool chooses_split = false;    // may choose tensor parallelism
-  bool unequal_devices = false;  // uses each device's own speed instead of the slowest one's
-  bool single_stage = false;     // never builds a pipeline
+  bool chooses_split = false;     // may choose tensor parallelism
+  bool unequal_devices = false;   // uses each device's own speed instead of the slowest one's
+  bool single_stage = false;      // never builds a pipeline
+  bool yields_to_memory = false;  // other stages may replace its own if these do not fit
 };
 
 struct PlannerEntry {
@@ -71,8 +74,8 @@ PlannerTraits planner_traits(const std::string& plan);
 // `planner`, `workers`, minibatch_s, data_parallel_minibatch_s and one_worker_minibatch_s by the
 // formula below, objective_s by the same where the planner has none of its own, and checks the
 // result against the profile's layers and edges. A plan may leave workers idle. Schedule, rule,
-// microbatches and recompute are the request's; those left empty keep Plan's defaults, but for a
-// planner that chooses them.
+// microbatches, recompute and shard are the request's; those left empty keep Plan's defaults, but
+// for a planner that chooses them.
 Plan make_plan(const std::string& planner, const PlanRequest& request);
 
 // The formula of PipeDream, SOSP'19, section 3.1: seconds per minibatch of a plan. On one network

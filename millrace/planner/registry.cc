@@ -133,6 +133,7 @@ Plan make_plan(const std::string& planner, const PlanRequest& request) {
     plan.schedule = request.schedule.value_or(plan.schedule);
     plan.microbatches = request.microbatches.value_or(plan.microbatches);
     plan.recompute = request.recompute.value_or(plan.recompute);
+    plan.shard = request.shard.value_or(plan.shard);
     if (request.rule) {
       plan.rule = *request.rule;
       plan.rule_options = request.rule_options;

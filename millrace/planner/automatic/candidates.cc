@@ -10,6 +10,8 @@
 #include <unordered_map>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/memory/fit.h"
+#include "millrace/planner/memory/trial.h"
 #include "millrace/planner/pipedream/cuts.h"
 #include "millrace/planner/placed.h"
 #include "millrace/schedule/policy.h"
@@ -245,6 +247,7 @@ class Collector {
 
   void keep(const ScheduleEntry& entry, Plan plan, const ScheduleConfig& config) {
     plan.recompute = request_.recompute.value_or(Recompute::kNothing);
+    plan.shard = request_.shard.value_or(Shard::kNothing);
     plan.rule = request_.rule.value_or("bsp");
     plan.rule_options = request_.rule ? request_.rule_options : Value::map();
     plan.memory.clear();
@@ -293,7 +296,8 @@ class Collector {
         busy_s[at(rank)] +=
             compute_s / static_cast<double>(replicas) / request_.cluster.speed_of(rank);
         slowest_s = std::max(slowest_s, busy_s[at(rank)]);
-        weight_bytes[at(rank)] += (2.0 + request_.run.optimizer_buffers) * bytes;
+        weight_bytes[at(rank)] += (2.0 + request_.run.optimizer_buffers) * bytes /
+                                  static_cast<double>(plan.shard == Shard::kNothing ? 1 : replicas);
         candidate.weight_bytes = std::max(candidate.weight_bytes, weight_bytes[at(rank)]);
       }
       const bool in_line = entry.builtin->deals && flush;
@@ -309,9 +313,10 @@ class Collector {
     candidate.actions = simulated_actions(plan);
   }
 
-  // That an update takes at least; of other rules than bsp nothing is known here.
+  // That an update takes at least; of sharding and other rules than bsp nothing is known here.
   double reduction_s(std::vector<int> ranks, double bytes) const {
-    if (ranks.size() == 1 || bytes == 0 || request_.rule.value_or("bsp") != "bsp") {
+    if (ranks.size() == 1 || bytes == 0 || request_.rule.value_or("bsp") != "bsp" ||
+        request_.shard.value_or(Shard::kNothing) != Shard::kNothing) {
       return 0;
     }
     std::sort(ranks.begin(), ranks.end());
@@ -333,6 +338,9 @@ class Collector {
 
 }  // namespace
 
-Candidates candidates_for(const PlanRequest& request) { return Collector(request).collect(); }
+Candidates candidates_for(const PlanRequest& request) {
+  const Cluster unlimited = without_memory_limit(request.cluster);
+  return Collector(on_cluster(request, unlimited)).collect();
+}
 
 }  // namespace millrace::internal

@@ -10,13 +10,13 @@
 namespace millrace::internal {
 
 struct Candidate {
-  Plan plan;  // rule and recompute as the request has them, else bsp and none
+  Plan plan;  // rule, recompute and shard as the request has them, else bsp and none
   // No simulated step is shorter: all computing of the busiest rank, and where stages follow one
   // another and there is a flush, what the first and the last microbatch take on the stages before.
   // Nor than a stage's reduction, or with a flush than one microbatch's longest way.
   double bound_s = 0;
   double actions = 0;  // about so many are simulated
-  // Of weights, gradient and optimizer state alone, on the rank that needs most.
+  // Of weights, gradient and optimizer state alone, on the rank that needs most; a lower bound.
   double weight_bytes = 0;
 };
 
@@ -29,7 +29,7 @@ struct Candidates {
 // backward reads the weights of its forward, in 1, 2, 4, ... microbatches and as many as the
 // pipeline is deep, and twice that; and stages by planner `pipedream` put on the places of
 // schedules that hold several a rank or run in copies. Planners that take long are left out where
-// layers and workers are many.
+// layers and workers are many. The result does not depend on the devices' memory.
 Candidates candidates_for(const PlanRequest& request);
 
 }  // namespace millrace::internal

@@ -1,10 +1,10 @@
 // Planner auto: compares whole configurations - stages by several planners, schedule, exchange
-// rule, microbatches, recompute - and ranks them by simulated time. Our own; what the request fixes
-// stays fixed.
+// rule, microbatches, recompute, sharding - and ranks them by simulated time. Our own; what the
+// request fixes stays fixed.
 //
 // Exact only among what it compares. A candidate whose bound is above the tenth best so far, or
-// whose weights alone do not fit, is not simulated. Recompute never shortens a step, so it is tried
-// only where a device's memory does not hold the stashes. Exchange rules are tried on the best
+// whose weights alone do not fit, is not simulated. If memory rules out a candidate that may be the
+// fastest, memory/search.h adds the fastest plan that fits. Exchange rules are tried on the best
 // plans with replicas: those that keep replicas equal and apply every gradient at once. Work is
 // counted in simulated actions and never by a clock, so that all processes of a run come to one
 // answer. Among plans of equal time the simpler one stands first: fewer workers, stages and
@@ -19,6 +19,9 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/automatic/candidates.h"
+#include "millrace/planner/memory/fit.h"
+#include "millrace/planner/memory/search.h"
+#include "millrace/planner/memory/shortage.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/registry.h"
@@ -31,6 +34,8 @@ constexpr std::size_t kBest = 10;
 constexpr double kMostActions = 1e6;
 // Likewise of exchange rules: a rule that overlaps acts layer by layer.
 constexpr double kMostRuleActions = 4e6;
+// Layouts of the candidates from which the search for memory starts.
+constexpr std::size_t kMemorySeeds = 4;
 
 struct Judged {
   RankedPlan ranked;
@@ -41,18 +46,25 @@ struct Judged {
     // Seconds to 24 bits: what differs by rounding is equal.
     return std::tuple(static_cast<float>(ranked.step_s), plan.num_used_ranks(), plan.num_stages(),
                       !has_flush(*find_schedule(plan.schedule).builtin), plan.microbatches,
-                      plan.recompute, plan.rule != "bsp", order);
+                      plan.recompute, plan.shard, plan.rule != "bsp", order);
   }
 };
 
 class Auto {
  public:
-  explicit Auto(const PlanRequest& request) : request_(request) {}
+  explicit Auto(const PlanRequest& request) : request_(request) {
+    if (!request_.schedule) {
+      request_.run.policy.clear();
+    }
+  }
 
   Plan run() {
     const internal::Candidates candidates = internal::candidates_for(request_);
     for (const internal::Candidate& candidate : candidates.all) {
       try_candidate(candidate);
+    }
+    if (best_.empty() ? too_large_ + unseen_ > 0 : too_large_s_ < best_.front().ranked.step_s) {
+      search_memory(candidates.all);
     }
     try_rules();
     if (best_.empty()) {
@@ -65,6 +77,7 @@ class Auto {
     }
     Plan plan = best_.front().ranked.plan;
     plan.objective_s = best_.front().ranked.step_s;
+    plan.memory.clear();
     plan.notes = candidates.left_out;
     plan.notes.insert(
         plan.notes.begin(),
@@ -99,61 +112,107 @@ class Auto {
       ++slower_;
       return;
     }
-    if (candidate.weight_bytes > request_.cluster.memory_bytes) {
+    if (candidate.weight_bytes > largest_device_bytes()) {
       ++too_large_;
-      least_bytes_ = std::min(least_bytes_, candidate.weight_bytes);
+      too_large_s_ = std::min(too_large_s_, candidate.bound_s);
       return;
     }
-    Plan plan = candidate.plan;
-    if (judge(plan, candidate.actions, actions_left_) || request_.recompute) {
-      return;
+    judge(candidate.plan, candidate.actions, actions_left_);
+  }
+
+  double largest_device_bytes() const {
+    const std::vector<double>& each = request_.cluster.device_memory_bytes;
+    return each.empty() ? request_.cluster.memory_bytes : std::ranges::max(each);
+  }
+
+  // The most promising layouts. One under 1f1b leads, because it keeps the fewest activations.
+  std::vector<Plan> memory_seeds(const std::vector<internal::Candidate>& candidates) const {
+    std::vector<Plan> seeds;
+    const auto add_first = [&](const auto& wanted) {
+      const auto found = std::ranges::find_if(candidates, [&](const internal::Candidate& each) {
+        return wanted(each.plan) && each.actions <= kMostActions &&
+               std::ranges::count(seeds, each.plan.stages, &Plan::stages) == 0 &&
+               !(request_.refuses && request_.refuses(each.plan));
+      });
+      if (found != candidates.end()) {
+        seeds.push_back(found->plan);
+      }
+    };
+    add_first([](const Plan& plan) { return plan.schedule == "1f1b"; });
+    for (std::size_t i = 1; i < kMemorySeeds; ++i) {
+      add_first([](const Plan& /*plan*/) { return true; });
     }
-    for (const Recompute recompute : {Recompute::kStage, Recompute::kLayer}) {
-      plan.recompute = recompute;
-      ++extra_;
-      if (judge(plan, candidate.actions, actions_left_)) {
-        return;
+    return seeds;
+  }
+
+  void search_memory(const std::vector<internal::Candidate>& candidates) {
+    const std::vector<Plan> seeds = memory_seeds(candidates);
+    internal::MemorySearch search(request_, seeds, true);
+    if (search.find_any()) {
+      const Plan& plan = search.find_fastest().plan;
+      const bool known = std::ranges::any_of(best_, [&plan](const Judged& judged) {
+        const Plan& other = judged.ranked.plan;
+        return std::tie(other.stages, other.schedule, other.microbatches, other.recompute,
+                        other.shard) ==
+               std::tie(plan.stages, plan.schedule, plan.microbatches, plan.recompute, plan.shard);
+      });
+      double unlimited = std::numeric_limits<double>::infinity();
+      if (!known) {
+        ++extra_;
+        judge(plan, 0, unlimited);
+      }
+    } else if (best_.empty() && search.smallest()) {
+      consider_small_candidates(candidates, search);
+      throw internal::nothing_fits(search.smallest()->plan, request_, seeds, true);
+    }
+  }
+
+  // A candidate would be chosen under a higher limit, so it counts as the smallest plan too.
+  void consider_small_candidates(const std::vector<internal::Candidate>& candidates,
+                                 internal::MemorySearch& search) {
+    const double searched_bytes = search.smallest()->load;
+    double actions_left = kMostActions;
+    for (const internal::Candidate& candidate : candidates) {
+      if (candidate.weight_bytes < searched_bytes && candidate.actions <= actions_left) {
+        actions_left -= candidate.actions;
+        if (const auto trial = internal::try_plan(candidate.plan, request_);
+            trial && !trial->fits) {
+          search.consider(*trial);
+        }
       }
     }
   }
 
-  // Simulates the plan and keeps it where it is among the best. False when recompute could help:
-  // it does not fit into memory.
-  bool judge(const Plan& plan, double actions, double& actions_left) {
+  // Simulates the plan and keeps it if it fits and is among the best.
+  void judge(const Plan& plan, double actions, double& actions_left) {
     if (actions > actions_left) {
       ++unseen_;
-      return true;
+      return;
     }
     if (request_.refuses && request_.refuses(plan)) {
       ++refused_;
-      return true;
-    }
-    PlanSimulation run = request_.run;
-    if (!request_.schedule) {
-      run.policy.clear();
+      return;
     }
     Simulation simulation;
     try {
       actions_left -= actions;
       simulation = simulate_plan(plan, request_.profile, request_.cluster,
-                                 request_.profile.samples_per_microbatch, run);
+                                 request_.profile.samples_per_microbatch, request_.run);
     } catch (const Error& error) {
       if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
         throw;
       }
       ++refused_;
-      return true;
+      return;
     }
     ++simulated_;
-    double bytes = 0;
-    for (const RankSimulation& rank : simulation.ranks) {
-      bytes = std::max(bytes, static_cast<double>(rank.memory.total()));
-    }
-    if (bytes > request_.cluster.memory_bytes) {
+    const std::vector<MemoryUse> memory = memory_by_rank(simulation);
+    if (memory_shortage(memory, request_.cluster)) {
       ++too_large_;
-      least_bytes_ = std::min(least_bytes_, bytes);
-      return false;
+      too_large_s_ = std::min(too_large_s_, simulation.step_s);
+      return;
     }
+    const auto bytes = static_cast<double>(std::ranges::max(memory, {}, &MemoryUse::total).total());
     Judged judged{{plan, simulation.step_s, reason(plan, simulation, bytes)}, simulated_};
     const auto place =
         std::upper_bound(best_.begin(), best_.end(), judged,
@@ -162,7 +221,6 @@ class Auto {
     if (best_.size() > kBest) {
       best_.pop_back();
     }
-    return true;
   }
 
   std::string reason(const Plan& plan, const Simulation& simulation, double bytes) const {
@@ -179,7 +237,7 @@ class Auto {
         "rank {} computes {:.0f}% of the time, all used ranks {:.0f}%; peak memory {} of {} per "
         "device; ranks used: {}",
         busiest, 100 * busy, 100 * (1 - simulation.bubble_fraction), format_bytes(bytes),
-        format_bytes(request_.cluster.memory_bytes), plan.num_used_ranks());
+        format_bytes(largest_device_bytes()), plan.num_used_ranks());
   }
 
   void try_rules() {
@@ -188,7 +246,7 @@ class Auto {
     }
     std::vector<Plan> replicated;
     for (const Judged& judged : best_) {
-      if (judged.ranked.plan.max_replicas() > 1) {
+      if (judged.ranked.plan.max_replicas() > 1 && judged.ranked.plan.shard == Shard::kNothing) {
         replicated.push_back(judged.ranked.plan);
       }
     }
@@ -207,26 +265,17 @@ class Auto {
   }
 
   [[noreturn]] void refuse() const {
-    std::string text =
-        least_bytes_ < std::numeric_limits<double>::infinity()
-            ? fmt::format(
-                  "no plan on {} workers fits in memory: the smallest plan found needs {} per "
-                  "worker, a device has {} (memory_bytes of the cluster); use more workers, "
-                  "smaller minibatches or a larger device",
-                  request_.workers, format_bytes(least_bytes_),
-                  format_bytes(request_.cluster.memory_bytes))
-            : fmt::format(
-                  "no plan of {} layers on {} workers meets all restrictions{}; relax "
-                  "stages, replicas, microbatches or the schedule",
-                  request_.profile.layers.size(), request_.workers,
-                  unseen_ > 0 ? ", or the plans that do are too large to simulate" : "");
-    throw Error(ErrorCode::kInvalidArgument, std::move(text));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("no plan of {} layers on {} workers meets all restrictions{}; relax "
+                            "stages, replicas, microbatches or the schedule",
+                            request_.profile.layers.size(), request_.workers,
+                            unseen_ > 0 ? ", or the plans that do are too large to simulate" : ""));
   }
 
-  const PlanRequest& request_;
+  PlanRequest request_;
   std::vector<Judged> best_;  // at most kBest, best first
   double actions_left_ = kMostActions;
-  double least_bytes_ = std::numeric_limits<double>::infinity();
+  double too_large_s_ = std::numeric_limits<double>::infinity();  // the fastest that does not fit
   int simulated_ = 0;
   int slower_ = 0;
   int too_large_ = 0;
