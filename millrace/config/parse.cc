@@ -204,6 +204,24 @@ int64_t memory_bytes_from(Reader& reader) {
   return static_cast<int64_t>(bytes);
 }
 
+// Whether the planner chooses this key for speed, and not only to fit in memory.
+bool planner_chooses(const ParallelConfig& config, const std::string& key) {
+  const PlannerTraits planner = planner_traits(config.plan);
+  return key == "split" ? planner.chooses_split : key != "shard" && planner.chooses_run;
+}
+
+template <typename IsGiven>
+void leave_open(ParallelConfig& config, const IsGiven& is_given) {
+  for (const std::string key :
+       {"schedule", "rule", "microbatches", "recompute", "shard", "split"}) {
+    const bool saves_memory =
+        key == "shard" || key == "recompute" || (key == "microbatches" && !config.microbatch_size);
+    if (!is_given(key.c_str()) && (saves_memory || planner_chooses(config, key))) {
+      config.free.push_back(key);
+    }
+  }
+}
+
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
   config.workers =
@@ -255,17 +273,7 @@ ParallelConfig parallel_from(Reader& reader) {
   if (reader.raw("bucket_bytes") != nullptr) {
     config.bucket_bytes = reader.count("bucket_bytes", 0);
   }
-  const PlannerTraits planner = planner_traits(config.plan);
-  if (planner.chooses_run) {
-    for (const char* key : {"schedule", "rule", "microbatches", "recompute"}) {
-      if (reader.raw(key) == nullptr) {
-        config.free.emplace_back(key);
-      }
-    }
-  }
-  if (planner.chooses_split && reader.raw("split") == nullptr) {
-    config.free.emplace_back("split");
-  }
+  leave_open(config, [&reader](const char* key) { return reader.raw(key) != nullptr; });
   reader.finish();
   check_ranks(config, reader);
   return config;
@@ -332,6 +340,8 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
     Reader table = reader.object("parallel");
     config.parallel = parallel_from(table);
     microbatches_given = parallel->find("microbatches") != nullptr;
+  } else {
+    leave_open(config.parallel, [](const char* /*key*/) { return false; });
   }
   if (reader.raw("train") != nullptr) {
     Reader table = reader.object("train");
@@ -361,6 +371,23 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
   }
   reader.finish();
   settle_batch(config, reader, microbatches_given);
+  return config;
+}
+
+std::vector<std::string> open_keys(const ParallelConfig& config) {
+  std::vector<std::string> keys = config.free;
+  std::erase_if(keys, [&config](const std::string& key) {
+    return (key == "microbatches" && config.microbatches != 1) ||
+           (key == "recompute" && config.recompute != Recompute::kNothing) ||
+           (key == "shard" && config.shard != Shard::kNothing);
+  });
+  return keys;
+}
+
+RunConfig with_stated_defaults(RunConfig config) {
+  std::erase_if(config.parallel.free, [&config](const std::string& key) {
+    return !planner_chooses(config.parallel, key);
+  });
   return config;
 }
 
@@ -405,7 +432,7 @@ Value to_value(const RunConfig& config) {
   }
   p.set("cluster", Value::of(parallel.cluster));
   const auto set_unless_free = [&](const char* key, Value value) {
-    if (!parallel.leaves(key)) {
+    if (std::ranges::count(open_keys(parallel), key) == 0) {
       p.set(key, std::move(value));
     }
   };
@@ -427,7 +454,7 @@ Value to_value(const RunConfig& config) {
     p.set("chunks", Value::of(*parallel.chunks));
   }
   set_unless_free("recompute", Value::of(to_string(parallel.recompute)));
-  p.set("shard", Value::of(to_string(parallel.shard)));
+  set_unless_free("shard", Value::of(to_string(parallel.shard)));
   set_unless_free("split", Value::of(parallel.split));
   if (parallel.split_parts) {
     p.set("split_parts", Value::of(*parallel.split_parts));

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <string>
+#include <vector>
 
 #include "millrace/base/document.h"
 #include "millrace/core/run_config.h"
@@ -18,7 +19,13 @@ enum class WorkloadSource {
 // document's file and line.
 RunConfig run_config_from(const Document& document,
                           WorkloadSource source = WorkloadSource::kConfig);
+// Leaves out the open keys.
 Value to_value(const RunConfig& config);
+
+// ParallelConfig::free without the keys that were since changed in code.
+std::vector<std::string> open_keys(const ParallelConfig& config);
+// The configuration with the defaults stated for keys that only a lack of memory would change.
+RunConfig with_stated_defaults(RunConfig config);
 
 // Applies an override "a.b=c" to a parsed document. The value has TOML syntax; a bare word is a
 // string. Errors name the override as file "--set a.b=c".

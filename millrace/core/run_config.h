@@ -77,8 +77,8 @@ struct ParallelConfig {
   // Gradients are all-reduced in buckets of about this size during the backward pass. 0: once,
   // after it. Unset: whichever is faster.
   std::optional<int64_t> bucket_bytes;
-  // Which of schedule, rule, microbatches, recompute and split the file does not name and so leaves
-  // to a planner that chooses them; empty where the planner does not, and once it has chosen.
+  // The keys that the file leaves to planning: microbatches, recompute and shard, and schedule,
+  // rule and split if the planner chooses them. Empty once there is a plan.
   std::vector<std::string> free;
   bool leaves(const std::string& key) const { return std::ranges::count(free, key) > 0; }
   bool plan_is_file() const {

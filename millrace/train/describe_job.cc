@@ -75,9 +75,9 @@ std::string describe(const ResolvedRun& job) {
                             config.data.name.empty() ? "given in code" : config.data.name,
                             format_count(job.data().train->size()),
                             format_count(job.data().test == nullptr ? 0 : job.data().test->size()));
-  text += fmt::format(
-      "batch     {}\n",
-      batch_equation(config.train.batch, config.parallel.microbatches, job.num_split_replicas));
+  const std::string equation =
+      batch_equation(config.train.batch, config.parallel.microbatches, job.num_split_replicas);
+  text += fmt::format("batch     {}\n", equation.substr(equation.find(' ') + 1));
   text += fmt::format("optimizer {}\n", describe_optimizer(config.train));
   text += fmt::format("schedule  {}, rule {}", job.plan.schedule, describe_rule(job));
   text += job.plan.shard == Shard::kNothing
@@ -94,14 +94,14 @@ std::string describe(const ResolvedRun& job) {
                       row.objective_s > 0 ? format_seconds(row.objective_s) : "-", row.plan});
   }
   text += alternatives.str() + "\n";
-  TextTable memory(
-      {"memory", "weights", "gradients", "optimizer", "stash", "boundary tensors", "total"});
+  TextTable memory({"memory", "weights", "gradients", "optimizer", "stash", "boundary tensors",
+                    "total", "limit"});
   for (std::size_t rank = 0; rank < job.plan.memory.size(); ++rank) {
     const MemoryUse& use = job.plan.memory[rank];
     const auto bytes = [](int64_t n) { return format_bytes(static_cast<double>(n)); };
     memory.row({fmt::format("rank {}", rank), bytes(use.weight_bytes), bytes(use.gradient_bytes),
                 bytes(use.optimizer_bytes), bytes(use.stash_bytes), bytes(use.border_bytes),
-                bytes(use.total())});
+                bytes(use.total()), format_bytes(job.cluster.memory_of(static_cast<int>(rank)))});
   }
   text += memory.str();
   for (const std::string& note : job.notes) {

@@ -23,6 +23,15 @@ RunConfig read_parallel(const std::string& keys) {
   return read(std::string(kHead) + "[parallel]\n" + keys);
 }
 
+TEST(RunConfigTest, ReadsAndWritesByteCounts) {
+  const RunConfig config = read_parallel("memory_bytes = 80e9\nbucket_bytes = 0");
+  EXPECT_EQ(config.parallel.memory_bytes, 80'000'000'000);
+  EXPECT_EQ(config.parallel.bucket_bytes, 0);
+  expect_round_trip(config, [](const Document& document) { return run_config_from(document); });
+  EXPECT_EQ(caught([] { read_parallel("memory_bytes = 0"); }).key(), "parallel.memory_bytes");
+  EXPECT_EQ(caught([] { read_parallel("bucket_bytes = -1"); }).key(), "parallel.bucket_bytes");
+}
+
 TEST(RunConfigTest, ReadsTheDocumentedFile) {
   const RunConfig config = read(R"(# run.toml
 [model]
@@ -67,6 +76,7 @@ TEST(RunConfigTest, DefaultsAreTheHeaders) {
   expected.name = "run";
   expected.model.name = "lenet";
   expected.data.name = "synthetic";
+  expected.parallel.free = {"microbatches", "recompute", "shard"};
   EXPECT_EQ(read(kHead), expected);
   EXPECT_EQ(read(std::string("name = \"mine\"\n") + kHead).name, "mine");
 }

@@ -9,14 +9,17 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/config/parse.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/planner/memory/fit.h"
 #include "millrace/planner/placed.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
 #include "millrace/train/internal/bucket_choice.h"
+#include "millrace/train/internal/memory_limits.h"
 #include "millrace/train/internal/session_checks.h"
 
 namespace millrace::internal {
@@ -51,12 +54,19 @@ std::string tie_of_both_ends(const Model& model) {
   return tied ? tie_across(model, {weighted.back()}) : "";
 }
 
+// Into how many parts each microbatch is divided: 1 if replicas take whole minibatches.
+int64_t batch_divisor(const Plan& plan) {
+  return make_schedule(plan.schedule, schedule_config(plan)).num_microbatches / plan.microbatches;
+}
+
 }  // namespace
 
 Planning::Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note)
     : job_(job), world_(world), profile_of_(std::move(profile_of)), note_(std::move(note)) {}
 
 bool Planning::deals() const { return find_schedule(parallel().schedule).builtin->deals; }
+
+bool Planning::is_open(const char* key) const { return std::ranges::count(open_, key) > 0; }
 
 // Among the keys that are set, before there is a plan.
 std::optional<Error> Planning::conflict_at(int tensor_parallel) const {
@@ -71,13 +81,21 @@ Features Planning::features_of(const Plan& plan) const {
 
 void Planning::keep(const Plan& plan) {
   keeps_plan_ = true;
+  open_ = open_keys(parallel());
   job_.plan = plan;
+  adopt_choices();
+}
+
+// What was chosen holds from now on: for the run's own config.toml, and when it plans again.
+void Planning::adopt_choices() {
+  const Plan& plan = job_.plan;
   ParallelConfig& config = job_.config.parallel;
   config.schedule = plan.schedule;
   config.rule = plan.rule;
   config.microbatches = plan.microbatches;
   config.recompute = plan.recompute;
-  if (config.leaves("split") && plan.split_parts > 1) {
+  config.shard = plan.shard;
+  if (is_open("split") && plan.split_parts > 1) {
     config.split = "tensor";
     config.split_parts = plan.split_parts;
   }
@@ -89,6 +107,7 @@ void Planning::check() {
     check_plan(job_.plan, job_.model().layer_names(), job_.model().edges());
     return;  // the rest was checked when the plan was made
   }
+  open_ = open_keys(parallel());
   const auto num_layers = static_cast<int>(job_.model().layers.size());
   // An epoch's order is held in memory.
   constexpr int64_t kMostSamples = 1'000'000'000;
@@ -176,7 +195,7 @@ void Planning::restrict_layout() {
   }
   // A planner that searches would only report that it found no plan.
   const bool decided =
-      chooses_run() && layout.replicas > 1 && !config.leaves("rule") && !config.leaves("schedule");
+      chooses_run() && layout.replicas > 1 && !is_open("rule") && !is_open("schedule");
   if (decided || !layout.tie_across_stages.empty() || !layout.whole_batch.empty()) {
     check_constraints(run_features(job_.config, layout));
   }
@@ -195,6 +214,29 @@ void Planning::apply_config(Plan& plan) const {
 int64_t Planning::samples_per_part(int64_t replicas) const {
   const int64_t parts = parallel().microbatches * replicas;
   return std::max<int64_t>(1, (train().batch + parts - 1) / parts);
+}
+
+// The microbatch of a rank under the most replicas that the plan may have.
+int64_t Planning::first_profile_samples() const {
+  const ParallelConfig& config = parallel();
+  if (keeps_plan_ || config.plan_is_file()) {
+    return samples_per_part(batch_divisor(job_.plan));
+  }
+  if (!deals()) {
+    const bool open = chooses_run() || !has_flush(*find_schedule(config.schedule).builtin);
+    return samples_per_part(open ? 1 : schedule_config(parallel_of_part(job_)).copies);
+  }
+  if (config.plan == "one" || !has_flush(*find_schedule(config.schedule).builtin)) {
+    return samples_per_part(1);  // without a flush, every replica takes whole minibatches
+  }
+  const int replicas =
+      config.replicas.empty()
+          ? std::max(1, config.workers / num_parts(job_) - config.stages.value_or(1) + 1)
+          : std::ranges::max(config.replicas);
+  // Where the planner may take fewer: batch norm and weigh_sizes() need two samples.
+  const bool known = !config.replicas.empty() || planner_traits(config.plan).single_stage;
+  return std::max(samples_per_part(replicas),
+                  known && !chooses_run() ? 1 : std::min<int64_t>(2, samples_per_part(1)));
 }
 
 // For planners, which weigh minibatches.
@@ -223,24 +265,23 @@ void Planning::weigh_sizes() {
 }
 
 void Planning::plan() {
-  microbatch_ = profile_of_(samples_per_part(1));
+  microbatch_ = profile_of_(first_profile_samples());
   weigh_sizes();
   minibatch_ = with_samples(microbatch_, train().batch);
   make_stages(whole_request());
+  adopt_choices();
   check_constraints(features_of(job_.plan));
+  fit_to_memory();
   check_rule(job_, note_);
   job_.config.train.lr_replicas = job_.plan.max_replicas();
-  // Into microbatches, and over replicas or copies unless each takes whole minibatches.
-  const int64_t replicas =
-      make_schedule(job_.plan.schedule, schedule_config(job_.plan)).num_microbatches /
-      job_.plan.microbatches;
+  const int64_t replicas = batch_divisor(job_.plan);
   job_.num_split_replicas = replicas;
   check_batch(train().batch,
               parallel().microbatch_size ? std::optional<int64_t>(*parallel().microbatch_size)
                                          : std::nullopt,
               parallel().microbatches, replicas);
-  job_.profile = replicas == 1 && job_.plan.num_used_ranks() == parallel().workers &&
-                         microbatch_.samples_per_microbatch == samples_per_part(1)
+  job_.profile = job_.plan.num_used_ranks() == parallel().workers &&
+                         microbatch_.samples_per_microbatch == samples_per_part(replicas)
                      ? microbatch_
                      : profile_of_(samples_per_part(replicas));
   job_.simulated_as = of_this_run();
@@ -252,8 +293,7 @@ void Planning::plan() {
   }
   if (const std::string tie = layout_of(job_.model(), world_, &job_.plan).tie_across_stages;
       !tie.empty()) {
-    job_.notes.push_back(
-        tie + "; their stages add up its gradient in every step, which the prediction leaves out");
+    job_.notes.push_back(tie + "; their stages add up its gradient in every step");
   }
   note_memory();
 }
@@ -265,7 +305,11 @@ void Planning::make_stages(const PlanRequest& whole) {
   }
   const int parts = num_parts(job_);
   const Profile part = profile_of_part(whole.profile, parts, job_.cluster);
-  const Cluster places = cluster_of_replicas(job_.cluster, parts);
+  Cluster places = cluster_of_replicas(job_.cluster, parts);
+  if (must_fit_memory(job_.config) && planner_traits(parallel().plan).yields_to_memory &&
+      !chooses_run()) {
+    places = without_memory_limit(std::move(places));  // fit_to_memory() decides
+  }
   PlanRequest request{.profile = part,
                       .cluster = places,
                       .workers = parallel().workers / parts,
@@ -310,22 +354,37 @@ void Planning::make_stages(const PlanRequest& whole) {
   if (parts > 1) {
     job_.plan = split_plan(job_.plan, parts);
   }
-  // What the planner chose holds from now on: for the run's own config.toml, and when it plans
-  // again.
-  ParallelConfig& config = job_.config.parallel;
-  if (std::erase(config.free, "split") > 0 && job_.plan.split_parts > 1) {
-    config.split = "tensor";
-    config.split_parts = job_.plan.split_parts;
+}
+
+void Planning::fit_to_memory() {
+  if (!must_fit_memory(job_.config)) {
+    return;
+  }
+  PlanRequest request = whole_request();
+  request.refuses = [this](const Plan& plan) { return why_not(plan); };
+  const PlannerTraits planner = planner_traits(parallel().plan);
+  // Batch norm makes the result depend on the microbatches, so memory alone does not change them.
+  if (is_open("microbatches") && (planner.chooses_run || !job_.model().mixes_samples())) {
+    request.microbatches.reset();
+  }
+  if (is_open("recompute")) {
+    request.recompute.reset();
+  }
+  if (is_open("shard")) {
+    request.shard.reset();
+  }
+  Plan plan = fit_memory(job_.plan, request, planner.yields_to_memory);
+  if (plan != job_.plan) {
+    job_.notes.insert(job_.notes.end(), plan.notes.begin(), plan.notes.end());
+    job_.plan = std::move(plan);
+    adopt_choices();
   }
 }
 
 void Planning::predict() {
   job_.predicted =
       simulate_plan(job_.plan, job_.profile, job_.cluster, train().batch, job_.simulated_as);
-  job_.plan.memory.clear();
-  for (const RankSimulation& rank : job_.predicted.ranks) {
-    job_.plan.memory.push_back(rank.memory);
-  }
+  job_.plan.memory = memory_by_rank(job_.predicted);
 }
 
 void Planning::share_cores() {
@@ -342,56 +401,52 @@ void Planning::share_cores() {
       job_.slowdown));
 }
 
+// The plan fits by the first profile. The one taken at its own microbatch size may differ.
 void Planning::note_memory() {
-  for (std::size_t rank = 0; rank < job_.plan.memory.size(); ++rank) {
-    const auto bytes = static_cast<double>(job_.plan.memory[rank].total());
-    if (bytes > job_.cluster.memory_bytes) {
-      job_.notes.push_back(
-          fmt::format("rank {} is predicted to need {}, and a device has {}; use more "
-                      "microbatches, recompute or another schedule",
-                      rank, format_bytes(bytes), format_bytes(job_.cluster.memory_bytes)));
-    }
+  if (const auto shortage = memory_shortage(job_.plan.memory, job_.cluster)) {
+    job_.notes.push_back(fmt::format(
+        "memory may run out: {}; set more microbatches, recompute or shard", *shortage));
   }
 }
 
-// What the plan will run under, but for what the file leaves to the planner.
+// What the plan will run under, but for what the planner is to choose.
 void Planning::fix_run(PlanRequest& request) const {
   const ParallelConfig& config = parallel();
+  const auto fixed = [&](const char* key) { return !chooses_run() || !is_open(key); };
   request.run = of_this_run();
   request.rule_options = rule_options(job_.config);
   // `verify` checks tensor parallelism under bsp only, so no planner chooses it under another rule.
   request.splits = config.leaves("split") && config.rule == "bsp" && !conflict_at(2);
-  if (!config.leaves("schedule")) {
+  if (fixed("schedule")) {
     request.schedule = config.schedule;
   }
-  if (!config.leaves("rule")) {
+  if (fixed("rule")) {
     request.rule = config.rule;
   }
-  if (!config.leaves("microbatches")) {
+  if (fixed("microbatches")) {
     request.microbatches = config.microbatches;
   }
-  if (!config.leaves("recompute") || config.recompute != Recompute::kNothing) {
-    request.recompute = config.recompute;  // also what a schedule's file asks for
+  if (fixed("recompute")) {
+    request.recompute = config.recompute;
+  }
+  if (fixed("shard")) {
+    request.shard = config.shard;
   }
 }
 
-// Stages and, of what the file leaves free, schedule, rule, microbatches and recompute.
+// Stages and, of what the file leaves free, schedule, rule, microbatches, recompute and shard.
 void Planning::choose_run(PlanRequest& request) {
-  ParallelConfig& config = job_.config.parallel;
-  request.refuses = [this](const Plan& plan) { return why_not(plan); };
+  request.refuses = [this](const Plan& plan) { return why_not(split_plan(plan, num_parts(job_))); };
   request.ranked = [this](const RankedPlan& ranked) {
-    note_(fmt::format("{} per step: {}, {} with {} microbatches, rule {}, recompute {}; {}",
-                      format_seconds(ranked.step_s), describe(ranked.plan), ranked.plan.schedule,
-                      ranked.plan.microbatches, ranked.plan.rule, to_string(ranked.plan.recompute),
-                      ranked.reason));
+    note_(
+        fmt::format("{} per step: {}, {} with {} microbatches, rule {}, recompute {}, shard {}; {}",
+                    format_seconds(ranked.step_s), describe(ranked.plan), ranked.plan.schedule,
+                    ranked.plan.microbatches, ranked.plan.rule, to_string(ranked.plan.recompute),
+                    to_string(ranked.plan.shard), ranked.reason));
   };
-  job_.plan = make_plan(config.plan, request);
+  job_.plan = make_plan(parallel().plan, request);
   job_.notes.insert(job_.notes.end(), job_.plan.notes.begin(), job_.plan.notes.end());
-  config.schedule = job_.plan.schedule;
-  config.rule = job_.plan.rule;
-  config.microbatches = job_.plan.microbatches;
-  config.recompute = job_.plan.recompute;
-  config.free.clear();
+  adopt_choices();
   note_batch_norm(job_, note_);
   apply_config(job_.plan);
 }
@@ -405,9 +460,7 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
     return "the schedule does not support the weight policy";
   }
   try {
-    Plan sharded = plan;
-    sharded.shard = parallel().shard;
-    check_constraints(features_of(sharded));
+    check_constraints(features_of(plan));
     const ScheduleConfig shape = schedule_config(plan);
     if (parallel().chunks && std::max(shape.chunks, 1) != *parallel().chunks) {
       return "another number of chunks";
@@ -415,7 +468,8 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
     check_batch(train().batch,
                 parallel().microbatch_size ? std::optional<int64_t>(*parallel().microbatch_size)
                                            : std::nullopt,
-                plan.microbatches, shape.num_parts() / plan.microbatches);
+                plan.microbatches,
+                builtin.deals && !has_flush(builtin) ? 1 : shape.num_parts() / plan.microbatches);
   } catch (const Error& error) {
     return error.message();
   }
@@ -429,7 +483,8 @@ PlanSimulation Planning::of_this_run() const {
                      .all_reduce_s = all_reduce_s(job_.reductions),
                      .seed = train().seed,
                      .overlaps = !job_.emulation || !emulates_devices(*job_.emulation),
-                     .on_demand = parallel().deal == "on-demand"};
+                     .on_demand = parallel().deal == "on-demand",
+                     .ties = tied_weights(job_.model())};
   for (int rank = 0; rank < parallel().workers; ++rank) {
     run.node_of_rank.push_back(world_ == nullptr ? 0 : world_->process_of(rank));
   }
@@ -464,27 +519,27 @@ Plan Planning::alternative_plan(const std::string& planner, const PlanRequest& r
   return plan;
 }
 
-double Planning::alternative_step_s(const Plan& plan) const {
+Simulation Planning::simulate_alternative(const Plan& plan) const {
   // Without its own policy: the alternative may run under another schedule.
   PlanSimulation alternative = of_this_run();
   alternative.policy.clear();
   alternative.clips = false;
-  alternative.optimizer_buffers = 1;
   const auto simulated = [&](const Profile& profile) {
     return simulate_plan(plan, profile, job_.cluster, train().batch, alternative);
   };
-  const Simulation alone = simulated(microbatch_);
+  Simulation alone = simulated(microbatch_);
   return job_.cores.too_few()
-             ? simulated(slowed(microbatch_, sharing_slowdown(alone.trace, job_.cores))).step_s
-             : alone.step_s;
+             ? simulated(slowed(microbatch_, sharing_slowdown(alone.trace, job_.cores)))
+             : std::move(alone);
 }
 
 void Planning::add_alternatives() {
   job_.alternatives.push_back(
       {"this plan", describe(job_.plan), job_.predicted.step_s, job_.plan.minibatch_s});
-  PlanRequest free = whole_request();
-  free.stages.reset();
-  free.replicas.clear();
+  const Cluster cluster =
+      must_fit_memory(job_.config) ? without_memory_limit(job_.cluster) : job_.cluster;
+  PlanRequest free{minibatch_, cluster, parallel().workers, {}, {}, false};
+  fix_run(free);
   struct Choice {
     const char* name;
     const char* planner;
@@ -496,8 +551,11 @@ void Planning::add_alternatives() {
     // Only a row of the table: what cannot be had, memory lacking for instance, stops no run.
     try {
       const Plan plan = alternative_plan(choice.planner, free);
-      job_.alternatives.push_back(
-          {choice.name, describe(plan), alternative_step_s(plan), plan.minibatch_s});
+      const Simulation simulation = simulate_alternative(plan);
+      const bool fits = !must_fit_memory(job_.config) ||
+                        !memory_shortage(memory_by_rank(simulation), job_.cluster);
+      job_.alternatives.push_back({choice.name, fits ? describe(plan) : "does not fit in memory",
+                                   fits ? simulation.step_s : 0, plan.minibatch_s});
     } catch (const Error& error) {
       if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
         throw;

@@ -7,6 +7,7 @@
 #include <functional>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "millrace/comm/world.h"
 #include "millrace/core/constraints.h"
@@ -25,7 +26,7 @@ class Planning {
   // process alone.
   Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note);
 
-  // Makes this the plan, without asking a planner. Call it first.
+  // Makes this the plan, unless it no longer fits in memory. Call it first.
   void keep(const Plan& plan);
   // What needs no profile: refuses what cannot run, and reads a plan's file.
   void check();
@@ -41,6 +42,7 @@ class Planning {
   const TrainConfig& train() const { return job_.config.train; }
   bool deals() const;
   bool chooses_run() const { return !keeps_plan_ && planner_traits(parallel().plan).chooses_run; }
+  bool is_open(const char* key) const;
   std::optional<Error> conflict_at(int tensor_parallel) const;
   Features features_of(const Plan& plan) const;
   void weigh_sizes();
@@ -49,8 +51,11 @@ class Planning {
   void restrict_layout();
   void apply_config(Plan& plan) const;
   int64_t samples_per_part(int64_t replicas) const;
+  int64_t first_profile_samples() const;
   PlanRequest whole_request() const;
   void make_stages(const PlanRequest& whole);
+  void fit_to_memory();
+  void adopt_choices();
   void fix_run(PlanRequest& request) const;
   void choose_run(PlanRequest& request);
   std::optional<std::string> why_not(const Plan& plan) const;
@@ -59,13 +64,14 @@ class Planning {
   void share_cores();
   void note_memory();
   Plan alternative_plan(const std::string& planner, const PlanRequest& request) const;
-  double alternative_step_s(const Plan& plan) const;
+  Simulation simulate_alternative(const Plan& plan) const;
 
   ResolvedRun& job_;
   const World* world_;
   ProfileOf profile_of_;
   TellNote note_;
   bool keeps_plan_ = false;
+  std::vector<std::string> open_;  // keys that the configuration leaves to planning
   Profile microbatch_;
   Profile minibatch_;
 };
