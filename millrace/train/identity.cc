@@ -159,7 +159,7 @@ std::string digest_of(const std::string& text) {
 RunIdentity run_identity(const RunConfig& config, const Workload& workload) {
   RunIdentity identity;
   IdentityValues& values = identity.values;
-  const Value settings = to_value(config);
+  const Value settings = to_value(with_stated_defaults(config));
   for (const auto& [table, keys] : settings.object) {
     for (const auto& [key, value] : keys.object) {
       values[fmt::format("{}.{}", table, key)] = setting_text(value);

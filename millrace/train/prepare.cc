@@ -13,6 +13,7 @@
 #include "millrace/model/device.h"
 #include "millrace/train/init_weights.h"
 #include "millrace/train/internal/measurements.h"
+#include "millrace/train/internal/memory_limits.h"
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
 
@@ -54,6 +55,9 @@ class Preparation {
     }
     planning_.check();
     make_cluster();
+    if (!options_.cluster) {
+      internal::set_memory_limits(job_, options_.world);
+    }
     make_reductions();
     if (computes_on_cores() && !options_.profile) {  // which has the slowdown in it
       job_.cores = measurements_.shared_cores();

@@ -152,6 +152,10 @@ ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<in
     for (std::size_t i = 0; speeds.size() > 1 && i < ranks.size(); ++i) {
       speeds[i] = before.cluster.speed_of(ranks[i]);
     }
+    std::vector<double>& memory = options.cluster->device_memory_bytes;
+    for (std::size_t i = 0; !memory.empty() && i < ranks.size(); ++i) {
+      memory[i] = before.cluster.memory_of(ranks[i]);
+    }
   }
   RunConfig config = with_fewer_workers(before.config, static_cast<int>(ranks.size()));
   config.train.init_weights.clear();
