@@ -1,14 +1,18 @@
 // millrace plan: stages and replicas from a profile and a cluster, beside what the simpler ways to
 // use the same workers would take.
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <optional>
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
+#include "millrace/core/run_config.h"
+#include "millrace/planner/memory/fit.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/registry.h"
@@ -42,17 +46,25 @@ struct Question {
   Cluster cluster;
   int workers = 1;
   int64_t batch = 1;
+  PlanSimulation run;
 };
 
 Question read_question(const PlanArgs& args) {
   Question question;
   question.profile = profile_from(read_document(args.profile));
   question.cluster = cluster_from(read_document(args.cluster));
+  if (args.memory.bytes > 0) {
+    question.cluster.set_memory({args.memory.bytes});
+  }
+  question.run.optimizer_buffers = args.memory.optimizer_buffers;
   question.workers = args.workers > 0 ? args.workers : question.cluster.num_devices();
   // Planners weigh whole minibatches; a profile is of one microbatch. Of several each takes its own
   // fixed share again, so that all of them take as many times one's.
   question.minibatch = question.profile;
-  if (const int microbatches = args.microbatches.value_or(1); microbatches > 1) {
+  if (args.batch) {
+    check_batch(*args.batch, std::nullopt, args.microbatches.value_or(1), 1);
+    question.minibatch = with_samples(question.profile, *args.batch);
+  } else if (const int microbatches = args.microbatches.value_or(1); microbatches > 1) {
     for (LayerProfile& layer : question.minibatch.layers) {
       layer.fixed_share = 0;
     }
@@ -72,8 +84,8 @@ void simulate_candidate(Candidate& candidate, const Question& question) {
           actions / 1e6);
       return;
     }
-    candidate.simulation =
-        simulate_plan(candidate.plan, question.profile, question.cluster, question.batch);
+    candidate.simulation = simulate_plan(candidate.plan, question.profile, question.cluster,
+                                         question.batch, question.run);
   } catch (const Error& error) {
     if (error.code() != ErrorCode::kUnsupported) {
       throw;
@@ -92,6 +104,12 @@ PlanRequest with_run(PlanRequest request, const PlanArgs& args, const std::strin
       request.recompute = recompute;
     }
   }
+  if (!args.recompute.empty()) {
+    request.recompute = parse_recompute(args.recompute);
+  }
+  if (!args.shard.empty()) {
+    request.shard = parse_shard(args.shard);
+  }
   if (!args.rule.empty() || !chooses) {
     request.rule = args.rule.empty() ? kRule : args.rule;
   }
@@ -103,9 +121,7 @@ PlanRequest with_run(PlanRequest request, const PlanArgs& args, const std::strin
 
 Candidate plan_by(const std::string& planner, const char* title, const PlanArgs& args,
                   const PlanRequest& request) {
-  Candidate candidate{title, make_plan(planner, with_run(request, args, planner)), {}, ""};
-  candidate.plan.shard = parse_shard(args.shard);
-  return candidate;
+  return {title, make_plan(planner, with_run(request, args, planner)), {}, ""};
 }
 
 // Of the simpler ways. Data parallelism splits each minibatch over its replicas, whatever the
@@ -121,11 +137,19 @@ Candidate alternative(const std::string& planner, const char* title, const PlanA
   return candidate;
 }
 
+bool fits(const Candidate& candidate, const Cluster& cluster) {
+  return !candidate.simulation || !memory_shortage(memory_by_rank(*candidate.simulation), cluster);
+}
+
 // Which simpler way beats the plan, if any: both as simulated, or by the formula where the plan
 // cannot be simulated.
-void note_what_wins(const std::vector<Candidate>& candidates, std::vector<std::string>& notes) {
+void note_what_wins(const std::vector<Candidate>& candidates, const Cluster& cluster,
+                    std::vector<std::string>& notes) {
   const Candidate& chosen = candidates[0];
-  const auto seconds = [&chosen](const Candidate& candidate) {
+  const auto seconds = [&](const Candidate& candidate) {
+    if (&candidate != &chosen && !fits(candidate, cluster) && fits(chosen, cluster)) {
+      return std::numeric_limits<double>::infinity();
+    }
     return chosen.simulation && candidate.simulation ? candidate.simulation->step_s
                                                      : candidate.plan.minibatch_s;
   };
@@ -189,7 +213,7 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
                     "with this plan file, set split = \"tensor\"",
                     chosen.plan.split_parts));
   }
-  note_what_wins(candidates, notes);
+  note_what_wins(candidates, question.cluster, notes);
   note_units(question.cluster, notes);
   if (const int idle = question.workers - chosen.plan.num_used_ranks(); idle > 0) {
     const bool free = args.planner == "pipedream" && !args.stages && args.replicas.empty();
@@ -203,18 +227,24 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
     notes.push_back(fmt::format("{} of {} workers stay idle{}", idle, question.workers, why));
   }
   notes.insert(notes.end(), chosen.plan.notes.begin(), chosen.plan.notes.end());
-  for (std::size_t rank = 0; rank < chosen.plan.memory.size(); ++rank) {
-    const auto total = static_cast<double>(chosen.plan.memory[rank].total());
-    if (total > question.cluster.memory_bytes) {
-      notes.push_back(fmt::format("rank {} needs {}, a device has {}", rank, format_bytes(total),
-                                  format_bytes(question.cluster.memory_bytes)));
-    }
+  if (const auto shortage = memory_shortage(chosen.plan.memory, question.cluster)) {
+    notes.push_back(
+        fmt::format("the plan does not fit in memory: {}; use --planner auto", *shortage));
   }
   return notes;
 }
 
+// "0 1 2", or "0..63" for many consecutive ranks.
+std::string rank_list(const std::vector<int>& ranks) {
+  constexpr int kMaxListed = 16;
+  const auto [first, last] = std::ranges::minmax(ranks);
+  return std::ssize(ranks) > kMaxListed && last - first + 1 == std::ssize(ranks)
+             ? fmt::format("{}..{}", first, last)
+             : fmt::format("{}", fmt::join(ranks, " "));
+}
+
 std::string stage_lines(const Plan& plan, const Profile& minibatch) {
-  TextTable table({"stage", "layers", "ranks", "compute", "parameters", "output"});
+  TextTable table({"stage", "layers", "ranks", "compute", "parameters", "output", "memory"});
   const std::vector<StageLink> links = stage_links(plan, minibatch.edges);
   const std::vector<int64_t> bytes =
       link_bytes(plan, minibatch, links, static_cast<double>(minibatch.samples_per_microbatch));
@@ -232,24 +262,24 @@ std::string stage_lines(const Plan& plan, const Profile& minibatch) {
     for (std::size_t l = 0; l < links.size(); ++l) {
       output_bytes += links[l].from == s ? static_cast<double>(bytes[l]) : 0.0;
     }
-    std::vector<std::string> ranks;
-    ranks.reserve(stage.ranks.size());
-    for (const int rank : stage.ranks) {
-      ranks.push_back(fmt::format("{}", rank));
+    int64_t peak_bytes = 0;
+    for (const int rank : plan.memory.empty() ? std::vector<int>() : stage.ranks) {
+      peak_bytes = std::max(peak_bytes, plan.memory[static_cast<std::size_t>(rank)].total());
     }
     const std::string layers = stage.layers.size() == 1
                                    ? stage.layers.front()
                                    : stage.layers.front() + ".." + stage.layers.back();
-    table.row({fmt::format("{}", s), layers, join(ranks, " "), format_seconds(compute_s),
+    table.row({fmt::format("{}", s), layers, rank_list(stage.ranks), format_seconds(compute_s),
                format_bytes(parameter_bytes),
-               s + 1 == plan.num_stages() ? "-" : format_bytes(output_bytes)});
+               s + 1 == plan.num_stages() ? "-" : format_bytes(output_bytes),
+               plan.memory.empty() ? "-" : format_bytes(static_cast<double>(peak_bytes))});
   }
   return table.str();
 }
 
 std::string ranking_lines(const std::vector<RankedPlan>& ranking, const Question& question) {
   TextTable table({"", "step", "samples/s", "schedule", "microbatches", "rule", "recompute",
-                   "planner", "stages x ranks", "why"});
+                   "shard", "planner", "stages x ranks", "why"});
   for (std::size_t i = 0; i < ranking.size(); ++i) {
     const Plan& plan = ranking[i].plan;
     std::vector<std::string> widths;
@@ -261,7 +291,8 @@ std::string ranking_lines(const std::vector<RankedPlan>& ranking, const Question
     table.row({fmt::format("{}", i + 1), format_seconds(ranking[i].step_s),
                fmt::format("{:.0f}", static_cast<double>(question.batch) / ranking[i].step_s),
                plan.schedule, fmt::format("{}", plan.microbatches), plan.rule,
-               to_string(plan.recompute), plan.planner, shape, ranking[i].reason});
+               to_string(plan.recompute), to_string(plan.shard), plan.planner, shape,
+               ranking[i].reason});
   }
   return table.str();
 }
@@ -288,7 +319,8 @@ std::string describe(const std::vector<Candidate>& candidates, const Question& q
                    ? fmt::format("{:.0f}", static_cast<double>(question.batch) / simulation->step_s)
                    : "-",
                simulation ? fmt::format("{:.1f}%", 100 * simulation->bubble_fraction) : "-",
-               candidate.plan.schedule});
+               candidate.plan.schedule +
+                   (fits(candidate, question.cluster) ? "" : ", does not fit in memory")});
   }
   text += table.str();
   if (plan.objective_s != plan.minibatch_s) {
@@ -333,6 +365,15 @@ Value to_value(const std::vector<Candidate>& candidates, const std::vector<Ranke
   return root;
 }
 
+// The flags with which `millrace simulate` asks the same question.
+std::string simulate_flags(const PlanArgs& args, const Question& question) {
+  std::string flags = args.batch ? fmt::format(" --batch {}", question.batch) : "";
+  if (args.memory.optimizer_buffers != MemoryArgs().optimizer_buffers) {
+    flags += fmt::format(" --optimizer-buffers {}", args.memory.optimizer_buffers);
+  }
+  return flags;
+}
+
 }  // namespace
 
 int run_plan(const PlanArgs& args, Output& output) {
@@ -344,7 +385,9 @@ int run_plan(const PlanArgs& args, Output& output) {
   const Question question = read_question(args);
   PlanRequest request{question.minibatch, question.cluster, question.workers,
                       args.stages,        args.replicas,    args.straight};
-  request.splits = parse_shard(args.shard) == Shard::kNothing && rule.name == "bsp";
+  request.splits =
+      (args.shard.empty() || parse_shard(args.shard) == Shard::kNothing) && rule.name == "bsp";
+  request.run = question.run;
   std::vector<RankedPlan> ranking;
   request.ranked = [&ranking](const RankedPlan& ranked) { ranking.push_back(ranked); };
   std::vector<Candidate> candidates;
@@ -360,9 +403,7 @@ int run_plan(const PlanArgs& args, Output& output) {
   }
   simulate_candidate(chosen, question);
   if (chosen.simulation) {
-    for (const RankSimulation& rank : chosen.simulation->ranks) {
-      chosen.plan.memory.push_back(rank.memory);
-    }
+    chosen.plan.memory = memory_by_rank(*chosen.simulation);
   }
   candidates.push_back(alternative("data-parallel", "plain data parallel", args, question));
   candidates.push_back(alternative("one", "one worker", args, question));
@@ -374,9 +415,9 @@ int run_plan(const PlanArgs& args, Output& output) {
   output.document(to_value(candidates, ranking, notes));
   output.text(describe(candidates, question, ranking, notes));
   if (!args.output.empty()) {
-    output.text(
-        fmt::format("\nwritten to {}; next: millrace simulate {} --profile {} --cluster {}\n",
-                    args.output, args.output, args.profile, args.cluster));
+    output.text(fmt::format(
+        "\nwritten to {}; next: millrace simulate {} --profile {} --cluster {}{}\n", args.output,
+        args.output, args.profile, args.cluster, simulate_flags(args, question)));
   }
   return 0;
 }

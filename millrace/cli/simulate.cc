@@ -14,6 +14,7 @@
 #include "millrace/core/cluster.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
+#include "millrace/planner/memory/fit.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/split.h"
 #include "millrace/schedule/validate.h"
@@ -73,7 +74,10 @@ void simulate_slots(const SimulateArgs& args, Answer& answer) {
 
 void simulate_profile(const SimulateArgs& args, Answer& answer) {
   const Profile profile = profile_from(read_document(args.profile));
-  const Cluster cluster = cluster_from(read_document(args.cluster));
+  Cluster cluster = cluster_from(read_document(args.cluster));
+  if (args.memory.bytes > 0) {
+    cluster.set_memory({args.memory.bytes});
+  }
   const Plan& plan = *answer.chosen.plan;
   check_plan(plan, layer_names(profile), profile.edges, args.source.plan);
   if (cluster.num_devices() < static_cast<int>(answer.chosen.lowered.ranks.size())) {
@@ -109,7 +113,8 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
       .costs = stage_costs(part, profile_of_part(profile, plan.split_parts, cluster), samples),
       .cluster = shared,
       .rule = plan.rule,
-      .num_steps = answer.chosen.num_steps};
+      .num_steps = answer.chosen.num_steps,
+      .optimizer_buffers = args.memory.optimizer_buffers};
   input.rule_options = plan.rule_options;
   input.bucket_bytes = plan.bucket_bytes;
   input.num_steps = std::max(input.num_steps, representative_steps(lowered, plan.rule));
@@ -118,12 +123,8 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   answer.simulation = simulate(input);
   spread_over_parts(answer.simulation, plan);
   answer.chosen.lowered = split_lists(std::move(lowered), plan);
-  for (std::size_t rank = 0; rank < answer.simulation.ranks.size(); ++rank) {
-    const auto total = static_cast<double>(answer.simulation.ranks[rank].memory.total());
-    if (total > cluster.memory_bytes) {
-      answer.notes.push_back(fmt::format("rank {} needs {}, a device has {}", rank,
-                                         format_bytes(total), format_bytes(cluster.memory_bytes)));
-    }
+  if (const auto shortage = memory_shortage(memory_by_rank(answer.simulation), cluster)) {
+    answer.notes.push_back("the plan does not fit in memory: " + *shortage);
   }
 }
 
@@ -216,6 +217,24 @@ std::string duration(const Answer& answer, double value) {
   return answer.slots ? fmt::format("{:.6g}", value) : format_seconds(value);
 }
 
+// The label of each row of the table, and the rank that it shows. With many ranks, neighbours that
+// hold the same stages share a row, which shows the one with the most memory.
+std::vector<std::pair<std::string, std::size_t>> rank_rows(const Answer& answer) {
+  constexpr std::size_t kMaxRows = 32;
+  const std::vector<RankSimulation>& ranks = answer.simulation.ranks;
+  const std::vector<std::vector<int>>& stages = answer.chosen.lowered.rank_stages;
+  std::vector<std::pair<std::string, std::size_t>> rows;
+  for (std::size_t first = 0, end = 1; first < ranks.size(); first = end++) {
+    std::size_t shown = first;
+    for (; ranks.size() > kMaxRows && end < ranks.size() && stages[end] == stages[first]; ++end) {
+      shown = ranks[end].memory.total() > ranks[shown].memory.total() ? end : shown;
+    }
+    rows.emplace_back(
+        end == first + 1 ? fmt::format("{}", first) : fmt::format("{}..{}", first, end - 1), shown);
+  }
+  return rows;
+}
+
 std::string describe(const Answer& answer) {
   const Simulation& simulation = answer.simulation;
   const bool flush = answer.chosen.schedule.flush;
@@ -259,11 +278,11 @@ std::string describe(const Answer& answer) {
     header.insert(header.end(), {"stash", "memory"});
   }
   TextTable table(header);
-  for (std::size_t rank = 0; rank < simulation.ranks.size(); ++rank) {
+  for (const auto& [label, rank] : rank_rows(answer)) {
     const RankSimulation& part = simulation.ranks[rank];
     const std::vector<int>& stages = answer.chosen.lowered.rank_stages[rank];
     std::vector<std::string> cells = {
-        fmt::format("{}", rank),
+        label,
         stages.empty() ? "idle" : fmt::format("{}", fmt::join(stages, ", ")),
         duration(answer, part.busy_s),
         percent(part.bubble_fraction),

@@ -90,7 +90,7 @@ TEST(OptionsTest, DefaultsOfPlanAreThoseOfItsStruct) {
   EXPECT_FALSE(result.options.plan.stages.has_value());
   EXPECT_TRUE(result.options.plan.replicas.empty());
   EXPECT_FALSE(result.options.plan.microbatches.has_value()) << "the planner's choice, or 1";
-  EXPECT_EQ(result.options.plan.shard, "none");
+  EXPECT_EQ(result.options.plan.shard, "") << "the planner's choice, or none";
 }
 
 TEST(OptionsTest, ScheduleAndSimulateTakeTheSameSources) {

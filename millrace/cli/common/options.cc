@@ -138,6 +138,21 @@ void add_source(Subcommand& command, ScheduleSource& source) {
             "weight version policy; default: set by the schedule");
 }
 
+void add_memory(Subcommand& command, MemoryArgs& memory) {
+  command.app()
+      .add_option("--memory-bytes", memory.bytes,
+                  "memory limit per rank; default: from the cluster file")
+      ->type_name("BYTES")
+      ->check(at_least(1));
+  constexpr int kMaxBuffers = 8;
+  command.app()
+      .add_option(
+          "--optimizer-buffers", memory.optimizer_buffers,
+          "optimizer state per weight: 0 for plain SGD, 1 with momentum (default), 2 for Adam")
+      ->type_name("N")
+      ->check(CLI::Range(0, kMaxBuffers).description(""));
+}
+
 void add_run(Subcommand& command, RunArgs& run, bool required = true) {
   command.positional("RUN", run.config, "run configuration (TOML file)", required)
       .texts("--set", run.set, "TABLE.KEY=VALUE", "override one configuration key; may be repeated")
@@ -256,7 +271,13 @@ class Parser {
         .text("--rule", plan.rule, "NAME",
               "rule that synchronizes replicas; default: the planner's choice, or bsp")
         .text("--shard", plan.shard, "NAME",
-              "ZeRO sharding across replicas: none, zero-1, zero-2 or zero-3")
+              "ZeRO sharding across replicas: none, zero-1, zero-2 or zero-3; default: the "
+              "planner's choice, or none")
+        .text("--recompute", plan.recompute, "NAME",
+              "activation checkpointing: none, stage or layer; default: the planner's choice, or "
+              "none")
+        .count("--batch", plan.batch,
+               "samples per minibatch; default: the profile's samples x microbatches")
         .count("--microbatches", plan.microbatches,
                "microbatches per minibatch, each of the profiled size; default: 1, which the "
                "planner may split further")
@@ -268,6 +289,7 @@ class Parser {
         ->delimiter(',')
         ->check(at_least(1))
         ->allow_extra_args(false);
+    add_memory(plan_command, plan.memory);
 
     ScheduleArgs& schedule = options_.schedule;
     Subcommand& schedule_command =
@@ -310,6 +332,7 @@ class Parser {
         .text("--trace", simulate.trace, "FILE", "write the simulated trace to this file")
         .text("--draw", simulate.draw, "FORM", "draw the timeline as svg or html")
         .text("-o,--output", simulate.output, "FILE", "output file for --draw");
+    add_memory(simulate_command, simulate.memory);
 
     add(Command::kReport, "report", "Rebuild the HTML report of a run",
         "millrace report runs/fashion_mnist")

@@ -17,6 +17,11 @@ struct ListArgs {
   std::string kind;  // empty: all kinds
 };
 
+struct MemoryArgs {
+  double bytes = 0;  // per rank; 0: the cluster's
+  int optimizer_buffers = 1;
+};
+
 struct PlanArgs {
   std::string profile;
   std::string cluster;
@@ -29,7 +34,10 @@ struct PlanArgs {
   std::string schedule;
   std::string rule;
   std::optional<int> microbatches;
-  std::string shard = "none";
+  std::string shard;      // empty: the planner's choice where it chooses; else none
+  std::string recompute;  // likewise
+  std::optional<int64_t> batch;
+  MemoryArgs memory;
   std::string output;  // -o plan.json
 };
 
@@ -65,6 +73,7 @@ struct SimulateArgs {
   std::string trace;             // --trace out.json
   std::string draw;              // svg, html: a picture, written to `output`
   std::string output;            // -o
+  MemoryArgs memory;
 };
 
 struct ReportArgs {
