@@ -38,8 +38,8 @@ std::filesystem::path run_dir_of(const std::string& path) {
       .in_file(path);
 }
 
-// The run's configuration. A relative path that does not exist from here is taken from the folder
-// in which the run was started.
+// The run's configuration. A relative path is taken from the folder in which the run was started,
+// if it still exists there.
 RunConfig stored_config(const std::filesystem::path& dir) {
   const std::optional<internal::RunStart> start = internal::read_run_start(dir);
   const Document document = read_document(dir / kConfigFile);
@@ -61,8 +61,7 @@ RunConfig stored_config(const std::filesystem::path& dir) {
                          value->string.find_first_of("./") == std::string::npos;
     const std::filesystem::path there = std::filesystem::path(start->working_dir) / value->string;
     std::error_code ignored;
-    if (!is_name && !std::filesystem::exists(value->string, ignored) &&
-        std::filesystem::exists(there, ignored)) {
+    if (!is_name && std::filesystem::exists(there, ignored)) {
       settings.push_back(fmt::format("{}.{}={}", table, key, to_json(Value::of(there.string()))));
     }
   }

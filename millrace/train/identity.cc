@@ -147,6 +147,13 @@ void add_model_digests(const Model& model, IdentityValues& values) {
       }
     }
     values["graph.frozen_weights"] = fmt::format("digest {:08x}", sum);
+    // Options such as the number of heads change no tensor's shape, only the operators' arguments.
+    const Document manifest = parse_json(model.converted->manifest, "the converted model");
+    std::string operators;
+    for (const Value& layer : manifest.root.find("layers")->array) {
+      operators += to_json(*layer.find("forward"), -1);
+    }
+    values["graph.operators"] = "digest " + digest_of(operators);
   }
 }
 

@@ -137,7 +137,7 @@ TEST_F(FootprintTest, ACheckpointReadLayerByLayerComputesAsLibtorchDoes) {
     const LossSums sums = stored.evaluate(data_, 8);
     EXPECT_EQ(sums.samples, 21);
     EXPECT_NEAR(sums.loss, expected.sub(all.target).square().sum().item<double>() / 2, 1e-11);
-    BatchList inputs({{{all.input, {}}}});
+    BatchList inputs(std::vector{StepInput{Batch{all.input, {}}}});
     const std::vector<Tensors> outputs = stored.predict(inputs);
     ASSERT_EQ(outputs.size(), 2U);
     EXPECT_LT(testing::max_difference(at::cat({outputs[0][0], outputs[1][0]}), expected), 1e-12);

@@ -139,6 +139,14 @@ void RunDirectory::claim() {
   if (lock_ || !fs::is_directory(path_, ignored)) {
     return;
   }
+  const auto has = [&](const char* file) { return fs::exists(fs::path(path_) / file, ignored); };
+  // A run writes run.json first. Those of earlier releases have none, but a plan.
+  if (continues_ && has(kConfigFile) && !has(kRunStartFile) && !has(kPlanFile)) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "the run would overwrite this folder's config.toml; rename that file, or choose "
+                "another --run-dir")
+        .in_file(path_);
+  }
   const auto check_unused = [this] {
     if (!continues_ && holds_run(path_)) {
       throw Error(ErrorCode::kInvalidArgument,
