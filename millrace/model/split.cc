@@ -1,8 +1,6 @@
 #include "millrace/model/split.h"
 
-#include <ATen/ops/cat.h>
 #include <ATen/ops/empty.h>
-#include <fmt/format.h>
 
 #include <algorithm>
 
@@ -45,22 +43,6 @@ std::set<std::string> split_layers(const Model& model, int parts) {
     }
   }
   return names;
-}
-
-at::Tensor rows_of(const at::Tensor& whole, const std::vector<RowRange>& rows) {
-  if (rows.empty()) {
-    return whole;
-  }
-  std::vector<at::Tensor> pieces;
-  for (const RowRange& range : rows) {
-    if (whole.dim() == 0 || range.end > whole.size(0)) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("a tensor shard has rows {} to {} of a parameter of {}", range.begin,
-                              range.end, whole.dim() == 0 ? 0 : whole.size(0)));
-    }
-    pieces.push_back(whole.narrow(0, range.begin, range.end - range.begin));
-  }
-  return at::cat(pieces, 0);
 }
 
 std::vector<ShardRange> ranges_in_whole(const ParameterSlot& slot, ShardRange own) {

@@ -27,10 +27,6 @@ int most_parts(const Model& model, const Layer& layer);
 // Names of the layers that a stage of several parts has a part of; see Stage.
 std::set<std::string> split_layers(const Model& model, int parts);
 
-// The rows of a whole parameter that a part has, in their order: a copy; without rows the whole.
-// Throws Error(kInvalidArgument) where the parameter has fewer.
-at::Tensor rows_of(const at::Tensor& whole, const std::vector<RowRange>& rows);
-
 // Where the elements `own` of a stage's parameter lie in the flattened whole parameter, in order.
 // No range is empty.
 std::vector<ShardRange> ranges_in_whole(const ParameterSlot& slot, ShardRange own);

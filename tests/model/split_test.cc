@@ -82,6 +82,15 @@ void on_threads(int count, const std::function<void(int)>& work) {
   }
 }
 
+// The rows of a whole parameter that a tensor shard has; all of it if none are listed.
+at::Tensor shard_rows(const at::Tensor& whole, const std::vector<RowRange>& rows) {
+  Tensors pieces;
+  for (const RowRange& range : rows) {
+    pieces.push_back(whole.narrow(0, range.begin, range.end - range.begin));
+  }
+  return pieces.empty() ? whole : at::cat(pieces, 0);
+}
+
 struct Passed {
   at::Tensor output;
   at::Tensor input_gradient;
@@ -147,7 +156,7 @@ TEST_P(SplitTest, PartsMakeTheWhole) {
       EXPECT_EQ(layers.back()->name(), whole->name());
       const std::vector<ParameterSpec> specs = layers.back()->parameters();
       for (std::size_t p = 0; p < specs.size(); ++p) {
-        own[static_cast<std::size_t>(part)].push_back(rows_of(weights[p], specs[p].rows));
+        own[static_cast<std::size_t>(part)].push_back(shard_rows(weights[p], specs[p].rows));
         EXPECT_EQ(own[static_cast<std::size_t>(part)].back().sizes(),
                   at::IntArrayRef(specs[p].shape));
         EXPECT_DOUBLE_EQ(specs[p].bound, whole->parameters()[p].bound);
