@@ -3,11 +3,17 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <functional>
 #include <limits>
+#include <map>
 #include <numeric>
+#include <set>
+#include <string_view>
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/core/shard_range.h"
+#include "millrace/schedule/layerwise.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
@@ -144,6 +150,75 @@ double last_end_s(const std::vector<RankRun>& runs) {
   return last_s;
 }
 
+int64_t sum_of_largest(std::vector<int64_t> bytes, std::size_t count) {
+  std::ranges::sort(bytes, std::greater<>());
+  bytes.resize(count);
+  return std::accumulate(bytes.begin(), bytes.end(), int64_t{0});
+}
+
+// The ZeRO units of a stage that hold a tied weight which a layer of a later unit uses.
+std::set<std::size_t> tied_units(const PlanStage& stage, const Profile& profile,
+                                 const std::vector<TiedWeight>& ties) {
+  std::map<std::string_view, int64_t> bytes_of_layer;
+  for (const LayerProfile& layer : profile.layers) {
+    bytes_of_layer[layer.name] = layer.parameter_bytes;
+  }
+  std::vector<int64_t> layer_bytes;
+  for (const std::string& name : stage.layers) {
+    layer_bytes.push_back(bytes_of_layer.at(name));
+  }
+  const std::vector<ShardUnit> units = shard_units(layer_bytes);
+  std::map<std::pair<std::string, std::string>, std::set<std::size_t>> units_of_weight;
+  for (const TiedWeight& tie : ties) {
+    for (std::size_t u = 0; u < units.size(); ++u) {
+      for (int l = units[u].first_layer; l < units[u].end_layer; ++l) {
+        const std::string& name = stage.layers[static_cast<std::size_t>(l)];
+        if (name == tie.owner || name == tie.user) {
+          units_of_weight[{tie.owner, tie.name}].insert(u);
+        }
+      }
+    }
+  }
+  std::set<std::size_t> tied;
+  for (const auto& [weight, users] : units_of_weight) {
+    if (users.size() > 1) {
+      tied.insert(*users.begin());
+    }
+  }
+  return tied;
+}
+
+// A layerwise pass holds the weights of one unit and the gradients of two. Returns how much more it
+// holds because the `tied` units stay whole next to the others.
+int64_t tied_unit_bytes(const StageCost& cost, const std::set<std::size_t>& tied, Shard shard) {
+  std::vector<int64_t> others = cost.unit_bytes;
+  int64_t whole = 0;
+  for (const std::size_t unit : tied) {
+    whole += std::exchange(others.at(unit), int64_t{0});
+  }
+  const auto extra = [&](std::size_t count) {
+    return whole + sum_of_largest(others, count) - sum_of_largest(cost.unit_bytes, count);
+  };
+  return extra(2) + (shard == Shard::kZero3 ? extra(1) : 0);
+}
+
+// stage_costs() with the copies of tied weights, and with their whole units as workspace.
+std::vector<StageCost> costs_with_ties(const Plan& plan, const Profile& profile,
+                                       const Cluster& cluster, const LoweredSchedule& lowered,
+                                       const std::vector<TiedWeight>& ties, double samples) {
+  if (ties.empty()) {
+    return stage_costs(plan, profile, samples);
+  }
+  const Profile tied = with_tied_copies(profile, ties, plan, cluster);
+  std::vector<StageCost> costs = stage_costs(plan, tied, samples);
+  for (const int stage : layerwise_stages(lowered)) {
+    const auto s = static_cast<std::size_t>(stage);
+    costs[s].workspace_bytes +=
+        tied_unit_bytes(costs[s], tied_units(plan.stages[s], tied, ties), plan.shard);
+  }
+  return costs;
+}
+
 }  // namespace
 
 Simulation simulate(const SimulationInput& input) {
@@ -259,12 +334,6 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     spread_over_parts(simulation, plan);
     return simulation;
   }
-  if (!run.ties.empty()) {
-    PlanSimulation untied = run;
-    untied.ties.clear();
-    return simulate_plan(plan, with_tied_copies(profile, run.ties, plan, cluster), cluster, batch,
-                         untied);
-  }
   if (batch < 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("expected a batch of at least 1 sample, found {}", batch));
@@ -287,12 +356,13 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   }
   const LoweredSchedule lowered = lower(schedule, plan, num_steps, links, run.clips);
   const double samples = samples_per_part(schedule, batch);
-  SimulationInput input{.lowered = lowered,
-                        .costs = stage_costs(plan, profile, samples),
-                        .cluster = cluster,
-                        .rule = plan.rule,
-                        .num_steps = num_steps,
-                        .optimizer_buffers = run.optimizer_buffers};
+  SimulationInput input{
+      .lowered = lowered,
+      .costs = costs_with_ties(plan, profile, cluster, lowered, run.ties, samples),
+      .cluster = cluster,
+      .rule = plan.rule,
+      .num_steps = num_steps,
+      .optimizer_buffers = run.optimizer_buffers};
   if (schedule.flush) {
     const int64_t shown =
         run.on_demand ? kStepsOfUnlikeOnes : representative_steps(lowered, plan.rule);

@@ -141,6 +141,37 @@ TEST(SimulatedShards, LayerwisePassesCommunicateAndHoldTheLargestUnits) {
   EXPECT_EQ(memory.workspace_bytes, 50 + 2 * 600);
 }
 
+// Units of 8, 4 and 2 MB. With the first one whole throughout, a pass holds 8 + 4 MB of weights in
+// place of 8, and 8 + 4 + 2 MB of gradients in place of 8 + 4.
+TEST(SimulatedShards, ATiedWeightKeepsItsUnitWhole) {
+  Profile profile;
+  profile.samples_per_microbatch = 1;
+  Plan plan;
+  plan.stages = {{.layers = {"a", "b", "c"}, .ranks = {0, 1}}};
+  plan.workers = 2;
+  plan.schedule = "1f1b";
+  int64_t bytes = 8'000'000;
+  for (const std::string& name : plan.stages[0].layers) {
+    LayerProfile& layer = profile.layers.emplace_back();
+    layer.name = name;
+    layer.forward_s = 1;
+    layer.parameter_bytes = bytes;
+    bytes /= 2;
+  }
+  const auto added_bytes = [&](Shard shard) {
+    plan.shard = shard;
+    const Cluster cluster = network(2, 1e9, 0);
+    PlanSimulation settings;
+    const Simulation untied = simulate_plan(plan, profile, cluster, 2, settings);
+    settings.ties = {{"a", "weight", "c", 8'000'000}};
+    const Simulation tied = simulate_plan(plan, profile, cluster, 2, settings);
+    return tied.ranks[0].memory.total() - untied.ranks[0].memory.total();
+  };
+  EXPECT_EQ(added_bytes(Shard::kZero1), 0);
+  EXPECT_EQ(added_bytes(Shard::kZero2), 2'000'000);
+  EXPECT_EQ(added_bytes(Shard::kZero3), 6'000'000);
+}
+
 TEST(SimulatedShards, AnUpdateIsOfTheShard) {
   Profile profile;
   profile.samples_per_microbatch = 1;
