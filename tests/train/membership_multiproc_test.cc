@@ -475,9 +475,10 @@ TEST(MembershipNetwork, AProcessConnectsOnlyToWhomItTalks) {
     membership.leave();
     return std::to_string(sockets);
   });
-  // Gloo's listener, three to process 0, and two to each neighbour in the ring.
-  EXPECT_EQ(job.answer(4), "8");
-  EXPECT_EQ(job.answer(0), "22");
+  // Gloo's listener, the control connection, and two to each neighbour in the ring.
+  EXPECT_EQ(job.answer(4), "6");
+  // The listener, seven control connections, and two to each of processes 1, 2, 3 and 7.
+  EXPECT_EQ(job.answer(0), "16");
 }
 
 TEST(MembershipNetwork, TheLimitOnOpenFilesIsRaisedOrNamed) {
