@@ -5,6 +5,8 @@
 #include <gmock/gmock.h>
 #include <unistd.h>
 
+#include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <csignal>
 #include <cstdlib>
@@ -16,6 +18,18 @@
 #include "millrace/comm/mpi/session.h"
 #include "tests/comm/joined/joined_bodies.h"
 #include "tests/transport/threads.h"
+
+namespace {
+std::atomic<int> most_open_requests{0};  // written by the wire's thread alone
+}  // namespace
+
+// MPI's profiling interface lets the tests see how many requests the wire polls at a time.
+// NOLINTNEXTLINE(readability-identifier-naming): MPI's name
+extern "C" int MPI_Testsome(int incount, MPI_Request array_of_requests[], int* outcount,
+                            int array_of_indices[], MPI_Status array_of_statuses[]) {
+  most_open_requests = std::max(most_open_requests.load(), incount);
+  return PMPI_Testsome(incount, array_of_requests, outcount, array_of_indices, array_of_statuses);
+}
 
 namespace millrace {
 namespace {
@@ -139,6 +153,10 @@ TEST_F(MpiWorld, MoreMessagesThanTheSendWindowKeepTheirOrder) {
     }
   });
   EXPECT_EQ(problem, "");
+  // One receive for each process, and a window of 64 sends to each of the others.
+  const int processes = world->num_processes();
+  EXPECT_GE(most_open_requests.load(), processes);
+  EXPECT_LE(most_open_requests.load(), processes + 64 * (processes - 1));
 }
 
 TEST_F(MpiWorld, ASecondOneIsRefused) {
