@@ -141,7 +141,7 @@ void add_reductions(const Trace& trace, const Matches& matches, const Cluster* c
       channel.push_back(reduction.stage);
       const auto [free, fresh] = channel_free_s.try_emplace(channel, begin_s);
       begin_s = std::max(begin_s, free->second);
-      free->second = end_s;
+      free->second = std::max(free->second, end_s);  // buckets may overlap
     }
     reduction.own_s = std::max(0.0, end_s - begin_s);
     reduction.latency_s =
