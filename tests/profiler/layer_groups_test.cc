@@ -122,7 +122,8 @@ TEST(LayerGroups, IdenticalLayersAreMeasuredOnce) {
     EXPECT_EQ(counts[l].backwards == 0, l == 2) << l;
   }
   EXPECT_EQ(profile.layers[2].update_s, profile.layers[1].update_s);
-  EXPECT_EQ(profile.layers[2].workspace_bytes, 4 * 10 * 8) << "the repeated input";
+  EXPECT_EQ(profile.layers[2].workspace_bytes, (4 * 10 + 4 + 1) * 8)
+      << "the repeated input, its sums, and the factor as a tensor";
   EXPECT_EQ(profile_from(parse_json(to_json(to_value(profile)), "profile.json")), profile);
 }
 
