@@ -37,12 +37,12 @@ class Engine:
         """``options`` are the run folder, the checkpoint to resume and the backend."""
         self._tensors = training.tensors
         example = [tensor.clone() for tensor in example]
-        texts = json.dumps(config), json.dumps(training.manifest)
+        settings, manifest = json.dumps(config), json.dumps(training.manifest)
         rest = (example, optimizer_state, *options)
         place = None if self._others is None else self._others.place(0)
-        self._native = _native.Trainer(*texts, self._tensors, *rest, place, self._listener)
+        self._native = _native.Trainer(settings, manifest, self._tensors, *rest, place, self._listener)
         if self._others is not None:
-            self._others.start_trainers((*texts, training.weights.portable(self._tensors), *rest))
+            self._others.start_trainers((settings, manifest, training.weights.portable(self._tensors), *rest))
 
     def set_graphs(self, conversion: Conversion) -> None:
         assert self._native is not None

@@ -1,6 +1,7 @@
 """``millrace.Trainer``: trains a ``torch.nn.Module`` on the native runtime."""
 
 import contextlib
+import copy
 import os
 import warnings
 import weakref
@@ -18,6 +19,7 @@ from . import _native
 from ._config import Config, Table
 from ._convert.batch import Loss
 from ._convert.state import substituted
+from ._convert.weight_names import is_pretrained
 from ._convert.weights import FileWeights, open_weights
 from ._data import Batches, Collate, Stream
 from ._engine import Engine
@@ -93,7 +95,7 @@ class Trainer:
             raise _invalid(f"processes={processes}, but the launcher started {launched}; leave out processes")
         if launched == 1 and backend not in ("", "gloo"):
             raise _invalid(f"the backend {backend} needs a launcher; local processes use gloo")
-        self._launched = launched > 1
+        self._launched, self._leads = launched > 1, process == 0
         self._processes = max(launched, processes)
         self._model, self._loss = model, loss
         self._optimizer = OptimizerReader(model, optimizer, lr_scheduler)
@@ -271,6 +273,26 @@ class Trainer:
             state = self._model.state_dict()
         state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
         return state
+
+    def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:
+        """Writes the current weights as safetensors shards with an index, a few tensors at a time.
+
+        A model from Transformers also gets its ``config.json``, so ``from_pretrained`` loads the folder.
+        Under a launcher every process calls this, and process 0 writes.
+        """
+        self._check_open()
+        if self._graphs is None:
+            raise _invalid("there is nothing to export before the first batch")
+        if type(max_shard_bytes) is not int or max_shard_bytes < 1:
+            raise _invalid(f"max_shard_bytes must be a whole number from 1, not {max_shard_bytes!r}")
+        steps = self._count_steps()
+        self._engine.call("export_weights", f"{Path(folder).absolute()}/", max_shard_bytes)
+        self._taken_steps = steps
+        if self._leads and is_pretrained(self._model):
+            config: Any = copy.deepcopy(self._model.config)
+            config.architectures = [type(self._model).__name__]
+            config.dtype = self._graphs.training.manifest["dtype"]
+            config.save_pretrained(folder)
 
     def save_checkpoint(self) -> Path | None:
         """Saves weights and optimizer state in the run folder, for ``resume``. Returns ``run_dir``."""

@@ -229,6 +229,12 @@ void bind_trainer(py::module_& module) {
       .def(
           "save_checkpoint", [](BoundTrainer& self) { self.trainer.save_checkpoint(); },
           without_gil)
+      .def(
+          "export_weights",
+          [](BoundTrainer& self, const std::string& path, int64_t max_shard_bytes) {
+            self.trainer.export_weights(path, max_shard_bytes);
+          },
+          without_gil)
       .def("is_closed", [](const BoundTrainer& self) { return self.trainer.is_closed(); })
       .def(
           "close", [](BoundTrainer& self) { self.trainer.close(); }, without_gil)

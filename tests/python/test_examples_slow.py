@@ -47,6 +47,13 @@ def test_finetune_gpt2():
     assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
 
 
+def test_large_model():
+    run(EXAMPLES / "large_model.py", "--steps=2", "--length=32", "--processes=2")
+    tuned = AutoModelForCausalLM.from_pretrained("tuned")
+    initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    assert 0 < (tuned.lm_head.weight - initial.lm_head.weight).abs().max() < 1e-3  # two steps of 5e-5
+
+
 def test_lora_gpt2():
     tune_briefly("lora_gpt2.py")
     base = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")

@@ -63,6 +63,9 @@ def test_processes_train_from_shards_with_a_tied_weight_stored_once():
         tokens = TOKEN_BATCHES[0][0]
         torch.testing.assert_close(trainer.predict(tokens), expected(tokens).detach())
         assert resident_bytes_of(folder) == 0
+        trainer.export_weights("exported", max_shard_bytes=600)
+    assert len(list(Path("exported").glob("*.safetensors"))) > 1
+    torch.testing.assert_close(_native.map_weights("exported"), dict(expected.state_dict()))
     assert all(parameter.is_meta for parameter in model.parameters()) and not optimizer.state
     with pytest.raises(millrace.Error, match="closed"):
         trainer.state_dict()

@@ -54,3 +54,17 @@ def test_transformers_prefix_legacy_names_and_a_new_head():
     save_file({f"bert.{name}": tensor for name, tensor in state.items()}, "headed.safetensors")
     model = on_meta(transformers.BertModel, config)
     torch.testing.assert_close(FileWeights(model, "headed.safetensors").read_all(model), named_tensors(base))
+
+
+def test_transformers_loads_an_export():
+    expected = transformers.LlamaForCausalLM(LLAMA)
+    expected.save_pretrained("base")
+    tokens = torch.randint(40, (4, 9))
+    batch = {"input_ids": tokens, "labels": tokens}
+    train_eagerly(expected, sgd(expected), None, [batch])
+    model = on_meta(transformers.LlamaForCausalLM, LLAMA)
+    with millrace.Trainer(model, sgd(model), weights="base", parallel=TWO_STAGES) as trainer:
+        trainer.step(batch)
+        trainer.export_weights("tuned", max_shard_bytes=5000)
+    tuned = transformers.AutoModelForCausalLM.from_pretrained("tuned")
+    torch.testing.assert_close(tuned.state_dict(), expected.state_dict())

@@ -24,7 +24,7 @@ _NEW_VALUES = (
 
 def match(model: torch.nn.Module, stored: Mapping[str, Tensor], path: str) -> dict[str, str]:
     """The key in the files, by name in the state dict, of each tensor that takes its value from them."""
-    owner = next((module for module in model.modules() if _is_pretrained(module)), None)
+    owner = next((module for module in model.modules() if is_pretrained(module)), None)
     prefix = getattr(owner, "base_model_prefix", "")
     keys = _renamed(owner, stored)
     aliases = defaultdict(list)
@@ -53,8 +53,8 @@ def match(model: torch.nn.Module, stored: Mapping[str, Tensor], path: str) -> di
     return matched
 
 
-def _is_pretrained(module: torch.nn.Module) -> bool:
-    """Asks the class, because peft's wrappers forward their attributes."""
+def is_pretrained(module: torch.nn.Module) -> bool:
+    """Whether it is from Transformers. Asks the class, because peft's wrappers forward attributes."""
     return hasattr(type(module), "base_model_prefix")
 
 
