@@ -13,6 +13,7 @@
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
 namespace {
@@ -152,6 +153,7 @@ void WeightsExporter::append(const at::Tensor& tensor) {
       dense.sizes().equals(item.entry.shape) && dense.scalar_type() == dtype_of(item.entry),
       item.entry.name);
   file_->append({static_cast<const char*>(dense.const_data_ptr()), dense.nbytes()});
+  release_pages(tensor);
   bytes_ += static_cast<int64_t>(dense.nbytes());
   ++next_;
 }

@@ -15,6 +15,7 @@
 #include "millrace/base/heap.h"
 #include "millrace/model/device.h"
 #include "millrace/model/layer_groups.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/internal/busy_ranks.h"
@@ -91,6 +92,7 @@ class LayerProfiler {
         }
       };
       profile_group(of_group, groups_[g]);
+      release_mapped_memory();  // frozen weights that the group has read
       of_group.progress(1);
     }
     for (std::size_t l = 0; l < layers_.size(); ++l) {

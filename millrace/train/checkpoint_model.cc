@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/heap.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/runtime/team.h"
 #include "millrace/train/forward_batches.h"
@@ -124,6 +125,7 @@ const CheckpointModel::LoadedGroup& CheckpointModel::load(const Stage& stage) {
   }
   const TransientMemory transient;
   loaded_.reset();
+  release_mapped_memory();  // frozen weights of the previous group
   const at::Tensor flat = stage.new_flat();
   for (const ParameterSlot& slot : stage.slots()) {
     flat.narrow(0, slot.offset, slot.elements).copy_(reader_.read(slot.name).view({-1}));
