@@ -255,8 +255,10 @@ Profile Measurements::profile(int64_t samples) {
   if (measured == samples) {
     return profile;
   }
-  if (measured == wanted && measured > 1) {  // plans with fewer replicas are compared with this one
-    note_fixed_shares(profile, measured_profile(fewer_samples(measured)));
+  const int64_t least = job_.model().mixes_samples() ? 2 : 1;  // batch norm may reject one sample
+  // Plans with fewer replicas are compared with this one.
+  if (measured == wanted && measured > least) {
+    note_fixed_shares(profile, measured_profile(std::max(least, fewer_samples(measured))));
   }
   return with_samples(std::move(profile), samples);
 }

@@ -255,10 +255,11 @@ PlanRequest Planning::whole_request() const {
 // half the samples take more than half the time.
 void Planning::weigh_sizes() {
   const int64_t samples = microbatch_.samples_per_microbatch;
-  if (!chooses_run() || samples < 2) {
+  const int64_t least = job_.model().mixes_samples() ? 2 : 1;  // batch norm may reject one sample
+  if (!chooses_run() || samples <= least) {
     return;
   }
-  const Profile fewer = profile_of_(fewer_samples(samples));
+  const Profile fewer = profile_of_(std::max(least, fewer_samples(samples)));
   if (fewer.samples_per_microbatch < samples) {  // a profile from a file is of one size
     note_fixed_shares(microbatch_, fewer);
   }
