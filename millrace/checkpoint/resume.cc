@@ -133,6 +133,9 @@ std::vector<IdentityDifference> compare_identities(const RunIdentity& before,
   for (const auto& [key, value] : after.values) {
     all.try_emplace(key, IdentityDifference{key, "unset", ""}).first->second.after = value;
   }
+  if (!before.values.contains("graph.operators")) {  // earlier versions did not record it
+    all.erase("graph.operators");
+  }
   std::vector<IdentityDifference> differences;
   if (before.classes != after.classes) {
     differences.push_back({"data.class_names", differing_classes(before.classes, after.classes),
