@@ -177,6 +177,24 @@ def test_a_stream_resumes_from_its_state_dict_and_its_id_is_compared():
     assert stream.read[:5] == [0, 1, 2, 3, 20]  # the example batch, and then where it was
 
 
+class Heads(torch.nn.Module):
+    def __init__(self, count):
+        super().__init__()
+        self.first, self.second, self.count = torch.nn.Linear(8, 8), torch.nn.Linear(8, 3), count
+
+    def forward(self, x):
+        return self.second(self.first(x).view(x.shape[0], self.count, -1).softmax(-1).flatten(1))
+
+
+def test_a_resume_lists_a_changed_computation():
+    data = TensorDataset(torch.randn(16, 8), torch.randint(3, (16,)))
+    for epochs, heads, is_listed in [(1, 2, False), (2, 2, False), (3, 4, True)]:
+        with trainer_of(Heads(heads), parallel={"workers": 1}, run_dir="run", resume="auto") as trainer:
+            trainer.fit(data, epochs=epochs, batch_size=8)
+        with open("run/metrics.jsonl") as log:
+            assert ("graph.operators" in log.read()) == is_listed
+
+
 def test_wrong_data_is_rejected():
     model = mlp()
     with trainer_of(model, parallel={"workers": 1}) as trainer:

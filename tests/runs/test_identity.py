@@ -120,7 +120,7 @@ def test_eval_follows_the_data_and_reports_changes():
     expected = evaluate("run")
     assert "notes" not in expected
 
-    Path("elsewhere").mkdir()
+    Path("elsewhere/pets").mkdir(parents=True)  # not the run's
     assert evaluate("../run", cwd="elsewhere") == expected
     write_images(".", sorted(rows))
     assert evaluate("run") == expected

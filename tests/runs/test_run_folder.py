@@ -39,6 +39,14 @@ def test_resuming_a_finished_run_loses_nothing():
     assert contents("run") == before
 
 
+def test_resume_auto_leaves_a_users_config_in_the_folder_untouched():
+    Path("mine").mkdir()
+    Path("mine/config.toml").write_text("# my notes\n")
+    before = contents("mine")
+    assert "config.toml" in train("--resume", "auto", "--run-dir", "mine", status=2)
+    assert contents("mine") == before
+
+
 def test_resume_auto_starts_and_then_continues():
     assert "needs --run-dir" in train("--resume", "auto", status=2)
     train("--resume", "auto", "--run-dir", "run")
