@@ -58,7 +58,7 @@ Error malformed(const std::string& file, const std::string& what) {
       .in_file(file);
 }
 
-at::ScalarType read_dtype(Reader& reader) {
+at::ScalarType read_stored_dtype(Reader& reader) {
   const std::string found = reader.text("dtype");
   std::vector<std::string> names;
   for (const auto& [name, dtype] : kDtypes) {
@@ -75,7 +75,7 @@ at::ScalarType read_dtype(Reader& reader) {
 
 StoredTensor read_header_entry(Reader& reader) {
   StoredTensor entry{
-      .name = reader.path(), .dtype = read_dtype(reader), .shape = reader.integers("shape")};
+      .name = reader.path(), .dtype = read_stored_dtype(reader), .shape = reader.integers("shape")};
   // Sizes of 0 count as 1 here, because the strides of an empty tensor must not overflow either.
   auto bytes = static_cast<int64_t>(c10::elementSize(entry.dtype));
   for (const int64_t size : entry.shape) {

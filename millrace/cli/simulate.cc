@@ -156,6 +156,7 @@ Value to_value(const MemoryUse& memory) {
   value.set("optimizer_bytes", Value::of(memory.optimizer_bytes));
   value.set("stash_bytes", Value::of(memory.stash_bytes));
   value.set("border_bytes", Value::of(memory.border_bytes));
+  value.set("workspace_bytes", Value::of(memory.workspace_bytes));
   value.set("total_bytes", Value::of(memory.total()));
   return value;
 }

@@ -119,7 +119,7 @@ struct RankSimulation {
   int64_t peak_stash_bytes = 0;
   int peak_in_flight = 0;        // (stage, microbatch) pairs whose F ran and whose B (W) has not
   int peak_weight_versions = 0;  // of the stage that needs most
-  MemoryUse memory;              // each part's own peak; workspace is not simulated
+  MemoryUse memory;              // each part's own peak
 };
 
 // Bytes alive on a rank after a change, for the report's memory curve; times never fall.

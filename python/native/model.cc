@@ -33,7 +33,8 @@ std::pair<std::vector<std::string>, Tensors> weights_of(const Model& model, cons
   Tensors weights;
   weights.reserve(names.size());
   for (const std::string& name : names) {
-    weights.push_back(model.converted->tensors.at(name).operand().contiguous());
+    const ConvertedTensor& tensor = model.converted->tensors.at(name);
+    weights.push_back(as_operand(tensor.value, tensor.dtype).contiguous());
   }
   return {names, weights};
 }
