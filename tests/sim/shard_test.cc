@@ -74,6 +74,20 @@ TEST(SimulatedShards, MemoryIsThatOfTheFormulas) {
   }
 }
 
+// Up to 16 replicas the messages are timed one by one, and above that by the busiest link.
+TEST(SimulatedShards, AnExchangeTakesTheTimeOfTheBusiestLink) {
+  constexpr double kHostLink = 1000;  // bytes per second
+  for (const int per_host : {8, 12}) {
+    Cluster cluster = network(per_host, 1e15, 0);
+    cluster.levels.push_back(network(2, kHostLink, 0).levels.front());
+    const int replicas = 2 * per_host;
+    const double exchange_s = 1.0 * per_host * per_host * kUnit / replicas / kHostLink;
+    EXPECT_NEAR(run(units(1, replicas, 1, Shard::kZero1), cluster, 1).trace.window_s,
+                3 + 2 * exchange_s, 1e-9)
+        << replicas;
+  }
+}
+
 // Source: the same, section 7; per step and replica, for any number of microbatches.
 TEST(SimulatedShards, BytesAreThoseOfTheFormulas) {
   for (const int replicas : {2, 3, 4}) {

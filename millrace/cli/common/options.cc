@@ -30,6 +30,21 @@ CLI::Validator at_least(int64_t least) {
       "");
 }
 
+// A size that may have an exponent, such as 80e9.
+CLI::Validator positive_bytes() {
+  return CLI::Validator(
+      [](std::string& text) {
+        constexpr double kMaxBytes = 1e19;
+        double value = 0;
+        const bool number = CLI::detail::lexical_cast(text, value);
+        return number && value >= 1 && value <= kMaxBytes
+                   ? std::string()
+                   : fmt::format("expected a number of bytes such as 80e9, found {}",
+                                 in_quotes(text));
+      },
+      "");
+}
+
 // One subcommand while the parser is built: adds its options with the wording they share.
 class Subcommand {
  public:
@@ -143,7 +158,7 @@ void add_memory(Subcommand& command, MemoryArgs& memory) {
       .add_option("--memory-bytes", memory.bytes,
                   "memory limit per rank; default: from the cluster file")
       ->type_name("BYTES")
-      ->check(at_least(1));
+      ->check(positive_bytes());
   constexpr int kMaxBuffers = 8;
   command.app()
       .add_option(
@@ -313,7 +328,7 @@ class Parser {
         .add_option("--memory", schedule.memory_bytes,
                     "with --name auto: memory limit per rank; default: from the cluster file")
         ->type_name("BYTES")
-        ->check(at_least(1));
+        ->check(positive_bytes());
 
     SimulateArgs& simulate = options_.simulate;
     Subcommand& simulate_command = add(

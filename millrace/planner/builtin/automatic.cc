@@ -149,7 +149,10 @@ class Auto {
     const std::vector<Plan> seeds = memory_seeds(candidates);
     internal::MemorySearch search(request_, seeds, true);
     if (search.find_any()) {
-      const Plan& plan = search.find_fastest().plan;
+      Plan plan = search.find_fastest().plan;
+      if (std::ranges::find(seeds, plan.stages, &Plan::stages) == seeds.end()) {
+        plan.planner = "auto";
+      }
       const bool known = std::ranges::any_of(best_, [&plan](const Judged& judged) {
         const Plan& other = judged.ranked.plan;
         return std::tie(other.stages, other.schedule, other.microbatches, other.recompute,

@@ -1,5 +1,6 @@
 // The engine's part for sharded stages: when the replicas' all-gathers and reduce-scatters end.
 #include <algorithm>
+#include <map>
 #include <utility>
 
 #include "millrace/schedule/shard.h"
@@ -33,6 +34,35 @@ ShardCollectives collectives_of(const Action& action, Shard shard, bool layerwis
     default:
       return {0, layerwise ? 0 : 1};
   }
+}
+
+// The messages of larger groups are too many to time one by one.
+constexpr int kMaxTimedReplicas = 16;
+
+// The time that the busiest link needs when each of these ranks sends `bytes` to every other, in
+// `rounds` messages. Pairs within the innermost level share no link.
+double all_to_all_s(const Cluster& cluster, const std::vector<int>& ranks, double bytes,
+                    double rounds) {
+  double slowest_s = 0;
+  int devices = 1;  // in one component below the level
+  for (const NetworkLevel& level : cluster.levels) {
+    std::map<int, double> in_component;
+    std::map<int, double> in_parent;
+    for (const int rank : ranks) {
+      ++in_component[rank / devices];
+      ++in_parent[rank / devices / level.size];
+    }
+    for (const auto& [component, senders] : in_component) {
+      const double pairs = senders * (in_parent[component / level.size] - senders);
+      if (pairs > 0) {
+        const double link_bytes = &level == &cluster.levels.front() ? bytes : pairs * bytes;
+        slowest_s = std::max(slowest_s,
+                             link_bytes / level.bandwidth_bytes_per_s + rounds * level.latency_s);
+      }
+    }
+    devices *= level.size;
+  }
+  return slowest_s;
 }
 
 }  // namespace
@@ -83,7 +113,8 @@ std::optional<Engine::ShardTraffic> Engine::exchange_shards(int rank) {
     state.shard_start_s = state.clock_s;
     ++meeting.num_asked;
     meeting.start_s = std::max(meeting.start_s, state.clock_s);
-    for (std::size_t member = 0; member < ranks.size(); ++member) {
+    const bool times_messages = num_ranks <= kMaxTimedReplicas || !input_.cluster.links.empty();
+    for (std::size_t member = 0; times_messages && member < ranks.size(); ++member) {
       if (ranks[member] == rank) {
         continue;
       }
@@ -93,8 +124,18 @@ std::optional<Engine::ShardTraffic> Engine::exchange_shards(int rank) {
           links_.carry(rank, ranks[member], state.clock_s, static_cast<double>(part)) +
           (rounds - 1) * input_.cluster.latency_between(rank, ranks[member]);
       meeting.parts_here_s[member] = std::max(meeting.parts_here_s[member], arrival_s);
-      if (meeting.num_asked == num_ranks) {
-        wake(ranks[member]);
+    }
+    if (meeting.num_asked == num_ranks) {
+      if (!times_messages) {
+        const auto sent = static_cast<double>((count.gathers + count.reductions) * bytes);
+        std::ranges::fill(
+            meeting.parts_here_s,
+            meeting.start_s + all_to_all_s(input_.cluster, ranks, sent / num_ranks, rounds));
+      }
+      for (const int other : ranks) {
+        if (other != rank) {
+          wake(other);
+        }
       }
     }
   }
