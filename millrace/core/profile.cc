@@ -15,6 +15,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
+#include "millrace/core/workspace.h"
 
 namespace millrace {
 namespace {
@@ -183,11 +184,7 @@ Profile with_samples(Profile profile, int64_t samples) {
          {&layer.output_bytes, &layer.stash_bytes, &layer.kept_bytes, &layer.shared_stash_bytes}) {
       *bytes = static_cast<int64_t>(static_cast<double>(*bytes) * factor);
     }
-    // Temporaries up to the size of the parameters are taken to be their gradients.
-    const int64_t fixed = std::min(layer.workspace_bytes, layer.parameter_bytes);
-    const double scaled = static_cast<double>(layer.workspace_bytes - fixed) * factor;
-    layer.workspace_bytes = static_cast<int64_t>(
-        std::min(static_cast<double>(fixed) + scaled, static_cast<double>(kProfileBytesLimit)));
+    layer.workspace_bytes = scaled_workspace_bytes(layer, factor);
     layer.fixed_share /= time_factor;
   }
   profile.samples_per_microbatch = samples;

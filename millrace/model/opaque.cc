@@ -244,8 +244,7 @@ class Opaque final : public Layer {
     const internal::NativeGuard guard;
     for (std::size_t p = 0; p < kept.size(); ++p) {
       if (kept[p].defined()) {
-        at::Tensor sum = sums[p];
-        sum.add_(kept[p]);
+        sums[p].add_(kept[p]);
       }
     }
   }

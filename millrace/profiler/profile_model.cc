@@ -148,13 +148,13 @@ class LayerProfiler {
       for (const TensorSpec& spec : specs) {
         key += fmt::format(" {} {:d}", to_string(spec), spec.has_gradient);
       }
-      key += ";";
+      key += ';';
     }
     const auto add_shapes = [&key](const auto& specs) {
       for (const auto& spec : specs) {
         key += fmt::format("[{}]", fmt::join(spec.shape, ","));
       }
-      key += ";";
+      key += ';';
     };
     add_shapes(layer.parameters());
     add_shapes(layer.borrowed());

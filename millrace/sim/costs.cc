@@ -8,6 +8,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/shard_range.h"
+#include "millrace/core/workspace.h"
 #include "millrace/sim/simulate.h"
 
 namespace millrace {
@@ -163,7 +164,7 @@ std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
       cost.parameter_bytes += layer.parameter_bytes;
       cost.stash_bytes += layer.stash_bytes + (starts[index] ? layer.shared_stash_bytes : 0);
       cost.kept_bytes += layer.kept_bytes;
-      cost.workspace_bytes = std::max(cost.workspace_bytes, scaled(layer.workspace_bytes));
+      cost.workspace_bytes = std::max(cost.workspace_bytes, scaled_workspace_bytes(layer, scale));
       largest_layer_bytes =
           std::max(largest_layer_bytes, layer.stash_bytes + layer.shared_stash_bytes);
     }

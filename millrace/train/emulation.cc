@@ -171,9 +171,12 @@ double Emulation::message_bytes(const MessageTag& tag, const at::Tensor& tensor)
 }
 
 double Emulation::parameter_scale(int stage, at::ScalarType dtype) const {
+  if (!config_.profile) {
+    return 1;
+  }
   const StageFacts& facts = stages_.at(static_cast<std::size_t>(stage));
   const double bytes = facts.flat_elements * static_cast<double>(c10::elementSize(dtype));
-  return config_.profile && facts.parameter_bytes > 0 ? bytes / facts.parameter_bytes : 1;
+  return facts.parameter_bytes > 0 ? bytes / facts.parameter_bytes : 1;
 }
 
 // The share of a stage's parameters that the tensor is of its flat buffer.

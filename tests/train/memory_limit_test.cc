@@ -54,7 +54,7 @@ TEST(MemoryLimit, OnlyOpenKeysChange) {
   const std::string plan = "plan = 'data-parallel'";
   const ResolvedRun roomy = prepared(wide_mlp(plan));
   EXPECT_EQ(roomy.plan.shard, Shard::kNothing);
-  const std::string tight = plan + limit(peak_bytes(roomy) * 4 / 5);
+  const std::string tight = plan + limit(peak_bytes(roomy) * 9 / 10);
   const ResolvedRun run = prepared(checked_config(wide_mlp(tight), WorkloadSource::kConfig));
   EXPECT_NE(run.plan.shard, Shard::kNothing);
   EXPECT_EQ(run.config.parallel.shard, run.plan.shard);

@@ -150,7 +150,10 @@ struct ArgumentCompiler {
       }
       return c10::IValue(std::move(list));
     };
-    return constant ? constant_argument(make({}, {})) : std::move(make);
+    if (constant) {
+      return constant_argument(make({}, {}));
+    }
+    return make;
   }
 
   [[noreturn]] void reject(const GraphArgument& given) const {
