@@ -13,6 +13,8 @@ namespace millrace {
 namespace {
 
 constexpr uint8_t kTieMessage = 114;
+// A larger parameter is summed in windows of this size, which bounds the copies in flight.
+constexpr int64_t kTieWindowElements = 2 << 20;
 
 }  // namespace
 
@@ -48,9 +50,14 @@ TiedGradients::TiedGradients(const WorkerSetup& setup, Communicator& communicato
       by_name[slot.name].push_back(std::move(holder));
     }
   }
-  for (auto& [name, tie] : by_name) {
-    if (tie.size() > 1) {
-      ties_.push_back(std::move(tie));
+  for (const auto& [name, tie] : by_name) {
+    const int64_t size = std::ranges::max(tie.front().ranges, {}, &ShardRange::end).end;
+    for (int64_t begin = 0; tie.size() > 1 && begin < size; begin += kTieWindowElements) {
+      for (Holder& holder : ties_.emplace_back(tie)) {
+        for (ShardRange& range : holder.ranges) {
+          range = intersection(range, {begin, begin + kTieWindowElements});
+        }
+      }
     }
   }
 }
@@ -132,9 +139,9 @@ void TiedGradients::add_received(std::size_t tie, const Holder& own, HeldStage& 
 
 Transfer TiedGradients::sum(const std::vector<std::unique_ptr<HeldStage>>& stages) {
   Transfer total;
-  // All sends come first: they never block, so no order of stages can deadlock.
-  for (const auto phase : {&TiedGradients::send, &TiedGradients::add_received}) {
-    for (std::size_t tie = 0; tie < ties_.size(); ++tie) {
+  // All ranks take the ties in one order, and sends never block, so no layout can deadlock.
+  for (std::size_t tie = 0; tie < ties_.size(); ++tie) {
+    for (const auto phase : {&TiedGradients::send, &TiedGradients::add_received}) {
       for (const std::unique_ptr<HeldStage>& held : stages) {
         const auto own = std::ranges::find(ties_[tie], held->index, &Holder::stage);
         if (own != ties_[tie].end()) {

@@ -23,7 +23,7 @@ SIZES = {
     },
     "large": {"n_layer": 36, "n_embd": 1280, "n_head": 20},  # 774 million parameters
 }
-UNPLANNED_BYTES = 1 * GB  # Python, PyTorch and Transformers
+UNPLANNED_BYTES = 1_400_000_000  # in process 0: Python, PyTorch, Transformers and the conversions
 
 
 def run(phase, size, *arguments):

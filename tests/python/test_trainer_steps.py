@@ -106,6 +106,12 @@ def test_zero_3_gathers_a_converted_model_layer_by_layer():
     assert_steps_match(model, token_loss, TOKEN_BATCHES, parallel=parallel, train={"clip_norm": 0.1})
 
 
+@pytest.mark.parametrize("shard", ["none", "zero-2"])
+def test_a_large_tied_gradient_is_summed_in_windows(shard):
+    model = TiedModel(width=32, vocabulary=70_000)  # a little more than one window
+    assert_steps_match(model, token_loss, TOKEN_BATCHES[:2], parallel=TWO_BY_TWO | {"shard": shard})
+
+
 def test_tied_weight_without_a_flush_is_rejected_before_profiling(capsys):
     model = TiedModel()
     parallel = {"workers": 2, "stages": 2, "schedule": "pipedream"}

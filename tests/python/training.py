@@ -16,12 +16,12 @@ LAYOUTS = {"two-stages": TWO_STAGES, "data-parallel": DATA_PARALLEL, "two-by-two
 class TiedModel(nn.Module):
     """A small language model in float64 whose head is its embedding."""
 
-    def __init__(self, width=6):
+    def __init__(self, width=6, vocabulary=11):
         super().__init__()
         torch.manual_seed(0)
-        self.embedding = nn.Embedding(11, width)
+        self.embedding = nn.Embedding(vocabulary, width)
         self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(3))
-        self.head = nn.Linear(width, 11)
+        self.head = nn.Linear(width, vocabulary)
         self.head.weight = self.embedding.weight
         self.double()
 
