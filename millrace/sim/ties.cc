@@ -34,16 +34,16 @@ Profile with_tied_copies(Profile profile, const std::vector<TiedWeight>& ties, c
     const auto owner = std::ranges::find(profile.layers, tie.owner, &LayerProfile::name);
     const auto user = std::ranges::find(profile.layers, tie.user, &LayerProfile::name);
     MILLRACE_CHECK(owner != profile.layers.end() && user != profile.layers.end(), tie.name);
+    const auto bytes = static_cast<double>(tie.bytes);
     if (&stage == &home || !copies.emplace(&stage, tie.owner, tie.name).second) {
+      const auto counted = static_cast<double>(user->parameter_bytes);
+      user->update_s *= 1 - bytes / std::max({1.0, bytes, counted});
+      user->parameter_bytes -= std::min(tie.bytes, user->parameter_bytes);
       continue;
     }
-    const auto bytes = static_cast<double>(tie.bytes);
-    const double share =
-        bytes / std::max({1.0, bytes, static_cast<double>(owner->parameter_bytes)});
     const double transfer_s =
         tie_transfer_s(cluster, home.ranks.front(), stage.ranks.front(), bytes);
-    user->parameter_bytes += tie.bytes;
-    user->update_s += share * owner->update_s + transfer_s;
+    user->update_s += transfer_s;
     owner->update_s += transfer_s;
   }
   return profile;

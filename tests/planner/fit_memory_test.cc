@@ -180,7 +180,8 @@ TEST(FitMemory, ALargerDeviceTakesMoreLayers) {
   EXPECT_EQ(testing::shape(make_plan("auto", request)), "1x1 3x1");
 }
 
-TEST(FitMemory, CountsTheCopyOfATiedWeight) {
+// A profile counts a tied weight with every layer that uses it.
+TEST(FitMemory, CountsATiedWeightOncePerStage) {
   const Profile profile = weights_only();
   const Cluster cluster = testing::flat(2, 1e6);
   PlanRequest request = adam_request(profile, cluster);
@@ -188,9 +189,9 @@ TEST(FitMemory, CountsTheCopyOfATiedWeight) {
   const Outcome untied = outcome_of(pipeline, request);
   request.run.ties = {{"l0", "weight", "l2", 500'000}, {"l0", "weight", "l3", 500'000}};
   const Outcome tied = outcome_of(pipeline, request);
-  EXPECT_EQ(tied.peak_bytes, untied.peak_bytes + 4 * 500'000);
+  EXPECT_EQ(tied.peak_bytes, untied.peak_bytes) << "the first stage is unchanged";
   EXPECT_NEAR(tied.step_s, untied.step_s + 0.5, 1e-9);
-  EXPECT_EQ(outcome_of(make_plan("one", request), request).peak_bytes, 16'000'000);
+  EXPECT_EQ(outcome_of(make_plan("one", request), request).peak_bytes, 12'000'000);
 }
 
 }  // namespace

@@ -178,7 +178,9 @@ TEST(SimulatedShards, ATiedWeightKeepsItsUnitWhole) {
     PlanSimulation settings;
     const Simulation untied = simulate_plan(plan, profile, cluster, 2, settings);
     settings.ties = {{"a", "weight", "c", 8'000'000}};
-    const Simulation tied = simulate_plan(plan, profile, cluster, 2, settings);
+    Profile with_tie = profile;
+    with_tie.layers.back().parameter_bytes += 8'000'000;
+    const Simulation tied = simulate_plan(plan, with_tie, cluster, 2, settings);
     return tied.ranks[0].memory.total() - untied.ranks[0].memory.total();
   };
   EXPECT_EQ(added_bytes(Shard::kZero1), 0);

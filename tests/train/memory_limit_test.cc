@@ -76,6 +76,27 @@ TEST(MemoryLimit, AStoredPlanIsCheckedAgain) {
               HasSubstr("fits in memory"));
 }
 
+TEST(MemoryLimit, ThePredictionCountsATiedWeightOncePerStage) {
+  const auto predicted_weight_bytes = [](const std::string& layout) {
+    const ResolvedRun run = prepare(
+        checked_document(parse_toml("[model]\nname = 'gpt'\nlayers = 1\nwidth = 16\nheads = 2\n"
+                                    "tied = true\n[data]\nname = 'text'\npath = 'LICENSE'\n"
+                                    "length = 4\n[train]\nbatch = 2\n[parallel]\n"
+                                    "cluster = 'tests/processes/cluster.toml'\n" +
+                                        layout,
+                                    "run.toml"),
+                         WorkloadSource::kConfig),
+        {.profile_s = 0.01});
+    int64_t bytes = 0;
+    for (const MemoryUse& rank : run.plan.memory) {
+      bytes += rank.weight_bytes;
+    }
+    return bytes - 4 * run.model().num_parameters();
+  };
+  EXPECT_EQ(predicted_weight_bytes("workers = 1"), 0);
+  EXPECT_EQ(predicted_weight_bytes("workers = 2\nstages = 2"), 4 * 256 * 16) << "one embedding";
+}
+
 TEST(MemoryLimit, RanksShareTheHostsMemory) {
   RunConfig config = wide_mlp("");
   config.parallel.cluster = "auto";

@@ -134,20 +134,20 @@ void StageBalance::calibrate(const Plan& plan, const std::vector<MemoryUse>& mem
   }
   for (std::size_t stage = 0; stage < stages_.size(); ++stage) {
     double parameters = 0;
-    double copies = 0;  // of tied weights, which stay with the stage
+    double shared = 0;  // tied weights that the profile counts again, but the stage holds once
     double activations = 0;
     for (const std::string& name : plan.stages[stage].layers) {
       const LayerProfile& layer = request.profile.layers[index_of.at(name)];
       parameters += static_cast<double>(layer.parameter_bytes);
-      copies += static_cast<double>(tied.layers[index_of.at(name)].parameter_bytes -
-                                    layer.parameter_bytes);
+      shared += static_cast<double>(layer.parameter_bytes -
+                                    tied.layers[index_of.at(name)].parameter_bytes);
       activations += activation_measure(layer, plan.recompute);
     }
     const MemoryUse& use = memory[stage];
     const auto state =
         static_cast<double>(use.weight_bytes + use.gradient_bytes + use.optimizer_bytes);
     StageModel& model = stages_[stage];
-    model.per_parameter_byte = parameters + copies > 0 ? state / (parameters + copies) : 0;
+    model.per_parameter_byte = parameters > shared ? state / (parameters - shared) : 0;
     model.per_activation_byte =
         activations > 0 ? static_cast<double>(use.stash_bytes) / activations : 0;
     model.fixed_bytes = static_cast<double>(use.total()) - model.per_parameter_byte * parameters -
