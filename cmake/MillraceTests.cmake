@@ -20,6 +20,8 @@ function(millrace_test_properties test file)
   elseif(file MATCHES "_slow\\.py$")
     list(APPEND arg_LABELS full)
     set(timeout_s 3600)
+  elseif(file MATCHES "test_trainer_steps\\.py$")
+    set(timeout_s 1800)  # `./check --full` runs it on every architecture and layout
   elseif(file MATCHES "_multiproc_test\\.")
     list(APPEND arg_LABELS multiproc)
     set_property(TEST ${test} PROPERTY PROCESSORS 2)

@@ -28,12 +28,15 @@ samples = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, args.le
 folder = args.model
 if not Path(folder).is_dir():
     folder = snapshot_download(args.model, allow_patterns=["model*.safetensors*"])
+config = AutoConfig.from_pretrained(args.model)
 with torch.device("meta"):  # shapes without values
-    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(args.model)).float()
+    model = AutoModelForCausalLM.from_config(config).float()  # type: ignore[no-untyped-call]
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5)
-options = {"parallel": {"stages": args.processes}, "train": {"clip_norm": 1.0, "max_steps": args.steps}}
+parallel, train = {"stages": args.processes}, {"clip_norm": 1.0, "max_steps": args.steps}
 
-with millrace.Trainer(model, optimizer, weights=folder, processes=args.processes, **options) as trainer:
+with millrace.Trainer(
+    model, optimizer, weights=folder, processes=args.processes, parallel=parallel, train=train
+) as trainer:
     trainer.fit(samples, batch_size=args.batch)
     trainer.export_weights(args.output)  # closing writes nothing back to a model on the meta device
 tokenizer.save_pretrained(args.output)

@@ -28,7 +28,6 @@ struct StepEvent {
   double lr = 0;
   std::optional<double> gradient_norm;  // of the mean gradient before clipping, with clip_norm
   bool skipped = false;                 // no update was made: on_nonfinite = "skip"
-  std::optional<double> loss_scale{};   // that this step used, with precision = "fp16"
 };
 
 struct EvalEvent {

@@ -147,11 +147,6 @@ struct TrainConfig {
   // Who prepares the next microbatches' samples: a thread beside each rank, or the rank itself.
   std::string loading = "parallel";  // or "inline"
   std::string dtype = "float32";
-  // "bf16" or "fp16": mixed precision, with float32 master weights. "full": everything in `dtype`.
-  std::string precision = "full";
-  std::string reduction_dtype = "float32";  // of gradients between replicas, in mixed precision
-  double loss_scale = 65536;                // the initial one, under "fp16"
-  int64_t loss_scale_steps = 2000;          // without an overflow, after which the scale doubles
   // What layers compute on: "cpu"; "cuda:N"; or "cuda", of which each rank of a host takes the
   // next.
   std::string device = "cpu";

@@ -1,4 +1,4 @@
-// Tied weights in predictions. A profile counts a tied weight once, with the layer that owns it.
+// Tied weights in predictions. A profile counts a tied weight with every layer that uses it.
 #pragma once
 
 #include <cstdint>
@@ -19,9 +19,9 @@ struct TiedWeight {
   int64_t bytes = 0;
 };
 
-// The profile under this plan. Each other stage that uses a tied weight holds and updates one copy
-// of it. Before the update, it and the owner's stage send each other their gradients of the weight,
-// which counts as update time in both.
+// The profile under this plan, in which each stage holds and updates a tied weight once. Before the
+// update, the owner's stage and every other send each other their gradients of the weight, which
+// counts as update time in both.
 Profile with_tied_copies(Profile profile, const std::vector<TiedWeight>& ties, const Plan& plan,
                          const Cluster& cluster);
 

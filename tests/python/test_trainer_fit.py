@@ -186,13 +186,12 @@ class Heads(torch.nn.Module):
         return self.second(self.first(x).view(x.shape[0], self.count, -1).softmax(-1).flatten(1))
 
 
-def test_a_resume_lists_a_changed_computation():
+def test_a_resume_lists_a_changed_computation(tmp_path):
     data = TensorDataset(torch.randn(16, 8), torch.randint(3, (16,)))
     for epochs, heads, is_listed in [(1, 2, False), (2, 2, False), (3, 4, True)]:
         with trainer_of(Heads(heads), parallel={"workers": 1}, run_dir="run", resume="auto") as trainer:
             trainer.fit(data, epochs=epochs, batch_size=8)
-        with open("run/metrics.jsonl") as log:
-            assert ("graph.operators" in log.read()) == is_listed
+        assert ("graph.operators" in (tmp_path / "run/metrics.jsonl").read_text()) == is_listed
 
 
 def test_wrong_data_is_rejected():
