@@ -148,7 +148,7 @@ struct ArgumentCompiler {
           list.push_back(size);
         }
       }
-      return c10::IValue(std::move(list));
+      return c10::IValue(list);
     };
     if (constant) {
       return constant_argument(make({}, {}));
