@@ -1,5 +1,5 @@
 // Layers that compute on a device: the same training as on the host. The device is one whose memory
-// the host cannot touch (far_device.h), so that whatever forgets a copy crashes.
+// the host cannot touch (test_device.h), so that whatever forgets a copy crashes.
 #include "millrace/model/device.h"
 
 #include <gmock/gmock.h>
@@ -15,8 +15,8 @@
 #include "millrace/profiler/profile_model.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/session.h"
+#include "tests/support/test_device.h"
 #include "tests/support/torch/tiny.h"
-#include "tests/train/far_device.h"
 #include "tests/train/train_testing.h"
 
 namespace millrace {
@@ -27,7 +27,7 @@ using testing::plan_of;
 struct Trained {
   std::map<std::string, at::Tensor> state;
   double evaluated = 0;
-  testing::FarTraffic traffic;
+  testing::DeviceTraffic traffic;
 };
 
 struct Run {
@@ -45,10 +45,10 @@ Trained train_on(const at::Device& device, Run run) {
   const SampleOrder order(run.data.size(), run.train.batch, 1);
   Session session(
       {.model = &run.model, .plan = run.plan, .policy = run.policy, .train = run.train});
-  testing::take_far_traffic();
+  testing::take_device_traffic();
   Trained trained;
   EXPECT_EQ(session.train(run.data, order, 0, 0, kSteps, {}), kSteps);
-  trained.traffic = testing::take_far_traffic();
+  trained.traffic = testing::take_device_traffic();
   trained.evaluated = session.evaluate(run.data, run.train.batch).loss;
   trained.state = testing::state_of(session);
   return trained;
@@ -57,9 +57,9 @@ Trained train_on(const at::Device& device, Run run) {
 void expect_equal(const Run& run, double tolerance, const std::string& what) {
   SCOPED_TRACE(what);
   const Trained host = train_on(at::kCPU, run);
-  const Trained there = train_on(testing::far_device(), run);
-  EXPECT_EQ(host.traffic.there, 0);
-  EXPECT_GT(there.traffic.there, 0);
+  const Trained there = train_on(testing::test_device(), run);
+  EXPECT_EQ(host.traffic.to_device, 0);
+  EXPECT_GT(there.traffic.to_device, 0);
   EXPECT_NEAR(there.evaluated, host.evaluated, tolerance * host.evaluated);
   ASSERT_EQ(there.state.size(), host.state.size());
   for (const auto& [name, tensor] : host.state) {
@@ -105,13 +105,13 @@ TEST(ComputeDevice, OnlyWhatIsNeededTravels) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(72);
   const Trained trained =
-      train_on(testing::far_device(),
+      train_on(testing::test_device(),
                {model, data, plan_of(model, {7}, 1, "gpipe", 4), testing::config_of(12, 0.05)});
   const int64_t weights = Stage(model, 0, 7).flat_elements();
   const int64_t inputs = 12 * 8;
   const int64_t outputs = 12 * 4;  // to the loss, and its gradient back
-  EXPECT_EQ(trained.traffic.there, kSteps * 8 * (weights + inputs + outputs));
-  EXPECT_EQ(trained.traffic.back, kSteps * 8 * (weights + outputs));
+  EXPECT_EQ(trained.traffic.to_device, kSteps * 8 * (weights + inputs + outputs));
+  EXPECT_EQ(trained.traffic.to_host, kSteps * 8 * (weights + outputs));
 }
 
 TEST(ComputeDevice, ImageLayersAgree) {
@@ -189,19 +189,19 @@ TEST(ComputeDevice, IsProfiledWithItsCopies) {
   request.samples = 8;
   request.seconds = 0;
   request.peak = false;
-  request.train.device = testing::far_device().str();
-  testing::take_far_traffic();
+  request.train.device = testing::test_device().str();
+  testing::take_device_traffic();
   const Profile profile = profile_model(request);
   ASSERT_EQ(profile.layers.size(), 7U);
   EXPECT_GT(profile.layers[0].forward_s, 0);
   EXPECT_GT(profile.layers[0].update_s, 0);
-  EXPECT_GT(testing::take_far_traffic().there, 0);
+  EXPECT_GT(testing::take_device_traffic().to_device, 0);
 }
 
 TEST(ComputeDevice, OneThatIsNotThereIsRefused) {
   EXPECT_EQ(compute_device("cpu", 3), at::Device(at::kCPU));
   EXPECT_THAT(compute_devices(), ::testing::Contains("cpu"));
-  const std::string far = testing::far_device().str();
+  const std::string far = testing::test_device().str();
   const auto refusal = [](const std::string& name) {
     try {
       compute_device(name, 0);

@@ -1,4 +1,4 @@
-#include "tests/train/far_device.h"
+#include "tests/support/test_device.h"
 
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
@@ -160,12 +160,12 @@ void register_device() {
 
 }  // namespace
 
-at::Device far_device() {
+at::Device test_device(int index) {
   static const bool known = (register_device(), true);
   static_cast<void>(known);
-  return {kType, 0};
+  return {kType, static_cast<c10::DeviceIndex>(index)};
 }
 
-FarTraffic take_far_traffic() { return {bytes_there.exchange(0), bytes_back.exchange(0)}; }
+DeviceTraffic take_device_traffic() { return {bytes_there.exchange(0), bytes_back.exchange(0)}; }
 
 }  // namespace millrace::testing
