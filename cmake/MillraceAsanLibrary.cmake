@@ -36,7 +36,7 @@ execute_process(COMMAND "${CMAKE_CXX_COMPILER}" -print-file-name=libasan.so
 # The workers of `runtime` run only inside a session, so some tests of `train` are among these.
 set(tests "${PROJECT_SOURCE_DIR}/tests")
 file(GLOB sources CONFIGURE_DEPENDS "${tests}/runtime/*_test.cc" "${tests}/exchange/*_test.cc"
-     "${tests}/comm/inproc/*_test.cc")
+     "${tests}/comm/inproc/*_test.cc" "${tests}/comm/joined/device_test.cc")
 list(FILTER sources EXCLUDE REGEX "_(slow|multiproc|mpirun)_test\\.cc$")
 foreach(source IN LISTS sources ITEMS "${tests}/train/session_test.cc" "${tests}/train/schedules_test.cc"
         "${tests}/train/rule_cases_test.cc" "${tests}/train/shard_test.cc")

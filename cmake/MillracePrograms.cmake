@@ -70,7 +70,7 @@ millrace_python_tests()
 file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
 set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${MPI_CXX_INCLUDE_DIRS}
              ${Python_INCLUDE_DIRS} ${nvidia_includes})
-set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS> USE_C10D_NCCL)
+set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS>)
 file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++20\n-Wshadow\n-I.
 -isystem$<JOIN:$<FILTER:${includes},EXCLUDE,^(${PROJECT_SOURCE_DIR}|/usr/include)$>,\n-isystem>
 -D$<JOIN:${definitions},\n-D>\n")

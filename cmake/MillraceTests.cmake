@@ -48,6 +48,16 @@ function(millrace_suites_filter file var)
   set(${var} "${filter}" PARENT_SCOPE)
 endfunction()
 
+# Gives a test program the mock device. It is static, so only programs that call it contain it.
+function(millrace_link_test_device target)
+  if(NOT TARGET millrace_test_device)
+    file(GLOB_RECURSE source CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/support/test_device.cc")
+    add_library(millrace_test_device STATIC ${source})
+    millrace_precompiled(millrace_test_device TORCH TESTS)
+  endif()
+  target_link_libraries(${target} PRIVATE millrace_test_device)
+endfunction()
+
 # millrace_tests(NAME LABEL label): tests/NAME/**/*_test.cc as one program, millrace_NAME_test. With
 # the label upper every test is its own ctest entry; with torch every file is one, since a process
 # takes more than a second to load libtorch. Slow and multi-process files always are one entry.
@@ -71,6 +81,7 @@ function(millrace_tests name)
   set_property(TARGET ${target} PROPERTY RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
   if(arg_LABEL STREQUAL "torch")
     millrace_precompiled(${target} TORCH TESTS)
+    millrace_link_test_device(${target})
     target_link_libraries(${target} PRIVATE millrace_library PNG::PNG JPEG::JPEG)
   else()
     millrace_precompiled(${target} TESTS)
@@ -103,6 +114,7 @@ endfunction()
 function(millrace_mpirun_tests name sources)
   set(target millrace_${name}_mpirun_test)
   add_executable(${target} ${sources})
+  millrace_link_test_device(${target})
   target_link_libraries(${target} PRIVATE millrace_library millrace_mpi MPI::MPI_CXX GTest::gmock_main)
   set_property(TARGET ${target} PROPERTY RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
   millrace_precompiled(${target} TORCH TESTS)

@@ -73,15 +73,37 @@ find_package(JPEG REQUIRED)
 set(MPI_CXX_SKIP_MPICXX ON)
 find_package(MPI QUIET COMPONENTS CXX)
 
+# Defines millrace_cuda_headers if CUDA's and NCCL's headers are there, and millrace_cuda, which links
+# too. PyPI's PyTorch installs them beside itself, except CUDA's crt/, which Triton has.
+if(NOT MILLRACE_CUDA AND NOT MILLRACE_TESTS)
+  return()
+endif()
+file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
 if(MILLRACE_CUDA)
-  # PyPI's PyTorch installs CUDA's and NCCL's headers beside itself.
-  file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
   find_package(CUDAToolkit QUIET)
-  find_path(CUDA_INCLUDE_DIR crt/host_defines.h REQUIRED HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
-  find_path(NCCL_INCLUDE_DIR nccl.h REQUIRED HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
+  set(cuda_required REQUIRED)
+endif()
+find_path(CUDA_INCLUDE_DIR crt/host_defines.h ${cuda_required}
+          HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS}
+          PATHS /usr/local/cuda/include "${MILLRACE_TORCH_DIR}/../triton/backends/nvidia/include")
+find_path(NCCL_INCLUDE_DIR nccl.h ${cuda_required} HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
+if(CUDA_INCLUDE_DIR AND NCCL_INCLUDE_DIR AND EXISTS "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
+  add_library(millrace_cuda_headers INTERFACE)
+  target_include_directories(millrace_cuda_headers SYSTEM INTERFACE
+    ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR} ${nvidia_includes})
+elseif(MILLRACE_CUDA)
+  message(FATAL_ERROR "MILLRACE_CUDA needs a CUDA build of PyTorch, and ${MILLRACE_TORCH_DIR} is none.")
+else()
+  message(STATUS "Millrace: no CUDA build of PyTorch with headers; no test compiles the NCCL backend")
+endif()
+
+if(MILLRACE_CUDA)
+  find_library(NCCL_LIBRARY NAMES libnccl.so.2 nccl NAMES_PER_DIR REQUIRED
+               HINTS "${MILLRACE_TORCH_DIR}/../nvidia/nccl/lib" "${MILLRACE_TORCH_DIR}/lib"
+                     ${CUDAToolkit_LIBRARY_DIR})
   add_library(millrace_cuda INTERFACE)
-  target_include_directories(millrace_cuda SYSTEM INTERFACE ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR})
-  target_compile_definitions(millrace_cuda INTERFACE USE_C10D_NCCL)
+  # libtorch_cuda registers its kernels when it is loaded, and no symbol of it is used.
   target_link_libraries(millrace_cuda INTERFACE
-    "${MILLRACE_TORCH_DIR}/lib/libtorch_cuda.so" "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
+    "-Wl,--push-state,--no-as-needed,${MILLRACE_TORCH_DIR}/lib/libtorch_cuda.so,--pop-state"
+    "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so" "${NCCL_LIBRARY}")
 endif()

@@ -29,6 +29,9 @@ struct CodecBound {
   double up_to = std::numeric_limits<float>::max();
 };
 
+// The 16-bit dtype to which a codec only rounds, so that a device can apply it by a cast.
+enum class CodecCast { kNone, kFloat16, kBfloat16 };
+
 // Without state: any number of threads may use one. Bytes are in the machine's order.
 class Codec {
  public:
@@ -36,6 +39,7 @@ class Codec {
   // Exact size of a block of n elements; 0 for none.
   virtual int64_t wire_bytes(int64_t n) const = 0;
   virtual CodecBound bound() const = 0;
+  virtual CodecCast cast() const { return CodecCast::kNone; }
   // `bytes` is of wire_bytes(values.size()). Zeros stay zeros and NaNs stay NaNs; infinities stay
   // infinities or become NaNs.
   virtual void encode(std::span<const float> values, std::span<std::byte> bytes) const = 0;

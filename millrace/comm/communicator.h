@@ -3,6 +3,9 @@
 //
 // One Communicator object a rank, used from that rank's thread only. Every operation has a
 // deadline, a sequence number or tag, and a fingerprint (shape, dtype).
+//
+// Tensors may be on any device. Calls are ordered with the calling thread's current stream, so
+// callers neither synchronize before a send nor protect the memory of what they receive.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -46,8 +49,10 @@ class Group {
   virtual const std::vector<int>& ranks() const = 0;
   virtual int member() const = 0;  // this rank's index in ranks()
 
-  // Sums a contiguous float32 or float64 tensor over the members, in place, adding in member order
-  // on every element, so that the result is bit for bit the same on all members and for any timing.
+  // Sums a contiguous floating-point tensor over the members, in place, adding in member order on
+  // every element, so that the result is bit for bit the same on all members and for any timing.
+  // float16 and bfloat16 are summed in float32 and rounded once. NCCL sums in the tensor's dtype,
+  // and needs all members on GPUs or all on the host. On return the device has finished the sum.
   // Blocks at most the engine's timeout. Throws kTimeout, kPeerLost (the group is unusable
   // afterwards, the values of `tensor` undefined); kInvalidArgument on unlike shapes or dtypes and
   // on what cannot be summed: on all members, before any element changed.
@@ -61,9 +66,9 @@ class Communicator {
   virtual int rank() const = 0;
   virtual int world_size() const = 0;
 
-  // Never blocks; the tensor is held until taken. An undefined tensor is a valid message (an empty
-  // part). The receiver gets the tensor itself where the engine can (no copy): do not write to it
-  // afterwards.
+  // Waits for the tensor's device, never for the receiver; the tensor is held until taken. An
+  // undefined tensor is a valid message (an empty part). The receiver gets the tensor itself where
+  // the engine can (no copy): do not write to it afterwards.
   virtual Transfer send(int to, const MessageTag& tag, at::Tensor tensor) = 0;
 
   // Tells the engine that a message will be wanted, so that it can be fetched early. May be
@@ -71,7 +76,8 @@ class Communicator {
   virtual void expect(int from, const MessageTag& tag, const Fingerprint& fingerprint) = 0;
 
   // Blocks until the message is here. `expected` null: any shape; `transfer` null: not wanted.
-  // Errors: see Mailboxes::receive.
+  // The receiver moves the result: it is on the sender's device within a process, on the host from
+  // Gloo and MPI, and on the process's GPU from NCCL. Errors: see Mailboxes::receive.
   virtual at::Tensor receive(int from, const MessageTag& tag, const Fingerprint* expected,
                              Transfer* transfer) = 0;
 

@@ -11,26 +11,32 @@
 #include "millrace/comm/joined/delayed_wire.h"
 #include "millrace/comm/mpi/mpi_wire.h"
 #ifdef MILLRACE_HAVE_NCCL
-#include "millrace/comm/c10d/nccl_reduction.h"
+#include "millrace/comm/c10d/nccl_backend.h"
 #endif
 
 namespace millrace {
 namespace {
 
-#ifdef MILLRACE_HAVE_NCCL
-// Messages go by Gloo, so that only reductions need a GPU.
-std::unique_ptr<Wire> join_nccl(const WorldPlace& place,
-                                const std::shared_ptr<ControlPlane>& control, int num_ranks,
-                                double timeout_s) {
-  if (num_ranks != place.num_processes) {
+// Null unless the engine has one. Gloo then carries host tensors and the backend's headers.
+MakeDeviceBackend device_backend_of(const WorldPlace& place,
+                                    [[maybe_unused]] const std::shared_ptr<ControlPlane>& control,
+                                    const JoinedOptions& options) {
+  if (place.engine != "nccl") {
+    return nullptr;
+  }
+  if (options.num_ranks != place.num_processes) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("backend `nccl` needs one process per rank, because all-reduces that "
                             "share a GPU can deadlock; found {} ranks in {} processes",
-                            num_ranks, place.num_processes));
+                            options.num_ranks, place.num_processes));
   }
-  return join_gloo(control, timeout_s, nccl_reductions(place.local_process));
-}
+#ifdef MILLRACE_HAVE_NCCL
+  const WorldGeneration world = control->generation();
+  return nccl_backend(group_store(control, world.number, "nccl", options.timeout_s), world.process);
+#else
+  return nullptr;  // meet_processes() has refused the engine
 #endif
+}
 
 // Beside this library, if Millrace was built with MPI.
 std::filesystem::path mpi_module() {
@@ -51,20 +57,6 @@ std::unique_ptr<Wire> load_and_join_mpi(const WorldPlace& place, double timeout_
                     ::dlerror()));
   }
   return (*static_cast<decltype(&millrace_join_mpi)>(entry))(place, timeout_s);
-}
-
-std::unique_ptr<Wire> join_wire(const WorldPlace& place,
-                                const std::shared_ptr<ControlPlane>& control,
-                                [[maybe_unused]] int num_ranks, double timeout_s) {
-  if (place.engine == "mpi") {
-    return load_and_join_mpi(place, timeout_s);
-  }
-#ifdef MILLRACE_HAVE_NCCL
-  if (place.engine == "nccl") {
-    return join_nccl(place, control, num_ranks, timeout_s);
-  }
-#endif
-  return join_gloo(control, timeout_s);
 }
 
 }  // namespace
@@ -105,7 +97,12 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
 std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
                                         const std::shared_ptr<ControlPlane>& control,
                                         JoinedOptions options, double link_delay_s) {
-  std::unique_ptr<Wire> wire = join_wire(place, control, options.num_ranks, options.timeout_s);
+  options.device_backend = device_backend_of(place, control, options);
+  if (place.local_process > 0 || !place.started_by.empty()) {  // by hand, 0 may mean "not set"
+    options.local_process = place.local_process;
+  }
+  std::unique_ptr<Wire> wire = place.engine == "mpi" ? load_and_join_mpi(place, options.timeout_s)
+                                                     : join_gloo(control, options.timeout_s);
   if (link_delay_s > 0) {
     wire = delayed_wire(std::move(wire), link_delay_s);
   }

@@ -46,7 +46,7 @@ bool shape_fits_payload(const Frame& frame) {
 }  // namespace
 
 std::string frame_layout() {
-  return fmt::format("protocol 2, frames {:#x} of {} bytes, {}", Frame::kMagic, sizeof(Frame),
+  return fmt::format("protocol 3, frames {:#x} of {} bytes, {}", Frame::kMagic, sizeof(Frame),
                      std::endian::native == std::endian::little ? "little-endian" : "big-endian");
 }
 
@@ -56,7 +56,8 @@ Frame parse_frame(std::span<const std::byte> bytes) {
   }
   Frame frame;
   std::memcpy(static_cast<void*>(&frame), bytes.data(), kFrameHeaderBytes);
-  if (frame.magic != Frame::kMagic || frame.kind > Frame::Kind::kBye) {
+  if (frame.magic != Frame::kMagic || frame.kind > Frame::Kind::kBye ||
+      frame.content > Frame::Content::kDeviceReply) {
     throw malformed_frame("its format is unknown");
   }
   if (frame.bytes > Frame::kMaxPayloadBytes) {

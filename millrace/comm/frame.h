@@ -28,6 +28,13 @@ struct Frame {
     kBye,      // the last frame of a process that ends well
   };
 
+  // What the tensor of a message is; see joined/device_transfers.h.
+  enum class Content : uint8_t {
+    kTensor,        // the message itself
+    kDeviceHeader,  // announces a tensor that a device backend carries
+    kDeviceReply,   // answers such a header
+  };
+
   uint32_t magic = kMagic;
   Kind kind = Kind::kMessage;
   uint8_t tag_kind = 0;
@@ -44,6 +51,7 @@ struct Frame {
   uint64_t sequence = 0;  // of frames from this process to that one, from 0
   uint64_t bytes = 0;     // of the payload
   uint16_t lane = 0;
+  Content content = Content::kTensor;
   alignas(16) std::array<std::byte, kInlineBytes> inlined;
 
   bool is_inline() const { return bytes <= kInlineBytes; }

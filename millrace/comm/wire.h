@@ -38,14 +38,14 @@ class WireListener {
 class NativeReduction {
  public:
   virtual ~NativeReduction() = default;
-  // Sums a contiguous float32 or float64 tensor in place. Throws kTimeout or kPeerLost.
+  // Sums a contiguous float32 or float64 host tensor in place. Throws kTimeout or kPeerLost.
   virtual void all_reduce_sum(at::Tensor& tensor, double timeout_s) = 0;
 };
 
 class Wire {
  public:
   virtual ~Wire() = default;
-  virtual std::string engine() const = 0;  // "gloo", "nccl", "mpi"
+  virtual std::string engine() const = 0;  // "gloo", "mpi"
   virtual int process() const = 0;
   virtual int num_processes() const = 0;
   virtual std::string host_of(int process) const = 0;

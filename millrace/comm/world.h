@@ -33,8 +33,12 @@ class World {
   virtual int num_processes() const = 0;
   virtual int process_of(int rank) const = 0;
   virtual std::string engine() const = 0;  // "inproc"; or what carries messages between processes
-  // A rank's number among those of its host.
+  // A rank's number among those with its host's name. All processes give the same answer.
   virtual int place_on_host(int rank) const = 0;
+  // A local rank uses the GPU of this number, modulo the visible ones: the launcher's local process
+  // index x ranks per process + the rank's number in its process. Without that index it is
+  // place_on_host(), which cannot tell that containers share a host.
+  virtual int device_place(int rank) const { return place_on_host(rank); }
 
   virtual std::unique_ptr<Communicator> communicator(int rank) = 0;  // a local one; any thread
   // Ends every wait of every rank, in all processes. Any thread; the first cause wins.

@@ -23,7 +23,7 @@ struct Bf16 {
 }  // namespace
 
 std::unique_ptr<Codec> bf16(const MethodOptions&) {
-  return std::make_unique<internal::HalfCodec<Bf16>>();
+  return std::make_unique<internal::HalfCodec<Bf16, CodecCast::kBfloat16>>();
 }
 
 }  // namespace millrace::builtin_codecs

@@ -45,7 +45,7 @@ struct Fp16 {
 }  // namespace
 
 std::unique_ptr<Codec> fp16(const MethodOptions&) {
-  return std::make_unique<internal::HalfCodec<Fp16>>();
+  return std::make_unique<internal::HalfCodec<Fp16, CodecCast::kFloat16>>();
 }
 
 }  // namespace millrace::builtin_codecs

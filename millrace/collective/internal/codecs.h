@@ -30,11 +30,12 @@ inline void check_sizes(const Codec& codec, std::size_t num_values, std::size_t 
 
 // `Half::narrow` turns the bits of a float into 16, `Half::widen` those into the bits of a float;
 // both without branches, so that the loops become vector instructions.
-template <typename Half>
+template <typename Half, CodecCast Cast = CodecCast::kNone>
 class HalfCodec final : public Codec {
  public:
   int64_t wire_bytes(int64_t n) const override { return 2 * n; }
   CodecBound bound() const override { return Half::kBound; }
+  CodecCast cast() const override { return Cast; }
 
   void encode(std::span<const float> values, std::span<std::byte> bytes) const override {
     check_sizes(*this, values.size(), bytes.size());

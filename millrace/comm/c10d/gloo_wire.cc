@@ -38,13 +38,12 @@ constexpr std::chrono::seconds kLastWords(1);
 
 class GlooWire final : public Wire {
  public:
-  GlooWire(std::shared_ptr<ControlPlane> control, double timeout_s, MakeReduction make_reduction)
+  GlooWire(std::shared_ptr<ControlPlane> control, double timeout_s)
       : control_(control),
         owned_control_(std::move(control)),
         world_(owned_control_->generation()),
         address_(owned_control_->address()),
         timeout_s_(timeout_s),
-        make_reduction_(std::move(make_reduction)),
         device_(make_gloo_device(address_)) {
     for (int process = 0; process < num_processes(); ++process) {
       peers_.push_back(std::make_unique<Peer>());
@@ -76,7 +75,7 @@ class GlooWire final : public Wire {
     }
   }
 
-  std::string engine() const override { return make_reduction_ ? "nccl" : "gloo"; }
+  std::string engine() const override { return "gloo"; }
   int process() const override { return world_.process; }
   int num_processes() const override { return static_cast<int>(world_.hosts.size()); }
   std::string host_of(int process) const override {
@@ -172,8 +171,7 @@ class GlooWire final : public Wire {
         static_cast<int>(std::ranges::find(processes, world_.process) - processes.begin());
     const auto size = static_cast<int>(processes.size());
     const auto store = group_store(control_, world_.number, name, timeout_s);
-    return make_reduction_ ? make_reduction_(store, index, size)
-                           : make_gloo_reduction(device_, store, index, size, timeout_s);
+    return make_gloo_reduction(device_, store, index, size, timeout_s);
   }
 
   void close(double timeout_s, bool failed) override {
@@ -622,7 +620,6 @@ class GlooWire final : public Wire {
   const WorldGeneration world_;
   const std::string address_;
   const double timeout_s_;
-  const MakeReduction make_reduction_;
   const GlooDevice device_;
   std::vector<std::unique_ptr<Peer>> peers_;
   WireListener* listener_ = nullptr;
@@ -632,9 +629,8 @@ class GlooWire final : public Wire {
 
 }  // namespace
 
-std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s,
-                                MakeReduction make_reduction) {
-  auto wire = std::make_unique<GlooWire>(std::move(control), timeout_s, std::move(make_reduction));
+std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s) {
+  auto wire = std::make_unique<GlooWire>(std::move(control), timeout_s);
   wire->connect_process_0();
   return wire;
 }

@@ -2,9 +2,11 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cstring>
 
 #include "millrace/base/text.h"
+#include "millrace/comm/device_tensors.h"
 #include "millrace/comm/inproc/sum.h"
 
 namespace millrace {
@@ -14,10 +16,7 @@ const char* problem_of(const at::Tensor& tensor) {
   if (!tensor.defined()) {
     return "is undefined";
   }
-  if (!tensor.device().is_cpu()) {
-    return "is not in host memory";
-  }
-  if (tensor.scalar_type() != at::kFloat && tensor.scalar_type() != at::kDouble) {
+  if (!is_summable(tensor.scalar_type())) {
     return "is of another dtype";
   }
   if (!tensor.is_contiguous()) {
@@ -64,8 +63,8 @@ void InprocGroup::check_usable(const std::vector<void*>& items,
   }
   if (!problems.empty()) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("a sum over ranks needs contiguous float32 or float64 tensors in host "
-                            "memory, found {}: {}",
+                fmt::format("a sum over ranks needs contiguous float16, bfloat16, float32 or "
+                            "float64 tensors, found {}: {}",
                             to_string(fingerprint), join(problems, "; ")))
         .at_rank(ranks()[static_cast<std::size_t>(member_)]);
   }
@@ -96,12 +95,39 @@ void InprocGroup::sum_share(const std::vector<void*>& items, int64_t size) {
   sum_into_all<T>(buffers, share.begin, share.end);
 }
 
+// Each member sums its share on its own device and copies the result to all.
+void InprocGroup::sum_by_operators(Contribution& own, const at::Tensor& tensor,
+                                   Transfer& transfer) {
+  const Fingerprint fingerprint = fingerprint_of(tensor);
+  own.tensor = tensor;
+  finish_stream(tensor.device());
+  const std::vector<void*>& items = meet(fingerprint, &own, transfer);
+  const Share share = share_of(member_, static_cast<int>(items.size()), tensor.numel(),
+                               static_cast<int64_t>(tensor.element_size()));
+  if (share.end > share.begin) {
+    std::vector<at::Tensor> parts;
+    for (std::size_t member = 0; member < items.size(); ++member) {
+      const at::Tensor flat = brought(items, member).tensor.view({tensor.numel()});
+      parts.push_back(flat.narrow(0, share.begin, share.end - share.begin));
+    }
+    const at::Tensor sum = sum_in_order(parts, tensor.device()).to(tensor.scalar_type());
+    for (const at::Tensor& part : parts) {
+      part.copy_(sum);
+    }
+    finish_stream(tensor.device());  // copies between devices are ordered with the streams of both
+  }
+  meet(fingerprint, nullptr, transfer);
+}
+
 Transfer InprocGroup::all_reduce_sum(at::Tensor& tensor) {
   Transfer transfer;
   const Fingerprint fingerprint = fingerprint_of(tensor);
   Contribution& own = shared_->contribution(member_, sequence_);
   own.problem = problem_of(tensor);
-  const std::size_t bytes = own.problem == nullptr ? tensor.nbytes() : 0;
+  own.needs_operators =
+      own.problem == nullptr &&
+      (!tensor.is_cpu() || accumulation_dtype(tensor.scalar_type()) != tensor.scalar_type());
+  const std::size_t bytes = own.problem == nullptr && !own.needs_operators ? tensor.nbytes() : 0;
   const bool small = bytes <= Contribution::kSmallBytes;
   if (small && bytes > 0) {
     std::memcpy(own.small.data(), tensor.data_ptr(), bytes);
@@ -116,11 +142,15 @@ Transfer InprocGroup::all_reduce_sum(at::Tensor& tensor) {
   const Share share = share_of(member_, num_members, tensor.numel(), element_bytes);
   transfer.bytes = 2 * (num_members - 1) * (share.end - share.begin) * element_bytes;
 
-  if (small) {
+  if (std::ranges::any_of(items, [](const void* item) {
+        return static_cast<const Contribution*>(item)->needs_operators;
+      })) {
+    if (num_members > 1) {
+      sum_by_operators(own, tensor, transfer);
+    }
+  } else if (small) {
     is_double ? sum_small<double>(items, tensor) : sum_small<float>(items, tensor);
-    return transfer;
-  }
-  if (num_members > 1) {
+  } else if (num_members > 1) {
     is_double ? sum_share<double>(items, tensor.numel()) : sum_share<float>(items, tensor.numel());
     meet(fingerprint, nullptr, transfer);
   }

@@ -23,6 +23,7 @@ struct Contribution {
   static constexpr std::size_t kSmallBytes = 16 * 1024;
 
   const char* problem = nullptr;  // why the tensor cannot be summed; null when it can
+  bool needs_operators = false;   // on a device, or of a 16-bit dtype
   at::Tensor tensor;              // larger ones: the handle keeps the memory alive
   alignas(64) std::array<std::byte, kSmallBytes> small;
 };
@@ -61,6 +62,7 @@ class InprocGroup final : public Group {
   void sum_small(const std::vector<void*>& items, at::Tensor& tensor);
   template <class T>
   void sum_share(const std::vector<void*>& items, int64_t size);
+  void sum_by_operators(Contribution& own, const at::Tensor& tensor, Transfer& transfer);
 
   std::shared_ptr<InprocGroupShared> shared_;
   const int member_;

@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/comm/device_tensors.h"
 #include "millrace/comm/inproc/group.h"
 #include "millrace/comm/notes.h"
 
@@ -94,6 +95,9 @@ class InprocWorld::Member final : public Communicator {
   Transfer send(int to, const MessageTag& tag, at::Tensor tensor) override {
     const Transfer transfer = transfer_of(tensor, 0);
     const Fingerprint fingerprint = fingerprint_of(tensor);
+    if (tensor.defined()) {
+      finish_stream(tensor.device());
+    }
     world_.boxes.send(rank_, to, tag, fingerprint, std::move(tensor));
     return transfer;
   }
@@ -104,6 +108,7 @@ class InprocWorld::Member final : public Communicator {
                      Transfer* transfer) override {
     double wait_s = 0;
     at::Tensor tensor = world_.boxes.receive(rank_, from, tag, expected, &wait_s);
+    record_on_stream(tensor);
     if (transfer != nullptr) {
       *transfer = transfer_of(tensor, wait_s);
     }
@@ -119,6 +124,7 @@ class InprocWorld::Member final : public Communicator {
       transfer->bytes += transfer_of(arrival.payload, 0).bytes;
     }
     if (found) {
+      record_on_stream(arrival.payload);
       arrived = {arrival.from, arrival.tag, std::move(arrival.payload)};
     }
     return found;

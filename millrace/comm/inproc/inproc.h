@@ -1,5 +1,5 @@
 // The engine for ranks of one process: tensors are handed over without a copy, reductions run in
-// place between threads, each member summing its share of the elements.
+// place between threads, each member summing its share of the elements on its own device.
 #pragma once
 
 #include <memory>

@@ -195,7 +195,7 @@ void JoinedWorld::close(double timeout_s) {
   }
   // All are here, so only what is still on its way is waited for.
   constexpr double kLongestByeS = 60;
-  state.wire->close(std::min(timeout_s, kLongestByeS), failed);
+  state.close(std::min(timeout_s, kLongestByeS), failed);
 }
 
 }  // namespace millrace

@@ -13,9 +13,10 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/device_tensors.h"
+#include "millrace/comm/joined/integers.h"
 #include "millrace/comm/joined/program.h"
 #include "millrace/comm/joined/state.h"
-#include "millrace/core/world_place.h"
 
 namespace millrace {
 
@@ -23,6 +24,12 @@ namespace {
 
 constexpr int32_t kMessagesOfPiece = 1 << 16;  // more than a program sends from one to another
 constexpr double kWaitSliceS = 0.1;
+
+void copy_back(const at::Tensor& original, const at::Tensor& result) {
+  if (!result.is_same(original)) {
+    original.copy_(result);
+  }
+}
 
 }  // namespace
 
@@ -113,9 +120,7 @@ class JoinedWorld::Member final : public Communicator, public Channel {
   bool is_local(int rank) const {
     return rank >= state_->local_ranks.front() && rank <= state_->local_ranks.back();
   }
-  int process_of(int rank) const {
-    return process_of_rank(rank, state_->options.num_ranks, state_->wire->num_processes());
-  }
+  int process_of(int rank) const { return state_->process_of(rank); }
   uint16_t lane() const { return lane_; }
   Communicator& inner() { return *inner_; }
   State& state() { return *state_; }
@@ -171,24 +176,32 @@ class JoinedWorld::ReducingGroup final : public Group {
   }
 
   Transfer all_reduce_sum(at::Tensor& tensor) override {
-    const bool summable =
-        tensor.defined() && tensor.is_contiguous() && tensor.device().is_cpu() &&
-        (tensor.scalar_type() == at::kFloat || tensor.scalar_type() == at::kDouble);
-    if (!summable) {
+    if (!tensor.defined() || !tensor.is_contiguous() || !is_summable(tensor.scalar_type())) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("an all-reduce sums contiguous float32 or float64 tensors, found {}",
+                  fmt::format("an all-reduce sums contiguous float16, bfloat16, float32 or float64 "
+                              "tensors, found {}",
                               to_string(fingerprint_of(tensor))))
           .at_rank(own_.rank());
     }
     const int64_t number = sequence_++;
+    const Codec* codec = tensor.scalar_type() == at::kFloat ? codec_.get() : nullptr;
+    const at::ScalarType dtype = backend_dtype(tensor, codec);
+    const bool on_devices = dtype != at::ScalarType::Undefined;
+    at::Tensor sum = on_devices ? tensor : tensor.to(accumulation_dtype(tensor.scalar_type()));
     Transfer transfer;
     if (local_ != nullptr) {
-      transfer = local_->all_reduce_sum(tensor);
+      transfer = local_->all_reduce_sum(sum);
     }
-    if (own_.rank() == leader_) {
-      reduce_between(tensor, number, transfer.wait_s);
+    if (own_.rank() == leader_ && on_devices) {
+      reduce_on_devices(sum, dtype, number, transfer.wait_s);
+    } else if (own_.rank() == leader_) {
+      at::Tensor staged = staged_on_host(sum);
+      reduce_on_host(staged, codec, number, transfer.wait_s);
+      copy_back(sum, staged);
     }
-    share(tensor, number, transfer.wait_s);
+    share(sum, number, transfer.wait_s);
+    copy_back(tensor, sum);
+    finish_stream(tensor.device());
     const auto members = static_cast<int64_t>(ranks_.size());
     transfer.bytes = 2 * (members - 1) * static_cast<int64_t>(tensor.nbytes()) / members;
     return transfer;
@@ -202,7 +215,49 @@ class JoinedWorld::ReducingGroup final : public Group {
   }
 
  private:
-  void reduce_between(at::Tensor& tensor, int64_t number, double& wait_s) {
+  // The dtype in which the device backend sums the tensor. Undefined: it is staged on the host.
+  at::ScalarType backend_dtype(const at::Tensor& tensor, const Codec* codec) const {
+    const DeviceTransfers* devices = own_.state().devices.get();
+    if (devices == nullptr || !devices->carries(tensor)) {
+      return at::ScalarType::Undefined;
+    }
+    if (codec == nullptr) {
+      return tensor.scalar_type();
+    }
+    if (codec->cast() == CodecCast::kNone) {
+      return at::ScalarType::Undefined;
+    }
+    return codec->cast() == CodecCast::kFloat16 ? at::kHalf : at::kBFloat16;
+  }
+
+  void reduce_on_devices(const at::Tensor& tensor, at::ScalarType dtype, int64_t number,
+                         double& wait_s) {
+    MessageTag tag{kOrderMessage, key_, number, 0, 0, own_.lane()};
+    own_.state().devices->all_reduce_sum(
+        processes_, tensor, dtype,
+        [&](std::vector<int64_t> values) { return maximum(std::move(values), tag, wait_s); });
+  }
+
+  // Elementwise over the leaders, by dissemination in log2(leaders) rounds. Advances `tag`.
+  std::vector<int64_t> maximum(std::vector<int64_t> values, MessageTag& tag, double& wait_s) {
+    const auto own = static_cast<std::size_t>(index_);
+    const std::size_t count = leaders_.size();
+    for (std::size_t distance = 1; distance < count; distance *= 2, ++tag.tensor) {
+      const at::Tensor sent = tensor_of_integers(values);
+      const Fingerprint expected = fingerprint_of(sent);
+      own_.send(leaders_[(own + distance) % count], tag, sent);
+      Transfer moved;
+      const std::vector<int64_t> others = integers_of_tensor(
+          own_.receive(leaders_[(own + count - distance) % count], tag, &expected, &moved));
+      wait_s += moved.wait_s;
+      for (std::size_t i = 0; i < values.size(); ++i) {
+        values[i] = std::max(values[i], others[i]);
+      }
+    }
+    return values;
+  }
+
+  void reduce_on_host(at::Tensor& tensor, const Codec* codec, int64_t number, double& wait_s) {
     const int64_t elements = tensor.numel();
     const ChosenCollective chosen =
         choose_ ? choose_(leaders_, elements, static_cast<int64_t>(tensor.element_size()))
@@ -215,7 +270,6 @@ class JoinedWorld::ReducingGroup final : public Group {
       return;
     }
     at::Tensor flat = tensor.view({elements});
-    const Codec* codec = tensor.scalar_type() == at::kFloat ? codec_.get() : nullptr;
     const int64_t piece = kPieceBytes / static_cast<int64_t>(tensor.element_size());
     int32_t first_message = 0;
     for (int64_t begin = 0; begin < elements; begin += piece, first_message += kMessagesOfPiece) {
@@ -260,7 +314,12 @@ class JoinedWorld::ReducingGroup final : public Group {
       Transfer moved;
       const at::Tensor sum = own_.inner().receive(leader_, tag, &expected, &moved);
       wait_s += moved.wait_s;
-      std::memcpy(tensor.data_ptr(), sum.data_ptr(), tensor.nbytes());
+      if (tensor.is_cpu() && sum.is_cpu()) {
+        std::memcpy(tensor.data_ptr(), sum.data_ptr(), tensor.nbytes());
+      } else {
+        tensor.copy_(sum);
+        finish_stream(tensor.device());
+      }
     }
     wait_s += local_->barrier().wait_s;
   }

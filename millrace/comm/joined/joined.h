@@ -5,14 +5,19 @@
 // then runs a collective program over the wire (or asks the engine for its own) and hands the sum
 // to the others. All members end with the same bits; the order in which an element's parts are
 // added depends on ranks and sizes alone.
+//
+// The wire carries host memory. Device tensors are staged there, unless the world has a device
+// backend (device_transfers.h).
 #pragma once
 
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "millrace/collective/codec.h"
+#include "millrace/comm/device_backend.h"
 #include "millrace/comm/wire.h"
 #include "millrace/comm/world.h"
 
@@ -34,6 +39,8 @@ struct JoinedOptions {
   // What gradients (reductions of a stage, in float32) are encoded by between processes; null: as
   // they are.
   std::shared_ptr<const Codec> codec;
+  std::optional<int> local_process;  // this process's index on its host, if a launcher has set it
+  MakeDeviceBackend device_backend;  // may be empty; in all processes or in none
 };
 
 class JoinedWorld final : public World {
@@ -48,6 +55,7 @@ class JoinedWorld final : public World {
   int process_of(int rank) const override;
   std::string engine() const override;
   int place_on_host(int rank) const override;
+  int device_place(int rank) const override;
   // Whether "native" is among what reductions may be done by.
   bool offers_native() const;
   std::unique_ptr<Communicator> communicator(int rank) override;

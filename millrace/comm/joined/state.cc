@@ -10,12 +10,14 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/error_text.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/device_tensors.h"
 #include "millrace/core/world_place.h"
 
 namespace millrace {
 namespace {
 
 constexpr std::size_t kLongestCause = 4096;
+constexpr int64_t kFrameDimensions = std::tuple_size_v<decltype(Frame::sizes)>;
 
 uint64_t checked_payload_bytes(std::size_t bytes) {
   if (bytes > Frame::kMaxPayloadBytes) {
@@ -89,13 +91,37 @@ std::string JoinedWorld::State::describe(int process) const {
                      join(ranks, ", "), wire->host_of(process));
 }
 
+int JoinedWorld::State::process_of(int rank) const {
+  return process_of_rank(rank, options.num_ranks, wire->num_processes());
+}
+
 uint64_t JoinedWorld::State::send(int from, int to, const MessageTag& tag,
                                   const at::Tensor& tensor) {
   if (inner.abort_flag().raised()) {
     inner.abort_flag().rethrow();
   }
+  if (tensor.defined() && tensor.dim() > kFrameDimensions) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format(
+            "cannot send a tensor of {} dimensions between processes; at most {} are supported",
+            tensor.dim(), kFrameDimensions))
+        .at_rank(from);
+  }
+  // Batches and state pass between any two processes, too rarely to connect their devices.
+  if (devices != nullptr && tag.kind < kFirstProcessKind && devices->carries(tensor)) {
+    devices->send(process_of(to), {from, to, tag}, tensor);
+    return 0;
+  }
+  return send_frame({from, to, tag}, tensor, Frame::Content::kTensor);
+}
+
+uint64_t JoinedWorld::State::send_frame(const Envelope& envelope, const at::Tensor& tensor,
+                                        Frame::Content content) {
+  const auto& [from, to, tag] = envelope;
   const Fingerprint fingerprint = fingerprint_of(tensor);
   Frame frame;
+  frame.content = content;
   frame.tag_kind = tag.kind;
   frame.stage = tag.stage;
   frame.microbatch = tag.microbatch;
@@ -112,23 +138,41 @@ uint64_t JoinedWorld::State::send(int from, int to, const MessageTag& tag,
   frame.sizes = fingerprint.sizes;
   at::Tensor payload;
   if (tensor.defined()) {
-    if (tensor.dim() > static_cast<int64_t>(frame.sizes.size())) {
-      throw Error(
-          ErrorCode::kUnsupported,
-          fmt::format(
-              "cannot send a tensor of {} dimensions between processes; at most {} are supported",
-              tensor.dim(), frame.sizes.size()))
-          .at_rank(from);
-    }
-    payload = tensor.contiguous();
-    frame.bytes = checked_payload_bytes(payload.nbytes());
+    frame.bytes = checked_payload_bytes(tensor.nbytes());
+    payload = staged_on_host(tensor).contiguous();
     if (frame.is_inline()) {
       std::memcpy(frame.inlined.data(), payload.data_ptr(), frame.bytes);
       payload.reset();
     }
   }
-  return wire->send(process_of_rank(to, options.num_ranks, wire->num_processes()), frame,
-                    std::move(payload));
+  return wire->send(process_of(to), frame, std::move(payload));
+}
+
+void JoinedWorld::State::take_message(int from_process, const Frame& frame, at::Tensor payload) {
+  at::Tensor tensor;
+  if (frame.dtype != Fingerprint::kNoTensor) {
+    tensor = std::move(payload);
+    if (frame.is_inline()) {
+      tensor = empty_like_frame(frame);
+      std::memcpy(tensor.data_ptr(), frame.inlined.data(), frame.bytes);
+    }
+  }
+  const Envelope envelope{frame.from_rank, frame.to_rank, frame.tag()};
+  if (devices != nullptr) {
+    devices->take(from_process, envelope, frame.content, std::move(tensor));
+    return;
+  }
+  if (frame.content != Frame::Content::kTensor) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("{} uses another communication backend; start all with one --backend",
+                            describe(from_process)));
+  }
+  deliver(envelope, std::move(tensor));
+}
+
+void JoinedWorld::State::deliver(const Envelope& envelope, at::Tensor tensor) {
+  const Fingerprint fingerprint = fingerprint_of(tensor);
+  inner.deliver(envelope.from, envelope.to, envelope.tag, fingerprint, std::move(tensor));
 }
 
 void JoinedWorld::State::land(int to, int from, const MessageTag& tag, const at::Tensor& part) {
@@ -136,8 +180,7 @@ void JoinedWorld::State::land(int to, int from, const MessageTag& tag, const at:
     const std::lock_guard lock(landings_mutex);
     landings[{to, from, tag.lane, tag.stage, tag.microbatch, tag.tensor}] = part;
   }
-  wire->expect(process_of_rank(from, options.num_ranks, wire->num_processes()),
-               slot_of(from, to, tag), part);
+  wire->expect(process_of(from), slot_of(from, to, tag), part);
 }
 
 void JoinedWorld::State::forget_landing(int to, int from, const MessageTag& tag) {
@@ -145,8 +188,7 @@ void JoinedWorld::State::forget_landing(int to, int from, const MessageTag& tag)
     const std::lock_guard lock(landings_mutex);
     landings.erase({to, from, tag.lane, tag.stage, tag.microbatch, tag.tensor});
   }
-  wire->forget(process_of_rank(from, options.num_ranks, wire->num_processes()),
-               slot_of(from, to, tag));
+  wire->forget(process_of(from), slot_of(from, to, tag));
 }
 
 at::Tensor JoinedWorld::State::landing(const Frame& frame) {
@@ -171,23 +213,13 @@ at::Tensor JoinedWorld::State::landing(const Frame& frame) {
 void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tensor payload) {
   last_heard_s[static_cast<std::size_t>(from_process)] = monotonic_s();
   switch (frame.kind) {
-    case Frame::Kind::kMessage: {
-      at::Tensor tensor;
-      if (frame.dtype != Fingerprint::kNoTensor) {
-        tensor = std::move(payload);
-        if (frame.is_inline()) {
-          tensor = empty_like_frame(frame);
-          std::memcpy(tensor.data_ptr(), frame.inlined.data(), frame.bytes);
-        }
-      }
+    case Frame::Kind::kMessage:
       try {
-        inner.deliver(frame.from_rank, frame.to_rank, frame.tag(), frame.fingerprint(),
-                      std::move(tensor));
+        take_message(from_process, frame, std::move(payload));
       } catch (const Error& error) {
         abort(error);  // no more than what is known already, when the world has been aborted
       }
       return;
-    }
     case Frame::Kind::kNote:
       if (frame.microbatch == kPlainNote) {
         notes.put(from_process, text_of(frame, payload));
@@ -252,9 +284,32 @@ void JoinedWorld::State::send_text_to_all(Frame::Kind kind, int64_t number,
   }
 }
 
+// The wire first: its end also ends a backend's wait for a key of the store.
+void JoinedWorld::State::close(double timeout_s, bool failed) {
+  wire->close(timeout_s, failed);
+  if (devices != nullptr) {
+    devices->close();
+  }
+}
+
 JoinedWorld::JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options)
     : state_(std::make_shared<State>(std::move(wire), std::move(options))) {
-  state_->wire->start(*state_);
+  State& state = *state_;
+  if (state.options.device_backend) {
+    DeviceTransfers::Routes routes{
+        .send = [&state](const Envelope& envelope, const at::Tensor& tensor,
+                         Frame::Content content) { state.send_frame(envelope, tensor, content); },
+        .deliver = [&state](const Envelope& envelope,
+                            at::Tensor tensor) { state.deliver(envelope, std::move(tensor)); }};
+    OrderedQueue::Options queue{.process = process(),
+                                .num_processes = num_processes(),
+                                .timeout_s = state.options.timeout_s,
+                                .on_failure = [&state](const Error& error) { state.abort(error); }};
+    state.devices = std::make_unique<DeviceTransfers>(
+        state.options.device_backend(device_place(state.local_ranks.front())), std::move(routes),
+        std::move(queue), state.inner.abort_flag());
+  }
+  state.wire->start(state);
 }
 
 JoinedWorld::~JoinedWorld() {
@@ -262,7 +317,7 @@ JoinedWorld::~JoinedWorld() {
     close(0);
   } else if (!state_->closed.exchange(true)) {
     // Nobody said that all was well: to the others this process is lost.
-    state_->wire->close(0, true);
+    state_->close(0, true);
   }
 }
 
@@ -270,9 +325,7 @@ int JoinedWorld::num_ranks() const { return state_->options.num_ranks; }
 const std::vector<int>& JoinedWorld::local_ranks() const { return state_->local_ranks; }
 int JoinedWorld::process() const { return state_->wire->process(); }
 int JoinedWorld::num_processes() const { return state_->wire->num_processes(); }
-int JoinedWorld::process_of(int rank) const {
-  return process_of_rank(rank, num_ranks(), num_processes());
-}
+int JoinedWorld::process_of(int rank) const { return state_->process_of(rank); }
 
 int JoinedWorld::place_on_host(int rank) const {
   const std::string host = state_->wire->host_of(process_of(rank));
@@ -282,7 +335,25 @@ int JoinedWorld::place_on_host(int rank) const {
   }
   return place;
 }
-std::string JoinedWorld::engine() const { return state_->wire->engine(); }
+
+int JoinedWorld::device_place(int rank) const {
+  MILLRACE_CHECK(process_of(rank) == process(), fmt::format("rank {} of another process", rank));
+  const std::optional<int> local_process = state_->options.local_process;
+  if (!local_process) {
+    return place_on_host(rank);
+  }
+  // Processes may differ by one rank. Launchers number those of a host consecutively.
+  int place = rank - local_ranks().front();
+  for (int back = 1; back <= *local_process; ++back) {
+    const int earlier = std::max(process() - back, 0);
+    place += static_cast<int>(ranks_of_process(num_ranks(), num_processes(), earlier).size());
+  }
+  return place;
+}
+
+std::string JoinedWorld::engine() const {
+  return state_->devices != nullptr ? state_->devices->name() : state_->wire->engine();
+}
 bool JoinedWorld::offers_native() const { return state_->wire->offers_native(); }
 void JoinedWorld::abort(const Error& cause) { state_->abort(cause); }
 std::optional<Error> JoinedWorld::first_cause() const { return state_->inner.first_cause(); }

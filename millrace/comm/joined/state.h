@@ -15,12 +15,14 @@
 #include <vector>
 
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/comm/joined/device_transfers.h"
 #include "millrace/comm/joined/joined.h"
 #include "millrace/comm/notes.h"
 
 namespace millrace {
 
 // Kinds of messages of this engine, above those of actions.
+inline constexpr uint8_t kOrderMessage = 109;    // agrees on an all-reduce on the devices
 inline constexpr uint8_t kProgramMessage = 110;  // `stage` is the group's key
 inline constexpr uint8_t kShareMessage = 111;    // a leader's sum for the ranks of its process
 
@@ -30,17 +32,24 @@ inline constexpr int64_t kLeavingNote = -2;    // the sender has called close()
 inline constexpr int64_t kDismissedNote = -3;  // from process 0: all have
 
 // Lock order: none is held while another is taken, or while the wire or a mailbox is called, except
-// that abort_mutex and then fanout_mutex are held while the wire sends.
+// that abort_mutex and then fanout_mutex are held while the wire sends. `devices` delivers under a
+// lock of its own.
 struct JoinedWorld::State final : public WireListener {
   State(std::unique_ptr<Wire> engine, JoinedOptions own_options);
 
-  // A message of a rank here for a rank of another process.
+  // A message of a rank here for a rank of another process. For a host tensor, returns the number
+  // for Wire::wait_sent().
   uint64_t send(int from, int to, const MessageTag& tag, const at::Tensor& tensor);
+  uint64_t send_frame(const Envelope& envelope, const at::Tensor& tensor, Frame::Content content);
+  void take_message(int from_process, const Frame& frame, at::Tensor payload);
+  void deliver(const Envelope& envelope, at::Tensor tensor);
   // A program's message to a rank here may be received straight into `part`, until it is forgotten.
   void land(int to, int from, const MessageTag& tag, const at::Tensor& part);
   void forget_landing(int to, int from, const MessageTag& tag);
   void abort(const Error& cause);
   std::string describe(int process) const;  // "process 2 (ranks 4, 5) on node7"
+  int process_of(int rank) const;
+  void close(double timeout_s, bool failed);  // the wire and `devices`
 
   // WireListener
   at::Tensor landing(const Frame& frame) override;
@@ -90,6 +99,8 @@ struct JoinedWorld::State final : public WireListener {
   bool told_cause = false;                        // a failure's own cause was sent to the others
   bool told_loss = false;                         // so was the loss of a peer
   std::atomic<bool> closed{false};
+
+  std::unique_ptr<DeviceTransfers> devices;  // null without a device backend; its thread ends first
 };
 
 }  // namespace millrace
