@@ -1,11 +1,13 @@
 #include "millrace/exchange/exchange.h"
 
 #include <ATen/Parallel.h>
+#include <c10/core/StreamGuard.h>
 
 #include <algorithm>
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/comm/device_tensors.h"
 #include "millrace/rule/buckets.h"
 
 namespace millrace {
@@ -21,7 +23,8 @@ PortPlace place_of(const ExchangeSetup& setup, int rank) {
       .nodes = setup.nodes,
       .dtype = setup.dtype,
       .elements = setup.elements,
-      .concurrent = setup.buckets.concurrent && uses_buckets(setup.rule, setup.buckets.bytes)};
+      .concurrent = setup.buckets.concurrent && uses_buckets(setup.rule, setup.buckets.bytes),
+      .device = setup.device};
   if (place.nodes.empty()) {
     place.nodes.assign(setup.replicas.size(), 0);
   }
@@ -59,6 +62,7 @@ Exchange::Exchange(const ExchangeSetup& setup, const RuleTraits& traits, std::un
     place.member = Port::kServer;
     server_port_ = std::make_unique<TensorPort>(std::move(place), *server_communicator_);
     server_port_->bind(setup.work);
+    server_stream_ = background_stream(place_.device);
   }
 }
 
@@ -99,16 +103,19 @@ void Exchange::begin(const at::Tensor& weights) {
 void Exchange::start_server(const at::Tensor& weights) {
   // A copy: the worker writes its own while the server starts.
   const at::Tensor initial = weights.clone();
+  finish_stream(place_.device);
   server_port_->bind({}, initial, initial);
   server_failure_ = nullptr;
   server_ = std::thread([this] {
     at::set_num_threads(1);  // as the worker's
     try {
+      const c10::StreamGuard guard(server_stream_);
       Task task = rule_->serve(*server_port_);
       task.start();
       MILLRACE_CHECK(task.done(),
                      "a parameter server waits for an event that the tensor port does not provide");
       server_port_->finish_work();
+      finish_stream(place_.device);  // the worker reads the server's vectors next
     } catch (const Error& error) {
       server_failure_ = std::current_exception();
       communicator_.abort(error);

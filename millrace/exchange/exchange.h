@@ -6,6 +6,7 @@
 #pragma once
 
 #include <ATen/core/Tensor.h>
+#include <c10/core/Stream.h>
 
 #include <cstdint>
 #include <exception>
@@ -39,6 +40,7 @@ struct ExchangeSetup {
   int64_t elements = 0;  // of weights and gradient
   RuleWork work{};       // of an emulated device; called by the server's thread, too
   BucketSetup buckets{};
+  at::Device device = at::kCPU;  // of the stage's buffers, and of the rule's own vectors
 };
 
 // The stage's flat buffers. In step() `target` becomes the next version; it may be `current`, the
@@ -100,6 +102,7 @@ class Exchange {
   std::unique_ptr<Communicator> server_communicator_;
   std::unique_ptr<TensorPort> server_port_;  // of replica 0, where the rule serves
   TensorPort port_;
+  c10::Stream server_stream_{c10::Stream::DEFAULT, at::Device(at::kCPU)};
   std::thread server_;
   std::exception_ptr server_failure_;  // read after server_ was joined
   bool reduced_ = false;               // REDUCE ran and its STEP has not

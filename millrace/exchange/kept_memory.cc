@@ -4,9 +4,9 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cstring>
 
 #include "millrace/base/error.h"
+#include "millrace/exchange/tensor_vector.h"
 
 namespace millrace {
 
@@ -16,9 +16,7 @@ void SavingMemory::vector(std::string_view name, Vector*& vector, int64_t /*size
     return;
   }
   at::Tensor copy = at::empty({vector->size}, vector->is_double ? at::kDouble : at::kFloat);
-  if (vector->size > 0) {
-    std::memcpy(copy.data_ptr(), vector->data, static_cast<std::size_t>(vector->bytes()));
-  }
+  copy.copy_(TensorVector::of(*vector).elements());
   tensors_[std::string(name)] = std::move(copy);
 }
 
@@ -44,9 +42,7 @@ void LoadingMemory::vector(std::string_view name, Vector*& vector, int64_t size,
                             "dtype from this run's ({} elements); use another checkpoint",
                             name, saved.numel(), vector->size));
   }
-  if (vector->size > 0) {
-    std::memcpy(vector->data, saved.data_ptr(), static_cast<std::size_t>(vector->bytes()));
-  }
+  TensorVector::of(*vector).elements().copy_(saved.reshape({vector->size}));
 }
 
 void LoadingMemory::numbers(std::string_view name, std::vector<double>& values) {

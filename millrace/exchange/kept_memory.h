@@ -14,7 +14,7 @@
 
 namespace millrace {
 
-// Copies: a vector is a flat tensor of its dtype, numbers are float64.
+// Copies on the host: a vector is a flat tensor of its dtype, numbers are float64.
 using KeptTensors = std::map<std::string, at::Tensor>;
 
 class SavingMemory final : public RuleMemory {

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/comm/device_tensors.h"
 #include "millrace/comm/inproc/sum.h"
 
 namespace millrace {
@@ -51,8 +52,12 @@ MessageTag ShardGroup::tag(int64_t number) const {
   return {.kind = kShardMessage, .stage = stage_, .microbatch = number, .to_stage = stage_};
 }
 
-// An empty shard is a message too: it tells the receiver how far this replica has come.
+// An empty shard is a message too: it tells the receiver how far this replica has come, so the
+// device must have come that far.
 void ShardGroup::send(int member, const at::Tensor& shard) {
+  if (shard.numel() == 0) {
+    finish_stream(shard.device());
+  }
   const int rank = ranks_[static_cast<std::size_t>(member)];
   transfer_.bytes +=
       communicator_.send(rank, tag(num_started_), shard.numel() > 0 ? shard : at::Tensor()).bytes;
@@ -101,11 +106,20 @@ void ShardGroup::finish_reduce_scatter(const Pending& pending, const at::Tensor&
   for (int other = 0; other < num_members(); ++other) {
     shards.push_back(other == member_ ? pending.own : receive(other, pending.number, pending.own));
   }
-  if (sum.scalar_type() == at::kDouble) {
+  MILLRACE_CHECK(is_summable(sum.scalar_type()), "gradients are floating-point numbers");
+  const auto all_on_host_as = [&](at::ScalarType dtype) {
+    const auto fits = [dtype](const at::Tensor& tensor) {
+      return tensor.is_cpu() && tensor.scalar_type() == dtype;
+    };
+    return fits(sum) && std::ranges::all_of(shards, fits);
+  };
+  if (all_on_host_as(at::kDouble)) {
     sum_shards<double>(shards, sum, adds);
-  } else {
-    MILLRACE_CHECK(sum.scalar_type() == at::kFloat, "gradients are float32 or float64");
+  } else if (all_on_host_as(at::kFloat)) {
     sum_shards<float>(shards, sum, adds);
+  } else if (sum.numel() > 0) {
+    const at::Tensor total = sum_in_order(shards, sum.device());
+    adds ? sum.add_(total) : sum.copy_(total);
   }
 }
 

@@ -2,10 +2,12 @@
 // every backend carries. Each replica sends (P-1)/P of the buffer in either. A buffer is divided as
 // shard_range() says.
 //
-// A collective is started, which never blocks, and finished later; several may be in progress. One
-// object per replica, used from its rank's thread; all replicas start the same collectives in the
-// same order. What is sent is not copied: do not write to it until a collective has finished that
-// the others start after they finish this one.
+// Tensors may be on any device, and sums are made on that of their result.
+//
+// A collective is started, which waits for no replica, and finished later; several may be in
+// progress. One object per replica, used from its rank's thread; all replicas start the same
+// collectives in the same order. What is sent is not copied: do not write to it until a collective
+// has finished that the others start after they finish this one.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -42,7 +44,7 @@ class ShardGroup {
 
   // `sum` becomes the sum of all replicas' `whole` over this replica's range, or with `adds` is
   // increased by it. Members are added in order, so the bits do not depend on timing. `sum` may be
-  // that range of `whole`.
+  // that range of `whole`. A 16-bit `whole` is summed in float32, which `sum` may also be.
   Pending start_reduce_scatter(const at::Tensor& whole);
   void finish_reduce_scatter(const Pending& pending, const at::Tensor& sum, bool adds);
 

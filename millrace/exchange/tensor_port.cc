@@ -2,6 +2,7 @@
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
+#include <c10/core/StreamGuard.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -10,13 +11,34 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
+#include "millrace/comm/device_tensors.h"
 
 namespace millrace {
 namespace {
 
-// Elements behind a vector's own that hold a message's numbers, in float32 and float64 alike.
-constexpr int64_t kTail = 8;
-static_assert(sizeof(Numbers) <= kTail * sizeof(float));
+constexpr int64_t kTail = TensorVector::kTail;
+
+at::Tensor elements_of(const Vector& vector) { return TensorVector::of(vector).elements(); }
+
+at::Tensor tail_of(const at::Tensor& message) {
+  return message.narrow(0, message.numel() - kTail, kTail);
+}
+
+void write_numbers(const at::Tensor& message, const Numbers& numbers) {
+  const at::Tensor tail = tail_of(message);
+  const at::Tensor on_host = tail.is_cpu() ? tail : at::zeros({kTail}, tail.scalar_type());
+  std::memcpy(on_host.data_ptr(), numbers.data(), sizeof(numbers));
+  if (!tail.is_cpu()) {
+    tail.copy_(on_host);
+  }
+}
+
+Numbers read_numbers(const at::Tensor& message) {
+  const at::Tensor tail = tail_of(message).cpu();
+  Numbers numbers{};
+  std::memcpy(numbers.data(), tail.const_data_ptr(), sizeof(numbers));
+  return numbers;
+}
 
 }  // namespace
 
@@ -43,17 +65,15 @@ void TensorPort::set(TensorVector& vector, const at::Tensor& tensor) {
   MILLRACE_CHECK(!tensor.defined() || (tensor.dim() == 1 && tensor.is_contiguous() &&
                                        tensor.scalar_type() == place_.dtype),
                  "a rule's vector must be flat and have the stage's dtype");
-  vector.tensor = tensor;
-  vector.data = tensor.defined() ? tensor.data_ptr() : nullptr;
-  vector.size = tensor.defined() ? tensor.numel() - (vector.has_tail ? kTail : 0) : 0;
+  vector.hold(tensor);
   vector.is_double = place_.dtype == at::kDouble;
 }
 
-at::Tensor TensorPort::message_memory(int64_t size) {
-  if (spare_.defined() && vector_elements(spare_) == size) {
+at::Tensor TensorPort::message_memory(int64_t size, at::Device device) {
+  if (spare_.defined() && vector_elements(spare_) == size && spare_.device() == device) {
     return std::exchange(spare_, at::Tensor());
   }
-  return at::empty({size + kTail}, place_.dtype);
+  return at::empty({size + kTail}, at::TensorOptions(place_.dtype).device(device));
 }
 
 Vector& TensorPort::gradient() {
@@ -75,14 +95,9 @@ Vector& TensorPort::make_vector(int64_t size) {
   MILLRACE_CHECK(size >= 0, fmt::format("a vector of {} elements", size));
   auto vector = std::make_unique<TensorVector>();
   vector->has_tail = true;
-  set(*vector, at::zeros({size + kTail}, place_.dtype));
+  set(*vector, at::zeros({size + kTail}, at::TensorOptions(place_.dtype).device(place_.device)));
   vectors_.push_back(std::move(vector));
   return *vectors_.back();
-}
-
-at::Tensor TensorPort::elements(Vector& vector) const {
-  TensorVector& holder = own(vector);
-  return holder.has_tail ? holder.tensor.narrow(0, 0, holder.size) : holder.tensor;
 }
 
 // --- emulated work, as the simulator counts it
@@ -112,7 +127,7 @@ void TensorPort::finish_work() {
 
 void TensorPort::apply(Vector& gradient, double samples) {
   MILLRACE_CHECK(optimizer_ != nullptr, "a rule updates outside of an update");
-  at::Tensor sums = elements(gradient);
+  at::Tensor sums = elements_of(gradient);
   weights();
   add_work(1);
   optimizer_(current_.tensor, target_.tensor, sums, samples, false);
@@ -120,8 +135,8 @@ void TensorPort::apply(Vector& gradient, double samples) {
 
 void TensorPort::apply_to(Vector& delta, Vector& gradient, double samples) {
   MILLRACE_CHECK(optimizer_ != nullptr, "a rule updates outside of an update");
-  at::Tensor sums = elements(gradient);
-  at::Tensor into = elements(delta);
+  at::Tensor sums = elements_of(gradient);
+  at::Tensor into = elements_of(delta);
   add_work(1);
   optimizer_(current_.tensor, into, sums, samples, true);
 }
@@ -141,49 +156,47 @@ MessageTag TensorPort::tag(int to, int from, int kind) const {
           .lane = rule_lane(place_.stage, to == kServer ? RuleLane::kServer : RuleLane::kReplica)};
 }
 
-void TensorPort::post(int to, int kind, at::Tensor message, int64_t size, const Numbers& numbers) {
+void TensorPort::post(int to, int kind, at::Tensor message, const Numbers& numbers) {
   finish_work();
-  std::memcpy(
-      static_cast<char*>(message.data_ptr()) + size * static_cast<int64_t>(message.element_size()),
-      numbers.data(), sizeof(numbers));
+  write_numbers(message, numbers);
   transfer_.bytes +=
       communicator_.send(rank_of(to), tag(to, place_.member, kind), std::move(message)).bytes;
 }
 
 void TensorPort::send(int to, int kind, const Vector* vector, const Numbers& numbers) {
-  const int64_t size = vector == nullptr ? 0 : vector->size;
-  at::Tensor message = message_memory(size);
-  if (size > 0) {
-    std::memcpy(message.data_ptr(), vector->data, static_cast<std::size_t>(vector->bytes()));
+  if (vector == nullptr || vector->size == 0) {
+    return post(to, kind, message_memory(0, at::kCPU), numbers);
   }
-  post(to, kind, std::move(message), size, numbers);
+  at::Tensor message = message_memory(vector->size, TensorVector::of(*vector).tensor.device());
+  if (message.is_cpu()) {
+    std::memcpy(message.data_ptr(), vector->data, static_cast<std::size_t>(vector->bytes()));
+  } else {
+    message.narrow(0, 0, vector->size).copy_(elements_of(*vector));
+  }
+  post(to, kind, std::move(message), numbers);
 }
 
 void TensorPort::give(int to, int kind, Vector& vector, const Numbers& numbers) {
-  TensorVector& holder = own(vector);
+  TensorVector& holder = TensorVector::of(vector);
   MILLRACE_CHECK(holder.has_tail, "a rule can give away only vectors that it owns");
   at::Tensor message = std::exchange(holder.tensor, at::Tensor());
-  set(holder, message_memory(holder.size));
-  const int64_t size = holder.size;
-  post(to, kind, std::move(message), size, numbers);
+  set(holder, message_memory(holder.size, message.device()));
+  post(to, kind, std::move(message), numbers);
 }
 
 void TensorPort::adopt(const at::Tensor& message, Vector* into) {
   MILLRACE_CHECK(
       message.defined() && message.scalar_type() == place_.dtype && message.numel() >= kTail,
       "a message of an exchange rule has an unexpected format");
-  const int64_t size = message.numel() - kTail;
-  std::memcpy(taken_.numbers.data(),
-              static_cast<const char*>(message.data_ptr()) +
-                  size * static_cast<int64_t>(message.element_size()),
-              sizeof(Numbers));
+  const int64_t size = vector_elements(message);
+  taken_.numbers = read_numbers(message);
   MILLRACE_CHECK(size == 0 || into != nullptr,
                  "a message carries a vector, but the receiver gave no vector to receive it into");
   if (size > 0) {
-    TensorVector& holder = own(*into);
+    TensorVector& holder = TensorVector::of(*into);
     MILLRACE_CHECK(holder.has_tail, "a rule must receive messages into vectors that it owns");
     spare_ = holder.tensor;
-    set(holder, message);
+    set(holder, message.to(spare_.device()));
   }
 }
 
@@ -223,7 +236,7 @@ bool TensorPort::ready() {
     }
     case Want::kReduction: {
       Meeting& meeting = meetings_.at(static_cast<std::size_t>(want_.group));
-      reduce(*meeting.group, elements(*want_.vector), want_.range, transfer);
+      reduce(*meeting.group, elements_of(*want_.vector), want_.range, transfer);
       break;
     }
     case Want::kStarted: {
@@ -265,11 +278,15 @@ int64_t TensorPort::start_all_reduce(Vector& vector, Range range, int group) {
   if (lane.communicator == nullptr) {
     lane.communicator = communicator_.on_lane(
         rule_lane(place_.stage, index == 0 ? RuleLane::kBackground : RuleLane::kSecondBackground));
+    lane.stream = background_stream(place_.device);
   }
   const std::vector<int>& ranks = meetings_[static_cast<std::size_t>(group)].ranks;
   const double asked_s = monotonic_s();
-  const int64_t started = lane.thread.start(
-      [this, &lane, &ranks, number, group, range, asked_s, tensor = elements(vector)] {
+  const at::Tensor tensor = elements_of(vector);
+  finish_stream(tensor.device());  // the background thread has another stream
+  const int64_t started =
+      lane.thread.start([this, &lane, &ranks, number, group, range, asked_s, tensor] {
+        const c10::StreamGuard guard(lane.stream);
         std::unique_ptr<Group>& members = lane.groups[group];
         if (members == nullptr) {
           members = lane.communicator->group(ranks, place_.stage);

@@ -4,9 +4,11 @@
 //
 // A message is one tensor: the vector's elements and, behind them, room for the numbers. A vector
 // of the rule's own has that room too, so give() and receive() hand memory over without a copy.
+// On a device only the numbers pass through the host, and a message without a vector stays there.
 #pragma once
 
 #include <ATen/core/Tensor.h>
+#include <c10/core/Stream.h>
 
 #include <array>
 #include <deque>
@@ -20,6 +22,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/comm/communicator.h"
 #include "millrace/exchange/background.h"
+#include "millrace/exchange/tensor_vector.h"
 #include "millrace/rule/port.h"
 
 namespace millrace {
@@ -39,6 +42,7 @@ struct PortPlace {
   at::ScalarType dtype = at::kFloat;
   int64_t elements = 0;     // of weights and gradient
   bool concurrent = false;  // background reductions take turns on two threads
+  at::Device device = at::kCPU;
 };
 
 // A reduction in the background, for the trace: from when the rule asked for it until it was done;
@@ -110,11 +114,6 @@ class TensorPort final : public Port {
   Message take() override { return taken_; }
 
  private:
-  // A vector and the memory behind it: `size` elements, and the tail where it is the rule's own.
-  struct TensorVector final : Vector {
-    at::Tensor tensor;  // 1-D; undefined: no data
-    bool has_tail = false;
-  };
   struct Meeting {
     std::vector<int> ranks;
     std::unique_ptr<Group> group;  // of the thread's own
@@ -122,19 +121,18 @@ class TensorPort final : public Port {
   // A thread for background reductions, and what only it uses.
   struct BackgroundLane {
     std::unique_ptr<Communicator> communicator;
+    c10::Stream stream{c10::Stream::DEFAULT, at::Device(at::kCPU)};
     std::map<int, std::unique_ptr<Group>> groups;  // by the port's number for them
     Background thread;                             // ends before what its work uses
   };
 
-  static TensorVector& own(Vector& vector) { return static_cast<TensorVector&>(vector); }
   int64_t num_lanes() const { return place_.concurrent ? 2 : 1; }
   void add_work(double updates);
   void set(TensorVector& vector, const at::Tensor& tensor);
-  at::Tensor message_memory(int64_t size);
-  at::Tensor elements(Vector& vector) const;  // without the tail
+  at::Tensor message_memory(int64_t size, at::Device device);
   MessageTag tag(int to, int from, int kind) const;
   int rank_of(int member) const;
-  void post(int to, int kind, at::Tensor message, int64_t size, const Numbers& numbers);
+  void post(int to, int kind, at::Tensor message, const Numbers& numbers);
   void adopt(const at::Tensor& message, Vector* into);
   static void reduce(Group& group, const at::Tensor& tensor, Range range, Transfer& transfer);
 

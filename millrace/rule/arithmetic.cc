@@ -8,12 +8,17 @@
 namespace millrace {
 namespace {
 
-// body(to, from) on the elements of both.
-template <class From, class Body>
-void visit_pair(Port& port, Vector& to, From& from, const Body& body) {
+// Begins a pass over both. Returns their device's operators, or null if both are on the host.
+const DeviceArithmetic* begin_pass(Port& port, const Vector& to, const Vector& from) {
   MILLRACE_CHECK(to.size == from.size && to.is_double == from.is_double,
                  "the vectors differ in size or dtype");
   port.charge(to.size);
+  return to.device != nullptr ? to.device : from.device;
+}
+
+// body(to, from) on the elements of both.
+template <class From, class Body>
+void visit_pair(Vector& to, From& from, const Body& body) {
   visit(to, [&](auto values) {
     using T = typename decltype(values)::element_type;
     using Other = std::conditional_t<std::is_const_v<From>, const T, T>;
@@ -24,45 +29,71 @@ void visit_pair(Port& port, Vector& to, From& from, const Body& body) {
   });
 }
 
-}  // namespace
-
-void fill(Port& port, Vector& to, double value) {
-  port.charge(to.size);
+void fill_elements(Vector& to, double value) {
+  if (to.device != nullptr) {
+    return to.device->fill(to, value);
+  }
   visit(to, [&](auto values) {
     std::fill(values.begin(), values.end(),
               static_cast<typename decltype(values)::element_type>(value));
   });
 }
 
+}  // namespace
+
+void fill(Port& port, Vector& to, double value) {
+  port.charge(to.size);
+  fill_elements(to, value);
+}
+
 void copy(Port& port, Vector& to, const Vector& from) {
-  if (to.data == nullptr || to.data != from.data) {
-    visit_pair(port, to, from, [](auto& a, auto b) { a = b; });
+  if (to.data != nullptr && to.data == from.data) {
+    return;
   }
+  if (const DeviceArithmetic* device = begin_pass(port, to, from)) {
+    return device->copy_scaled(to, 1, from, {0, to.size});
+  }
+  visit_pair(to, from, [](auto& a, auto b) { a = b; });
 }
 
 void move(Port& port, Vector& to, Vector& from) {
-  visit_pair(port, to, from, [](auto& a, auto& b) {
+  if (const DeviceArithmetic* device = begin_pass(port, to, from)) {
+    device->copy_scaled(to, 1, from, {0, to.size});
+    return fill_elements(from, 0);
+  }
+  visit_pair(to, from, [](auto& a, auto& b) {
     a = b;
     b = 0;
   });
 }
 
 void copy_scaled(Port& port, Vector& to, double factor, const Vector& from) {
-  visit_pair(port, to, from, [factor](auto& a, auto b) {
+  if (const DeviceArithmetic* device = begin_pass(port, to, from)) {
+    return device->copy_scaled(to, factor, from, {0, to.size});
+  }
+  visit_pair(to, from, [factor](auto& a, auto b) {
     a = static_cast<std::remove_cvref_t<decltype(a)>>(factor) * b;
   });
 }
 
 void add(Port& port, Vector& to, const Vector& from) {
-  visit_pair(port, to, from, [](auto& a, auto b) { a += b; });
+  if (const DeviceArithmetic* device = begin_pass(port, to, from)) {
+    return device->combine(to, 1, to, 1, from);
+  }
+  visit_pair(to, from, [](auto& a, auto b) { a += b; });
 }
 
 void subtract(Port& port, Vector& to, const Vector& from) {
-  visit_pair(port, to, from, [](auto& a, auto b) { a -= b; });
+  if (const DeviceArithmetic* device = begin_pass(port, to, from)) {
+    return device->combine(to, 1, to, -1, from);
+  }
+  visit_pair(to, from, [](auto& a, auto b) { a -= b; });
 }
 
 void scale(Port& port, Vector& to, double factor) {
-  port.charge(to.size);
+  if (const DeviceArithmetic* device = begin_pass(port, to, to)) {
+    return device->copy_scaled(to, factor, to, {0, to.size});
+  }
   visit(to, [&](auto values) {
     const auto f = static_cast<typename decltype(values)::element_type>(factor);
     for (auto& value : values) {
@@ -72,16 +103,20 @@ void scale(Port& port, Vector& to, double factor) {
 }
 
 void add_scaled(Port& port, Vector& to, double factor, const Vector& from) {
-  visit_pair(port, to, from, [factor](auto& a, auto b) {
+  if (const DeviceArithmetic* device = begin_pass(port, to, from)) {
+    return device->combine(to, 1, to, factor, from);
+  }
+  visit_pair(to, from, [factor](auto& a, auto b) {
     a += static_cast<std::remove_cvref_t<decltype(a)>>(factor) * b;
   });
 }
 
 void sum(Port& port, Vector& to, const Vector& a, const Vector& b) {
-  MILLRACE_CHECK(to.size == a.size && a.size == b.size && to.is_double == a.is_double &&
-                     a.is_double == b.is_double,
+  MILLRACE_CHECK(a.size == b.size && a.is_double == b.is_double,
                  "the vectors differ in size or dtype");
-  port.charge(to.size);
+  if (const DeviceArithmetic* device = begin_pass(port, to, a.device != nullptr ? a : b)) {
+    return device->combine(to, 1, a, 1, b);
+  }
   visit(to, [&](auto values) {
     using T = typename decltype(values)::element_type;
     const T* x = static_cast<const T*>(a.data);
@@ -93,13 +128,19 @@ void sum(Port& port, Vector& to, const Vector& a, const Vector& b) {
 }
 
 void move_towards(Port& port, Vector& to, const Vector& goal, double share) {
-  visit_pair(port, to, goal, [share](auto& a, auto b) {
+  if (const DeviceArithmetic* device = begin_pass(port, to, goal)) {
+    return device->move_towards(to, goal, share);
+  }
+  visit_pair(to, goal, [share](auto& a, auto b) {
     a -= static_cast<std::remove_cvref_t<decltype(a)>>(share) * (a - b);
   });
 }
 
 void mix(Port& port, Vector& to, double a, double b, const Vector& other) {
-  visit_pair(port, to, other, [a, b](auto& x, auto y) {
+  if (const DeviceArithmetic* device = begin_pass(port, to, other)) {
+    return device->combine(to, a, to, b, other);
+  }
+  visit_pair(to, other, [a, b](auto& x, auto y) {
     using T = std::remove_cvref_t<decltype(x)>;
     x = static_cast<T>(a) * x + static_cast<T>(b) * y;
   });

@@ -1,19 +1,23 @@
 // Arithmetic of rules on a replica's vectors, torch-free: one pass each, every operation rounded
 // by itself, so that two programs that agree on the formula agree on the bits. Tells the port of
-// each pass; where only sizes are simulated that is all it does. Sizes must be equal.
+// each pass; where only sizes are simulated that is all it does. Sizes must be equal. Any of
+// the vectors may be on a device.
 #pragma once
 
 #include <cstdint>
 #include <span>
 
+#include "millrace/base/error.h"
 #include "millrace/rule/port.h"
 
 namespace millrace {
 
 // Calls `body` with the vector's elements, a span of float or of double; not at all where there is
-// no data.
+// no data. The vector must be on the host.
 template <class Body>
 void visit(const Vector& vector, const Body& body) {
+  MILLRACE_CHECK(vector.device == nullptr,
+                 "a rule reads elements of a vector on a device; see rule/host_copy.h");
   if (vector.data == nullptr) {
     return;
   }

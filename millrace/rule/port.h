@@ -27,13 +27,31 @@ struct Range {
   bool operator==(const Range&) const = default;
 };
 
+class DeviceArithmetic;
+
 // A flat array of a replica, float32 or float64. `data` is null where only sizes are simulated:
 // arithmetic goes through rule/arithmetic.h, which knows.
 struct Vector {
   void* data = nullptr;
   int64_t size = 0;
   bool is_double = false;
+  // Set by the port if `data` is in a device's memory, which the host cannot read; see host_copy.h.
+  const DeviceArithmetic* device = nullptr;
   int64_t bytes() const { return size * (is_double ? 8 : 4); }
+};
+
+// A port's operators for vectors of which at least one is on a device. They round as arithmetic.h
+// does, and rules reach them through that header and host_copy.h.
+class DeviceArithmetic {
+ public:
+  virtual ~DeviceArithmetic() = default;
+  virtual void fill(Vector& to, double value) const = 0;
+  // to = factor from, within `range`
+  virtual void copy_scaled(Vector& to, double factor, const Vector& from, Range range) const = 0;
+  // to = a x + b y; any of the three may be one.
+  virtual void combine(Vector& to, double a, const Vector& x, double b, const Vector& y) const = 0;
+  virtual void move_towards(Vector& to, const Vector& goal, double share) const = 0;
+  virtual void move_to_host(Vector& own) const = 0;
 };
 
 // A few numbers beside a message's vector.
@@ -94,8 +112,8 @@ class Port {
   // In step(): the version being made, undefined until apply() or a copy filled it; may be the same
   // memory as current(). Elsewhere: the newest weights.
   virtual Vector& weights() = 0;
-  // A vector of the rule's own, of zeros; kept as long as the port. `size` of num_elements() or
-  // any.
+  // A vector of the rule's own, of zeros, on the stage's device; kept as long as the port. `size`
+  // of num_elements() or any.
   virtual Vector& make_vector(int64_t size) = 0;
 
   // --- the optimizer's step on `gradient` (gradient() or a vector like it, zeroed afterwards), a

@@ -29,6 +29,7 @@
 #include <optional>
 
 #include "millrace/rule/arithmetic.h"
+#include "millrace/rule/host_copy.h"
 #include "millrace/rule/internal/daso_intervals.h"
 #include "millrace/rule/rule.h"
 
@@ -65,8 +66,8 @@ class Daso final : public Rule {
       find_places(port);
       node_group_ = port.make_group(node_);
       across_group_ = port.make_group(across_);
-      counts_ = &port.make_vector(1);
-      losses_ = &port.make_vector(2);
+      counts_ = &make_host_vector(port, 1);
+      losses_ = &make_host_vector(port, 2);
       sum_ = &port.make_vector(port.num_elements());
     }
     num_updates_ = 0;

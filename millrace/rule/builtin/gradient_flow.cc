@@ -29,6 +29,7 @@
 
 #include "millrace/rule/arithmetic.h"
 #include "millrace/rule/buckets.h"
+#include "millrace/rule/host_copy.h"
 #include "millrace/rule/internal/chunks.h"
 #include "millrace/rule/internal/ready_ranges.h"
 #include "millrace/rule/rule.h"
@@ -91,10 +92,12 @@ class SparseFlow final : public Rule {
   Task step(Port& port) override {
     copy(port, port.weights(), port.current());
     port.charge(packed_end_);
+    Vector& weights = host_weights_.read(port, port.weights());
     for (const Packed& packed : packed_chunks_) {
-      internal::subtract_quotient(port.weights(), chunks_.range(packed.chunk), *packed_, packed.at,
+      internal::subtract_quotient(weights, chunks_.range(packed.chunk), *packed_, packed.at,
                                   port.num_members());
     }
+    host_weights_.write_back();
     // Now, since the next ranges come while a backward runs, which waits for nobody.
     if (norms_under_way_) {
       co_await port.reduced(*norms_under_way_);
@@ -114,12 +117,12 @@ class SparseFlow final : public Rule {
     if (velocity_ == nullptr) {
       const int64_t size = port.num_elements();
       chunks_ = {size, std::min(options_.chunk, std::max<int64_t>(size, 1))};
-      velocity_ = &port.make_vector(size);
-      residual_ = &port.make_vector(size);
-      norms_ = &port.make_vector(chunks_.count());
+      velocity_ = &make_host_vector(port, size);
+      residual_ = &make_host_vector(port, size);
+      norms_ = &make_host_vector(port, chunks_.count());
       const bool all_at_first = options_.warmup + options_.ramp > 0;
-      packed_ =
-          &port.make_vector(all_at_first ? size : std::min(size, num_sent(0) * chunks_.chunk));
+      packed_ = &make_host_vector(
+          port, all_at_first ? size : std::min(size, num_sent(0) * chunks_.chunk));
     }
   }
 
@@ -153,8 +156,10 @@ class SparseFlow final : public Rule {
         .lr = update.lr,
         .gradient_scale = update.samples > 0 ? port.num_members() / update.samples : 0};
     port.charge(2 * range.size());
-    internal::correct_momentum(step, range, *velocity_, *residual_, port.gradient(),
-                               port.current());
+    internal::correct_momentum(step, range, *velocity_, *residual_,
+                               host_gradient_.read(port, port.gradient(), range),
+                               host_weights_.read(port, port.current(), range));
+    host_gradient_.write_back();
     for (int64_t chunk = range.begin / chunks_.chunk;
          chunk < chunks_.count() && chunk * chunks_.chunk < range.end; ++chunk) {
       const auto index = static_cast<std::size_t>(chunk);
@@ -184,6 +189,8 @@ class SparseFlow final : public Rule {
   Vector* residual_ = nullptr;
   Vector* norms_ = nullptr;
   Vector* packed_ = nullptr;
+  HostCopy host_gradient_;
+  HostCopy host_weights_;
   int64_t update_ = 0;  // of this rule's, from 0
   std::optional<int64_t> norms_under_way_;
 

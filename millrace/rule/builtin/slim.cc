@@ -38,6 +38,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/rule/arithmetic.h"
+#include "millrace/rule/host_copy.h"
 #include "millrace/rule/internal/choose.h"
 #include "millrace/rule/internal/keyed_values.h"
 #include "millrace/rule/rule.h"
@@ -230,10 +231,13 @@ class Slim final : public Rule {
         center_ = &port.make_vector(layout_.num_elements);
         last_ = &port.make_vector(layout_.num_elements);
       }
-      refresh_ = &port.make_vector(layout_.refresh_size());
-      core_keys_ = &port.make_vector(internal::key_slots(layout_.num_core, layout_.is_double));
+      move_to_host(*center_);
+      move_to_host(*last_);
+      refresh_ = &make_host_vector(port, layout_.refresh_size());
+      core_keys_ =
+          &make_host_vector(port, internal::key_slots(layout_.num_core, layout_.is_double));
       for (int member = 0; member < port.num_members(); ++member) {
-        pushes_.push_back(&port.make_vector(layout_.push_size()));
+        pushes_.push_back(&make_host_vector(port, layout_.push_size()));
       }
       if (starts) {
         copy(port, *center_, port.weights());
@@ -302,10 +306,11 @@ class Slim final : public Rule {
     if (delta_ == nullptr) {
       layout_ = layout_of(options_, port);
       delta_ = &port.make_vector(layout_.num_elements);
-      residual_ = &port.make_vector(layout_.num_elements);
-      push_ = &port.make_vector(layout_.push_size());
-      answer_ = &port.make_vector(0);
-      core_ = most_significant(port, port.weights(), nullptr, 0, layout_.num_core);
+      residual_ = &make_host_vector(port, layout_.num_elements);
+      push_ = &make_host_vector(port, layout_.push_size());
+      answer_ = &make_host_vector(port, 0);
+      core_ = most_significant(port, host_weights_.read(port, port.weights()), nullptr, 0,
+                               layout_.num_core);
     }
   }
 
@@ -329,9 +334,10 @@ class Slim final : public Rule {
     const Keys keys = internal::get_keys(*answer_, layout_.keys_at(), num_keys);
     const auto explorers_end = keys.begin() + layout_.num_explorers;
     port.charge(internal::kPickCost * layout_.keys_at());
-    internal::scatter(port.weights(), core_, *answer_, 0);
-    internal::scatter(port.weights(), std::span(keys.begin(), explorers_end), *answer_,
-                      layout_.num_core);
+    Vector& weights = host_weights_.read(port, port.weights());
+    internal::scatter(weights, core_, *answer_, 0);
+    internal::scatter(weights, std::span(keys.begin(), explorers_end), *answer_, layout_.num_core);
+    host_weights_.write_back();
     if (new_core) {
       core_.assign(explorers_end, keys.end());
     }
@@ -345,6 +351,7 @@ class Slim final : public Rule {
   Vector* push_ = nullptr;
   Vector* answer_ = nullptr;
   Vector* center_ = nullptr;  // the server's vector at the last segment's end
+  HostCopy host_weights_;
   Keys core_;
   int64_t steps_since_exchange_ = 0;
   int64_t num_exchanges_ = 0;
