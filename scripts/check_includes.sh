@@ -31,7 +31,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       ours = top == "millrace"
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
       free = folder == "cli" || !ours
-      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || folder == "fuzz" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\//
+      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || folder == "fuzz" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/test_device\./
       if (ours && !free && !(folder in known)) report("the folder has no millrace_folder() line in CMakeLists.txt")
     }
 
