@@ -10,9 +10,10 @@ namespace {
 
 __extension__ typedef unsigned __int128 Wide;
 
-// The upper half of the counter says what a block is for, so that a derived key never equals a
-// draw.
-enum Purpose : uint32_t { kDraw = 0, kNumberPart = 1, kTextPart = 2, kTextEnd = 3 };
+using internal::kDraw;
+using internal::kNumberPart;
+using internal::kTextEnd;
+using internal::kTextPart;
 
 constexpr uint32_t low(uint64_t x) { return static_cast<uint32_t>(x); }
 constexpr uint32_t high(uint64_t x) { return static_cast<uint32_t>(x >> 32); }
@@ -20,11 +21,11 @@ constexpr uint64_t whole(uint32_t lower, uint32_t upper) {
   return (static_cast<uint64_t>(upper) << 32) | lower;
 }
 
-std::array<uint32_t, 4> philox(uint64_t key, uint64_t counter, Purpose purpose) {
+std::array<uint32_t, 4> philox(uint64_t key, uint64_t counter, internal::PhiloxPurpose purpose) {
   return internal::philox4x32_10({low(counter), high(counter), purpose, 0}, {low(key), high(key)});
 }
 
-uint64_t derive(uint64_t key, uint64_t part, Purpose purpose) {
+uint64_t derive(uint64_t key, uint64_t part, internal::PhiloxPurpose purpose) {
   const auto words = philox(key, part, purpose);
   return whole(words[0], words[1]);
 }
@@ -78,18 +79,13 @@ namespace internal {
 
 std::array<uint32_t, 4> philox4x32_10(std::array<uint32_t, 4> counter,
                                       std::array<uint32_t, 2> key) {
-  // Multipliers and key increments of the paper, table 2 and section 3.3.
-  constexpr uint64_t kMultiply0 = 0xD2511F53;
-  constexpr uint64_t kMultiply1 = 0xCD9E8D57;
-  constexpr uint32_t kBump0 = 0x9E3779B9;
-  constexpr uint32_t kBump1 = 0xBB67AE85;
-  for (int round = 0; round < 10; ++round) {
-    const uint64_t product0 = kMultiply0 * counter[0];
-    const uint64_t product1 = kMultiply1 * counter[2];
+  for (int round = 0; round < kPhiloxRounds; ++round) {
+    const uint64_t product0 = kPhiloxMultipliers[0] * counter[0];
+    const uint64_t product1 = kPhiloxMultipliers[1] * counter[2];
     counter = {high(product1) ^ counter[1] ^ key[0], low(product1),
                high(product0) ^ counter[3] ^ key[1], low(product0)};
-    key[0] += kBump0;
-    key[1] += kBump1;
+    key[0] += kPhiloxKeySteps[0];
+    key[1] += kPhiloxKeySteps[1];
   }
   return counter;
 }

@@ -37,6 +37,14 @@ class RandomKey {
 std::vector<int64_t> permutation(const RandomKey& key, int64_t size);
 
 namespace internal {
+// Multipliers and key increments of the paper, table 2 and section 3.3.
+inline constexpr std::array<uint64_t, 2> kPhiloxMultipliers = {0xD2511F53, 0xCD9E8D57};
+inline constexpr std::array<uint32_t, 2> kPhiloxKeySteps = {0x9E3779B9, 0xBB67AE85};
+inline constexpr int kPhiloxRounds = 10;
+// The upper half of the counter says what a block is for, so that a derived key never equals a
+// draw.
+enum PhiloxPurpose : uint32_t { kDraw = 0, kNumberPart = 1, kTextPart = 2, kTextEnd = 3 };
+
 // The bare generator: ten rounds over a 128-bit counter under a 64-bit key, words least first.
 std::array<uint32_t, 4> philox4x32_10(std::array<uint32_t, 4> counter, std::array<uint32_t, 2> key);
 }  // namespace internal

@@ -136,7 +136,8 @@ RuleSubject subject_of(const RunConfig& config, PlainStep& plain) {
   RuleSubject subject;
   subject.train = config.train;
   const at::ScalarType dtype = config.train.dtype == "float64" ? at::kDouble : at::kFloat;
-  subject.layout = flat_layout(plain.stage(), dtype);
+  subject.layout = flat_layout(plain.stage());
+  subject.layout.store = ParameterStore(dtype);  // rules are measured on the host
   subject.parameters = plain.model().num_parameters();
   const RandomKey key(config.train.seed);
   constexpr double kWeight = 0.05;

@@ -117,7 +117,7 @@ CatalogKind list_engines() {
           {{"inproc", "ranks are threads of one process; tensors are passed without copying", {}},
            {"gloo", "between processes with c10d's Gloo, over TCP", {}},
            {"nccl",
-            "like gloo, but collective `native` runs on GPUs with NCCL; needs a libtorch with CUDA "
+            "like gloo, but NCCL moves and sums tensors on GPUs; needs a libtorch with CUDA "
             "and one process per rank",
             {}},
            {"mpi", "between processes with Open MPI", {}}}};

@@ -147,8 +147,8 @@ struct TrainConfig {
   // Who prepares the next microbatches' samples: a thread beside each rank, or the rank itself.
   std::string loading = "parallel";  // or "inline"
   std::string dtype = "float32";
-  // What layers compute on: "cpu"; "cuda:N"; or "cuda", of which each rank of a host takes the
-  // next.
+  // Where ranks keep their state and compute: "cpu"; "cuda:N"; or "cuda", of which each rank of a
+  // host takes the next.
   std::string device = "cpu";
   uint64_t seed = 1;
   int64_t eval_every_epochs = 1;        // 0: only at the end

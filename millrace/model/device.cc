@@ -1,20 +1,18 @@
 #include "millrace/model/device.h"
 
 #include <ATen/Context.h>
+#include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
+#include <dlfcn.h>
 #include <fmt/format.h>
 
+#include <array>
 #include <mutex>
 
 #include "millrace/base/error.h"
 
 namespace millrace {
 namespace {
-
-// 0 where libtorch was built without them, too.
-int count_devices(at::DeviceType type) {
-  return c10::impl::hasDeviceGuardImpl(type) ? c10::impl::VirtualGuardImpl(type).deviceCount() : 0;
-}
 
 // Layers that are whole on all parts stay equal, and a recomputed forward is the first, only if
 // equal inputs give equal bits; and float32 is to mean 24 bits.
@@ -29,7 +27,33 @@ void ask_for_exact_kernels() {
       .at_key("train.device");
 }
 
+// From the driver's C interface, which needs no CUDA header. Empty if it does not answer.
+std::string cuda_product_name(int index) {
+  static void* const driver = ::dlopen("libcuda.so.1", RTLD_NOW);
+  if (driver == nullptr) {
+    return "";
+  }
+  const auto init = reinterpret_cast<int (*)(unsigned)>(::dlsym(driver, "cuInit"));
+  const auto find = reinterpret_cast<int (*)(int*, int)>(::dlsym(driver, "cuDeviceGet"));
+  const auto get_name =
+      reinterpret_cast<int (*)(char*, int, int)>(::dlsym(driver, "cuDeviceGetName"));
+  std::array<char, 256> name{};
+  int handle = 0;
+  const bool known = init != nullptr && find != nullptr && get_name != nullptr && init(0) == 0 &&
+                     find(&handle, index) == 0 &&
+                     get_name(name.data(), static_cast<int>(name.size()) - 1, handle) == 0;
+  return known ? name.data() : "";
+}
+
 }  // namespace
+
+int count_devices(at::DeviceType type) {
+  if (type == at::kCUDA) {
+    // Without a GPU, tracing in Python installs a CUDA device guard that claims to have one.
+    return static_cast<int>(at::getNumGPUs());
+  }
+  return c10::impl::hasDeviceGuardImpl(type) ? c10::impl::VirtualGuardImpl(type).deviceCount() : 0;
+}
 
 at::Device compute_device(const std::string& name, int place) {
   const at::Device device(name);
@@ -64,6 +88,23 @@ std::vector<std::string> compute_devices() {
     names.push_back(fmt::format("cuda:{}", i));
   }
   return names;
+}
+
+std::string device_name(at::Device device) {
+  const std::string product = device.is_cuda() ? cuda_product_name(device.index()) : "";
+  return product.empty() ? device.str() : product;
+}
+
+DeviceStream::DeviceStream(at::Device device) {
+  if (!device.is_cpu()) {
+    stream_ = c10::impl::VirtualGuardImpl(device.type()).getNewStream(device);
+  }
+}
+
+void DeviceStream::run(const std::function<void()>& work) const {
+  const c10::OptionalStreamGuard guard(stream_);  // sets the device too
+  work();
+  synchronize(device());
 }
 
 void synchronize(at::Device device) {

@@ -1,27 +1,50 @@
-// Devices that layers compute on: the host's cores, or what else libtorch has, such as GPUs.
-//
-// Only passes go there. Weights, gradient sums, optimizer state and all that ranks exchange stay in
-// the host's memory, where every rule, collective and checkpoint finds them; passes read and add to
-// copies (pass_views.h). Any thread.
+// Compute devices: the CPU, or another of libtorch's, such as a GPU. A rank's state and activations
+// stay on its device (parameter_store.h). Any thread.
 #pragma once
 
 #include <ATen/core/Tensor.h>
 #include <c10/core/Device.h>
+#include <c10/core/Stream.h>
 
+#include <cstdint>
+#include <functional>
+#include <optional>
 #include <string>
 #include <vector>
 
 namespace millrace {
 
-// The device that [train] device names: "cpu", "cuda:1", or "cuda", of which a host's ranks take
-// one after another; `place` is the rank's number among those. Throws Error(kUnsupported) where
-// libtorch or the machine has none of the kind, or none of that number.
+// Work on a flat buffer of a device takes so many elements at a time, which bounds its temporaries.
+inline constexpr int64_t kDeviceWindowElements = 4 << 20;
+
+// The device that [train] device names: "cpu", "cuda:1", or "cuda". The last means the GPU with the
+// index `place` modulo the visible GPUs, where `place` is the rank's World::device_place(). Throws
+// Error(kUnsupported) where libtorch or the machine has none of the kind, or none of that number.
 at::Device compute_device(const std::string& name, int place);
+
+// The visible ones. 0 where libtorch was built without them, too.
+int count_devices(at::DeviceType type);
 
 // "cpu", then those that are here: "cuda:0", "cuda:1".
 std::vector<std::string> compute_devices();
 
-// Returns when all work that this thread started there is done. Nothing to wait for on the host.
+// A GPU's product name, such as "NVIDIA H100 PCIe". Without one, libtorch's name: "cuda:0".
+std::string device_name(at::Device device);
+
+// A rank's device and its own stream there. Ranks that share a device do not wait for each other.
+class DeviceStream {
+ public:
+  explicit DeviceStream(at::Device device = at::kCPU);
+
+  at::Device device() const { return stream_ ? stream_->device() : at::Device(at::kCPU); }
+  // Makes them this thread's current ones for `work`, and then waits for the stream.
+  void run(const std::function<void()>& work) const;
+
+ private:
+  std::optional<c10::Stream> stream_;  // none on the CPU
+};
+
+// Waits for this thread's current stream on the device. The CPU has nothing to wait for.
 void synchronize(at::Device device);
 
 // Brings a tensor there; one that is there, or undefined, stays as it is.
@@ -29,6 +52,10 @@ inline void move_to(at::Tensor& tensor, at::Device device) {
   if (tensor.defined() && tensor.device() != device) {
     tensor = tensor.to(device);
   }
+}
+inline at::Tensor on_device(at::Tensor tensor, at::Device device) {
+  move_to(tensor, device);
+  return tensor;
 }
 inline at::Tensor on_host(at::Tensor tensor) {
   move_to(tensor, at::kCPU);

@@ -7,6 +7,7 @@
 //   L = -k w^gamma log(1-w),   dL/dz = k w^gamma (w - gamma (1-w) log(1-w)),
 // where k is alpha or 1-alpha. Everything follows from e = exp(-|z|) and log1p(e), which neither
 // overflow nor cancel for any z.
+#include <ATen/ops/arange.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/exp.h>
 #include <ATen/ops/from_blob.h>
@@ -75,6 +76,20 @@ double add_block(const Block<T>& block, int64_t n, T gamma, const T* weight, T* 
   return sum;
 }
 
+void check_focal_labels(const at::Tensor& labels, int64_t classes) {
+  const int64_t* label = labels.const_data_ptr<int64_t>();
+  for (int64_t i = 0, count = labels.numel(); i < count; ++i) {
+    if (label[i] < 0 || label[i] > classes) {
+      throw Error(
+          ErrorCode::kInvalidArgument,
+          fmt::format(
+              "the focal loss expects targets in [0, {}], where the last value means background, "
+              "found {}; the model needs as many outputs as the data has classes",
+              classes, label[i]));
+    }
+  }
+}
+
 class FocalLoss final : public Loss {
  public:
   FocalLoss(double alpha, double gamma) : alpha_(alpha), gamma_(gamma) {
@@ -87,6 +102,7 @@ class FocalLoss final : public Loss {
   }
 
   const char* kind() const override { return "focal"; }
+  bool runs_on_devices() const override { return true; }
 
   void check(const TensorSpec& output, const TensorSpec& target) const override {
     if (!internal::is_float(output.dtype) || output.sample_shape.size() != 1 ||
@@ -102,6 +118,10 @@ class FocalLoss final : public Loss {
     internal::check_batch_of(*this, output, target);
     const at::Tensor logits = output.contiguous();
     const at::Tensor labels = target.contiguous();
+    check_focal_labels(labels, logits.size(1));
+    if (!logits.is_cpu()) {
+      return run_on_device(logits, labels.to(logits.device()), gradient);
+    }
     if (gradient != nullptr) {
       *gradient = at::empty(logits.sizes(), logits.options());
     }
@@ -115,6 +135,27 @@ class FocalLoss final : public Loss {
   }
 
  private:
+  LossSums run_on_device(const at::Tensor& x, const at::Tensor& labels,
+                         at::Tensor* gradient) const {
+    const int64_t classes = x.size(1);
+    const at::Tensor is_target = labels.unsqueeze(1).eq(at::arange(classes, labels.options()));
+    const at::Tensor sign = x.new_ones(x.sizes()).masked_fill_(is_target, -1);
+    const at::Tensor z = x.mul(sign);
+    const at::Tensor wrong = z.sigmoid();
+    const at::Tensor log_right = z.abs().neg_().exp_().log1p_().add_(z.clamp_min(0)).neg_();
+    const at::Tensor scale =
+        x.new_full(x.sizes(), 1 - alpha_).masked_fill_(is_target, alpha_).mul_(wrong.pow(gamma_));
+    LossSums sums{.loss = -scale.mul(log_right).sum(at::kDouble).item<double>(),
+                  .samples = x.size(0)};
+    if (gradient != nullptr) {
+      *gradient = wrong.sub(z.neg().sigmoid_().mul_(log_right), gamma_).mul_(scale).mul_(sign);
+    } else {
+      const auto [top, best] = x.max(1);
+      sums.correct = best.masked_fill(top.le(0), classes).eq(labels).sum().item<int64_t>();
+    }
+    return sums;
+  }
+
   template <typename T>
   LossSums run(const T* x, const int64_t* label, int64_t samples, int64_t classes, T* gradient,
                const at::TensorOptions& options) const {
@@ -162,14 +203,6 @@ class FocalLoss final : public Loss {
   int64_t count_correct(const T* x, const int64_t* label, int64_t samples, int64_t classes) const {
     int64_t correct = 0;
     for (int64_t i = 0; i < samples; ++i, x += classes) {
-      if (label[i] < 0 || label[i] > classes) {
-        throw Error(
-            ErrorCode::kInvalidArgument,
-            fmt::format(
-                "the focal loss expects targets in [0, {}], where the last value means background, "
-                "found {}; the model needs as many outputs as the data has classes",
-                classes, label[i]));
-      }
       const int64_t best = std::max_element(x, x + classes) - x;
       correct += (x[best] > T{0} ? best : classes) == label[i] ? 1 : 0;
     }

@@ -16,6 +16,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
+#include "millrace/model/parameter_store.h"
 
 namespace millrace {
 
@@ -113,8 +114,10 @@ struct LayerContext {
   // Likewise its accumulators (Stage::new_accumulators()) where buffers are updated once a step
   // from all its microbatches; empty where every forward updates them.
   at::TensorList accumulators = {};
-  LayerPeers* peers = nullptr;  // of split layers; outlives the pass
+  LayerPeers* peers = nullptr;            // of split layers; outlives the pass
+  const ParameterStore* store = nullptr;  // of the stage; null: the pass runs on the host
 
+  at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.
   RandomKey draws(const std::string& layer) const {
     return RandomKey(seed).with("draw").with(static_cast<uint64_t>(step)).with(layer);
@@ -147,9 +150,12 @@ class Layer {
   // and the update of the buffers from it, after which it is zero again.
   virtual std::vector<BufferSpec> accumulators() const { return {}; }
   virtual void commit(at::TensorList /*accumulators*/, at::TensorList /*buffers*/) const {}
-  // Whether its passes take tensors of any device of libtorch's. The inputs of a layer that touches
-  // memory itself are brought to the host for it.
+  // Whether its passes take tensors of any device of libtorch's. Otherwise a stage on a device
+  // copies its inputs, weights and buffers to the host for every pass.
   virtual bool runs_on_devices() const { return false; }
+  // Whether it reads the values of that input on the host. A stage then passes the tensor where it
+  // is, so that one from the batch need not come back from the device.
+  virtual bool reads_on_host(std::size_t /*input*/) const { return false; }
   // Whether a sample's result depends on the samples beside it, hence on how a minibatch is cut
   // into microbatches (batch norm).
   virtual bool mixes_samples() const { return false; }

@@ -6,6 +6,7 @@
 
 #include <cmath>
 
+#include "millrace/model/device.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
 
@@ -42,9 +43,39 @@ LossSums cross_entropy_row(const T* row, int64_t classes, int64_t target, double
   return {loss * share, best == target && !std::isnan(loss) ? 1 : 0, 0};
 }
 
+void check_classes(const at::Tensor& labels, int64_t classes) {
+  const int64_t* label = labels.const_data_ptr<int64_t>();
+  for (int64_t i = 0, count = labels.numel(); i < count; ++i) {
+    if (label[i] < 0 || label[i] >= classes) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("the cross_entropy loss expects targets in [0, {}), found {}; "
+                              "the model needs as many outputs as the data has classes",
+                              classes, label[i]));
+    }
+  }
+}
+
+LossSums cross_entropy_on_device(const at::Tensor& logits, const at::Tensor& host_labels,
+                                 at::Tensor* gradient) {
+  const at::Tensor labels = host_labels.to(logits.device()).unsqueeze(-1);
+  const double share = logits.dim() == 3 ? 1.0 / static_cast<double>(logits.size(1)) : 1.0;
+  const at::Tensor log_p = logits.log_softmax(-1);
+  const at::Tensor of_label = log_p.gather(-1, labels);
+  LossSums sums{.loss = -of_label.sum(at::kDouble).item<double>() * share,
+                .samples = logits.size(0)};
+  if (gradient != nullptr) {
+    *gradient = log_p.exp_().scatter_(-1, labels, of_label.exp().sub_(1)).mul_(share);
+  } else {
+    const at::Tensor hits = logits.argmax(-1, /*keepdim=*/true).eq(labels);
+    sums.correct = hits.masked_fill_(of_label.isnan(), false).sum().item<int64_t>();
+  }
+  return sums;
+}
+
 class CrossEntropy final : public Loss {
  public:
   const char* kind() const override { return "cross_entropy"; }
+  bool runs_on_devices() const override { return true; }
 
   void check(const TensorSpec& output, const TensorSpec& target) const override {
     // A target has all dimensions of the output but the classes.
@@ -68,6 +99,10 @@ class CrossEntropy final : public Loss {
     check_batch_of(*this, output, target);
     const at::Tensor logits = output.contiguous();
     const at::Tensor labels = target.contiguous();
+    check_classes(labels, logits.size(-1));
+    if (!logits.is_cpu()) {
+      return cross_entropy_on_device(logits, labels, gradient);
+    }
     if (gradient != nullptr) {
       *gradient = at::empty(logits.sizes(), logits.options());
     }
@@ -82,12 +117,6 @@ class CrossEntropy final : public Loss {
       T* out = gradient == nullptr ? nullptr : gradient->data_ptr<T>();
       sums.samples = logits.size(0);
       for (int64_t i = 0; i < sums.samples * positions; ++i) {
-        if (label[i] < 0 || label[i] >= classes) {
-          throw Error(ErrorCode::kInvalidArgument,
-                      fmt::format("the cross_entropy loss expects targets in [0, {}), found {}; "
-                                  "the model needs as many outputs as the data has classes",
-                                  classes, label[i]));
-        }
         const LossSums one = cross_entropy_row(rows + i * classes, classes, label[i], share,
                                                out == nullptr ? nullptr : out + i * classes);
         sums.loss += one.loss;
@@ -101,6 +130,7 @@ class CrossEntropy final : public Loss {
 class HalfSquaredError final : public Loss {
  public:
   const char* kind() const override { return "half_squared_error"; }
+  bool runs_on_devices() const override { return true; }
 
   void check(const TensorSpec& output, const TensorSpec& target) const override {
     if (!is_float(output.dtype) || output != target) {
@@ -113,9 +143,17 @@ class HalfSquaredError final : public Loss {
                     at::Tensor* gradient) const override {
     const NativeGuard guard;
     check_batch_of(*this, output, target);
-    const at::Tensor difference = at::sub(output, target).contiguous();
+    const at::Tensor difference = at::sub(output, on_device(target, output.device())).contiguous();
     LossSums sums;
     sums.samples = output.size(0);
+    if (gradient != nullptr) {
+      *gradient = difference;
+    }
+    if (!difference.is_cpu()) {
+      const at::Tensor wide = difference.to(at::kDouble);
+      sums.loss = 0.5 * wide.mul(wide).sum().item<double>();
+      return sums;
+    }
     internal::with_float_type(difference.scalar_type(), [&](auto zero) {
       using T = decltype(zero);
       const T* d = difference.data_ptr<T>();
@@ -125,9 +163,6 @@ class HalfSquaredError final : public Loss {
       }
       sums.loss = 0.5 * squares;
     });
-    if (gradient != nullptr) {
-      *gradient = difference;
-    }
     return sums;
   }
 };

@@ -39,6 +39,9 @@ class Loss {
   // shapes shown
   // ([N] against [N, 1] is refused, never broadcast).
   virtual void check(const TensorSpec& output, const TensorSpec& target) const = 0;
+  // Whether it takes outputs on any device; otherwise they are copied to the host for it. The
+  // target is always on the host. On a device it may leave `correct` 0 when it computes a gradient.
+  virtual bool runs_on_devices() const { return false; }
   // `gradient`, when not null, receives the gradient of the loss sum with respect to `output`.
   virtual LossSums evaluate(const at::Tensor& output, const at::Tensor& target,
                             at::Tensor* gradient) const = 0;

@@ -2,8 +2,7 @@
 
 #include <ATen/ops/add.h>
 #include <ATen/ops/cat.h>
-#include <ATen/ops/full.h>
-#include <ATen/ops/zeros.h>
+#include <ATen/ops/empty.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -27,6 +26,15 @@ void initialize_range(const at::Tensor& out, const ParameterSpec& parameter, Sha
     const at::Tensor whole =
         parameter.rows.empty() ? parameter.initial.expand(parameter.shape) : parameter.initial;
     copy_initial(out, whole.reshape({-1}).narrow(0, range.begin, range.size()));
+    return;
+  }
+  if (!out.is_cpu()) {
+    for (int64_t first = 0; first < range.size(); first += kDeviceWindowElements) {
+      const int64_t count = std::min(kDeviceWindowElements, range.size() - first);
+      const at::Tensor drawn = at::empty({count}, out.scalar_type());
+      initialize_range(drawn, parameter, {range.begin + first, range.begin + first + count}, key);
+      out.narrow(0, first, count).copy_(drawn);
+    }
     return;
   }
   internal::with_float_type(out.scalar_type(), [&](auto zero) {
@@ -107,9 +115,6 @@ void Stage::set_data(const Batch& batch, Tensors& inputs) const {
 const Layer& Stage::layer(int index) const {
   return *steps_.at(static_cast<std::size_t>(index)).layer;
 }
-at::Device Stage::device_of(int index) const {
-  return steps_.at(static_cast<std::size_t>(index)).device;
-}
 std::pair<int64_t, int64_t> Stage::flat_range(int index) const {
   const Step& step = steps_.at(static_cast<std::size_t>(index));
   return {step.flat_begin, step.flat_end};
@@ -127,20 +132,14 @@ int Stage::last_user(int first, int end) const {
   return last;
 }
 
-at::ScalarType Stage::dtype() const { return model_->dtype(); }
-
-at::Tensor Stage::new_flat() const {
-  return at::zeros({flat_elements_}, at::TensorOptions().dtype(model_->dtype()));
-}
-
 Tensors Stage::new_buffers() const {
   Tensors buffers;
   for (const Step& step : steps_) {
     for (const BufferSpec& buffer : step.layer->buffers()) {
-      buffers.push_back(buffer.initial.defined()
-                            ? buffer.initial.clone(at::MemoryFormat::Contiguous)
-                            : at::full(buffer.shape, buffer.constant,
-                                       at::TensorOptions().dtype(model_->dtype())));
+      const at::Tensor& initial = buffer.initial;
+      buffers.push_back(initial.defined()
+                            ? store_.empty(initial.sizes(), initial.scalar_type()).copy_(initial)
+                            : store_.empty(buffer.shape, store_.dtype()).fill_(buffer.constant));
     }
   }
   return buffers;
@@ -150,7 +149,7 @@ Tensors Stage::new_accumulators() const {
   Tensors accumulators;
   for (const Step& step : steps_) {
     for (const BufferSpec& each : step.layer->accumulators()) {
-      accumulators.push_back(at::zeros(each.shape, at::TensorOptions().dtype(at::kDouble)));
+      accumulators.push_back(store_.empty(each.shape, at::kDouble).zero_());
     }
   }
   return accumulators;
@@ -158,7 +157,7 @@ Tensors Stage::new_accumulators() const {
 
 void Stage::commit(const Tensors& accumulators, const Tensors& buffers) const {
   for (const Step& step : steps_) {
-    step.layer->commit(
+    step.runner->commit(
         at::TensorList(accumulators).slice(step.first_accumulator, step.num_accumulators),
         at::TensorList(buffers).slice(step.first_buffer, step.num_buffers));
   }
@@ -215,13 +214,14 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.context = context;
   stash.context.buffers = {};
   stash.context.accumulators = {};
+  stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
 
   Tensors values(border_of_.size());
   for (std::size_t v = 0; v < inputs_.size(); ++v) {
     check_border(inputs[v], inputs_[v].spec, "input", *first_user_[v]);
     values[v] = inputs[v].contiguous();
   }
-  LayerContext own = context;
+  LayerContext own = stash.context;
   Tensors gathered;
   for (std::size_t i = 0; i < steps_.size(); ++i) {
     const Step& step = steps_[i];
@@ -229,8 +229,10 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     if (!context.accumulators.empty()) {
       own.accumulators = context.accumulators.slice(step.first_accumulator, step.num_accumulators);
     }
-    for (const int value : step.sources) {
-      move_to(values[static_cast<std::size_t>(value)], step.device);
+    for (std::size_t k = 0; k < step.sources.size(); ++k) {
+      if (!step.runner->reads_on_host(k)) {
+        move_to(values[static_cast<std::size_t>(step.sources[k])], store_.device());
+      }
     }
     at::TensorList taken = values[static_cast<std::size_t>(step.sources.front())];
     if (step.sources.size() > 1) {
@@ -240,7 +242,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
       taken = gathered;
     }
     parameters.enter(Pass::kForward, static_cast<int>(i));
-    Tensors made = step.layer->forward_all(
+    Tensors made = step.runner->forward_all(
         own, taken, given(i, parameters, &PassParameters::weights), stash.saved[i]);
     parameters.leave(Pass::kForward, static_cast<int>(i));
     MILLRACE_CHECK(made.size() == step.num_outputs,
@@ -261,13 +263,13 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   if (is_last_) {
     Tensors last(values.begin() + static_cast<std::ptrdiff_t>(steps_.back().first_output),
                  values.end());
-    std::ranges::transform(last, last.begin(), on_host);
     if (!context.training && !target.defined()) {
+      std::ranges::transform(last, last.begin(), on_host);
       return last;
     }
     MILLRACE_CHECK(target.defined(), "the last stage needs the target");
-    sums += model_->loss->evaluate_all(last, target,
-                                       context.training ? &stash.loss_gradients : nullptr);
+    sums +=
+        evaluate_loss(std::move(last), target, context.training ? &stash.loss_gradients : nullptr);
   }
   Tensors result(outputs_.size());
   for (std::size_t v = 0; v < values.size(); ++v) {
@@ -276,6 +278,13 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     }
   }
   return result;
+}
+
+LossSums Stage::evaluate_loss(Tensors outputs, const at::Tensor& target, Tensors* gradients) const {
+  if (!model_->loss->runs_on_devices()) {
+    std::ranges::transform(outputs, outputs.begin(), on_host);
+  }
+  return model_->loss->evaluate_all(outputs, on_host(target), gradients);
 }
 
 // The gradient of a value: what its consumers in this stage left in `pending`, then what came from
@@ -304,13 +313,13 @@ Tensors Stage::step_back(std::size_t index, Stash& stash, const Tensors& weights
   MILLRACE_CHECK(grads.size() > 1 || grads.front().defined() || model_->converted != nullptr,
                  "no gradient for layer " + step.layer->name());
   for (at::Tensor& grad : grads) {
-    move_to(grad, step.device);
+    move_to(grad, store_.device());
   }
   if (stash.keeps_inputs_only) {
     recompute(index, stash, weights);
   }
-  Tensors back = step.layer->backward_input_all(stash.context, stash.saved[index], weights, grads,
-                                                step.need_input_gradient, stash.kept[index]);
+  Tensors back = step.runner->backward_input_all(stash.context, stash.saved[index], weights, grads,
+                                                 step.need_input_gradient, stash.kept[index]);
   MILLRACE_CHECK(back.size() == (step.need_input_gradient ? step.sources.size() : 0),
                  "layer " + step.layer->name() + " must return one gradient per input");
   return back;
@@ -343,8 +352,8 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
       back = step_back(i, stash, given(i, parameters, &PassParameters::weights), std::move(grads));
     }
     if (step.has_backward && pass == Pass::kBackward) {
-      step.layer->backward_weight(stash.context, stash.kept[i],
-                                  given(i, parameters, &PassParameters::sums));
+      step.runner->backward_weight(stash.context, stash.kept[i],
+                                   given(i, parameters, &PassParameters::sums));
       stash.kept[i].clear();
       tell(step, done);
     }
@@ -404,12 +413,12 @@ void Stage::recompute(std::size_t index, Stash& stash, const Tensors& weights) c
   own.buffers = stash.context.buffers.slice(step.first_buffer, step.num_buffers);
   const Tensors inputs = std::move(stash.saved[index]);
   stash.saved[index] = {};
-  step.layer->forward_all(own, inputs, weights, stash.saved[index]);
+  step.runner->forward_all(own, inputs, weights, stash.saved[index]);
 }
 
 void Stage::add_weight_gradients(std::size_t index, c10::ArrayRef<Stash*> stashes,
                                  const Tensors& sums) const {
-  const Layer& layer = *steps_[index].layer;
+  const Layer& layer = *steps_[index].runner;
   if (stashes.size() < 2 || !layer.joins_kept()) {
     for (const Stash* stash : stashes) {
       layer.backward_weight(stash->context, stash->kept[index], sums);

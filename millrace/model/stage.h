@@ -8,9 +8,8 @@
 // each of these sends its own gradient straight to the producer, which sums them in the order of
 // consumers.
 //
-// Layers compute on the stage's device, as far as they can (Layer::runs_on_devices), and on the
-// host else. Buffers, targets and the loss are the host's; inputs and gradients may come from
-// anywhere, and outputs are left where they were made.
+// Weights, gradient sums, buffers, outputs and input gradients are on the stage's device. Inputs
+// and output gradients may come from anywhere. Targets and predictions are on the host.
 //
 // Thread rule: one thread at a time; different Stage objects of one Model may run at once.
 #pragma once
@@ -98,14 +97,12 @@ class Stage {
   // With several `parts` each layer that Layer::split() splits in so many is that part of it, but
   // for layers that share a parameter with another; the others are whole. Passes then need
   // LayerContext::peers.
-  //
-  // With another `device` than the host's, passes take weights and sums from PassViews.
   Stage(const Model& model, std::vector<int> layers, StagePart part = {},
         at::Device device = at::kCPU);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
-  // The same layers, part and device of a model with the same parameters and buffers.
-  Stage with_model(const Model& model) const { return {model, layers_, part_, device_}; }
+  // The same layers, part and store of a model with the same parameters and buffers.
+  Stage with_model(const Model& model) const;
 
   // What forward takes, by producer: tensors of other stages, and the model's input (producer
   // kModelInput), which comes from the data, on whichever stage uses it.
@@ -121,17 +118,15 @@ class Stage {
 
   int num_layers() const { return static_cast<int>(layers_.size()); }
   const Layer& layer(int index) const;  // by place in this stage
-  at::Device device() const { return device_; }
-  at::Device device_of(int index) const;  // where that layer computes
+  const ParameterStore& store() const { return store_; }
   const std::vector<ParameterSlot>& slots() const { return slots_; }
   int64_t flat_elements() const { return flat_elements_; }  // padding included (always zero)
   // First and one past the last element of a layer's own parameters, padding included.
   std::pair<int64_t, int64_t> flat_range(int index) const;
   // The last layer that is among [first, end) or borrows a parameter of one of them.
   int last_user(int first, int end) const;
-  at::ScalarType dtype() const;  // of the flat buffers
 
-  at::Tensor new_flat() const;  // zeros
+  at::Tensor new_flat() const { return store_.zeros(flat_elements_); }
   void initialize(at::Tensor& flat,
                   uint64_t seed) const;  // initial values by (seed, layer, parameter)
   // The same for a `piece` of the flat buffer that starts at element `first`.
@@ -187,9 +182,9 @@ class Stage {
   // One layer of the loop. Values are numbered: the inputs, then what each layer makes.
   struct Step {
     const Layer* layer = nullptr;
-    at::Device device = at::kCPU;  // where it computes
-    std::vector<int> sources;      // values it takes
-    std::size_t first_output = 0;  // value
+    const Layer* runner = nullptr;  // of its passes: `layer`, or one of host_layers_
+    std::vector<int> sources;       // values it takes
+    std::size_t first_output = 0;   // value
     std::size_t num_outputs = 0;
     std::vector<int> last_uses;  // values that it is the last to take, borders excepted
     std::vector<int> uses;       // per source: its place among all uses of this stage
@@ -216,10 +211,11 @@ class Stage {
   using ParameterPlaces =
       std::map<std::pair<std::string, std::string>, std::pair<std::size_t, std::size_t>>;
   void place_parameters(std::size_t index, ParameterPlaces& places);
-  void find_devices();
+  void choose_runners();
   // The weights or sums that layer `step` is given: its own, then those that it borrows.
   using ViewsOf = const Tensors& (PassParameters::*)(int);
   Tensors given(std::size_t step, PassParameters& parameters, ViewsOf views_of) const;
+  LossSums evaluate_loss(Tensors outputs, const at::Tensor& target, Tensors* gradients) const;
   Tensors walk_back(Pass pass, Stash& stash, PassParameters& parameters,
                     c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const;
   Tensors step_back(std::size_t index, Stash& stash, const Tensors& weights, Tensors grads) const;
@@ -234,7 +230,8 @@ class Stage {
   std::vector<int> layers_;
   std::map<int, std::shared_ptr<const Layer>> parts_;  // of layers that are split, by index
   StagePart part_;
-  at::Device device_;
+  ParameterStore store_;
+  std::vector<std::shared_ptr<const Layer>> host_layers_;  // for those that the device cannot run
   bool is_last_ = false;
   std::vector<Border> inputs_;
   std::vector<Border> outputs_;

@@ -9,6 +9,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/model/internal/host_layer.h"
 #include "millrace/model/split.h"
 #include "millrace/model/stage.h"
 
@@ -72,14 +73,21 @@ std::vector<bool> layers_with_backward(const Model& model, const std::vector<Ten
 Stage::Stage(const Model& model, int first, int last) : Stage(model, range(model, first, last)) {}
 
 Stage::Stage(const Model& model, std::vector<int> layers, StagePart part, at::Device device)
-    : model_(&model), layers_(std::move(layers)), part_(part), device_(device) {
+    : model_(&model), layers_(std::move(layers)), part_(part) {
   check_layers(model, layers_);
   check_model(model);
+  store_ = ParameterStore(model.dtype(), device);
   take_part(part);
   compile(layer_outputs(model));
   number_uses();
   lay_out();
-  find_devices();
+  choose_runners();
+}
+
+Stage Stage::with_model(const Model& model) const {
+  Stage other(model, layers_, part_, store_.device());
+  other.store_ = store_;
+  return other;
 }
 
 void Stage::take_part(StagePart part) {
@@ -238,18 +246,12 @@ void Stage::place_parameters(std::size_t index, ParameterPlaces& places) {
   step.flat_end = flat_elements_;
 }
 
-// A parameter that layers share is in one place: the host, unless all of them can do without.
-void Stage::find_devices() {
+void Stage::choose_runners() {
   for (Step& step : steps_) {
-    step.device = step.layer->runs_on_devices() ? device_ : at::Device(at::kCPU);
-  }
-  for (const bool owners : {true, false}) {
-    for (Step& step : steps_) {
-      for (const auto& [owner, parameter] : step.borrowed) {
-        at::Device& changed = owners ? steps_[owner].device : step.device;
-        const at::Device other = owners ? step.device : steps_[owner].device;
-        changed = other.is_cpu() ? other : changed;
-      }
+    step.runner = step.layer;
+    if (!store_.device().is_cpu() && !step.layer->runs_on_devices()) {
+      host_layers_.push_back(internal::host_layer(*step.layer, store_.device()));
+      step.runner = host_layers_.back().get();
     }
   }
 }

@@ -1,8 +1,11 @@
 #include "millrace/optim/clip.h"
 
+#include <ATen/ops/zeros.h>
+
 #include <array>
 
 #include "millrace/base/error.h"
+#include "millrace/model/device.h"
 
 namespace millrace {
 namespace {
@@ -30,12 +33,30 @@ double squares(const T* data, int64_t count) {
   return total;
 }
 
+double squares_on_device(at::TensorList parts) {
+  at::Tensor total = at::zeros({}, parts.front().options().dtype(at::kDouble));
+  for (const at::Tensor& part : parts) {
+    for (const at::Tensor& window : part.view({part.numel()}).split(kDeviceWindowElements)) {
+      const at::Tensor wide = window.to(at::kDouble);
+      total.add_(wide.dot(wide));
+    }
+  }
+  return total.item<double>();
+}
+
 }  // namespace
 
-double squared_norm(const at::Tensor& flat) {
-  MILLRACE_CHECK(flat.is_contiguous(), "the gradient norm requires a contiguous buffer");
-  return flat.scalar_type() == at::kDouble ? squares(flat.data_ptr<double>(), flat.numel())
-                                           : squares(flat.data_ptr<float>(), flat.numel());
+double squared_norm(at::TensorList parts) {
+  if (!parts.empty() && !parts.front().is_cpu()) {
+    return squares_on_device(parts);
+  }
+  double total = 0;
+  for (const at::Tensor& flat : parts) {
+    MILLRACE_CHECK(flat.is_contiguous(), "the gradient norm requires a contiguous buffer");
+    total += flat.scalar_type() == at::kDouble ? squares(flat.data_ptr<double>(), flat.numel())
+                                               : squares(flat.data_ptr<float>(), flat.numel());
+  }
+  return total;
 }
 
 double clip_factor(double norm, double most) { return norm > most ? most / norm : 1.0; }

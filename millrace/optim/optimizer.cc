@@ -53,8 +53,8 @@ void check_ranges(const OptimizerSettings& settings, std::size_t group) {
 
 }  // namespace
 
-FlatLayout flat_layout(const Stage& stage, at::ScalarType dtype) {
-  FlatLayout layout{.elements = stage.flat_elements(), .offsets = {}, .dtype = dtype};
+FlatLayout flat_layout(const Stage& stage) {
+  FlatLayout layout{.elements = stage.flat_elements(), .offsets = {}, .store = stage.store()};
   for (const ParameterSlot& slot : stage.slots()) {
     layout.offsets.push_back(slot.offset);
     layout.names.push_back(slot.name);
@@ -74,7 +74,7 @@ Optimizer::Optimizer(const TrainConfig& config, FlatLayout layout)
                 .nesterov = config.nesterov.value_or(false),
                 .centered = config.centered.value_or(false)},
       group_of_(groups_of(config, layout_.names)) {
-  MILLRACE_CHECK(layout_.dtype == at::kFloat || layout_.dtype == at::kDouble,
+  MILLRACE_CHECK(layout_.store.dtype() == at::kFloat || layout_.store.dtype() == at::kDouble,
                  "optimizers support only float32 and float64");
   MILLRACE_CHECK(layout_.names.empty() || layout_.names.size() == layout_.offsets.size(),
                  "a layout names all of its parameters or none");
@@ -85,7 +85,7 @@ Optimizer::Optimizer(const TrainConfig& config, FlatLayout layout)
 }
 
 at::Tensor Optimizer::add_state(const char* name) {
-  state_.push_back({name, at::zeros({layout_.elements}, layout_.dtype)});
+  state_.push_back({name, layout_.store.zeros(layout_.elements)});
   return state_.back().tensor;
 }
 
@@ -181,7 +181,9 @@ void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor
   MILLRACE_CHECK(whole_offsets.size() == layout_.offsets.size() &&
                  std::min({current.numel(), target.numel(), gradient_sum.numel()}) >=
                      layout_.elements);
-  if (layout_.dtype == at::kDouble) {
+  if (!layout_.store.device().is_cpu()) {
+    update_on_device(current, target, gradient_sum, factors, whole_offsets);
+  } else if (layout_.store.dtype() == at::kDouble) {
     update_parameters<double>(current, target, gradient_sum, factors, whole_offsets);
   } else {
     update_parameters<float>(current, target, gradient_sum, factors, whole_offsets);

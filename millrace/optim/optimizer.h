@@ -1,5 +1,6 @@
-// Optimizer: the update of one stage's weights, fused over the flat buffer. The builtins are listed
-// in builtin.def, a file each below builtin/.
+// Optimizer: the update of one stage's weights. On the CPU it is one fused loop over the flat
+// buffer, and on a device tensor operators. The builtins are listed in builtin.def, a file each
+// below builtin/.
 //
 // One object a rank and stage, used from that rank's thread. Its state is keyed like the weights,
 // so a checkpoint stores it per parameter and any other layout can load it.
@@ -21,10 +22,10 @@ namespace millrace {
 struct FlatLayout {
   int64_t elements = 0;
   std::vector<int64_t> offsets;         // first element of each parameter, increasing
-  at::ScalarType dtype = at::kFloat;    // float32 or float64
+  ParameterStore store = {};            // of the buffers and the state: float32 or float64
   std::vector<std::string> names = {};  // one per parameter; empty: no parameter group applies
 };
-FlatLayout flat_layout(const Stage& stage, at::ScalarType dtype);
+FlatLayout flat_layout(const Stage& stage);
 
 // What one update is told.
 struct UpdateFactors {
@@ -49,6 +50,7 @@ struct Hyperparameters {
   double alpha = 0;
   bool nesterov = false;
   bool centered = false;
+  bool operator==(const Hyperparameters&) const = default;
 };
 
 // One parameter's part of an update. The pointers are to its first element.
@@ -71,6 +73,26 @@ struct ParameterUpdate {
   }
 };
 
+// A range of an update on a device, whose parameters have the same settings and age.
+struct DeviceUpdate {
+  at::Tensor current;
+  at::Tensor gradient;  // the mean gradient, clipped; may be overwritten
+  int64_t offset;       // in the flat buffers
+  double age;           // as in ParameterUpdate
+  Hyperparameters settings;
+
+  at::Tensor part_of(const at::Tensor& state) const {
+    return state.narrow(0, offset, gradient.numel());
+  }
+  // Adds the L2 term to the gradient, and returns it.
+  const at::Tensor& decayed_gradient(double weight_decay) const {
+    if (weight_decay != 0) {
+      gradient.add_(current, weight_decay);
+    }
+    return gradient;
+  }
+};
+
 // A flat buffer of state by its lasting name: "velocity", "m".
 struct OptimizerBuffer {
   std::string name;
@@ -81,7 +103,7 @@ class Optimizer {
  public:
   virtual ~Optimizer() = default;
 
-  // In one pass over the buffers: g = gradient_sum / samples x clip, the state, a delta,
+  // On buffers of the layout's store: g = gradient_sum / samples x clip, the state, a delta,
   // target = current + delta (or delta alone), gradient_sum = 0. The delta is rounded before it is
   // added: two programs that agree on it agree on the weights bit for bit. `target` may be
   // `current` itself.
@@ -99,7 +121,7 @@ class Optimizer {
   const std::vector<OptimizerBuffer>& state() const { return state_; }
 
   // How many updates each parameter has had, float64, [number of parameters], for optimizers whose
-  // update depends on it; else undefined. Shares memory.
+  // update depends on it; else undefined. On the host. Shares memory.
   const at::Tensor& updates() const { return updates_; }
 
  protected:
@@ -123,12 +145,19 @@ class Optimizer {
 
   virtual void update_parameter(const ParameterUpdate<float>& parameter) = 0;
   virtual void update_parameter(const ParameterUpdate<double>& parameter) = 0;
+  // Updates the state, and returns what is to be added to the weights.
+  virtual at::Tensor delta_on_device(const DeviceUpdate& range) = 0;
 
   // The settings of parameters without a group, then those of each group.
   std::vector<Hyperparameters> settings_for(const UpdateFactors& factors) const;
   template <typename T>
   void update_parameters(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
                          const UpdateFactors& factors, at::IntArrayRef whole_offsets);
+  // Consecutive elements that one DeviceUpdate can take.
+  struct Run;
+  std::vector<Run> begin_runs(const UpdateFactors& factors, at::IntArrayRef whole_offsets);
+  void update_on_device(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                        const UpdateFactors& factors, at::IntArrayRef whole_offsets);
 
   FlatLayout layout_;
   Hyperparameters defaults_;

@@ -50,7 +50,7 @@ class Steps {
     weight_views_ = stage_.views(weights_);
     sum_views_ = stage_.views(sums_);
     if (stage_.flat_elements() > 0) {
-      optimizer_ = make_optimizer(request.train, flat_layout(stage_, dtype_));
+      optimizer_ = make_optimizer(request.train, flat_layout(stage_));
     }
   }
 

@@ -74,7 +74,7 @@ double large_seconds(Group& group, const at::Tensor& rows) {
 bool scales(const JoinedWorld& world, const std::string& name) {
   constexpr int kMostFullyConnected = 8;
   const bool connects_all =
-      name == "asa" || name == "server" || (name == "native" && world.engine() == "gloo");
+      name == "asa" || name == "server" || (name == "native" && world.engine() != "mpi");
   return !connects_all || world.num_processes() <= kMostFullyConnected;
 }
 

@@ -211,9 +211,11 @@ class LayerProfiler {
     std::vector<std::string> calls;
     const auto forward = [&] {
       const TransientMemory transient;
-      calls =
-          internal::Passes(request_, group, compute_device(request_.train.device, request_.place))
-              .survey(activations_, stashed_, layers);
+      const DeviceStream stream(compute_device(request_.train.device, request_.place));
+      stream.run([&] {
+        calls = internal::Passes(request_, group, stream.device())
+                    .survey(activations_, stashed_, layers);
+      });
     };
     internal::run_among_busy(1, forward, {}, [] {});
     return calls;

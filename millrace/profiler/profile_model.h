@@ -24,7 +24,7 @@ struct ProfileRequest {
   int busy_ranks = 1;    // threads that run the same work meanwhile, the measured one included
   int other_ranks = 0;   // of other processes, on the same cores
   TrainConfig train;     // its optimizer, for update_s, and its device
-  int place = 0;         // of the first of these ranks among those of the host, for the device
+  int place = 0;         // World::device_place() of the first of these ranks
   double seconds = 1.5;  // shared among the groups that are timed; each has at least 7 repeats
   double patience = 3;   // so many times `seconds` at most, where passes differ much
   // Once warming up or measuring has taken this long, its fewest repeats no longer apply.

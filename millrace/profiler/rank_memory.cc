@@ -34,6 +34,7 @@ std::optional<MemoryPool> device_pool(at::Device device) {
   const char* visible = std::getenv("CUDA_VISIBLE_DEVICES");
   try {
     const c10::DeviceGuard guard(device);
+    allocator->emptyCache();  // what an earlier session has freed counts as free
     return MemoryPool{
         .id = fmt::format("{} {} of {}", machine_id(), device.str(), visible ? visible : "all"),
         .bytes = static_cast<double>(allocator->getMemoryInfo(device.index()).first)};
@@ -92,7 +93,7 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
     return memory_shares(local_pools(places, device));
   }
   for (const int rank : world->local_ranks()) {
-    places.push_back(world->place_on_host(rank));
+    places.push_back(world->device_place(rank));
   }
   const std::vector<std::string> texts = world->gather(
       pools_text(world->local_ranks(), local_pools(places, device)), kMemoryExchangeS);

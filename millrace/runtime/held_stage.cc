@@ -38,7 +38,7 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
       versions(stage,
                shards(setup, Shard::kZero3) ? at::Tensor() : initial_weights(stage, worker.seed)),
       gradient(shards(setup, Shard::kZero2) ? at::Tensor() : stage.new_flat()),
-      gradient_views(gradient.defined() ? PassViews(stage, gradient) : PassViews()),
+      gradient_views(gradient.defined() ? stage.views(gradient) : WeightViews()),
       buffers(stage.new_buffers()) {
   if (worker.train.batch_norm == "deferred") {
     accumulators = stage.new_accumulators();
@@ -59,18 +59,19 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
                       .stage = setup.stage,
                       .replicas = setup.replicas,
                       .nodes = {},
-                      .dtype = worker.dtype,
+                      .dtype = stage.store().dtype(),
                       .elements = stage.flat_elements(),
                       .work = worker.device ? worker.device->rule_work(setup.stage) : RuleWork()};
     own.buckets = worker.buckets;
+    own.device = stage.store().device();
     for (const int rank : setup.replicas) {
       own.nodes.push_back(
           worker.node_of_rank.empty() ? 0 : worker.node_of_rank.at(static_cast<std::size_t>(rank)));
     }
     exchange = std::make_unique<Exchange>(own, communicator);
   }
-  optimizer = make_optimizer(worker.train, sharded != nullptr ? sharded->layout().packed()
-                                                              : flat_layout(stage, worker.dtype));
+  optimizer = make_optimizer(worker.train,
+                             sharded != nullptr ? sharded->layout().packed() : flat_layout(stage));
 }
 
 MemoryUse HeldStage::memory() const {
@@ -85,12 +86,6 @@ MemoryUse HeldStage::memory() const {
     use.optimizer_bytes += static_cast<int64_t>(buffer.tensor.nbytes());
   }
   return use;
-}
-
-void HeldStage::collect_gradient() {
-  if (std::exchange(has_uncollected, false) && gradient.defined()) {
-    gradient_views.collect(0, gradient.numel());
-  }
 }
 
 std::vector<ShardRange> HeldStage::updated_ranges() const {
@@ -110,20 +105,20 @@ at::Tensor HeldStage::reduced_gradient(ShardRange range) const {
 }
 
 double HeldStage::squared_gradient_norm() const {
-  double sum = 0;
+  Tensors counted;
   if (part == 0 && std::ranges::none_of(stage.slots(), &ParameterSlot::is_copy)) {
     for (const ShardRange range : updated_ranges()) {
-      sum += squared_norm(reduced_gradient(range));
+      counted.push_back(reduced_gradient(range));
     }
-    return sum;
+    return squared_norm(counted);
   }
   for (const ParameterSlot& slot : stage.slots()) {
     if (!slot.is_copy && (part == 0 || !slot.rows.empty())) {
       const ShardRange all{slot.offset, slot.offset + slot.elements};
-      sum += squared_norm(reduced_gradient(sharded == nullptr ? all : sharded->layout().own(slot)));
+      counted.push_back(reduced_gradient(sharded == nullptr ? all : sharded->layout().own(slot)));
     }
   }
-  return sum;
+  return squared_norm(counted);
 }
 
 void HeldStage::average_buffers() {

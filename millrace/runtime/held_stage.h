@@ -10,7 +10,6 @@
 
 #include "millrace/comm/communicator.h"
 #include "millrace/exchange/exchange.h"
-#include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/runtime/neighbours.h"
@@ -38,9 +37,6 @@ struct HeldStage {
   // Collective over the stage's replicas when there are several, and over a replica's parts.
   HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communicator& communicator);
 
-  // All that backwards added is in `gradient`.
-  void collect_gradient();
-
   // The ranges of the flat buffer that this rank updates, and the gradient sums of a part of one.
   std::vector<ShardRange> updated_ranges() const;
   at::Tensor reduced_gradient(ShardRange range) const;
@@ -60,8 +56,7 @@ struct HeldStage {
   WeightVersions versions;
   std::unique_ptr<Optimizer> optimizer;
   at::Tensor gradient;  // flat sums; undefined under zero-2 and zero-3
-  PassViews gradient_views;
-  bool has_uncollected = false;  // backwards added to gradient_views since collect_gradient()
+  WeightViews gradient_views;
   Tensors buffers;             // in buffer_slots() order: no versions, updated in order of forwards
   Tensors accumulators;        // of train.batch_norm = "deferred"; else empty
   int64_t buffer_samples = 0;  // that went through training forwards since average_buffers()

@@ -75,7 +75,7 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
   for (const int index : forward ? borders_.to(other) : borders_.from(other)) {
     at::Tensor& tensor = tensors[static_cast<std::size_t>(index)];
     const bool kept = forward && borders_.last_user(index) != other;
-    total += communicator_.send(action.peer, tag, on_host(kept ? tensor : std::move(tensor)));
+    total += communicator_.send(action.peer, tag, kept ? tensor : std::move(tensor));
     ++tag.tensor;
   }
   if (recorder_ != nullptr) {
@@ -100,6 +100,9 @@ at::Tensor Neighbours::receive_one(const Action& action, const Border& border, b
   at::Tensor tensor =
       communicator_.receive(action.peer, tag, known ? &expected : nullptr, &transfer);
   total += transfer;
+  const at::Device device = stage_.store().device();
+  move_to(tensor, device);
+  synchronize(device);  // the copy is part of this action's time
   return tensor;
 }
 

@@ -7,7 +7,7 @@ namespace millrace {
 
 ShardLayout::ShardLayout(const Stage& stage, int member, int members, int64_t unit_bytes)
     : stage_(&stage) {
-  const auto element_bytes = static_cast<int64_t>(c10::elementSize(stage.dtype()));
+  const auto element_bytes = static_cast<int64_t>(c10::elementSize(stage.store().dtype()));
   std::vector<int64_t> layer_bytes;
   for (int layer = 0; layer < stage.num_layers(); ++layer) {
     const auto [begin, end] = stage.flat_range(layer);
@@ -55,7 +55,7 @@ at::Tensor ShardLayout::view(const at::Tensor& buffer, ShardRange range) const {
 }
 
 FlatLayout ShardLayout::packed() const {
-  FlatLayout layout{.elements = packed_elements(), .offsets = {}, .dtype = stage_->dtype()};
+  FlatLayout layout{.elements = packed_elements(), .offsets = {}, .store = stage_->store()};
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     layout.offsets.push_back(packed_offset(flat_offsets_[i]));
     layout.names.push_back(stage_->slots()[slots_[i]].name);

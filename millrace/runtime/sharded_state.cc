@@ -1,8 +1,5 @@
 #include "millrace/runtime/sharded_state.h"
 
-#include <ATen/ops/empty.h>
-#include <ATen/ops/zeros.h>
-
 #include <algorithm>
 #include <ranges>
 #include <utility>
@@ -32,10 +29,10 @@ ShardedState::ShardedState(Shard shard, ShardGroup group, const Whole& whole, in
       unit_weights_(layout_.units().size()),
       unit_sums_(layout_.units().size()) {
   if (shard_ != Shard::kZero1) {
-    gradient_ = at::zeros({layout_.packed_elements()}, whole.stage.dtype());
+    gradient_ = whole.stage.store().zeros(layout_.packed_elements());
   }
   if (shards_weights()) {
-    weights_ = at::zeros({layout_.packed_elements()}, whole.stage.dtype());
+    weights_ = whole.stage.store().zeros(layout_.packed_elements());
   }
   for (std::size_t index = 0; index < layout_.units().size(); ++index) {
     const ShardLayout::Unit& each = unit(index);
@@ -124,18 +121,18 @@ const Tensors& ShardedState::weights(int layer) {
 }
 
 const Tensors& ShardedState::sums(int layer) {
-  return shard_ == Shard::kZero1 ? whole_.gradient_views.get()[static_cast<std::size_t>(layer)]
+  return shard_ == Shard::kZero1 ? whole_.gradient_views[static_cast<std::size_t>(layer)]
                                  : views_of(unit_sums_, layer);
 }
 
 const Tensors& ShardedState::views_of(const std::vector<UnitBuffer>& buffers, int layer) const {
   const std::size_t index = unit_of_layer_[static_cast<std::size_t>(layer)];
   MILLRACE_CHECK(buffers[index].flat.defined(), "a layer runs while its ZeRO unit is not whole");
-  return buffers[index].views.get()[static_cast<std::size_t>(layer - unit(index).first_layer)];
+  return buffers[index].views[static_cast<std::size_t>(layer - unit(index).first_layer)];
 }
 
 void ShardedState::hold(std::size_t index, at::Tensor flat, UnitBuffer& buffer) {
-  buffer.views = PassViews(whole_.stage, flat, unit(index).first_layer, unit(index).end_layer);
+  buffer.views = whole_.stage.views(flat, unit(index).first_layer, unit(index).end_layer);
   buffer.flat = std::move(flat);
   if (on_allocation_) {
     on_allocation_();
@@ -154,7 +151,7 @@ at::Tensor ShardedState::take_gather_buffer(int64_t elements) {
   });
   if (found == spare_.end()) {
     spare_.clear();
-    return at::empty({elements}, whole_.stage.dtype());
+    return whole_.stage.store().empty(elements);
   }
   at::Tensor buffer = std::move(*found);
   spare_.erase(found);
@@ -181,7 +178,6 @@ void ShardedState::gather_next(Pass pass) {
   }
   if (shards_weights()) {
     hold(index, flat, unit_weights_[index]);
-    unit_weights_[index].views.upload();
   }
 }
 
@@ -196,7 +192,7 @@ void ShardedState::free_unit(std::size_t index) {
 // A new buffer each time, because the other replicas read the last one for as long as they need.
 void ShardedState::prepare_sums(std::size_t index) {
   if (shard_ != Shard::kZero1 && !unit_sums_[index].flat.defined()) {
-    hold(index, at::zeros({unit(index).all.size()}, gradient_.options()), unit_sums_[index]);
+    hold(index, whole_.stage.store().zeros(unit(index).all.size()), unit_sums_[index]);
   }
 }
 
@@ -205,7 +201,6 @@ void ShardedState::start_reduction(std::size_t index) {
   finish_reduction();
   prepare_sums(index);  // a replica without a sample adds zeros
   const ShardRange all = unit(index).all;
-  unit_sums_[index].views.collect(0, all.size());
   const at::Tensor flat = shard_ == Shard::kZero1 ? whole_.gradient.narrow(0, all.begin, all.size())
                                                   : unit_sums_[index].flat;
   reduction_ = Reduction{index, group_.start_reduce_scatter(flat)};

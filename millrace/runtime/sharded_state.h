@@ -28,9 +28,9 @@ class ShardedState final : public PassParameters {
   // What the stage keeps whole. All of it outlives the state.
   struct Whole {
     const Stage& stage;
-    WeightVersions& versions;         // has no buffer under zero-3
-    const at::Tensor& gradient;       // defined under zero-1 only
-    const PassViews& gradient_views;  // of `gradient`
+    WeightVersions& versions;           // has no buffer under zero-3
+    const at::Tensor& gradient;         // defined under zero-1 only
+    const WeightViews& gradient_views;  // of `gradient`
   };
   // Under zero-3, initializes the replica's shard of the weights from `seed`.
   ShardedState(Shard shard, ShardGroup group, const Whole& whole, int64_t unit_bytes,
@@ -68,7 +68,7 @@ class ShardedState final : public PassParameters {
   // The weights or the gradient of one unit, while they are whole.
   struct UnitBuffer {
     at::Tensor flat;
-    PassViews views;
+    WeightViews views;
   };
   struct Reduction {
     std::size_t unit = 0;

@@ -25,7 +25,7 @@ StagePeers::StagePeers(Communicator& communicator, std::vector<int> ranks, int p
 at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
   const MessageTag tag{.kind = kPartMessage, .stage = stage_, .microbatch = number_++};
   std::vector<at::Tensor> tensors(ranks_.size());
-  tensors[static_cast<std::size_t>(part_)] = on_host(own.contiguous());
+  tensors[static_cast<std::size_t>(part_)] = own.contiguous();
   for (const int rank : ranks_) {
     if (rank != communicator_.rank()) {
       const Transfer sent = communicator_.send(rank, tag, tensors[static_cast<std::size_t>(part_)]);
@@ -36,22 +36,18 @@ at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
   for (std::size_t part = 0; part < ranks_.size(); ++part) {
     if (ranks_[part] != communicator_.rank()) {
       Transfer received;
-      tensors[part] = communicator_.receive(ranks_[part], tag, nullptr, &received);
+      tensors[part] =
+          on_device(communicator_.receive(ranks_[part], tag, nullptr, &received), own.device());
       transfer_.wait_s += received.wait_s;
     }
   }
-  at::Tensor joined = at::cat(tensors, dim);
-  move_to(joined, own.device());
-  return joined;
+  return at::cat(tensors, dim);
 }
 
 at::Tensor StagePeers::sum(at::Tensor own) {
-  const at::Device device = own.device();
-  move_to(own, at::kCPU);
   const Transfer moved = group_->all_reduce_sum(own);
   transfer_.wait_s += moved.wait_s;
   transfer_.bytes += moved.bytes;
-  move_to(own, device);
   return own;
 }
 

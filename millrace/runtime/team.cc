@@ -1,6 +1,7 @@
 #include "millrace/runtime/team.h"
 
 #include <ATen/Parallel.h>
+#include <c10/util/Exception.h>
 
 #include <mutex>
 #include <new>
@@ -19,6 +20,10 @@ Error as_error(const std::exception_ptr& exception, int rank) {
     return copy.rank() ? copy : copy.at_rank(rank);
   } catch (const std::bad_alloc&) {
     return Error(ErrorCode::kOutOfMemory, "out of memory; use a smaller batch or more microbatches")
+        .at_rank(rank);
+  } catch (const c10::OutOfMemoryError& device) {
+    return Error(ErrorCode::kOutOfMemory,
+                 device.msg() + "; use more stages, ZeRO, or more microbatches")
         .at_rank(rank);
   } catch (const std::exception& other) {
     return Error(ErrorCode::kInternal, other.what()).at_rank(rank);

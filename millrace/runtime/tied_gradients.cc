@@ -7,6 +7,7 @@
 #include <string>
 #include <utility>
 
+#include "millrace/model/device.h"
 #include "millrace/runtime/worker.h"
 
 namespace millrace {
@@ -123,8 +124,9 @@ void TiedGradients::add_received(std::size_t tie, const Holder& own, HeldStage& 
     for (std::size_t r = 0; r < other.ranks.size(); ++r) {
       if (piece(other, r, own, member).size() > 0) {
         Transfer transfer;
-        pieces.push_back(
-            communicator_.receive(other.ranks[r], tag(tie, other, own), nullptr, &transfer));
+        pieces.push_back(on_device(
+            communicator_.receive(other.ranks[r], tag(tie, other, own), nullptr, &transfer),
+            gradient.device()));
         total.wait_s += transfer.wait_s;
       }
     }
@@ -145,7 +147,6 @@ Transfer TiedGradients::sum(const std::vector<std::unique_ptr<HeldStage>>& stage
       for (const std::unique_ptr<HeldStage>& held : stages) {
         const auto own = std::ranges::find(ties_[tie], held->index, &Holder::stage);
         if (own != ties_[tie].end()) {
-          held->collect_gradient();
           (this->*phase)(tie, *own, *held, total);
         }
       }

@@ -8,7 +8,7 @@ namespace millrace {
 
 WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(&stage) {
   Buffer buffer;
-  buffer.views = initial.defined() ? PassViews(stage, initial) : PassViews();
+  buffer.views = initial.defined() ? stage.views(initial) : WeightViews();
   buffer.flat = std::move(initial);
   buffer.version = 0;
   buffers_.push_back(std::move(buffer));
@@ -64,13 +64,10 @@ WeightVersions::Buffer& WeightVersions::find(int64_t version) {
   return const_cast<Buffer&>(std::as_const(*this).find(version));
 }
 
-const WeightViews& WeightVersions::read(int64_t version) {
-  Buffer& buffer = find(version);
+const WeightViews& WeightVersions::read(int64_t version) const {
+  const Buffer& buffer = find(version);
   MILLRACE_CHECK(buffer.flat.defined(), "a zero-3 stage has no whole weights");
-  if (std::exchange(buffer.written, false)) {
-    buffer.views.upload();
-  }
-  return buffer.views.get();
+  return buffer.views;
 }
 const at::Tensor& WeightVersions::flat(int64_t version) const { return find(version).flat; }
 
@@ -82,7 +79,7 @@ WeightVersions::Buffer& WeightVersions::free_buffer() {
   }
   Buffer buffer;
   buffer.flat = stage_->new_flat();
-  buffer.views = PassViews(*stage_, buffer.flat);
+  buffer.views = stage_->views(buffer.flat);
   buffers_.push_back(std::move(buffer));
   return buffers_.back();
 }
@@ -122,7 +119,6 @@ void WeightVersions::made(int64_t version) {
   }
   newest_version_ = version;
   making_ = kNone;
-  find(version).written = true;
 }
 
 void WeightVersions::aggregate() {
@@ -145,11 +141,7 @@ int64_t WeightVersions::bytes() const {
   return sum;
 }
 
-at::Tensor& WeightVersions::newest() {
-  Buffer& buffer = find(newest_version_);
-  buffer.written = true;
-  return buffer.flat;
-}
+at::Tensor& WeightVersions::newest() { return find(newest_version_).flat; }
 const at::Tensor& WeightVersions::newest() const { return find(newest_version_).flat; }
 
 }  // namespace millrace

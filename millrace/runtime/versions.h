@@ -10,7 +10,6 @@
 #include <vector>
 
 #include "millrace/core/action.h"
-#include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/schedule/steady_state.h"
 
@@ -29,7 +28,7 @@ class WeightVersions {
 
   // A version that an action reads, as passes see it, and its flat buffer. Throws kInternal when it
   // is not live.
-  const WeightViews& read(int64_t version);
+  const WeightViews& read(int64_t version) const;
   const at::Tensor& flat(int64_t version) const;
 
   // The buffer that the STEP making `version` (newest + 1) writes to: the newest's own when no
@@ -40,10 +39,9 @@ class WeightVersions {
   // segment has had if those are fewer.
   void aggregate();
 
-  // To be written to, as well, until passes next read.
   at::Tensor& newest();
   const at::Tensor& newest() const;
-  const WeightViews& newest_views() { return read(newest_version_); }
+  const WeightViews& newest_views() const { return read(newest_version_); }
   int64_t newest_version() const { return newest_version_; }
   int peak_live() const { return peak_live_; }  // versions, over all segments
 
@@ -52,9 +50,8 @@ class WeightVersions {
  private:
   struct Buffer {
     at::Tensor flat;
-    PassViews views;
+    WeightViews views;        // of `flat`
     int64_t version = kNone;  // kNone: free
-    bool written = true;      // since passes read it
   };
   Buffer& free_buffer();
   Buffer& find(int64_t version);

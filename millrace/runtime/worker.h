@@ -34,7 +34,7 @@ class UpdateObserver {
   virtual ~UpdateObserver() = default;
   // `replica` is the rank's place among the stage's: where layers are split, replica by replica the
   // parts. `step` is the last one that the update applies; `gradient_sum` what it is about to
-  // divide by `samples`; `before` the weights it is added to.
+  // divide by `samples`; `before` the weights it is added to. Tensors are on the host.
   virtual void before_update(int stage, int replica, int64_t step, const at::Tensor& gradient_sum,
                              double samples, const at::Tensor& before) = 0;
   virtual void after_update(int stage, int replica, int64_t step, const at::Tensor& after) = 0;
@@ -55,7 +55,6 @@ struct WorkerSetup {
   TrainConfig train;              // its optimizer, clip_norm and on_nonfinite
   Recompute recompute = Recompute::kNothing;
   uint64_t seed = 1;
-  at::ScalarType dtype = at::kFloat;
   at::Device computes_on = at::kCPU;  // the rank's stages
   double trace_origin_s = 0;
   std::size_t max_trace_events = 200000;

@@ -28,7 +28,11 @@ int64_t resident_weight_bytes(const Plan& plan) {
 
 CheckpointModel::CheckpointModel(const Model& model, CheckpointReader& reader, Plan plan,
                                  at::Device device, int64_t weight_budget)
-    : model_(model), reader_(reader), plan_(std::move(plan)), last_users_(find_last_users(model)) {
+    : model_(model),
+      reader_(reader),
+      plan_(std::move(plan)),
+      stream_(device),
+      last_users_(find_last_users(model)) {
   std::vector<int64_t> bytes;
   for (const LayerPtr& layer : model.layers) {
     bytes.push_back(weight_bytes(*layer, model.dtype()));
@@ -82,7 +86,7 @@ LossSums CheckpointModel::run(const NextMicrobatch& next, std::vector<Tensors>* 
       Stash stash;
       Tensors made =
           stage.forward({.training = false, .buffers = group.buffers}, microbatch.inputs_of(stage),
-                        group.weights.get(), microbatch.batch().target, stash, sums);
+                        group.weights, microbatch.batch().target, stash, sums);
       if (!stage.is_last()) {
         microbatch.add(stage, made);
       } else if (outputs != nullptr) {
@@ -91,15 +95,15 @@ LossSums CheckpointModel::run(const NextMicrobatch& next, std::vector<Tensors>* 
       microbatch.drop_used(groups_[g].back(), last_users_);
     }
   };
+  const auto run_windows = [&] {
+    for (auto window = next_window(next); !window.empty(); window = next_window(next)) {
+      for (std::size_t g = 0; g < groups_.size(); ++g) {
+        run_group(g, window);
+      }
+    }
+  };
   run_ranks(
-      {0}, [](const Error& /*cause*/) {},
-      [&](int /*rank*/) {
-        for (auto window = next_window(next); !window.empty(); window = next_window(next)) {
-          for (std::size_t g = 0; g < groups_.size(); ++g) {
-            run_group(g, window);
-          }
-        }
-      });
+      {0}, [](const Error& /*cause*/) {}, [&](int /*rank*/) { stream_.run(run_windows); });
   return sums;
 }
 
@@ -124,16 +128,18 @@ const CheckpointModel::LoadedGroup& CheckpointModel::load(const Stage& stage) {
     return *loaded_;
   }
   const TransientMemory transient;
+  if (loaded_) {
+    loaded_->stage->store().release_constants();
+  }
   loaded_.reset();
   release_mapped_memory();  // frozen weights of the previous group
   const at::Tensor flat = stage.new_flat();
   for (const ParameterSlot& slot : stage.slots()) {
     flat.narrow(0, slot.offset, slot.elements).copy_(reader_.read(slot.name).view({-1}));
   }
-  LoadedGroup group{&stage, PassViews(stage, flat), {}};
-  group.weights.upload();
+  LoadedGroup group{&stage, stage.views(flat), {}};
   for (const BufferSlot& slot : stage.buffer_slots()) {
-    group.buffers.push_back(reader_.read(slot.name));
+    group.buffers.push_back(on_device(reader_.read(slot.name), stream_.device()));
   }
   return loaded_.emplace(std::move(group));
 }

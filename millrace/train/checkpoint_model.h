@@ -11,8 +11,8 @@
 #include "millrace/core/plan.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/stream.h"
+#include "millrace/model/device.h"
 #include "millrace/model/layer_groups.h"
-#include "millrace/model/pass_views.h"
 
 namespace millrace {
 
@@ -33,7 +33,7 @@ class CheckpointModel {
  private:
   struct LoadedGroup {
     const Stage* stage;
-    PassViews weights;
+    WeightViews weights;
     Tensors buffers;
   };
   using NextMicrobatch = std::function<std::optional<Batch>()>;
@@ -45,6 +45,7 @@ class CheckpointModel {
   const Model& model_;
   CheckpointReader& reader_;
   Plan plan_;
+  DeviceStream stream_;
   std::vector<int> last_users_;
   std::vector<std::vector<int>> groups_;
   std::vector<Stage> stages_;   // of each group

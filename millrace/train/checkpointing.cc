@@ -16,6 +16,7 @@
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/writer.h"
+#include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 
 namespace millrace {
@@ -224,7 +225,7 @@ bool load_session(Session& session, const ResumePoint& point) {
 std::vector<StatePiece> take_state(Session& session) {
   std::vector<StatePiece> pieces = session.state_pieces();
   for (StatePiece& piece : pieces) {
-    piece.values = [values = piece.values()] { return values; };
+    piece.values = [values = on_host(piece.values())] { return values; };
   }
   return pieces;
 }
@@ -281,7 +282,8 @@ void check_equal_weights(Session& session, const Plan& plan) {
         continue;  // each value exists once
       }
       for (const ParameterSlot& slot : held.stage.slots()) {
-        const at::Tensor values = held.versions.newest().narrow(0, slot.offset, slot.elements);
+        const at::Tensor values =
+            on_host(held.versions.newest().narrow(0, slot.offset, slot.elements));
         lines.push_back(fmt::format("{}\t{}\t{}", slot.name, slot.rows.empty() ? 0 : held.part,
                                     crc32_of(values.data_ptr(), values.nbytes())));
       }

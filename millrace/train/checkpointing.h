@@ -36,7 +36,7 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
 // holds per-replica state that this rule or layout cannot use.
 bool load_session(Session& session, const ResumePoint& point);
 
-// This process's share of the state, which stays valid after the session is destroyed.
+// This process's share of the state on the host, which stays valid after the session is destroyed.
 std::vector<StatePiece> take_state(Session& session);
 // Loads what the processes offer into a session of any layout. A tensor travels only to the
 // processes that hold a part of it and did not offer it. Returns the bytes that all of them sent.

@@ -36,14 +36,11 @@ class Preparation {
 
   ResolvedRun run(std::shared_ptr<Workload> workload) {
     internal::check_names(job_.config);
-    compute_device(train().device, 0);  // refuses one that is not there
+    if (!compute_device(train().device, 0).is_cpu()) {  // refuses one that is not there
+      job_.notes.push_back(device_note());
+    }
     if (workload == nullptr) {
       workload = std::make_shared<Workload>(load_workload(job_.config));
-    }
-    if (workload->model.converted != nullptr && train().device != "cpu") {
-      throw Error(ErrorCode::kUnsupported,
-                  "a converted model computes on the CPU only; set device = \"cpu\"")
-          .at_key("train.device");
     }
     if (!train().init_weights.empty()) {
       job_.notes.push_back(apply_init_weights(*workload, train().init_weights));
@@ -76,6 +73,29 @@ class Preparation {
 
   bool computes_on_cores() const {
     return train().device == "cpu" && !job_.config.emulates_model();
+  }
+
+  // Where the ranks of this process compute, and why.
+  std::string device_note() const {
+    std::vector<std::string> choices;
+    const World* world = options_.world;
+    for (int rank = 0; rank < parallel().workers; ++rank) {
+      if (world == nullptr || world->process_of(rank) == world->process()) {
+        const at::Device device =
+            compute_device(train().device, world == nullptr ? rank : world->device_place(rank));
+        choices.push_back(
+            fmt::format("rank {} on {} ({})", rank, device.str(), device_name(device)));
+      }
+    }
+    const at::Device named(train().device);
+    const std::string rule =
+        named.has_index()
+            ? "train.device puts all ranks on one GPU"
+            : fmt::format(
+                  "a rank's GPU is (local process index x ranks per process + rank within the "
+                  "process) modulo the {} visible",
+                  count_devices(named.type()));
+    return fmt::format("{}: {}", rule, join(choices, ", "));
   }
 
   internal::TellNote tell() const { return options_.callback.on_note; }

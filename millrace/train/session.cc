@@ -16,7 +16,6 @@
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
 #include "millrace/config/features.h"
-#include "millrace/model/device.h"
 #include "millrace/model/split.h"
 #include "millrace/runtime/dealer.h"
 #include "millrace/runtime/team.h"
@@ -101,6 +100,7 @@ Session::Session(const SessionSetup& setup)
       world_(setup.world == nullptr ? own_world_.get() : setup.world),
       coordination_(std::make_unique<Coordination>(*world_)),
       communicators_(static_cast<std::size_t>(setup.plan.workers)),
+      streams_(static_cast<std::size_t>(setup.plan.workers)),
       workers_(static_cast<std::size_t>(setup.plan.workers)) {
   check_plan(setup.plan, setup.model->layer_names(), setup.model->edges());
   schedule_ = make_schedule(setup.plan.schedule, schedule_config(setup.plan), setup.policy);
@@ -119,6 +119,8 @@ Session::Session(const SessionSetup& setup)
       used_ranks.push_back(rank);
       if (is_here(rank)) {
         ranks_.push_back(rank);
+        streams_[static_cast<std::size_t>(rank)] =
+            DeviceStream(compute_device(setup.train.device, world_->device_place(rank)));
       }
     }
   }
@@ -175,19 +177,18 @@ Session::Session(const SessionSetup& setup)
     worker.policy_options = setup_.policy_options;
     worker.rule = setup_.plan.rule;
     worker.rule_options = setup_.plan.rule_options;
-    // Concurrent NCCL all-reduces on one GPU can deadlock.
+    // NCCL's operations run one at a time.
     worker.buckets = {.bytes = setup_.plan.bucket_bytes, .concurrent = world_->engine() != "nccl"};
     for (int other = 0; other < setup_.plan.workers; ++other) {
       worker.node_of_rank.push_back(world_->process_of(other));
     }
     worker.train = setup_.train;
     worker.seed = setup_.train.seed;
-    worker.dtype = setup_.model->dtype();
-    worker.computes_on = compute_device(setup_.train.device, world_->place_on_host(rank));
+    const auto r = static_cast<std::size_t>(rank);
+    worker.computes_on = streams_[r].device();
     worker.trace_origin_s = origin_s;
     worker.max_trace_events = trace_events_per_rank(setup_.plan.num_used_ranks());
     worker.divide_twice = setup_.divide_twice;
-    const auto r = static_cast<std::size_t>(rank);
     communicators_[r] = world_->communicator(rank);
     if (emulation_) {
       communicators_[r] = emulation_->shape(std::move(communicators_[r]));
@@ -208,7 +209,7 @@ void Session::run(const std::function<void(int)>& work) {
           emulation_->abort(cause);
         }
       },
-      work);
+      [&](int rank) { streams_[static_cast<std::size_t>(rank)].run([&] { work(rank); }); });
 }
 
 int Session::num_replicas(int stage) const {

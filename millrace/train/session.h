@@ -25,6 +25,7 @@
 #include "millrace/core/trace.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
+#include "millrace/model/device.h"
 #include "millrace/model/model.h"
 #include "millrace/runtime/stream_feed.h"
 #include "millrace/runtime/worker.h"
@@ -110,9 +111,10 @@ class Session {
 
   // This process's share of the state: all weights, as the replicas agree on them, and what the
   // optimizer keeps for each, then all buffers, from replica 0 of each stage. Collective; replicas
-  // hold the average of their buffers afterwards. The values are views of the session's memory.
+  // hold the average of their buffers afterwards. The values are views of the session's memory,
+  // on its devices.
   std::vector<StatePiece> state_pieces();
-  // The whole state in process 0, and nothing in the others. Collective.
+  // The whole state on the host in process 0, and nothing in the others. Collective.
   std::vector<NamedTensor> state();
   // The same in every process; with `names`, only those tensors.
   std::vector<NamedTensor> state_everywhere(const std::set<std::string>& names = {});
@@ -181,6 +183,7 @@ class Session {
   std::unique_ptr<Coordination> coordination_;
   std::vector<int> ranks_;                                    // of this process, used ones
   std::vector<std::unique_ptr<Communicator>> communicators_;  // by rank; null when idle
+  std::vector<DeviceStream> streams_;  // by rank; all of its work on the device runs there
   std::vector<std::unique_ptr<Worker>> workers_;
   double waits_told_s_ = 0;
 };

@@ -54,13 +54,15 @@ class Session::SettledWeights {
 
  private:
   void swap() {
-    for (auto& [key, weights] : weights_) {
-      at::Tensor& newest = session_.workers_[static_cast<std::size_t>(key.first)]
-                               ->held(key.second)
-                               .versions.newest();
-      const at::Tensor own = newest.clone();
-      newest.copy_(weights);
-      weights = own;
+    for (auto& entry : weights_) {
+      const auto rank = static_cast<std::size_t>(entry.first.first);
+      const at::Tensor& newest =
+          session_.workers_[rank]->held(entry.first.second).versions.newest();
+      session_.streams_[rank].run([&] {
+        const at::Tensor own = newest.clone();
+        newest.copy_(entry.second);
+        entry.second = own;
+      });
     }
   }
 

@@ -71,7 +71,9 @@ void Session::visit_replicas(const std::function<void(const std::string& prefix,
       for (int part = 0; part < setup_.plan.split_parts; ++part) {
         const int rank = rank_of(stage, replica, part);
         if (is_here(rank) && held(stage, replica, part).exchange != nullptr) {
-          visit(prefix_of(stage, replica, part), rank, stage, held(stage, replica, part));
+          streams_[static_cast<std::size_t>(rank)].run([&] {
+            visit(prefix_of(stage, replica, part), rank, stage, held(stage, replica, part));
+          });
         }
       }
     }

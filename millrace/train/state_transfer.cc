@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/model/device.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/coordination.h"
 
@@ -151,7 +152,7 @@ void StateTransfer::prepare(std::size_t tensor) {
       wanted_, [tensor](const std::string& each) { return each.at(tensor) == '1'; });
   for (Source& source : tensors_[tensor]) {
     if (wanted && source.process == world_.process()) {
-      source.values = source.piece.values().contiguous();
+      source.values = on_host(source.piece.values()).contiguous();
     }
   }
 }

@@ -20,7 +20,7 @@ struct StatePiece {
   int64_t order = 0;  // tensors are transferred and listed by this
   // Pairs of begin and end among the flattened whole's elements; empty: all of them.
   std::vector<int64_t> ranges{};
-  // Those elements. Not set in a piece of another process.
+  // Those elements, on any device. Not set in a piece of another process.
   std::function<at::Tensor()> values{};
 };
 
@@ -37,8 +37,9 @@ class StateTransfer {
   // Of all processes, in order.
   std::vector<TensorEntry> entries() const;
 
-  // Calls `take` with each tensor that `wants` accepts, in order. A tensor that this process
-  // offered whole is passed without a copy. `take` may be slow: the others wait for it.
+  // Calls `take` with each tensor that `wants` accepts, in order and on the host. A host tensor
+  // that this process offered whole is passed without a copy. `take` may be slow: the others wait
+  // for it.
   void run(const std::function<bool(const std::string& name)>& wants,
            const std::function<void(const TensorEntry&, const at::Tensor&)>& take);
 

@@ -22,7 +22,7 @@ WholeBatchOracle::WholeBatchOracle(const Model& model, const TrainConfig& config
                                    LrOfStep lr)
     : model_(&model),
       stage_(model, 0, static_cast<int>(model.layers.size())),
-      optimizer_(make_optimizer(config, flat_layout(stage_, model.dtype()))),
+      optimizer_(make_optimizer(config, flat_layout(stage_))),
       buffers_(stage_.new_buffers()),
       seed_(config.seed),
       parts_(model.mixes_samples() ? parts : 1),
@@ -77,8 +77,7 @@ DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool ve
   const std::vector<std::vector<int>> stages = stage_layers(plan, model);
   for (std::size_t s = 0; s < stages.size(); ++s) {
     Stage stage(model, stages[s]);
-    std::unique_ptr<Optimizer> optimizer =
-        make_optimizer(config, flat_layout(stage, model.dtype()));
+    std::unique_ptr<Optimizer> optimizer = make_optimizer(config, flat_layout(stage));
     at::Tensor initial = stage.new_flat();
     stage.initialize(initial, config.seed);
     Part part(std::move(stage), std::move(optimizer));

@@ -33,8 +33,7 @@ ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule&
   const std::vector<std::vector<int>> stages = stage_layers(plan, model);
   for (std::size_t s = 0; s < stages.size(); ++s) {
     Stage stage(model, stages[s]);
-    std::unique_ptr<Optimizer> optimizer =
-        make_optimizer(config, flat_layout(stage, model.dtype()));
+    std::unique_ptr<Optimizer> optimizer = make_optimizer(config, flat_layout(stage));
     at::Tensor initial = stage.new_flat();
     stage.initialize(initial, config.seed);
     Part part(std::move(stage), std::move(optimizer));

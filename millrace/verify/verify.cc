@@ -8,6 +8,7 @@
 #include <sstream>
 #include <utility>
 
+#include "millrace/model/device.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/membership.h"
 #include "millrace/train/session.h"
@@ -161,7 +162,7 @@ class Verification {
       for (int replica = 0; replica < std::ssize(ranks); ++replica) {
         const int rank = ranks[static_cast<std::size_t>(replica)];
         if (session.world().process_of(rank) == session.world().process()) {
-          recording_.set_last(s, replica, session.held(s, replica).versions.newest());
+          recording_.set_last(s, replica, on_host(session.held(s, replica).versions.newest()));
         }
       }
     }

@@ -1,27 +1,36 @@
-// Layers that compute on a device: the same training as on the host. The device is one whose memory
-// the host cannot touch (test_device.h), so that whatever forgets a copy crashes.
+// Training on a device gives the host's results, and keeps its tensors there. The host cannot touch
+// the test device's memory, so code that forgets a copy crashes.
 #include "millrace/model/device.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
-#include <unistd.h>
+#include <torch/nn/modules/linear.h>
 
+#include <cmath>
 #include <filesystem>
+#include <limits>
 #include <map>
+#include <set>
 #include <string>
 #include <vector>
 
-#include "millrace/base/file.h"
+#include "millrace/model/opaque.h"
 #include "millrace/profiler/profile_model.h"
+#include "millrace/train/checkpoint_model.h"
+#include "millrace/train/checkpointing.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/session.h"
+#include "tests/base/caught.h"
+#include "tests/support/files_and_output.h"
 #include "tests/support/test_device.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
+#include "tests/verify/small_runs.h"
 
 namespace millrace {
 namespace {
 
+using ::testing::HasSubstr;
 using testing::plan_of;
 
 struct Trained {
@@ -30,7 +39,7 @@ struct Trained {
   testing::DeviceTraffic traffic;
 };
 
-struct Run {
+struct DeviceRun {
   const Model& model;
   const Dataset& data;
   Plan plan;
@@ -39,9 +48,13 @@ struct Run {
 };
 
 constexpr int64_t kSteps = 6;
+constexpr int64_t kScalarBytes = 8;
 
-Trained train_on(const at::Device& device, Run run) {
-  run.train.device = device.str();
+// Without an index, so that ranks alternate between the two devices.
+std::string both_devices() { return at::Device(testing::test_device().type()).str(); }
+
+Trained train_on(const std::string& device, DeviceRun run) {
+  run.train.device = device;
   const SampleOrder order(run.data.size(), run.train.batch, 1);
   Session session(
       {.model = &run.model, .plan = run.plan, .policy = run.policy, .train = run.train});
@@ -54,17 +67,20 @@ Trained train_on(const at::Device& device, Run run) {
   return trained;
 }
 
-void expect_equal(const Run& run, double tolerance, const std::string& what) {
+// Returns the traffic of the training steps.
+testing::DeviceTraffic expect_equal(const DeviceRun& run, double tolerance,
+                                    const std::string& what) {
   SCOPED_TRACE(what);
-  const Trained host = train_on(at::kCPU, run);
-  const Trained there = train_on(testing::test_device(), run);
+  const Trained host = train_on("cpu", run);
+  const Trained there = train_on(both_devices(), run);
   EXPECT_EQ(host.traffic.to_device, 0);
   EXPECT_GT(there.traffic.to_device, 0);
-  EXPECT_NEAR(there.evaluated, host.evaluated, tolerance * host.evaluated);
-  ASSERT_EQ(there.state.size(), host.state.size());
+  EXPECT_NEAR(there.evaluated, host.evaluated, tolerance * std::abs(host.evaluated));
+  EXPECT_EQ(there.state.size(), host.state.size());
   for (const auto& [name, tensor] : host.state) {
     EXPECT_LE(testing::max_difference(there.state.at(name), tensor), tolerance) << name;
   }
+  return there.traffic;
 }
 
 TEST(ComputeDevice, EveryLayoutTrainsAsOnTheHost) {
@@ -96,22 +112,130 @@ TEST(ComputeDevice, EveryLayoutTrainsAsOnTheHost) {
   Plan split = plan_of(model, {7}, 2, "1f1b");
   split.split_parts = 2;
   check(split, "split layers");
+  check(plan_of(model, stages, 1, "i-timeprest", 2), "blended versions", "blend");
+  for (const char* rule : {"local-sgd", "pipe-sgd", "decentralized", "gradient-flow"}) {
+    Plan plan = plan_of(model, {7}, 2, "1f1b");
+    plan.rule = rule;
+    check(plan, rule);
+  }
   config.clip_norm = 0.5;
   check(plan_of(model, stages, 1, "1f1b", 2), "clipped");
 }
 
-// The weights go there once a step and their gradients come back once, however many microbatches.
-TEST(ComputeDevice, OnlyWhatIsNeededTravels) {
+// Up go the inputs and targets. Down come each microbatch's loss and, per stage of a rank, one
+// scalar for the non-finite check or the gradient norm.
+TEST(ComputeDevice, AStepMovesOnlyTheBatchAndTheLoss) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(72);
-  const Trained trained =
-      train_on(testing::test_device(),
-               {model, data, plan_of(model, {7}, 1, "gpipe", 4), testing::config_of(12, 0.05)});
-  const int64_t weights = Stage(model, 0, 7).flat_elements();
-  const int64_t inputs = 12 * 8;
-  const int64_t outputs = 12 * 4;  // to the loss, and its gradient back
-  EXPECT_EQ(trained.traffic.to_device, kSteps * 8 * (weights + inputs + outputs));
-  EXPECT_EQ(trained.traffic.to_host, kSteps * 8 * (weights + outputs));
+  TrainConfig config = testing::config_of(12, 0.05);
+  config.optimizer = "adamw";
+  constexpr int64_t kMicrobatches = 4;  // over all replicas
+  const auto check = [&](const Plan& plan, int64_t scalars, const std::string& what) {
+    const testing::DeviceTraffic traffic =
+        train_on(both_devices(), {model, data, plan, config}).traffic;
+    EXPECT_EQ(traffic.to_device, kSteps * 12 * (8 + 4) * kScalarBytes) << what;
+    EXPECT_EQ(traffic.to_host, kSteps * (kMicrobatches + scalars) * kScalarBytes) << what;
+  };
+  const Plan hybrid = plan_of(model, {2, 2, 3}, 2, "1f1b", 2);
+  Plan sharded = plan_of(model, {7}, 2, "1f1b", 2);
+  sharded.shard = Shard::kZero3;
+  Plan bucketed = plan_of(model, {7}, 2, "1f1b", 2);
+  bucketed.bucket_bytes = 1024;
+  check(plan_of(model, {7}, 1, "gpipe", 4), 1, "one rank");
+  check(hybrid, 6, "a pipeline of replicas");
+  check(sharded, 2, "zero-3");
+  check(bucketed, 2, "buckets");
+  config.on_nonfinite = "continue";
+  check(hybrid, 0, "no check");
+  check(sharded, 0, "zero-3 without a check");
+  config.on_nonfinite = "skip";
+  config.clip_norm = 0.5;
+  check(hybrid, 3, "the norm, from replica 0 of each stage");
+  check(sharded, 2, "the norm, from each shard");
+}
+
+TEST(ComputeDevice, RanksOnOneDeviceHaveAStreamEach) {
+  const Model model = testing::mlp4();
+  const testing::TensorData data = testing::mlp4_data(72);
+  testing::take_used_streams();
+  train_on(testing::test_device(1).str(),
+           {model, data, plan_of(model, {2, 2, 3}, 1, "1f1b", 2), testing::config_of(12, 0.05)});
+  const testing::DeviceStreams streams = testing::take_used_streams();
+  EXPECT_EQ(streams.size(), 3U);
+  for (const auto& [device, stream] : streams) {
+    EXPECT_EQ(device, 1);
+    EXPECT_NE(stream, 0);
+  }
+}
+
+TEST(ComputeDevice, ANonfiniteGradientIsNamedOrSkippedAsOnTheHost) {
+  const Model model = testing::mlp4();
+  const at::Tensor targets = at::zeros({72, 4}, at::kDouble);
+  targets.select(0, 30).fill_(std::numeric_limits<double>::infinity());
+  const testing::TensorData data(at::zeros({72, 8}, at::kDouble), targets);
+  DeviceRun run{model, data, plan_of(model, {7}, 1, "gpipe", 2), testing::config_of(12, 0.05)};
+  const Error error = caught([&] { train_on(both_devices(), run); });
+  EXPECT_EQ(error.code(), ErrorCode::kDiverged);
+  EXPECT_EQ(error.message(), caught([&] { train_on("cpu", run); }).message());
+
+  run.train.on_nonfinite = "skip";
+  const Trained there = train_on(both_devices(), run);
+  for (const auto& [name, tensor] : train_on("cpu", run).state) {
+    EXPECT_LE(testing::max_difference(there.state.at(name), tensor), 1e-12) << name;
+  }
+}
+
+// Passes its input on, and adds up its first elements through pointers.
+class PointerSum final : public Layer {
+ public:
+  using Layer::Layer;
+  const char* kind() const override { return "pointer_sum"; }
+  TensorSpec output(const TensorSpecs& inputs) const override { return inputs[0]; }
+  std::vector<ParameterSpec> parameters() const override { return {}; }
+  std::vector<BufferSpec> buffers() const override { return {{"sum", {1}}}; }
+  std::vector<BufferSpec> accumulators() const override { return {{"sum", {1}}}; }
+  void commit(at::TensorList added, at::TensorList kept) const override {
+    *kept[0].data_ptr<double>() += *added[0].data_ptr<double>();
+    *added[0].data_ptr<double>() = 0;
+  }
+  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& /*weights*/,
+                     Tensors& /*saved*/) const override {
+    if (context.training) {
+      const at::TensorList sums =
+          context.accumulators.empty() ? context.buffers : context.accumulators;
+      *sums[0].data_ptr<double>() += *inputs[0].data_ptr<double>();
+    }
+    return inputs[0];
+  }
+  Tensors backward_input(const LayerContext& /*context*/, Tensors& /*saved*/,
+                         const Tensors& /*weights*/, const at::Tensor& grad,
+                         bool need_input_gradient, Tensors& /*kept*/) const override {
+    return need_input_gradient ? Tensors{grad} : Tensors{};
+  }
+  void backward_weight(const LayerContext& /*context*/, const Tensors& /*kept*/,
+                       const Tensors& /*sums*/) const override {}
+};
+
+TEST(ComputeDevice, AUsersLayersAndLossRunOnTheHost) {
+  Model model;
+  model.name = "own";
+  model.input = {{8}, at::kDouble};
+  model.target = {{4}, at::kDouble};
+  model.append(std::make_unique<testing::Scale>("scale"));
+  model.append(linear("fc", 8, 6));
+  model.append(std::make_unique<PointerSum>("pointer"));
+  model.append(opaque("wrapped", torch::nn::Linear(6, 4)));
+  model.append(tanh("tanh"));
+  model.loss = std::make_unique<testing::SumLoss>();
+  const testing::TensorData data = testing::mlp4_data(72);
+  for (const char* updates : {"per_microbatch", "deferred"}) {
+    TrainConfig config = testing::config_of(12, 0.05);
+    config.batch_norm = updates;
+    Plan plan = plan_of(model, {3, 2}, 1, "1f1b", 2);
+    expect_equal({model, data, plan, config}, 1e-12, updates);
+    plan.recompute = Recompute::kLayer;
+    expect_equal({model, data, plan, config}, 1e-12, "recomputed");
+  }
 }
 
 TEST(ComputeDevice, ImageLayersAgree) {
@@ -144,21 +268,22 @@ TEST(ComputeDevice, ImageLayersAgree) {
   for (const char* batch_norm : {"per_microbatch", "deferred"}) {
     TrainConfig config = testing::config_of(8, 0.05);
     config.batch_norm = batch_norm;
-    expect_equal({model, data, plan_of(model, {10}, 1, "gpipe", 2), config}, 1e-10, batch_norm);
+    const testing::DeviceTraffic traffic =
+        expect_equal({model, data, plan_of(model, {10}, 1, "gpipe", 2), config}, 1e-10, batch_norm);
+    EXPECT_EQ(traffic.to_device, kSteps * 8 * (2 * 8 * 8 + 3) * kScalarBytes);
+    EXPECT_EQ(traffic.to_host, kSteps * (2 + 1) * kScalarBytes);
     expect_equal({model, data, plan_of(model, {5, 5}, 2, "1f1b", 2), config}, 1e-10, batch_norm);
   }
 }
 
-// The LSTM computes on the host, between layers that do not.
+// Both models have dropout.
 TEST(ComputeDevice, TokenLayersAgree) {
-  const std::string path = (std::filesystem::temp_directory_path() /
-                            ("millrace-device-" + std::to_string(::getpid()) + ".txt"))
-                               .string();
   std::string text;
   for (int i = 0; i < 60; ++i) {
     text += "the quick brown fox " + std::to_string(i * i);
   }
-  write_file_atomically(path, text);
+  const TemporaryFolder folder;
+  const std::string path = folder.write("text.txt", text);
   for (const char* name : {"gpt", "lstm-lm"}) {
     RunConfig config;
     config.model.name = name;
@@ -173,14 +298,64 @@ TEST(ComputeDevice, TokenLayersAgree) {
     }
     const Workload workload = load_workload(config);
     const auto layers = static_cast<int>(workload.model.layers.size());
-    expect_equal({workload.model, *workload.data.train,
-                  plan_of(workload.model, {layers}, 1, "gpipe", 2), config.train},
-                 1e-10, name);
+    const testing::DeviceTraffic traffic =
+        expect_equal({workload.model, *workload.data.train,
+                      plan_of(workload.model, {layers}, 1, "gpipe", 2), config.train},
+                     1e-10, name);
+    EXPECT_EQ(traffic.to_device, kSteps * 12 * 10 * 2 * kScalarBytes) << name;
+    EXPECT_EQ(traffic.to_host, kSteps * (2 + 1) * kScalarBytes) << name;
   }
-  std::filesystem::remove(path);
 }
 
-TEST(ComputeDevice, IsProfiledWithItsCopies) {
+TEST(ComputeDevice, ACheckpointIsEvaluatedThereGroupByGroup) {
+  const Model model = testing::mlp4();
+  const testing::TensorData data = testing::mlp4_data(24);
+  const Plan plan = plan_of(model, {7}, 1, "gpipe", 2);
+  TrainConfig config = testing::config_of(12, 0.05);
+  config.device = both_devices();
+  Session session({.model = &model, .plan = plan, .policy = "", .train = config});
+  session.train(data, SampleOrder(data.size(), config.batch, 1), 0, 0, 2, {});
+  for (const StatePiece& piece : take_state(session)) {
+    EXPECT_TRUE(piece.values().is_cpu()) << piece.whole.name;
+  }
+  const TemporaryFolder folder;
+  CheckpointManifest manifest;
+  manifest.model = model.name;
+  manifest.batch = config.batch;
+  manifest.optimizer = config.optimizer;
+  CheckpointReader reader(save_session(session, model, config, folder.path("saved"), manifest));
+  CheckpointModel saved(model, reader, plan, testing::test_device(1), /*weight_budget=*/2000);
+  EXPECT_NEAR(saved.evaluate(data, config.batch).loss, session.evaluate(data, config.batch).loss,
+              1e-10);
+}
+
+TEST(ComputeDevice, ARunNamesItsDevicesAndCachesProfilesByTheirName) {
+  RunConfig config = small_run("mlp", "1f1b", {1, 1, 1});
+  config.train.device = both_devices();
+  const TemporaryFolder cache;
+  const ResolvedRun run = prepare(config, {.cache_dir = cache.path(), .profile_s = 0.01});
+  const std::string first = testing::test_device(0).str();
+  const std::string second = testing::test_device(1).str();
+  EXPECT_THAT(describe(run),
+              ::testing::AllOf(HasSubstr("modulo the 2 visible"), HasSubstr("rank 0 on " + first),
+                               HasSubstr("rank 1 on " + second), HasSubstr("rank 2 on " + first)));
+  std::set<std::string> files;
+  for (const auto& entry : std::filesystem::directory_iterator(cache.path())) {
+    files.insert(entry.path().filename().string());
+  }
+  // The test device's name is libtorch's, and a file name has '-' for ':'.
+  EXPECT_THAT(files, ::testing::Contains(HasSubstr(both_devices() + "-0")));
+}
+
+TEST(ComputeDevice, VerifyComparesItWithTheHost) {
+  RunConfig config = small_run("mlp", "1f1b", {2, 2});
+  config.train.device = both_devices();
+  const VerifyResult result = verify(config, {.profile_s = 0.01}, {.steps = 2});
+  EXPECT_TRUE(result.equal) << explain(result);
+  EXPECT_GT(result.compared, 0);
+}
+
+TEST(ComputeDevice, IsProfiledThere) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(32);
   ProfileRequest request;
@@ -195,13 +370,15 @@ TEST(ComputeDevice, IsProfiledWithItsCopies) {
   ASSERT_EQ(profile.layers.size(), 7U);
   EXPECT_GT(profile.layers[0].forward_s, 0);
   EXPECT_GT(profile.layers[0].update_s, 0);
-  EXPECT_GT(testing::take_device_traffic().to_device, 0);
+  // Only the loss comes back: once from the survey and from each of at most 402 passes.
+  const testing::DeviceTraffic traffic = testing::take_device_traffic();
+  EXPECT_GT(traffic.to_device, 0);
+  EXPECT_LE(traffic.to_host, 403 * kScalarBytes);
 }
 
 TEST(ComputeDevice, OneThatIsNotThereIsRefused) {
   EXPECT_EQ(compute_device("cpu", 3), at::Device(at::kCPU));
   EXPECT_THAT(compute_devices(), ::testing::Contains("cpu"));
-  const std::string far = testing::test_device().str();
   const auto refusal = [](const std::string& name) {
     try {
       compute_device(name, 0);
@@ -211,10 +388,9 @@ TEST(ComputeDevice, OneThatIsNotThereIsRefused) {
     }
     return std::string("none");
   };
-  EXPECT_THAT(refusal(far.substr(0, far.find(':')) + ":3"),
-              ::testing::HasSubstr("visible devices is 1"));
+  EXPECT_THAT(refusal(both_devices() + ":3"), HasSubstr("visible devices is 2"));
   if (compute_devices().size() == 1) {
-    EXPECT_THAT(refusal("cuda"), ::testing::HasSubstr("use `cpu`"));
+    EXPECT_THAT(refusal("cuda"), HasSubstr("use `cpu`"));
   }
 }
 

@@ -68,6 +68,11 @@ OperatorShortcut find_shortcut(const std::string& op) {
   return found == shortcuts.end() ? nullptr : found->second;
 }
 
+bool is_device_type(const c10::TypePtr& type) {
+  return type->kind() == c10::TypeKind::OptionalType ? is_device_type(type->containedType(0))
+                                                     : type->kind() == c10::TypeKind::DeviceObjType;
+}
+
 void store_results(torch::jit::Stack& results, const GraphValues& outputs, Tensors& values) {
   std::size_t count = 0;
   const auto store = [&](at::Tensor tensor) {
@@ -97,11 +102,19 @@ struct CompiledGraph::Step {
   std::vector<internal::CompiledArgument> arguments{};
   GraphValues outputs{};  // no value where nothing reads it
   GraphValues last_reads{};
+  std::vector<std::size_t> device_arguments{};  // a graph names the CPU there, or nothing
 
   // Replaces the arguments on the stack by the results.
   void call(torch::jit::Stack& stack, const LayerContext& context, const std::string& layer) const {
-    if (op.kernel != nullptr) {
-      Tensors results = op.kernel({context, layer, stack, outputs});
+    Kernel kernel = op.kernel;
+    if (const at::Device device = context.device(); !device.is_cpu()) {
+      kernel = kernel != nullptr ? kernel : op.device_kernel;
+      for (const std::size_t i : device_arguments) {
+        stack[i] = device;
+      }
+    }
+    if (kernel != nullptr) {
+      Tensors results = kernel({context, layer, stack, outputs});
       stack.assign(std::make_move_iterator(results.begin()),
                    std::make_move_iterator(results.end()));
     } else if (shortcut != nullptr && shortcut(stack)) {
@@ -122,6 +135,9 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
     MILLRACE_CHECK(node->arguments.size() == expected.size(), "arguments of " + node->op);
     for (std::size_t i = 0; i < expected.size(); ++i) {
       step.arguments.push_back(internal::compile_argument(node->arguments[i], expected[i]));
+      if (is_device_type(expected[i].type())) {
+        step.device_arguments.push_back(i);
+      }
     }
     for (const GraphValue output : node->outputs) {
       step.outputs.push_back(live.contains(output) ? output : GraphValue());
@@ -139,12 +155,24 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
 CompiledGraph::~CompiledGraph() = default;
 
 void CompiledGraph::fail(const Step& step, const std::string& reason) const {
-  const bool memory = reason.find("allocate memory") != std::string::npos;
+  const bool memory = reason.find("allocate memory") != std::string::npos ||
+                      reason.find("out of memory") != std::string::npos;
   throw Error(memory ? ErrorCode::kOutOfMemory : ErrorCode::kInvalidArgument,
               fmt::format("{}{} failed: {}{}",
                           layer_.empty() ? "" : fmt::format("layer {}: ", in_quotes(layer_)),
                           step.op.schema().name(), reason,
                           memory ? "; use a smaller batch or more microbatches" : ""));
+}
+
+void CompiledGraph::reject_on_device(const Step& step, at::Device device,
+                                     const std::string& reason) const {
+  // After its first sentence, libtorch lists all backends that have the operator.
+  throw Error(ErrorCode::kUnsupported,
+              fmt::format("layer {}: {} does not run on {} ({}); replace that operator in the "
+                          "model, or set device = \"cpu\"",
+                          in_quotes(layer_), step.op.schema().name(), device.str(),
+                          reason.substr(0, reason.find(". "))))
+      .at_key("train.device");
 }
 
 Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
@@ -162,6 +190,11 @@ Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
       }
       step.call(stack, context, layer_);
       store_results(stack, step.outputs, values);
+    } catch (const c10::NotImplementedError& error) {
+      if (!context.device().is_cpu()) {
+        reject_on_device(step, context.device(), error.msg());
+      }
+      fail(step, error.msg());
     } catch (const c10::Error& error) {
       fail(step, error.msg());
     } catch (const std::runtime_error& error) {  // a size that does not fit its argument's type

@@ -22,12 +22,15 @@ class CompiledGraph {
 
   // `values` has a place for each value, and holds the graph's free_values(). Returns the outputs,
   // undefined for no value. A failing operator of libtorch is Error(kInvalidArgument), since its
-  // usual cause is the data, such as an index out of range.
+  // usual cause is the data, such as an index out of range. Operators create their tensors on the
+  // context's device; one that has no kernel there is Error(kUnsupported).
   Tensors run(Tensors& values, SymbolValues symbols, const LayerContext& context = {}) const;
 
  private:
   struct Step;
   [[noreturn]] void fail(const Step& step, const std::string& reason) const;
+  [[noreturn]] void reject_on_device(const Step& step, at::Device device,
+                                     const std::string& reason) const;
 
   std::vector<Step> steps_;
   GraphValues outputs_;

@@ -60,6 +60,7 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
 class ConvertedLoss final : public Loss {
  public:
   const char* kind() const override { return "converted"; }
+  bool runs_on_devices() const override { return true; }
   void check(const TensorSpec& output, const TensorSpec& /*target*/) const override {
     if (output.sample_elements() != 1 || !at::isFloatingType(output.dtype)) {
       throw Error(ErrorCode::kBadFile,

@@ -166,7 +166,9 @@ class GraphLayer::Program {
       sizes = {symbols.const_data_ptr<int64_t>(), static_cast<std::size_t>(symbols.numel())};
     }
     for (const auto& [value, constant] : used_constants_) {
-      values[value.index] = as_operand(constant.stored, constant.dtype);
+      values[value.index] = context.store == nullptr
+                                ? as_operand(constant.stored, constant.dtype)
+                                : context.store->constant(constant.stored, constant.dtype);
     }
     if (draws_) {
       values[roles_.key.index] = at::tensor(

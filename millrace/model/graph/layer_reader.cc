@@ -52,7 +52,6 @@ struct ConvertedLayerReader {
     layer.name = reader.text("name");
     layer.kind = "converted";
     layer.prefixes_tensor_names = false;
-    layer.runs_on_devices = false;
     layer.mixes_samples = reader.boolean("mixes_samples", false);
     add_inputs(num_previous);
     read_parameters();
@@ -83,6 +82,7 @@ struct ConvertedLayerReader {
       graphs.inputs.push_back(scope.add(name));
     }
     graphs.symbols = graphs.inputs.back();
+    layer.host_input = graphs.inputs.size() - 1;
     graphs.key = scope.add("key");
     layer.num_inputs = graphs.inputs.size();
   }

@@ -20,6 +20,12 @@ std::map<std::string, std::pair<const char*, Kernel>>& internal_operators() {
   return operators;
 }
 
+// Likewise.
+std::map<std::string, Kernel>& device_kernels() {
+  static std::map<std::string, Kernel> kernels;
+  return kernels;
+}
+
 Tensors all_reduce_kernel(const KernelCall& call) {
   const at::Tensor& own = call.tensor(0);
   return {call.peers().sum(is_exclusive(own) ? std::move(call.arguments[0]).toTensor()
@@ -47,6 +53,8 @@ InternalOperator::InternalOperator(const char* schema, Kernel kernel) {
   internal_operators()[std::string(schema, std::strcspn(schema, "("))] = {schema, kernel};
 }
 
+DeviceKernel::DeviceKernel(const char* name, Kernel kernel) { device_kernels()[name] = kernel; }
+
 const c10::FunctionSchema& GraphOperator::schema() const {
   return handle == nullptr ? *kernel_schema : handle->schema();
 }
@@ -73,7 +81,9 @@ GraphOperator find_graph_operator(const std::string& name) {
         ErrorCode::kBadFile,
         fmt::format("this libtorch has no operator {}; convert the model again", in_quotes(name)));
   }
-  return {.handle = std::make_shared<c10::OperatorHandle>(*op)};
+  const auto replaced = device_kernels().find(c10::toString(op->operator_name()));
+  return {.handle = std::make_shared<c10::OperatorHandle>(*op),
+          .device_kernel = replaced == device_kernels().end() ? nullptr : replaced->second};
 }
 
 bool is_exclusive(const at::Tensor& tensor) {

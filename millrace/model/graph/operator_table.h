@@ -45,11 +45,18 @@ struct InternalOperator {
   InternalOperator(const char* schema, Kernel kernel);
 };
 
+// Replaces an operator of the dispatcher, such as "aten::mm", in passes on a device. For objects at
+// namespace scope.
+struct DeviceKernel {
+  DeviceKernel(const char* name, Kernel kernel);
+};
+
 // Either `kernel` and its schema are set, or `handle`.
 struct GraphOperator {
   Kernel kernel = nullptr;
   std::shared_ptr<const c10::FunctionSchema> kernel_schema{};
   std::shared_ptr<const c10::OperatorHandle> handle{};
+  Kernel device_kernel = nullptr;  // see DeviceKernel
 
   const c10::FunctionSchema& schema() const;
   bool is_random() const;  // draws from PyTorch's generator

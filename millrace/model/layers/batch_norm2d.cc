@@ -9,7 +9,6 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/model/device.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/internal/norm_kernels.h"
@@ -95,7 +94,42 @@ void note_moments(const LayerContext& context, double count, const double* mean,
   });
 }
 
+// All in float64. `momentum` has one element.
+void move_buffers_on_device(at::TensorList buffers, const at::Tensor& mean,
+                            const at::Tensor& unbiased, const at::Tensor& momentum) {
+  buffers[0].copy_(mean.sub(buffers[0]).mul_(momentum).add_(buffers[0]));
+  buffers[1].copy_(unbiased.sub(buffers[1]).mul_(momentum).add_(buffers[1]));
+}
+
+void note_moments_on_device(const LayerContext& context, double count, const at::Tensor& mean,
+                            const at::Tensor& variance) {
+  if (context.accumulators.empty()) {
+    move_buffers_on_device(context.buffers, mean, variance.mul(count / (count - 1)),
+                           mean.new_full({1}, kMomentum));
+    return;
+  }
+  context.accumulators[0].add_(mean, count);
+  context.accumulators[1].add_(variance.addcmul(mean, mean), count);
+  context.accumulators[2].add_(count);
+}
+
+// The count stays on the device, so a step without samples has a momentum of zero.
+void commit_moments_on_device(at::TensorList accumulators, at::TensorList buffers) {
+  const at::Tensor count = accumulators[2].clamp_min(2);
+  const at::Tensor mean = accumulators[0].div(count);
+  const at::Tensor variance = accumulators[1].div(count).sub_(mean.mul(mean)).clamp_min(0);
+  move_buffers_on_device(buffers, mean, variance.mul(count).div_(count.sub(1)),
+                         accumulators[2].ge(2).to(at::kDouble).mul_(kMomentum));
+  for (const at::Tensor& each : accumulators) {
+    each.zero_();
+  }
+}
+
 void commit_moments(at::TensorList accumulators, at::TensorList buffers) {
+  if (!buffers[0].is_cpu()) {
+    commit_moments_on_device(accumulators, buffers);
+    return;
+  }
   const double count = *accumulators[2].data_ptr<double>();
   if (count < 2) {
     return;  // no sample came here in this step
@@ -116,7 +150,7 @@ void commit_moments(at::TensorList accumulators, at::TensorList buffers) {
   }
 }
 
-// On devices by libtorch's own kernels. The statistics come to the host, where the buffers are.
+// On devices by libtorch's own kernels.
 Tensors batch_norm_on_device(const KernelCall& call, const at::Tensor& input) {
   const LayerContext& context = call.context;
   at::Tensor running_mean;
@@ -124,20 +158,15 @@ Tensors batch_norm_on_device(const KernelCall& call, const at::Tensor& input) {
   if (context.training) {
     check_values(call.layer, norm_shape_of(input));
   } else {
-    running_mean = context.buffers[0].to(input.device());
-    running_var = context.buffers[1].to(input.device());
+    running_mean = context.buffers[0];
+    running_var = context.buffers[1];
   }
   auto [out, mean, inverse] =
       at::native_batch_norm(input, call.tensor(1), call.tensor(2), running_mean, running_var,
                             context.training, kMomentum, kEpsilon);
   if (context.training) {
-    const Channels means = to_channels<double>(on_host(mean).to(at::kDouble));
-    Channels variance = to_channels<double>(on_host(inverse).to(at::kDouble));
-    for (double& each : variance) {
-      each = 1.0 / (each * each) - kEpsilon;
-    }
-    note_moments(context, static_cast<double>(norm_shape_of(input).values()), means.data(),
-                 variance);
+    note_moments_on_device(context, static_cast<double>(norm_shape_of(input).values()),
+                           mean.to(at::kDouble), inverse.to(at::kDouble).pow(-2).sub_(kEpsilon));
     return {std::move(out), at::stack({mean, inverse})};
   }
   return {std::move(out), at::Tensor()};

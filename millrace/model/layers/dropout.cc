@@ -1,7 +1,6 @@
 // Dropout after Srivastava et al., "Dropout: A Simple Way to Prevent Neural Networks from
 // Overfitting", JMLR 2014, scaled in training as is common today.
 #include <ATen/ops/empty_like.h>
-#include <ATen/ops/ones.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -9,6 +8,7 @@
 
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/internal/tensor_key.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
@@ -20,17 +20,20 @@ constexpr int64_t kDrawsPerBlock = 4;
 // of their own, so that they do not depend on which samples stand beside it.
 at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& key,
                          int64_t first_place) {
-  if (!tensor.device().is_cpu()) {
-    // Draws are the host's, so that the same elements fall everywhere.
-    const at::Tensor ones = at::ones(tensor.sizes(), tensor.scalar_type());
-    return tensor.mul(drop_elements(ones, p, key, first_place).to(tensor.device()));
-  }
   const at::Tensor source = tensor.contiguous();
-  at::Tensor out = at::empty_like(source);
   const int64_t samples = source.size(0);
   const int64_t elements = samples == 0 ? 0 : source.numel() / samples;
   const int64_t blocks = (elements + kDrawsPerBlock - 1) / kDrawsPerBlock;
   const auto bound = static_cast<uint32_t>(p * 4294967296.0);
+  if (!source.is_cpu()) {
+    const at::Tensor counters =
+        internal::counters_from(first_place * blocks, samples * blocks, source.device());
+    const at::Tensor draws =
+        internal::TensorKey(key, source.device()).words(counters.view({samples, blocks}), elements);
+    return source.mul(1.0 / (1.0 - p))
+        .masked_fill_(draws.lt(int64_t{bound}).reshape(source.sizes()), 0);
+  }
+  at::Tensor out = at::empty_like(source);
   internal::with_float_type(source.scalar_type(), [&](auto zero) {
     using T = decltype(zero);
     const T scale = static_cast<T>(1.0 / (1.0 - p));

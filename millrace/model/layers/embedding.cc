@@ -11,10 +11,16 @@
 namespace millrace {
 namespace {
 
-Tensors check_indices_kernel(const KernelCall& call) {
-  const at::Tensor indices = on_host(call.tensor(0));
-  const int64_t rows = call.integer(1);
-  const int64_t* index = indices.const_data_ptr<int64_t>();
+// Returns the indices, contiguous and on the table's device. Those of a batch are still on the host
+// here. Of indices that a layer has computed on a device, only a flag is read back.
+Tensors checked_indices_kernel(const KernelCall& call) {
+  const at::Tensor indices = call.tensor(0).contiguous();
+  const int64_t rows = call.tensor(1).size(0);
+  if (!indices.is_cpu() && indices.clamp(0, rows - 1).equal(indices)) {
+    return {indices};
+  }
+  const at::Tensor readable = on_host(indices);
+  const int64_t* index = readable.const_data_ptr<int64_t>();
   for (int64_t i = 0; i < indices.numel(); ++i) {
     if (index[i] < 0 || index[i] >= rows) {
       throw Error(ErrorCode::kInvalidArgument,
@@ -23,16 +29,15 @@ Tensors check_indices_kernel(const KernelCall& call) {
                               call.layer, rows, index[i]));
     }
   }
-  return {};
+  return {on_device(indices, call.tensor(1).device())};
 }
 
-const InternalOperator kCheckIndicesOperator(
-    "millrace::check_indices(Tensor contiguous_indices, int rows) -> ()", &check_indices_kernel);
+const InternalOperator kCheckedIndicesOperator(
+    "millrace::checked_indices(Tensor indices, Tensor table) -> Tensor", &checked_indices_kernel);
 
 LayerGraphs embedding_graphs(int64_t rows) {
   internal::LayerBuilder g(1);
-  const GraphValue indices = g.forward("aten::contiguous", {g.input});
-  g.forward.call("millrace::check_indices", {indices, rows}, 0);
+  const GraphValue indices = g.forward("millrace::checked_indices", {g.input, g.weight(0)});
   const GraphValue y = g.forward("aten::embedding", {g.weight(0), indices});
   const GraphValue dw =
       g.backward_weight("aten::embedding_dense_backward", {g.gradient, indices, rows, -1, false});
@@ -50,6 +55,7 @@ LayerPtr embedding(std::string name, int64_t rows, int64_t width, at::ScalarType
                             name, rows, width, dtype_name(dtype)));
   }
   LayerDefinition layer{.name = std::move(name), .kind = "embedding", .joins_kept = true};
+  layer.host_input = 0;
   layer.parameters = {{"weight", {rows, width}, std::sqrt(3.0) * deviation}};
   layer.outputs = [width, dtype](const Layer& self, const TensorSpecs& inputs) {
     const TensorSpec& input = internal::one_input(self, inputs);

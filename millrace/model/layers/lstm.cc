@@ -9,11 +9,14 @@
 // step before, so the parts meet at every step, forward and back.
 #include <ATen/ops/add.h>
 #include <ATen/ops/addmm.h>
+#include <ATen/ops/cat.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_like.h>
 #include <ATen/ops/mm.h>
 #include <ATen/ops/mul.h>
+#include <ATen/ops/sigmoid_backward.h>
 #include <ATen/ops/tanh.h>
+#include <ATen/ops/tanh_backward.h>
 #include <ATen/ops/zeros.h>
 #include <fmt/format.h>
 
@@ -48,6 +51,23 @@ void step_back(const T* __restrict gates, const T* __restrict tanh_cell, const T
     gate_grad[3 * hidden + n] = state_grad[n] * t * output * (one - output);
     cell_grad[n] = dc * forget;
   }
+}
+
+// The same for all samples of step `t`, in tensor operators.
+void step_back_on_device(const at::Tensor& gates_TBG, const at::Tensor& cells_TBN,
+                         const at::Tensor& tanh_cells_TBN, const at::Tensor& state_grad, int64_t t,
+                         const at::Tensor& cell_grad, const at::Tensor& gate_grad_TBG) {
+  const Tensors gates = gates_TBG.select(0, t).chunk(4, 1);  // input, forget, cell, output
+  const at::Tensor tanh_cell = tanh_cells_TBN.select(0, t);
+  const at::Tensor dc = at::tanh_backward(state_grad.mul(gates[3]), tanh_cell).add_(cell_grad);
+  const at::Tensor forget_grad =
+      t == 0 ? at::zeros(dc.sizes(), dc.options())
+             : at::sigmoid_backward(dc.mul(cells_TBN.select(0, t - 1)), gates[1]);
+  const Tensors gate_grads = {at::sigmoid_backward(dc.mul(gates[2]), gates[0]), forget_grad,
+                              at::tanh_backward(dc.mul(gates[0]), gates[2]),
+                              at::sigmoid_backward(state_grad.mul(tanh_cell), gates[3])};
+  gate_grad_TBG.select(0, t).copy_(at::cat(gate_grads, 1));
+  cell_grad.copy_(dc.mul(gates[1]));
 }
 
 // `gates` comes in as the input's share of the gates. It is returned activated, with the cells of
@@ -107,6 +127,11 @@ Tensors lstm_backward_kernel(const KernelCall& call) {
       state_grad_BN = at::add(state_grad_BN, back_BN.narrow(1, first_unit, units));
     } else if (t + 1 < length) {
       state_grad_BN = at::addmm(state_grad_BN, gate_grad_TBG.select(0, t + 1), weight_hidden);
+    }
+    if (!gates_TBG.is_cpu()) {
+      step_back_on_device(gates_TBG, cells_TBN, tanh_cells_TBN, state_grad_BN, t, cell_grad_BN,
+                          gate_grad_TBG);
+      continue;
     }
     internal::with_float_type(gates_TBG.scalar_type(), [&](auto zero) {
       using T = decltype(zero);
@@ -196,7 +221,7 @@ std::vector<ParameterSpec> lstm_parameters(const LstmShape& shape) {
 }
 
 LayerPtr lstm_layer(std::string name, const LstmShape& shape) {
-  LayerDefinition layer{.name = std::move(name), .kind = "lstm", .runs_on_devices = false};
+  LayerDefinition layer{.name = std::move(name), .kind = "lstm"};
   layer.parameters = lstm_parameters(shape);
   layer.outputs = [shape](const Layer& self, const TensorSpecs& inputs) {
     const TensorSpec& input = internal::float_input(self, inputs);

@@ -58,6 +58,21 @@ class AccumAdam final : public internal::AdamBase {
   void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
   void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
 
+  at::Tensor delta_on_device(const DeviceUpdate& range) override {
+    const internal::AdamFactors<double> f = factors_at(std::ceil(range.age / accumulate_), range);
+    const at::Tensor& g = range.decayed_gradient(f.gradient_decay);
+    const at::Tensor m = range.part_of(first_moment());
+    const at::Tensor v = range.part_of(second_moment());
+    const at::Tensor a = range.part_of(accumulated_).add_(g.div(accumulate_));
+    at::Tensor delta = delta_of(m.add(g, f.rest1), v.addcmul(g, g, f.rest2), f);
+    if (std::fmod(range.age, accumulate_) == 0) {
+      m.add_(a, f.rest1).mul_(f.beta1);
+      v.addcmul_(a, a, f.rest2).mul_(f.beta2);
+      a.zero_();
+    }
+    return delta;
+  }
+
   template <typename T>
   void step(const ParameterUpdate<T>& p) {
     const internal::AdamFactors<T> f = factors_at(std::ceil(p.age / accumulate_), p);

@@ -58,6 +58,22 @@ class Rmsprop final : public Optimizer {
   void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
   void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
 
+  at::Tensor delta_on_device(const DeviceUpdate& range) override {
+    const Hyperparameters& s = range.settings;
+    const at::Tensor& g = range.decayed_gradient(s.weight_decay);
+    at::Tensor square = range.part_of(square_avg_).mul_(s.alpha).addcmul_(g, g, 1 - s.alpha);
+    if (s.centered) {
+      const at::Tensor mean = range.part_of(grad_avg_);
+      mean.add_(g.sub(mean), 1 - s.alpha);
+      square = square.addcmul(mean, mean, -1).clamp_min_(0);
+    }
+    at::Tensor direction = g.div_(square.sqrt().add_(s.epsilon));
+    if (s.momentum != 0) {
+      direction = range.part_of(velocity_).mul_(s.momentum).add_(direction);
+    }
+    return direction.mul(-s.lr);
+  }
+
   template <typename T>
   void step(const ParameterUpdate<T>& p) {
     const bool centered = p.settings.centered;

@@ -42,6 +42,16 @@ class Sgd final : public Optimizer {
   void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
   void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
 
+  at::Tensor delta_on_device(const DeviceUpdate& range) override {
+    const Hyperparameters& s = range.settings;
+    at::Tensor direction = range.decayed_gradient(s.weight_decay);
+    if (s.momentum != 0) {
+      const at::Tensor velocity = range.part_of(velocity_).mul_(s.momentum).add_(direction);
+      direction = s.nesterov ? direction.add(velocity, s.momentum) : velocity;
+    }
+    return direction.mul(-s.lr);
+  }
+
   template <typename T>
   void step(const ParameterUpdate<T>& p) {
     T* velocity = p.part_of(velocity_);

@@ -31,6 +31,18 @@ class Adam final : public AdamBase {
   void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
   void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
 
+  at::Tensor delta_on_device(const DeviceUpdate& range) override {
+    const AdamFactors<double> f = factors_at(range.age, range);
+    const at::Tensor& g = range.decayed_gradient(f.gradient_decay);
+    const at::Tensor m = range.part_of(first_moment()).mul_(f.beta1).add_(g, f.rest1);
+    const at::Tensor v = range.part_of(second_moment()).mul_(f.beta2).addcmul_(g, g, f.rest2);
+    at::Tensor delta = delta_of(m, v, f);
+    if (f.weight_lr != 0) {
+      delta.sub_(range.current, f.weight_lr);
+    }
+    return delta;
+  }
+
   template <typename T>
   void step(const ParameterUpdate<T>& p) {
     adam_kernel<T>(p.current, p.target, p.gradient, p.part_of(first_moment()),

@@ -44,10 +44,27 @@ class AdamBase : public Optimizer {
 
   template <typename T>
   AdamFactors<T> factors_at(double t, const ParameterUpdate<T>& p) const {
-    const Hyperparameters& s = p.settings;
+    return factors_at(t, p.settings, p.samples, p.clip, p.kept);
+  }
+  AdamFactors<double> factors_at(double t, const DeviceUpdate& range) const {
+    return factors_at(t, range.settings, 1.0, 1.0, 1.0);
+  }
+
+  // The delta for the moments `m` and `v`, without decoupled weight decay.
+  static at::Tensor delta_of(const at::Tensor& m, const at::Tensor& v,
+                             const AdamFactors<double>& f) {
+    return m.div(v.sqrt().div_(f.root_correction2).add_(f.epsilon)).mul_(-f.step_size);
+  }
+
+  const at::Tensor& first_moment() const { return m_; }
+  const at::Tensor& second_moment() const { return v_; }
+
+ private:
+  template <typename T>
+  AdamFactors<T> factors_at(double t, const Hyperparameters& s, T samples, T clip, T kept) const {
     const bool in_gradient = decay_ == AdamDecay::kInGradient;
-    return {.samples = p.samples,
-            .clip = p.clip,
+    return {.samples = samples,
+            .clip = clip,
             .beta1 = static_cast<T>(s.beta1),
             .rest1 = static_cast<T>(1 - s.beta1),
             .beta2 = static_cast<T>(s.beta2),
@@ -57,13 +74,9 @@ class AdamBase : public Optimizer {
             .step_size = static_cast<T>(s.lr / (1 - std::pow(s.beta1, t))),
             .gradient_decay = static_cast<T>(in_gradient ? s.weight_decay : 0),
             .weight_lr = static_cast<T>(in_gradient ? 0 : s.lr * s.weight_decay),
-            .kept = p.kept};
+            .kept = kept};
   }
 
-  const at::Tensor& first_moment() const { return m_; }
-  const at::Tensor& second_moment() const { return v_; }
-
- private:
   AdamDecay decay_;
   at::Tensor m_;
   at::Tensor v_;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <functional>
 #include <numeric>
 #include <vector>
 
@@ -88,12 +89,18 @@ struct GroupRun {
   const ProfileRequest& request;
   const std::vector<int>& group;
   const Activations& inputs;
-  std::atomic<int> num_begun{0};
+  std::atomic<int> num_busy{0};  // beside the measured one
   std::atomic<bool> done{false};
   UpdateBarrier meeting{request.busy_ranks, done};
 
-  Passes own_passes() {
-    return {request, group, compute_device(request.train.device, request.place + num_begun++)};
+  // Calls `work` as this process's rank number `index`, on that rank's device and its own stream.
+  void as_rank(int index, const std::function<void(Passes&)>& work) const {
+    const DeviceStream stream(compute_device(request.train.device, request.place + index));
+    stream.run([&] {
+      Passes passes(request, group, stream.device());
+      work(passes);
+    });
+    return_freed_memory();
   }
 };
 
@@ -115,8 +122,7 @@ std::vector<LayerTimes> time_passes(GroupRun& run, Passes& passes) {
   return times;
 }
 
-void measure_passes(GroupRun& run, std::span<LayerProfile> layers) {
-  Passes passes = run.own_passes();
+void measure_passes(GroupRun& run, Passes& passes, std::span<LayerProfile> layers) {
   const double begin_s = monotonic_s();
   passes.count_bytes(run.inputs, run.meeting, layers);
   if (run.request.timed) {
@@ -134,8 +140,7 @@ void measure_passes(GroupRun& run, std::span<LayerProfile> layers) {
   run.done = true;
 }
 
-void repeat_passes(GroupRun& run) {
-  Passes passes = run.own_passes();
+void repeat_passes(GroupRun& run, Passes& passes) {
   while (!run.done) {
     passes.run(run.inputs, run.meeting, nullptr);
   }
@@ -148,14 +153,8 @@ void measure_group(const ProfileRequest& request, const std::vector<int>& group,
   GroupRun run{request, group, inputs};
   run_among_busy(
       request.busy_ranks,
-      [&] {
-        measure_passes(run, layers);
-        return_freed_memory();
-      },
-      [&] {
-        repeat_passes(run);
-        return_freed_memory();
-      },
+      [&] { run.as_rank(0, [&](Passes& passes) { measure_passes(run, passes, layers); }); },
+      [&] { run.as_rank(++run.num_busy, [&](Passes& passes) { repeat_passes(run, passes); }); },
       [&] { run.done = true; });
 }
 

@@ -78,8 +78,7 @@ Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at
     part.buffers = part.stage.new_buffers();
     part.weights = part.stage.new_flat();
     part.stage.initialize(part.weights, 1);
-    part.weight_views = PassViews(part.stage, part.weights);
-    part.weight_views.upload();
+    part.weight_views = part.stage.views(part.weights);
     parts_.push_back(std::move(part));
   }
 }
@@ -87,7 +86,7 @@ Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at
 Tensors Passes::forward(Part& part, const Activations& activations) const {
   LossSums sums;
   return part.stage.forward({.training = true, .buffers = part.buffers},
-                            activations.inputs_of(part.stage), part.weight_views.get(),
+                            activations.inputs_of(part.stage), part.weight_views,
                             activations.batch().target, part.stash, sums);
 }
 
@@ -116,10 +115,9 @@ std::vector<std::string> Passes::survey(Activations& activations, Tensors& stash
 
 void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
   part.sums = part.stage.new_flat();
-  part.sum_views = PassViews(part.stage, part.sums);
+  part.sum_views = part.stage.views(part.sums);
   if (part.stage.flat_elements() > 0) {
-    part.optimizer =
-        make_optimizer(request_.train, flat_layout(part.stage, request_.model->dtype()));
+    part.optimizer = make_optimizer(request_.train, flat_layout(part.stage));
   }
   const int user = last_users_[static_cast<std::size_t>(part.layer)];
   for (std::size_t k = 0; user > parts_.back().layer && k < outputs.size(); ++k) {
@@ -145,11 +143,9 @@ void Passes::step(Activations activations, UpdateBarrier& meeting, const Observe
   for (std::size_t l = 0; l < parts_.size(); ++l) {
     if (Part& part = parts_[l]; part.optimizer != nullptr) {
       observe(l, &LayerTimes::update, [&] {
-        part.sum_views.collect(0, part.sums.numel());
         part.optimizer->update(
             part.weights, part.weights, part.sums,
             {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
-        part.weight_views.upload();
       });
     }
   }
@@ -166,9 +162,9 @@ void Passes::backward(const Observer& observe) {
     std::ranges::reverse(back[l]);
     Tensors own;
     observe(l, &LayerTimes::input_gradient,
-            [&] { own = part.stage.backward_input(part.stash, part.weight_views.get(), back[l]); });
+            [&] { own = part.stage.backward_input(part.stash, part.weight_views, back[l]); });
     observe(l, &LayerTimes::weight_gradient,
-            [&] { part.stage.backward_weight({&part.stash}, part.sum_views.get()); });
+            [&] { part.stage.backward_weight({&part.stash}, part.sum_views); });
     back[l].clear();
     for (std::size_t k = 0; k < own.size(); ++k) {
       const Border& border = part.stage.inputs()[k];

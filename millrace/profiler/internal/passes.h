@@ -14,7 +14,6 @@
 #include <vector>
 
 #include "millrace/model/layer_groups.h"
-#include "millrace/model/pass_views.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/profile_model.h"
@@ -70,10 +69,10 @@ class Passes {
     int layer;
     Stage stage;
     at::Tensor weights{};
-    PassViews weight_views{};
+    WeightViews weight_views{};
     Tensors buffers{};
     at::Tensor sums{};
-    PassViews sum_views{};
+    WeightViews sum_views{};
     std::unique_ptr<Optimizer> optimizer{};    // null for a layer without parameters
     std::vector<BorderGradient> from_later{};  // stand in for those of the groups after this one
     Stash stash{};

@@ -6,9 +6,10 @@
 #include <bit>
 #include <cmath>
 #include <limits>
-#include <string>
+#include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/model/device.h"
 
 namespace millrace::internal {
 namespace {
@@ -30,28 +31,51 @@ int64_t first_nonfinite(const T* values, int64_t count) {
   return std::find_if(values, values + count, [](T x) { return !std::isfinite(x); }) - values;
 }
 
-Error divergence_error(const std::string& parameter, int stage, int64_t step) {
-  return Error(ErrorCode::kDiverged,
-               fmt::format("the gradient of \"{}\" in stage {} is NaN or infinite at step {}: "
-                           "training has diverged; try a smaller lr, or set on_nonfinite = "
-                           "\"skip\" or \"continue\"",
-                           parameter, stage, step + 1));
-}
+constexpr int64_t kAllFinite = std::numeric_limits<int64_t>::max();
 
 }  // namespace
 
-void require_finite_gradient(const HeldStage& held, const at::Tensor& gradient, int64_t offset,
-                             int64_t step) {
+void GradientCheck::add(const at::Tensor& gradient, int64_t offset, int64_t step) {
+  if (!gradient.is_cpu()) {
+    add_on_device(gradient, offset);
+    return;
+  }
   const int64_t count = gradient.numel();
   const int64_t index = gradient.scalar_type() == at::kDouble
                             ? first_nonfinite<double, uint64_t>(gradient.data_ptr<double>(), count)
                             : first_nonfinite<float, uint32_t>(gradient.data_ptr<float>(), count);
-  if (index == count) {
-    return;
+  if (index < count) {
+    fail(offset + index, step);
   }
-  const std::vector<ParameterSlot>& slots = held.stage.slots();
-  const auto after = std::ranges::upper_bound(slots, offset + index, {}, &ParameterSlot::offset);
-  throw divergence_error(std::prev(after)->name, held.index, step);
+}
+
+// Times zero, what is not finite becomes NaN, and max() finds the first NaN.
+void GradientCheck::add_on_device(const at::Tensor& gradient, int64_t offset) {
+  for (int64_t begin = 0; begin < gradient.numel(); begin += kDeviceWindowElements) {
+    const auto [value, index] =
+        gradient.slice(0, begin, begin + kDeviceWindowElements).mul(0).max(0);
+    const at::Tensor element = index.add(offset + begin).masked_fill_(value.eq(0), kAllFinite);
+    first_ = first_.defined() ? first_.minimum(element) : element;
+  }
+}
+
+void GradientCheck::finish(int64_t step) {
+  if (first_.defined()) {
+    const auto element = std::exchange(first_, at::Tensor()).item<int64_t>();
+    if (element != kAllFinite) {
+      fail(element, step);
+    }
+  }
+}
+
+void GradientCheck::fail(int64_t element, int64_t step) const {
+  const std::vector<ParameterSlot>& slots = held_.stage.slots();
+  const auto after = std::ranges::upper_bound(slots, element, {}, &ParameterSlot::offset);
+  throw Error(ErrorCode::kDiverged,
+              fmt::format("the gradient of \"{}\" in stage {} is NaN or infinite at step {}: "
+                          "training has diverged; try a smaller lr, or set on_nonfinite = "
+                          "\"skip\" or \"continue\"",
+                          std::prev(after)->name, held_.index, step + 1));
 }
 
 void BufferBackup::save(const HeldStage& held, int64_t step) {

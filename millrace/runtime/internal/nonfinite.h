@@ -11,11 +11,24 @@
 
 namespace millrace::internal {
 
-// Throws the error that ends a diverged run unless all of `gradient` is finite. That is a
-// contiguous part of the stage's flat gradient, from element `offset` on. `step` counts the run's
-// steps from 0.
-void require_finite_gradient(const HeldStage& held, const at::Tensor& gradient, int64_t offset,
-                             int64_t step);
+// Throws the error that ends a diverged run if a part of a stage's gradient is not finite: in add()
+// on the CPU, and on a device in finish(), which reads back one scalar for all parts. `step` counts
+// the run's steps from 0.
+class GradientCheck {
+ public:
+  explicit GradientCheck(const HeldStage& held) : held_(held) {}
+
+  // A contiguous part of the stage's flat gradient, from element `offset` on.
+  void add(const at::Tensor& gradient, int64_t offset, int64_t step);
+  void finish(int64_t step);
+
+ private:
+  void add_on_device(const at::Tensor& gradient, int64_t offset);
+  [[noreturn]] void fail(int64_t element, int64_t step) const;
+
+  const HeldStage& held_;
+  at::Tensor first_;  // the first such element since finish(), or the largest int64
+};
 
 // Copies of a stage's buffers from before each step whose update is still to come.
 class BufferBackup {

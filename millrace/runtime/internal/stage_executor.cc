@@ -186,7 +186,7 @@ PassParameters& StageExecutor::parameters_of(Pass pass, int64_t version) {
   if (pass != Pass::kWeightGradient) {
     weights = pass == Pass::kForward ? &held_.versions.read(version) : &backward_weights(version);
   }
-  whole_ = WholeParameters(weights, &held_.gradient_views.get());
+  whole_ = WholeParameters(weights, &held_.gradient_views);
   return whole_;
 }
 
@@ -217,13 +217,10 @@ const WeightViews& StageExecutor::backward_weights(int64_t version) {
   }
   if (!blended_.defined()) {
     blended_ = held_.stage.new_flat();
-    blended_views_ = PassViews(held_.stage, blended_);
+    blended_views_ = held_.stage.views(blended_);
   }
-  blended_.copy_(std::as_const(versions).newest())
-      .mul_(1 - stale_share)
-      .add_(versions.flat(version), stale_share);
-  blended_views_.upload();
-  return blended_views_.get();
+  blended_.copy_(versions.newest()).mul_(1 - stale_share).add_(versions.flat(version), stale_share);
+  return blended_views_;
 }
 
 // Sets up activation checkpointing and orders the output gradients. Recomputation writes to scratch

@@ -58,7 +58,7 @@ class StageExecutor {
   std::vector<StageExecutor*> producers_;  // on this rank
   Tensors scratch_buffers_;                // take the buffer updates of recomputed forward passes
   at::Tensor blended_;                     // weights under policy "blend"
-  PassViews blended_views_;
+  WeightViews blended_views_;
   WholeParameters whole_{nullptr, nullptr};  // of the current action, without ZeRO
 };
 

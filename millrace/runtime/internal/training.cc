@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/model/device.h"
 #include "millrace/schedule/layerwise.h"
 
 namespace millrace {
@@ -63,16 +64,12 @@ void Worker::Training::forward(const Action& action) {
 }
 
 void Worker::Training::backward(const Action& action) {
-  if (action.kind == ActionKind::kBackward) {
-    stage_of(action).held.has_uncollected = true;
-  }
   const double start_s = start(action);
   finish_pass(action, stage_of(action).executor.backward(action), start_s);
 }
 
 void Worker::Training::weight_gradient(const Action& action) {
   const double start_s = start(action);
-  stage_of(action).held.has_uncollected = true;
   finish_pass(action, stage_of(action).executor.weight_gradient(action), start_s);
 }
 
@@ -88,8 +85,7 @@ void Worker::Training::norm(const Action& action) {
   at::Tensor sum = at::zeros({1}, at::kDouble);
   bool reports = false;
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
-    HeldStage& held = stage->held;
-    held.collect_gradient();
+    const HeldStage& held = stage->held;
     const double term = stage->update->squared_gradient_norm();
     if (!std::isfinite(term) && context_.stops_on_nonfinite()) {
       stage->update->check_gradient(action);
@@ -123,7 +119,6 @@ void Worker::Training::norm(const Action& action) {
 void Worker::Training::step(const Action& action) {
   const double start_s = start(action);
   LocalStage& stage = stage_of(action);
-  stage.held.collect_gradient();
   Transfer transfer = sum_tied_gradients(action);
   if (context_.stops_on_nonfinite() && !has_norm_) {
     stage.update->check_gradient(action);
@@ -178,6 +173,7 @@ void Worker::Training::finish_pass(const Action& action, int64_t samples, double
 }
 
 void Worker::Training::record(const Action& action, double start_s, const Transfer& transfer) {
+  synchronize(worker_.setup_.computes_on);
   worker_.recorder_.add(action, start_s, monotonic_s(), transfer.wait_s, transfer.bytes);
 }
 

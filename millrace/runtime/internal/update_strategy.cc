@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/model/device.h"
 #include "millrace/runtime/internal/nonfinite.h"
 
 namespace millrace::internal {
@@ -24,8 +25,9 @@ class UpdateBase : public UpdateStrategy {
     const int64_t step =
         context_.segment().first_step + context_.feed_step(context_.step_of(action.last));
     for (const ShardRange range : held_.updated_ranges()) {
-      require_finite_gradient(held_, held_.reduced_gradient(range), range.begin, step);
+      check_.add(held_.reduced_gradient(range), range.begin, step);
     }
+    check_.finish(step);
   }
 
  protected:
@@ -51,9 +53,9 @@ class UpdateBase : public UpdateStrategy {
     }
     if (observer_ != nullptr) {
       const int64_t segment_step = update_.step - context_.segment().first_step;
-      const at::Tensor gradient_sum = full(gradient);
+      const at::Tensor gradient_sum = on_host(full(gradient));
       observer_->before_update(held_.index, held_.place, segment_step, gradient_sum, samples,
-                               full(current));
+                               on_host(full(current)));
     }
     if (context_.skips()) {
       delta_only ? target.zero_() : target.copy_(current);
@@ -79,7 +81,7 @@ class UpdateBase : public UpdateStrategy {
     }
     if (observer_ != nullptr) {
       observer_->after_update(held_.index, held_.place, context_.step_of(action.last),
-                              full(weights()));
+                              on_host(full(weights())));
     }
   }
 
@@ -95,6 +97,7 @@ class UpdateBase : public UpdateStrategy {
   HeldStage& held_;
   const SegmentContext& context_;
   Update update_;  // the current update, or the last one
+  GradientCheck check_{held_};
 
  private:
   UpdateObserver* observer_;
@@ -165,13 +168,11 @@ class ReplicatedUpdate final : public UpdateBase {
       held_.stage.tell_all(layer_callback());
     }
     Transfer transfer = std::exchange(overlapped_, Transfer{});
-    if (exchange_.announced()) {
-      held_.has_uncollected = false;  // collected layer by layer
-    } else {
-      held_.collect_gradient();
+    if (!exchange_.announced()) {
       inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
       check_own_gradient(0, held_.gradient.numel());
     }
+    check_.finish(update_.step);
     exchange_.reduce(update_, newest_tensors(), transfer);
     return transfer;
   }
@@ -203,10 +204,9 @@ class ReplicatedUpdate final : public UpdateBase {
  private:
   // A rule that does not leave the sum in the gradient may delay, scatter or still be sending it at
   // the STEP, so the replica checks its own gradient before it hands it over.
-  void check_own_gradient(int64_t begin, int64_t end) const {
+  void check_own_gradient(int64_t begin, int64_t end) {
     if (context_.stops_on_nonfinite() && !exchange_.traits().sums_gradients) {
-      require_finite_gradient(held_, held_.gradient.narrow(0, begin, end - begin), begin,
-                              update_.step);
+      check_.add(held_.gradient.narrow(0, begin, end - begin), begin, update_.step);
     }
   }
 
@@ -220,7 +220,6 @@ class ReplicatedUpdate final : public UpdateBase {
 
   LayerDone layer_callback() {
     return [this](int64_t begin, int64_t end) {
-      held_.gradient_views.collect(begin, end);
       inject_scale_fault(held_.gradient, begin, end);
       check_own_gradient(begin, end);
       exchange_.ready(update_, newest_tensors(), {begin, end}, overlapped_);
@@ -241,7 +240,6 @@ class ShardedUpdate final : public UpdateBase {
       : UpdateBase(held, context), state_(*held.sharded) {}
 
   Transfer reduce(const Action& /*action*/) override {
-    held_.collect_gradient();
     state_.reduce();
     return state_.take_transfer();
   }

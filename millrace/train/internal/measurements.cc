@@ -12,6 +12,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/text.h"
+#include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/measure_cluster.h"
@@ -203,13 +204,20 @@ int Measurements::busy_here() const {
                   })));
 }
 
+// World::device_place() of this process's first rank.
+int Measurements::first_place() const {
+  const World* world = options_.world;
+  return world == nullptr ? 0 : world->device_place(world->local_ranks().front());
+}
+
 // Whatever changes a layer's time is part of the name; so are the shapes of the data.
 std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   const RunConfig& config = job_.config;
   std::string others =
       spans_processes() ? fmt::format(" of {} processes", options_.world->num_processes()) : "";
   if (config.train.device != "cpu") {
-    others += " on " + config.train.device;
+    others += fmt::format(" on {} {}", config.train.device,
+                          device_name(compute_device(config.train.device, first_place())));
   }
   return cache_file(
       fmt::format("profile {} {:08x} {} {:08x} {} {} {} samples {} busy {}{}", job_.model().name,
@@ -301,9 +309,7 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.samples = samples;
   request.busy_ranks = busy_ranks;
   request.train = job_.config.train;
-  if (options_.world != nullptr) {
-    request.place = options_.world->place_on_host(options_.world->local_ranks().front());
-  }
+  request.place = first_place();
   request.machine = machine_;
   request.seconds = options_.profile_s;
   if (job_.model().converted != nullptr) {

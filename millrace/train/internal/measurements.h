@@ -48,6 +48,7 @@ class Measurements {
   Document shared(const std::function<std::optional<Value>()>& find,
                   const std::function<Value()>& make);
   int busy_here() const;
+  int first_place() const;
   int64_t samples_of_a_rank() const;
   Profile given_profile();
   Profile measured_profile(int64_t samples);

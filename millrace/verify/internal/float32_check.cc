@@ -43,7 +43,7 @@ Float32Check::Float32Check(const VerifiedRun& run, Comparison& compare)
   const TrainConfig& train = run.job.config.train;
   for (int s = 0; s < run.job.plan.num_stages(); ++s) {
     const Stage& stage = run.stage(s);
-    optimizers_.push_back(make_optimizer(train, flat_layout(stage, run.job.model().dtype())));
+    optimizers_.push_back(make_optimizer(train, flat_layout(stage)));
     stage.initialize(weights_.emplace_back(stage.new_flat()), train.seed);
   }
 }

@@ -74,7 +74,7 @@ const RuleLaw* find_law(const std::string& rule) {
 Judge::Judge(const StageRun& run, Comparison& compare)
     : run_(run), compare_(compare), num_calls_(run.calls.size()) {
   for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    optimizers_.push_back(make_optimizer(*run.train, flat_layout(*run.layout, run.dtype)));
+    optimizers_.push_back(make_optimizer(*run.train, flat_layout(*run.layout)));
   }
 }
 

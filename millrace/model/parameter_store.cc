@@ -1,0 +1,61 @@
+#include "millrace/model/parameter_store.h"
+
+#include <ATen/ops/empty.h>
+#include <ATen/ops/zeros.h>
+
+#include <map>
+#include <tuple>
+#include <vector>
+
+#include "millrace/model/mapped_tensor.h"
+
+namespace millrace {
+
+struct ParameterStore::Constants {
+  struct Copy {
+    at::Tensor stored;  // keeps its address from being reused
+    at::Tensor on_device;
+  };
+  // Address, sizes, strides and the copy's dtype.
+  using Key = std::tuple<const void*, std::vector<int64_t>, std::vector<int64_t>, at::ScalarType>;
+
+  std::map<Key, Copy> copies;
+};
+
+ParameterStore::ParameterStore(at::ScalarType dtype, at::Device device)
+    : dtype_(dtype),
+      device_(device),
+      constants_(device.is_cpu() ? nullptr : std::make_shared<Constants>()) {}
+
+at::Tensor ParameterStore::zeros(int64_t elements) const {
+  return at::zeros({elements}, at::TensorOptions(dtype_).device(device_));
+}
+
+at::Tensor ParameterStore::empty(int64_t elements) const { return empty({elements}, dtype_); }
+
+at::Tensor ParameterStore::empty(at::IntArrayRef shape, at::ScalarType dtype) const {
+  return at::empty(shape, at::TensorOptions(dtype).device(device_));
+}
+
+at::Tensor ParameterStore::constant(const at::Tensor& stored, at::ScalarType dtype) const {
+  if (device_.is_cpu()) {
+    return as_operand(stored, dtype);
+  }
+  const Constants::Key key(stored.const_data_ptr(), stored.sizes().vec(), stored.strides().vec(),
+                           dtype);
+  auto found = constants_->copies.find(key);
+  if (found == constants_->copies.end()) {
+    const at::Tensor copy = empty(stored.sizes(), dtype);
+    copy_initial(copy, stored);
+    found = constants_->copies.emplace(key, Constants::Copy{stored, copy}).first;
+  }
+  return found->second.on_device;
+}
+
+void ParameterStore::release_constants() const {
+  if (constants_ != nullptr) {
+    constants_->copies.clear();
+  }
+}
+
+}  // namespace millrace
