@@ -2,13 +2,12 @@
 
 #include <fmt/format.h>
 
-#include <cerrno>
 #include <cstdlib>
 #include <filesystem>
-#include <system_error>
 
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
+#include "millrace/base/scratch_folder.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/engines.h"
 #include "millrace/launch/launch.h"
@@ -21,31 +20,8 @@ namespace {
 
 constexpr double kTimeoutS = 60;
 
-// A folder for what a process that we start tells us, gone with this object.
-class TemporaryFolder {
- public:
-  TemporaryFolder() {
-    std::string path = (std::filesystem::temp_directory_path() / "millrace-doctor-XXXXXX").string();
-    if (::mkdtemp(path.data()) == nullptr) {
-      throw_write_error(path, errno);
-    }
-    path_ = path;
-  }
-  ~TemporaryFolder() {
-    std::error_code ignored;
-    std::filesystem::remove_all(path_, ignored);
-  }
-  TemporaryFolder(const TemporaryFolder&) = delete;
-  TemporaryFolder& operator=(const TemporaryFolder&) = delete;
-
-  std::string file(const std::string& name) const { return path_ + "/" + name; }
-
- private:
-  std::string path_;
-};
-
 NetworkLevel measure_engine(const std::string& engine) {
-  const TemporaryFolder folder;
+  const ScratchFolder folder;
   const std::string file = folder.file("cluster.toml");
   LaunchPlan plan;
   plan.program = std::filesystem::canonical("/proc/self/exe").string();

@@ -138,6 +138,9 @@ struct DoctorArgs {
   bool measure = false;
   int workers = 2;
   std::string output = "cluster.toml";
+  bool self_test = false;
+  std::string device{};  // empty: cuda
+  std::string check{};   // empty: all
 };
 
 enum class Command {

@@ -13,5 +13,6 @@ int run_eval(const EvalArgs& args, Output& output);
 int run_export(const ExportArgs& args, Output& output);
 int run_predict(const PredictArgs& args, Output& output);
 int run_doctor(const DoctorArgs& args, Output& output);
+int run_self_test(const DoctorArgs& args, Output& output);
 
 }  // namespace millrace::cli

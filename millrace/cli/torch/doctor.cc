@@ -122,6 +122,14 @@ void measure(const DoctorArgs& args, const std::string& machine,
 }  // namespace
 
 int run_doctor(const DoctorArgs& args, Output& output) {
+  if (args.self_test && !args.measure) {
+    return run_self_test(args, output);
+  }
+  if (args.self_test || !args.device.empty() || !args.check.empty()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                args.self_test ? "--self-test and --measure are separate runs; use one of them"
+                               : "--device and --check need --self-test");
+  }
   if (args.workers < 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("--workers {}: expected at least 1", args.workers));

@@ -8,6 +8,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/config/internal/choice.h"
+#include "millrace/core/device_name.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
@@ -154,15 +155,9 @@ void read_lr(Reader& reader, TrainConfig& config) {
   }
 }
 
-// "cpu", "cuda" or "cuda:N". Whether there is one is for those who have libtorch.
 std::string read_device(Reader& reader, const std::string& fallback) {
   std::string device = reader.text("device", fallback);
-  constexpr std::string_view kNumbered = "cuda:";
-  const bool numbered =
-      device.rfind(kNumbered, 0) == 0 && device.size() > kNumbered.size() &&
-      device.size() <= kNumbered.size() + (device[kNumbered.size()] == '0' ? 1 : 2) &&
-      device.find_first_not_of("0123456789", kNumbered.size()) == std::string::npos;
-  if (device != "cpu" && device != "cuda" && !numbered) {
+  if (!is_device_name(device)) {
     throw reader.error("device", fmt::format("expected `cpu`, `cuda`, or `cuda:N` with N from 0 to "
                                              "99, found `{}`",
                                              device));

@@ -1,0 +1,18 @@
+// The devices that [train] device can name.
+#pragma once
+
+#include <string_view>
+
+namespace millrace {
+
+// "cpu", "cuda", or "cuda:N" with N from 0 to 99. Only libtorch knows whether there is one.
+inline bool is_device_name(std::string_view device) {
+  constexpr std::string_view kNumbered = "cuda:";
+  const bool numbered =
+      device.starts_with(kNumbered) && device.size() > kNumbered.size() &&
+      device.size() <= kNumbered.size() + (device[kNumbered.size()] == '0' ? 1 : 2) &&
+      device.find_first_not_of("0123456789", kNumbered.size()) == std::string_view::npos;
+  return device == "cpu" || device == "cuda" || numbered;
+}
+
+}  // namespace millrace
