@@ -98,8 +98,9 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   // Lowered again: the profile knows which stages hand tensors to which.
   const std::vector<StageLink> links = stage_links(plan, profile.edges);
   validate(answer.chosen.schedule, plan, links);
-  if (std::ranges::max(profile.layers, {}, &LayerProfile::most_parts).most_parts <
-      plan.split_parts) {
+  if (std::ranges::none_of(profile.layers, [&plan](const LayerProfile& layer) {
+        return layer.can_split(plan.split_parts) || !layer.block.degrees.empty();
+      })) {
     throw wrong(fmt::format("the plan's tensor-parallel degree is {}, which exceeds most_parts of "
                             "every layer; profile the model again",
                             plan.split_parts))

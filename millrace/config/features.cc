@@ -52,6 +52,9 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   const std::string shard_text = setting_text("shard", to_string(parallel.shard));
   add(kClipping, train.clip_norm.has_value(), "clip_norm");
   add(kSkippedUpdates, train.on_nonfinite == "skip", setting_text("on_nonfinite", "skip"));
+  const std::string precision_text = setting_text("precision", to_string(train.precision));
+  add(kMixedPrecision, train.precision != Precision::kFull, precision_text);
+  add(kLossScaling, train.scales_loss(), precision_text);
   add(kDeferredBatchNorm, train.batch_norm == "deferred",
       setting_text("batch_norm", train.batch_norm));
   add(kSharding, parallel.shard != Shard::kNothing, shard_text);

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
+#include "millrace/core/precision.h"
 
 namespace millrace {
 
@@ -30,12 +31,6 @@ struct TensorEntry {
   uint32_t crc32 = 0;                 // of the tensor's bytes, unless it is stored in slices
   std::vector<TensorSlice> slices{};  // they cover the tensor exactly; empty: stored whole
   bool operator==(const TensorEntry&) const = default;
-};
-
-struct LossScale {
-  double scale = 1;
-  int64_t finite_steps = 0;  // since the scale last changed
-  bool operator==(const LossScale&) const = default;
 };
 
 // What makes a run this run: settings such as "train.lr", and digests such as "data.train".

@@ -19,6 +19,14 @@ const std::vector<Constraint>& constraints() {
       {kSkippedUpdates, kRuleWithoutSum, "train.on_nonfinite",
        "the replicas decide on the gradient summed over all of them",
        "set rule = \"bsp\" or on_nonfinite = \"stop\""},
+      {kMixedPrecision, kFloat64, "train.precision", "the master weights are float32",
+       "use float32 weights, or set precision = \"full\""},
+      {kLossScaling, kNoFlush, "train.precision",
+       "all ranks must agree on an overflow before the next step's backward pass",
+       "use a schedule with a flush such as 1f1b, or set precision = \"bf16\""},
+      {kLossScaling, kRuleWithoutSum, "train.precision",
+       "the replicas find an overflow in the gradient summed over all of them",
+       "set rule = \"bsp\" or precision = \"bf16\""},
       {kDeferredBatchNorm, kNoFlush, "train.batch_norm",
        "running statistics are updated at the flush that ends a step",
        "set batch_norm = \"per_microbatch\""},
@@ -90,6 +98,10 @@ std::string describe(Feature feature) {
       return "gradient clipping";
     case Feature::kSkippedUpdates:
       return "skipping non-finite updates";
+    case Feature::kMixedPrecision:
+      return "mixed precision";
+    case Feature::kLossScaling:
+      return "loss scaling";
     case Feature::kDeferredBatchNorm:
       return "deferred batch norm";
     case Feature::kSharding:

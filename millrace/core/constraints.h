@@ -14,6 +14,8 @@ namespace millrace {
 enum class Feature {
   kClipping,
   kSkippedUpdates,
+  kMixedPrecision,
+  kLossScaling,
   kDeferredBatchNorm,
   kSharding,
   kZero3,

@@ -27,7 +27,8 @@ struct StepEvent {
   double time_left_s = 0;
   double lr = 0;
   std::optional<double> gradient_norm;  // of the mean gradient before clipping, with clip_norm
-  bool skipped = false;                 // no update was made: on_nonfinite = "skip"
+  bool skipped = false;                 // no update was made: on_nonfinite = "skip", or fp16
+  std::optional<double> loss_scale;     // of this step, under fp16
 };
 
 struct EvalEvent {

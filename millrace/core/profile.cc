@@ -55,6 +55,27 @@ Value list_of(const std::vector<int64_t>& shape) {
   return list;
 }
 
+BlockProfile block_from(Reader reader, int64_t parameter_bytes) {
+  BlockProfile block{
+      .degrees = reader.integers("degrees"),
+      .parameter_bytes = bounded_count(reader, "parameter_bytes", 0, parameter_bytes),
+      .forward_all_reduces = reader.count("forward_all_reduces", 0, 0),
+      .backward_all_reduces = reader.count("backward_all_reduces", 0, 0),
+      .shards_output = reader.boolean("shards_output", false)};
+  reader.finish();
+  return block;
+}
+
+Value block_value(const BlockProfile& block) {
+  Value value = Value::map();
+  value.set("degrees", list_of(block.degrees));
+  value.set("parameter_bytes", Value::of(block.parameter_bytes));
+  value.set("forward_all_reduces", Value::of(block.forward_all_reduces));
+  value.set("backward_all_reduces", Value::of(block.backward_all_reduces));
+  value.set("shards_output", Value::of(block.shards_output));
+  return value;
+}
+
 LayerProfile layer_from(Reader& reader) {
   LayerProfile layer;
   layer.name = reader.text("name");
@@ -86,6 +107,9 @@ LayerProfile layer_from(Reader& reader) {
   layer.output_shape = shape_from(reader, "output_shape");
   layer.weight_shape = shape_from(reader, "weight_shape");
   layer.most_parts = reader.count("most_parts", 1, 1);
+  if (reader.has("block")) {
+    layer.block = block_from(reader.object("block"), layer.parameter_bytes);
+  }
   if (reader.has("estimated")) {
     layer.estimated = reader.texts("estimated");
   }
@@ -329,6 +353,9 @@ Value to_value(const Profile& profile) {
     }
     if (layer.most_parts > 1) {
       item.set("most_parts", Value::of(layer.most_parts));
+    }
+    if (!layer.block.degrees.empty()) {
+      item.set("block", block_value(layer.block));
     }
     if (!layer.estimated.empty()) {
       Value estimated = Value::list();

@@ -4,6 +4,7 @@
 // All seconds and bytes are for one microbatch of `samples_per_microbatch` samples.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -12,6 +13,16 @@
 #include "millrace/base/document.h"
 
 namespace millrace {
+
+// A layer's part in an attention or feed-forward block under tensor parallelism.
+struct BlockProfile {
+  std::vector<int64_t> degrees{};    // at which it is sharded so, ascending
+  int64_t parameter_bytes = 0;       // of the sharded parameters
+  int64_t forward_all_reduces = 0;   // each of the output's size
+  int64_t backward_all_reduces = 0;  // each of the input's size
+  bool shards_output = false;
+  bool operator==(const BlockProfile&) const = default;
+};
 
 struct LayerProfile {
   std::string name;
@@ -49,7 +60,10 @@ struct LayerProfile {
   int64_t most_parts = 1;              // that it can be split in, see Plan::split_parts
   int64_t workspace_bytes = 0;         // temporary, within one of its passes
   std::vector<std::string> estimated;  // names of fields above that were not measured
+  BlockProfile block{};
 
+  bool is_in_block(int64_t degree) const { return std::ranges::count(block.degrees, degree) > 0; }
+  bool can_split(int64_t degree) const { return degree <= most_parts || is_in_block(degree); }
   double flops() const { return forward_flops + input_gradient_flops + weight_gradient_flops; }
   double backward_s() const { return input_gradient_s + weight_gradient_s; }
   double compute_s() const { return forward_s + backward_s(); }

@@ -12,6 +12,7 @@
 #include "millrace/core/emulate_config.h"
 #include "millrace/core/method_options.h"
 #include "millrace/core/plan.h"
+#include "millrace/core/precision.h"
 
 namespace millrace {
 
@@ -147,6 +148,10 @@ struct TrainConfig {
   // Who prepares the next microbatches' samples: a thread beside each rank, or the rank itself.
   std::string loading = "parallel";  // or "inline"
   std::string dtype = "float32";
+  Precision precision = Precision::kFull;
+  double loss_scale = 65536;        // the first one, under fp16
+  int64_t loss_scale_steps = 2000;  // without an overflow, after which it doubles
+  bool scales_loss() const { return precision == Precision::kFp16; }
   // Where ranks keep their state and compute: "cpu"; "cuda:N"; or "cuda", of which each rank of a
   // host takes the next.
   std::string device = "cpu";

@@ -16,6 +16,22 @@ ShardRange shard_range(int member, int members, int64_t elements) {
   return {border(member), border(member + 1)};
 }
 
+std::vector<StridedRange> select_elements(const std::vector<StridedRange>& ranges,
+                                          ShardRange window) {
+  std::vector<StridedRange> selected;
+  for (const StridedRange& range : ranges) {
+    for (ShardRange left = intersection(window, {0, range.elements()}); left.size() > 0;) {
+      const int64_t offset = left.begin % range.size;
+      const int64_t size = std::min(range.size - offset, left.size());
+      selected.push_back({range.begin + left.begin / range.size * range.stride + offset, size,
+                          range.stride, size == range.size ? left.size() / size : 1});
+      left.begin += selected.back().elements();
+    }
+    window = {window.begin - range.elements(), window.end - range.elements()};
+  }
+  return selected;
+}
+
 ShardRange intersection(ShardRange a, ShardRange b) {
   const int64_t begin = std::max(a.begin, b.begin);
   return {begin, std::max(begin, std::min(a.end, b.end))};

@@ -23,6 +23,21 @@ ShardRange shard_range(int member, int members, int64_t elements);
 // The elements in both; empty if there are none.
 ShardRange intersection(ShardRange a, ShardRange b);
 
+// `count` runs of `size` elements, of which the first starts at `begin` and each `stride` after the
+// one before. Columns of a matrix are one of these.
+struct StridedRange {
+  int64_t begin = 0;
+  int64_t size = 0;
+  int64_t stride = 0;
+  int64_t count = 1;
+  int64_t elements() const { return size * count; }
+  bool operator==(const StridedRange&) const = default;
+};
+
+// Where the elements `window` of the concatenated ranges lie. No range of the result is empty.
+std::vector<StridedRange> select_elements(const std::vector<StridedRange>& ranges,
+                                          ShardRange window);
+
 // Smaller layers are merged up to this size, so that a message's latency does not dominate.
 inline constexpr int64_t kShardUnitBytes = 1 << 20;
 

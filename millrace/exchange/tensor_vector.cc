@@ -2,7 +2,11 @@
 
 #include <ATen/ops/add.h>
 
+#include <algorithm>
 #include <utility>
+#include <vector>
+
+#include "millrace/core/device_window.h"
 
 namespace millrace {
 namespace {
@@ -13,18 +17,24 @@ class TensorArithmetic final : public DeviceArithmetic {
   void fill(Vector& to, double value) const override { elements(to).fill_(value); }
 
   void copy_scaled(Vector& to, double factor, const Vector& from, Range range) const override {
-    elements(to, range).copy_(scaled(factor, elements(from, range)));
+    for (const Range window : windows(range)) {
+      elements(to, window).copy_(scaled(factor, elements(from, window)));
+    }
   }
 
   void combine(Vector& to, double a, const Vector& x, double b, const Vector& y) const override {
-    at::Tensor result = elements(to);
-    at::add_out(result, scaled(a, elements(x).to(result.device())),
-                scaled(b, elements(y).to(result.device())));
+    for (const Range window : windows({0, to.size})) {
+      at::Tensor result = elements(to, window);
+      at::add_out(result, scaled(a, elements(x, window).to(result.device())),
+                  scaled(b, elements(y, window).to(result.device())));
+    }
   }
 
   void move_towards(Vector& to, const Vector& goal, double share) const override {
-    const at::Tensor result = elements(to);
-    result.sub_(result.sub(elements(goal).to(result.device())).mul_(share));
+    for (const Range window : windows({0, to.size})) {
+      const at::Tensor result = elements(to, window);
+      result.sub_(result.sub(elements(goal, window).to(result.device())).mul_(share));
+    }
   }
 
   void move_to_host(Vector& own) const override {
@@ -33,6 +43,13 @@ class TensorArithmetic final : public DeviceArithmetic {
   }
 
  private:
+  static std::vector<Range> windows(Range range) {
+    std::vector<Range> all;
+    for (int64_t begin = range.begin; begin < range.end; begin += kDeviceWindowElements) {
+      all.push_back({begin, std::min(range.end, begin + kDeviceWindowElements)});
+    }
+    return all;
+  }
   static at::Tensor elements(const Vector& vector) { return TensorVector::of(vector).elements(); }
   static at::Tensor elements(const Vector& vector, Range range) {
     return elements(vector).narrow(0, range.begin, range.size());

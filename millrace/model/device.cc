@@ -1,13 +1,16 @@
 #include "millrace/model/device.h"
 
 #include <ATen/Context.h>
+#include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <dlfcn.h>
 #include <fmt/format.h>
 
 #include <array>
+#include <fstream>
 #include <mutex>
+#include <set>
 
 #include "millrace/base/error.h"
 
@@ -82,6 +85,19 @@ at::Device compute_device(const std::string& name, int place) {
           device.has_index() ? device.index() : static_cast<at::DeviceIndex>(place % count)};
 }
 
+bool cpu_computes_in(Precision precision) {
+  // The flags of x86-64 and of AArch64.
+  const std::set<std::string> wanted =
+      precision == Precision::kBf16 ? std::set<std::string>{"avx512_bf16", "amx_bf16", "bf16"}
+                                    : std::set<std::string>{"avx512_fp16", "amx_fp16", "asimdhp"};
+  bool found = precision == Precision::kFull;
+  std::ifstream words(found ? "" : "/proc/cpuinfo");
+  for (std::string word; !found && words >> word;) {
+    found = wanted.contains(word);
+  }
+  return found;
+}
+
 std::vector<std::string> compute_devices() {
   std::vector<std::string> names = {"cpu"};
   for (int i = 0; i < count_devices(at::kCUDA); ++i) {
@@ -105,6 +121,15 @@ void DeviceStream::run(const std::function<void()>& work) const {
   const c10::OptionalStreamGuard guard(stream_);  // sets the device too
   work();
   synchronize(device());
+}
+
+void release_cached_memory(at::Device device) {
+  auto* allocator = device.is_cpu()
+                        ? nullptr
+                        : dynamic_cast<c10::DeviceAllocator*>(c10::GetAllocator(device.type()));
+  if (allocator != nullptr) {
+    allocator->emptyCache();
+  }
 }
 
 void synchronize(at::Device device) {

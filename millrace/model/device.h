@@ -12,10 +12,10 @@
 #include <string>
 #include <vector>
 
-namespace millrace {
+#include "millrace/core/device_window.h"
+#include "millrace/core/precision.h"
 
-// Work on a flat buffer of a device takes so many elements at a time, which bounds its temporaries.
-inline constexpr int64_t kDeviceWindowElements = 4 << 20;
+namespace millrace {
 
 // The device that [train] device names: "cpu", "cuda:1", or "cuda". The last means the GPU with the
 // index `place` modulo the visible GPUs, where `place` is the rank's World::device_place(). Throws
@@ -31,6 +31,9 @@ std::vector<std::string> compute_devices();
 // A GPU's product name, such as "NVIDIA H100 PCIe". Without one, libtorch's name: "cuda:0".
 std::string device_name(at::Device device);
 
+// Whether this CPU has instructions for matrix multiplications in that precision.
+bool cpu_computes_in(Precision precision);
+
 // A rank's device and its own stream there. Ranks that share a device do not wait for each other.
 class DeviceStream {
  public:
@@ -43,6 +46,9 @@ class DeviceStream {
  private:
   std::optional<c10::Stream> stream_;  // none on the CPU
 };
+
+// Returns what libtorch's allocator has cached on the device, for any stream, to the driver.
+void release_cached_memory(at::Device device);
 
 // Waits for this thread's current stream on the device. The CPU has nothing to wait for.
 void synchronize(at::Device device);

@@ -16,6 +16,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
+#include "millrace/core/shard_range.h"
 #include "millrace/model/parameter_store.h"
 
 namespace millrace {
@@ -59,6 +60,8 @@ struct ParameterSpec {
   // Of a layer that is a part of another: the rows of the whole parameter that these are, in their
   // order. Empty: the parameter is whole. Initial values are those of the whole's elements.
   std::vector<RowRange> rows = {};
+  // In place of `rows`, for other shards: their elements in the flattened whole.
+  StridedRange in_whole = {};
   int64_t elements() const;
 };
 

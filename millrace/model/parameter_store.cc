@@ -22,10 +22,18 @@ struct ParameterStore::Constants {
   std::map<Key, Copy> copies;
 };
 
-ParameterStore::ParameterStore(at::ScalarType dtype, at::Device device)
+ParameterStore::ParameterStore(at::ScalarType dtype, at::Device device, Precision precision)
     : dtype_(dtype),
       device_(device),
+      precision_(precision),
       constants_(device.is_cpu() ? nullptr : std::make_shared<Constants>()) {}
+
+at::ScalarType ParameterStore::compute_dtype() const {
+  if (precision_ == Precision::kFull) {
+    return dtype_;
+  }
+  return precision_ == Precision::kBf16 ? at::kBFloat16 : at::kHalf;
+}
 
 at::Tensor ParameterStore::zeros(int64_t elements) const {
   return at::zeros({elements}, at::TensorOptions(dtype_).device(device_));

@@ -9,15 +9,21 @@
 #include <cstdint>
 #include <memory>
 
+#include "millrace/core/precision.h"
+
 namespace millrace {
 
 class ParameterStore {
  public:
   // Implicit: a dtype stands for a store on the host.
-  ParameterStore(at::ScalarType dtype = at::kFloat, at::Device device = at::kCPU);
+  ParameterStore(at::ScalarType dtype = at::kFloat, at::Device device = at::kCPU,
+                 Precision precision = Precision::kFull);
 
   at::ScalarType dtype() const { return dtype_; }
   at::Device device() const { return device_; }
+  Precision precision() const { return precision_; }
+  // What passes cast weights and activations to (graph/autocast.h). The state keeps dtype().
+  at::ScalarType compute_dtype() const;
 
   // Flat buffers.
   at::Tensor zeros(int64_t elements) const;
@@ -35,6 +41,7 @@ class ParameterStore {
 
   at::ScalarType dtype_;
   at::Device device_;
+  Precision precision_;
   std::shared_ptr<Constants> constants_;  // null on the host
 };
 

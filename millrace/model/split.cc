@@ -1,9 +1,10 @@
 #include "millrace/model/split.h"
 
-#include <ATen/ops/empty.h>
-
 #include <algorithm>
+#include <utility>
 
+#include "millrace/model/graph/sharded_blocks.h"
+#include "millrace/model/mapped_tensor.h"
 #include "millrace/model/stage.h"
 
 namespace millrace {
@@ -21,6 +22,24 @@ bool is_tied(const Model& model, const Layer& layer) {
   return false;
 }
 
+// Profiles describe blocks up to this degree.
+constexpr int kMostProfiledDegree = 64;
+
+BlockProfile block_profile(const Model& model, const Layer& layer,
+                           const internal::Placements& weights,
+                           const internal::ShardedGraphs& graphs) {
+  BlockProfile block{
+      .forward_all_reduces = graphs.forward_all_reduces,
+      .backward_all_reduces = graphs.backward_all_reduces + graphs.all_gathers,
+      .shards_output = std::ranges::all_of(graphs.outputs, &internal::Placement::has_value)};
+  const std::vector<ParameterSpec> own = layer.parameters();
+  const auto element_bytes = static_cast<int64_t>(c10::elementSize(model.dtype()));
+  for (std::size_t w = 0; w < std::min(own.size(), weights.size()); ++w) {
+    block.parameter_bytes += weights[w] ? own[w].elements() * element_bytes : 0;
+  }
+  return block;
+}
+
 }  // namespace
 
 int most_parts(const Model& model, const Layer& layer) {
@@ -35,59 +54,121 @@ int most_parts(const Model& model, const Layer& layer) {
   return most;
 }
 
+std::map<int, LayerPtr> shard_layers(const Model& model, int part, int parts,
+                                     const Model& trained) {
+  std::map<int, LayerPtr> shards;
+  if (parts == 1) {
+    return shards;
+  }
+  const internal::ShardableModel shardable(model);
+  const internal::BlockWeights weights = &trained == &model
+                                             ? shardable.find_blocks(parts)
+                                             : internal::ShardableModel(trained).find_blocks(parts);
+  for (auto& [layer, graphs] : shardable.shard(weights, part, parts)) {
+    shards[layer] = shardable.make_shard(layer, weights, std::move(graphs), part, parts);
+  }
+  for (int l = 0; l < std::ssize(model.layers); ++l) {
+    LayerPtr shard = shards.contains(l) ? nullptr : model.layers[l]->split(part, parts);
+    if (shard != nullptr && !is_tied(model, *model.layers[l])) {
+      shards[l] = std::move(shard);
+    }
+  }
+  return shards;
+}
+
 std::set<std::string> split_layers(const Model& model, int parts) {
   std::set<std::string> names;
-  for (const LayerPtr& layer : model.layers) {
-    if (parts > 1 && layer->split(0, parts) != nullptr && !is_tied(model, *layer)) {
-      names.insert(layer->name());
+  for (const auto& [index, shard] : shard_layers(model, 0, parts, model)) {
+    if (!shard->parameters().empty()) {
+      names.insert(shard->name());
     }
   }
   return names;
 }
 
-std::vector<ShardRange> ranges_in_whole(const ParameterSlot& slot, ShardRange own) {
-  if (own.size() == 0) {
-    return {};
-  }
-  if (slot.rows.empty()) {
-    return {own};
-  }
-  const int64_t row = slot.elements / slot.shape.front();
-  std::vector<ShardRange> ranges;
-  int64_t first = 0;  // of these rows, among the slot's elements
-  for (const RowRange& rows : slot.rows) {
-    const int64_t count = (rows.end - rows.begin) * row;
-    const int64_t shift = rows.begin * row - first;
-    if (const ShardRange range = intersection(own, {first, first + count}); range.size() > 0) {
-      ranges.push_back({range.begin + shift, range.end + shift});
+std::vector<std::string> replicated_matrices(const Model& model, int parts) {
+  const std::map<int, LayerPtr> shards = shard_layers(model, 0, parts, model);
+  std::vector<std::string> names;
+  for (int l = 0; l < std::ssize(model.layers); ++l) {
+    const Layer& layer = shards.contains(l) ? *shards.at(l) : *model.layers[l];
+    for (const ParameterSpec& parameter : layer.parameters()) {
+      if (parameter.shape.size() > 1 && ranges_in_whole(parameter).empty()) {
+        names.push_back(layer.tensor_name(parameter.name));
+      }
     }
-    first += count;
+  }
+  return names;
+}
+
+std::vector<BlockProfile> profile_blocks(const Model& model) {
+  const internal::ShardableModel shardable(model);
+  std::vector<BlockProfile> blocks(model.layers.size());
+  for (int parts = 2; parts <= kMostProfiledDegree; ++parts) {
+    internal::BlockWeights weights = shardable.find_blocks(parts);
+    for (const auto& [l, graphs] : shardable.shard(weights, 0, parts)) {
+      const BlockProfile found = block_profile(model, *model.layers[l], weights[l], graphs);
+      if (blocks[l].degrees.empty()) {
+        blocks[l] = found;
+      }
+      if (found.parameter_bytes >= blocks[l].parameter_bytes) {
+        blocks[l].degrees.push_back(parts);
+      }
+    }
+  }
+  return blocks;
+}
+
+std::vector<StridedRange> ranges_in_whole(const ParameterSpec& parameter) {
+  if (parameter.in_whole.elements() > 0) {
+    return {parameter.in_whole};
+  }
+  std::vector<StridedRange> ranges;
+  for (const RowRange& rows : parameter.rows) {
+    const int64_t row = parameter.elements() / std::max<int64_t>(1, parameter.shape.front());
+    ranges.push_back({rows.begin * row, (rows.end - rows.begin) * row});
   }
   return ranges;
 }
 
-at::Tensor joined(const std::vector<PartialTensor>& parts) {
-  int64_t rows = 0;
-  int64_t end = 0;
-  for (const PartialTensor& part : parts) {
-    rows += part.tensor.size(0);
-    for (const RowRange& range : part.rows) {
-      end = std::max(end, range.end);
+std::vector<StridedRange> ranges_in_whole(const ParameterSlot& slot, ShardRange own) {
+  return select_elements(
+      slot.is_shard() ? slot.in_whole : std::vector<StridedRange>{{0, slot.elements}}, own);
+}
+
+std::vector<int64_t> whole_shape(const Model& model, const ParameterSlot& slot) {
+  for (std::size_t l = 0; slot.is_shard() && l < model.layers.size(); ++l) {
+    if (model.layers[l]->name() == slot.layer) {
+      const std::vector<ParameterSpec> parameters = model.layers[l]->parameters();
+      return std::ranges::find(parameters, slot.parameter, &ParameterSpec::name)->shape;
     }
   }
-  MILLRACE_CHECK(rows == end, "the tensor shards do not add up to the full tensor");
-  std::vector<int64_t> sizes = parts.front().tensor.sizes().vec();
-  sizes.front() = end;
-  at::Tensor whole = at::empty(sizes, parts.front().tensor.options());
-  for (const PartialTensor& part : parts) {
-    int64_t next = 0;
-    for (const RowRange& range : part.rows) {
-      const int64_t count = range.end - range.begin;
-      whole.narrow(0, range.begin, count).copy_(part.tensor.narrow(0, next, count));
-      next += count;
-    }
+  return slot.shape;
+}
+
+at::Tensor elements_in(const at::Tensor& whole, const StridedRange& range) {
+  const at::Tensor span = whole.view({-1}).narrow(
+      0, range.begin, (range.count - 1) * range.stride + range.size);  // checks the bounds
+  return range.count == 1 ? span : span.as_strided({range.count, range.size}, {range.stride, 1});
+}
+
+void copy_to_whole(const at::Tensor& whole, const std::vector<StridedRange>& ranges,
+                   const at::Tensor& shard) {
+  int64_t next = 0;
+  for (const StridedRange& range : ranges) {
+    const at::Tensor place = elements_in(whole, range);
+    place.copy_(shard.view({-1}).narrow(0, next, range.elements()).view_as(place));
+    next += range.elements();
   }
-  return whole;
+}
+
+void copy_from_whole(const at::Tensor& shard, const std::vector<StridedRange>& ranges,
+                     const at::Tensor& whole) {
+  int64_t next = 0;
+  for (const StridedRange& range : ranges) {
+    const at::Tensor source = elements_in(whole, range);
+    copy_initial(shard.view({-1}).narrow(0, next, range.elements()).view_as(source), source);
+    next += range.elements();
+  }
 }
 
 }  // namespace millrace

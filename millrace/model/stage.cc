@@ -19,15 +19,9 @@ namespace {
 
 using internal::NativeGuard;
 
-// Writes the initial values of the elements `range` of the whole parameter.
+// Draws the initial values of the elements `range` of the whole parameter.
 void initialize_range(const at::Tensor& out, const ParameterSpec& parameter, ShardRange range,
                       const RandomKey& key) {
-  if (parameter.initial.defined()) {
-    const at::Tensor whole =
-        parameter.rows.empty() ? parameter.initial.expand(parameter.shape) : parameter.initial;
-    copy_initial(out, whole.reshape({-1}).narrow(0, range.begin, range.size()));
-    return;
-  }
   if (!out.is_cpu()) {
     for (int64_t first = 0; first < range.size(); first += kDeviceWindowElements) {
       const int64_t count = std::min(kDeviceWindowElements, range.size() - first);
@@ -45,6 +39,26 @@ void initialize_range(const at::Tensor& out, const ParameterSpec& parameter, Sha
       *next++ = static_cast<T>(parameter.constant + parameter.bound * draw);
     }
   });
+}
+
+// Writes the initial values of the elements `ranges` of the whole parameter.
+void initialize_ranges(const at::Tensor& out, const ParameterSpec& parameter,
+                       const std::vector<StridedRange>& ranges, const RandomKey& key) {
+  if (parameter.initial.defined()) {
+    const at::Tensor whole = ranges_in_whole(parameter).empty()
+                                 ? parameter.initial.expand(parameter.shape)
+                                 : parameter.initial;
+    copy_from_whole(out, ranges, whole.contiguous());
+    return;
+  }
+  int64_t next = 0;
+  for (const StridedRange& range : ranges) {
+    for (int64_t run = 0; run < range.count; ++run, next += range.size) {
+      const int64_t begin = range.begin + run * range.stride;
+      initialize_range(out.narrow(0, next, range.size), parameter, {begin, begin + range.size},
+                       key);
+    }
+  }
 }
 
 // A tensor at a border of the stage must be [B, sample shape...] of the contract's dtype.
@@ -173,11 +187,10 @@ void Stage::initialize(const at::Tensor& piece, int64_t first, uint64_t seed) co
     const ParameterSlot& slot = slots_[s];
     const ShardRange wanted = intersection(
         {first - slot.offset, first + piece.numel() - slot.offset}, {0, slot.elements});
-    int64_t next = slot.offset + wanted.begin - first;
-    for (const ShardRange range : ranges_in_whole(slot, wanted)) {
-      initialize_range(piece.narrow(0, next, range.size()), parameter, range,
-                       key.with(owner).with(parameter.name));
-      next += range.size();
+    if (wanted.size() > 0) {
+      initialize_ranges(piece.narrow(0, slot.offset + wanted.begin - first, wanted.size()),
+                        parameter, ranges_in_whole(slot, wanted),
+                        key.with(owner).with(parameter.name));
     }
   }
 }

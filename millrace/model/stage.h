@@ -36,9 +36,10 @@ struct ParameterSlot {
   std::vector<int64_t> shape;
   int64_t offset = 0;  // elements; each parameter starts at a multiple of 16 elements
   int64_t elements = 0;
-  std::vector<RowRange> rows = {};  // of the whole parameter; empty: this is all of it
-  std::string name = {};            // in checkpoints: Layer::tensor_name() of its owner
-  bool is_copy = false;             // of a tied parameter whose owner is in another stage
+  std::vector<StridedRange> in_whole = {};  // of a shard; see ranges_in_whole()
+  std::string name = {};                    // in checkpoints: Layer::tensor_name() of its owner
+  bool is_copy = false;                     // of a tied parameter whose owner is in another stage
+  bool is_shard() const { return !in_whole.empty(); }
 };
 
 // A buffer of a layer (batch norm's running statistics), in the order of Stage::new_buffers().
@@ -85,6 +86,7 @@ using LayerDone = std::function<void(int64_t begin, int64_t end)>;
 struct StagePart {
   int part = 0;
   int parts = 1;
+  const Model* trained = nullptr;  // for shard_layers(); null: the stage's model
 };
 
 class Stage {
@@ -94,11 +96,11 @@ class Stage {
   // another stage, a copy with its first user here. Gradients of its uses are added there, the last
   // use's first.
   //
-  // With several `parts` each layer that Layer::split() splits in so many is that part of it, but
-  // for layers that share a parameter with another; the others are whole. Passes then need
-  // LayerContext::peers.
+  // With several `parts` its layers are those of shard_layers(), and passes need
+  // LayerContext::peers. With a `precision` they are those of autocast_layer(). Both change the
+  // specs of boundary tensors.
   Stage(const Model& model, std::vector<int> layers, StagePart part = {},
-        at::Device device = at::kCPU);
+        at::Device device = at::kCPU, Precision precision = Precision::kFull);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
   // The same layers, part and store of a model with the same parameters and buffers.
@@ -201,7 +203,7 @@ class Stage {
     std::size_t num_accumulators = 0;
   };
 
-  void take_part(StagePart part);
+  std::vector<TensorSpecs> rewrite_layers();
   std::map<int, std::size_t> find_borders(const std::vector<TensorSpecs>& specs,
                                           const std::vector<bool>& has_backward);
   void compile(const std::vector<TensorSpecs>& specs);
@@ -228,7 +230,7 @@ class Stage {
 
   const Model* model_;
   std::vector<int> layers_;
-  std::map<int, std::shared_ptr<const Layer>> parts_;  // of layers that are split, by index
+  std::map<int, std::shared_ptr<const Layer>> rewritten_;  // by index
   StagePart part_;
   ParameterStore store_;
   std::vector<std::shared_ptr<const Layer>> host_layers_;  // for those that the device cannot run

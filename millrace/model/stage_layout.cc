@@ -9,6 +9,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/model/graph/autocast.h"
 #include "millrace/model/internal/host_layer.h"
 #include "millrace/model/split.h"
 #include "millrace/model/stage.h"
@@ -72,32 +73,51 @@ std::vector<bool> layers_with_backward(const Model& model, const std::vector<Ten
 
 Stage::Stage(const Model& model, int first, int last) : Stage(model, range(model, first, last)) {}
 
-Stage::Stage(const Model& model, std::vector<int> layers, StagePart part, at::Device device)
+Stage::Stage(const Model& model, std::vector<int> layers, StagePart part, at::Device device,
+             Precision precision)
     : model_(&model), layers_(std::move(layers)), part_(part) {
   check_layers(model, layers_);
   check_model(model);
-  store_ = ParameterStore(model.dtype(), device);
-  take_part(part);
-  compile(layer_outputs(model));
+  store_ = ParameterStore(model.dtype(), device, precision);
+  compile(rewrite_layers());
   number_uses();
   lay_out();
   choose_runners();
 }
 
 Stage Stage::with_model(const Model& model) const {
-  Stage other(model, layers_, part_, store_.device());
+  Stage other(model, layers_,
+              {part_.part, part_.parts, part_.trained != nullptr ? part_.trained : model_},
+              store_.device(), store_.precision());
   other.store_ = store_;
   return other;
 }
 
-void Stage::take_part(StagePart part) {
-  const std::set<std::string> split = split_layers(*model_, part.parts);
-  for (const int l : layers_) {
-    const Layer& whole = *model_->layers[static_cast<std::size_t>(l)];
-    if (split.contains(whole.name())) {
-      parts_.emplace(l, whole.split(part.part, part.parts));
+// Fills in rewritten_, and returns the outputs of all the model's layers as this rank has them.
+std::vector<TensorSpecs> Stage::rewrite_layers() {
+  const std::vector<TensorSpecs> whole = layer_outputs(*model_);
+  std::vector<TensorSpecs> specs = whole;
+  std::map<int, LayerPtr> layers = shard_layers(
+      *model_, part_.part, part_.parts, part_.trained != nullptr ? *part_.trained : *model_);
+  for (const auto& [l, shard] : layers) {
+    specs[l] = shard->outputs(layer_inputs(*model_, whole, l));
+  }
+  if (store_.precision() != Precision::kFull) {
+    internal::lower_output_dtypes(*model_, store_.compute_dtype(), specs);
+    for (const int l : layers_) {
+      const Layer& own = layers.contains(l) ? *layers[l] : *model_->layers[l];
+      if (const auto* graphs = dynamic_cast<const GraphLayer*>(&own)) {
+        layers[l] = internal::autocast_layer(*graphs, store_.compute_dtype(),
+                                             layer_inputs(*model_, specs, l), specs[l]);
+      }
     }
   }
+  for (const int l : layers_) {
+    if (layers.contains(l)) {
+      rewritten_[l] = std::move(layers[l]);
+    }
+  }
+  return specs;
 }
 
 // Fills in inputs_ and outputs_, and returns the first value of each producer that the stage sees.
@@ -152,8 +172,7 @@ void Stage::compile(const std::vector<TensorSpecs>& specs) {
   for (const int l : layers_) {
     const auto index = static_cast<std::size_t>(l);
     Step step;
-    const auto split = parts_.find(l);
-    step.layer = split == parts_.end() ? model_->layers[index].get() : split->second.get();
+    step.layer = rewritten_.contains(l) ? rewritten_[l].get() : model_->layers[index].get();
     step.first_output = first_value.at(l);
     step.num_outputs = specs[index].size();
     step.has_backward = has_backward[index];
@@ -225,8 +244,8 @@ void Stage::place_parameters(std::size_t index, ParameterPlaces& places) {
   const auto add = [&](const Layer& owner, const ParameterSpec& parameter) {
     places[{owner.name(), parameter.name}] = {index, slots_.size() - first_slot};
     slots_.push_back({step.layer->name(), parameter.name, parameter.shape, flat_elements_,
-                      parameter.elements(), parameter.rows, owner.tensor_name(parameter.name),
-                      &owner != step.layer});
+                      parameter.elements(), ranges_in_whole(parameter),
+                      owner.tensor_name(parameter.name), &owner != step.layer});
     initial_.emplace_back(owner.name(), parameter);
     flat_elements_ += aligned(parameter.elements());
   };

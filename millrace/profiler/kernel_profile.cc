@@ -231,6 +231,11 @@ KernelProfile profile_kernels(const KernelRequest& request) {
                                                      request.train.device))
         .at_key("train.device");
   }
+  if (request.train.precision != Precision::kFull) {
+    throw Error(ErrorCode::kUnsupported,
+                "kernel profiling does not support mixed precision; set precision = \"full\"")
+        .at_key("train.precision");
+  }
   check_model(*request.model);
   Recording recording = record_among_busy(request);
 

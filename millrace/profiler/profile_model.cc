@@ -93,6 +93,7 @@ class LayerProfiler {
       };
       profile_group(of_group, groups_[g]);
       release_mapped_memory();  // frozen weights that the group has read
+      release_cached_memory(compute_device(request_.train.device, request_.place));
       of_group.progress(1);
     }
     for (std::size_t l = 0; l < layers_.size(); ++l) {
@@ -240,6 +241,10 @@ Profile profile_model(const ProfileRequest& request) {
   check_model(*request.model);
   Profile profile;
   profile.layers = LayerProfiler(request).run();
+  const std::vector<BlockProfile> blocks = profile_blocks(*request.model);
+  for (std::size_t l = 0; l < blocks.size(); ++l) {
+    profile.layers[l].block = blocks[l];
+  }
   profile.model = request.model->name;
   profile.machine = request.machine;
   profile.dtype = request.model->dtype() == at::kDouble ? "float64" : "float32";

@@ -31,6 +31,9 @@ Value to_value(const StepEvent& event) {
   if (event.gradient_norm) {
     line.set("gradient_norm", finite_or_null(*event.gradient_norm));
   }
+  if (event.loss_scale) {
+    line.set("loss_scale", Value::of(*event.loss_scale));
+  }
   if (event.skipped) {
     line.set("skipped", Value::of(true));
   }

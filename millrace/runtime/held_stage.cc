@@ -33,7 +33,8 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
                 ? std::make_unique<StagePeers>(communicator, setup.parts, setup.part, setup.stage)
                 : nullptr),
       stage(*worker.model, setup.layers,
-            {setup.part, std::max(1, static_cast<int>(setup.parts.size()))}, worker.computes_on),
+            {setup.part, std::max(1, static_cast<int>(setup.parts.size()))}, worker.computes_on,
+            worker.train.precision),
       borders(*worker.model, stage, worker.stage_of_layer),
       versions(stage,
                shards(setup, Shard::kZero3) ? at::Tensor() : initial_weights(stage, worker.seed)),
@@ -113,7 +114,7 @@ double HeldStage::squared_gradient_norm() const {
     return squared_norm(counted);
   }
   for (const ParameterSlot& slot : stage.slots()) {
-    if (!slot.is_copy && (part == 0 || !slot.rows.empty())) {
+    if (!slot.is_copy && (part == 0 || slot.is_shard())) {
       const ShardRange all{slot.offset, slot.offset + slot.elements};
       counted.push_back(reduced_gradient(sharded == nullptr ? all : sharded->layout().own(slot)));
     }

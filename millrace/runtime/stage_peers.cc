@@ -19,7 +19,7 @@ StagePeers::StagePeers(Communicator& communicator, std::vector<int> ranks, int p
     : communicator_(communicator), ranks_(std::move(ranks)), part_(part), stage_(stage) {
   std::vector<int> members = ranks_;
   std::sort(members.begin(), members.end());
-  group_ = communicator.group(members, stage);
+  group_ = communicator.group(members);  // without the stage, so that no codec touches activations
 }
 
 at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {

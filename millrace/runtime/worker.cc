@@ -37,11 +37,15 @@ StepSettings step_settings(const TrainSegment& segment, int64_t step, double bas
 }
 
 bool needs_gradient_norm(const TrainConfig& config) {
-  return config.clip_norm.has_value() || config.on_nonfinite == "skip";
+  return config.clip_norm.has_value() || skips_nonfinite(config);
+}
+
+bool skips_nonfinite(const TrainConfig& config) {
+  return config.on_nonfinite == "skip" || config.scales_loss();
 }
 
 bool skips_update(const TrainConfig& config, double gradient_norm) {
-  return !std::isfinite(gradient_norm) && config.on_nonfinite == "skip";
+  return !std::isfinite(gradient_norm) && skips_nonfinite(config);
 }
 
 Worker::Worker(const WorkerSetup& setup, Communicator& communicator)

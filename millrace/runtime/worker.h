@@ -76,6 +76,7 @@ struct TrainSegment {
   Dealer* dealer = nullptr;  // null: every replica takes its own part of each step
   const LrSchedule* lr = nullptr;
   int64_t first_step = 0;  // the run's number of the segment's step 0: keys random draws, and `lr`
+  LossScale loss_scale{};  // of the first step, under fp16
   StepGate* gate = nullptr;
   StepReporter* board = nullptr;
   UpdateObserver* observer = nullptr;
@@ -92,6 +93,8 @@ StepSettings step_settings(const TrainSegment& segment, int64_t step, double bas
 // Whether the ranks compute the norm of the whole gradient before every update: to clip it, or to
 // agree on skipping the update.
 bool needs_gradient_norm(const TrainConfig& config);
+// Whether updates with a non-finite loss or gradient are skipped.
+bool skips_nonfinite(const TrainConfig& config);
 // Whether an update with that norm is skipped.
 bool skips_update(const TrainConfig& config, double gradient_norm);
 
@@ -113,6 +116,8 @@ class Worker {
   LossSums evaluate(const LoweredSchedule& lowered, const Feed& feed, const Model& model,
                     std::vector<Tensors>* outputs = nullptr);
 
+  // After the last train(). All ranks that hold a stage have the same.
+  const LossScale& loss_scale() const { return loss_scale_; }
   // One of the rank's stages. Throws kInternal for another one.
   HeldStage& held(int stage);
   const HeldStage& held(int stage) const;
@@ -137,6 +142,7 @@ class Worker {
   std::unique_ptr<Group> norm_group_;  // null without a gradient norm or for a single rank
   TiedGradients ties_;
   Recorder recorder_;
+  LossScale loss_scale_;
   int64_t peak_stash_bytes_ = 0;
   MemoryUse peak_memory_;
 };

@@ -22,6 +22,15 @@ double meetings(const LayerProfile& layer) {
   return recurrent ? std::max(1.0, static_cast<double>(layer.output_shape.front())) : 1;
 }
 
+// One rank's share of the computation, and of `sharded_bytes` of the parameters.
+void divide_layer(LayerProfile& layer, int64_t sharded_bytes, int parts) {
+  layer.forward_s /= parts;
+  layer.input_gradient_s /= parts;
+  layer.weight_gradient_s /= parts;
+  layer.update_s /= parts;
+  layer.parameter_bytes += (sharded_bytes + parts - 1) / parts - sharded_bytes;
+}
+
 }  // namespace
 
 Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster) {
@@ -56,21 +65,28 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
   }
   Profile part = profile;
   for (LayerProfile& layer : part.layers) {
-    if (std::exchange(layer.most_parts, 1) < parts) {
+    const bool in_block = layer.is_in_block(parts);
+    const BlockProfile block = std::exchange(layer.block, {});
+    if (std::exchange(layer.most_parts, 1) < parts && !in_block) {
+      continue;
+    }
+    // The first layer's input needs no gradient; a recurrent one's states do.
+    const double input_s =
+        layer.input_gradient_s > 0 ? cluster.all_reduce_s(devices, input_bytes[layer.name]) : 0;
+    divide_layer(layer, in_block ? block.parameter_bytes : layer.parameter_bytes, parts);
+    if (in_block) {
+      layer.forward_s += static_cast<double>(block.forward_all_reduces) *
+                         cluster.all_reduce_s(devices, output_bytes[layer.name]);
+      layer.input_gradient_s += static_cast<double>(block.backward_all_reduces) * input_s;
+      layer.output_bytes /= block.shards_output ? parts : 1;
       continue;
     }
     const double n = meetings(layer);
     const double bytes = static_cast<double>(layer.output_bytes) / n;
     const double others = static_cast<double>(parts - 1) / parts;
-    // The first layer's input needs no gradient; a recurrent one's states do.
-    const double input_s =
-        layer.input_gradient_s > 0 ? cluster.all_reduce_s(devices, input_bytes[layer.name]) : 0;
-    layer.forward_s = layer.forward_s / parts + n * (latency_s + bytes * others * second_per_byte);
+    layer.forward_s += n * (latency_s + bytes * others * second_per_byte);
     layer.input_gradient_s =
-        layer.input_gradient_s / parts + input_s + (n - 1) * cluster.all_reduce_s(devices, bytes);
-    layer.weight_gradient_s /= parts;
-    layer.update_s /= parts;
-    layer.parameter_bytes = (layer.parameter_bytes + parts - 1) / parts;
+        layer.input_gradient_s + input_s + (n - 1) * cluster.all_reduce_s(devices, bytes);
   }
   return part;
 }

@@ -20,6 +20,8 @@ namespace millrace {
 // where n is 1, and the length of the sequence for a recurrent layer, whose parts meet at every
 // position. Stashes stay the whole's: what they hold is mostly inputs, which every part keeps. A
 // part cannot be split again.
+//
+// A layer in a block (LayerProfile::block) has that block's all-reduces instead.
 Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster);
 
 // What is left of a cluster's links for one part: the parts in one machine all send at once, over

@@ -284,7 +284,7 @@ void check_equal_weights(Session& session, const Plan& plan) {
       for (const ParameterSlot& slot : held.stage.slots()) {
         const at::Tensor values =
             on_host(held.versions.newest().narrow(0, slot.offset, slot.elements));
-        lines.push_back(fmt::format("{}\t{}\t{}", slot.name, slot.rows.empty() ? 0 : held.part,
+        lines.push_back(fmt::format("{}\t{}\t{}", slot.name, slot.is_shard() ? held.part : 0,
                                     crc32_of(values.data_ptr(), values.nbytes())));
       }
     }

@@ -68,7 +68,9 @@ std::string describe(const ResolvedRun& job) {
   std::string text;
   text += fmt::format("model     {}: {} layers, {} parameters, {}\n", job.model().name,
                       job.model().layers.size(), format_count(job.model().num_parameters()),
-                      config.train.dtype);
+                      config.train.precision == Precision::kFull
+                          ? config.train.dtype
+                          : to_string(config.train.precision) + " with float32 master weights");
   text += job.workload->streamed
               ? ""
               : fmt::format("data      {}: {} training and {} test samples\n",

@@ -51,6 +51,7 @@ class Preparation {
       planning_.keep(*options_.plan);
     }
     planning_.check();
+    note_slow_precision();
     make_cluster();
     if (!options_.cluster) {
       internal::set_memory_limits(job_, options_.world);
@@ -73,6 +74,16 @@ class Preparation {
 
   bool computes_on_cores() const {
     return train().device == "cpu" && !job_.config.emulates_model();
+  }
+
+  // Before profiling, which is slow too.
+  void note_slow_precision() const {
+    if (computes_on_cores() && !cpu_computes_in(train().precision)) {
+      options_.callback.on_note(fmt::format(
+          "this CPU has no {0} instructions, so precision = \"{0}\" will be much slower than "
+          "\"full\"",
+          to_string(train().precision)));
+    }
   }
 
   // Where the ranks of this process compute, and why.

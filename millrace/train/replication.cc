@@ -17,6 +17,7 @@ namespace {
 // What the processes hold of one snapshot.
 struct SnapshotHolders {
   RunPosition position;
+  LossScale loss_scale;
   int num_shares = 0;
   std::map<int, int> holder_of_share{};
 };
@@ -36,7 +37,7 @@ void Replication::replicate(Session& session, const RunPosition& position, bool 
     number = std::max<int64_t>(number, std::stoll(each) + 1);
   }
 
-  Snapshot snapshot{position, global, world.num_processes(), own, {}};
+  Snapshot snapshot{position, session.loss_scale(), global, world.num_processes(), own, {}};
   const std::vector<StatePiece> pieces = session.state_pieces();
   const std::vector<std::string> described = world.exchange(describe_pieces(pieces), kPatienceS);
   std::map<std::string, StatePiece*> wanted;
@@ -78,9 +79,10 @@ std::optional<RunPosition> Replication::restore(Session& session) {
   for (const auto& [number, snapshot] : snapshots_) {
     for (const auto& share : snapshot.shares) {
       const RunPosition& at = snapshot.position;
-      held += fmt::format("{} {} {:d} {} {} {} {} {}\n", number, share.first,
+      held += fmt::format("{} {} {:d} {} {} {} {} {} {} {}\n", number, share.first,
                           share.first == snapshot.own_share, snapshot.num_shares, at.step, at.epoch,
-                          at.step_in_epoch, at.steps_per_epoch);
+                          at.step_in_epoch, at.steps_per_epoch, snapshot.loss_scale.scale,
+                          snapshot.loss_scale.finite_steps);
     }
   }
   std::map<int64_t, SnapshotHolders, std::greater<>> all;
@@ -93,7 +95,8 @@ std::optional<RunPosition> Replication::restore(Session& session) {
     while (list >> number >> share >> took_it) {
       SnapshotHolders& holders = all[number];
       RunPosition& at = holders.position;
-      list >> holders.num_shares >> at.step >> at.epoch >> at.step_in_epoch >> at.steps_per_epoch;
+      list >> holders.num_shares >> at.step >> at.epoch >> at.step_in_epoch >> at.steps_per_epoch >>
+          holders.loss_scale.scale >> holders.loss_scale.finite_steps;
       if (took_it || !holders.holder_of_share.contains(share)) {
         holders.holder_of_share[share] = process;
       }
@@ -111,6 +114,7 @@ std::optional<RunPosition> Replication::restore(Session& session) {
       }
     }
     load_pieces(session, std::move(offered));
+    session.set_loss_scale(holders.loss_scale);
     return holders.position;
   }
   return std::nullopt;

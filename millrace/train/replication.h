@@ -33,6 +33,7 @@ class Replication {
  private:
   struct Snapshot {
     RunPosition position;
+    LossScale loss_scale;
     bool global = false;
     int num_shares = 0;
     int own_share = 0;

@@ -35,8 +35,9 @@ constexpr double kLongWaitS = 10;
 // After the last step, until its report is here.
 constexpr double kReportS = 30;
 
+// Advances `loss_scale` to the next step's.
 StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr,
-                     const TrainConfig& config) {
+                     const TrainConfig& config, LossScale& loss_scale) {
   StepEvent event;
   event.step = start.step + sums.step + 1;
   event.epoch = start.epoch;
@@ -50,6 +51,10 @@ StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr,
     event.gradient_norm = sums.gradient_norm;
   }
   event.skipped = sums.gradient_norm && skips_update(config, *sums.gradient_norm);
+  if (config.scales_loss()) {
+    event.loss_scale = loss_scale.scale;
+    loss_scale.update(!event.skipped, config.loss_scale_steps);
+  }
   return event;
 }
 
@@ -288,6 +293,7 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
   segment.num_steps = num_steps;
   segment.lr = &lr;
   segment.first_step = position.step;
+  segment.loss_scale = loss_scale_;
   segment.gate = &gate;
   std::optional<Dealer> dealer;
   if (setup_.on_demand) {
@@ -331,6 +337,7 @@ std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard
                                           const Callback& callback) {
   std::exception_ptr failure;
   int64_t reported = 0;
+  LossScale loss_scale = segment.loss_scale;  // follows the ranks' own
   for (bool closed = false; !closed;) {
     closed = board.closed();
     try {
@@ -344,7 +351,7 @@ std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard
         ++reported;
         if (!failure) {
           const double lr = step_settings(segment, step->step, setup_.train.lr).lr;
-          callback.on_step(step_event(*step, position, lr, setup_.train));
+          callback.on_step(step_event(*step, position, lr, setup_.train, loss_scale));
           if (callback.should_stop()) {
             coordination_->request_stop();
           }
@@ -392,6 +399,9 @@ int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
   for (const std::string& each : world_->exchange(std::to_string(own_steps), kPatienceS)) {
     steps = std::max<int64_t>(steps, std::stoll(each));
   }
+  if (setup_.train.scales_loss()) {
+    share_loss_scale();
+  }
   if (world_->leads() && !board.wait_complete(steps, kReportS)) {
     throw Error(ErrorCode::kTimeout,
                 fmt::format("{} steps are done, and the losses of some were not reported within "
@@ -399,6 +409,20 @@ int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
                             steps, kReportS));
   }
   return steps;
+}
+
+// A process whose ranks are all idle has seen no gradient.
+void Session::share_loss_scale() {
+  std::string own;
+  if (!ranks_.empty()) {
+    const LossScale& scale = worker(ranks_.front()).loss_scale();
+    own = fmt::format("{} {}", scale.scale, scale.finite_steps);
+  }
+  for (const std::string& text : world_->exchange(own, kPatienceS)) {
+    if (!text.empty()) {
+      loss_scale_ = {std::stod(text), std::stoll(text.substr(text.find(' ')))};
+    }
+  }
 }
 
 void Session::report_stalls(const Callback& callback) {

@@ -93,6 +93,9 @@ class Session {
   // The same for the next steps of a stream, at most `num_steps`. Advances the feed past them.
   int64_t train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
                 const LrSchedule& lr, const Callback& callback, UpdateObserver* observer = nullptr);
+  // Of the next step, under fp16; the same in all processes.
+  const LossScale& loss_scale() const { return loss_scale_; }
+  void set_loss_scale(const LossScale& scale) { loss_scale_ = scale; }
   // Into how many parts a step's batch is cut.
   int64_t num_parts() const { return schedule_.num_microbatches; }
 
@@ -164,6 +167,7 @@ class Session {
   LossSums run_forward(const Model& model, BatchStream& stream,
                        const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
   LossSums sum_over_processes(const LossSums& own);
+  void share_loss_scale();
   void report_stalls(const Callback& callback);
   void average_buffers();
   class SettledWeights;
@@ -185,6 +189,7 @@ class Session {
   std::vector<std::unique_ptr<Communicator>> communicators_;  // by rank; null when idle
   std::vector<DeviceStream> streams_;  // by rank; all of its work on the device runs there
   std::vector<std::unique_ptr<Worker>> workers_;
+  LossScale loss_scale_{.scale = setup_.train.loss_scale};
   double waits_told_s_ = 0;
 };
 

@@ -17,21 +17,11 @@ namespace {
 // The part of one named tensor that a replica of a stage holds.
 struct HeldTensor {
   TensorEntry whole;
-  at::Tensor values;              // flat; a view of the session's memory
-  std::vector<int64_t> ranges{};  // as in StatePiece
-  int64_t place = 0;              // within its stage, the same on all replicas and parts
-  bool is_offered = false;        // whether this replica supplies it to checkpoints
+  at::Tensor values;                   // flat; a view of the session's memory
+  std::vector<StridedRange> ranges{};  // as in StatePiece
+  int64_t place = 0;                   // within its stage, the same on all replicas and parts
+  bool is_offered = false;             // whether this replica supplies it to checkpoints
 };
-
-std::vector<int64_t> whole_shape(const Model& model, const ParameterSlot& slot) {
-  for (std::size_t l = 0; !slot.rows.empty() && l < model.layers.size(); ++l) {
-    if (model.layers[l]->name() == slot.layer) {
-      const std::vector<ParameterSpec> parameters = model.layers[l]->parameters();
-      return std::ranges::find(parameters, slot.parameter, &ParameterSpec::name)->shape;
-    }
-  }
-  return slot.shape;
-}
 
 // `values` are the slot's elements from `first` on.
 HeldTensor held_part(const Model& model, const ParameterSlot& slot, int64_t first,
@@ -39,9 +29,7 @@ HeldTensor held_part(const Model& model, const ParameterSlot& slot, int64_t firs
   HeldTensor tensor{
       {slot.name, slot.layer, dtype_name(values.scalar_type()), whole_shape(model, slot)}, values};
   if (values.numel() < slot.elements || tensor.whole.shape != slot.shape) {
-    for (const ShardRange range : ranges_in_whole(slot, {first, first + values.numel()})) {
-      tensor.ranges.insert(tensor.ranges.end(), {range.begin, range.end});
-    }
+    tensor.ranges = ranges_in_whole(slot, {first, first + values.numel()});
   }
   return tensor;
 }
@@ -83,8 +71,8 @@ class ParameterLister {
     HeldTensor tensor = held_part(model_, slot, own.begin - slot.offset, values);
     tensor.whole.name += suffix;
     tensor.place = place;
-    tensor.is_offered = !slot.is_copy && (in_shards || held_.replica == 0) &&
-                        (held_.part == 0 || !slot.rows.empty());
+    tensor.is_offered =
+        !slot.is_copy && (in_shards || held_.replica == 0) && (held_.part == 0 || slot.is_shard());
     tensors_.push_back(std::move(tensor));
   }
 
@@ -151,13 +139,7 @@ void copy_into(const HeldTensor& target, const at::Tensor& value) {
     copy_initial(target.values, value.reshape(target.values.sizes()));
     return;
   }
-  const at::Tensor flat = value.reshape({-1});
-  int64_t next = 0;
-  for (std::size_t i = 0; i < target.ranges.size(); i += 2) {
-    const int64_t count = target.ranges[i + 1] - target.ranges[i];
-    copy_initial(target.values.narrow(0, next, count), flat.narrow(0, target.ranges[i], count));
-    next += count;
-  }
+  copy_from_whole(target.values, target.ranges, value.contiguous());
 }
 
 }  // namespace

@@ -1,15 +1,16 @@
 #include "millrace/train/state_transfer.h"
 
 #include <ATen/ops/empty.h>
+#include <c10/util/accumulate.h>
 
 #include <algorithm>
-#include <cstring>
 #include <map>
 #include <memory>
 #include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/device.h"
+#include "millrace/model/split.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/coordination.h"
 
@@ -20,25 +21,18 @@ constexpr uint8_t kStateMessage = kFirstProcessKind + 2;
 // Processes meet after at most so many bytes, or one larger tensor. That bounds what is in flight.
 constexpr int64_t kRoundBytes = 8 << 20;
 
-// The piece's ranges in bytes.
-std::vector<std::pair<int64_t, int64_t>> byte_ranges(const StatePiece& piece) {
-  if (piece.ranges.empty()) {
-    return {{0, stored_bytes(piece.whole)}};
-  }
-  const auto size = static_cast<int64_t>(c10::elementSize(dtype_of(piece.whole)));
-  std::vector<std::pair<int64_t, int64_t>> ranges;
-  for (std::size_t i = 0; i + 1 < piece.ranges.size(); i += 2) {
-    ranges.emplace_back(piece.ranges[i] * size, piece.ranges[i + 1] * size);
-  }
-  return ranges;
+std::vector<StridedRange> piece_ranges(const StatePiece& piece) {
+  return piece.ranges.empty()
+             ? std::vector<StridedRange>{{0, c10::multiply_integers(piece.whole.shape)}}
+             : piece.ranges;
 }
 
 int64_t piece_bytes(const StatePiece& piece) {
-  int64_t bytes = 0;
-  for (const auto& [begin, end] : byte_ranges(piece)) {
-    bytes += end - begin;
+  int64_t elements = 0;
+  for (const StridedRange& range : piece_ranges(piece)) {
+    elements += range.elements();
   }
-  return bytes;
+  return elements * static_cast<int64_t>(c10::elementSize(dtype_of(piece.whole)));
 }
 
 MessageTag state_tag(std::size_t tensor, std::size_t source) {
@@ -55,8 +49,10 @@ std::string describe_pieces(const std::vector<StatePiece>& pieces) {
     item.set("whole", to_value(piece.whole));
     item.set("order", Value::of(piece.order));
     Value& ranges = item.set("ranges", Value::list());
-    for (const int64_t bound : piece.ranges) {
-      ranges.push(Value::of(bound));
+    for (const StridedRange& range : piece.ranges) {
+      for (const int64_t number : {range.begin, range.size, range.stride, range.count}) {
+        ranges.push(Value::of(number));
+      }
     }
     list.push(std::move(item));
   }
@@ -68,7 +64,11 @@ std::vector<StatePiece> pieces_from(const std::string& text) {
   std::vector<StatePiece> pieces;
   for (Reader& item : Reader(document).objects("pieces")) {
     Reader whole = item.object("whole");
-    pieces.push_back({tensor_entry_from(whole), item.integer("order"), item.integers("ranges")});
+    pieces.push_back({tensor_entry_from(whole), item.integer("order")});
+    const std::vector<int64_t> numbers = item.integers("ranges");
+    for (std::size_t i = 0; i + 3 < numbers.size(); i += 4) {
+      pieces.back().ranges.push_back({numbers[i], numbers[i + 1], numbers[i + 2], numbers[i + 3]});
+    }
   }
   return pieces;
 }
@@ -192,12 +192,7 @@ at::Tensor StateTransfer::assemble(std::size_t tensor, Communicator& communicato
                                   : communicator.receive(first_rank_of(world_, source.process),
                                                          state_tag(tensor, i), nullptr, nullptr);
     MILLRACE_CHECK(static_cast<int64_t>(values.nbytes()) == bytes, entry.name);
-    const auto* next = static_cast<const char*>(values.const_data_ptr());
-    for (const auto& [begin, end] : byte_ranges(source.piece)) {
-      std::memcpy(static_cast<char*>(whole.data_ptr()) + begin, next,
-                  static_cast<std::size_t>(end - begin));
-      next += end - begin;
-    }
+    copy_to_whole(whole, piece_ranges(source.piece), values.view({-1}).view(whole.scalar_type()));
   }
   return whole;
 }

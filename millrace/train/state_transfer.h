@@ -11,6 +11,7 @@
 
 #include "millrace/comm/world.h"
 #include "millrace/core/checkpoint.h"
+#include "millrace/core/shard_range.h"
 
 namespace millrace {
 
@@ -18,8 +19,8 @@ namespace millrace {
 struct StatePiece {
   TensorEntry whole;
   int64_t order = 0;  // tensors are transferred and listed by this
-  // Pairs of begin and end among the flattened whole's elements; empty: all of them.
-  std::vector<int64_t> ranges{};
+  // Of the flattened whole's elements; empty: all of them.
+  std::vector<StridedRange> ranges{};
   // Those elements, on any device. Not set in a piece of another process.
   std::function<at::Tensor()> values{};
 };

@@ -243,8 +243,11 @@ LrSchedule TrainingLoop::lr_schedule() const {
 // Only one session may listen to the other processes.
 void TrainingLoop::restart_session(const SessionSetup& setup, std::vector<StatePiece> state) {
   const TransientMemory transient;
+  const LossScale loss_scale = session_->loss_scale();
   session_.reset();
+  release_cached_memory(compute_device(setup.train.device, 0));  // of all devices
   session_ = std::make_unique<Session>(setup);
+  session_->set_loss_scale(loss_scale);
   load_pieces(*session_, std::move(state));
 }
 
@@ -284,7 +287,8 @@ void TrainingLoop::report_step(StepEvent event) {
       event.samples_per_s > 0 ? samples_left / event.samples_per_s * time_scale_ : 0;
   callback_.on_step(event);
   const bool finite = std::isfinite(event.loss) && std::isfinite(event.gradient_norm.value_or(0));
-  if (event.skipped || !finite) {
+  // An overflow is ordinary while the loss scale can still fall.
+  if ((event.skipped || !finite) && event.loss_scale.value_or(0) <= LossScale::kLeast) {
     const std::string what = std::isfinite(event.loss)
                                  ? fmt::format("the gradient is not finite at step {}", event.step)
                                  : fmt::format("the loss is {} at step {}", event.loss, event.step);

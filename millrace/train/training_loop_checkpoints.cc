@@ -1,6 +1,7 @@
 // When a TrainingLoop saves, what it records beside the tensors, and how it resumes.
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <filesystem>
 #include <utility>
 
@@ -24,6 +25,11 @@ std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
     notes.emplace_back(
         "the checkpoint's per-replica state is of another rule or layout: all replicas start from "
         "the consensus weights");
+  }
+  if (manifest.loss_scale) {
+    session_->set_loss_scale(
+        {std::clamp(manifest.loss_scale->scale, LossScale::kLeast, LossScale::kMost),
+         manifest.loss_scale->finite_steps});
   }
   position_.step = plan_step_ = reported_step_ = manifest.step;
   position_.epoch = manifest.epoch;
@@ -144,6 +150,9 @@ void TrainingLoop::save(const std::string& run_dir) {
   manifest.identity = run_.identity;
   manifest.identity.values["run.plan"] = describe(run_.plan);
   manifest.stream_state = stream_state_;
+  if (config.scales_loss()) {
+    manifest.loss_scale = session_->loss_scale();
+  }
   const std::string path =
       save_session(*session_, run_.model(), config, checkpoints_of(run_dir), std::move(manifest));
   saved_at_ = position_;

@@ -5,41 +5,56 @@
 #include <set>
 #include <utility>
 
+#include "millrace/model/split.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/training_loop.h"
 
 namespace millrace {
 namespace {
 
-// The mean gradient of each stage whose first replica is in this process.
+// The mean gradients of the first replica's tensor shards that are in this process.
 class GradientRecorder final : public UpdateObserver {
  public:
+  explicit GradientRecorder(int parts) : parts_(parts) {}
+
   void before_update(int stage, int replica, int64_t /*step*/, const at::Tensor& gradient_sum,
                      double samples, const at::Tensor& /*before*/) override {
-    if (replica == 0) {
+    if (replica < parts_) {
       const std::lock_guard lock(mutex_);
-      gradients_[stage] = gradient_sum.div(samples);
+      gradients_[{stage, replica}] = gradient_sum.div(samples);
     }
   }
   void after_update(int /*stage*/, int /*replica*/, int64_t /*step*/,
                     const at::Tensor& /*after*/) override {}
 
-  std::vector<NamedTensor> named(Session& session) const {
-    std::vector<NamedTensor> all;
-    for (const auto& [stage, flat] : gradients_) {
-      for (const ParameterSlot& slot : session.held(stage).stage.slots()) {
-        if (!slot.is_copy) {
-          all.push_back(
-              {slot.name, slot.layer, flat.narrow(0, slot.offset, slot.elements).view(slot.shape)});
+  // Collective: of all processes, with the shards joined.
+  StateDict whole(Session& session, const Model& model) const {
+    std::vector<StatePiece> pieces;
+    for (const auto& [place, flat] : gradients_) {
+      const auto [stage, part] = place;
+      for (const ParameterSlot& slot : session.held(stage, 0, part).stage.slots()) {
+        if (!slot.is_copy && (part == 0 || slot.is_shard())) {
+          pieces.push_back(
+              {{slot.name, slot.layer, dtype_name(model.dtype()), whole_shape(model, slot)},
+               stage,
+               slot.in_whole,
+               [values = flat.narrow(0, slot.offset, slot.elements)] { return values; }});
         }
       }
     }
+    StateDict all;
+    StateTransfer(session.world(), std::move(pieces))
+        .run([](const std::string& /*name*/) { return true; },
+             [&all](const TensorEntry& entry, const at::Tensor& tensor) {
+               all[entry.name] = tensor;
+             });
     return all;
   }
 
  private:
+  int parts_;
   std::mutex mutex_;
-  std::map<int, at::Tensor> gradients_;
+  std::map<std::pair<int, int>, at::Tensor> gradients_;  // by stage and part
 };
 
 }  // namespace
@@ -51,13 +66,13 @@ TrialStep TrainingLoop::try_step(const StepInput& input) {
   setup.plan.rule = "bsp";
   setup.plan.rule_options = Value::map();
   setup.on_demand = false;
+  setup.train.precision = Precision::kFull;
   restart_session(setup, state);
 
-  GradientRecorder recorder;
+  GradientRecorder recorder(run_.plan.split_parts);
   TrialStep trial{.loss = run_step(input, {}, &recorder),
                   .lr_scale = lr_schedule().at(position_.step) / run_.config.train.lr};
-  const std::vector<NamedTensor> gradients = recorder.named(*session_);
-  trial.gradients = by_name(world_ == nullptr ? gradients : all_gather(*world_, gradients));
+  trial.gradients = recorder.whole(*session_, run_.model());
   std::set<std::string> names;
   for (const auto& [name, gradient] : trial.gradients) {
     names.insert(name);

@@ -222,6 +222,13 @@ void use_adamw(TrainConfig& train) {
 void use_clipping(TrainConfig& train) { train.clip_norm = 0.05; }
 void use_float32(TrainConfig& train) { train.dtype = "float32"; }
 
+template <Precision kPrecision>
+void use_precision(TrainConfig& train) {
+  use_float32(train);
+  train.precision = kPrecision;
+  train.loss_scale = 64;  // no step overflows, on either side
+}
+
 }  // namespace
 
 const std::vector<SelfTestCheck>& self_test_checks() {
@@ -230,6 +237,11 @@ const std::vector<SelfTestCheck>& self_test_checks() {
       {.name = "streams", .run = &check_streams, .needs_device = true},
       training_check("one-rank", {}),
       training_check("float32", {.configure = &use_float32, .tolerance = 1e-5}),
+      // About twice the rounding error of each format.
+      training_check(
+          "bf16", {.stages = 2, .configure = &use_precision<Precision::kBf16>, .tolerance = 1e-2}),
+      training_check(
+          "fp16", {.stages = 2, .configure = &use_precision<Precision::kFp16>, .tolerance = 1e-3}),
       training_check("pipeline", {.stages = 2}),
       training_check("weight-stashing", {.stages = 2, .schedule = "pipedream", .microbatches = 1}),
       training_check("data-parallel", {.replicas = 2}),

@@ -26,32 +26,8 @@ namespace {
 
 using internal::VerifiedRun;
 
-// Whether a codec acts on the input gradients that the tensor shards of a replica add up.
-bool encodes_between_shards(const VerifiedRun& run) {
-  if (run.is_float64() || run.job.reductions == nullptr || run.job.reductions->codec() == nullptr) {
-    return false;
-  }
-  const auto parts = static_cast<std::size_t>(run.job.plan.split_parts);
-  for (const PlanStage& stage : run.job.plan.stages) {
-    for (std::size_t i = 0; i < stage.ranks.size(); ++i) {
-      if (run.world->process_of(stage.ranks[i]) !=
-          run.world->process_of(stage.ranks[i - i % parts])) {
-        return true;
-      }
-    }
-  }
-  return false;
-}
-
 void check_supported(const VerifiedRun& run) {
   const ResolvedRun& job = run.job;
-  if (encodes_between_shards(run)) {
-    throw Error(ErrorCode::kUnsupported,
-                "verify does not support a codec between tensor shards: its error passes through "
-                "the earlier layers and has no bound; set codec = \"none\", or leave out "
-                "--as-configured")
-        .at_key("parallel.codec");
-  }
   if (job.config.parallel.deal == "on-demand") {
     throw Error(ErrorCode::kUnsupported,
                 "verify does not support dynamic load balancing (deal = \"on-demand\"); set deal "
@@ -234,6 +210,7 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
                 "--break stash takes effect from the second step on; use --steps 2 or more");
   }
   RunConfig verified = config;
+  verified.train.precision = Precision::kFull;
   if (!options.as_configured) {
     verified.train.dtype = "float64";
     verified.parallel.codec = "none";

@@ -54,7 +54,7 @@ class Config:
                 if isinstance(replicas, list) and len(replicas) > 1
                 else stages * math.prod(_listed(replicas))
             )
-            return max(int(needed), self._processes)
+            return max(int(needed) * int(self.parallel.get("split_parts", 1)), self._processes)
         except (TypeError, ValueError):
             return self._processes
 
@@ -67,7 +67,8 @@ class Config:
         parallel = {"workers": self._default_workers(samples)} | self.parallel
         self._leave_to_planner(parallel, manifest)
         # A first batch that is too small for the layout leaves microbatches empty, as a last one may.
-        replicas = max(_listed(parallel.get("replicas", parallel["workers"] // parallel.get("stages", 1))))
+        ranks_of_replica = parallel.get("stages", 1) * parallel.get("split_parts", 1)
+        replicas = max(_listed(parallel.get("replicas", parallel["workers"] // ranks_of_replica)))
         batch = max(samples, parallel.get("microbatches", 1) * replicas)
         return {
             "name": re.sub(r"\W", "_", manifest["name"]),

@@ -205,6 +205,8 @@ class Verifier:
             result.not_covered.append(
                 f"batch norm over the whole batch: both sides normalize each of its {num_parts} parts"
             )
+        if (precision := self.config["train"].get("precision", "full")) != "full":
+            result.not_covered.append(f"precision {precision}: this step ran in full precision")
         advice = "run `millrace verify` on a folder from millrace.convert"
         if plan["rule"] != "bsp":
             result.not_covered.append(f"rule {plan['rule']}: this step ran under bsp; {advice}")

@@ -91,6 +91,20 @@ at::Tensor shard_rows(const at::Tensor& whole, const std::vector<RowRange>& rows
   return pieces.empty() ? whole : at::cat(pieces, 0);
 }
 
+struct PartialTensor {
+  at::Tensor tensor;
+  std::vector<StridedRange> in_whole;
+};
+
+// NaN where no shard has an element.
+at::Tensor joined(const std::vector<PartialTensor>& shards, const at::Tensor& like) {
+  const at::Tensor whole = like.new_full(like.sizes(), std::nan(""));
+  for (const PartialTensor& shard : shards) {
+    copy_to_whole(whole, shard.in_whole, shard.tensor.contiguous());
+  }
+  return whole;
+}
+
 struct Passed {
   at::Tensor output;
   at::Tensor input_gradient;
@@ -185,12 +199,12 @@ TEST_P(SplitTest, PartsMakeTheWhole) {
       std::vector<PartialTensor> pieces_of_weight;
       for (int part = 0; part < parts; ++part) {
         const auto i = static_cast<std::size_t>(part);
-        const std::vector<RowRange> rows = layers[i]->parameters()[p].rows;
+        const std::vector<StridedRange> rows = ranges_in_whole(layers[i]->parameters()[p]);
         pieces.push_back({passed[i].weight_gradients[p], rows});
         pieces_of_weight.push_back({own[i][p], rows});
       }
-      EXPECT_LT(difference(joined(pieces), expected.weight_gradients[p]), 1e-12) << p;
-      EXPECT_TRUE(same_bits(joined(pieces_of_weight), weights[p])) << p;
+      EXPECT_LT(difference(joined(pieces, weights[p]), expected.weight_gradients[p]), 1e-12) << p;
+      EXPECT_TRUE(same_bits(joined(pieces_of_weight, weights[p]), weights[p])) << p;
     }
     // Activations travel, never weights: outputs once and input gradients once; a recurrent layer's
     // states and their gradients, but for one step.
@@ -306,7 +320,7 @@ void compare_models(const Model& model, int parts, double bound) {
   }
   for (std::size_t p = 0; p < whole.slots.size(); ++p) {
     SCOPED_TRACE(whole.slots[p].layer + "." + whole.slots[p].parameter);
-    if (runs.front().slots[p].rows.empty()) {
+    if (!runs.front().slots[p].is_shard()) {
       for (const Run& each : runs) {
         EXPECT_TRUE(same_bits(each.gradients[p], runs.front().gradients[p]));
       }
@@ -316,11 +330,11 @@ void compare_models(const Model& model, int parts, double bound) {
     std::vector<PartialTensor> weights;
     std::vector<PartialTensor> gradients;
     for (const Run& each : runs) {
-      weights.push_back({each.weights[p], each.slots[p].rows});
-      gradients.push_back({each.gradients[p], each.slots[p].rows});
+      weights.push_back({each.weights[p], each.slots[p].in_whole});
+      gradients.push_back({each.gradients[p], each.slots[p].in_whole});
     }
-    EXPECT_TRUE(same_bits(joined(weights), whole.weights[p]));
-    EXPECT_LT(difference(joined(gradients), whole.gradients[p]), bound);
+    EXPECT_TRUE(same_bits(joined(weights, whole.weights[p]), whole.weights[p]));
+    EXPECT_LT(difference(joined(gradients, whole.weights[p]), whole.gradients[p]), bound);
   }
 }
 
@@ -330,6 +344,50 @@ TEST(SplitModelTest, TrainsAsTheWhole) {
   compare_models(builtin_model("lenet", "{}", image, 10), 2, 1e-10);
   compare_models(builtin_model("lstm-lm", R"({"width": 10})", {{6}, at::kLong}, 9, at::kDouble), 3,
                  1e-10);
+}
+
+Model small_gpt(int heads) {
+  return builtin_model("gpt",
+                       R"({"layers": 2, "width": 12, "length": 5, "tied": true, "heads": )" +
+                           std::to_string(heads) + "}",
+                       {{5}, at::kLong}, 9, at::kDouble);
+}
+
+TEST(SplitModelTest, BlocksTrainAsTheWhole) {
+  for (const auto& [heads, parts] : {std::pair{4, 2}, {4, 4}, {3, 3}, {3, 2}, {1, 3}}) {
+    SCOPED_TRACE(std::to_string(heads) + " heads in " + std::to_string(parts));
+    compare_models(small_gpt(heads), parts, 1e-10);
+  }
+}
+
+// Megatron-LM's count: two all-reduces per transformer block and pass, and no all-gather.
+TEST(SplitModelTest, BlocksAreColumnThenRow) {
+  const Model model = small_gpt(4);
+  std::map<std::string, std::vector<int64_t>> shapes;
+  const Stage shard(model, {4, 5, 6, 7, 8, 9, 10, 11, 12}, {1, 2});
+  for (const ParameterSlot& slot : shard.slots()) {
+    shapes[slot.name] = slot.shape;
+  }
+  using Shape = std::vector<int64_t>;
+  EXPECT_EQ(shapes.at("b1.qkv.weight"), (Shape{18, 12}));
+  EXPECT_EQ(shapes.at("b1.qkv.bias"), (Shape{18}));
+  EXPECT_EQ(shapes.at("b1.out.weight"), (Shape{12, 6}));
+  EXPECT_EQ(shapes.at("b1.out.bias"), (Shape{12}));
+  EXPECT_EQ(shapes.at("b1.fc1.weight"), (Shape{24, 12}));
+  EXPECT_EQ(shapes.at("b1.fc2.weight"), (Shape{12, 24}));
+
+  int64_t forward = 0;
+  int64_t backward = 0;
+  const std::vector<BlockProfile> blocks = profile_blocks(model);
+  for (const BlockProfile& block : blocks) {
+    forward += block.forward_all_reduces;
+    backward += block.backward_all_reduces;
+  }
+  EXPECT_EQ(forward, 4);
+  EXPECT_EQ(backward, 4);
+  EXPECT_EQ(blocks[4].degrees, (Shape{2, 4}));
+  EXPECT_EQ(replicated_matrices(model, 2),
+            (std::vector<std::string>{"tokens.weight", "positions.weight"}));
 }
 
 TEST(SplitModelTest, APartHasItsShareOfTheParameters) {

@@ -159,11 +159,11 @@ TEST_F(MetricsFile, RewindReplacesTheCopyThatAKilledRewindLeft) {
 TEST_F(MetricsFile, ARecoveryRemovesTheLostStepsAndEveryStepIsFlushed) {
   const Callback metrics = write_metrics(path_);
   for (int64_t step = 1; step <= 3; ++step) {
-    metrics.on_step({.step = step, .gradient_norm = {}});
+    metrics.on_step({.step = step, .gradient_norm = {}, .loss_scale = {}});
   }
   EXPECT_EQ(events(), (Events{"step1", "step2", "step3"}));
   metrics.on_recovery({"regroup", "process 2 was killed", 1, 2, 3});
-  metrics.on_step({.step = 2, .gradient_norm = {}});
+  metrics.on_step({.step = 2, .gradient_norm = {}, .loss_scale = {}});
   EXPECT_EQ(events(), (Events{"step1", "recovery1", "step2"}));
   EXPECT_NE(read_file(path_).find(
                 R"({"event": "recovery", "method": "regroup", "cause": "process 2 was killed", )"

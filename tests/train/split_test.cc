@@ -218,7 +218,8 @@ Model wide() {
   return model;
 }
 
-// Gathered: every output, from each part to the others. Summed: every input but the data's own.
+// Layers a and b are a block, which all-reduces its output; its input needs no gradient. Layer c
+// all-gathers its output and all-reduces its input's gradient.
 TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
   const Model model = wide();
   const testing::TensorData data = testing::mlp4_data(40);
@@ -228,8 +229,8 @@ TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
       TrainConfig config = testing::config_of(batch);
       Session session({.model = &model, .plan = plan, .policy = "", .train = config});
       session.train(data, SampleOrder(40, batch, 1), 0, 0, 2, {});
-      const int64_t gathered = batch * (256 + 64 + 4) * 8 / parts * (parts - 1);
-      const int64_t summed = batch * (256 + 64) * 8 * 2 / parts * (parts - 1);
+      const int64_t gathered = batch * 4 * 8 / parts * (parts - 1);
+      const int64_t summed = batch * 64 * 8 * 2 / parts * (parts - 1);
       const Trace trace = session.trace();
       for (const RankTrace& rank : trace.ranks) {
         int64_t forward = 0;
@@ -237,7 +238,7 @@ TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
         for (const TraceEvent& event : rank.events) {
           (event.action.kind == ActionKind::kForward ? forward : backward) += event.bytes;
         }
-        EXPECT_EQ(forward, 2 * gathered) << parts << " parts";
+        EXPECT_EQ(forward, 2 * (gathered + summed)) << parts << " parts";
         EXPECT_EQ(backward, 2 * summed) << parts << " parts";
       }
       int64_t elements = 0;

@@ -8,6 +8,7 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/device_tensors.h"
 #include "millrace/comm/inproc/sum.h"
+#include "millrace/core/device_window.h"
 
 namespace millrace {
 namespace {
@@ -104,18 +105,18 @@ void InprocGroup::sum_by_operators(Contribution& own, const at::Tensor& tensor,
   const std::vector<void*>& items = meet(fingerprint, &own, transfer);
   const Share share = share_of(member_, static_cast<int>(items.size()), tensor.numel(),
                                static_cast<int64_t>(tensor.element_size()));
-  if (share.end > share.begin) {
+  for (int64_t begin = share.begin; begin < share.end; begin += kDeviceWindowElements) {
     std::vector<at::Tensor> parts;
     for (std::size_t member = 0; member < items.size(); ++member) {
       const at::Tensor flat = brought(items, member).tensor.view({tensor.numel()});
-      parts.push_back(flat.narrow(0, share.begin, share.end - share.begin));
+      parts.push_back(flat.narrow(0, begin, std::min(kDeviceWindowElements, share.end - begin)));
     }
     const at::Tensor sum = sum_in_order(parts, tensor.device()).to(tensor.scalar_type());
     for (const at::Tensor& part : parts) {
       part.copy_(sum);
     }
-    finish_stream(tensor.device());  // copies between devices are ordered with the streams of both
   }
+  finish_stream(tensor.device());  // copies between devices are ordered with the streams of both
   meet(fingerprint, nullptr, transfer);
 }
 

@@ -155,6 +155,23 @@ void read_lr(Reader& reader, TrainConfig& config) {
   }
 }
 
+void read_precision(Reader& reader, TrainConfig& config) {
+  const std::string name = choice(reader, "precision", {"full", "bf16", "fp16"}, "full");
+  for (const Precision each : {Precision::kBf16, Precision::kFp16}) {
+    config.precision = to_string(each) == name ? each : config.precision;
+  }
+  // Another precision ignores these, so that one word switches a run.
+  const double scale = reader.quantity("loss_scale", config.loss_scale);
+  const int64_t steps = reader.count("loss_scale_steps", 1, config.loss_scale_steps);
+  if (scale < LossScale::kLeast || scale > LossScale::kMost) {
+    throw reader.error("loss_scale", fmt::format("expected 1 to 2^40, found {}", scale));
+  }
+  if (config.scales_loss()) {
+    config.loss_scale = scale;
+    config.loss_scale_steps = steps;
+  }
+}
+
 std::string read_device(Reader& reader, const std::string& fallback) {
   std::string device = reader.text("device", fallback);
   if (!is_device_name(device)) {
@@ -182,6 +199,7 @@ TrainConfig train_from(Reader& reader) {
   }
   config.init_weights = reader.text("init_weights", config.init_weights);
   config.dtype = choice(reader, "dtype", {"float32", "float64"}, config.dtype);
+  read_precision(reader, config);
   config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
   config.batch_norm =
@@ -251,6 +269,13 @@ Value to_value(const TrainConfig& config) {
     table.set("init_weights", Value::of(config.init_weights));
   }
   table.set("dtype", Value::of(config.dtype));
+  if (config.precision != Precision::kFull) {
+    table.set("precision", Value::of(to_string(config.precision)));
+  }
+  if (config.scales_loss()) {
+    table.set("loss_scale", Value::of(config.loss_scale));
+    table.set("loss_scale_steps", Value::of(config.loss_scale_steps));
+  }
   table.set("device", Value::of(config.device));
   table.set("seed", Value::of(static_cast<int64_t>(config.seed)));
   table.set("batch_norm", Value::of(config.batch_norm));

@@ -37,8 +37,10 @@ struct AttentionCall {
     return key_heads == query.size(1) ? gradient : gradient.unflatten(1, {key_heads, -1}).sum(2);
   }
 
+  // In float32 at least.
   at::Tensor scores() const {
-    at::Tensor all = query.matmul(key.transpose(2, 3)).mul_(scale);
+    at::Tensor all = query.matmul(key.transpose(2, 3));
+    all = all.to(c10::promoteTypes(all.scalar_type(), at::kFloat)).mul_(scale);
     if (mask.defined()) {
       all.add_(mask);
     }
@@ -64,7 +66,8 @@ Tensors attention_on_device(const KernelCall& call) {
   const at::Tensor scores = attention.scores();
   at::Tensor log_sum = scores.logsumexp(3);
   log_sum.masked_fill_(log_sum.eq(kMaskedScore), 0);
-  return {scores.sub_(log_sum.unsqueeze(3)).exp_().matmul(attention.value), log_sum};
+  return {scores.sub_(log_sum.unsqueeze(3)).exp_().type_as(attention.value).matmul(attention.value),
+          log_sum};
 }
 
 // Returns the gradients of query, key and value.
@@ -78,7 +81,7 @@ Tensors attention_backward_on_device(const KernelCall& call) {
                                     .mul_(attention.scale);
   return {score_grad.matmul(attention.key),
           attention.per_key_head(score_grad.transpose(2, 3).matmul(attention.query)),
-          attention.per_key_head(probabilities.transpose(2, 3).matmul(grad))};
+          attention.per_key_head(probabilities.type_as(grad).transpose(2, 3).matmul(grad))};
 }
 
 const DeviceKernel kAttentionOnDevice("aten::_scaled_dot_product_flash_attention_for_cpu",

@@ -9,7 +9,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
-#include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -33,7 +33,7 @@ struct LayerDefinition {
   bool prefixes_tensor_names = true;  // with the layer's name
   bool mixes_samples = false;
   bool joins_kept = false;
-  std::optional<std::size_t> host_input{};  // for reads_on_host()
+  std::set<std::size_t> host_inputs{};  // for reads_on_host()
   std::function<TensorSpecs(const Layer& layer, const TensorSpecs& inputs)> outputs{};
   // Called at the first pass. Its graphs take inputs of every shape that `outputs` accepts.
   std::function<LayerGraphs(std::size_t num_inputs)> graphs{};
@@ -60,7 +60,9 @@ class GraphLayer final : public MultiOutputLayer {
   std::vector<BufferSpec> accumulators() const override { return definition_.accumulators; }
   void commit(at::TensorList accumulators, at::TensorList buffers) const override;
   bool runs_on_devices() const override { return true; }
-  bool reads_on_host(std::size_t input) const override { return definition_.host_input == input; }
+  bool reads_on_host(std::size_t input) const override {
+    return definition_.host_inputs.contains(input);
+  }
   bool mixes_samples() const override { return definition_.mixes_samples; }
   bool joins_kept() const override { return definition_.joins_kept; }
   LayerPtr split(int part, int parts) const override;

@@ -66,6 +66,7 @@ struct ConvertedLayerReader {
       read_backward(num_previous, num_outputs);
     }
     reader.finish();
+    find_host_inputs();
     graphs.num_values = scope.values.size();
     graphs.sums = graphs.new_values(graphs.weights.size());
     layer.graphs = [all = std::make_shared<LayerGraphs>(std::move(graphs))](std::size_t) {
@@ -82,9 +83,21 @@ struct ConvertedLayerReader {
       graphs.inputs.push_back(scope.add(name));
     }
     graphs.symbols = graphs.inputs.back();
-    layer.host_input = graphs.inputs.size() - 1;
     graphs.key = scope.add("key");
     layer.num_inputs = graphs.inputs.size();
+  }
+
+  // The symbols, and whatever the layer does not read: every layer is given the whole batch.
+  void find_host_inputs() {
+    ValueSet reads(graphs.buffer_updates.begin(), graphs.buffer_updates.end());
+    for (const Graph* graph : {&graphs.forward, &graphs.input_gradient, &graphs.weight_gradient}) {
+      reads.merge(free_values(*graph));
+    }
+    for (std::size_t i = 0; i < graphs.inputs.size(); ++i) {
+      if (graphs.inputs[i] == graphs.symbols || !reads.contains(graphs.inputs[i])) {
+        layer.host_inputs.insert(i);
+      }
+    }
   }
 
   // Weights are passed with the layer's own first, whatever the order of the manifest's list.

@@ -57,13 +57,13 @@ std::optional<SoapStages> pipedream_stages(const SoapProblem& problem, const Pla
 
 // Numbers of parts above 1 that divide the workers and that some layer has.
 std::vector<int> offered_parts(const PlanRequest& request) {
-  int64_t most = 1;
-  for (const LayerProfile& layer : request.profile.layers) {
-    most = std::max(most, layer.most_parts);
-  }
   std::vector<int> offered;
-  for (int parts = 2; request.splits && parts <= std::min<int64_t>(most, request.workers);
-       ++parts) {
+  for (int parts = 2; request.splits && parts <= request.workers; ++parts) {
+    if (std::ranges::none_of(request.profile.layers, [parts](const LayerProfile& layer) {
+          return layer.can_split(parts);
+        })) {
+      continue;
+    }
     // Meetings are timed on the first replica's devices, so all must lie in the network alike.
     int devices = 1;
     bool alike = request.workers % parts == 0;

@@ -74,7 +74,7 @@ Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at
     : request_(request), device_(device), last_users_(find_last_users(*request.model)) {
   for (const int l : layers) {
     // Weights that it shares with another layer are a copy here: times and bytes are the same.
-    Part part{l, Stage(*request.model, std::vector<int>{l}, {}, device)};
+    Part part{l, Stage(*request.model, std::vector<int>{l}, {}, device, request.train.precision)};
     part.buffers = part.stage.new_buffers();
     part.weights = part.stage.new_flat();
     part.stage.initialize(part.weights, 1);

@@ -67,6 +67,10 @@ void SegmentContext::set_gradient_norm(double norm) {
   const TrainConfig& train = setup_.train;
   clip_ = train.clip_norm ? clip_factor(norm, *train.clip_norm) : 1.0;
   skips_ = skips_update(train, norm);
+  update_factor_ = backward_factor();
+  if (train.scales_loss()) {
+    loss_scale_.update(!skips_, train.loss_scale_steps);
+  }
 }
 
 void SegmentContext::note_loss(int64_t microbatch, double loss) {

@@ -28,8 +28,17 @@ class SegmentContext {
   const PolicyEntry& policy() const { return policy_; }
   double clip() const { return clip_; }
   bool skips() const { return skips_; }  // the current update
-  // Decides clip() and skips() from the norm of the mean gradient.
+  // Decides clip(), skips() and the next loss scale from the norm of the mean gradient.
   void set_gradient_norm(double norm);
+
+  const LossScale& loss_scale() const { return loss_scale_; }
+  // The factor on the loss sum in backward passes up to the next NORM; 1 without loss scaling.
+  double backward_factor() const {
+    return setup_.train.scales_loss() ? loss_scale_.scale / static_cast<double>(setup_.train.batch)
+                                      : 1.0;
+  }
+  // The one in the gradients of the current update.
+  double update_factor() const { return update_factor_; }
 
   // [train] on_nonfinite is "stop", or "skip".
   bool stops_on_nonfinite() const { return stops_on_nonfinite_; }
@@ -97,13 +106,16 @@ class SegmentContext {
   const ActionList& actions_;
   const int64_t microbatches_per_step_;
   const int64_t aggregation_interval_ = aggregation_interval(setup_.policy_options);
-  const bool stops_on_nonfinite_ = setup_.train.on_nonfinite == "stop";
-  const bool skips_on_nonfinite_ = setup_.train.on_nonfinite == "skip";
+  const bool stops_on_nonfinite_ =
+      setup_.train.on_nonfinite == "stop" && !setup_.train.scales_loss();
+  const bool skips_on_nonfinite_ = skips_nonfinite(setup_.train);
   std::size_t num_list_indices_ = 1;
   std::vector<StageMicrobatches> microbatches_;  // by stage
   Dealer::Part assignment_;                      // of the current step
   double clip_ = 1;                              // gradient clipping factor from the last NORM
   bool skips_ = false;
+  LossScale loss_scale_ = segment_.loss_scale;
+  double update_factor_ = 1;
   std::set<int64_t> nonfinite_losses_;  // steps
   std::unique_ptr<Loader> loader_;      // null without prefetching
 };

@@ -223,8 +223,8 @@ const WeightViews& StageExecutor::backward_weights(int64_t version) {
   return blended_views_;
 }
 
-// Sets up activation checkpointing and orders the output gradients. Recomputation writes to scratch
-// buffers because the original forward pass has already updated the real ones.
+// Sets up activation checkpointing, scales the loss and orders the output gradients. Recomputation
+// writes to scratch buffers because the original forward pass has already updated the real ones.
 void StageExecutor::prepare_backward(Slot& slot, PassParameters& parameters) {
   if (recompute_ == Recompute::kStage) {
     LossSums ignored;
@@ -232,6 +232,11 @@ void StageExecutor::prepare_backward(Slot& slot, PassParameters& parameters) {
     slot.inputs.clear();
   } else if (recompute_ == Recompute::kLayer) {
     slot.stash.context.buffers = scratch_buffers_;
+  }
+  if (const double factor = context_.backward_factor(); factor != 1) {
+    for (at::Tensor& gradient : slot.stash.loss_gradients) {
+      gradient = gradient.defined() ? gradient.mul(factor) : gradient;
+    }
   }
   if (!consumers_.empty()) {
     // Local gradients arrive before received ones. Summing in consumer order makes the result

@@ -51,6 +51,7 @@ void Worker::Training::finish() {
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
     stage->update->end_segment();
   }
+  worker_.loss_scale_ = context_.loss_scale();
 }
 
 void Worker::Training::forward(const Action& action) {
@@ -106,7 +107,8 @@ void Worker::Training::norm(const Action& action) {
   for (int64_t step = first_step; step <= last_step; ++step) {
     samples += context_.segment().feed->step_samples(step);
   }
-  const double norm = std::sqrt(*sum.data_ptr<double>()) / static_cast<double>(samples);
+  const double norm = std::sqrt(*sum.data_ptr<double>()) /
+                      (static_cast<double>(samples) * context_.backward_factor());
   context_.set_gradient_norm(norm);
   for (int64_t step = first_step; reports && step <= last_step; ++step) {
     if (context_.segment().feed->step_samples(step) > 0) {

@@ -63,7 +63,7 @@ class UpdateBase : public UpdateStrategy {
       return;
     }
     optimize(current, target, gradient,
-             {.samples = samples,
+             {.samples = samples * context_.update_factor(),
               .lr = update_.lr,
               .clip = context_.clip(),
               .delta_only = delta_only,

@@ -500,9 +500,11 @@ PlanSimulation Planning::of_this_run() const {
 
 std::string Planning::split_note() const {
   const std::set<std::string> split = split_layers(job_.model(), job_.plan.split_parts);
-  return fmt::format("tensor parallelism of degree {} splits {}; the other layers are replicated",
-                     job_.plan.split_parts,
-                     join(std::vector<std::string>(split.begin(), split.end()), ", "));
+  const std::vector<std::string> whole = replicated_matrices(job_.model(), job_.plan.split_parts);
+  return fmt::format(
+      "tensor parallelism of degree {} splits {}; the other layers are replicated{}{}",
+      job_.plan.split_parts, join(std::vector<std::string>(split.begin(), split.end()), ", "),
+      whole.empty() ? "" : ", and these weights stay whole: ", join(whole, ", "));
 }
 
 // By the planner's free choice, under what this run runs under.

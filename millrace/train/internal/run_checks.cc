@@ -153,16 +153,15 @@ void check_split(const ResolvedRun& job) {
                        "workers = replicas x stages x split_parts",
                        parallel.workers, parts));
   }
-  if (job.model().converted != nullptr) {
-    refuse(ErrorCode::kUnsupported, "split",
-           "tensor parallelism cannot split the layers of a converted model; set split = \"none\"");
-  }
   if (split_layers(job.model(), parts).empty()) {
     refuse(ErrorCode::kUnsupported, "split",
-           fmt::format(
-               "no layer of {} can be split into {} shards; tensor parallelism needs a linear, "
-               "conv2d or lstm layer that is at least that wide and has no tied weight",
-               job.model().name, parts));
+           fmt::format("no layer of {} can be split into {} shards; tensor parallelism needs {}",
+                       job.model().name, parts,
+                       job.model().converted != nullptr
+                           ? "an attention or feed-forward block with trained, untied weights "
+                             "whose heads or hidden width the degree divides"
+                           : "a linear, conv2d or lstm layer that is at least that wide and has no "
+                             "tied weight"));
   }
 }
 

@@ -22,6 +22,10 @@ void describe_processes(const VerifiedRun& run, VerifyResult& result) {
 
 void describe_dtype(const VerifiedRun& run, const RunConfig& configured,
                     const VerifyOptions& options, VerifyResult& result) {
+  if (configured.train.precision != Precision::kFull) {
+    result.not_covered.push_back(fmt::format("precision {}: the run was in full precision",
+                                             to_string(configured.train.precision)));
+  }
   if (run.is_float64()) {
     if (configured.train.dtype != "float64" && !options.as_configured &&
         run.job.model().converted == nullptr) {

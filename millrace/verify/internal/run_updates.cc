@@ -60,12 +60,13 @@ class StageRecordings {
     Tensors parameters;
     for (std::size_t p = 0; p < whole_.slots().size(); ++p) {
       const at::Tensor first = parameter_view(flats.front(), shards_.front().slots()[p]);
-      std::vector<PartialTensor> pieces;
+      const bool is_shard = shards_.front().slots()[p].is_shard();
+      parameters.push_back(is_shard ? first.new_empty(whole_.slots()[p].shape) : first);
       for (std::size_t part = 0; part < shards_.size(); ++part) {
         const ParameterSlot& slot = shards_[part].slots()[p];
         const at::Tensor own = parameter_view(flats[part], slot);
-        if (!slot.rows.empty()) {
-          pieces.push_back({own, slot.rows});
+        if (is_shard) {
+          copy_to_whole(parameters.back(), slot.in_whole, own);
         } else if (part > 0) {
           bitwise_.tensor(
               step, stage_, slot.layer,
@@ -73,7 +74,6 @@ class StageRecordings {
               own, first);
         }
       }
-      parameters.push_back(pieces.empty() ? first : joined(pieces));
     }
     return flat_of(whole_, parameters);
   }
