@@ -135,10 +135,6 @@ double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& g
 }
 
 TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
-  if (plan().split_parts > 1) {
-    throw Error(ErrorCode::kUnsupported,
-                "try_step() does not support tensor parallelism; use `millrace verify`");
-  }
   const StepInput input{training_batch(batch, impl_->run().model()), groups};
   return impl_->guarded([&] { return impl_->loop().try_step(input); });
 }

@@ -10,6 +10,7 @@
 
 #include "millrace/base/random.h"
 #include "millrace/model/device.h"
+#include "millrace/model/graph/graph_layer.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/split.h"
@@ -321,13 +322,10 @@ at::Tensor Stage::take_gradient(std::size_t value, Tensors& pending,
 
 // The input-gradient half of one layer.
 Tensors Stage::step_back(std::size_t index, Stash& stash, const Tensors& weights,
-                         Tensors grads) const {
+                         const Tensors& grads) const {
   const Step& step = steps_[index];
   MILLRACE_CHECK(grads.size() > 1 || grads.front().defined() || model_->converted != nullptr,
                  "no gradient for layer " + step.layer->name());
-  for (at::Tensor& grad : grads) {
-    move_to(grad, store_.device());
-  }
   if (stash.keeps_inputs_only) {
     recompute(index, stash, weights);
   }
@@ -335,6 +333,23 @@ Tensors Stage::step_back(std::size_t index, Stash& stash, const Tensors& weights
                                                  step.need_input_gradient, stash.kept[index]);
   MILLRACE_CHECK(back.size() == (step.need_input_gradient ? step.sources.size() : 0),
                  "layer " + step.layer->name() + " must return one gradient per input");
+  return back;
+}
+
+// A block's first all-reduce thus need not wait for the whole block's gradients.
+Tensors Stage::step_back_interleaved(std::size_t index, Stash& stash, PassParameters& parameters,
+                                     const Tensors& grads, const LayerDone& done) const {
+  const Step& step = steps_[index];
+  const Tensors weights = given(index, parameters, &PassParameters::weights);
+  if (stash.keeps_inputs_only) {
+    recompute(index, stash, weights);
+  }
+  Tensors back = dynamic_cast<const GraphLayer&>(*step.runner)
+                     .backward_interleaved(
+                         stash.context, stash.saved[index], weights, grads,
+                         given(index, parameters, &PassParameters::sums),
+                         [&](std::size_t parameter) { tell_parameter(step, parameter, done); });
+  tell_parameter(step, step.num_own, done);
   return back;
 }
 
@@ -359,16 +374,22 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
     for (std::size_t k = grads.size(); k < step.num_outputs; ++k) {
       grads.push_back(take_gradient(step.first_output + k, pending, gradients));
     }
+    for (at::Tensor& grad : grads) {
+      move_to(grad, store_.device());
+    }
     parameters.enter(pass, static_cast<int>(i));
     Tensors back;
-    if (step.has_backward) {
-      back = step_back(i, stash, given(i, parameters, &PassParameters::weights), std::move(grads));
-    }
-    if (step.has_backward && pass == Pass::kBackward) {
-      step.runner->backward_weight(stash.context, stash.kept[i],
-                                   given(i, parameters, &PassParameters::sums));
-      stash.kept[i].clear();
-      tell(step, done);
+    if (done && model_->converted != nullptr && step.need_input_gradient) {
+      back = step_back_interleaved(i, stash, parameters, grads, done);
+    } else if (step.has_backward) {
+      back = step_back(i, stash, given(i, parameters, &PassParameters::weights), grads);
+      grads.clear();
+      if (pass == Pass::kBackward) {
+        step.runner->backward_weight(stash.context, stash.kept[i],
+                                     given(i, parameters, &PassParameters::sums));
+        stash.kept[i].clear();
+        tell(step, done);
+      }
     }
     parameters.leave(pass, static_cast<int>(i));
     for (std::size_t k = 0; k < back.size(); ++k) {
@@ -413,9 +434,25 @@ void Stage::tell_all(const LayerDone& done) const {
   }
 }
 
-void Stage::tell(const Step& step, const LayerDone& done) {
-  if (done && step.flat_begin < step.flat_end) {
+void Stage::tell(const Step& step, const LayerDone& done) const {
+  if (done && model_->converted != nullptr) {
+    for (std::size_t parameter = step.num_own; parameter-- > 0;) {
+      tell_parameter(step, parameter, done);
+    }
+    tell_parameter(step, step.num_own, done);
+  } else if (done && step.flat_begin < step.flat_end) {
     done(step.flat_begin, step.flat_end);
+  }
+}
+
+void Stage::tell_parameter(const Step& step, std::size_t parameter, const LayerDone& done) const {
+  const auto offset_of = [&](std::size_t own) {
+    const std::size_t slot = step.first_slot + own;
+    return slot < slots_.size() ? slots_[slot].offset : step.flat_end;
+  };
+  const int64_t end = parameter < step.num_own ? offset_of(parameter + 1) : step.flat_end;
+  if (offset_of(parameter) < end) {
+    done(offset_of(parameter), end);
   }
 }
 

@@ -79,7 +79,8 @@ struct Stash {
 };
 
 // Told, while a backward runs, that it has added all it will to elements [begin, end) of the flat
-// gradient sums: one layer's, from the stage's last layer to its first.
+// gradient sums: one layer's, from the stage's last layer to its first. Of a converted model, one
+// parameter's. Every kind of pass tells the same ranges in the same order.
 using LayerDone = std::function<void(int64_t begin, int64_t end)>;
 
 // The part of every layer that can be split which a stage has; by default all of it.
@@ -194,6 +195,7 @@ class Stage {
     bool need_input_gradient = false;
     // Per borrowed parameter: the step that holds it, and its place among that step's slots.
     std::vector<std::pair<std::size_t, std::size_t>> borrowed;
+    std::size_t first_slot = 0;
     std::size_t num_own = 0;  // parameters; copies of borrowed ones follow them in its slots
     int64_t flat_begin = 0;   // of its own parameters in the flat buffer
     int64_t flat_end = 0;
@@ -220,10 +222,15 @@ class Stage {
   LossSums evaluate_loss(Tensors outputs, const at::Tensor& target, Tensors* gradients) const;
   Tensors walk_back(Pass pass, Stash& stash, PassParameters& parameters,
                     c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const;
-  Tensors step_back(std::size_t index, Stash& stash, const Tensors& weights, Tensors grads) const;
+  Tensors step_back(std::size_t index, Stash& stash, const Tensors& weights,
+                    const Tensors& grads) const;
   void add_weight_gradients(std::size_t index, c10::ArrayRef<Stash*> stashes,
                             const Tensors& sums) const;
-  static void tell(const Step& step, const LayerDone& done);
+  Tensors step_back_interleaved(std::size_t index, Stash& stash, PassParameters& parameters,
+                                const Tensors& grads, const LayerDone& done) const;
+  void tell(const Step& step, const LayerDone& done) const;
+  // Own parameter `parameter`; with num_own, the copies of borrowed ones.
+  void tell_parameter(const Step& step, std::size_t parameter, const LayerDone& done) const;
   void recompute(std::size_t index, Stash& stash, const Tensors& weights) const;
   at::Tensor take_gradient(std::size_t value, Tensors& pending,
                            c10::ArrayRef<BorderGradient> gradients) const;

@@ -240,9 +240,9 @@ void Stage::lay_out() {
 
 void Stage::place_parameters(std::size_t index, ParameterPlaces& places) {
   Step& step = steps_[index];
-  const std::size_t first_slot = slots_.size();
+  step.first_slot = slots_.size();
   const auto add = [&](const Layer& owner, const ParameterSpec& parameter) {
-    places[{owner.name(), parameter.name}] = {index, slots_.size() - first_slot};
+    places[{owner.name(), parameter.name}] = {index, slots_.size() - step.first_slot};
     slots_.push_back({step.layer->name(), parameter.name, parameter.shape, flat_elements_,
                       parameter.elements(), ranges_in_whole(parameter),
                       owner.tensor_name(parameter.name), &owner != step.layer});

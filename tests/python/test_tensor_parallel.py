@@ -52,24 +52,20 @@ def test_blocks_follow_eager_pytorch(name):
     batches = [case.batch(6, 9, 0), case.batch(3, 12, 1), case.batch(5, 7, 2)]
     initial = flat(expected)
     losses = train_eagerly(expected, sgd(expected), case.loss, batches, clip_norm=0.5)
-    notes = []
     with millrace.Trainer(
         case.model,
         sgd(case.model),
         loss=case.loss,
         parallel=THREE_AXES | {"schedule": "zb-h1"},
         train={"clip_norm": 0.5},
-        callbacks=[lambda event: notes.extend(event.get("notes", []))],
     ) as trainer:
         assert [trainer.step(batch) for batch in batches] == pytest.approx(losses, abs=1e-4)
+        [note] = re.findall("stay whole: (.*)", repr(trainer.plan(batches[0])))
         evaluated = trainer.evaluate([batches[0]])["loss"]
     assert (flat(case.model) - flat(expected)).norm() <= 2e-3 * (flat(expected) - initial).norm()
     assert evaluated == pytest.approx(eager_loss(expected.eval(), case.loss, batches[0]).item(), abs=1e-4)
-    [note] = [note for note in notes if note.startswith("tensor parallelism")]
     matrices = [name for name, weight in expected.named_parameters() if weight.dim() > 1]
-    assert set(note.partition("stay whole: ")[2].split(", ")) == {
-        name for name in matrices if re.search(stays_whole, name)
-    }
+    assert set(note.split(", ")) == {name for name in matrices if re.search(stays_whole, name)}
 
 
 def test_dropout_inside_a_block_over_processes():

@@ -48,6 +48,13 @@ def test_architecture_follows_eager_pytorch(name, layout):
     assert (flat(case.model) - flat(expected)).norm() <= 2e-3 * (flat(expected) - initial).norm()
 
 
+@pytest.mark.parametrize("stages", [1, 2])
+def test_buckets_take_parameters_in_one_order_on_all_replicas(stages):
+    """The last batch leaves a replica without samples."""
+    parallel = {"workers": 2 * stages, "stages": stages, "replicas": 2, "microbatches": 1, "bucket_bytes": 64}
+    assert_steps_match(TiedModel(), token_loss, TOKEN_BATCHES, parallel=parallel)
+
+
 def decay_groups(model):
     named = dict(model.named_parameters())
     biases = [named.pop(name) for name in list(named) if name.endswith("bias")]

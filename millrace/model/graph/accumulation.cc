@@ -162,7 +162,57 @@ class AccumulationPass {
   std::set<const GraphNode*> replaced_;
 };
 
+// Whether an accumulating graph's node adds to one of `targets`. A view of one joins them.
+bool adds_to(const GraphNode& node, ValueSet& targets) {
+  const auto* first = node.arguments.empty() ? nullptr : node.arguments.front().as<GraphValue>();
+  if (first == nullptr || !targets.contains(*first)) {
+    return false;
+  }
+  if (node.op == "aten::t" || node.op == "aten::slice.Tensor") {
+    targets.insert(node.outputs.begin(), node.outputs.end());
+  }
+  return node.op == "aten::addmm_" || node.op.starts_with("millrace::accumulate_");
+}
+
+// Removes from `nodes` those that `sum` depends on, and returns them.
+Graph take_nodes_for(GraphValue sum, std::vector<GraphNode>& nodes) {
+  std::vector<bool> taken;
+  ValueSet targets = {sum};
+  for (const GraphNode& node : nodes) {
+    taken.push_back(adds_to(node, targets));
+  }
+  ValueSet needed;
+  for (std::size_t n = nodes.size(); n-- > 0;) {
+    if (taken[n] || std::ranges::any_of(nodes[n].outputs, [&needed](GraphValue output) {
+          return needed.contains(output);
+        })) {
+      taken[n] = true;
+      const GraphValues reads = reads_of(nodes[n]);
+      needed.insert(reads.begin(), reads.end());
+    }
+  }
+  Graph graph;
+  std::vector<GraphNode> rest;
+  for (std::size_t n = 0; n < nodes.size(); ++n) {
+    (taken[n] ? graph.nodes : rest).push_back(std::move(nodes[n]));
+  }
+  nodes = std::move(rest);
+  return graph;
+}
+
 }  // namespace
+
+std::vector<Graph> interleaved_backward(const Graph& input_gradient, const Graph& accumulating,
+                                        const GraphValues& sums) {
+  Graph rest = input_gradient;
+  rest.nodes.insert(rest.nodes.end(), accumulating.nodes.begin(), accumulating.nodes.end());
+  std::vector<Graph> graphs;
+  for (const GraphValue sum : sums) {
+    graphs.push_back(take_nodes_for(sum, rest.nodes));
+  }
+  graphs.push_back(std::move(rest));
+  return graphs;
+}
 
 Graph accumulating_graph(LayerGraphs& layer) { return AccumulationPass(layer).run(); }
 

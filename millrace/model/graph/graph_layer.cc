@@ -4,6 +4,7 @@
 #include <ATen/ops/tensor.h>
 
 #include <algorithm>
+#include <deque>
 #include <optional>
 #include <utility>
 
@@ -63,7 +64,8 @@ ValueSet needed_before(Graph graph, const ValueSet& later) {
 // The compiled graphs, and what each leaves for the later ones.
 class GraphLayer::Program {
  public:
-  Program(LayerGraphs graphs, const std::string& layer) : roles_(std::move(graphs)) {
+  Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own)
+      : roles_(std::move(graphs)) {
     const Graph accumulating = accumulating_graph(roles_);
     Graph forward = std::move(roles_.forward);
     forward.outputs.insert(forward.outputs.end(), roles_.buffer_updates.begin(),
@@ -84,6 +86,9 @@ class GraphLayer::Program {
 
     forward_.emplace(forward, saved, layer);
     input_gradient_.emplace(backward, kept, layer);
+    if (roles_.symbols.defined()) {
+      compile_interleaved(backward, accumulating, num_own, layer);
+    }
     backward.outputs.clear();
     only_kept_.emplace(without_unused_nodes(std::move(backward), kept), kept, layer);
     weight_gradient_.emplace(accumulating, ValueSet(), layer);
@@ -116,15 +121,7 @@ class GraphLayer::Program {
 
   Tensors input_gradient(const LayerContext& context, Tensors& saved, const Tensors& weights,
                          at::TensorList grads, bool needed, Tensors& kept) const {
-    Tensors values(roles_.num_values);
-    put_values(saved_, saved, values);
-    if (!saved_.empty()) {
-      saved.clear();
-    }
-    put_values(roles_.weights, weights, values);
-    for (std::size_t i = 0; i < grads.size(); ++i) {
-      values[roles_.gradients.at(i).index] = grads[i].defined() ? grads[i].contiguous() : grads[i];
-    }
+    Tensors values = backward_values(saved, weights, grads);
     Tensors results = run(needed ? *input_gradient_ : *only_kept_, context, values);
     stash_values(kept_, values, weights, kept);
     unshare(results, weights);
@@ -139,7 +136,47 @@ class GraphLayer::Program {
     run(*weight_gradient_, context, values);
   }
 
+  Tensors interleaved(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                      at::TensorList grads, const Tensors& sums,
+                      const std::function<void(std::size_t)>& added) const {
+    MILLRACE_CHECK(!interleaved_.empty(), "not a converted layer");
+    Tensors values = backward_values(saved, weights, grads);
+    put_values(roles_.sums, sums, values);
+    for (std::size_t w = interleaved_.size() - 1; w-- > 0;) {
+      run(interleaved_[w + 1], context, values);
+      added(w);
+    }
+    Tensors results = run(interleaved_.front(), context, values);
+    unshare(results, weights);
+    return results;
+  }
+
  private:
+  Tensors backward_values(Tensors& saved, const Tensors& weights, at::TensorList grads) const {
+    Tensors values(roles_.num_values);
+    put_values(saved_, saved, values);
+    if (!saved_.empty()) {
+      saved.clear();
+    }
+    put_values(roles_.weights, weights, values);
+    for (std::size_t i = 0; i < grads.size(); ++i) {
+      values[roles_.gradients.at(i).index] = grads[i].defined() ? grads[i].contiguous() : grads[i];
+    }
+    return values;
+  }
+
+  void compile_interleaved(const Graph& backward, const Graph& accumulating, std::size_t num_own,
+                           const std::string& layer) {
+    const GraphValues sums(roles_.sums.rend() - static_cast<std::ptrdiff_t>(num_own),
+                           roles_.sums.rend());
+    const std::vector<Graph> graphs = interleaved_backward(backward, accumulating, sums);
+    ValueSet later = {roles_.symbols};
+    for (auto graph = graphs.rbegin(); graph != graphs.rend(); ++graph) {
+      interleaved_.emplace_back(*graph, later, layer);
+      later.merge(free_values(*graph));
+    }
+  }
+
   // Of the values that a pass needs, those that an earlier pass must leave: not the `given` ones,
   // nor those that run() supplies, which it notes.
   ValueSet stashed(ValueSet needed, std::initializer_list<const GraphValues*> given) {
@@ -188,6 +225,7 @@ class GraphLayer::Program {
   std::optional<CompiledGraph> input_gradient_;
   std::optional<CompiledGraph> only_kept_;  // where no input needs a gradient
   std::optional<CompiledGraph> weight_gradient_;
+  std::deque<CompiledGraph> interleaved_;  // they run from the last to the first
 };
 
 GraphLayer::GraphLayer(LayerDefinition definition)
@@ -224,7 +262,8 @@ const GraphLayer::Program& GraphLayer::program_for(std::size_t num_inputs) const
   const std::lock_guard lock(mutex_);
   std::unique_ptr<const Program>& program = programs_[num_inputs];
   if (program == nullptr) {
-    program = std::make_unique<Program>(definition_.graphs(num_inputs), name());
+    program = std::make_unique<Program>(definition_.graphs(num_inputs), name(),
+                                        definition_.parameters.size());
   }
   latest_ = program.get();
   return *program;
@@ -260,6 +299,15 @@ void GraphLayer::backward_weight(const LayerContext& context, const Tensors& kep
   if (!definition_.parameters.empty() || !definition_.borrowed.empty()) {
     program_for(definition_.num_inputs).weight_gradient(context, kept, sums);
   }
+}
+
+Tensors GraphLayer::backward_interleaved(const LayerContext& context, Tensors& saved,
+                                         const Tensors& weights, at::TensorList grads,
+                                         const Tensors& sums,
+                                         const std::function<void(std::size_t)>& added) const {
+  const internal::NativeGuard guard;
+  return program_for(definition_.num_inputs)
+      .interleaved(context, saved, weights, grads, sums, added);
 }
 
 LayerPtr make_graph_layer(LayerDefinition definition) {

@@ -75,6 +75,13 @@ class GraphLayer final : public MultiOutputLayer {
   void backward_weight(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const override;
 
+  // Only of a converted layer, which may have many parameters: both halves at once, with the same
+  // results. Calls `added` with the index of each of its own parameters, from the last to the
+  // first, as soon as that sum is complete.
+  Tensors backward_interleaved(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                               at::TensorList grads, const Tensors& sums,
+                               const std::function<void(std::size_t)>& added) const;
+
  private:
   class Program;
   const Program& program_for(std::size_t num_inputs) const;
