@@ -47,7 +47,10 @@ END
 }
 
 cmake --install "$build" --prefix "$work/prefix" > /dev/null
-[[ -z $(find prefix -name '*.py' -o -name '_native*') ]]
+if find prefix -path prefix/share/doc -prune -o \( -name '*.py' -o -name '_native*' \) -print | grep .; then
+  echo "cmake --install installs parts of the Python package" >&2
+  exit 1
+fi
 try_installation cmake prefix/bin/millrace "$work/prefix"
 
 python3 -m zipfile -l dist/*.whl > contents
