@@ -153,6 +153,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool /*non_bl
 const at::Tensor& resize(const at::Tensor& self, at::IntArrayRef sizes,
                          std::optional<at::MemoryFormat> /*format*/) {
   if (self.sizes().equals(sizes)) {
+    // NOLINTNEXTLINE(bugprone-return-const-ref-from-parameter): the dispatcher's signature
     return self;
   }
   self.unsafeGetTensorImpl()->set_sizes_contiguous(sizes);
@@ -163,6 +164,7 @@ const at::Tensor& resize(const at::Tensor& self, at::IntArrayRef sizes,
     self.storage().set_data_ptr_noswap(memory().allocate(bytes));
     self.storage().set_nbytes(bytes);
   }
+  // NOLINTNEXTLINE(bugprone-return-const-ref-from-parameter): the dispatcher's signature
   return self;
 }
 
