@@ -149,6 +149,7 @@ class Helper {
     } else if (word == "sleep") {
       sleep_forever();
     } else if (word == "raise") {
+      std::signal(std::stoi(value), SIG_DFL);  // a sanitizer would handle SIGSEGV
       ::raise(std::stoi(value));
     } else if (word == "exit") {
       ::_exit(std::stoi(value));
