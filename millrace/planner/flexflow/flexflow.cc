@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/base/clock.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/flexflow/soap_search.h"
@@ -16,12 +15,9 @@ namespace millrace::internal {
 namespace {
 
 // Work that a search may do, seconds on most machines. It ends searches at the same proposal
-// everywhere, which processes that plan alike count on; the clock is for machines so slow or busy
-// that it would take too long.
+// everywhere, which processes that plan alike count on. No clock may end a search.
 constexpr int64_t kTasksOverStages = 4'000'000;
 constexpr int64_t kTasksOverStrategies = 8'000'000;
-constexpr double kMostSeconds = 6;
-constexpr double kMostSecondsOverStages = 2;
 constexpr int64_t kProposalsAnOperator = 1000;
 // Layers x workers up to which PipeDream's plan, which is planned at once, is a start, too.
 constexpr int64_t kPipedreamAtMost = 20'000;
@@ -79,24 +75,21 @@ std::vector<int> offered_parts(const PlanRequest& request) {
 }
 
 // A chain over stages for each number of parts, which share the work of `limits`; `plan` becomes
-// the best that beats it. Whether the clock ended one.
-bool try_splits(const PlanRequest& request, SearchLimits limits, Plan& plan) {
+// the best that beats it.
+void try_splits(const PlanRequest& request, SearchLimits limits, Plan& plan) {
   const std::vector<int> offered = offered_parts(request);
   limits.simulated_tasks /= std::max<int64_t>(1, std::ssize(offered));
-  bool clock_ended = false;
   for (const int parts : offered) {
     const SoapProblem problem =
         soap_problem(profile_of_part(request.profile, parts, request.cluster),
                      cluster_of_replicas(request.cluster, parts), request.workers / parts);
     const SearchResult found = search_stages(problem, best_start(problem), limits);
-    clock_ended = clock_ended || found.clock_ended;
     if (found.best_s < plan.objective_s) {
       plan = split_plan(plan_of(problem, request.profile, stages_of(problem, found.best).value()),
                         parts);
       plan.objective_s = found.best_s;
     }
   }
-  return clock_ended;
 }
 
 }  // namespace
@@ -109,20 +102,17 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
                     "straight; remove these settings or use planner `pipedream`",
                     name));
   }
-  const double begin_s = monotonic_s();
   const SoapProblem problem = soap_problem(request.profile, request.cluster, request.workers);
   const SoapStages start = best_start(problem, pipedream_stages(problem, request));
 
   SearchLimits limits;
   limits.proposals = kProposalsAnOperator * static_cast<int64_t>(problem.operators.size());
   limits.simulated_tasks = kTasksOverStages;
-  limits.until_s = begin_s + kMostSecondsOverStages;
   const SearchResult staged = search_stages(problem, start, limits);
   SoapStages stages = stages_of(problem, staged.best).value();
   double stages_s = staged.best_s;
 
   limits.simulated_tasks = kTasksOverStrategies;
-  limits.until_s = begin_s + kMostSeconds;
   limits.free_placement = free_placement;
   const SearchResult general = search_strategies(problem, staged.best, limits);
   if (std::optional<SoapStages> said = stages_of(problem, general.best)) {
@@ -136,8 +126,7 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
   Plan plan = plan_of(problem, request.profile, stages);
   plan.objective_s = stages_s;
   limits.simulated_tasks = kTasksOverStages;
-  limits.until_s += kMostSecondsOverStages;
-  const bool splits_cut_short = try_splits(request, limits, plan);
+  try_splits(request, limits, plan);
   if (general.best_s < plan.objective_s) {
     plan.notes.push_back(
         fmt::format("a strategy that parallelizes each operator separately takes {}, {:.2f}x as "
@@ -151,12 +140,6 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
         fmt::format("{} layers were planned as {} operators by merging adjacent layers; the layers "
                     "of one operator are parallelized in the same way",
                     request.profile.layers.size(), problem.operators.size()));
-  }
-  if (staged.clock_ended || general.clock_ended || splits_cut_short) {
-    plan.notes.push_back(
-        fmt::format("the search reached its time limit after {} of at most {} proposals; this is "
-                    "the best plan found, and another machine may find a different one",
-                    staged.proposals + general.proposals, 2 * limits.proposals));
   }
   return plan;
 }

@@ -5,7 +5,6 @@
 #include <numeric>
 #include <utility>
 
-#include "millrace/base/clock.h"
 #include "millrace/base/random.h"
 
 namespace millrace::internal {
@@ -31,16 +30,12 @@ template <typename Propose, typename Keep>
 SearchResult anneal(const SoapProblem& problem, const Strategy& start, const SearchLimits& limits,
                     const char* chain, const Propose& propose, const Keep& keep) {
   TaskGraph graph(problem, start);
-  SearchResult result{start, graph.cost_s(), graph.cost_s(), 0, false};
+  SearchResult result{start, graph.cost_s(), graph.cost_s(), 0};
   const RandomKey key = RandomKey(limits.seed).with("flexflow").with(chain);
   const double beta = limits.beta / graph.cost_s();
   const auto work = [&graph] { return graph.num_simulated() + graph.num_shifted() / 4; };
   for (; result.proposals < limits.proposals && work() < limits.simulated_tasks;
        ++result.proposals) {
-    if (monotonic_s() > limits.until_s) {
-      result.clock_ended = true;
-      break;
-    }
     Draws draws(key, result.proposals);
     const double old_s = graph.cost_s();
     const std::vector<TaskGraph::Edit> edits = propose(draws, graph.strategy());

@@ -20,7 +20,6 @@ struct SearchLimits {
   int64_t proposals = 4000;
   // Four that are shifted count as one, about what they take. The last proposal may pass it.
   int64_t simulated_tasks = int64_t{1} << 62;
-  double until_s = 1e300;  // of monotonic_s()
   uint64_t seed = 1;
   double beta = 200;            // over the start's cost
   bool free_placement = false;  // parts on any different devices, instead of a run of them
@@ -31,10 +30,9 @@ struct SearchResult {
   double best_s = 0;
   double start_s = 0;
   int64_t proposals = 0;
-  bool clock_ended = false;  // the clock decided, so that another machine may find another answer
 };
 
-// Equal arguments give equal answers unless the clock ends the search.
+// Equal arguments give equal answers.
 SearchResult search_strategies(const SoapProblem& problem, const Strategy& start,
                                const SearchLimits& limits);
 

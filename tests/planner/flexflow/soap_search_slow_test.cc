@@ -57,10 +57,6 @@ TEST(SoapSearch, IsNeverWorseThanItsStartAndTellsTheCostOfItsBest) {
     EXPECT_EQ(result.proposals, 20);
     const SearchResult again = search_strategies(problem, start, limits);
     EXPECT_EQ(again.best, result.best);
-    limits.until_s = 0;
-    const SearchResult late = search_strategies(problem, start, limits);
-    EXPECT_TRUE(late.clock_ended);
-    EXPECT_EQ(late.best, start);
   }
 }
 
@@ -74,7 +70,6 @@ TEST(SoapSearch, EndsWhenItHasSimulatedEnough) {
   const SearchResult result = search_strategies(problem, data_parallel_strategy(problem), limits);
   EXPECT_GT(result.proposals, 10);
   EXPECT_LT(result.proposals, 200);
-  EXPECT_FALSE(result.clock_ended);
 }
 
 // Against every plan of stages: all cuts and replicas.
