@@ -16,6 +16,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/random.h"
+#include "millrace/base/scratch_folder.h"
 #include "millrace/core/cluster.h"
 #include "millrace/model/layers.h"
 #include "millrace/schedule/registry.h"
@@ -33,13 +34,10 @@ using testing::state_of;
 
 // Links of no cost, so that no run measures them first.
 std::string cluster_file() {
+  static const ScratchFolder folder;
   static const std::string file = [] {
-    const std::string path = (std::filesystem::temp_directory_path() /
-                              ("millrace-schedules-" + std::to_string(::getpid())))
-                                 .string() +
-                             ".json";
+    std::string path = folder.file("cluster.json");
     write_file_atomically(path, to_json(to_value(free_cluster(8))));
-    std::atexit([] { std::filesystem::remove(cluster_file()); });
     return path;
   }();
   return file;
