@@ -35,6 +35,7 @@ include(EmbedAssets)
 # libmillrace_core: everything that needs no libtorch.
 millrace_folder(base)
 millrace_folder(core)
+millrace_folder(kernels)
 millrace_folder(transport)
 millrace_folder(collective VECTORIZE)
 millrace_folder(schedule DEPS collective transport)
@@ -51,7 +52,7 @@ millrace_embed_assets(millrace_folder_report "${PROJECT_SOURCE_DIR}/millrace/rep
   uPlot.iife.min.js=kPlotScript uPlot.min.css=kPlotStyle uPlot.LICENSE.txt=kPlotLicence)
 
 # libmillrace: the runtime, on libtorch.
-millrace_folder(model TORCH VECTORIZE)
+millrace_folder(model TORCH VECTORIZE DEPS kernels)
 millrace_folder(data TORCH VECTORIZE DEPS model)
 millrace_folder(optim TORCH VECTORIZE DEPS model)
 millrace_folder(comm TORCH VECTORIZE DEPS transport collective)

@@ -48,9 +48,33 @@ function(millrace_folder name)
   if(name STREQUAL "comm")
     millrace_optional_backends()
     list(FILTER sources EXCLUDE REGEX "/comm/(mpi/|c10d/nccl_)")
+  elseif(name STREQUAL "kernels")
+    millrace_simd_objects()
+    list(FILTER sources EXCLUDE REGEX "/kernels/simd/")
   endif()
   millrace_objects(${name} ${arg_UNPARSED_ARGUMENTS} SOURCES ${sources})
   millrace_tests(${name} LABEL ${label})
+endfunction()
+
+# Compiles millrace/kernels/simd once per instruction set. They are linked from the narrowest to the
+# widest, so that the linker keeps the most portable copy of an inline function that they share.
+function(millrace_simd_objects)
+  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/millrace/kernels/simd/*.cc")
+  set(sets portable)
+  if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
+    list(APPEND sets avx2 avx512)
+  endif()
+  set(avx2_flags -mavx2 -mfma)
+  set(avx512_flags -mavx512f -mavx512dq -mfma)
+  foreach(set IN LISTS sets)
+    set(target millrace_simd_${set})
+    add_library(${target} OBJECT ${sources})
+    millrace_unity(${target} ${sources})
+    target_compile_definitions(${target} PRIVATE MILLRACE_TARGET=${set})
+    target_compile_options(${target} PRIVATE ${${set}_flags} -ffp-contract=fast $<$<CONFIG:Release>:-O3>)
+    target_link_libraries(${target} PRIVATE millrace_common)
+    target_link_libraries(millrace_core PRIVATE ${target})  # after all of the library's own objects
+  endforeach()
 endfunction()
 
 # MPI is a library of its own that comm/engines.cc loads on demand, so that Millrace starts on

@@ -42,6 +42,7 @@ struct Model {
   // Of the parameters. Unset: that of the input or, if that is int64, of the first layer's output.
   std::optional<at::ScalarType> parameter_dtype{};
   std::shared_ptr<const ConvertedParts> converted{};  // null for a model written in C++
+  CpuKernels kernels = CpuKernels::kAuto;             // a run sets it to [train] kernels
 
   // Adds a layer after the last one, or after those that it is to take its inputs from. Returns its
   // index.

@@ -113,10 +113,15 @@ struct CompiledGraph::Step {
         stack[i] = device;
       }
     }
+    std::optional<Tensors> results;
     if (kernel != nullptr) {
-      Tensors results = kernel({context, layer, stack, outputs});
-      stack.assign(std::make_move_iterator(results.begin()),
-                   std::make_move_iterator(results.end()));
+      results = kernel({context, layer, stack, outputs});
+    } else if (op.cpu_kernel != nullptr && context.kernels != CpuKernels::kLibtorch) {
+      results = op.cpu_kernel({context, layer, stack, outputs});
+    }
+    if (results) {
+      stack.assign(std::make_move_iterator(results->begin()),
+                   std::make_move_iterator(results->end()));
     } else if (shortcut != nullptr && shortcut(stack)) {
       stack.resize(1);
     } else {

@@ -20,10 +20,10 @@ std::map<std::string, std::pair<const char*, Kernel>>& internal_operators() {
   return operators;
 }
 
-// Likewise.
-std::map<std::string, Kernel>& device_kernels() {
-  static std::map<std::string, Kernel> kernels;
-  return kernels;
+// Likewise. Only the kernels of an entry are set.
+std::map<std::string, GraphOperator>& replacements() {
+  static std::map<std::string, GraphOperator> operators;
+  return operators;
 }
 
 Tensors all_reduce_kernel(const KernelCall& call) {
@@ -53,7 +53,13 @@ InternalOperator::InternalOperator(const char* schema, Kernel kernel) {
   internal_operators()[std::string(schema, std::strcspn(schema, "("))] = {schema, kernel};
 }
 
-DeviceKernel::DeviceKernel(const char* name, Kernel kernel) { device_kernels()[name] = kernel; }
+DeviceKernel::DeviceKernel(const char* name, Kernel kernel) {
+  replacements()[name].device_kernel = kernel;
+}
+
+CpuKernel::CpuKernel(const char* name, PartialKernel kernel) {
+  replacements()[name].cpu_kernel = kernel;
+}
 
 const c10::FunctionSchema& GraphOperator::schema() const {
   return handle == nullptr ? *kernel_schema : handle->schema();
@@ -81,9 +87,10 @@ GraphOperator find_graph_operator(const std::string& name) {
         ErrorCode::kBadFile,
         fmt::format("this libtorch has no operator {}; convert the model again", in_quotes(name)));
   }
-  const auto replaced = device_kernels().find(c10::toString(op->operator_name()));
-  return {.handle = std::make_shared<c10::OperatorHandle>(*op),
-          .device_kernel = replaced == device_kernels().end() ? nullptr : replaced->second};
+  const auto replaced = replacements().find(c10::toString(op->operator_name()));
+  GraphOperator found = replaced == replacements().end() ? GraphOperator() : replaced->second;
+  found.handle = std::make_shared<c10::OperatorHandle>(*op);
+  return found;
 }
 
 bool is_exclusive(const at::Tensor& tensor) {

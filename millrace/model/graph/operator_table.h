@@ -13,6 +13,7 @@
 #include <ATen/core/stack.h>
 
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "millrace/model/graph/graph.h"
@@ -51,12 +52,20 @@ struct DeviceKernel {
   DeviceKernel(const char* name, Kernel kernel);
 };
 
+// Likewise in passes on the CPU, unless the context asks for libtorch's kernels. It returns nothing
+// for arguments that it does not handle, wrong ones included; libtorch's operator then runs.
+using PartialKernel = std::optional<Tensors> (*)(const KernelCall& call);
+struct CpuKernel {
+  CpuKernel(const char* name, PartialKernel kernel);
+};
+
 // Either `kernel` and its schema are set, or `handle`.
 struct GraphOperator {
   Kernel kernel = nullptr;
   std::shared_ptr<const c10::FunctionSchema> kernel_schema{};
   std::shared_ptr<const c10::OperatorHandle> handle{};
-  Kernel device_kernel = nullptr;  // see DeviceKernel
+  Kernel device_kernel = nullptr;      // see DeviceKernel
+  PartialKernel cpu_kernel = nullptr;  // see CpuKernel
 
   const c10::FunctionSchema& schema() const;
   bool is_random() const;  // draws from PyTorch's generator

@@ -1,0 +1,54 @@
+// Millrace's float32 kernels for the CPU work on plain arrays, in the calling thread. The sources
+// in simd/ are compiled once per instruction set, each time into a namespace of that name. A Kernel
+// calls the version for the widest set that the processor has.
+//
+// Equal arguments give equal bits on one instruction set.
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <type_traits>
+#include <utility>
+#include <vector>
+
+namespace millrace::kernels {
+
+enum class InstructionSet { kPortable, kAvx2, kAvx512 };
+
+const char* name_of(InstructionSet set);  // "portable", "avx2", "avx512"
+// Those that this processor has, from the narrowest to the widest.
+const std::vector<InstructionSet>& instruction_sets();
+
+template <typename Signature>
+struct Kernel {
+  std::array<Signature*, 3> versions;
+
+  Signature& on(InstructionSet set) const { return *versions[static_cast<std::size_t>(set)]; }
+  template <typename... Arguments>
+  decltype(auto) operator()(Arguments&&... arguments) const {
+    return on(instruction_sets().back())(std::forward<Arguments>(arguments)...);
+  }
+};
+
+}  // namespace millrace::kernels
+
+// Declares the Kernel `name` and its versions, which a source in simd/ defines.
+#if defined(__x86_64__)
+#define MILLRACE_KERNEL(name, ...)        \
+  namespace portable {                    \
+  std::type_identity_t<__VA_ARGS__> name; \
+  }                                       \
+  namespace avx2 {                        \
+  std::type_identity_t<__VA_ARGS__> name; \
+  }                                       \
+  namespace avx512 {                      \
+  std::type_identity_t<__VA_ARGS__> name; \
+  }                                       \
+  inline constexpr Kernel<__VA_ARGS__> name = {{&portable::name, &avx2::name, &avx512::name}}
+#else
+#define MILLRACE_KERNEL(name, ...)        \
+  namespace portable {                    \
+  std::type_identity_t<__VA_ARGS__> name; \
+  }                                       \
+  inline constexpr Kernel<__VA_ARGS__> name = {{&portable::name}}
+#endif

@@ -1,0 +1,65 @@
+// Matrix multiplication.
+#pragma once
+
+#include <cstdint>
+
+#include "millrace/kernels/kernel.h"
+
+namespace millrace::kernels {
+
+// Element (i, j) is data[i * row_stride + j * column_stride].
+struct MatrixView {
+  const float* data = nullptr;
+  int64_t row_stride = 0;
+  int64_t column_stride = 1;
+
+  MatrixView from(int64_t row, int64_t column) const {
+    return {data + row * row_stride + column * column_stride, row_stride, column_stride};
+  }
+  MatrixView transposed() const { return {data, column_stride, row_stride}; }
+};
+
+// Where a product goes: out = product + addend. Rows of both are contiguous. The addend may be
+// null, `out` itself, or a bias with a stride of zero.
+struct ProductOutput {
+  float* out = nullptr;
+  int64_t stride = 0;
+  const float* addend = nullptr;
+  int64_t addend_stride = 0;
+
+  ProductOutput from(int64_t row, int64_t column) const {
+    return {out + row * stride + column, stride,
+            addend == nullptr ? nullptr : addend + row * addend_stride + column, addend_stride};
+  }
+  ProductOutput accumulating() const { return {out, stride, out, stride}; }
+};
+
+struct ProductSize {
+  int64_t rows = 0;
+  int64_t columns = 0;
+  int64_t depth = 0;  // the columns of the left matrix, and the rows of the right one
+};
+
+// How a product is cut into blocks. Any positive values are valid, and only `depth_block` changes
+// the result's rounding.
+struct MatmulSchedule {
+  int64_t row_block = 2048;
+  int64_t column_block = 256;
+  int64_t depth_block = 256;
+  int64_t tile_rows = 6;     // at most; the registers may hold fewer
+  int64_t tile_vectors = 0;  // likewise; 0 is the instruction set's default
+  bool packs_left = false;   // also a left matrix with contiguous rows
+  bool prefetches = true;    // the right matrix's next block
+};
+
+struct Matmul {
+  ProductSize size;  // all positive
+  MatrixView left;
+  MatrixView right;
+  ProductOutput output;
+  MatmulSchedule schedule = {};
+};
+
+MILLRACE_KERNEL(matmul, void(const Matmul&));
+
+}  // namespace millrace::kernels

@@ -1,0 +1,110 @@
+// The vector type of the instruction set that is being compiled for. It is the compiler's own, so
+// arithmetic, comparisons and ?: work on it, and a * b + c is one fused multiply-add.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <cstring>
+#include <memory>
+#include <new>
+#include <utility>
+
+#if defined(__AVX2__)
+#include <immintrin.h>
+#endif
+
+#ifndef MILLRACE_TARGET
+#define MILLRACE_TARGET portable
+#endif
+
+namespace millrace::kernels::MILLRACE_TARGET {
+
+#if defined(__AVX512F__)
+inline constexpr int64_t kLanes = 16;
+#elif defined(__AVX2__)
+inline constexpr int64_t kLanes = 8;
+#else
+inline constexpr int64_t kLanes = 4;
+#endif
+inline constexpr int64_t kLineFloats = 16;  // in a cache line
+
+using Vector = float __attribute__((vector_size(4 * kLanes)));
+using IntVector = int32_t __attribute__((vector_size(4 * kLanes)));
+
+constexpr int64_t divide_up(int64_t count, int64_t unit) { return (count + unit - 1) / unit; }
+constexpr int64_t round_up(int64_t count, int64_t unit) { return divide_up(count, unit) * unit; }
+
+inline Vector broadcast(float value) { return value - Vector{}; }
+
+inline IntVector lane_numbers() {
+  return []<int... kLane>(std::integer_sequence<int, kLane...>) { return IntVector{kLane...}; }
+  (std::make_integer_sequence<int, kLanes>());
+}
+
+// Unlike memcpy, access through this type tells the compiler that only floats change.
+using UnalignedVector = float __attribute__((vector_size(4 * kLanes), aligned(4)));
+inline Vector load(const float* from) { return *reinterpret_cast<const UnalignedVector*>(from); }
+inline void store(float* to, Vector value) { *reinterpret_cast<UnalignedVector*>(to) = value; }
+
+// The first min(count, kLanes) elements, for count >= 0. The other lanes are loaded as zeros.
+inline Vector load(const float* from, int64_t count) {
+  if (count >= kLanes) {
+    return load(from);
+  }
+#if defined(__AVX512F__)
+  return _mm512_maskz_loadu_ps(static_cast<__mmask16>((1U << count) - 1), from);
+#elif defined(__AVX2__)
+  return _mm256_maskload_ps(from, __m256i(lane_numbers() < static_cast<int32_t>(count)));
+#else
+  Vector value{};
+  std::memcpy(&value, from, sizeof(float) * count);
+  return value;
+#endif
+}
+
+inline void store(float* to, Vector value, int64_t count) {
+  if (count >= kLanes) {
+    store(to, value);
+    return;
+  }
+#if defined(__AVX512F__)
+  _mm512_mask_storeu_ps(to, static_cast<__mmask16>((1U << count) - 1), value);
+#else
+  for (int64_t i = 0; i < count; ++i) {  // AMD's masked stores are slower than this
+    to[i] = value[i];
+  }
+#endif
+}
+
+inline float sum_of_lanes(Vector value) {
+  float sum = 0;
+  for (int64_t i = 0; i < kLanes; ++i) {
+    sum += value[i];
+  }
+  return sum;
+}
+
+inline Vector maximum(Vector a, Vector b) { return a > b ? a : b; }  // b if either is NaN
+
+inline float maximum_of_lanes(Vector value) {
+  float most = value[0];
+  for (int64_t i = 1; i < kLanes; ++i) {
+    most = std::max(most, value[i]);
+  }
+  return most;
+}
+
+// Uninitialized floats that start on a cache line.
+class Scratch {
+ public:
+  explicit Scratch(int64_t count) : memory_(new float[count + kLineFloats]) {}
+  float* data() const {
+    const auto past_line = reinterpret_cast<uintptr_t>(memory_.get()) / sizeof(float) % kLineFloats;
+    return memory_.get() + (kLineFloats - past_line);
+  }
+
+ private:
+  std::unique_ptr<float[]> memory_;
+};
+
+}  // namespace millrace::kernels::MILLRACE_TARGET

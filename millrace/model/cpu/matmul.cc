@@ -1,0 +1,106 @@
+// libtorch's matrix multiplications on Millrace's kernel.
+#include "millrace/kernels/matmul.h"
+
+#include <ATen/Context.h>
+#include <ATen/ops/empty.h>
+
+#include "millrace/model/cpu/tensors.h"
+#include "millrace/model/graph/operator_table.h"
+
+namespace millrace::internal {
+namespace {
+
+// MKL is tuned for Intel's processors. The portable kernel is slower than any BLAS.
+bool own_matmul_is_faster() {
+#if defined(__x86_64__)
+  static const bool faster =
+      kernels::instruction_sets().size() > 1 && !(at::hasMKL() && __builtin_cpu_is("intel"));
+  return faster;
+#else
+  return false;
+#endif
+}
+
+bool can_multiply(const at::Tensor& left, const at::Tensor& right, int64_t dims) {
+  return own_matmul_is_faster() && is_cpu_float(left, dims) && is_cpu_float(right, dims) &&
+         left.size(-1) == right.size(-2);
+}
+
+bool has_no_factors(const KernelCall& call) {
+  return call.arguments[3].toScalar().equal(1) && call.arguments[4].toScalar().equal(1);
+}
+
+kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& right,
+                                   const at::Tensor& out) {
+  return {{left.size(-2), right.size(-1), left.size(-1)},
+          matrix_of(left),
+          matrix_of(right),
+          {out.data_ptr<float>(), out.stride(-2)}};
+}
+
+at::Tensor new_product(const at::Tensor& left, const at::Tensor& right, const float* bias) {
+  at::Tensor out = at::empty({left.size(0), right.size(1)}, left.options());
+  kernels::Matmul product = product_of_tensors(left, right, out);
+  product.output.addend = bias;
+  kernels::matmul(product);
+  return out;
+}
+
+std::optional<Tensors> cpu_mm(const KernelCall& call) {
+  if (!can_multiply(call.tensor(0), call.tensor(1), 2)) {
+    return std::nullopt;
+  }
+  return Tensors{new_product(call.tensor(0), call.tensor(1), nullptr)};
+}
+
+std::optional<Tensors> cpu_addmm(const KernelCall& call) {
+  const at::Tensor& bias = call.tensor(0);
+  const at::Tensor& right = call.tensor(2);
+  if (!can_multiply(call.tensor(1), right, 2) || !has_no_factors(call) || !is_cpu_float(bias, 1) ||
+      !bias.is_contiguous() || bias.size(0) != right.size(1)) {
+    return std::nullopt;
+  }
+  return Tensors{new_product(call.tensor(1), right, floats_or_null(bias))};
+}
+
+std::optional<Tensors> cpu_addmm_in_place(const KernelCall& call) {
+  const at::Tensor& sum = call.tensor(0);
+  const at::Tensor& left = call.tensor(1);
+  const at::Tensor& right = call.tensor(2);
+  if (!can_multiply(left, right, 2) || !has_no_factors(call) || !is_cpu_float(sum, 2) ||
+      sum.size(0) != left.size(0) || sum.size(1) != right.size(1) ||
+      (sum.stride(1) != 1 && sum.stride(0) != 1)) {
+    return std::nullopt;
+  }
+  kernels::Matmul product = sum.stride(1) == 1 ? product_of_tensors(left, right, sum)
+                                               : product_of_tensors(right.t(), left.t(), sum.t());
+  product.output = product.output.accumulating();
+  kernels::matmul(product);
+  return Tensors{sum};
+}
+
+std::optional<Tensors> cpu_bmm(const KernelCall& call) {
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  if (!can_multiply(left, right, 3) || left.size(0) != right.size(0)) {
+    return std::nullopt;
+  }
+  at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());
+  const kernels::Matmul first = product_of_tensors(left, right, out);
+  for (int64_t n = 0; n < left.size(0); ++n) {
+    kernels::Matmul product = first;
+    product.left.data += n * left.stride(0);
+    product.right.data += n * right.stride(0);
+    product.output.out += n * out.stride(0);
+    kernels::matmul(product);
+  }
+  return Tensors{std::move(out)};
+}
+
+const CpuKernel kCpuMm("aten::mm", &cpu_mm);
+const CpuKernel kCpuAddmm("aten::addmm", &cpu_addmm);
+const CpuKernel kCpuAddmmInPlace("aten::addmm_", &cpu_addmm_in_place);
+const CpuKernel kCpuBmm("aten::bmm", &cpu_bmm);
+
+}  // namespace
+}  // namespace millrace::internal

@@ -1,0 +1,34 @@
+// Between tensors and the plain arrays of millrace/kernels. Private to `model`.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include "millrace/kernels/matmul.h"
+
+namespace millrace::internal {
+
+// Whether a kernel can read it: float32 in host memory, with elements.
+inline bool is_cpu_float(const at::Tensor& tensor) {
+  return tensor.defined() && tensor.is_cpu() && tensor.scalar_type() == at::kFloat &&
+         tensor.layout() == at::kStrided && !tensor.is_neg() && tensor.numel() > 0;
+}
+inline bool is_cpu_float(const at::Tensor& tensor, int64_t dims) {
+  return is_cpu_float(tensor) && tensor.dim() == dims;
+}
+
+// Of an optional argument; undefined for None.
+inline at::Tensor tensor_or_undefined(const c10::IValue& argument) {
+  return argument.isTensor() ? argument.toTensor() : at::Tensor();
+}
+
+inline const float* floats_or_null(const at::Tensor& tensor) {
+  return tensor.defined() ? tensor.const_data_ptr<float>() : nullptr;
+}
+
+// The last two dimensions.
+inline kernels::MatrixView matrix_of(const at::Tensor& tensor) {
+  return {tensor.const_data_ptr<float>(), tensor.stride(-2),
+          tensor.size(-1) == 1 ? 1 : tensor.stride(-1)};
+}
+
+}  // namespace millrace::internal
