@@ -1,0 +1,55 @@
+// Two-dimensional convolution without groups, and its gradients. All arrays are contiguous: images
+// are [batch, channels, height, width] and weights [out channels, in channels, height, width].
+#pragma once
+
+#include <cstdint>
+
+#include "millrace/kernels/kernel.h"
+
+namespace millrace::kernels {
+
+struct ConvAxis {
+  int64_t size = 1;  // of the input
+  int64_t kernel = 1;
+  int64_t stride = 1;
+  int64_t padding = 0;
+  int64_t dilation = 1;
+
+  int64_t span() const { return dilation * (kernel - 1) + 1; }  // at most size + 2 * padding
+  int64_t out() const { return (size + 2 * padding - span()) / stride + 1; }
+};
+
+struct ConvShape {
+  int64_t batch = 1;
+  int64_t in_channels = 1;
+  int64_t out_channels = 1;
+  ConvAxis height;
+  ConvAxis width;
+
+  int64_t taps() const { return height.kernel * width.kernel; }
+  int64_t in_pixels() const { return height.size * width.size; }
+  int64_t out_pixels() const { return height.out() * width.out(); }
+};
+
+// From input, weight and bias, which may be null.
+using ConvForward = void(const ConvShape& shape, const float* input, const float* weight,
+                         const float* bias, float* output);
+using ConvInputGradient = void(const ConvShape& shape, const float* gradient, const float* weight,
+                               float* input_gradient);
+// Adds to `sum`.
+using ConvWeightGradient = void(const ConvShape& shape, const float* input, const float* gradient,
+                                float* sum);
+
+MILLRACE_KERNEL(direct_forward, ConvForward);
+MILLRACE_KERNEL(direct_input_gradient, ConvInputGradient);
+MILLRACE_KERNEL(direct_weight_gradient, ConvWeightGradient);
+
+// Only for 3 x 3 and 5 x 5 kernels without stride or dilation.
+bool winograd_applies(const ConvShape& shape);
+// Whether it applies and is expected to be faster than the direct method.
+bool winograd_is_faster(const ConvShape& shape);
+MILLRACE_KERNEL(winograd_forward, ConvForward);
+MILLRACE_KERNEL(winograd_input_gradient, ConvInputGradient);
+MILLRACE_KERNEL(winograd_weight_gradient, ConvWeightGradient);
+
+}  // namespace millrace::kernels

@@ -1,0 +1,324 @@
+// Convolution as a matrix product of pixels by channels. The matrix of patches is never built: the
+// product reads the padded images through tables of offsets. Kernel size, stride and dilation only
+// change the tables, and few input channels waste no lanes.
+#include <vector>
+
+#include "millrace/kernels/convolution.h"
+#include "millrace/kernels/simd/tile.h"
+#include "millrace/kernels/simd/transpose.h"
+
+namespace millrace::kernels::MILLRACE_TARGET {
+namespace {
+
+using Offsets = std::vector<int64_t>;
+
+constexpr int64_t kPixelBlock = 384;
+constexpr int64_t kDepthBlock = 256;
+constexpr int64_t kPanelsPerBlock = 128 / kPanelColumns;
+
+Offsets multiples(int64_t count, int64_t step) {
+  Offsets offsets(count);
+  for (int64_t i = 0; i < count; ++i) {
+    offsets[i] = i * step;
+  }
+  return offsets;
+}
+
+// Every sum of one offset from each list; the last list varies fastest.
+Offsets grid(const Offsets& outer, const Offsets& middle, const Offsets& inner) {
+  Offsets offsets;
+  offsets.reserve(outer.size() * middle.size() * inner.size());
+  for (const int64_t a : outer) {
+    for (const int64_t b : middle) {
+      for (const int64_t c : inner) {
+        offsets.push_back(a + b + c);
+      }
+    }
+  }
+  return offsets;
+}
+
+int64_t images_per_chunk(int64_t batch, int64_t pixels) {
+  return divide_up(batch, divide_up(batch, divide_up(kPixelBlock, pixels)));
+}
+
+// Three vectors in one panel are faster than two and one.
+int64_t panel_width_for(int64_t columns) {
+  return divide_up(columns, kLanes) == 3 ? 3 * kLanes : kPanelColumns;
+}
+
+struct PaddedAxis {
+  int64_t size;
+  int64_t before;
+  int64_t padded;
+};
+
+// A few images with zeros around them.
+class PaddedImages {
+ public:
+  PaddedImages(int64_t images, int64_t channels, PaddedAxis height, PaddedAxis width)
+      : channels_(channels),
+        height_(height),
+        width_(width),
+        copy_(height.padded > height.size || width.padded > width.size ? images * image() : 0) {}
+
+  int64_t row() const { return width_.padded; }
+  int64_t plane() const { return height_.padded * row(); }
+  int64_t image() const { return channels_ * plane(); }
+
+  const float* load(const float* batch, int64_t first, int64_t count) {
+    const float* from = batch + first * channels_ * height_.size * width_.size;
+    if (copy_.empty()) {
+      return from;
+    }
+    for (int64_t c = 0; c < count * channels_; ++c) {
+      float* to = copy_.data() + c * plane() + height_.before * row() + width_.before;
+      for (int64_t y = 0; y < height_.size; ++y, from += width_.size) {
+        std::copy_n(from, width_.size, to + y * row());
+      }
+    }
+    return copy_.data();
+  }
+
+ private:
+  int64_t channels_;
+  PaddedAxis height_;
+  PaddedAxis width_;
+  std::vector<float> copy_;
+};
+
+// The patches of a chunk of input images: a row per output pixel, a column per weight of a filter.
+struct Patches {
+  explicit Patches(const ConvShape& s)
+      : chunk(images_per_chunk(s.batch, s.out_pixels())),
+        images(chunk, s.in_channels,
+               {s.height.size, s.height.padding, s.height.size + 2 * s.height.padding},
+               {s.width.size, s.width.padding, s.width.size + 2 * s.width.padding}),
+        pixels(grid(multiples(chunk, images.image()),
+                    multiples(s.height.out(), s.height.stride * images.row()),
+                    multiples(s.width.out(), s.width.stride))),
+        weights(grid(multiples(s.in_channels, images.plane()),
+                     multiples(s.height.kernel, s.height.dilation * images.row()),
+                     multiples(s.width.kernel, s.width.dilation))) {}
+
+  int64_t chunk;
+  PaddedImages images;
+  Offsets pixels;
+  Offsets weights;
+};
+
+void multiply_gathered(const ProductSize& size, const GatheredMatrix& left, const Panels& right,
+                       const ProductOutput& output) {
+  const int64_t depth = divide_up(size.depth, divide_up(size.depth, kDepthBlock));
+  const int64_t columns = kPanelsPerBlock * right.width;
+  for (int64_t j = 0; j < size.columns; j += columns) {
+    for (int64_t k = 0; k < size.depth; k += depth) {
+      multiply_block(
+          {size.rows, std::min(columns, size.columns - j), std::min(depth, size.depth - k)},
+          left.from(0, k), right.from(k, j), (k == 0 ? output : output.accumulating()).from(0, j));
+    }
+  }
+}
+
+// Writes a product whose rows are the pixels of images as [images, size.columns, pixels].
+void multiply_to_images(const ProductSize& size, const GatheredMatrix& left, const Panels& right,
+                        const float* bias, int64_t pixels, float* images) {
+  const int64_t channels = round_up(size.columns, kLanes);
+  const int64_t block = divide_up(size.rows, std::max<int64_t>(1, size.rows / kPixelBlock));
+  const Scratch product(block * channels);
+  std::vector<float> addend(bias, bias + (bias == nullptr ? 0 : size.columns));
+  addend.resize(channels);
+  for (int64_t first = 0; first < size.rows; first += block) {
+    const int64_t end = std::min(size.rows, first + block);
+    multiply_gathered({end - first, channels, size.depth}, left.from(first, 0), right,
+                      {product.data(), channels, bias == nullptr ? nullptr : addend.data(), 0});
+    for (int64_t i = first, count = 0; i < end; i += count) {
+      count = std::min(end - i, pixels - i % pixels);
+      transpose(product.data() + (i - first) * channels, channels, count, size.columns,
+                images + i / pixels * size.columns * pixels + i % pixels, pixels, Write::kExact);
+    }
+  }
+}
+
+// The input positions `first`, `first` + stride, and so on are read by the same taps. Their
+// gradient is a convolution of the output's, without stride.
+struct Phase {
+  int64_t first;
+  int64_t count;
+  Offsets taps;
+  Offsets shifts;  // per tap: the padded output position that reads `first` with it
+};
+
+PaddedAxis padded_gradient(const ConvAxis& axis) {
+  const int64_t before =
+      divide_up(std::max<int64_t>(0, axis.span() - 1 - axis.padding), axis.stride);
+  return {axis.out(), before, before + (axis.size - 1 + axis.padding) / axis.stride + 1};
+}
+
+// Those with taps. The shifts are multiplied by `unit`.
+std::vector<Phase> phases_of(const ConvAxis& axis, int64_t unit) {
+  std::vector<Phase> phases;
+  for (int64_t first = 0; first < std::min(axis.stride, axis.size); ++first) {
+    Phase phase{first, divide_up(axis.size - first, axis.stride), {}, {}};
+    for (int64_t tap = 0; tap < axis.kernel; ++tap) {
+      if (const int64_t at = first + axis.padding - tap * axis.dilation; at % axis.stride == 0) {
+        phase.taps.push_back(tap);
+        phase.shifts.push_back((at / axis.stride + padded_gradient(axis).before) * unit);
+      }
+    }
+    if (!phase.taps.empty()) {
+      phases.push_back(phase);
+    }
+  }
+  return phases;
+}
+
+class InputGradient {
+ public:
+  InputGradient(const ConvShape& shape, const float* weight)
+      : s_(shape),
+        chunk_(images_per_chunk(s_.batch, s_.out_pixels())),
+        images_(chunk_, s_.out_channels, padded_gradient(s_.height), padded_gradient(s_.width)),
+        width_(panel_width_for(s_.in_channels)),
+        packed_(s_.out_channels * s_.taps() * round_up(s_.in_channels, width_)) {
+    int64_t first_row = 0;
+    for (const Phase& y : phases_of(s_.height, images_.row())) {
+      for (const Phase& x : phases_of(s_.width, 1)) {
+        Offsets tap_rows = y.taps;
+        std::ranges::for_each(tap_rows, [this](int64_t& tap) { tap *= s_.width.kernel; });
+        parts_.push_back({y, x, first_row, grid({0}, tap_rows, x.taps),
+                          grid(multiples(chunk_, images_.image()),
+                               multiples(y.count, images_.row()), multiples(x.count, 1)),
+                          grid(multiples(s_.out_channels, images_.plane()), y.shifts, x.shifts)});
+        first_row += std::ssize(parts_.back().weights);
+      }
+    }
+    pack(weight);
+  }
+
+  void run(const float* gradient, float* result) {
+    const bool has_stride = s_.height.stride > 1 || s_.width.stride > 1;
+    const int64_t image = s_.in_channels * s_.in_pixels();
+    const Scratch dense(has_stride ? chunk_ * image : 0);
+    const Panels weights{packed_.data(), width_, s_.out_channels * s_.taps() * width_, width_};
+    for (int64_t first = 0; first < s_.batch; first += chunk_, result += chunk_ * image) {
+      const int64_t count = std::min(chunk_, s_.batch - first);
+      const float* padded = images_.load(gradient, first, count);
+      std::fill_n(result, has_stride ? count * image : 0, 0.0F);
+      for (const Part& part : parts_) {
+        const int64_t pixels = part.y.count * part.x.count;
+        multiply_to_images({count * pixels, s_.in_channels, std::ssize(part.weights)},
+                           {padded, part.pixels.data(), part.weights.data()},
+                           weights.from(part.first_row, 0), nullptr, pixels,
+                           has_stride ? dense.data() : result);
+        scatter(part, dense.data(), has_stride ? count * s_.in_channels : 0, result);
+      }
+    }
+  }
+
+ private:
+  struct Part {
+    Phase y;
+    Phase x;
+    int64_t first_row;  // in the packed weights
+    Offsets taps;       // in a filter
+    Offsets pixels;
+    Offsets weights;
+  };
+
+  // Rows by part, output channel and tap; a column per input channel.
+  void pack(const float* weight) const {
+    const Scratch by_tap(s_.taps() * width_);
+    for (int64_t o = 0; o < s_.out_channels; ++o) {
+      for (int64_t c = 0; c < s_.in_channels; c += width_) {
+        const int64_t channels = std::min(width_, s_.in_channels - c);
+        transpose(weight + (o * s_.in_channels + c) * s_.taps(), s_.taps(), channels, s_.taps(),
+                  by_tap.data(), width_, Write::kWholeVectors);
+        for (const Part& part : parts_) {
+          float* to = packed_.data() + c * s_.out_channels * s_.taps() +
+                      (part.first_row + o * std::ssize(part.taps)) * width_;
+          for (const int64_t tap : part.taps) {
+            for (int64_t j = 0; j < channels; j += kLanes) {
+              store(to + j, load(by_tap.data() + tap * width_ + j));
+            }
+            to += width_;
+          }
+        }
+      }
+    }
+  }
+
+  void scatter(const Part& part, const float* from, int64_t planes, float* result) const {
+    for (int64_t p = 0; p < planes; ++p) {
+      for (int64_t y = part.y.first; y < s_.height.size; y += s_.height.stride) {
+        float* row = result + (p * s_.height.size + y) * s_.width.size;
+        for (int64_t x = part.x.first; x < s_.width.size; x += s_.width.stride) {
+          row[x] = *from++;
+        }
+      }
+    }
+  }
+
+  const ConvShape s_;
+  int64_t chunk_;
+  PaddedImages images_;
+  int64_t width_;  // of a panel
+  Scratch packed_;
+  std::vector<Part> parts_;
+};
+
+}  // namespace
+
+void direct_forward(const ConvShape& shape, const float* input, const float* weight,
+                    const float* bias, float* output) {
+  Patches patches(shape);
+  const int64_t depth = std::ssize(patches.weights);
+  const int64_t pixels = shape.out_pixels();
+  const int64_t width = panel_width_for(shape.out_channels);
+  const Scratch packed(depth * round_up(shape.out_channels, width));
+  const Panels filters =
+      pack_panels({weight, 1, depth}, depth, shape.out_channels, packed.data(), width);
+  for (int64_t first = 0; first < shape.batch; first += patches.chunk) {
+    const int64_t count = std::min(patches.chunk, shape.batch - first);
+    multiply_to_images(
+        {count * pixels, shape.out_channels, depth},
+        {patches.images.load(input, first, count), patches.pixels.data(), patches.weights.data()},
+        filters, bias, pixels, output + first * shape.out_channels * pixels);
+  }
+}
+
+void direct_input_gradient(const ConvShape& shape, const float* gradient, const float* weight,
+                           float* input_gradient) {
+  InputGradient(shape, weight).run(gradient, input_gradient);
+}
+
+// The transposed patches times the gradient, as pixels by channels.
+void direct_weight_gradient(const ConvShape& shape, const float* input, const float* gradient,
+                            float* sum) {
+  Patches patches(shape);
+  const int64_t rows = std::ssize(patches.weights);
+  const int64_t pixels = shape.out_pixels();
+  const int64_t channels = round_up(shape.out_channels, kLanes);
+  const int64_t width = panel_width_for(channels);
+  const int64_t depth = patches.chunk * pixels;
+  const Scratch packed(depth * round_up(channels, width));
+  const Scratch product(rows * channels);
+  const ProductOutput output{product.data(), channels};
+  for (int64_t first = 0; first < shape.batch; first += patches.chunk) {
+    const int64_t count = std::min(patches.chunk, shape.batch - first);
+    for (int64_t n = 0; n < count; ++n) {
+      for (int64_t c = 0; c < shape.out_channels; c += width) {
+        transpose(gradient + ((first + n) * shape.out_channels + c) * pixels, pixels,
+                  std::min(width, shape.out_channels - c), pixels,
+                  packed.data() + c * depth + n * pixels * width, width, Write::kWholeVectors);
+      }
+    }
+    multiply_gathered(
+        {rows, channels, count * pixels},
+        {patches.images.load(input, first, count), patches.weights.data(), patches.pixels.data()},
+        {packed.data(), width, depth * width, width}, first == 0 ? output : output.accumulating());
+  }
+  transpose(product.data(), channels, rows, shape.out_channels, sum, rows, Write::kAdd);
+}
+
+}  // namespace millrace::kernels::MILLRACE_TARGET
