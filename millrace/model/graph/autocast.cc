@@ -56,7 +56,7 @@ bool is_view_operator(const std::string& op) {
 }
 
 // PyTorch's lists name forward operators. Whatever no list names keeps float32, as it was traced.
-CastPolicy cast_policy(const GraphNode& node, bool is_builtin) {
+CastPolicy cast_policy(const GraphNode& node) {
 #define MILLRACE_OPERATOR_NAME(name, ...) #name,
   static const std::set<std::string> low = {
       AT_FORALL_LOWER_PRECISION_FP(MILLRACE_OPERATOR_NAME) "convolution_backward"};
@@ -73,9 +73,6 @@ CastPolicy cast_policy(const GraphNode& node, bool is_builtin) {
   }
   if (any_dtype.contains(name) || is_view_operator(node.op)) {
     return CastPolicy::kAsGiven;
-  }
-  if (is_builtin && softmax_dim_argument(node.op)) {
-    return CastPolicy::kLow;  // its kernels sum in float32, and its result is saved
   }
   if (float32.contains(name) || !is_elementwise(node.op) ||
       std::ranges::any_of(node.arguments, exceeds_float16)) {
@@ -97,8 +94,7 @@ bool takes_float32(const GraphNode& node, std::size_t argument) {
 
 class AutocastPass {
  public:
-  AutocastPass(LayerGraphs graphs, at::ScalarType low, bool is_builtin)
-      : graphs_(std::move(graphs)), low_(low), is_builtin_(is_builtin) {
+  AutocastPass(LayerGraphs graphs, at::ScalarType low) : graphs_(std::move(graphs)), low_(low) {
     from_weights_.insert(graphs_.weights.begin(), graphs_.weights.end());
     for (const auto& [value, constant] : graphs_.constants) {
       from_weights_.insert(value);
@@ -151,7 +147,7 @@ class AutocastPass {
       signals_.insert(node.outputs.begin(), node.outputs.end());
     }
     // Tables such as rotary angles need float32, and models turn autocast off for them.
-    const CastPolicy policy = is_signal ? cast_policy(node, is_builtin_) : CastPolicy::kAsGiven;
+    const CastPolicy policy = is_signal ? cast_policy(node) : CastPolicy::kAsGiven;
     if (policy == CastPolicy::kLikeValue) {
       node.arguments[0] = emit("aten::type_as", {node.arguments[0], node.arguments[1]});
     } else if (policy != CastPolicy::kAsGiven) {
@@ -214,7 +210,6 @@ class AutocastPass {
 
   LayerGraphs graphs_;
   at::ScalarType low_;
-  bool is_builtin_;
   Graph* graph_ = nullptr;  // that is being written
   std::map<GraphValue, GraphValue> low_copies_;
   std::map<GraphValue, GraphNode> views_;  // of graph_
@@ -253,9 +248,9 @@ LayerPtr autocast_layer(const GraphLayer& layer, at::ScalarType low, const Tenso
   LayerDefinition definition = layer.definition();
   definition.outputs = [outputs](const Layer&, const TensorSpecs&) { return outputs; };
   definition.split = nullptr;
-  definition.graphs = [graphs = layer.definition().graphs, low, inputs, outputs,
-                       is_builtin = is_builtin_graph_layer(layer)](std::size_t num_inputs) {
-    return AutocastPass(graphs(num_inputs), low, is_builtin).run(inputs, outputs);
+  definition.graphs = [graphs = layer.definition().graphs, low, inputs,
+                       outputs](std::size_t num_inputs) {
+    return AutocastPass(graphs(num_inputs), low).run(inputs, outputs);
   };
   return make_graph_layer(std::move(definition));
 }

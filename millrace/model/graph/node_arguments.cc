@@ -38,10 +38,8 @@ bool is_elementwise(const std::string& op) {
 }
 
 std::optional<std::size_t> softmax_dim_argument(const std::string& op) {
-  static const std::map<std::string, std::size_t> positions = {{"aten::_softmax", 1},
-                                                               {"aten::_safe_softmax", 1},
-                                                               {"aten::_softmax_backward_data", 2},
-                                                               {"millrace::softmax_backward", 2}};
+  static const std::map<std::string, std::size_t> positions = {
+      {"aten::_softmax", 1}, {"aten::_safe_softmax", 1}, {"aten::_softmax_backward_data", 2}};
   const auto found = positions.find(op);
   return found == positions.end() ? std::nullopt : std::optional(found->second);
 }

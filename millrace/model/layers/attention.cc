@@ -1,105 +1,49 @@
 // Causal self-attention over projected queries, keys and values. The projections are linear layers
 // of their own, so that a planner may cut between them and this layer knows no weights.
 //
-// Shapes: B samples, T positions, H heads, D elements a head, G = B x H.
-#include <ATen/ops/_softmax_backward_data.h>
+// Shapes: B samples, T positions, H heads, D elements a head.
 #include <fmt/format.h>
 
-#include <cmath>
-#include <limits>
 #include <utility>
 
-#include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
 namespace {
 
-// libtorch's operator takes the dtype, which a graph for all dtypes cannot name.
-Tensors softmax_backward_kernel(const KernelCall& call) {
-  return {at::_softmax_backward_data(call.tensor(0), call.tensor(1), call.integer(2),
-                                     call.tensor(0).scalar_type())};
+// [B, T, H, D] as [B, H, T, D], or back.
+GraphValue swap_heads_and_positions(const GraphBuilder& op, GraphValue x) {
+  return op("aten::transpose.int", {x, 1, 2});
 }
 
-const InternalOperator kSoftmaxBackwardOperator(
-    "millrace::softmax_backward(Tensor grad, Tensor output, int dim) -> Tensor",
-    &softmax_backward_kernel);
+LayerGraphs attention_graphs(int64_t width, int64_t heads) {
+  internal::LayerBuilder g;
+  const GraphValue parts = g.forward(
+      "aten::reshape", {g.input, GraphList{sizes_of(g.input, 0, 2), 3, heads, width / heads}});
+  const auto part = [&](int index) {
+    return swap_heads_and_positions(g.forward, g.forward("aten::select.int", {parts, 2, index}));
+  };
+  const GraphValues qkv = {part(0), part(1), part(2)};
+  // The output, and the log-sum-exp of the scores.
+  const GraphValues y = g.forward.call("aten::_scaled_dot_product_flash_attention_for_cpu",
+                                       {qkv[0], qkv[1], qkv[2], 0.0, /*is_causal=*/true}, 2);
+  const GraphValue output = g.forward("aten::reshape", {swap_heads_and_positions(g.forward, y[0]),
+                                                        GraphList{sizes_of(g.input, 0, 2), width}});
 
-class AttentionBuilder {
- public:
-  AttentionBuilder(int64_t width, int64_t heads) : width_(width), heads_(heads) {}
-
-  LayerGraphs build() {
-    const GraphValue y = forward();
-    return g_.finish(y, backward());
+  const GraphValue dy = swap_heads_and_positions(
+      g.backward, g.backward("aten::view", {g.gradient, GraphList{sizes_of(g.gradient, 0, 2), heads,
+                                                                  width / heads}}));
+  GraphList gradients;
+  for (const GraphValue gradient :
+       g.backward.call("aten::_scaled_dot_product_flash_attention_for_cpu_backward",
+                       {dy, qkv[0], qkv[1], qkv[2], y[0], y[1], 0.0, /*is_causal=*/true}, 3)) {
+    gradients.emplace_back(swap_heads_and_positions(g.backward, gradient));
   }
-
- private:
-  GraphValue forward() {
-    const GraphBuilder& op = g_.forward;
-    const GraphValue x = g_.input;
-    const GraphValue parts =
-        op("aten::reshape", {x, GraphList{sizes_of(x, 0, 2), 3, heads_, head_width()}});
-    query_GTD_ = by_head(op, op("aten::select.int", {parts, 2, 0}));
-    key_GTD_ = by_head(op, op("aten::select.int", {parts, 2, 1}));
-    value_GTD_ = by_head(op, op("aten::select.int", {parts, 2, 2}));
-    // Minus infinity where a position would look ahead; the product adds to it.
-    const GraphValue full_TT = op("aten::new_full", {x, GraphList{size_of(x, 1), size_of(x, 1)},
-                                                     -std::numeric_limits<double>::infinity()});
-    const GraphValue mask_TT = op("aten::triu", {full_TT, 1});
-    const GraphValue scores_GTT =
-        op("aten::baddbmm", {mask_TT, query_GTD_, transposed(op, key_GTD_), 1, scale()});
-    share_GTT_ = op("aten::_softmax", {scores_GTT, 2, false});
-    const GraphValue y_BTHD = by_position(op, op("aten::bmm", {share_GTT_, value_GTD_}), x);
-    return op("aten::view",
-              {op("aten::contiguous", {y_BTHD}), GraphList{sizes_of(x, 0, 2), width_}});
-  }
-
-  GraphValue backward() const {
-    const GraphBuilder& op = g_.backward;
-    const GraphValue dy = g_.gradient;
-    const GraphValue dy_GTD =
-        by_head(op, op("aten::view", {dy, GraphList{sizes_of(dy, 0, 2), heads_, head_width()}}));
-    const GraphValue dshare_GTT = op("aten::bmm", {dy_GTD, transposed(op, value_GTD_)});
-    // A share of zero, where a position would look ahead, gets a score gradient of zero.
-    GraphValue dscores_GTT = op("millrace::softmax_backward", {dshare_GTT, share_GTT_, 2});
-    dscores_GTT = op("aten::mul.Scalar", {dscores_GTT, scale()});
-    const auto product = [&](GraphValue a, GraphValue b) {
-      return by_position(op, op("aten::bmm", {a, b}), dy);
-    };
-    const GraphList parts = {product(dscores_GTT, key_GTD_),
-                             product(transposed(op, dscores_GTT), query_GTD_),
-                             product(transposed(op, share_GTT_), dy_GTD)};
-    return op("aten::reshape",
-              {op("aten::stack", {parts, 2}), GraphList{sizes_of(dy, 0, 2), 3 * width_}});
-  }
-
-  int64_t head_width() const { return width_ / heads_; }
-  double scale() const { return 1.0 / std::sqrt(static_cast<double>(head_width())); }
-
-  static GraphValue transposed(const GraphBuilder& op, GraphValue x) {
-    return op("aten::transpose.int", {x, 1, 2});
-  }
-  // [B, T, H, D] -> [G, T, D], a copy.
-  static GraphValue by_head(const GraphBuilder& op, GraphValue x_BTHD) {
-    const GraphValue x_BHTD = op("aten::contiguous", {transposed(op, x_BTHD)});
-    return op("aten::view", {x_BHTD, GraphList{product_of(x_BHTD, 0, 2), sizes_of(x_BHTD, 2)}});
-  }
-  // [G, T, D] -> [B, T, H, D], a view. `batch` has B samples.
-  GraphValue by_position(const GraphBuilder& op, GraphValue x_GTD, GraphValue batch) const {
-    return transposed(
-        op, op("aten::view", {x_GTD, GraphList{size_of(batch, 0), heads_, sizes_of(x_GTD, 1)}}));
-  }
-
-  int64_t width_;
-  int64_t heads_;
-  internal::LayerBuilder g_;
-  GraphValue query_GTD_;
-  GraphValue key_GTD_;
-  GraphValue value_GTD_;
-  GraphValue share_GTT_;
-};
+  return g.finish(output,
+                  g.backward("aten::reshape", {g.backward("aten::stack", {gradients, 2}),
+                                               GraphList{sizes_of(g.gradient, 0, 2), 3 * width}}));
+}
 
 }  // namespace
 
@@ -120,13 +64,13 @@ LayerPtr attention(std::string name, int64_t width, int64_t heads) {
     return TensorSpecs{TensorSpec{{input.sample_shape[0], width}, input.dtype}};
   };
   // Scores and the weighted sum of values are two products of T x T x D a head; all positions are
-  // computed, those ahead too. The softmax is one an element.
+  // counted, those ahead too. The softmax is one an element.
   layer.flops = [width, heads](const TensorSpecs& inputs) {
     const auto length = static_cast<double>(inputs[0].sample_shape[0]);
     return 4 * length * length * static_cast<double>(width) +
            static_cast<double>(heads) * length * length;
   };
-  layer.graphs = [width, heads](std::size_t) { return AttentionBuilder(width, heads).build(); };
+  layer.graphs = [width, heads](std::size_t) { return attention_graphs(width, heads); };
   return make_graph_layer(std::move(layer));
 }
 
