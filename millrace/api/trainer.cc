@@ -65,6 +65,7 @@ Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerO
     internal::check_dataset(data.test.get(), model, "the test set");
   }
   RunConfig own = config_of_given(config, model);
+  model.kernels = own.train.kernels;
   impl_ = std::make_unique<Impl>(
       std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model)}),
       std::move(options));
@@ -74,6 +75,7 @@ Trainer::Trainer(const RunConfig& config, Model model, const Batch& example,
                  TrainerOptions options) {
   check_model(model);
   RunConfig own = config_of_given(config, model);
+  model.kernels = own.train.kernels;
   DataSplits data{internal::dataset_of(example, model), nullptr};
   impl_ = std::make_unique<Impl>(
       std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model), true}),

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
+#include "millrace/core/cpu_kernels.h"
 #include "millrace/core/emulate_config.h"
 #include "millrace/core/method_options.h"
 #include "millrace/core/plan.h"
@@ -148,6 +149,7 @@ struct TrainConfig {
   // Who prepares the next microbatches' samples: a thread beside each rank, or the rank itself.
   std::string loading = "parallel";  // or "inline"
   std::string dtype = "float32";
+  CpuKernels kernels = CpuKernels::kAuto;
   Precision precision = Precision::kFull;
   double loss_scale = 65536;        // the first one, under fp16
   int64_t loss_scale_steps = 2000;  // without an overflow, after which it doubles

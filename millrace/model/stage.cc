@@ -228,7 +228,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.context = context;
   stash.context.buffers = {};
   stash.context.accumulators = {};
-  stash.context.kernels = model_->kernels;
+  stash.context.kernels = kernels_;
   stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
 
   Tensors values(border_of_.size());

@@ -104,7 +104,7 @@ class Stage {
         at::Device device = at::kCPU, Precision precision = Precision::kFull);
   Stage(const Model& model, int first, int last);  // layers [first, last)
 
-  // The same layers, part and store of a model with the same parameters and buffers.
+  // The same layers, part, store and kernels of a model with the same parameters and buffers.
   Stage with_model(const Model& model) const;
 
   // What forward takes, by producer: tensors of other stages, and the model's input (producer
@@ -240,6 +240,7 @@ class Stage {
   std::map<int, std::shared_ptr<const Layer>> rewritten_;  // by index
   StagePart part_;
   ParameterStore store_;
+  CpuKernels kernels_;
   std::vector<std::shared_ptr<const Layer>> host_layers_;  // for those that the device cannot run
   bool is_last_ = false;
   std::vector<Border> inputs_;

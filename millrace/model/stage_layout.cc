@@ -75,7 +75,7 @@ Stage::Stage(const Model& model, int first, int last) : Stage(model, range(model
 
 Stage::Stage(const Model& model, std::vector<int> layers, StagePart part, at::Device device,
              Precision precision)
-    : model_(&model), layers_(std::move(layers)), part_(part) {
+    : model_(&model), layers_(std::move(layers)), part_(part), kernels_(model.kernels) {
   check_layers(model, layers_);
   check_model(model);
   store_ = ParameterStore(model.dtype(), device, precision);
@@ -90,6 +90,7 @@ Stage Stage::with_model(const Model& model) const {
               {part_.part, part_.parts, part_.trained != nullptr ? part_.trained : model_},
               store_.device(), store_.precision());
   other.store_ = store_;
+  other.kernels_ = kernels_;
   return other;
 }
 

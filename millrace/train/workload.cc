@@ -64,7 +64,7 @@ Workload load_workload(const RunConfig& config) {
     return workload;
   }
   if (!config.model.path.empty()) {
-    workload.model = read_model_folder(config.model.path);
+    workload.model = read_model_folder(config.model.path, config.train.kernels);
     check_fit(workload.model, *workload.data.train);
     return workload;
   }
@@ -80,21 +80,26 @@ Workload load_workload(const RunConfig& config) {
     request.input.dtype = request.dtype;
   }
   workload.model = model.make(request);
+  workload.model.kernels = config.train.kernels;
   model_reader.finish();
   check_fit(workload.model, *workload.data.train);
   return workload;
 }
 
-Model read_model_folder(const std::string& folder) {
+Model read_model_folder(const std::string& folder, CpuKernels kernels) {
   const Document training = read_document(folder + "/model.json");
   const StateDict tensors = map_weights(folder + "/weights.safetensors");
+  const auto model_of = [&](const Document& manifest) {
+    Model model = converted_model(manifest, tensors);
+    model.kernels = kernels;
+    return model;
+  };
   const auto read_optional = [&](const char* name) -> std::shared_ptr<const Model> {
     const std::string file = fmt::format("{}/{}", folder, name);
-    return std::filesystem::exists(file)
-               ? std::make_shared<Model>(converted_model(read_document(file), tensors))
-               : nullptr;
+    return std::filesystem::exists(file) ? std::make_shared<Model>(model_of(read_document(file)))
+                                         : nullptr;
   };
-  Model model = converted_model(training, tensors);
+  Model model = model_of(training);
   if (model.converted->purpose != ModelPurpose::kTrain) {
     throw Error(ErrorCode::kBadFile, "expected the graphs for training")
         .in_file(training.file)

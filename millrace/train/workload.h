@@ -25,7 +25,7 @@ Workload load_workload(const RunConfig& config);
 
 // Reads a folder that millrace.convert wrote (docs/model-folder.md). Its tensors are mapped, so
 // the weights file must not be changed while the model lives.
-Model read_model_folder(const std::string& folder);
+Model read_model_folder(const std::string& folder, CpuKernels kernels = CpuKernels::kAuto);
 
 // Throws Error(kInvalidArgument) if the model's shapes do not fit each other or the data.
 void check_fit(const Model& model, const Dataset& data);

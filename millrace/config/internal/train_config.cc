@@ -172,6 +172,13 @@ void read_precision(Reader& reader, TrainConfig& config) {
   }
 }
 
+CpuKernels read_kernels(Reader& reader) {
+  const std::string name = choice(reader, "kernels", {"auto", "direct", "libtorch"}, "auto");
+  return name == "auto"     ? CpuKernels::kAuto
+         : name == "direct" ? CpuKernels::kDirect
+                            : CpuKernels::kLibtorch;
+}
+
 std::string read_device(Reader& reader, const std::string& fallback) {
   std::string device = reader.text("device", fallback);
   if (!is_device_name(device)) {
@@ -200,6 +207,7 @@ TrainConfig train_from(Reader& reader) {
   config.init_weights = reader.text("init_weights", config.init_weights);
   config.dtype = choice(reader, "dtype", {"float32", "float64"}, config.dtype);
   read_precision(reader, config);
+  config.kernels = read_kernels(reader);
   config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
   config.batch_norm =
@@ -275,6 +283,9 @@ Value to_value(const TrainConfig& config) {
   if (config.scales_loss()) {
     table.set("loss_scale", Value::of(config.loss_scale));
     table.set("loss_scale_steps", Value::of(config.loss_scale_steps));
+  }
+  if (config.kernels != CpuKernels::kAuto) {
+    table.set("kernels", Value::of(to_string(config.kernels)));
   }
   table.set("device", Value::of(config.device));
   table.set("seed", Value::of(static_cast<int64_t>(config.seed)));

@@ -25,7 +25,7 @@ namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 8;
+constexpr int kCacheVersion = 9;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {
@@ -217,6 +217,9 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
       spans_processes() ? fmt::format(" of {} processes", options_.world->num_processes()) : "";
   if (config.train.precision != Precision::kFull) {
     others += " in " + to_string(config.train.precision);
+  }
+  if (config.train.kernels != CpuKernels::kAuto) {
+    others += " kernels " + to_string(config.train.kernels);
   }
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
