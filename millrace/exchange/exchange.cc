@@ -145,14 +145,17 @@ void Exchange::ready(const Update& update, const StageTensors& tensors, Range ra
   run(rule_->gradients_ready(port_, range, false), transfer);
 }
 
-void Exchange::reduce(const Update& update, const StageTensors& tensors, Transfer& transfer) {
+void Exchange::reduce(const Update& update, const StageTensors& tensors, Transfer& transfer,
+                      const RangeReduced& on_reduced) {
   MILLRACE_CHECK(!reduced_, "REDUCE again before STEP");
   bind(tensors);
   port_.bind(update);
   reduced_ = true;
   const Range rest{0, announced_ ? 0 : tensors.gradient.numel()};
   announced_ = false;
+  port_.set_on_reduced(on_reduced);
   run(rule_->gradients_ready(port_, rest, true), transfer);
+  port_.set_on_reduced({});
 }
 
 void Exchange::step(const Update& update, const StageTensors& tensors,

@@ -75,7 +75,8 @@ class Exchange {
   void ready(const Update& update, const StageTensors& tensors, Range range, Transfer& transfer);
   // The schedule's REDUCE: all gradient sums are final. Throws kInternal when called again before
   // step(), which would sum the sums.
-  void reduce(const Update& update, const StageTensors& tensors, Transfer& transfer);
+  void reduce(const Update& update, const StageTensors& tensors, Transfer& transfer,
+              const RangeReduced& on_reduced = {});
   // The schedule's STEP. `optimizer` is called as the rule says, at most from inside this call.
   void step(const Update& update, const StageTensors& tensors, const OptimizerStep& optimizer,
             Transfer& transfer);

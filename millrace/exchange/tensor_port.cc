@@ -256,6 +256,9 @@ bool TensorPort::ready() {
   transfer_.bytes += want_.kind == Want::kReduction || want_.kind == Want::kStarted
                          ? transfer.bytes
                          : 0;  // a message counts where it is sent
+  if (want_.kind == Want::kStarted && want_.number + 1 < num_started_ && on_reduced_) {
+    on_reduced_(awaited_.back().range);
+  }
   return true;
 }
 
@@ -291,7 +294,7 @@ int64_t TensorPort::start_all_reduce(Vector& vector, Range range, int group) {
         if (members == nullptr) {
           members = lane.communicator->group(ranks, place_.stage);
         }
-        BesideReduction done{.start_s = asked_s};
+        BesideReduction done{.start_s = asked_s, .range = range};
         reduce(*members, tensor, range, done.transfer);
         done.end_s = monotonic_s();
         const std::lock_guard<std::mutex> lock(started_mutex_);

@@ -51,7 +51,12 @@ struct BesideReduction {
   double start_s = 0;
   double end_s = 0;
   Transfer transfer{};
+  Range range{};
 };
+
+// Called with the range of an awaited background reduction, unless it is the last that was started:
+// what it does overlaps with the later ones.
+using RangeReduced = std::function<void(Range range)>;
 
 // The optimizer's step on a flat gradient sum: `target` = `current` + delta, or the delta alone.
 using OptimizerStep = std::function<void(const at::Tensor& current, at::Tensor& target,
@@ -75,6 +80,7 @@ class TensorPort final : public Port {
   void bind(double loss) { loss_ = loss; }
   void bind(OptimizerStep optimizer) { optimizer_ = std::move(optimizer); }
   void bind(RuleWork work) { work_ = std::move(work); }
+  void set_on_reduced(RangeReduced on_reduced) { on_reduced_ = std::move(on_reduced); }
   // Waits until the work since the last message, reduction or end of a task is done; does nothing
   // where no RuleWork is bound.
   void finish_work();
@@ -142,6 +148,7 @@ class TensorPort final : public Port {
   double loss_ = 0;
   OptimizerStep optimizer_;
   RuleWork work_;
+  RangeReduced on_reduced_;
   double work_began_s_ = 0;
   double work_updates_ = 0;  // to be waited for, from work_began_s_ on
   TensorVector gradient_;

@@ -139,33 +139,66 @@ std::vector<Hyperparameters> Optimizer::settings_for(const UpdateFactors& factor
   return all;
 }
 
-template <typename T>
-void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
-                                  at::Tensor& gradient_sum, const UpdateFactors& factors,
-                                  at::IntArrayRef whole_offsets) {
-  const std::vector<Hyperparameters> settings = settings_for(factors);
-  const std::vector<int64_t>& offsets = layout_.offsets;
-  double* ages = updates_.defined() ? updates_.data_ptr<double>() : nullptr;
-  for (std::size_t p = 0; p < offsets.size(); ++p) {
-    const int64_t end = p + 1 < offsets.size() ? offsets[p + 1] : layout_.elements;
-    if (ages != nullptr) {
+void Optimizer::begin_update(const UpdateFactors& factors) {
+  MILLRACE_CHECK(factors.samples > 0, "an optimizer step requires a positive sample count");
+  MILLRACE_CHECK(layout_.store.device().is_cpu(), "an update in parts requires the CPU");
+  settings_ = settings_for(factors);
+  factors_ = factors;
+  factors_.groups = nullptr;
+  if (updates_.defined()) {
+    double* ages = updates_.data_ptr<double>();
+    for (std::size_t p = 0; p < layout_.offsets.size(); ++p) {
       ages[p] += 1;
     }
+  }
+}
+
+template <typename T>
+void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
+                                  at::Tensor& gradient_sum, ShardRange range,
+                                  at::IntArrayRef whole_offsets) {
+  const std::vector<int64_t>& offsets = layout_.offsets;
+  const double* ages = updates_.defined() ? updates_.data_ptr<double>() : nullptr;
+  const auto num_begun =
+      static_cast<std::size_t>(std::ranges::upper_bound(offsets, range.begin) - offsets.begin());
+  for (std::size_t p = num_begun > 0 ? num_begun - 1 : 0;
+       p < offsets.size() && offsets[p] < range.end; ++p) {
+    const int64_t begin = std::max(offsets[p], range.begin);
+    const int64_t end = p + 1 < offsets.size() ? std::min(offsets[p + 1], range.end) : range.end;
     const auto start_in = [&](const at::Tensor& buffer) {
       return buffer.data_ptr<T>() +
-             (buffer.numel() > layout_.elements ? whole_offsets[p] : offsets[p]);
+             (buffer.numel() > layout_.elements ? whole_offsets[p] + begin - offsets[p] : begin);
     };
     update_parameter(ParameterUpdate<T>{.current = start_in(current),
                                         .target = start_in(target),
                                         .gradient = start_in(gradient_sum),
-                                        .offset = offsets[p],
-                                        .count = end - offsets[p],
-                                        .samples = static_cast<T>(factors.samples),
-                                        .clip = static_cast<T>(factors.clip),
-                                        .kept = static_cast<T>(factors.delta_only ? 0 : 1),
+                                        .offset = begin,
+                                        .count = end - begin,
+                                        .samples = static_cast<T>(factors_.samples),
+                                        .clip = static_cast<T>(factors_.clip),
+                                        .kept = static_cast<T>(factors_.delta_only ? 0 : 1),
                                         .age = ages != nullptr ? ages[p] : 0,
-                                        .settings = settings[group_of_[p] + 1]});
+                                        .settings = settings_[group_of_[p] + 1]});
   }
+}
+
+void Optimizer::update_on_host(const at::Tensor& current, at::Tensor& target,
+                               at::Tensor& gradient_sum, ShardRange range,
+                               at::IntArrayRef whole_offsets) {
+  if (layout_.store.dtype() == at::kDouble) {
+    update_parameters<double>(current, target, gradient_sum, range, whole_offsets);
+  } else {
+    update_parameters<float>(current, target, gradient_sum, range, whole_offsets);
+  }
+}
+
+void Optimizer::update_range(const at::Tensor& current, at::Tensor& target,
+                             at::Tensor& gradient_sum, ShardRange range) {
+  MILLRACE_CHECK(!settings_.empty(), "update_range() requires begin_update()");
+  MILLRACE_CHECK(current.numel() == layout_.elements && target.numel() == layout_.elements &&
+                 gradient_sum.numel() == layout_.elements);
+  MILLRACE_CHECK(0 <= range.begin && range.begin <= range.end && range.end <= layout_.elements);
+  update_on_host(current, target, gradient_sum, range, layout_.offsets);
 }
 
 void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
@@ -183,11 +216,10 @@ void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor
                      layout_.elements);
   if (!layout_.store.device().is_cpu()) {
     update_on_device(current, target, gradient_sum, factors, whole_offsets);
-  } else if (layout_.store.dtype() == at::kDouble) {
-    update_parameters<double>(current, target, gradient_sum, factors, whole_offsets);
-  } else {
-    update_parameters<float>(current, target, gradient_sum, factors, whole_offsets);
+    return;
   }
+  begin_update(factors);
+  update_on_host(current, target, gradient_sum, {0, layout_.elements}, whole_offsets);
 }
 
 const std::vector<OptimizerEntry>& optimizers() {

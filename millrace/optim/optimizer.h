@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "millrace/core/run_config.h"
+#include "millrace/core/shard_range.h"
 #include "millrace/model/stage.h"
 
 namespace millrace {
@@ -53,7 +54,7 @@ struct Hyperparameters {
   bool operator==(const Hyperparameters&) const = default;
 };
 
-// One parameter's part of an update. The pointers are to its first element.
+// An update's consecutive elements within one parameter. The pointers are to the first of them.
 template <typename T>
 struct ParameterUpdate {
   const T* current;
@@ -117,6 +118,12 @@ class Optimizer {
   void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
               const UpdateFactors& factors, at::IntArrayRef whole_offsets);
 
+  // update() in parts, on the CPU: begin_update() once, then update_range() at most once for each
+  // element. Neither the ranges nor their order changes a bit.
+  void begin_update(const UpdateFactors& factors);
+  void update_range(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                    ShardRange range);
+
   // Flat like the weights; they share memory with the optimizer.
   const std::vector<OptimizerBuffer>& state() const { return state_; }
 
@@ -150,9 +157,11 @@ class Optimizer {
 
   // The settings of parameters without a group, then those of each group.
   std::vector<Hyperparameters> settings_for(const UpdateFactors& factors) const;
+  void update_on_host(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                      ShardRange range, at::IntArrayRef whole_offsets);
   template <typename T>
   void update_parameters(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
-                         const UpdateFactors& factors, at::IntArrayRef whole_offsets);
+                         ShardRange range, at::IntArrayRef whole_offsets);
   // Consecutive elements that one DeviceUpdate can take.
   struct Run;
   std::vector<Run> begin_runs(const UpdateFactors& factors, at::IntArrayRef whole_offsets);
@@ -166,6 +175,9 @@ class Optimizer {
   std::vector<OptimizerBuffer> state_;
   std::vector<OmittedState> omitted_;
   at::Tensor updates_;
+  // From begin_update().
+  UpdateFactors factors_;  // without `groups`
+  std::vector<Hyperparameters> settings_;
 };
 
 struct OptimizerEntry {

@@ -19,10 +19,14 @@ constexpr int64_t kTieWindowElements = 2 << 20;
 
 }  // namespace
 
+bool may_tie_stages(const WorkerSetup& setup) {
+  const auto borrows = [](const LayerPtr& layer) { return !layer->borrowed().empty(); };
+  return setup.stage_replicas.size() > 1 && std::ranges::any_of(setup.model->layers, borrows);
+}
+
 TiedGradients::TiedGradients(const WorkerSetup& setup, Communicator& communicator)
     : communicator_(communicator) {
-  const auto borrows = [](const LayerPtr& layer) { return !layer->borrowed().empty(); };
-  if (setup.stage_replicas.size() < 2 || std::ranges::none_of(setup.model->layers, borrows)) {
+  if (!may_tie_stages(setup)) {
     return;
   }
   const StageSetup& own = setup.stages.front();

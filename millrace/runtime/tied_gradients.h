@@ -15,6 +15,9 @@
 
 namespace millrace {
 
+// False if no parameter can be held by several stages.
+bool may_tie_stages(const WorkerSetup& setup);
+
 class TiedGradients {
  public:
   TiedGradients(const WorkerSetup& setup, Communicator& communicator);

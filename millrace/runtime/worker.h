@@ -51,6 +51,8 @@ struct WorkerSetup {
   std::string rule = "bsp";
   Value rule_options = Value::map();
   BucketSetup buckets;
+  // Whether `bsp` may fuse its update with the reduction. Requires the CPU and no emulation.
+  bool fuses_updates = false;
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
   TrainConfig train;              // its optimizer, clip_norm and on_nonfinite
   Recompute recompute = Recompute::kNothing;

@@ -377,6 +377,8 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.rule_options = plan.rule_options;
   input.bucket_bytes = plan.bucket_bytes;
   input.core_s_per_sent_byte = run.core_s_per_sent_byte;
+  input.fuses_updates =
+      run.fuses_updates && !run.clips && (run.ties.empty() || plan.num_stages() == 1);
   input.node_of_rank = run.node_of_rank;
   input.seed = run.seed;
   input.link_bytes = link_bytes(plan, profile, links, samples);

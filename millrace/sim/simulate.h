@@ -109,6 +109,8 @@ struct SimulationInput {
   // Where no core is free for communication: the seconds that an overlapped all-reduce takes from
   // the backward pass for each byte that a replica sends.
   double core_s_per_sent_byte = 0;
+  // Under `bsp`: every bucket but the last is applied as soon as it is reduced.
+  bool fuses_updates = false;
 };
 
 // One world rank. Of an idle rank everything is 0 but bubble_fraction, which is 1 when there is a
@@ -219,6 +221,9 @@ struct PlanSimulation {
   std::optional<int64_t> num_steps{};
   double core_s_per_sent_byte = 0;
   std::vector<TiedWeight> ties{};
+  // The ranks are threads on CPUs, as in WorkerSetup. Clipping and ties between stages limit the
+  // fusion as they do in a run.
+  bool fuses_updates = false;
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

@@ -191,6 +191,7 @@ Session::Session(const SessionSetup& setup)
     worker.seed = setup_.train.seed;
     const auto r = static_cast<std::size_t>(rank);
     worker.computes_on = streams_[r].device();
+    worker.fuses_updates = worker.computes_on.is_cpu() && !emulation_;
     worker.trace_origin_s = origin_s;
     worker.max_trace_events = trace_events_per_rank(setup_.plan.num_used_ranks());
     worker.divide_twice = setup_.divide_twice;

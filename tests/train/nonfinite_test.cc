@@ -182,6 +182,15 @@ TEST(NonFinite, StopNamesTheGradientWithClippingAndSharding) {
   }
 }
 
+TEST(NonFinite, StopNamesTheGradientInAnyBucket) {
+  const Model model = model_with(Fault::kGradient);
+  for (const int64_t bucket_bytes : {64, 1 << 20}) {
+    SessionSetup setup = setup_of(model, plan_of(model, {6}, 2, "1f1b"), "stop");
+    setup.plan.bucket_bytes = bucket_bytes;
+    expect_stop(setup, 0);
+  }
+}
+
 TEST(NonFinite, ContinueTrainsOn) {
   const Model model = model_with(Fault::kGradient);
   Session session(setup_of(model, plan_of(model, {3, 3}, 1, "1f1b"), "continue"));

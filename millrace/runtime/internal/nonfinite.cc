@@ -35,17 +35,25 @@ constexpr int64_t kAllFinite = std::numeric_limits<int64_t>::max();
 
 }  // namespace
 
+std::optional<int64_t> find_nonfinite(const at::Tensor& values, ShardRange range) {
+  const int64_t count = range.size();
+  const int64_t index =
+      values.scalar_type() == at::kDouble
+          ? first_nonfinite<double, uint64_t>(values.data_ptr<double>() + range.begin, count)
+          : first_nonfinite<float, uint32_t>(values.data_ptr<float>() + range.begin, count);
+  if (index == count) {
+    return std::nullopt;
+  }
+  return range.begin + index;
+}
+
 void GradientCheck::add(const at::Tensor& gradient, int64_t offset, int64_t step) {
   if (!gradient.is_cpu()) {
     add_on_device(gradient, offset);
     return;
   }
-  const int64_t count = gradient.numel();
-  const int64_t index = gradient.scalar_type() == at::kDouble
-                            ? first_nonfinite<double, uint64_t>(gradient.data_ptr<double>(), count)
-                            : first_nonfinite<float, uint32_t>(gradient.data_ptr<float>(), count);
-  if (index < count) {
-    fail(offset + index, step);
+  if (const std::optional<int64_t> index = find_nonfinite(gradient, {0, gradient.numel()})) {
+    fail(offset + *index, step);
   }
 }
 

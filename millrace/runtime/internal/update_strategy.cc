@@ -1,10 +1,12 @@
 #include "millrace/runtime/internal/update_strategy.h"
 
+#include <optional>
 #include <tuple>
 #include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/model/device.h"
+#include "millrace/runtime/internal/early_update.h"
 #include "millrace/runtime/internal/nonfinite.h"
 
 namespace millrace::internal {
@@ -24,7 +26,7 @@ class UpdateBase : public UpdateStrategy {
   void check_gradient(const Action& action) override {
     const int64_t step =
         context_.segment().first_step + context_.feed_step(context_.step_of(action.last));
-    for (const ShardRange range : held_.updated_ranges()) {
+    for (const ShardRange range : pending_ranges()) {
       check_.add(held_.reduced_gradient(range), range.begin, step);
     }
     check_.finish(step);
@@ -36,6 +38,22 @@ class UpdateBase : public UpdateStrategy {
     std::tie(update_, groups_) =
         context_.describe_update(held_.index, context_.step_of(action.first) + step_offset,
                                  context_.step_of(action.last) + step_offset);
+  }
+
+  // Whether parts of the gradient may be applied before all of it is reduced. The norm, a sum over
+  // stages and an observer need the whole gradient first.
+  bool may_fuse() const {
+    const WorkerSetup& setup = context_.setup();
+    return setup.fuses_updates && observer_ == nullptr && !needs_gradient_norm(setup.train) &&
+           !may_tie_stages(setup);
+  }
+
+  UpdateFactors update_factors(double samples, bool delta_only) const {
+    return {.samples = samples * context_.update_factor(),
+            .lr = update_.lr,
+            .clip = context_.clip(),
+            .delta_only = delta_only,
+            .groups = &groups_};
   }
 
   // Fault injection for `verify --break scale`: divides elements [begin, end) a second time.
@@ -62,12 +80,7 @@ class UpdateBase : public UpdateStrategy {
       gradient.zero_();
       return;
     }
-    optimize(current, target, gradient,
-             {.samples = samples * context_.update_factor(),
-              .lr = update_.lr,
-              .clip = context_.clip(),
-              .delta_only = delta_only,
-              .groups = &groups_});
+    optimize(current, target, gradient, update_factors(samples, delta_only));
   }
 
   // Publishes the new weight version and the deferred batch norm statistics.
@@ -85,6 +98,8 @@ class UpdateBase : public UpdateStrategy {
     }
   }
 
+  // What this rank still has to update in the current step.
+  virtual std::vector<ShardRange> pending_ranges() const { return held_.updated_ranges(); }
   // The newest weights that this rank updates.
   virtual at::Tensor weights() { return held_.versions.newest(); }
   // For the observer: the stage's whole buffer, given this rank's share of it.
@@ -126,6 +141,7 @@ class ReplicatedUpdate final : public UpdateBase {
         exchange_(*held.exchange),
         // An emulated device has no per-layer timing to overlap with.
         overlaps_(exchange_.traits().overlaps && !context.setup().device),
+        updates_early_(overlaps_ && context.setup().rule == "bsp" && may_fuse()),
         reduce_after_(context.num_list_indices()) {
     int64_t last_backward = kNone;
     for (const Action& action : context.actions()) {
@@ -173,19 +189,26 @@ class ReplicatedUpdate final : public UpdateBase {
       check_own_gradient(0, held_.gradient.numel());
     }
     check_.finish(update_.step);
-    exchange_.reduce(update_, newest_tensors(), transfer);
+    RangeReduced on_reduced;
+    if (updates_early_ && update_.samples > 0) {
+      early_.emplace(held_, update_factors(update_.samples, false), context_.stops_on_nonfinite());
+      on_reduced = [this](Range range) { early_->apply({range.begin, range.end}); };
+    }
+    exchange_.reduce(update_, newest_tensors(), transfer, on_reduced);
     return transfer;
   }
 
   Transfer step(const Action& action) override {
     const at::Tensor current = weights();
-    StageTensors tensors{held_.gradient, current, held_.versions.buffer_for(action.version)};
+    StageTensors tensors{held_.gradient, current,
+                         early_ ? early_->target() : held_.versions.buffer_for(action.version)};
     if (losses_.samples > 0) {
       tensors.loss = losses_.loss / static_cast<double>(losses_.samples);
     }
     losses_ = LossSums{};
     Transfer transfer;
     exchange_.step(update_, tensors, optimizer_callback(), transfer);
+    early_.reset();
     commit(action);
     return transfer;
   }
@@ -202,6 +225,19 @@ class ReplicatedUpdate final : public UpdateBase {
   std::vector<BesideReduction> take_async_reductions() override { return exchange_.take_beside(); }
 
  private:
+  std::vector<ShardRange> pending_ranges() const override {
+    return early_ ? early_->remaining() : held_.updated_ranges();
+  }
+
+  void optimize(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient,
+                const UpdateFactors& factors) override {
+    if (early_) {
+      early_->finish();
+    } else {
+      UpdateBase::optimize(current, target, gradient, factors);
+    }
+  }
+
   // A rule that does not leave the sum in the gradient may delay, scatter or still be sending it at
   // the STEP, so the replica checks its own gradient before it hands it over.
   void check_own_gradient(int64_t begin, int64_t end) {
@@ -228,6 +264,8 @@ class ReplicatedUpdate final : public UpdateBase {
 
   Exchange& exchange_;
   const bool overlaps_;  // the rule receives gradients layer by layer during the backward pass
+  const bool updates_early_;
+  std::optional<EarlyUpdate> early_;  // from a REDUCE to its STEP
   // By list index: the REDUCE that this microbatch's B or W is the last one before, or null.
   std::vector<const Action*> reduce_after_;
   LossSums losses_;      // since the last STEP

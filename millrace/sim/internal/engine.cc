@@ -78,8 +78,8 @@ void Engine::hold_stages(int stage, const RuleTraits& traits) {
     const int node = input_.node_of_rank.empty() ? 0 : input_.node_of_rank[rank];
     members.push_back({rank, node, cost.update_s / input_.cluster.speed_of(rank)});
   }
-  stages_[stage] =
-      std::make_unique<StagePorts>(*this, stage, members, cost.parameter_bytes, traits.serves);
+  stages_[stage] = std::make_unique<StagePorts>(*this, stage, members, cost.parameter_bytes,
+                                                traits.serves, fusion_of(ranks, cost));
   RuleConfig config{
       .num_members = static_cast<int>(ranks.size()), .options = options_, .seed = input_.seed};
   for (const int rank : ranks) {

@@ -106,6 +106,9 @@ class Engine final : public PortHost {
   };
 
   void hold_stages(int stage, const RuleTraits& traits);
+  // `ranks`: the stage's replicas, ascending.
+  StagePorts::Fusion fusion_of(const std::vector<int>& ranks, const StageCost& cost) const;
+  double reduction_core_s(const std::vector<int>& ranks, double bytes) const;
   void run_unordered();
   void run_ordered();
   void take_turn(const Turn& turn);

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/rule/buckets.h"
 #include "millrace/sim/internal/engine.h"
 
 namespace millrace::internal {
@@ -41,6 +42,24 @@ class CoreSharing {
 };
 
 }  // namespace
+
+// --- fused updates
+
+// How long an all-reduce in the background needs the core of each of its ranks.
+double Engine::reduction_core_s(const std::vector<int>& ranks, double bytes) const {
+  const double sent = 2 * bytes * (1 - 1 / static_cast<double>(ranks.size()));
+  return sent * input_.core_s_per_sent_byte;
+}
+
+StagePorts::Fusion Engine::fusion_of(const std::vector<int>& ranks, const StageCost& cost) const {
+  if (!input_.fuses_updates || input_.own_rule || !uses_buckets(input_.rule, input_.bucket_bytes)) {
+    return {};
+  }
+  const auto bytes = static_cast<double>(cost.parameter_bytes);
+  const double whole_s = all_reduce_s(ranks, bytes);
+  const double core_s = reduction_core_s(ranks, bytes);
+  return {.overlapped = core_s < whole_s ? 1 - core_s / whole_s : 0.0};
+}
 
 // --- where rules act
 
@@ -102,8 +121,7 @@ double Engine::announce(Held& held, double start_s, double work_s, const Action&
     std::vector<int> ranks = input_.lowered.stage_ranks[held.stage];
     std::ranges::sort(ranks);
     const auto bytes = static_cast<double>(cost.parameter_bytes);
-    const double sent = 2 * bytes * (1 - 1 / static_cast<double>(ranks.size()));
-    core = CoreSharing(all_reduce_s(ranks, bytes), sent * input_.core_s_per_sent_byte);
+    core = CoreSharing(all_reduce_s(ranks, bytes), reduction_core_s(ranks, bytes));
   }
   const double one_s =
       work_s / static_cast<double>(std::max<int64_t>(action.num_microbatches(), 1));

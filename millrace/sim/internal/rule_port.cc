@@ -78,7 +78,15 @@ void SimPort::charge(int64_t elements) {
 
 void SimPort::apply(Vector& /*gradient*/, double samples) {
   MILLRACE_CHECK(samples > 0, "an update over no samples");
-  now_s_ += aside_ ? 0 : update_s_;
+  now_s_ += aside_ ? 0 : update_s_ - std::exchange(updated_early_s_, 0.0);
+}
+
+void SimPort::update_early(Range range) {
+  const double fraction =
+      static_cast<double>(range.size()) / static_cast<double>(std::max<int64_t>(num_elements(), 1));
+  const double work_s = stage_.fusion_.overlapped * fraction * update_s_;
+  now_s_ += work_s;
+  updated_early_s_ += work_s;
 }
 
 void SimPort::apply_to(Vector& /*delta*/, Vector& gradient, double samples) {
@@ -269,6 +277,9 @@ Message SimPort::take() {
     const double until_s = want_.kind == Want::kStarted ? *wanted_->end_s : wanted_->asked_s;
     wait_s_ += std::max(until_s - asked_s_, 0.0);
     now_s_ = std::max(now_s_, *wanted_->end_s);
+    if (want_.kind == Want::kStarted && want_.number + 1 < std::ssize(lane_)) {
+      update_early(wanted_->range);
+    }
     return {};
   }
   const auto letter = wanted_letter();
@@ -296,11 +307,12 @@ std::string SimPort::describe_wait() const {
 // --- one stage
 
 StagePorts::StagePorts(PortHost& host, int stage, const std::vector<Member>& members,
-                       int64_t parameter_bytes, bool serves)
+                       int64_t parameter_bytes, bool serves, Fusion fusion)
     : host_(host),
       stage_(stage),
       parameter_bytes_(parameter_bytes),
-      num_elements_((parameter_bytes + kElementBytes - 1) / kElementBytes) {
+      num_elements_((parameter_bytes + kElementBytes - 1) / kElementBytes),
+      fusion_(fusion) {
   std::vector<int> everybody;
   std::map<int, int> number_of;  // of each node
   for (std::size_t member = 0; member < members.size(); ++member) {

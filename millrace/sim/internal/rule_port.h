@@ -133,6 +133,7 @@ class SimPort final : public Port {
   friend class StagePorts;
   using Inbox = std::deque<Letter>;
 
+  void update_early(Range range);
   bool begin_waiting();
   void look_when_first_is_here();
   Meeting& ask(Range range, int group, bool in_background);
@@ -145,6 +146,7 @@ class SimPort final : public Port {
   const int rank_;
   const double update_s_;  // on this device
   double now_s_ = 0;
+  double updated_early_s_ = 0;  // the part of the current update that is done
   double wait_s_ = 0;
   int64_t bytes_ = 0;
   bool aside_ = false;  // a task runs beside the device's computing
@@ -178,8 +180,13 @@ class StagePorts {
     int node = 0;         // any number that members of one node share
     double update_s = 0;  // on its device
   };
+  // How the update of `bsp` is fused with its reductions.
+  struct Fusion {
+    // The fraction of a bucket's update that is done while later buckets are reduced.
+    double overlapped = 0;
+  };
   StagePorts(PortHost& host, int stage, const std::vector<Member>& members, int64_t parameter_bytes,
-             bool serves);
+             bool serves, Fusion fusion);
 
   int stage() const { return stage_; }
   int num_members() const { return static_cast<int>(ports_.size()); }
@@ -198,6 +205,7 @@ class StagePorts {
   const int stage_;
   const int64_t parameter_bytes_;
   const int64_t num_elements_;
+  const Fusion fusion_;
   std::vector<int> nodes_;
   std::vector<std::unique_ptr<SimPort>> ports_;
   std::unique_ptr<SimPort> server_;

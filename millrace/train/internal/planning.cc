@@ -486,6 +486,9 @@ PlanSimulation Planning::of_this_run() const {
                      .overlaps = !job_.emulation || !emulates_devices(*job_.emulation),
                      .on_demand = parallel().deal == "on-demand",
                      .ties = tied_weights(job_.model())};
+  // A cluster file describes other devices than this machine's threads.
+  run.fuses_updates =
+      train().device.starts_with("cpu") && !job_.emulation && parallel().cluster == "auto";
   for (int rank = 0; rank < parallel().workers; ++rank) {
     run.node_of_rank.push_back(world_ == nullptr ? 0 : world_->process_of(rank));
   }
