@@ -2,6 +2,11 @@
 
 namespace millrace {
 
+std::vector<at::Tensor> Group::all_gather_views(const at::Tensor& /*tensor*/,
+                                                Transfer& /*transfer*/) {
+  throw Error(ErrorCode::kInternal, "the ranks of this group do not share memory");
+}
+
 Fingerprint fingerprint_of(const at::Tensor& tensor) {
   Fingerprint fingerprint;
   if (!tensor.defined()) {

@@ -58,6 +58,10 @@ class Group {
   // on what cannot be summed: on all members, before any element changed.
   virtual Transfer all_reduce_sum(at::Tensor& tensor) = 0;
   virtual Transfer barrier() = 0;
+  // A barrier that returns every member's `tensor` itself, in member order, so that members can
+  // work on each other's memory. Adds its wait to `transfer`. Throws what all_reduce_sum() throws,
+  // and kInternal unless the group is within one process and its links are not emulated.
+  virtual std::vector<at::Tensor> all_gather_views(const at::Tensor& tensor, Transfer& transfer);
 };
 
 class Communicator {

@@ -16,6 +16,16 @@ bool shards(const StageSetup& setup, Shard level) {
   return setup.shard >= level && setup.replicas.size() > 1;
 }
 
+// Whether the replicas run plain `bsp` as threads of one process.
+bool shares_update(const WorkerSetup& worker, const StageSetup& setup) {
+  const auto is_local = [&](int rank) {
+    return worker.node_of_rank.at(static_cast<std::size_t>(rank)) ==
+           worker.node_of_rank.at(static_cast<std::size_t>(setup.replicas.front()));
+  };
+  return worker.fuses_updates && worker.rule == "bsp" && worker.buckets.bytes == 0 &&
+         (worker.node_of_rank.empty() || std::ranges::all_of(setup.replicas, is_local));
+}
+
 at::Tensor initial_weights(const Stage& stage, uint64_t seed) {
   at::Tensor flat = stage.new_flat();
   stage.initialize(flat, seed);
@@ -73,6 +83,10 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
   }
   optimizer = make_optimizer(worker.train,
                              sharded != nullptr ? sharded->layout().packed() : flat_layout(stage));
+  if (exchange != nullptr && shares_update(worker, setup)) {
+    shared_update = std::make_unique<SharedUpdate>(communicator.group(setup.replicas, setup.stage),
+                                                   gradient, *optimizer);
+  }
 }
 
 MemoryUse HeldStage::memory() const {

@@ -14,6 +14,7 @@
 #include "millrace/optim/optimizer.h"
 #include "millrace/runtime/neighbours.h"
 #include "millrace/runtime/sharded_state.h"
+#include "millrace/runtime/shared_update.h"
 #include "millrace/runtime/stage_peers.h"
 #include "millrace/runtime/versions.h"
 
@@ -63,6 +64,8 @@ struct HeldStage {
   std::unique_ptr<Exchange> exchange;     // null for a single replica and for a sharded stage
   std::unique_ptr<ShardedState> sharded;  // null: all of it is here
   std::unique_ptr<Group> buffer_group;    // of the replicas, where there are buffers; else null
+  // Takes the place of `exchange` in every update, for replicas that share memory; else null.
+  std::unique_ptr<SharedUpdate> shared_update;
 
   // The weights that the replicas agree on; undefined where these are their own newest. Collective
   // over the replicas.
@@ -74,7 +77,8 @@ struct HeldStage {
   // Collective over the replicas.
   void average_buffers();
 
-  // Bytes that are here now of weights (all versions), gradient sums and optimizer state.
+  // Bytes that are here now of weights (all versions), gradient sums and optimizer state. State
+  // that replicas share counts for each of them.
   MemoryUse memory() const;
 };
 

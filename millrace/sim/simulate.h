@@ -109,8 +109,11 @@ struct SimulationInput {
   // Where no core is free for communication: the seconds that an overlapped all-reduce takes from
   // the backward pass for each byte that a replica sends.
   double core_s_per_sent_byte = 0;
-  // Under `bsp`: every bucket but the last is applied as soon as it is reduced.
+  // Under `bsp`: every bucket but the last is applied as soon as it is reduced, and a shared update
+  // sums the gradients itself, in the STEP.
   bool fuses_updates = false;
+  // Under `bsp` without buckets: replicas on one node each update their share of the weights.
+  bool shares_updates = false;
 };
 
 // One world rank. Of an idle rank everything is 0 but bubble_fraction, which is 1 when there is a

@@ -105,9 +105,33 @@ void expect_unfused_bits_in_pipelines(int64_t bucket_bytes) {
   }
 }
 
-TEST(EarlyUpdate, KeepsTheBitsOfEveryOptimizer) { expect_unfused_bits_for_every_optimizer(20000); }
+TEST(EarlyUpdates, KeepTheBitsOfEveryOptimizer) { expect_unfused_bits_for_every_optimizer(20000); }
 
-TEST(EarlyUpdate, KeepsTheBitsOfPipelines) { expect_unfused_bits_in_pipelines(20000); }
+TEST(EarlyUpdates, KeepTheBitsOfPipelines) { expect_unfused_bits_in_pipelines(20000); }
+
+TEST(SharedUpdates, KeepTheBitsOfEveryOptimizer) { expect_unfused_bits_for_every_optimizer(0); }
+
+TEST(SharedUpdates, KeepTheBitsOfPipelines) { expect_unfused_bits_in_pipelines(0); }
+
+TEST(SharedUpdates, KeepTheBitsAfterASeparateAllReduce) {
+  const Model model = wide_fused_model(at::kFloat);
+  SessionSetup setup = fused_setup(model, testing::plan_of(model, {5}, 3, "1f1b"), "adam");
+  IdleObserver observer;
+  expect_unfused_bits(setup, &observer);
+  setup.train.clip_norm = 0.01;
+  expect_unfused_bits(setup);
+}
+
+TEST(SharedUpdates, KeepOneCopyOfTheOptimizerState) {
+  const Model model = wide_fused_model(at::kFloat);
+  Session session(fused_setup(model, testing::plan_of(model, {5}, 2, "1f1b"), "adam"));
+  const auto memory = [&](int replica, std::size_t buffer) {
+    return session.held(0, replica).optimizer->state().at(buffer).tensor.const_data_ptr();
+  };
+  EXPECT_EQ(memory(0, 0), memory(1, 0));
+  EXPECT_EQ(memory(0, 1), memory(1, 1));
+  EXPECT_NE(memory(0, 0), memory(0, 1));
+}
 
 }  // namespace
 }  // namespace millrace

@@ -159,6 +159,20 @@ Transfer InprocGroup::all_reduce_sum(at::Tensor& tensor) {
   return transfer;
 }
 
+std::vector<at::Tensor> InprocGroup::all_gather_views(const at::Tensor& tensor,
+                                                      Transfer& transfer) {
+  Contribution& own = shared_->contribution(member_, sequence_);
+  own.tensor = tensor;
+  const std::vector<void*>& items = meet(fingerprint_of(tensor), &own, transfer);
+  // All have left the previous meeting, so nobody reads that contribution any more.
+  shared_->contribution(member_, sequence_).tensor.reset();
+  std::vector<at::Tensor> views;
+  for (std::size_t member = 0; member < items.size(); ++member) {
+    views.push_back(brought(items, member).tensor);
+  }
+  return views;
+}
+
 Transfer InprocGroup::barrier() {
   Transfer transfer;
   Fingerprint fingerprint;

@@ -54,6 +54,7 @@ class InprocGroup final : public Group {
   int member() const override { return member_; }
   Transfer all_reduce_sum(at::Tensor& tensor) override;
   Transfer barrier() override;
+  std::vector<at::Tensor> all_gather_views(const at::Tensor& tensor, Transfer& transfer) override;
 
  private:
   const std::vector<void*>& meet(const Fingerprint& fingerprint, void* item, Transfer& transfer);

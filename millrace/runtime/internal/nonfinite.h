@@ -25,10 +25,11 @@ class GradientCheck {
   // A contiguous part of the stage's flat gradient, from element `offset` on.
   void add(const at::Tensor& gradient, int64_t offset, int64_t step);
   void finish(int64_t step);
+  // Throws the error for an element of the flat gradient.
+  [[noreturn]] void fail(int64_t element, int64_t step) const;
 
  private:
   void add_on_device(const at::Tensor& gradient, int64_t offset);
-  [[noreturn]] void fail(int64_t element, int64_t step) const;
 
   const HeldStage& held_;
   at::Tensor first_;  // the first such element since finish(), or the largest int64

@@ -272,6 +272,53 @@ class ReplicatedUpdate final : public UpdateBase {
   Transfer overlapped_;  // traffic during backward passes, reported with the next REDUCE
 };
 
+// If it may fuse, REDUCE only waits for the replicas, and STEP sums and checks their gradients.
+class SharedMemoryUpdate final : public UpdateBase {
+ public:
+  SharedMemoryUpdate(HeldStage& held, const SegmentContext& context)
+      : UpdateBase(held, context), shared_(*held.shared_update), fuses_(may_fuse()) {}
+
+  Transfer reduce(const Action& action) override {
+    select_update(action);
+    inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
+    return fuses_ ? shared_.await_gradients() : shared_.all_reduce();
+  }
+
+  Transfer step(const Action& action) override {
+    const at::Tensor current = weights();
+    at::Tensor& target = held_.versions.buffer_for(action.version);
+    run_optimizer(current, target, held_.gradient, update_.samples, false);
+    commit(action);
+    return std::exchange(transfer_, Transfer{});
+  }
+
+  void check_gradient(const Action& action) override {
+    if (!fuses_) {
+      UpdateBase::check_gradient(action);
+    }
+  }
+
+ private:
+  SharedUpdate::Prologue prologue() const {
+    if (!fuses_) {
+      return SharedUpdate::Prologue::kNothing;
+    }
+    return context_.stops_on_nonfinite() ? SharedUpdate::Prologue::kSumAndCheck
+                                         : SharedUpdate::Prologue::kSum;
+  }
+
+  void optimize(const at::Tensor& current, at::Tensor& target, at::Tensor& /*gradient*/,
+                const UpdateFactors& factors) override {
+    if (const auto nonfinite = shared_.apply(current, target, factors, prologue(), transfer_)) {
+      check_.fail(*nonfinite, update_.step);
+    }
+  }
+
+  SharedUpdate& shared_;
+  const bool fuses_;
+  Transfer transfer_;  // of the current STEP
+};
+
 class ShardedUpdate final : public UpdateBase {
  public:
   ShardedUpdate(HeldStage& held, const SegmentContext& context)
@@ -330,6 +377,9 @@ std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held,
                                                      const SegmentContext& context) {
   if (held.sharded != nullptr) {
     return std::make_unique<ShardedUpdate>(held, context);
+  }
+  if (held.shared_update != nullptr) {
+    return std::make_unique<SharedMemoryUpdate>(held, context);
   }
   if (held.exchange != nullptr) {
     return std::make_unique<ReplicatedUpdate>(held, context);

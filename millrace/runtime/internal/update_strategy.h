@@ -1,5 +1,6 @@
 // UpdateStrategy: turns the gradient sums of one stage into its next weight version. A stage is
-// local (one replica), replicated (an exchange rule) or sharded (ZeRO).
+// local (one replica), replicated (an exchange rule), in shared memory (`bsp` on threads) or
+// sharded (ZeRO).
 //
 // One object per stage and segment, used from the rank's thread only.
 #pragma once

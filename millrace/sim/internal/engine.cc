@@ -73,10 +73,11 @@ void Engine::hold_stages(int stage, const RuleTraits& traits) {
   std::vector<int> ranks = input_.lowered.stage_ranks[static_cast<std::size_t>(stage)];
   std::sort(ranks.begin(), ranks.end());  // members go by rank, as in a run
   const StageCost& cost = input_.costs[static_cast<std::size_t>(stage)];
+  const double update_s = replica_update_s(ranks, cost);
   std::vector<StagePorts::Member> members;
   for (const int rank : ranks) {
     const int node = input_.node_of_rank.empty() ? 0 : input_.node_of_rank[rank];
-    members.push_back({rank, node, cost.update_s / input_.cluster.speed_of(rank)});
+    members.push_back({rank, node, update_s / input_.cluster.speed_of(rank)});
   }
   stages_[stage] = std::make_unique<StagePorts>(*this, stage, members, cost.parameter_bytes,
                                                 traits.serves, fusion_of(ranks, cost));

@@ -107,7 +107,9 @@ class Engine final : public PortHost {
 
   void hold_stages(int stage, const RuleTraits& traits);
   // `ranks`: the stage's replicas, ascending.
-  StagePorts::Fusion fusion_of(const std::vector<int>& ranks, const StageCost& cost) const;
+  bool shares_update(const std::vector<int>& ranks) const;
+  double replica_update_s(const std::vector<int>& ranks, const StageCost& cost) const;
+  StagePorts::UpdateFusion fusion_of(const std::vector<int>& ranks, const StageCost& cost) const;
   double reduction_core_s(const std::vector<int>& ranks, double bytes) const;
   void run_unordered();
   void run_ordered();

@@ -51,7 +51,28 @@ double Engine::reduction_core_s(const std::vector<int>& ranks, double bytes) con
   return sent * input_.core_s_per_sent_byte;
 }
 
-StagePorts::Fusion Engine::fusion_of(const std::vector<int>& ranks, const StageCost& cost) const {
+bool Engine::shares_update(const std::vector<int>& ranks) const {
+  const std::vector<int>& nodes = input_.node_of_rank;
+  const auto is_local = [&](int rank) { return nodes[rank] == nodes[ranks.front()]; };
+  return input_.shares_updates && !input_.own_rule && input_.rule == "bsp" &&
+         input_.bucket_bytes == 0 && (nodes.empty() || std::ranges::all_of(ranks, is_local));
+}
+
+// In a shared update a replica updates its share, and passes over that share of the others'
+// gradients and weights. This moves as much memory as an all-reduce, with or without the sum.
+double Engine::replica_update_s(const std::vector<int>& ranks, const StageCost& cost) const {
+  if (!shares_update(ranks)) {
+    return cost.update_s;
+  }
+  return cost.update_s / static_cast<double>(ranks.size()) +
+         all_reduce_s(ranks, static_cast<double>(cost.parameter_bytes));
+}
+
+StagePorts::UpdateFusion Engine::fusion_of(const std::vector<int>& ranks,
+                                           const StageCost& cost) const {
+  if (shares_update(ranks)) {
+    return {.sums_in_update = input_.fuses_updates};
+  }
   if (!input_.fuses_updates || input_.own_rule || !uses_buckets(input_.rule, input_.bucket_bytes)) {
     return {};
   }

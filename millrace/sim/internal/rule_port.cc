@@ -307,7 +307,7 @@ std::string SimPort::describe_wait() const {
 // --- one stage
 
 StagePorts::StagePorts(PortHost& host, int stage, const std::vector<Member>& members,
-                       int64_t parameter_bytes, bool serves, Fusion fusion)
+                       int64_t parameter_bytes, bool serves, UpdateFusion fusion)
     : host_(host),
       stage_(stage),
       parameter_bytes_(parameter_bytes),
@@ -389,7 +389,9 @@ void StagePorts::meet(Meeting& meeting) {
       start_s = std::max(start_s, *free_s);
     }
   }
-  meeting.end_s = host_.reduce(group.ranks, start_s, bytes_of(meeting.range.size()));
+  meeting.end_s = fusion_.sums_in_update
+                      ? start_s
+                      : host_.reduce(group.ranks, start_s, bytes_of(meeting.range.size()));
   for (const int member : group.members) {
     SimPort& port = *ports_[static_cast<std::size_t>(member)];
     if (port.waits_ && port.wanted_ == &meeting && !port.woken_) {

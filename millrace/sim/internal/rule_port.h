@@ -181,12 +181,14 @@ class StagePorts {
     double update_s = 0;  // on its device
   };
   // How the update of `bsp` is fused with its reductions.
-  struct Fusion {
+  struct UpdateFusion {
     // The fraction of a bucket's update that is done while later buckets are reduced.
     double overlapped = 0;
+    // A reduction only waits for the members, and its time is part of their `update_s`.
+    bool sums_in_update = false;
   };
   StagePorts(PortHost& host, int stage, const std::vector<Member>& members, int64_t parameter_bytes,
-             bool serves, Fusion fusion);
+             bool serves, UpdateFusion fusion);
 
   int stage() const { return stage_; }
   int num_members() const { return static_cast<int>(ports_.size()); }
@@ -205,7 +207,7 @@ class StagePorts {
   const int stage_;
   const int64_t parameter_bytes_;
   const int64_t num_elements_;
-  const Fusion fusion_;
+  const UpdateFusion fusion_;
   std::vector<int> nodes_;
   std::vector<std::unique_ptr<SimPort>> ports_;
   std::unique_ptr<SimPort> server_;
