@@ -1,0 +1,147 @@
+#!/usr/bin/env python3
+"""Compares Millrace's training speed with that of the fastest PyTorch set-up, in fresh processes.
+
+A short screening finds each workload's fastest set-up. It is saved with all raw results, and later
+invocations reuse it. Paired rounds then alternate between Millrace and that set-up. The exit status is 1
+if a comparison is incomplete.
+"""
+
+import argparse
+import importlib.metadata
+import os
+import platform
+import re
+import shutil
+import signal
+import sys
+from dataclasses import fields
+from pathlib import Path
+
+from speed.processes import RunError
+from speed.report import render
+from speed.results import Results
+from speed.setups import SETUPS
+from speed.workloads import WORKLOADS
+
+COMPARISONS = ["best", "pipeline"]
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add(
+        "--workloads",
+        nargs="+",
+        choices=WORKLOADS,
+        default=list(WORKLOADS),
+        metavar="NAME",
+        help="%(choices)s",
+    )
+    add("--setups", nargs="+", choices=SETUPS, metavar="NAME", help="use only these of: %(choices)s")
+    add("--comparisons", nargs="+", choices=COMPARISONS, default=COMPARISONS, help="default: both")
+    add("--rounds", type=int, default=5, help="paired rounds; 0 only screens; default: %(default)s")
+    add("--seconds", type=float, default=3, help="timed per run of a round; default: %(default)s")
+    add(
+        "--screenings", type=int, default=1, help="runs per set-up, saved ones included; default: %(default)s"
+    )
+    add("--screening-seconds", type=float, default=1.5, help="timed per such run; default: %(default)s")
+    add("--rescreen", action="store_true", help="discard the saved screening of the chosen set-ups")
+    add("--report", action="store_true", help="print the saved results and run nothing")
+    add("--set", action="append", default=[], dest="settings", metavar="TABLE.KEY=VALUE", help="for Millrace")
+    add(
+        "--program",
+        default=os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace"))),
+        help="trains the builtin models; default: $MILLRACE, or the one beside this Python. Converted "
+        "models use the package that this Python imports",
+    )
+    add("--fresh", action="store_true", help="start with an empty Millrace cache: convert and profile again")
+    add("--cores", type=int, default=2, help="that each system may use; default: %(default)s")
+    add("--microbatches", type=int, default=4, help="of both pipelines; default: %(default)s")
+    add("--timeout", type=float, default=600, help="seconds for a run's start-up; default: %(default)s")
+    add(
+        "--folder",
+        type=Path,
+        default=Path(__file__).parents[1] / "build/against-pytorch",
+        help="for caches and logs; default: build/against-pytorch",
+    )
+    add("--results", type=Path, help="default: results.json in that folder")
+    return parser
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = make_parser()
+    args = parser.parse_args()
+    args.workloads = [name for name in WORKLOADS if name in args.workloads]
+    args.folder = args.folder.absolute()
+    args.results = args.results or args.folder / "results.json"
+    if args.rounds < 0 or min(args.screenings, args.seconds, args.screening_seconds, args.timeout) <= 0:
+        parser.error("--rounds must be at least 0; --screenings, --timeout and the seconds must be positive")
+    if not 2 <= args.cores <= len(os.sched_getaffinity(0)) or args.microbatches < 2:
+        parser.error("--cores and --microbatches must be at least 2, and that many cores must be available")
+    for workload in map(WORKLOADS.__getitem__, args.workloads):
+        if workload.batch % args.cores or workload.batch % args.microbatches:
+            parser.error(f"--cores and --microbatches must divide {workload.name}'s batch, {workload.batch}")
+    for setting in args.settings:
+        if not re.match(r"(?!train\.batch=)(parallel|rule|train)\.\w+=", setting):
+            parser.error(
+                f"--set {setting}: expected parallel.KEY=VALUE, rule.* or train.*, but no batch size"
+            )
+    if not args.report:
+        if (program := shutil.which(args.program)) is None:
+            parser.error(f"there is no program {args.program}; name it with --program or $MILLRACE")
+        args.program = str(Path(program).absolute())
+    return args
+
+
+def describe_machine(cores: int) -> str:
+    info = Path("/proc/cpuinfo").read_text()
+    model = re.search(r"^model name\s*: (.*)", info, re.MULTILINE)
+    vectors = " with AVX-512" if " avx512f" in info else " with AVX2" if " avx2" in info else ""
+    version = importlib.metadata.version("torch")
+    return f"{cores} cores of {model[1] if model else platform.machine()}{vectors}, PyTorch {version}"
+
+
+def load_results(args: argparse.Namespace) -> Results:
+    machine = describe_machine(args.cores)
+    if not args.results.exists() and not args.report:
+        return Results(machine)
+    try:
+        results = Results.load(args.results)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        sys.exit(f"cannot read the results in {args.results} ({error!r}); name another file with --results")
+    if results.machine != machine and not args.report:
+        sys.exit(f"{args.results} is from {results.machine}, not {machine}; name another file with --results")
+    return results
+
+
+def measure(args: argparse.Namespace, results: Results) -> bool:
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: args.cores])
+    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(args.folder / "inductor-cache"))
+    os.environ["TORCHINDUCTOR_COMPILE_THREADS"] = "1"  # a pool of compile workers would disturb timed steps
+    # PyTorch reads these settings on import. Every optimizer would import torch._dynamo in its own process.
+    importlib.import_module("torch._dynamo")
+    from speed.benchmark import Options, WorkloadBenchmark, measure_matmul_rate
+
+    options = Options(**{field.name: getattr(args, field.name) for field in fields(Options)})
+    options.results.parent.mkdir(parents=True, exist_ok=True)
+    measure_matmul_rate(options, results)
+    complete = [WorkloadBenchmark(WORKLOADS[name], options, results).run() for name in args.workloads]
+    return all(complete)
+
+
+def main() -> None:
+    args = parse_arguments()
+    results = load_results(args)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        complete = args.report or measure(args, results)
+    except RunError as error:
+        sys.exit(f"cannot measure the rate of matrix products: {error}")
+    except KeyboardInterrupt:
+        sys.exit(f"interrupted; --report prints the results that {args.results} holds")
+    print(render(results, args.workloads))
+    sys.exit(0 if complete else 1)
+
+
+if __name__ == "__main__":
+    main()

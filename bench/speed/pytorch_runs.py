@@ -1,0 +1,120 @@
+"""Trains a workload with PyTorch: in one process with threads, with DDP, or in a two-stage pipeline."""
+
+import itertools
+import os
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from .processes import Channel
+from .results import Run
+from .setups import Setup
+from .tasks import NUM_BATCHES, Task, make_task, trained_parameters
+from .timing import Budget, time_training
+from .workloads import Workload
+
+Backward = Callable[[Tensor, Tensor], None]  # computes the gradients of a batch
+
+
+class ContiguousGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor) -> Tensor:
+        return x.view_as(x)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        return gradient.contiguous()
+
+
+class Stage(nn.Module):
+    """Gloo sends only contiguous tensors. Channels-last images cross as NHWC views, to avoid a copy."""
+
+    def __init__(self, body: nn.Module, first: bool, channels_last: bool) -> None:
+        super().__init__()
+        self.body, self.first, self.channels_last = body, first, channels_last
+
+    def forward(self, x: Tensor) -> Any:
+        if self.first:
+            return self._permuted(self.body(x), 0, 2, 3, 1).contiguous()
+        return self.body(self._permuted(ContiguousGradient.apply(x), 0, 3, 1, 2))
+
+    def _permuted(self, x: Tensor, *order: int) -> Tensor:
+        return x.permute(order) if self.channels_last and x.dim() == len(order) else x
+
+
+@dataclass(frozen=True)
+class PyTorchRun:
+    workload: Workload
+    setup: Setup
+    cores: int
+    microbatches: int
+    cut: int  # the number of blocks in a pipeline's first stage
+
+    @property
+    def processes(self) -> int:
+        return {"threads": 1, "ddp": self.cores, "pipeline": 2}[self.setup.strategy]
+
+    def measure(self, budget: Budget, log: Path) -> Run:
+        with tempfile.TemporaryDirectory() as folder:
+            jobs = [partial(self._train, rank, Path(folder, "store")) for rank in range(self.processes)]
+            return time_training(jobs, self.workload.batch, budget, log)
+
+    def _train(self, rank: int, store: Path, channel: Channel) -> None:
+        torch.set_num_threads(self.cores // self.processes)
+        if self.processes > 1:
+            os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+            dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=self.processes)
+        task = make_task(self.workload)
+        replicas = self.processes if self.setup.strategy == "ddp" else 1
+        batches = [task.batch(self.workload.batch // replicas) for _ in range(NUM_BATCHES)]
+        if self.setup.channels_last:
+            task.to(memory_format=torch.channels_last)
+            batches = [(images.to(memory_format=torch.channels_last), labels) for images, labels in batches]
+        pipelined = self.setup.strategy == "pipeline"
+        module, backward = self._pipeline_stage(task, rank) if pipelined else self._whole_model(task)
+        optimizer = task.optimizer(trained_parameters(module), fused=True)
+        for inputs, target in itertools.cycle(batches):
+            optimizer.zero_grad()
+            backward(inputs, target)
+            optimizer.step()
+            if rank == 0:
+                channel.send("step")
+
+    def _compiled(self, function: Any) -> Any:
+        return torch.compile(function, dynamic=False) if self.setup.compiled else function
+
+    def _whole_model(self, task: Task) -> tuple[nn.Module, Backward]:
+        module: nn.Module = task
+        if self.setup.strategy == "ddp":
+            module = nn.parallel.DistributedDataParallel(
+                task, gradient_as_bucket_view=True, forward_sync_buffers=False
+            )
+        loss = self._compiled(module)
+        return module, lambda inputs, target: loss(inputs, target).backward()
+
+    def _pipeline_stage(self, task: Task, rank: int) -> tuple[nn.Module, Backward]:
+        from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+
+        first, last = nn.Sequential(*task.blocks()[: self.cut]), nn.Sequential(*task.blocks()[self.cut :])
+        tied = [p for p in first.parameters() if any(p is other for other in last.parameters())]
+        module = Stage(self._compiled(last if rank else first), rank == 0, self.setup.channels_last)
+        stage = PipelineStage(module, rank, 2, torch.device("cpu"))
+        schedule: Any = Schedule1F1B(stage, self.microbatches, loss_fn=self._compiled(task.loss))
+
+        def backward(inputs: Tensor, target: Tensor) -> None:
+            if rank == 0:
+                schedule.step(inputs)
+            else:
+                schedule.step(target=target, return_outputs=False)
+            for parameter in tied:
+                assert parameter.grad is not None
+                dist.all_reduce(parameter.grad)
+
+        return module, backward

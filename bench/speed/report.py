@@ -1,0 +1,146 @@
+"""Turns raw results into Markdown tables."""
+
+import statistics
+from collections.abc import Iterable, Iterator
+
+from .results import Comparison, Results, Run, WorkloadResults
+from .setups import SETUPS
+
+MISSING = "-"
+Row = dict[str, str]  # by column
+
+
+def spread(values: Iterable[float], style: str) -> str:
+    """The median, and the range of several values."""
+    ordered = sorted(values)
+    if not ordered:
+        return MISSING
+    median = format(statistics.median(ordered), style)
+    return f"{median} ({ordered[0]:{style}} to {ordered[-1]:{style}})" if len(ordered) > 1 else median
+
+
+def speed(values: Iterable[float]) -> str:
+    """The median, with at least three significant digits."""
+    if not (ordered := sorted(values)):
+        return MISSING
+    median = statistics.median(ordered)
+    return f"{median:,.{0 if median >= 100 else 1 if median >= 10 else 2}f}"
+
+
+def succeeded(runs: list[Run]) -> list[Run]:
+    return [run for run in runs if not run.error]
+
+
+def speed_row(comparison: Comparison) -> Row:
+    pairs = zip(comparison.millrace, comparison.pytorch, strict=True)
+    ratios = [a.samples_per_s / b.samples_per_s for a, b in pairs if not a.error and not b.error]
+    return {
+        "Millrace": speed(run.samples_per_s for run in succeeded(comparison.millrace)),
+        "PyTorch": speed(run.samples_per_s for run in succeeded(comparison.pytorch)),
+        "ratio": spread(ratios, ".2f"),
+        "pairs": str(len(ratios)),
+        "PyTorch's set-up": comparison.setup,
+        "Millrace's layout": "; ".join(dict.fromkeys(run.layout for run in succeeded(comparison.millrace))),
+    }
+
+
+def limit_row(workload: WorkloadResults, flops_per_s: float) -> Row:
+    assert workload.costs is not None
+    best, limit = workload.comparisons["best"], flops_per_s / workload.costs.flops_per_sample
+    return {
+        "GFLOP per sample": f"{workload.costs.flops_per_sample / 1e9:.3g}",
+        "limit": speed([limit]),
+        "Millrace's share": spread((run.samples_per_s / limit for run in succeeded(best.millrace)), ".0%"),
+        "PyTorch's share": spread((run.samples_per_s / limit for run in succeeded(best.pytorch)), ".0%"),
+    }
+
+
+def memory_row(workload: WorkloadResults) -> Row:
+    best, ddp = workload.comparisons["best"], workload.ddp_peak_bytes()
+    peaks = [run.peak_bytes for run in succeeded(best.millrace)]
+    return {
+        "Millrace": spread((peak / 1e6 for peak in peaks), ",.0f"),
+        "best PyTorch": spread((run.peak_bytes / 1e6 for run in succeeded(best.pytorch)), ",.0f"),
+        "DDP": f"{ddp / 1e6:,.0f}" if ddp else MISSING,
+        "Millrace / DDP": spread((peak / ddp for peak in peaks), ".2f") if ddp else MISSING,
+    }
+
+
+def first_loss_row(comparison: Comparison) -> Row:
+    runs = succeeded(comparison.millrace)
+    return {
+        "empty cache": spread((run.first_loss_s for run in runs if run.empty_cache), ".1f"),
+        "warm cache": spread((run.first_loss_s for run in runs if not run.empty_cache), ".1f"),
+    }
+
+
+def screening_rows(workloads: dict[str, WorkloadResults]) -> dict[str, Row]:
+    def cell(workload: WorkloadResults, setup: str) -> str:
+        if setup not in workload.screening:
+            return MISSING
+        return speed([workload.screened_speed(setup)]) if workload.screened_speed(setup) else "failed"
+
+    used = [setup for setup in SETUPS if any(setup in each.screening for each in workloads.values())]
+    return {setup: {name: cell(each, setup) for name, each in workloads.items()} for setup in used}
+
+
+def failures(name: str, workload: WorkloadResults) -> Iterator[str]:
+    if workload.error:
+        yield f"{name}: {workload.error}"
+    groups = {f"screening of {setup}": runs for setup, runs in workload.screening.items()}
+    for kind, comparison in workload.comparisons.items():
+        groups[f"{kind}, Millrace"] = comparison.millrace
+        groups[f"{kind}, {comparison.setup}"] = comparison.pytorch
+    for label, runs in groups.items():
+        yield from (f"{name}, {label}: {run.error}" for run in runs if run.error)
+
+
+def sources(workloads: dict[str, WorkloadResults]) -> Iterator[str]:
+    """Tells apart the rounds of different invocations."""
+    groups: dict[str, list[str]] = {}
+    for name, workload in workloads.items():
+        for each in workload.comparisons.values():
+            groups.setdefault(f"{each.date}, {' '.join([each.program, *each.settings])}", []).append(name)
+    return (f"{source}: {', '.join(names)}" for source, names in groups.items())
+
+
+def table(title: str, rows: dict[str, Row], label: str = "workload") -> str:
+    if not rows:
+        return ""
+    header = [label, *next(iter(rows.values()))]
+    lines = [header, ["---"] * len(header), *([name, *row.values()] for name, row in rows.items())]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return f"{title}\n\n" + "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
+
+
+def listing(title: str, items: Iterable[str]) -> str:
+    lines = [f"- {item}" for item in items]
+    return "\n".join([title, "", *lines]) if lines else ""
+
+
+def render(results: Results, names: list[str]) -> str:
+    workloads = {name: results.workloads[name] for name in names if name in results.workloads}
+    compared = {name: each for name, each in workloads.items() if "best" in each.comparisons}
+    best = {name: each.comparisons["best"] for name, each in compared.items()}
+    pipelines = {
+        n: each.comparisons["pipeline"] for n, each in workloads.items() if "pipeline" in each.comparisons
+    }
+    rate = max(results.matmul_flops_per_s, default=0)
+    sections = [
+        f"{results.machine}. Medians, with ranges in parentheses.",
+        table("Screening of PyTorch (samples/s; -: not run)", screening_rows(workloads), "set-up"),
+        table("Against the best PyTorch (samples/s)", {name: speed_row(each) for name, each in best.items()}),
+        table(
+            f"The limit at {rate / 1e9:.0f} GFLOP/s (samples/s)",
+            {name: limit_row(each, rate) for name, each in compared.items()},
+        ),
+        table(
+            "Two-stage 1f1b against torch.distributed.pipelining (samples/s)",
+            {name: speed_row(each) for name, each in pipelines.items()},
+        ),
+        table("Peak resident memory of all processes (MB)", {n: memory_row(w) for n, w in compared.items()}),
+        table("Millrace's time to the first loss (s)", {n: first_loss_row(c) for n, c in best.items()}),
+        listing("Millrace's runs", sources(workloads)),
+        listing("Failed", (line for name, each in workloads.items() for line in failures(name, each))),
+    ]
+    return "\n\n".join(filter(None, sections))

@@ -1,0 +1,60 @@
+"""Times training by wall clock. Every system reports its steps, and the same code times them all."""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from .processes import Job, Processes
+from .results import Run
+
+WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
+WARMUP_S = 0.5  # from the end of the first step
+MIN_TIMED_STEPS = 2
+
+
+@dataclass(frozen=True)
+class Budget:
+    seconds: float  # of timed steps
+    timeout_s: float  # for the whole run, with compilation
+
+
+class Stopwatch:
+    """Takes the end times of steps, and averages whole steps after the warm-up."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self.warmup: list[float] = []
+        self.timed: list[float] = []
+
+    def add(self, end_s: float) -> None:
+        warm = len(self.warmup) >= WARMUP_STEPS and self.warmup[-1] - self.warmup[0] >= WARMUP_S
+        (self.timed if warm else self.warmup).append(end_s)
+
+    @property
+    def done(self) -> bool:
+        return len(self.timed) >= MIN_TIMED_STEPS and self.timed[-1] - self.warmup[-1] >= self._seconds
+
+    @property
+    def step_s(self) -> float:
+        return (self.timed[-1] - self.warmup[-1]) / len(self.timed)
+
+
+def time_training(jobs: Sequence[Job], batch: int, budget: Budget, log: Path) -> Run:
+    """Runs jobs that train without end, until the budget is used. One of them sends the `step` events."""
+    stopwatch = Stopwatch(budget.seconds)
+    start_s = time.perf_counter()
+    with Processes(jobs, log, budget.timeout_s) as processes:
+        events = processes.events()
+        while not stopwatch.done:
+            kind = next(events)["event"]
+            if kind == "start":
+                start_s = time.perf_counter()
+            elif kind == "step":
+                stopwatch.add(time.perf_counter())
+        return Run(
+            samples_per_s=batch / stopwatch.step_s,
+            steps=len(stopwatch.timed),
+            peak_bytes=processes.peak_bytes(),
+            first_loss_s=stopwatch.warmup[0] - start_s,
+        )

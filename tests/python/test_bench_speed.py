@@ -1,0 +1,159 @@
+"""The parts of bench/against_pytorch.py that need no timing."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
+
+from speed.costs import balanced_cut
+from speed.millrace_runs import check_parameters, describe_layout, trainer_tables
+from speed.processes import Processes, RunError, call
+from speed.report import render
+from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults
+from speed.tasks import make_task, trained_parameters
+from speed.timing import Stopwatch
+from speed.workloads import WORKLOADS, write_run_config
+
+PROGRAM = os.environ.get("MILLRACE", Path(sys.executable).with_name("millrace"))
+SMALL_OPTIONS = {
+    "lenet": {},
+    "mlp": {"depth": 3, "width": 16},
+    "resnet18": {"width": 4},
+    "gpt": {"layers": 2, "width": 16, "heads": 2},
+    "lstm-lm": {"layers": 2, "width": 16},
+}
+
+
+def small(name):
+    workload = WORKLOADS[name]
+    shape = [1, 12, 12] if workload.has_images else [8]
+    return replace(workload, batch=4, shape=shape, options=workload.options | SMALL_OPTIONS[name])
+
+
+def millrace(*arguments):
+    return subprocess.run([PROGRAM, *arguments], check=True, capture_output=True, text=True, timeout=120)
+
+
+def load_checkpoint(model, folder):
+    """Both models list their parameters, and their running statistics, in the same order."""
+    stored = load_file(folder / "tensors.safetensors")
+    names = [tensor["name"] for tensor in json.loads((folder / "manifest.json").read_text())["tensors"]]
+    statistics = [buffer for name, buffer in model.named_buffers() if "running" in name]
+    ordered = sorted(names, key=lambda name: "running" in name)
+    for tensor, name in zip(trained_parameters(model) + statistics, ordered, strict=True):
+        assert tensor.shape == stored[name].shape, name
+        tensor.data = stored[name]
+
+
+@pytest.mark.parametrize("name", [name for name, workload in WORKLOADS.items() if workload.builtin])
+def test_a_twin_computes_what_the_builtin_model_does(name, tmp_path):
+    workload = small(name)
+    settings = ["--set=train.max_steps=1", "--set=train.momentum=0", "--set=train.dtype=float64"]
+    summary = millrace("train", write_run_config(workload, tmp_path), "--run-dir=run", *settings)
+    task = make_task(workload).double().eval()
+    parameters = sum(parameter.numel() for parameter in trained_parameters(task))
+    check_parameters(summary.stdout + summary.stderr, parameters)
+    with pytest.raises(RunError, match="twin"):
+        check_parameters(summary.stdout + summary.stderr, parameters + 1)
+    assert describe_layout(json.loads(Path("run/plan.json").read_text())).startswith("replicas 1,")
+
+    load_checkpoint(task.model, Path("run/checkpoints/step-00000001"))
+    inputs, _ = task.batch(3)
+    inputs = inputs.double() if workload.has_images else inputs
+    save_file({"input": inputs}, "inputs.safetensors")
+    millrace("predict", "run", "inputs.safetensors", "--out=outputs.safetensors")
+    (expected,) = load_file("outputs.safetensors").values()
+    torch.testing.assert_close(task.model(inputs), expected, rtol=1e-9, atol=1e-12)
+
+
+@pytest.mark.parametrize(("seconds", "cut"), [([1, 1, 1, 1], 2), ([1, 1, 9], 2), ([9, 1, 1], 1)])
+def test_the_cut_makes_the_slower_stage_fastest(seconds, cut):
+    assert balanced_cut(seconds) == cut
+
+
+@pytest.mark.parametrize(
+    ("ends", "step_s"),
+    [([60, 70, 74, 80], 5), ([9, 9.25, 9.5, 10, 10.5, 11, 11.5], 0.5)],
+    ids=["steps longer than the budget", "steps shorter than the warm-up"],
+)
+def test_the_stopwatch_times_whole_steps_after_the_warmup(ends, step_s):
+    stopwatch = Stopwatch(seconds=2)
+    for end in ends:
+        assert not stopwatch.done
+        stopwatch.add(end)
+    assert stopwatch.done
+    assert stopwatch.step_s == step_s
+
+
+def test_a_process_returns_its_result_or_the_reason_for_its_failure(tmp_path):
+    log = tmp_path / "log"
+    assert call(lambda: [1, 2], log, 60) == [1, 2]
+    with pytest.raises(RunError, match="ZeroDivisionError"):
+        call(lambda: 1 / 0, log, 60)
+    with pytest.raises(RunError, match="status 3"):
+        call(lambda: os._exit(3), log, 60)
+    unknown_key = [PROGRAM, "train", "--json", write_run_config(small("mlp"), tmp_path), "--set=parallel.x=1"]
+    with (
+        pytest.raises(RunError, match=r"parallel\.x: unknown key"),
+        Processes([lambda channel: channel.execute(unknown_key)], log, 60) as processes,
+    ):
+        next(processes.events())
+    with pytest.raises(RunError, match="raise --timeout"):
+        call(lambda: time.sleep(600), log, 0.01)
+
+
+def test_settings_become_the_tables_of_a_trainer():
+    settings = ["parallel.workers=2", "parallel.schedule=1f1b", "train.drop_last=true", "parallel.workers=4"]
+    expected = {"parallel": {"workers": 4, "schedule": "1f1b"}, "train": {"drop_last": True}}
+    assert trainer_tables(settings) == expected
+
+
+@pytest.fixture
+def results():
+    ours = [
+        Run(300, 9, 500e6, 8, "A", True),
+        Run(200, 9, 300e6, 2, "A"),
+        Run(240, 9, 400e6, 3, "B"),
+        Run(240, 9, 400e6, 4, "B"),
+    ]
+    theirs = [Run(100, 9, 900e6), Run(200, 9, 900e6), Run(160, 9, 900e6), Run(error="out of memory")]
+    screening = {
+        "threads": [Run(90, 9, 100e6), Run(130, 9, 100e6)],
+        "ddp": [Run(120, 9, 1000e6)],
+        "ddp+channels-last": [Run(110, 9, 800e6)],
+        "ddp+compile": [Run(error="no compiler")],
+    }
+    best = Comparison("threads", "millrace", [], "today", ours, theirs)
+    workload = WorkloadResults({}, ModelCosts(10, 2e8, 1), "", screening, {"best": best})
+    return Results("a machine", [80e9, 100e9], {"lenet": workload})
+
+
+def test_the_report_pairs_rounds_and_names_failures(results):
+    lines = [" ".join(line.split()) for line in render(results, ["lenet", "mlp"]).splitlines()]
+    for expected in [
+        "| lenet | 240 | 160 | 1.50 (1.00 to 3.00) | 3 | threads | A; B |",
+        "| lenet | 0.2 | 500 | 48% (40% to 60%) | 32% (20% to 40%) |",
+        "| lenet | 400 (300 to 500) | 900 (900 to 900) | 800 | 0.50 (0.38 to 0.62) |",
+        "| lenet | 8.0 | 3.0 (2.0 to 4.0) |",
+        "| ddp+compile | failed |",
+        "- lenet, screening of ddp+compile: no compiler",
+        "- lenet, best, threads: out of memory",
+    ]:
+        assert expected in lines
+
+
+def test_saved_results_keep_the_fastest_setup(results, tmp_path):
+    results.save(tmp_path / "results.json")
+    loaded = Results.load(tmp_path / "results.json")
+    assert loaded == results
+    assert loaded.workloads["lenet"].fastest_setup(["ddp", "threads", "pipeline"]) == "threads"
+    assert loaded.workloads["lenet"].fastest_setup(["ddp+compile", "pipeline"]) is None
