@@ -62,7 +62,7 @@ millrace_folder(profiler TORCH DEPS collective sim report model data optim comm 
 millrace_folder(checkpoint TORCH DEPS model data optim)
 millrace_folder(train TORCH DEPS collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
 millrace_folder(verify TORCH DEPS collective schedule rule model data optim comm runtime checkpoint train)
-millrace_folder(bench TORCH DEPS transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
+millrace_folder(bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
 millrace_folder(api TORCH DEPS schedule replay report config launch model data optim checkpoint train)
 
 include(MillracePrograms)

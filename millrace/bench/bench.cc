@@ -54,6 +54,7 @@ int run_bench(const BenchArgs& args, Output& output) {
                         {"rule-overhead", bench_rule_overhead},
                         {"loading", bench_loading},
                         {"latency", bench_latency},
+                        {"out-of-core", bench_out_of_core},
                         {"collectives", bench_collectives}};
   if (args.repeats < 1) {
     throw Error(ErrorCode::kInvalidArgument,

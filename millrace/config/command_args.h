@@ -22,7 +22,7 @@ struct CompareArgs {
 
 struct BenchArgs {
   std::string what;    // throughput, overhead, prediction, emulation, rules, rule-overhead,
-                       // loading, latency, collectives
+                       // loading, latency, out-of-core, collectives
   std::string config;  // emulation: a run.toml with [emulate]; rules, rule-overhead: a run.toml
   std::vector<std::string> set;     // emulation, rules: settings over it
   std::vector<std::string> rules;   // rules: "NAME" or "NAME:KEY=VALUE,..."; default all

@@ -491,7 +491,7 @@ class Parser {
         "millrace bench overhead")
         .positional("WHAT", options_.bench.what,
                     "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, "
-                    "latency or collectives")
+                    "latency, out-of-core or collectives")
         .positional(
             "RUN", options_.bench.config,
             "run configuration for rules, rule-overhead and emulation (which needs [emulate])",
