@@ -66,6 +66,7 @@ Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerO
   }
   RunConfig own = config_of_given(config, model);
   model.kernels = own.train.kernels;
+  model.out_of_core = own.train.out_of_core;
   impl_ = std::make_unique<Impl>(
       std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model)}),
       std::move(options));
@@ -76,6 +77,7 @@ Trainer::Trainer(const RunConfig& config, Model model, const Batch& example,
   check_model(model);
   RunConfig own = config_of_given(config, model);
   model.kernels = own.train.kernels;
+  model.out_of_core = own.train.out_of_core;
   DataSplits data{internal::dataset_of(example, model), nullptr};
   impl_ = std::make_unique<Impl>(
       std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model), true}),

@@ -82,6 +82,10 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   add(kNativeCollective, parallel.collective == "native",
       setting_text("collective", parallel.collective));
   add(kFloat64, train.dtype == "float64", setting_text("dtype", train.dtype));
+  add(kOutOfCore, train.out_of_core.has_value(), "[train.out_of_core]");
+  add(kGpu, train.device != "cpu", setting_text("device", train.device));
+  add(kLibtorchKernels, train.kernels == CpuKernels::kLibtorch,
+      setting_text("kernels", to_string(train.kernels)));
   add(kOptimizerOtherThanSgd, train.nesterov.value_or(false), "nesterov");
   add(kOptimizerOtherThanSgd,
       train.groups.size() > 1 ||

@@ -88,6 +88,14 @@ const std::vector<Constraint>& constraints() {
       {kConvertedBatchNorm, kDeferredBatchNorm, "train.batch_norm",
        "its graphs update the running statistics in every forward",
        "set batch_norm = \"per_microbatch\""},
+      {kOutOfCore, kFloat64, "train.out_of_core", "the tiles are float32",
+       "set dtype = \"float32\", or remove out_of_core"},
+      {kOutOfCore, kMixedPrecision, "train.out_of_core", "the tiles are float32",
+       "set precision = \"full\", or remove out_of_core"},
+      {kOutOfCore, kGpu, "train.out_of_core", "its devices are emulated on the CPU",
+       "set device = \"cpu\", or remove out_of_core"},
+      {kOutOfCore, kLibtorchKernels, "train.out_of_core", "the tiles run on Millrace's kernel",
+       "set kernels = \"auto\", or remove out_of_core"},
   };
   return table;
 }
@@ -160,6 +168,12 @@ std::string describe(Feature feature) {
       return "dividing the batch";
     case Feature::kConvertedBatchNorm:
       return "batch norm in a converted model";
+    case Feature::kOutOfCore:
+      return "out-of-core multiplication";
+    case Feature::kGpu:
+      return "a GPU";
+    case Feature::kLibtorchKernels:
+      return "libtorch's kernels";
   }
   return "";
 }

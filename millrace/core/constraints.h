@@ -45,6 +45,9 @@ enum class Feature {
   kWholeBatchModel,
   kDividedBatch,
   kConvertedBatchNorm,
+  kOutOfCore,
+  kGpu,
+  kLibtorchKernels,
 };
 
 // The features that a run has, each with the setting that causes it, such as `schedule = "gpipe"`.

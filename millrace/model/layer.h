@@ -17,6 +17,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/core/cpu_kernels.h"
+#include "millrace/core/out_of_core_config.h"
 #include "millrace/core/shard_range.h"
 #include "millrace/model/parameter_store.h"
 
@@ -118,9 +119,10 @@ struct LayerContext {
   // Likewise its accumulators (Stage::new_accumulators()) where buffers are updated once a step
   // from all its microbatches; empty where every forward updates them.
   at::TensorList accumulators = {};
-  LayerPeers* peers = nullptr;             // of split layers; outlives the pass
-  const ParameterStore* store = nullptr;   // of the stage; null: the pass runs on the host
-  CpuKernels kernels = CpuKernels::kAuto;  // a stage sets it to its model's
+  LayerPeers* peers = nullptr;                   // of split layers; outlives the pass
+  const ParameterStore* store = nullptr;         // of the stage; null: the pass runs on the host
+  CpuKernels kernels = CpuKernels::kAuto;        // a stage sets it to its model's
+  const OutOfCoreConfig* out_of_core = nullptr;  // likewise, in training; null: off
 
   at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.

@@ -43,6 +43,7 @@ struct Model {
   std::optional<at::ScalarType> parameter_dtype{};
   std::shared_ptr<const ConvertedParts> converted{};  // null for a model written in C++
   CpuKernels kernels = CpuKernels::kAuto;             // a run sets it to [train] kernels
+  std::optional<OutOfCoreConfig> out_of_core{};       // and this to [train.out_of_core]
 
   // Adds a layer after the last one, or after those that it is to take its inputs from. Returns its
   // index.

@@ -229,6 +229,8 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.context.buffers = {};
   stash.context.accumulators = {};
   stash.context.kernels = kernels_;
+  stash.context.out_of_core =
+      context.training && model_->out_of_core ? &*model_->out_of_core : nullptr;
   stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
 
   Tensors values(border_of_.size());

@@ -65,6 +65,7 @@ Workload load_workload(const RunConfig& config) {
   }
   if (!config.model.path.empty()) {
     workload.model = read_model_folder(config.model.path, config.train.kernels);
+    workload.model.out_of_core = config.train.out_of_core;
     check_fit(workload.model, *workload.data.train);
     return workload;
   }
@@ -81,6 +82,7 @@ Workload load_workload(const RunConfig& config) {
   }
   workload.model = model.make(request);
   workload.model.kernels = config.train.kernels;
+  workload.model.out_of_core = config.train.out_of_core;
   model_reader.finish();
   check_fit(workload.model, *workload.data.train);
   return workload;

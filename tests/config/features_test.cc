@@ -30,6 +30,7 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
   const std::string shard = "parallel.shard=zero-1";
   const std::string on_demand = "parallel.deal=on-demand";
   const std::string replan = "parallel.replan=once";
+  const std::string out_of_core = "train.out_of_core={}";
   const std::vector<Case> cases = {
       {{clip}, {no_flush}, {.stages = 2}, "train.clip_norm"},
       {{clip}, {"parallel.rule=easgd"}, {.replicas = 2}, "train.clip_norm"},
@@ -81,6 +82,10 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
       {{"parallel.microbatches=2"}, {}, {.whole_batch = "mean"}, "parallel.microbatches"},
       {{"parallel.recompute=layer"}, {}, {.whole_batch = "mean"}, "parallel.recompute"},
       {{"train.batch_norm=deferred"}, {}, {.converted_batch_norm = "bn"}, "train.batch_norm"},
+      {{out_of_core}, {"train.dtype=float64"}, {}, "train.out_of_core"},
+      {{out_of_core}, {"train.precision=bf16"}, {}, "train.out_of_core"},
+      {{out_of_core}, {"train.device=cuda"}, {}, "train.out_of_core"},
+      {{out_of_core}, {"train.kernels=libtorch"}, {}, "train.out_of_core"},
   };
   std::set<std::string> messages;
   for (const Case& each : cases) {

@@ -208,6 +208,9 @@ TrainConfig train_from(Reader& reader) {
   config.dtype = choice(reader, "dtype", {"float32", "float64"}, config.dtype);
   read_precision(reader, config);
   config.kernels = read_kernels(reader);
+  if (reader.raw("out_of_core") != nullptr) {
+    config.out_of_core = out_of_core_config_from(reader.object("out_of_core"));
+  }
   config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
   config.batch_norm =
@@ -298,6 +301,9 @@ Value to_value(const TrainConfig& config) {
   table.set("keep_checkpoints", Value::of(config.keep_checkpoints));
   table.set("on_nonfinite", Value::of(config.on_nonfinite));
   table.set("drop_last", Value::of(config.drop_last));
+  if (config.out_of_core) {
+    table.set("out_of_core", millrace::to_value(*config.out_of_core));
+  }
   if (!config.groups.empty()) {
     Value& groups = table.set("groups", Value::list());
     for (const ParameterGroup& group : config.groups) {

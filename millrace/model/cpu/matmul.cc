@@ -4,6 +4,8 @@
 #include <ATen/Context.h>
 #include <ATen/ops/empty.h>
 
+#include "millrace/kernels/out_of_core/emulated_devices.h"
+#include "millrace/kernels/out_of_core/tiled_matmul.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 
@@ -21,9 +23,20 @@ bool own_matmul_is_faster() {
 #endif
 }
 
-bool can_multiply(const at::Tensor& left, const at::Tensor& right, int64_t dims) {
-  return own_matmul_is_faster() && is_cpu_float(left, dims) && is_cpu_float(right, dims) &&
-         left.size(-1) == right.size(-2);
+// Batched products never run out of core.
+bool can_multiply(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
+                  int64_t dims) {
+  const bool out_of_core = call.context.out_of_core != nullptr && dims == 2;
+  return (out_of_core || own_matmul_is_faster()) && is_cpu_float(left, dims) &&
+         is_cpu_float(right, dims) && left.size(-1) == right.size(-2);
+}
+
+void run_product(const KernelCall& call, const kernels::Matmul& product) {
+  if (const OutOfCoreConfig* config = call.context.out_of_core) {
+    kernels::tiled_matmul(product, *config, kernels::emulated_devices(*config));
+  } else {
+    kernels::matmul(product);
+  }
 }
 
 bool has_no_factors(const KernelCall& call) {
@@ -38,36 +51,37 @@ kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& rig
           {out.data_ptr<float>(), out.stride(-2)}};
 }
 
-at::Tensor new_product(const at::Tensor& left, const at::Tensor& right, const float* bias) {
+at::Tensor new_product(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
+                       const float* bias) {
   at::Tensor out = at::empty({left.size(0), right.size(1)}, left.options());
   kernels::Matmul product = product_of_tensors(left, right, out);
   product.output.addend = bias;
-  kernels::matmul(product);
+  run_product(call, product);
   return out;
 }
 
 std::optional<Tensors> cpu_mm(const KernelCall& call) {
-  if (!can_multiply(call.tensor(0), call.tensor(1), 2)) {
+  if (!can_multiply(call, call.tensor(0), call.tensor(1), 2)) {
     return std::nullopt;
   }
-  return Tensors{new_product(call.tensor(0), call.tensor(1), nullptr)};
+  return Tensors{new_product(call, call.tensor(0), call.tensor(1), nullptr)};
 }
 
 std::optional<Tensors> cpu_addmm(const KernelCall& call) {
   const at::Tensor& bias = call.tensor(0);
   const at::Tensor& right = call.tensor(2);
-  if (!can_multiply(call.tensor(1), right, 2) || !has_no_factors(call) || !is_cpu_float(bias, 1) ||
-      !bias.is_contiguous() || bias.size(0) != right.size(1)) {
+  if (!can_multiply(call, call.tensor(1), right, 2) || !has_no_factors(call) ||
+      !is_cpu_float(bias, 1) || !bias.is_contiguous() || bias.size(0) != right.size(1)) {
     return std::nullopt;
   }
-  return Tensors{new_product(call.tensor(1), right, floats_or_null(bias))};
+  return Tensors{new_product(call, call.tensor(1), right, floats_or_null(bias))};
 }
 
 std::optional<Tensors> cpu_addmm_in_place(const KernelCall& call) {
   const at::Tensor& sum = call.tensor(0);
   const at::Tensor& left = call.tensor(1);
   const at::Tensor& right = call.tensor(2);
-  if (!can_multiply(left, right, 2) || !has_no_factors(call) || !is_cpu_float(sum, 2) ||
+  if (!can_multiply(call, left, right, 2) || !has_no_factors(call) || !is_cpu_float(sum, 2) ||
       sum.size(0) != left.size(0) || sum.size(1) != right.size(1) ||
       (sum.stride(1) != 1 && sum.stride(0) != 1)) {
     return std::nullopt;
@@ -75,14 +89,14 @@ std::optional<Tensors> cpu_addmm_in_place(const KernelCall& call) {
   kernels::Matmul product = sum.stride(1) == 1 ? product_of_tensors(left, right, sum)
                                                : product_of_tensors(right.t(), left.t(), sum.t());
   product.output = product.output.accumulating();
-  kernels::matmul(product);
+  run_product(call, product);
   return Tensors{sum};
 }
 
 std::optional<Tensors> cpu_bmm(const KernelCall& call) {
   const at::Tensor& left = call.tensor(0);
   const at::Tensor& right = call.tensor(1);
-  if (!can_multiply(left, right, 3) || left.size(0) != right.size(0)) {
+  if (!can_multiply(call, left, right, 3) || left.size(0) != right.size(0)) {
     return std::nullopt;
   }
   at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());

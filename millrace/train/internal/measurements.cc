@@ -221,6 +221,10 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   if (config.train.kernels != CpuKernels::kAuto) {
     others += " kernels " + to_string(config.train.kernels);
   }
+  if (config.train.out_of_core) {
+    others += fmt::format(" out of core {:08x}",
+                          crc32_of(to_json(to_value(*config.train.out_of_core), -1)));
+  }
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
                           device_name(compute_device(config.train.device, first_place())));
