@@ -44,4 +44,22 @@ inline Vector tanh(Vector x) {
   return exp_minus_one / (exp_minus_one + 2.0F);
 }
 
+struct NormalDistribution {
+  Vector below;  // the probability of a smaller value
+  Vector density;
+};
+
+// Abramowitz and Stegun, Handbook of Mathematical Functions, formula 26.2.17. Its absolute error is
+// of the size of float32's rounding.
+inline NormalDistribution standard_normal(Vector x) {
+  const Vector density = 0.398942280F * exp(-0.5F * (x * x));
+  const Vector t = 1.0F / (1.0F + 0.2316419F * maximum(-x, x));
+  Vector series = t * 1.330274429F - 1.821255978F;
+  for (const float coefficient : {1.781477937F, -0.356563782F, 0.319381530F}) {
+    series = series * t + coefficient;
+  }
+  const Vector tail = density * (series * t);
+  return {x < 0 ? tail : 1.0F - tail, density};
+}
+
 }  // namespace millrace::kernels::MILLRACE_TARGET

@@ -1,0 +1,209 @@
+#include "millrace/kernels/pointwise.h"
+
+#include <type_traits>
+
+#include "millrace/kernels/simd/math.h"
+
+namespace millrace::kernels::MILLRACE_TARGET {
+namespace {
+
+constexpr int64_t kPointwiseChunk = 512;
+
+// The tanh approximation of GELU is x sigmoid(kGeluLinear x + kGeluCubic x^3).
+constexpr float kGeluLinear = 2 * 0.7978845608028654;
+constexpr float kGeluCubic = 2 * 0.7978845608028654 * 0.044715;
+
+Vector tanh_gelu_gate(Vector x) { return sigmoid(x * (kGeluLinear + kGeluCubic * (x * x))); }
+
+Vector tanh_gelu_slope(Vector x) {
+  const Vector gate = tanh_gelu_gate(x);
+  return gate + x * gate * (1.0F - gate) * (kGeluLinear + 3 * kGeluCubic * (x * x));
+}
+
+Vector gelu_slope(Vector x) {
+  const auto [below, density] = standard_normal(x);
+  return below + x * density;
+}
+
+Vector silu_slope(Vector x) {
+  const Vector gate = sigmoid(x);
+  return gate * (1.0F + x * (1.0F - gate));
+}
+
+// One operation on whole vectors. There is no second loop for a remainder, which the compiler might
+// round differently.
+struct ChunkOperation {
+  const float* a;
+  const float* b;
+  const float* c;
+  float* out;
+  int64_t count;
+
+  template <typename Function>
+  [[gnu::flatten]] void operator()(Function function) const {
+#pragma GCC unroll 4
+    for (int64_t i = 0; i < count; i += kLanes) {
+      if constexpr (std::is_invocable_v<Function, Vector>) {
+        store(out + i, function(load(a + i)));
+      } else if constexpr (std::is_invocable_v<Function, Vector, Vector>) {
+        store(out + i, function(load(a + i), load(b + i)));
+      } else {
+        store(out + i, function(load(a + i), load(b + i), load(c + i)));
+      }
+    }
+  }
+};
+
+void compute_chunk(PointwiseOp op, ChunkOperation each) {
+  switch (op) {
+    case PointwiseOp::kCopy:
+      return each([](Vector a) { return a; });
+    case PointwiseOp::kNegate:
+      return each([](Vector a) { return -a; });
+    case PointwiseOp::kAdd:
+      return each([](Vector a, Vector b) { return a + b; });
+    case PointwiseOp::kSubtract:
+      return each([](Vector a, Vector b) { return a - b; });
+    case PointwiseOp::kMultiply:
+      return each([](Vector a, Vector b) { return a * b; });
+    case PointwiseOp::kDivide:
+      return each([](Vector a, Vector b) { return a / b; });
+    case PointwiseOp::kCube:
+      return each([](Vector a) { return a * a * a; });
+    case PointwiseOp::kLess:
+      return each([](Vector a, Vector b) { return a < b ? broadcast(1) : Vector{}; });
+    case PointwiseOp::kLessEqual:
+      return each([](Vector a, Vector b) { return a <= b ? broadcast(1) : Vector{}; });
+    case PointwiseOp::kSelect:
+      return each([](Vector a, Vector b, Vector c) { return a != 0 ? b : c; });
+    case PointwiseOp::kRelu:
+      return each([](Vector a) { return maximum(Vector{}, a); });
+    case PointwiseOp::kThresholdBackward:
+      return each([](Vector a, Vector b, Vector c) { return b <= c ? Vector{} : a; });
+    case PointwiseOp::kTanh:
+      return each([](Vector a) { return tanh(a); });
+    case PointwiseOp::kTanhBackward:
+      return each([](Vector a, Vector b) { return a * (1.0F - b * b); });
+    case PointwiseOp::kSigmoid:
+      return each([](Vector a) { return sigmoid(a); });
+    case PointwiseOp::kSigmoidBackward:
+      return each([](Vector a, Vector b) { return a * (1.0F - b) * b; });
+    case PointwiseOp::kSilu:
+      return each([](Vector a) { return a / (1.0F + exp(-a)); });
+    case PointwiseOp::kSiluBackward:
+      return each([](Vector a, Vector b) { return a * silu_slope(b); });
+    case PointwiseOp::kGelu:
+      return each([](Vector a) { return a * standard_normal(a).below; });
+    case PointwiseOp::kGeluBackward:
+      return each([](Vector a, Vector b) { return a * gelu_slope(b); });
+    case PointwiseOp::kTanhGelu:
+      return each([](Vector a) { return a * tanh_gelu_gate(a); });
+    case PointwiseOp::kTanhGeluBackward:
+      return each([](Vector a, Vector b) { return a * tanh_gelu_slope(b); });
+  }
+}
+
+template <typename Element>
+void copy_strided(const Element* from, int64_t stride, int64_t count, float* out) {
+  if (stride == 0) {
+    std::fill_n(out, count, static_cast<float>(*from));
+  } else if (stride == 1) {
+    std::copy_n(from, count, out);
+  } else {
+    for (int64_t i = 0; i < count; ++i) {
+      out[i] = static_cast<float>(from[i * stride]);
+    }
+  }
+}
+
+void gather_chunk(const StridedArray& array, int64_t first, int64_t count, float* out) {
+  const StridedArray::Extent inner = array.extents.front();
+  for (int64_t done = 0; done < count;) {
+    int64_t offset = 0;
+    int64_t rest = first + done;
+    for (const StridedArray::Extent extent : array.extents) {
+      offset += rest % extent.size * extent.stride;
+      rest /= extent.size;
+    }
+    const int64_t size = std::min(count - done, inner.size - (first + done) % inner.size);
+    if (const auto* floats = std::get_if<const float*>(&array.data)) {
+      copy_strided(*floats + offset, inner.stride, size, out + done);
+    } else {  // as bytes, which the compiler converts a vector at a time
+      const auto* bytes = reinterpret_cast<const uint8_t*>(std::get<const bool*>(array.data));
+      copy_strided(bytes + offset, inner.stride, size, out + done);
+    }
+    done += size;
+  }
+}
+
+const float* contiguous_floats(const StridedArray& array) {
+  const auto* floats = std::get_if<const float*>(&array.data);
+  const bool contiguous = array.extents.size() == 1 && array.extents.front().stride == 1;
+  return floats != nullptr && contiguous ? *floats : nullptr;
+}
+
+class PointwiseRun {
+ public:
+  PointwiseRun(std::span<const PointwiseValue> program, int64_t count)
+      : program_(program),
+        chunk_(std::min(kPointwiseChunk, round_up(count, kLanes))),
+        scratch_(chunk_ * std::ssize(program)),
+        chunks_(program.size()) {
+    for (std::size_t v = 0; v < program.size(); ++v) {
+      const float* constant = std::get_if<float>(&program[v].source);
+      std::fill_n(scratch_of(v), chunk_, constant == nullptr ? 0.0F : *constant);
+    }
+  }
+
+  void run_chunk(int64_t first, int64_t count) {
+    for (std::size_t v = 0; v < program_.size(); ++v) {
+      const PointwiseValue& value = program_[v];
+      const float* chunk = chunks_[v] = compute(v, first, count);
+      if (value.floats != nullptr && chunk != value.floats + first) {
+        std::copy_n(chunk, count, value.floats + first);
+      }
+      if (value.booleans != nullptr) {
+        std::transform(chunk, chunk + count, value.booleans + first,
+                       [](float element) { return element != 0; });
+      }
+    }
+  }
+
+ private:
+  float* scratch_of(std::size_t v) const { return scratch_.data() + v * chunk_; }
+
+  // Returns where the elements are. A chunk that ends inside a vector goes through the scratch.
+  const float* compute(std::size_t v, int64_t first, int64_t count) const {
+    const PointwiseValue& value = program_[v];
+    const bool whole = count % kLanes == 0;
+    float* out = whole && value.floats != nullptr ? value.floats + first : scratch_of(v);
+    if (const auto* operation = std::get_if<PointwiseOperation>(&value.source)) {
+      const auto [a, b, c] = operation->operands;
+      compute_chunk(operation->op, {chunks_[a], chunks_[b], chunks_[c], out, count});
+    } else if (const auto* array = std::get_if<StridedArray>(&value.source)) {
+      if (const float* floats = contiguous_floats(*array); whole && floats != nullptr) {
+        return floats + first;
+      }
+      gather_chunk(*array, first, count, out);
+    } else if (const auto* draws = std::get_if<UniformDraws>(&value.source)) {
+      fill_uniform(*draws, first, count, out);
+    }
+    return out;
+  }
+
+  std::span<const PointwiseValue> program_;
+  int64_t chunk_;
+  Scratch scratch_;
+  std::vector<const float*> chunks_;  // the current one of each value
+};
+
+}  // namespace
+
+void pointwise(std::span<const PointwiseValue> program, int64_t count) {
+  PointwiseRun run(program, count);
+  for (int64_t first = 0; first < count; first += kPointwiseChunk) {
+    run.run_chunk(first, std::min(kPointwiseChunk, count - first));
+  }
+}
+
+}  // namespace millrace::kernels::MILLRACE_TARGET
