@@ -4,8 +4,10 @@
 #include <ATen/ops/sub.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 
+#include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/device.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
@@ -18,11 +20,21 @@ using internal::is_float;
 using internal::NativeGuard;
 using internal::refuse;
 
-// One row of logits in, its share of the sample's gradient out (unless null). All in double
-// whatever T: a row has few elements, and the loss is then as exact as its input.
-template <typename T>
-LossSums cross_entropy_row(const T* row, int64_t classes, int64_t target, double share,
-                           T* gradient) {
+// One row of logits in, its share of the sample's gradient out (unless null).
+LossSums cross_entropy_row(const float* row, int64_t classes, int64_t target, double share,
+                           float* gradient) {
+  const kernels::LogitRow logits{row, classes, target};
+  const auto [loss, sums] = kernels::cross_entropy_loss(logits);
+  if (gradient != nullptr) {
+    kernels::cross_entropy_gradient(logits, sums, share, gradient);
+  }
+  const bool is_first_top =
+      row[target] == sums.top && std::find(row, row + target, sums.top) == row + target;
+  return {loss * share, is_first_top && !std::isnan(loss) ? 1 : 0, 0};
+}
+
+LossSums cross_entropy_row(const double* row, int64_t classes, int64_t target, double share,
+                           double* gradient) {
   int64_t best = 0;
   for (int64_t c = 1; c < classes; ++c) {
     best = row[c] > row[best] ? c : best;
@@ -30,16 +42,16 @@ LossSums cross_entropy_row(const T* row, int64_t classes, int64_t target, double
   const double top = row[best];
   double sum = 0;
   for (int64_t c = 0; c < classes; ++c) {
-    sum += std::exp(static_cast<double>(row[c]) - top);
+    sum += std::exp(row[c] - top);
   }
   const double log_sum = top + std::log(sum);
   if (gradient != nullptr) {
     for (int64_t c = 0; c < classes; ++c) {
-      const double p = std::exp(static_cast<double>(row[c]) - log_sum);
-      gradient[c] = static_cast<T>((p - (c == target ? 1.0 : 0.0)) * share);
+      const double p = std::exp(row[c] - log_sum);
+      gradient[c] = (p - (c == target ? 1.0 : 0.0)) * share;
     }
   }
-  const double loss = log_sum - static_cast<double>(row[target]);
+  const double loss = log_sum - row[target];
   return {loss * share, best == target && !std::isnan(loss) ? 1 : 0, 0};
 }
 

@@ -1,4 +1,6 @@
 // The operators that converted graphs need beside libtorch's (docs/model-folder.md).
+#include "millrace/model/graph/operators.h"
+
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/empty.h>
@@ -11,7 +13,6 @@
 #include <torch/csrc/autograd/autograd.h>
 #include <torch/library.h>
 
-#include <algorithm>
 #include <string>
 #include <vector>
 
@@ -22,66 +23,11 @@
 namespace millrace {
 namespace {
 
-constexpr int64_t kUniformsPerBlock = 4;
-constexpr int kUniformDroppedBits = 9;
-
-// 23 random bits, centred in their interval so that neither 0 nor 1 occurs.
-void fill_uniform(const RandomKey& key, float* out, int64_t count) {
-  for (int64_t first = 0; first < count; first += kUniformsPerBlock) {
-    const auto bits = key.block(static_cast<uint64_t>(first / kUniformsPerBlock));
-    for (int64_t i = 0; i < std::min(kUniformsPerBlock, count - first); ++i) {
-      const uint32_t draw = bits[static_cast<std::size_t>(i)] >> kUniformDroppedBits;
-      out[first + i] = (static_cast<float>(draw) + 0.5F) * 0x1p-23F;
-    }
-  }
-}
-
-// The draws of one call, as [rows, samples, count]. Each sample of each row has a key of its own,
-// so its draws do not depend on how the batch is divided.
-struct UniformDraws {
-  RandomKey key;
-  int64_t count = 0;
-  int64_t rows = 0;  // 0: all `count` draws come from `key` itself
-  int64_t first_sample = 0;
-  int64_t samples = 0;
-};
-
-UniformDraws uniform_draws(at::IntArrayRef size, int64_t batch_dim, int64_t site,
-                           const at::Tensor& key) {
-  TORCH_CHECK(key.is_cpu() && key.dim() == 1 && key.numel() == 4 && key.is_contiguous(),
-              "expected a key of 4");
-  TORCH_CHECK(batch_dim >= -1 && batch_dim < std::ssize(size), "batch_dim is out of range");
-  const int64_t* parts = key.const_data_ptr<int64_t>();
-  const RandomKey of_site = RandomKey(static_cast<uint64_t>(parts[0]))
-                                .with("draw")
-                                .with(static_cast<uint64_t>(parts[1]))
-                                .with(static_cast<uint64_t>(site));
-  const int64_t elements = c10::multiply_integers(size);
-  if (batch_dim < 0 || elements == 0) {
-    return {of_site, elements};
-  }
-  const int64_t samples = parts[3];
-  const auto dim = static_cast<std::size_t>(batch_dim);
-  TORCH_CHECK(samples > 0 && size[dim] % samples == 0, "batch_dim is no multiple of the batch");
-  const int64_t rows = c10::multiply_integers(size.slice(0, dim));
-  return {of_site, elements / rows / samples, rows, parts[2], samples};
-}
-
 at::Tensor keyed_uniform(at::IntArrayRef size, int64_t batch_dim, int64_t site,
                          const at::Tensor& key) {
   at::Tensor result = at::empty(size, at::kFloat);
-  const UniformDraws draws = uniform_draws(size, batch_dim, site, key);
-  auto* out = result.data_ptr<float>();
-  if (draws.rows == 0) {
-    fill_uniform(draws.key, out, draws.count);
-  }
-  for (int64_t row = 0; row < draws.rows; ++row) {
-    const RandomKey of_row = draws.key.with(static_cast<uint64_t>(row));
-    for (int64_t sample = 0; sample < draws.samples; ++sample, out += draws.count) {
-      fill_uniform(of_row.with(static_cast<uint64_t>(draws.first_sample + sample)), out,
-                   draws.count);
-    }
-  }
+  kernels::fill_uniform(internal::uniform_draws(size, batch_dim, site, key), 0, result.numel(),
+                        result.data_ptr<float>());
   return result;
 }
 
@@ -89,16 +35,17 @@ Tensors uniform_on_device(const KernelCall& call) {
   const at::Device device = call.context.device();
   const std::vector<int64_t> size = call.arguments[0].toIntVector();
   at::detail::check_size_nonnegative(size);
-  const UniformDraws draws = uniform_draws(size, call.integer(1), call.integer(2), call.tensor(3));
+  const kernels::UniformDraws draws =
+      internal::uniform_draws(size, call.integer(1), call.integer(2), call.tensor(3));
   internal::TensorKey keys(draws.key, device);
   if (draws.rows > 0) {
     keys = keys.with(internal::counters_from(0, draws.rows, device).view({-1, 1, 1}))
                .with(internal::counters_from(draws.first_sample, draws.samples, device)
                          .view({1, -1, 1}));
   }
-  const int64_t blocks = (draws.count + kUniformsPerBlock - 1) / kUniformsPerBlock;
+  const int64_t blocks = (draws.count + kernels::kWordsPerBlock - 1) / kernels::kWordsPerBlock;
   const at::Tensor bits = keys.words(internal::counters_from(0, blocks, device), draws.count)
-                              .bitwise_right_shift(kUniformDroppedBits);
+                              .bitwise_right_shift(kernels::UniformDraws::kDroppedBits);
   return {bits.to(at::kFloat).add_(0.5).mul_(0x1p-23).reshape(size)};
 }
 
@@ -161,6 +108,27 @@ Tensors recurrent_backward(const std::string& mode, const at::Tensor& input, at:
 }
 
 }  // namespace
+
+kernels::UniformDraws internal::uniform_draws(at::IntArrayRef size, int64_t batch_dim, int64_t site,
+                                              const at::Tensor& key) {
+  TORCH_CHECK(key.is_cpu() && key.dim() == 1 && key.numel() == 4 && key.is_contiguous(),
+              "expected a key of 4");
+  TORCH_CHECK(batch_dim >= -1 && batch_dim < std::ssize(size), "batch_dim is out of range");
+  const int64_t* parts = key.const_data_ptr<int64_t>();
+  const RandomKey of_site = RandomKey(static_cast<uint64_t>(parts[0]))
+                                .with("draw")
+                                .with(static_cast<uint64_t>(parts[1]))
+                                .with(static_cast<uint64_t>(site));
+  const int64_t elements = c10::multiply_integers(size);
+  if (batch_dim < 0 || elements == 0) {
+    return {of_site, elements};
+  }
+  const int64_t samples = parts[3];
+  const auto dim = static_cast<std::size_t>(batch_dim);
+  TORCH_CHECK(samples > 0 && size[dim] % samples == 0, "batch_dim is no multiple of the batch");
+  const int64_t rows = c10::multiply_integers(size.slice(0, dim));
+  return {of_site, elements / rows / samples, rows, parts[2], samples};
+}
 
 TORCH_LIBRARY(millrace, library) {
   library.def("uniform(SymInt[] size, int batch_dim, int site, Tensor key) -> Tensor");

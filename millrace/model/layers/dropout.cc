@@ -4,8 +4,12 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
+#include <bit>
+#include <type_traits>
 #include <utility>
 
+#include "millrace/kernels/philox.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/internal/tensor_key.h"
@@ -14,7 +18,22 @@
 namespace millrace {
 namespace {
 
-constexpr int64_t kDrawsPerBlock = 4;
+// Scales the elements whose word, counted from `first_word`, reaches the bound. The others become
+// zero. It masks bits, because the compiler would turn a condition into a branch.
+template <typename T>
+void drop_from_sample(const T* from, T* to, int64_t count, const RandomKey& key, int64_t first_word,
+                      uint32_t bound, T scale) {
+  using Bits = std::conditional_t<sizeof(T) == sizeof(uint32_t), uint32_t, uint64_t>;
+  std::array<uint32_t, 1024> words;
+  for (int64_t done = 0; done < count; done += std::ssize(words)) {
+    const int64_t size = std::min<int64_t>(std::ssize(words), count - done);
+    kernels::random_words(key, first_word + done, size, words.data());
+    for (int64_t i = 0; i < size; ++i) {
+      const Bits mask = -static_cast<Bits>(words[i] >= bound);
+      to[done + i] = std::bit_cast<T>(std::bit_cast<Bits>(from[done + i] * scale) & mask);
+    }
+  }
+}
 
 // The same elements fall for an input and for its gradient. A sample's draws begin with a block
 // of their own, so that they do not depend on which samples stand beside it.
@@ -23,7 +42,7 @@ at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& ke
   const at::Tensor source = tensor.contiguous();
   const int64_t samples = source.size(0);
   const int64_t elements = samples == 0 ? 0 : source.numel() / samples;
-  const int64_t blocks = (elements + kDrawsPerBlock - 1) / kDrawsPerBlock;
+  const int64_t blocks = (elements + kernels::kWordsPerBlock - 1) / kernels::kWordsPerBlock;
   const auto bound = static_cast<uint32_t>(p * 4294967296.0);
   if (!source.is_cpu()) {
     const at::Tensor counters =
@@ -40,16 +59,8 @@ at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& ke
     const T* from = source.data_ptr<T>();
     T* to = out.data_ptr<T>();
     for (int64_t n = 0; n < samples; ++n, from += elements, to += elements) {
-      const int64_t first = (first_place + n) * blocks;
-      for (int64_t block = 0; block < blocks; ++block) {
-        const auto draws = key.block(static_cast<uint64_t>(first + block));
-        const int64_t begin = block * kDrawsPerBlock;
-        const int64_t size = std::min(kDrawsPerBlock, elements - begin);
-        for (int64_t i = 0; i < size; ++i) {
-          const bool keep = draws[static_cast<std::size_t>(i)] >= bound;
-          to[begin + i] = keep ? from[begin + i] * scale : T{0};
-        }
-      }
+      const int64_t first_word = (first_place + n) * blocks * kernels::kWordsPerBlock;
+      drop_from_sample(from, to, elements, key, first_word, bound, scale);
     }
   });
   return out;

@@ -1,0 +1,14 @@
+// What other code needs of the operators of converted graphs. Private to `model`.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include "millrace/kernels/philox.h"
+
+namespace millrace::internal {
+
+// What millrace::uniform draws for these arguments. Throws c10::Error if they are wrong.
+kernels::UniformDraws uniform_draws(at::IntArrayRef size, int64_t batch_dim, int64_t site,
+                                    const at::Tensor& key);
+
+}  // namespace millrace::internal
