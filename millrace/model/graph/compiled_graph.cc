@@ -4,10 +4,12 @@
 
 #include <algorithm>
 #include <map>
+#include <optional>
 #include <stdexcept>
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/cpu/pointwise_chain.h"
 #include "millrace/model/graph/arguments.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/native.h"
@@ -103,6 +105,7 @@ struct CompiledGraph::Step {
   GraphValues outputs{};  // no value where nothing reads it
   GraphValues last_reads{};
   std::vector<std::size_t> device_arguments{};  // a graph names the CPU there, or nothing
+  std::optional<internal::PointwiseNode> pointwise{};
 
   // Replaces the arguments on the stack by the results.
   void call(torch::jit::Stack& stack, const LayerContext& context, const std::string& layer) const {
@@ -144,6 +147,7 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
         step.device_arguments.push_back(i);
       }
     }
+    step.pointwise = internal::pointwise_node(*node);
     for (const GraphValue output : node->outputs) {
       step.outputs.push_back(live.contains(output) ? output : GraphValue());
     }
@@ -180,12 +184,49 @@ void CompiledGraph::reject_on_device(const Step& step, at::Device device,
       .at_key("train.device");
 }
 
+// Runs as many steps from `first` on as form a pointwise chain, and returns their number. A single
+// exact operation gains nothing from a chain.
+std::size_t CompiledGraph::run_chain(std::size_t first, Tensors& values,
+                                     SymbolValues symbols) const {
+  const auto is_pointwise = [this](std::size_t s) {
+    return s < steps_.size() && steps_[s].pointwise.has_value();
+  };
+  if (!is_pointwise(first)) {
+    return 0;
+  }
+  const std::size_t shortest = steps_[first].pointwise->is_exact() ? 2 : 1;
+  if (!is_pointwise(first + shortest - 1)) {
+    return 0;
+  }
+  internal::PointwiseChain chain(values, symbols);
+  ValueSet dead;
+  std::size_t end = first;
+  for (; is_pointwise(end) && chain.append(*steps_[end].pointwise, steps_[end].arguments); ++end) {
+    const Step& step = steps_[end];
+    dead.insert(step.last_reads.begin(), step.last_reads.end());
+    if (!step.outputs.front().defined()) {
+      dead.insert(step.pointwise->output);
+    }
+  }
+  if (end - first < shortest) {
+    return 0;
+  }
+  chain.run(dead);
+  return end - first;
+}
+
 Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
                            const LayerContext& context) const {
   const internal::NativeGuard guard;
   torch::jit::Stack stack;
-  for (const Step& step : steps_) {
+  const bool fuses = runs_own_kernels(context);
+  for (std::size_t s = 0; s < steps_.size(); ++s) {
+    const Step& step = steps_[s];
     try {
+      if (const std::size_t fused = fuses ? run_chain(s, values, symbols) : 0; fused > 0) {
+        s += fused - 1;
+        continue;
+      }
       stack.reserve(step.arguments.size());
       for (const internal::CompiledArgument& argument : step.arguments) {
         stack.push_back(argument(values, symbols));

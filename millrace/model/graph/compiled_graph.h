@@ -11,6 +11,11 @@
 
 namespace millrace {
 
+// Whether a pass runs Millrace's own CPU kernels. It then fuses consecutive pointwise nodes.
+inline bool runs_own_kernels(const LayerContext& context) {
+  return context.device().is_cpu() && context.kernels != CpuKernels::kLibtorch;
+}
+
 class CompiledGraph {
  public:
   // run() releases each value at its last use, except those in `kept`. `layer` is named in errors.
@@ -28,6 +33,7 @@ class CompiledGraph {
 
  private:
   struct Step;
+  std::size_t run_chain(std::size_t first, Tensors& values, SymbolValues symbols) const;
   [[noreturn]] void fail(const Step& step, const std::string& reason) const;
   [[noreturn]] void reject_on_device(const Step& step, at::Device device,
                                      const std::string& reason) const;

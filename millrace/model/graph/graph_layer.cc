@@ -8,8 +8,10 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/model/cpu/cross_entropy.h"
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
+#include "millrace/model/graph/rematerialization.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/mapped_tensor.h"
 
@@ -59,13 +61,25 @@ ValueSet needed_before(Graph graph, const ValueSet& later) {
   return free_values(graph);
 }
 
+// These rewrites only pay where the float32 kernels run, so not under mixed precision.
+void rewrite_for_own_kernels(LayerGraphs& graphs) {
+  const auto casts = [](const GraphNode& node) { return node.op == "millrace::autocast"; };
+  if (std::ranges::none_of(graphs.forward.nodes, casts)) {
+    internal::fuse_cross_entropy(graphs);
+    internal::rematerialize_pointwise(graphs);
+  }
+}
+
 }  // namespace
 
 // The compiled graphs, and what each leaves for the later ones.
 class GraphLayer::Program {
  public:
-  Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own)
-      : roles_(std::move(graphs)) {
+  Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own, bool own_kernels)
+      : roles_(std::move(graphs)), own_kernels_(own_kernels) {
+    if (own_kernels) {
+      rewrite_for_own_kernels(roles_);
+    }
     const Graph accumulating = accumulating_graph(roles_);
     Graph forward = std::move(roles_.forward);
     forward.outputs.insert(forward.outputs.end(), roles_.buffer_updates.begin(),
@@ -94,8 +108,8 @@ class GraphLayer::Program {
     weight_gradient_.emplace(accumulating, ValueSet(), layer);
   }
 
-  std::size_t num_inputs() const { return roles_.inputs.size(); }
-  // A tensor without elements whose size(1) is num_inputs().
+  ProgramKey key() const { return {roles_.inputs.size(), own_kernels_}; }
+  // A tensor without elements whose size(1) is the number of inputs.
   const at::Tensor& tag() const { return tag_; }
 
   Tensors forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
@@ -216,6 +230,7 @@ class GraphLayer::Program {
   }
 
   LayerGraphs roles_;  // without its graphs
+  bool own_kernels_;
   at::Tensor tag_ = at::empty({0, std::ssize(roles_.inputs)});
   std::map<GraphValue, GraphConstant> used_constants_;
   bool draws_ = false;
@@ -255,15 +270,17 @@ LayerPtr GraphLayer::split(int part, int parts) const {
   return definition_.split ? definition_.split(part, parts) : nullptr;
 }
 
-const GraphLayer::Program& GraphLayer::program_for(std::size_t num_inputs) const {
-  if (const Program* latest = latest_; latest != nullptr && latest->num_inputs() == num_inputs) {
+const GraphLayer::Program& GraphLayer::program_for(const LayerContext& context,
+                                                   std::size_t num_inputs) const {
+  const ProgramKey key(num_inputs, runs_own_kernels(context));
+  if (const Program* latest = latest_; latest != nullptr && latest->key() == key) {
     return *latest;
   }
   const std::lock_guard lock(mutex_);
-  std::unique_ptr<const Program>& program = programs_[num_inputs];
+  std::unique_ptr<const Program>& program = programs_[key];
   if (program == nullptr) {
     program = std::make_unique<Program>(definition_.graphs(num_inputs), name(),
-                                        definition_.parameters.size());
+                                        definition_.parameters.size(), key.second);
   }
   latest_ = program.get();
   return *program;
@@ -272,7 +289,8 @@ const GraphLayer::Program& GraphLayer::program_for(std::size_t num_inputs) const
 Tensors GraphLayer::forward_all(const LayerContext& context, at::TensorList inputs,
                                 const Tensors& weights, Tensors& saved) const {
   const internal::NativeGuard guard;
-  const Program& program = program_for(takes_any_inputs() ? inputs.size() : definition_.num_inputs);
+  const Program& program =
+      program_for(context, takes_any_inputs() ? inputs.size() : definition_.num_inputs);
   Tensors results = program.forward(context, inputs, weights, saved);
   if (takes_any_inputs() && context.training) {
     saved.push_back(program.tag());
@@ -290,14 +308,14 @@ Tensors GraphLayer::backward_input_all(const LayerContext& context, Tensors& sav
     num_inputs = static_cast<std::size_t>(saved.back().size(1));
     saved.pop_back();
   }
-  return program_for(num_inputs)
+  return program_for(context, num_inputs)
       .input_gradient(context, saved, weights, grads, need_input_gradient, kept);
 }
 
 void GraphLayer::backward_weight(const LayerContext& context, const Tensors& kept,
                                  const Tensors& sums) const {
   if (!definition_.parameters.empty() || !definition_.borrowed.empty()) {
-    program_for(definition_.num_inputs).weight_gradient(context, kept, sums);
+    program_for(context, definition_.num_inputs).weight_gradient(context, kept, sums);
   }
 }
 
@@ -306,7 +324,7 @@ Tensors GraphLayer::backward_interleaved(const LayerContext& context, Tensors& s
                                          const Tensors& sums,
                                          const std::function<void(std::size_t)>& added) const {
   const internal::NativeGuard guard;
-  return program_for(definition_.num_inputs)
+  return program_for(context, definition_.num_inputs)
       .interleaved(context, saved, weights, grads, sums, added);
 }
 

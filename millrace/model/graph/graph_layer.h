@@ -11,6 +11,7 @@
 #include <mutex>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/model/graph/graph.h"
@@ -84,13 +85,14 @@ class GraphLayer final : public MultiOutputLayer {
 
  private:
   class Program;
-  const Program& program_for(std::size_t num_inputs) const;
+  using ProgramKey = std::pair<std::size_t, bool>;  // the number of inputs; runs_own_kernels()
+  const Program& program_for(const LayerContext& context, std::size_t num_inputs) const;
   bool takes_any_inputs() const { return definition_.num_inputs == LayerDefinition::kAnyInputs; }
 
   LayerDefinition definition_;
   mutable std::mutex mutex_;
-  mutable std::map<std::size_t, std::unique_ptr<const Program>> programs_;  // by number of inputs
-  mutable std::atomic<const Program*> latest_ = nullptr;                    // spares the lock
+  mutable std::map<ProgramKey, std::unique_ptr<const Program>> programs_;
+  mutable std::atomic<const Program*> latest_ = nullptr;  // spares the lock
 };
 
 LayerPtr make_graph_layer(LayerDefinition definition);
