@@ -1,0 +1,23 @@
+// Runs a grid of tasks on threads. Task (stage, block) starts after (stage - 1, block) and
+// (stage, block - 1).
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <vector>
+
+namespace millrace::kernels {
+
+struct GridTask {
+  int64_t stage = 0;
+  int64_t block = 0;
+  int64_t thread = 0;  // 0 is the caller; the others live during the call
+};
+
+// `tasks` lists the grid in an order in which one thread could run it, and each thread runs its own
+// in that order. Rethrows the first exception once all threads have stopped. Throws Error(kTimeout)
+// if a thread waits for `timeout_s` in which no task finishes.
+void run_task_grid(const std::vector<GridTask>& tasks,
+                   const std::function<void(const GridTask&)>& run, double timeout_s);
+
+}  // namespace millrace::kernels
