@@ -7,6 +7,11 @@
 //
 // A part has some hidden units, all four gates of each. Its state depends on everybody's of the
 // step before, so the parts meet at every step, forward and back.
+//
+// On the CPU, a whole float32 layer runs its steps in kernels/lstm.h. The loops here serve the
+// rest.
+#include "millrace/model/cpu/lstm.h"
+
 #include <ATen/ops/add.h>
 #include <ATen/ops/addmm.h>
 #include <ATen/ops/cat.h>
@@ -81,6 +86,10 @@ Tensors lstm_kernel(const KernelCall& call) {
   const int64_t hidden = weight_hidden.size(1);
   at::Tensor cells_TBN = at::empty({length, batch, units}, gates_TBG.options());
   at::Tensor states_TBN = at::empty({length, batch, hidden}, gates_TBG.options());
+  if (internal::has_cpu_lstm(call.context.kernels, gates_TBG, weight_hidden)) {
+    internal::cpu_lstm_recurrence(gates_TBG, weight_hidden, cells_TBN, states_TBN);
+    return {gates_TBG, std::move(cells_TBN), std::move(states_TBN)};
+  }
   for (int64_t t = 0; t < length; ++t) {
     at::Tensor gates = gates_TBG.select(0, t);
     if (t > 0) {
@@ -114,8 +123,13 @@ Tensors lstm_backward_kernel(const KernelCall& call) {
   const bool is_shard = units < weight_hidden.size(1);
   const at::Tensor grad_TBN =
       call.tensor(0).transpose(0, 1).narrow(2, first_unit, units).contiguous();
-  const at::Tensor tanh_cells_TBN = at::tanh(cells_TBN);
   at::Tensor gate_grad_TBG = at::empty_like(gates_TBG);
+  if (internal::has_cpu_lstm(call.context.kernels, gates_TBG, weight_hidden)) {
+    internal::cpu_lstm_recurrence_backward(gates_TBG, weight_hidden, cells_TBN, grad_TBN,
+                                           gate_grad_TBG);
+    return {std::move(gate_grad_TBG)};
+  }
+  const at::Tensor tanh_cells_TBN = at::tanh(cells_TBN);
   const int64_t length = gates_TBG.size(0);
   const int64_t batch = gates_TBG.size(1);
   at::Tensor cell_grad_BN = at::zeros({batch, units}, gates_TBG.options());
