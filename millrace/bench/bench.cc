@@ -55,6 +55,7 @@ int run_bench(const BenchArgs& args, Output& output) {
                         {"loading", bench_loading},
                         {"latency", bench_latency},
                         {"out-of-core", bench_out_of_core},
+                        {"lstm", bench_lstm},
                         {"collectives", bench_collectives}};
   if (args.repeats < 1) {
     throw Error(ErrorCode::kInvalidArgument,

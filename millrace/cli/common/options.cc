@@ -491,13 +491,14 @@ class Parser {
         "millrace bench overhead")
         .positional("WHAT", options_.bench.what,
                     "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, "
-                    "latency, out-of-core or collectives")
+                    "latency, lstm, out-of-core or collectives")
         .positional(
             "RUN", options_.bench.config,
             "run configuration for rules, rule-overhead and emulation (which needs [emulate])",
             false)
         .texts("--set", options_.bench.set, "TABLE.KEY=VALUE",
-               "for emulation, rules and rule-overhead: override one configuration key")
+               "for emulation, rules and rule-overhead: override one configuration key. For "
+               "lstm: a size or an optimization, such as lstm.hidden=512")
         .texts("--rule", options_.bench.rules, "NAME[:KEY=VALUE,...]",
                "for rules and rule-overhead: a rule and its options (for rules, also lr); may be "
                "repeated; default: all")
