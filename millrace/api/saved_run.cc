@@ -77,7 +77,7 @@ struct SavedRun {
     config = stored_config(dir);
     inherit_data_options(checkpoint.manifest, config);
     if (std::filesystem::exists(dir / kModelFolder)) {
-      workload.model = read_model_folder(dir / kModelFolder);
+      workload.model = read_model_folder(dir / kModelFolder, config.train.kernels);
     } else if (config.data.name.empty()) {
       throw Error(ErrorCode::kUnsupported,
                   "this run's model was passed in code; load it there with TrainerOptions::resume")

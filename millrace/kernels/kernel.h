@@ -8,7 +8,6 @@
 #include <array>
 #include <cstddef>
 #include <type_traits>
-#include <utility>
 #include <vector>
 
 namespace millrace::kernels {
@@ -20,13 +19,16 @@ const char* name_of(InstructionSet set);  // "portable", "avx2", "avx512"
 const std::vector<InstructionSet>& instruction_sets();
 
 template <typename Signature>
-struct Kernel {
-  std::array<Signature*, 3> versions;
+struct Kernel;
 
-  Signature& on(InstructionSet set) const { return *versions[static_cast<std::size_t>(set)]; }
-  template <typename... Arguments>
-  decltype(auto) operator()(Arguments&&... arguments) const {
-    return on(instruction_sets().back())(std::forward<Arguments>(arguments)...);
+template <typename Result, typename... Parameters>
+struct Kernel<Result(Parameters...)> {
+  using Function = Result(Parameters...);
+  std::array<Function*, 3> versions;
+
+  Function& on(InstructionSet set) const { return *versions[static_cast<std::size_t>(set)]; }
+  Result operator()(Parameters... arguments) const {
+    return on(instruction_sets().back())(arguments...);
   }
 };
 

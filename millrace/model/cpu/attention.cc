@@ -4,7 +4,9 @@
 #include <ATen/ExpandUtils.h>
 #include <ATen/ops/empty.h>
 
+#include <array>
 #include <cmath>
+#include <optional>
 
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
@@ -61,39 +63,40 @@ std::optional<kernels::Attention> attention_of(const KernelCall& call, std::size
   return attention;
 }
 
-std::optional<Tensors> cpu_attention(const KernelCall& call) {
-  const std::optional<kernels::Attention> attention = attention_of(call, 0, 3);
-  if (!attention) {
-    return std::nullopt;
-  }
+bool accepts_attention(const KernelCall& call) { return attention_of(call, 0, 3).has_value(); }
+
+Tensors cpu_attention(const KernelCall& call) {
   at::Tensor output = new_heads_like(call.tensor(0));
   at::Tensor log_sums = at::empty(output.sizes().slice(0, 3), output.options());
-  kernels::attention_forward(*attention, heads_of<float>(output), log_sums.data_ptr<float>());
-  return Tensors{std::move(output), std::move(log_sums)};
+  kernels::attention_forward(*attention_of(call, 0, 3), heads_of<float>(output),
+                             log_sums.data_ptr<float>());
+  return {std::move(output), std::move(log_sums)};
 }
 
-std::optional<Tensors> cpu_attention_backward(const KernelCall& call) {
-  const std::optional<kernels::Attention> attention = attention_of(call, 1, 6);
-  const at::Tensor& gradient = call.tensor(0);
+bool accepts_attention_backward(const KernelCall& call) {
   const at::Tensor& query = call.tensor(1);
-  const at::Tensor& output = call.tensor(4);
-  if (!attention || !has_contiguous_rows(gradient) || !has_contiguous_rows(output) ||
-      !gradient.is_same_size(query) || !output.is_same_size(query) ||
-      !is_cpu_float(call.tensor(5)) || call.tensor(5).sizes() != query.sizes().slice(0, 3)) {
-    return std::nullopt;
-  }
-  Tensors results = {new_heads_like(query), new_heads_like(call.tensor(2)).zero_(),
+  const auto is_like_query = [&query](const at::Tensor& tensor) {
+    return has_contiguous_rows(tensor) && tensor.is_same_size(query);
+  };
+  return attention_of(call, 1, 6) && is_like_query(call.tensor(0)) &&
+         is_like_query(call.tensor(4)) && is_cpu_float(call.tensor(5)) &&
+         call.tensor(5).sizes() == query.sizes().slice(0, 3);
+}
+
+Tensors cpu_attention_backward(const KernelCall& call) {
+  Tensors results = {new_heads_like(call.tensor(1)), new_heads_like(call.tensor(2)).zero_(),
                      new_heads_like(call.tensor(3)).zero_()};
-  kernels::attention_backward(*attention, heads_of<const float>(output),
+  kernels::attention_backward(*attention_of(call, 1, 6), heads_of<const float>(call.tensor(4)),
                               floats_or_null(call.tensor(5).contiguous()),
-                              {heads_of<const float>(gradient), heads_of<float>(results[0]),
+                              {heads_of<const float>(call.tensor(0)), heads_of<float>(results[0]),
                                heads_of<float>(results[1]), heads_of<float>(results[2])});
   return results;
 }
 
-const CpuKernel kCpuAttention("aten::_scaled_dot_product_flash_attention_for_cpu", &cpu_attention);
+const CpuKernel kCpuAttention("aten::_scaled_dot_product_flash_attention_for_cpu",
+                              &accepts_attention, &cpu_attention);
 const CpuKernel kCpuAttentionBackward("aten::_scaled_dot_product_flash_attention_for_cpu_backward",
-                                      &cpu_attention_backward);
+                                      &accepts_attention_backward, &cpu_attention_backward);
 
 }  // namespace
 }  // namespace millrace::internal

@@ -5,6 +5,7 @@
 #include <ATen/ops/zeros.h>
 
 #include <array>
+#include <optional>
 
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
@@ -50,29 +51,34 @@ bool uses_winograd(const KernelCall& call, const kernels::ConvShape& shape) {
   return call.context.kernels == CpuKernels::kAuto && kernels::winograd_is_faster(shape);
 }
 
-std::optional<Tensors> cpu_convolution(const KernelCall& call) {
+bool accepts_convolution(const KernelCall& call) {
+  const at::Tensor bias = tensor_or_undefined(call.arguments[2]);
+  return conv_shape_of(call, call.tensor(0), call.tensor(1), 3) &&
+         (!bias.defined() || (is_cpu_float(bias, 1) && bias.is_contiguous() &&
+                              bias.size(0) == call.tensor(1).size(0)));
+}
+
+Tensors cpu_convolution(const KernelCall& call) {
   const auto shape = conv_shape_of(call, call.tensor(0), call.tensor(1), 3);
   const at::Tensor bias = tensor_or_undefined(call.arguments[2]);
-  if (!shape || (bias.defined() && (!is_cpu_float(bias, 1) || !bias.is_contiguous() ||
-                                    bias.size(0) != shape->out_channels))) {
-    return std::nullopt;
-  }
   at::Tensor output = at::empty(conv_output_sizes(*shape), at::kFloat);
   (uses_winograd(call, *shape) ? kernels::winograd_forward : kernels::direct_forward)(
       *shape, floats_or_null(call.tensor(0).contiguous()),
       floats_or_null(call.tensor(1).contiguous()), floats_or_null(bias), output.data_ptr<float>());
-  return Tensors{std::move(output)};
+  return {std::move(output)};
 }
 
-std::optional<Tensors> cpu_convolution_backward(const KernelCall& call) {
+bool accepts_convolution_backward(const KernelCall& call) {
+  const auto shape = conv_shape_of(call, call.tensor(1), call.tensor(2), 4);
+  return shape && call.arguments[10].toListRef().size() == 3 && is_cpu_float(call.tensor(0)) &&
+         call.tensor(0).sizes() == at::IntArrayRef(conv_output_sizes(*shape));
+}
+
+Tensors cpu_convolution_backward(const KernelCall& call) {
   const at::Tensor& input = call.tensor(1);
   const at::Tensor& weight = call.tensor(2);
   const auto shape = conv_shape_of(call, input, weight, 4);
   const c10::List<bool> wanted = call.arguments[10].toBoolList();
-  if (!shape || wanted.size() != 3 || !is_cpu_float(call.tensor(0)) ||
-      call.tensor(0).sizes() != at::IntArrayRef(conv_output_sizes(*shape))) {
-    return std::nullopt;
-  }
   const at::Tensor gradient = call.tensor(0).contiguous();
   const bool winograd = uses_winograd(call, *shape);
   Tensors results(3);
@@ -94,8 +100,9 @@ std::optional<Tensors> cpu_convolution_backward(const KernelCall& call) {
   return results;
 }
 
-const CpuKernel kCpuConvolution("aten::convolution", &cpu_convolution);
-const CpuKernel kCpuConvolutionBackward("aten::convolution_backward", &cpu_convolution_backward);
+const CpuKernel kCpuConvolution("aten::convolution", &accepts_convolution, &cpu_convolution);
+const CpuKernel kCpuConvolutionBackward("aten::convolution_backward", &accepts_convolution_backward,
+                                        &cpu_convolution_backward);
 
 }  // namespace
 }  // namespace millrace::internal

@@ -6,7 +6,6 @@
 #include <ATen/ops/stack.h>
 #include <ATen/ops/zeros.h>
 
-#include <optional>
 #include <string>
 #include <vector>
 
@@ -177,11 +176,14 @@ class LstmDirection {
   kernels::Lstm lstm_;
 };
 
-std::optional<Tensors> cpu_rnn(const KernelCall& call) {
+bool accepts_rnn(const KernelCall& call) { return RnnArguments(call).fit_lstm_kernel(); }
+
+bool accepts_rnn_backward(const KernelCall& call) {
+  return accepts_rnn(call) && RnnArguments(call).fit_outputs(call.arguments[6].toTensorVector());
+}
+
+Tensors cpu_rnn(const KernelCall& call) {
   const RnnArguments rnn(call);
-  if (!rnn.fit_lstm_kernel()) {
-    return std::nullopt;
-  }
   Tensors outputs;
   Tensors states;
   Tensors cells;
@@ -196,12 +198,9 @@ std::optional<Tensors> cpu_rnn(const KernelCall& call) {
 }
 
 // The operator gets no activations, so it repeats the forward pass.
-std::optional<Tensors> cpu_rnn_backward(const KernelCall& call) {
+Tensors cpu_rnn_backward(const KernelCall& call) {
   const RnnArguments rnn(call);
   const Tensors given = call.arguments[6].toTensorVector();
-  if (!rnn.fit_lstm_kernel() || !rnn.fit_outputs(given)) {
-    return std::nullopt;
-  }
   Tensors results(3);  // of the input, the initial state and the initial cell; the weights follow
   Tensors states;
   Tensors cells;
@@ -217,8 +216,8 @@ std::optional<Tensors> cpu_rnn_backward(const KernelCall& call) {
   return results;
 }
 
-const CpuKernel kCpuRnn("millrace::rnn", &cpu_rnn);
-const CpuKernel kCpuRnnBackward("millrace::rnn_backward", &cpu_rnn_backward);
+const CpuKernel kCpuRnn("millrace::rnn", &accepts_rnn, &cpu_rnn);
+const CpuKernel kCpuRnnBackward("millrace::rnn_backward", &accepts_rnn_backward, &cpu_rnn_backward);
 
 }  // namespace
 

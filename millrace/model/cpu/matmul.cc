@@ -60,45 +60,50 @@ at::Tensor new_product(const KernelCall& call, const at::Tensor& left, const at:
   return out;
 }
 
-std::optional<Tensors> cpu_mm(const KernelCall& call) {
-  if (!can_multiply(call, call.tensor(0), call.tensor(1), 2)) {
-    return std::nullopt;
-  }
-  return Tensors{new_product(call, call.tensor(0), call.tensor(1), nullptr)};
+bool accepts_mm(const KernelCall& call) {
+  return can_multiply(call, call.tensor(0), call.tensor(1), 2);
 }
 
-std::optional<Tensors> cpu_addmm(const KernelCall& call) {
+Tensors cpu_mm(const KernelCall& call) {
+  return {new_product(call, call.tensor(0), call.tensor(1), nullptr)};
+}
+
+bool accepts_addmm(const KernelCall& call) {
   const at::Tensor& bias = call.tensor(0);
-  const at::Tensor& right = call.tensor(2);
-  if (!can_multiply(call, call.tensor(1), right, 2) || !has_no_factors(call) ||
-      !is_cpu_float(bias, 1) || !bias.is_contiguous() || bias.size(0) != right.size(1)) {
-    return std::nullopt;
-  }
-  return Tensors{new_product(call, call.tensor(1), right, floats_or_null(bias))};
+  return can_multiply(call, call.tensor(1), call.tensor(2), 2) && has_no_factors(call) &&
+         is_cpu_float(bias, 1) && bias.is_contiguous() && bias.size(0) == call.tensor(2).size(1);
 }
 
-std::optional<Tensors> cpu_addmm_in_place(const KernelCall& call) {
+Tensors cpu_addmm(const KernelCall& call) {
+  return {new_product(call, call.tensor(1), call.tensor(2), floats_or_null(call.tensor(0)))};
+}
+
+bool accepts_addmm_in_place(const KernelCall& call) {
+  const at::Tensor& sum = call.tensor(0);
+  return can_multiply(call, call.tensor(1), call.tensor(2), 2) && has_no_factors(call) &&
+         is_cpu_float(sum, 2) && sum.size(0) == call.tensor(1).size(0) &&
+         sum.size(1) == call.tensor(2).size(1) && (sum.stride(1) == 1 || sum.stride(0) == 1);
+}
+
+Tensors cpu_addmm_in_place(const KernelCall& call) {
   const at::Tensor& sum = call.tensor(0);
   const at::Tensor& left = call.tensor(1);
   const at::Tensor& right = call.tensor(2);
-  if (!can_multiply(call, left, right, 2) || !has_no_factors(call) || !is_cpu_float(sum, 2) ||
-      sum.size(0) != left.size(0) || sum.size(1) != right.size(1) ||
-      (sum.stride(1) != 1 && sum.stride(0) != 1)) {
-    return std::nullopt;
-  }
   kernels::Matmul product = sum.stride(1) == 1 ? product_of_tensors(left, right, sum)
                                                : product_of_tensors(right.t(), left.t(), sum.t());
   product.output = product.output.accumulating();
   run_product(call, product);
-  return Tensors{sum};
+  return {sum};
 }
 
-std::optional<Tensors> cpu_bmm(const KernelCall& call) {
+bool accepts_bmm(const KernelCall& call) {
+  return can_multiply(call, call.tensor(0), call.tensor(1), 3) &&
+         call.tensor(0).size(0) == call.tensor(1).size(0);
+}
+
+Tensors cpu_bmm(const KernelCall& call) {
   const at::Tensor& left = call.tensor(0);
   const at::Tensor& right = call.tensor(1);
-  if (!can_multiply(call, left, right, 3) || left.size(0) != right.size(0)) {
-    return std::nullopt;
-  }
   at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());
   const kernels::Matmul first = product_of_tensors(left, right, out);
   for (int64_t n = 0; n < left.size(0); ++n) {
@@ -108,13 +113,13 @@ std::optional<Tensors> cpu_bmm(const KernelCall& call) {
     product.output.out += n * out.stride(0);
     kernels::matmul(product);
   }
-  return Tensors{std::move(out)};
+  return {std::move(out)};
 }
 
-const CpuKernel kCpuMm("aten::mm", &cpu_mm);
-const CpuKernel kCpuAddmm("aten::addmm", &cpu_addmm);
-const CpuKernel kCpuAddmmInPlace("aten::addmm_", &cpu_addmm_in_place);
-const CpuKernel kCpuBmm("aten::bmm", &cpu_bmm);
+const CpuKernel kCpuMm("aten::mm", &accepts_mm, &cpu_mm);
+const CpuKernel kCpuAddmm("aten::addmm", &accepts_addmm, &cpu_addmm);
+const CpuKernel kCpuAddmmInPlace("aten::addmm_", &accepts_addmm_in_place, &cpu_addmm_in_place);
+const CpuKernel kCpuBmm("aten::bmm", &accepts_bmm, &cpu_bmm);
 
 }  // namespace
 }  // namespace millrace::internal

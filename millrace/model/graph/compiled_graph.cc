@@ -1,5 +1,6 @@
 #include "millrace/model/graph/compiled_graph.h"
 
+#include <ATen/record_function.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -116,15 +117,12 @@ struct CompiledGraph::Step {
         stack[i] = device;
       }
     }
-    std::optional<Tensors> results;
-    if (kernel != nullptr) {
-      results = kernel({context, layer, stack, outputs});
-    } else if (op.cpu_kernel != nullptr && context.kernels != CpuKernels::kLibtorch) {
-      results = op.cpu_kernel({context, layer, stack, outputs});
-    }
-    if (results) {
-      stack.assign(std::make_move_iterator(results->begin()),
-                   std::make_move_iterator(results->end()));
+    const KernelCall own{context, layer, stack, outputs};
+    if (kernel != nullptr || (op.cpu_kernel != nullptr &&
+                              context.kernels != CpuKernels::kLibtorch && op.cpu_accepts(own))) {
+      Tensors results = kernel != nullptr ? kernel(own) : op.run_cpu_kernel(own);
+      stack.assign(std::make_move_iterator(results.begin()),
+                   std::make_move_iterator(results.end()));
     } else if (shortcut != nullptr && shortcut(stack)) {
       stack.resize(1);
     } else {
@@ -211,7 +209,24 @@ std::size_t CompiledGraph::run_chain(std::size_t first, Tensors& values,
   if (end - first < shortest) {
     return 0;
   }
+  // The profiler tells layers apart by their operators, and counts the memory of the results.
+  at::RecordFunction record(at::RecordScope::FUNCTION);
+  std::vector<c10::IValue> operands;
+  if (record.isActive()) {
+    for (std::size_t s = first; s < end; ++s) {
+      operands.emplace_back(steps_[s].op.schema().name());
+      for (const GraphValue read : steps_[s].last_reads) {
+        operands.emplace_back(values[read.index]);
+      }
+    }
+    record.before("millrace::pointwise", &operands);
+    operands.clear();  // so that the chain may overwrite them
+  }
   chain.run(dead);
+  for (std::size_t s = first; record.isActive() && s < end; ++s) {
+    operands.emplace_back(values[steps_[s].pointwise->output.index]);
+  }
+  record.setOutputs(std::move(operands));
   return end - first;
 }
 

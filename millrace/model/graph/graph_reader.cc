@@ -113,7 +113,7 @@ std::string why_forbidden(const GraphOperator& op) {
   return op.is_random() ? "draws from PyTorch's random generator" : "";
 }
 
-const std::vector<Value>& list_at(Reader& reader, const char* key) {
+const std::vector<Value>& required_list(Reader& reader, const char* key) {
   const Value* list = reader.raw(key);
   if (list == nullptr || list->kind != Value::Kind::kArray) {
     throw reader.error(key, "expected a list");
@@ -136,7 +136,7 @@ template <typename Resolve>
 GraphValues read_outputs(Reader& reader, const Resolve& value_of) {
   return parse_at(reader, "outputs", [&] {
     GraphValues values;
-    for (const Value& name : list_at(reader, "outputs")) {
+    for (const Value& name : required_list(reader, "outputs")) {
       values.push_back(name.kind == Value::Kind::kNull ? GraphValue() : value_of(name.string));
     }
     return values;
@@ -151,7 +151,7 @@ GraphNode read_node(Reader& reader, GraphScope& scope) {
   }
   GraphNode node = parse_at(reader, "args", [&] {
     GraphList arguments;
-    for (const Value& argument : list_at(reader, "args")) {
+    for (const Value& argument : required_list(reader, "args")) {
       arguments.push_back(read_argument(argument, scope));
     }
     GraphNode made =

@@ -1,6 +1,7 @@
 #include "millrace/model/graph/operator_table.h"
 
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/record_function.h>
 #include <fmt/format.h>
 #include <torch/csrc/jit/frontend/function_schema_parser.h>
 
@@ -57,7 +58,8 @@ DeviceKernel::DeviceKernel(const char* name, Kernel kernel) {
   replacements()[name].device_kernel = kernel;
 }
 
-CpuKernel::CpuKernel(const char* name, PartialKernel kernel) {
+CpuKernel::CpuKernel(const char* name, KernelPredicate accepts, Kernel kernel) {
+  replacements()[name].cpu_accepts = accepts;
   replacements()[name].cpu_kernel = kernel;
 }
 
@@ -69,6 +71,17 @@ bool GraphOperator::is_random() const {
   // The fused attention kernel has the tag, but rejects dropout.
   return handle != nullptr && handle->hasTag(at::Tag::nondeterministic_seeded) &&
          !schema().name().starts_with("aten::_scaled_dot_product_flash_attention_for_cpu");
+}
+
+Tensors GraphOperator::run_cpu_kernel(const KernelCall& call) const {
+  at::RecordFunction record(at::RecordScope::FUNCTION);
+  if (!record.isActive()) {
+    return cpu_kernel(call);
+  }
+  record.before(std::cref(schema()), &call.arguments);
+  Tensors results = cpu_kernel(call);
+  record.setOutputs(std::vector<c10::IValue>(results.begin(), results.end()));
+  return results;
 }
 
 void GraphOperator::dispatch(torch::jit::Stack& stack) const { handle->callBoxed(stack); }

@@ -13,7 +13,6 @@
 #include <ATen/core/stack.h>
 
 #include <memory>
-#include <optional>
 #include <string>
 
 #include "millrace/model/graph/graph.h"
@@ -52,11 +51,11 @@ struct DeviceKernel {
   DeviceKernel(const char* name, Kernel kernel);
 };
 
-// Likewise in passes on the CPU, unless the context asks for libtorch's kernels. It returns nothing
-// for arguments that it does not handle, wrong ones included; libtorch's operator then runs.
-using PartialKernel = std::optional<Tensors> (*)(const KernelCall& call);
+// Likewise in passes on the CPU, for the calls that it accepts, unless the context asks for
+// libtorch's kernels. Wrong arguments are left to libtorch, which reports them.
+using KernelPredicate = bool (*)(const KernelCall& call);
 struct CpuKernel {
-  CpuKernel(const char* name, PartialKernel kernel);
+  CpuKernel(const char* name, KernelPredicate accepts, Kernel kernel);
 };
 
 // Either `kernel` and its schema are set, or `handle`.
@@ -64,11 +63,14 @@ struct GraphOperator {
   Kernel kernel = nullptr;
   std::shared_ptr<const c10::FunctionSchema> kernel_schema{};
   std::shared_ptr<const c10::OperatorHandle> handle{};
-  Kernel device_kernel = nullptr;      // see DeviceKernel
-  PartialKernel cpu_kernel = nullptr;  // see CpuKernel
+  Kernel device_kernel = nullptr;  // see DeviceKernel
+  Kernel cpu_kernel = nullptr;     // see CpuKernel
+  KernelPredicate cpu_accepts = nullptr;
 
   const c10::FunctionSchema& schema() const;
   bool is_random() const;  // draws from PyTorch's generator
+  // Calls `cpu_kernel`. Profilers see it as they see a call through the dispatcher.
+  Tensors run_cpu_kernel(const KernelCall& call) const;
   // Replaces the arguments on the stack by the results. Only for `handle`.
   void dispatch(torch::jit::Stack& stack) const;
 };
