@@ -1,13 +1,17 @@
 #include "millrace/base/heap.h"
 
 #include <malloc.h>
+#include <sys/mman.h>
 
+#include <cstdint>
 #include <cstdlib>
 #include <limits>
 #include <mutex>
 
 namespace millrace {
 namespace {
+
+constexpr int kMaxThreshold = 32 << 20;  // glibc maps every larger block on its own
 
 std::mutex g_heap_mutex;
 bool g_heap_keeps = false;
@@ -18,7 +22,6 @@ void apply_heap_settings() {
 #ifdef __GLIBC__
   if (g_heap_keeps) {
     constexpr int kDefaultThreshold = 128 << 10;
-    constexpr int kMaxThreshold = 32 << 20;  // glibc accepts no more
     const bool keeps = g_heap_suspensions == 0;
     ::mallopt(M_MMAP_THRESHOLD, keeps ? kMaxThreshold : kDefaultThreshold);
     ::mallopt(M_TRIM_THRESHOLD, keeps ? std::numeric_limits<int>::max() : kDefaultThreshold);
@@ -48,6 +51,16 @@ void keep_freed_memory() {
 }
 
 void return_freed_memory() { const TransientMemory now; }
+
+void prefer_huge_pages(void* block, std::size_t bytes) {
+  constexpr std::size_t kHugePage = 2 << 20;
+  if (bytes > kMaxThreshold) {
+    const std::size_t skipped = -reinterpret_cast<uintptr_t>(block) % kHugePage;
+    // A system without huge pages refuses, and nothing changes.
+    ::madvise(static_cast<char*>(block) + skipped, (bytes - skipped) / kHugePage * kHugePage,
+              MADV_HUGEPAGE);
+  }
+}
 
 TransientMemory::TransientMemory() {
   const std::lock_guard lock(g_heap_mutex);

@@ -1,12 +1,12 @@
 #include "millrace/model/parameter_store.h"
 
 #include <ATen/ops/empty.h>
-#include <ATen/ops/zeros.h>
 
 #include <map>
 #include <tuple>
 #include <vector>
 
+#include "millrace/base/heap.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
@@ -36,7 +36,11 @@ at::ScalarType ParameterStore::compute_dtype() const {
 }
 
 at::Tensor ParameterStore::zeros(int64_t elements) const {
-  return at::zeros({elements}, at::TensorOptions(dtype_).device(device_));
+  const at::Tensor flat = empty(elements);
+  if (device_.is_cpu()) {
+    prefer_huge_pages(flat.data_ptr(), flat.nbytes());
+  }
+  return flat.zero_();
 }
 
 at::Tensor ParameterStore::empty(int64_t elements) const { return empty({elements}, dtype_); }

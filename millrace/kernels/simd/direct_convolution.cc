@@ -152,7 +152,8 @@ struct Phase {
 PaddedAxis padded_gradient(const ConvAxis& axis) {
   const int64_t before =
       divide_up(std::max<int64_t>(0, axis.span() - 1 - axis.padding), axis.stride);
-  return {axis.out(), before, before + (axis.size - 1 + axis.padding) / axis.stride + 1};
+  const int64_t read = (axis.size - 1 + axis.padding) / axis.stride + 1;
+  return {axis.out(), before, before + std::max(axis.out(), read)};
 }
 
 // Those with taps. The shifts are multiplied by `unit`.

@@ -26,7 +26,7 @@ class BlockedProduct {
                even_block(call.size.depth, call.schedule.depth_block,
                           call.size.depth > call.schedule.depth_block ? kLineFloats : 1)},
         packs_left_(call.schedule.packs_left || call.left.column_stride != 1),
-        left_(packs_left_ ? block_.rows * block_.depth + kLanes : 0),
+        left_(packs_left_ ? block_.rows * (block_.depth + kLanes) : 0),
         right_(block_.depth * block_.columns) {}
 
   void run() {
@@ -53,17 +53,29 @@ class BlockedProduct {
     return next_tile_rows(remaining, call_.schedule.tile_rows, width_);
   }
 
-  // Each tile's rows are interleaved. A copy's overhang is overwritten by the next one.
+  // A tile's rows are interleaved. It is followed by room for the overhang of a vector.
+  float* packed_tile(int64_t first_row) const {
+    return left_.data() + first_row * (block_.depth + kLanes);
+  }
+
   void pack_left(const MatrixView& left, const ProductSize& size) const {
-    for (int64_t i = 0, rows = 0; i < size.rows; i += rows) {
-      rows = tile_rows(size.rows - i);
-      float* to = left_.data() + i * size.depth;
-      if (left.row_stride == 1 && i + kLanes <= size.rows && rows <= kLanes) {
-        for (int64_t k = 0; k < size.depth; ++k) {
-          store(to + k * rows, load(left.from(i, k).data));
+    // Contiguous columns are read a few at a time, so that the reads are sequential.
+    const int64_t at_once = left.row_stride == 1 ? 8 : size.depth;
+    for (int64_t k = 0; k < size.depth; k += at_once) {
+      const int64_t count = std::min(at_once, size.depth - k);
+      for (int64_t i = 0, rows = 0; i < size.rows; i += rows) {
+        rows = tile_rows(size.rows - i);
+        const MatrixView from = left.from(i, k);
+        float* to = packed_tile(i) + k * rows;
+        if (left.row_stride == 1 && rows <= kLanes && i + kLanes <= size.rows) {
+          for (int64_t c = 0; c < count; ++c) {
+            store(to + c * rows, load(from.from(0, c).data));
+          }
+        } else if (left.column_stride == 1 && rows > kLanes) {
+          transpose(from.data, from.row_stride, rows, count, to, rows, Write::kExact);
+        } else {
+          copy_matrix(from.transposed(), count, rows, to, rows);
         }
-      } else {
-        copy_matrix(left.from(i, 0).transposed(), size.depth, rows, to, rows);
       }
     }
   }
@@ -90,8 +102,8 @@ class BlockedProduct {
     Prefetcher prefetcher = block_after(j, k);
     for (int64_t i = 0, rows = 0; i < size.rows; i += rows) {
       rows = tile_rows(size.rows - i);
-      const MatrixView left = packs_left_ ? MatrixView{left_.data() + i * size.depth, 1, rows}
-                                          : call_.left.from(first_row + i, k);
+      const MatrixView left =
+          packs_left_ ? MatrixView{packed_tile(i), 1, rows} : call_.left.from(first_row + i, k);
       multiply_block({rows, size.columns, size.depth}, left, right, output.from(i, 0), &prefetcher);
     }
   }

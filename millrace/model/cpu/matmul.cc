@@ -4,6 +4,7 @@
 #include <ATen/Context.h>
 #include <ATen/ops/empty.h>
 
+#include "millrace/base/heap.h"
 #include "millrace/kernels/out_of_core/emulated_devices.h"
 #include "millrace/kernels/out_of_core/tiled_matmul.h"
 #include "millrace/model/cpu/tensors.h"
@@ -54,6 +55,7 @@ kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& rig
 at::Tensor new_product(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
                        const float* bias) {
   at::Tensor out = at::empty({left.size(0), right.size(1)}, left.options());
+  prefer_huge_pages(out.data_ptr(), out.nbytes());
   kernels::Matmul product = product_of_tensors(left, right, out);
   product.output.addend = bias;
   run_product(call, product);

@@ -81,7 +81,7 @@ std::optional<ElementLayout> result_layout(kernels::PointwiseOp op,
 
 // The tensor, broadcast to the results' sizes, in the order in which these lie in memory.
 kernels::StridedArray strided_array(const at::Tensor& tensor, const ElementLayout& results) {
-  at::DimVector dims(results.sizes.size());
+  std::vector<int64_t> dims(results.sizes.size());
   std::iota(dims.begin(), dims.end(), 0);
   std::sort(dims.begin(), dims.end(),
             [&results](int64_t a, int64_t b) { return results.strides[a] < results.strides[b]; });
