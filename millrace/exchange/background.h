@@ -1,7 +1,7 @@
-// Background: work of one replica that goes on beside its worker, in the order given: reductions
-// that a rule starts and awaits later. One thread, made with the first piece of work.
+// Background: work that goes on beside the caller, in the order given, such as reductions that a
+// rule starts and awaits later. One thread, made with the first piece of work.
 //
-// start() and wait() from the worker's thread only.
+// start() and wait() from one thread at a time.
 #pragma once
 
 #include <condition_variable>

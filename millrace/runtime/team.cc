@@ -6,7 +6,6 @@
 #include <mutex>
 #include <new>
 #include <optional>
-#include <thread>
 #include <utility>
 
 namespace millrace {
@@ -32,13 +31,11 @@ Error as_error(const std::exception_ptr& exception, int rank) {
 
 }  // namespace
 
-void run_ranks(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
+void Team::run(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
                const std::function<void(int)>& work) {
   std::mutex mutex;
   std::optional<Error> first_cause;
-  std::vector<std::thread> threads;
-  threads.reserve(ranks.size());
-  const auto run = [&](int rank) {
+  const auto run_rank = [&](int rank) {
     try {
       // Ranks are the parallelism; threads inside an operation would fight over the same cores.
       at::set_num_threads(1);
@@ -56,15 +53,21 @@ void run_ranks(const std::vector<int>& ranks, const std::function<void(const Err
       abort(error);
     }
   };
+  std::map<int, int64_t> started;
   for (const int rank : ranks) {
-    threads.emplace_back(run, rank);
+    started[rank] = threads_[rank].start([&run_rank, rank] { run_rank(rank); });
   }
-  for (std::thread& thread : threads) {
-    thread.join();
+  for (const auto& [rank, number] : started) {
+    threads_[rank].wait(number);
   }
   if (first_cause) {
     throw Error(*first_cause);
   }
+}
+
+void run_ranks(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
+               const std::function<void(int)>& work) {
+  Team().run(ranks, abort, work);
 }
 
 }  // namespace millrace

@@ -1,18 +1,31 @@
-// Team: the ranks of this process as threads. A rank that throws aborts the others; all are joined;
-// the first cause is what the caller sees.
+// Team: the ranks of this process as threads. A rank that throws aborts the others; all are
+// awaited; the first cause is what the caller sees.
 #pragma once
 
 #include <functional>
-#include <memory>
+#include <map>
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/exchange/background.h"
 
 namespace millrace {
 
-// Runs `work(rank)` for each of `ranks` on a thread of its own, with one intra-op thread each, and
-// joins them. On the first exception `abort` is told its cause, so that no other rank waits for
-// ever; after the join that first cause is thrown, with its rank.
+// A rank keeps its thread between runs. The C library gives each thread a heap, so a new thread may
+// have to fault in all of a step's activations again.
+class Team {
+ public:
+  // Runs `work(rank)` for each of `ranks` on that rank's thread, with one intra-op thread each, and
+  // waits for them. On the first exception `abort` is told its cause, so that no other rank waits
+  // for ever; at the end that first cause is thrown, with its rank. One call at a time.
+  void run(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
+           const std::function<void(int)>& work);
+
+ private:
+  std::map<int, Background> threads_;  // by rank
+};
+
+// Team::run() on threads that end with it.
 void run_ranks(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
                const std::function<void(int)>& work);
 

@@ -18,7 +18,6 @@
 #include "millrace/config/features.h"
 #include "millrace/model/split.h"
 #include "millrace/runtime/dealer.h"
-#include "millrace/runtime/team.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
@@ -207,7 +206,7 @@ Session::Session(const SessionSetup& setup)
 Session::~Session() = default;
 
 void Session::run(const std::function<void(int)>& work) {
-  run_ranks(
+  team_.run(
       ranks_,
       [this](const Error& cause) {
         world_->abort(cause);

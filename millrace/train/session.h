@@ -28,6 +28,7 @@
 #include "millrace/model/device.h"
 #include "millrace/model/model.h"
 #include "millrace/runtime/stream_feed.h"
+#include "millrace/runtime/team.h"
 #include "millrace/runtime/worker.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/emulation.h"
@@ -189,6 +190,7 @@ class Session {
   std::vector<std::unique_ptr<Communicator>> communicators_;  // by rank; null when idle
   std::vector<DeviceStream> streams_;  // by rank; all of its work on the device runs there
   std::vector<std::unique_ptr<Worker>> workers_;
+  Team team_;
   LossScale loss_scale_{.scale = setup_.train.loss_scale};
   double waits_told_s_ = 0;
 };

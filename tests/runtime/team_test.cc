@@ -13,6 +13,19 @@
 namespace millrace {
 namespace {
 
+TEST(Team, ARankKeepsItsThreadAlsoAfterAFailure) {
+  static thread_local int runs_here = 0;
+  std::vector<int> counts(2);
+  Team team;
+  const auto count = [&](int rank) { counts[rank] = ++runs_here; };
+  const auto ignore = [](const Error&) {};
+  team.run({0, 1}, ignore, count);
+  EXPECT_THROW(team.run({0, 1}, ignore, [](int) { throw std::runtime_error("failed"); }), Error);
+  team.run({1}, ignore, count);
+  team.run({1, 0}, ignore, count);
+  EXPECT_EQ(counts, std::vector<int>({2, 3}));
+}
+
 TEST(Team, FirstCauseIsWhatTheCallerSees) {
   InprocWorld world(3, 30);
   const double start_s = monotonic_s();
