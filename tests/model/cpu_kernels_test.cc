@@ -33,7 +33,7 @@ struct OperatorCase {
       const Tensors found = run(at::kFloat, kernels);
       for (std::size_t i = 0; i < num_outputs; ++i) {
         ASSERT_EQ(found[i].sizes(), expected[i].sizes()) << op;
-        EXPECT_LE((found[i] - expected[i]).abs().max().item<double>(),
+        EXPECT_LE(found[i].sub(expected[i]).abs().max().item<double>(),
                   2e-5 * expected[i].abs().max().item<double>())
             << op << ", output " << i << ", " << to_string(kernels);
       }
