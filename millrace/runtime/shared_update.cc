@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "millrace/comm/inproc/sum.h"
-#include "millrace/runtime/internal/nonfinite.h"
+#include "millrace/optim/find_nonfinite.h"
 
 namespace millrace {
 namespace {
@@ -72,7 +72,7 @@ int64_t SharedUpdate::update_share(const at::Tensor& current, std::vector<at::Te
       sum_into_all<T>(gradients, chunk.begin, chunk.end);
     }
     if (prologue == Prologue::kSumAndCheck) {
-      if (const auto index = internal::find_nonfinite(gradients_[member_], chunk)) {
+      if (const auto index = find_nonfinite(gradients_[member_], chunk)) {
         return *index;
       }
     }

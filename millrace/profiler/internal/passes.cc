@@ -10,6 +10,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/model/device.h"
+#include "millrace/optim/find_nonfinite.h"
 #include "millrace/profiler/internal/operator_watch.h"
 
 namespace millrace::internal {
@@ -142,13 +143,19 @@ void Passes::step(Activations activations, UpdateBarrier& meeting, const Observe
   meeting.wait();
   for (std::size_t l = 0; l < parts_.size(); ++l) {
     if (Part& part = parts_[l]; part.optimizer != nullptr) {
-      observe(l, &LayerTimes::update, [&] {
-        part.optimizer->update(
-            part.weights, part.weights, part.sums,
-            {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
-      });
+      observe(l, &LayerTimes::update, [&] { update(part); });
     }
   }
+}
+
+// A run reads the gradient once before it applies it, to check it or for its norm.
+void Passes::update(Part& part) const {
+  if (device_.is_cpu()) {
+    find_nonfinite(part.sums, {0, part.sums.numel()});
+  }
+  part.optimizer->update(
+      part.weights, part.weights, part.sums,
+      {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
 }
 
 void Passes::backward(const Observer& observe) {

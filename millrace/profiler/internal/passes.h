@@ -85,6 +85,7 @@ class Passes {
   void prepare_backward(Part& part, const Tensors& outputs) const;
   void step(Activations activations, UpdateBarrier& meeting, const Observer& observe);
   void backward(const Observer& observe);
+  void update(Part& part) const;
 
   const ProfileRequest& request_;
   at::Device device_;

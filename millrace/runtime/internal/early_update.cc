@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "millrace/runtime/internal/nonfinite.h"
+#include "millrace/optim/find_nonfinite.h"
 
 namespace millrace::internal {
 

@@ -6,14 +6,10 @@
 
 #include <cstdint>
 #include <map>
-#include <optional>
 
 #include "millrace/runtime/held_stage.h"
 
 namespace millrace::internal {
-
-// The index of the first NaN or infinity within `range` of a flat tensor on the CPU.
-std::optional<int64_t> find_nonfinite(const at::Tensor& values, ShardRange range);
 
 // Throws the error that ends a diverged run if a part of a stage's gradient is not finite: in add()
 // on the CPU, and on a device in finish(), which reads back one scalar for all parts. `step` counts

@@ -25,7 +25,7 @@ namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 9;
+constexpr int kCacheVersion = 10;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {
