@@ -85,7 +85,8 @@ Optimizer::Optimizer(const TrainConfig& config, FlatLayout layout)
 }
 
 at::Tensor Optimizer::add_state(const char* name) {
-  state_.push_back({name, layout_.store.zeros(layout_.elements)});
+  state_.push_back({name, layout_.borrows_state ? layout_.store.empty(layout_.elements)
+                                                : layout_.store.zeros(layout_.elements)});
   return state_.back().tensor;
 }
 

@@ -25,6 +25,9 @@ struct FlatLayout {
   std::vector<int64_t> offsets;         // first element of each parameter, increasing
   ParameterStore store = {};            // of the buffers and the state: float32 or float64
   std::vector<std::string> names = {};  // one per parameter; empty: no parameter group applies
+  // The state will be replaced by another optimizer's. It is not initialized, so that its pages
+  // never become resident.
+  bool borrows_state = false;
 };
 FlatLayout flat_layout(const Stage& stage);
 

@@ -81,9 +81,11 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
     }
     exchange = std::make_unique<Exchange>(own, communicator);
   }
-  optimizer = make_optimizer(worker.train,
-                             sharded != nullptr ? sharded->layout().packed() : flat_layout(stage));
-  if (exchange != nullptr && shares_update(worker, setup)) {
+  const bool shares = exchange != nullptr && shares_update(worker, setup);
+  FlatLayout layout = sharded != nullptr ? sharded->layout().packed() : flat_layout(stage);
+  layout.borrows_state = shares && communicator.rank() != setup.replicas.front();
+  optimizer = make_optimizer(worker.train, std::move(layout));
+  if (shares) {
     shared_update = std::make_unique<SharedUpdate>(communicator.group(setup.replicas, setup.stage),
                                                    gradient, *optimizer);
   }
@@ -99,6 +101,9 @@ MemoryUse HeldStage::memory() const {
   }
   for (const OptimizerBuffer& buffer : optimizer->state()) {
     use.optimizer_bytes += static_cast<int64_t>(buffer.tensor.nbytes());
+  }
+  if (shared_update != nullptr) {
+    use.optimizer_bytes /= shared_update->num_replicas();
   }
   return use;
 }

@@ -31,6 +31,8 @@ class SharedUpdate {
   // Replaces the state of `optimizer`, which must outlive this object, by the first replica's.
   SharedUpdate(std::unique_ptr<Group> group, const at::Tensor& gradient, Optimizer& optimizer);
 
+  int64_t num_replicas() const { return std::ssize(gradients_); }
+
   // A REDUCE is one of these two. Both report the bytes of an all-reduce.
   Transfer all_reduce();
   Transfer await_gradients();

@@ -379,7 +379,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.core_s_per_sent_byte = run.core_s_per_sent_byte;
   input.fuses_updates =
       run.fuses_updates && !run.clips && (run.ties.empty() || plan.num_stages() == 1);
-  input.shares_updates = run.fuses_updates && !run.node_of_rank.empty();
+  input.shares_updates = run.fuses_updates && !run.has_buckets && !run.node_of_rank.empty();
   input.node_of_rank = run.node_of_rank;
   input.seed = run.seed;
   input.link_bytes = link_bytes(plan, profile, links, samples);

@@ -112,7 +112,8 @@ struct SimulationInput {
   // Under `bsp`: every bucket but the last is applied as soon as it is reduced, and a shared update
   // sums the gradients itself, in the STEP.
   bool fuses_updates = false;
-  // Under `bsp` without buckets: replicas on one node each update their share of the weights.
+  // Under `bsp` without buckets: replicas on one node each update their share of the weights,
+  // and each counts its share of their one optimizer state.
   bool shares_updates = false;
 };
 
@@ -227,6 +228,8 @@ struct PlanSimulation {
   // The ranks are threads on CPUs, as in WorkerSetup. Clipping and ties between stages limit the
   // fusion as they do in a run.
   bool fuses_updates = false;
+  // The run will have buckets, and so no shared updates, though the plan may not say so yet.
+  bool has_buckets = false;
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

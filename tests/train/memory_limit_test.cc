@@ -105,6 +105,17 @@ TEST(MemoryLimit, RanksShareTheHostsMemory) {
   EXPECT_GT(bytes, host_memory_bytes() / 2 - 1e9);  // more than this test holds
 }
 
+TEST(MemoryLimit, ThreadsShareOneOptimizerStateUnlessTheyUseBuckets) {
+  const auto first_rank = [](const std::string& keys) {
+    RunConfig config = wide_mlp("plan = 'data-parallel'\n" + keys);
+    config.parallel.cluster = "auto";
+    return prepared(config).plan.memory.front();
+  };
+  const MemoryUse shared = first_rank("");
+  EXPECT_EQ(shared.optimizer_bytes, shared.weight_bytes) << "half of Adam's two buffers";
+  EXPECT_EQ(first_rank("bucket_bytes = 65536").optimizer_bytes, 2 * shared.weight_bytes);
+}
+
 // Checkpoints of earlier versions state these keys.
 TEST(MemoryLimit, OpenKeysHaveTheIdentityOfTheirDefaults) {
   const RunConfig open = wide_mlp("");

@@ -242,7 +242,7 @@ TEST(ShardedTraining, HoldsTheBytesOfTheFormulas) {
         const double p = replicas;
         const double unit = n / chunks;
         const std::map<Shard, std::vector<double>> formulas = {
-            {Shard::kNothing, {n, n, o}},
+            {Shard::kNothing, {n, n, o / p}},  // threads share one optimizer state
             {Shard::kZero1, {n, n, o / p}},
             {Shard::kZero2, {n, n / p + unit, o / p}},
             {Shard::kZero3, {n / p + unit, n / p + unit, o / p}}};

@@ -114,6 +114,11 @@ std::vector<Recompute> recompute_levels(const PlanRequest& request) {
   return {Recompute::kNothing, Recompute::kStage, Recompute::kLayer};
 }
 
+bool is_one_process(const PlanSimulation& run) {
+  const std::vector<int>& nodes = run.node_of_rank;
+  return !nodes.empty() && std::ranges::count(nodes, nodes.front()) == std::ssize(nodes);
+}
+
 // Estimates the memory of the variants of one layout. Activations do not depend on the number of
 // replicas, and weights, gradients and optimizer state do not depend on the microbatches. Where the
 // layout allows it, two small simulations therefore stand in for a large one.
@@ -173,6 +178,9 @@ class LayoutProbe {
         std::max<int64_t>(1, request_.profile.samples_per_microbatch * replicas / replicas_));
     PlanRequest narrow{profile, cluster, plan.workers, {}, {}, false};
     narrow.run = without_placement(request_.run);
+    if (plan.rule == "bsp" && is_one_process(request_.run)) {  // replicas may share their state
+      narrow.run.node_of_rank.assign(static_cast<std::size_t>(plan.workers), 0);
+    }
     narrow.run.policy.clear();
     narrow.run.on_demand = false;
     plan.rule = "bsp";

@@ -74,6 +74,7 @@ void Engine::hold_stages(int stage, const RuleTraits& traits) {
   std::sort(ranks.begin(), ranks.end());  // members go by rank, as in a run
   const StageCost& cost = input_.costs[static_cast<std::size_t>(stage)];
   const double update_s = replica_update_s(ranks, cost);
+  const bool is_shared = shares_update(ranks);
   std::vector<StagePorts::Member> members;
   for (const int rank : ranks) {
     const int node = input_.node_of_rank.empty() ? 0 : input_.node_of_rank[rank];
@@ -95,6 +96,9 @@ void Engine::hold_stages(int stage, const RuleTraits& traits) {
       held.ends_update = updates_ended_by(list, stage);
     }
     states_[rank].held.push_back(std::move(held));
+    if (is_shared) {
+      runs_[rank].shared_update_stages.push_back(stage);
+    }
     ++config.member;
   }
 }

@@ -103,6 +103,14 @@ class Ledger {
     return run_.layerwise ? largest_units_bytes(stage, 2) : costs_[stage].parameter_bytes;
   }
 
+  int64_t optimizer_bytes(int stage) const {
+    const int64_t bytes =
+        optimizer_buffers_ * (costs_[stage].parameter_bytes - sharded_bytes(stage, Shard::kZero1));
+    return std::ranges::count(run_.shared_update_stages, stage) > 0
+               ? bytes / std::ssize(lowered_.stage_ranks[stage])
+               : bytes;
+  }
+
   // A layer's temporaries, and the other replicas' shards of two units for each collective that is
   // in progress.
   int64_t workspace_bytes(int stage) const {
@@ -149,8 +157,7 @@ class Ledger {
         Change change{start_s(0), -1, {}, 0, action.stage, 1};
         change.bytes.weight_bytes = parameters - sharded_bytes(action.stage, Shard::kZero3);
         change.bytes.gradient_bytes = parameters - sharded_bytes(action.stage, Shard::kZero2);
-        change.bytes.optimizer_bytes =
-            optimizer_buffers_ * (parameters - sharded_bytes(action.stage, Shard::kZero1));
+        change.bytes.optimizer_bytes = optimizer_bytes(action.stage);
         change.bytes.workspace_bytes =
             std::max<int64_t>(0, workspace_bytes(action.stage) - workspace);
         workspace += change.bytes.workspace_bytes;

@@ -23,6 +23,8 @@ struct RankRun {
   std::vector<double> taken_s;  // of a send: when the peer's RECV ended; else 0
   double ended_s = 0;           // after the last action and what the rule does behind it
   bool layerwise = false;       // the rank's only stage is, and has several units
+  // The stages whose replicas keep one copy of the optimizer state.
+  std::vector<int> shared_update_stages{};
 };
 
 // Repeats (flush) or cuts (no flush: actions of later minibatches left out) each rank's list to the

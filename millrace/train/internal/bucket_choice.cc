@@ -118,6 +118,7 @@ void plan_buckets(ResolvedRun& job, const World* world, bool is_given) {
   }
   if (plan.bucket_bytes > 0 || predicted_with > 0) {
     job.predicted = simulate_buckets(job, plan.bucket_bytes);
+    plan.memory = memory_by_rank(job.predicted);  // with buckets, no optimizer state is shared
   }
   if (plan.bucket_bytes > 0) {
     job.notes.push_back(

@@ -489,6 +489,7 @@ PlanSimulation Planning::of_this_run() const {
   // A cluster file describes other devices than this machine's threads.
   run.fuses_updates =
       train().device.starts_with("cpu") && !job_.emulation && parallel().cluster == "auto";
+  run.has_buckets = parallel().bucket_bytes.value_or(0) > 0;
   for (int rank = 0; rank < parallel().workers; ++rank) {
     run.node_of_rank.push_back(world_ == nullptr ? 0 : world_->process_of(rank));
   }
