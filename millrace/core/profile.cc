@@ -280,6 +280,12 @@ Profile profile_from(const Document& document) {
   }
   profile.busy_ranks = static_cast<int>(busy_ranks);
   profile.peak_flops_per_s = reader.quantity("peak_flops_per_s", 0.0);
+  profile.shared_update_ratio = reader.quantity("shared_update_ratio", 0.0);
+  if (profile.shared_update_ratio > kMaxSharedUpdateRatio) {
+    throw reader.error("shared_update_ratio",
+                       fmt::format("expected 0 to {}, found {}", kMaxSharedUpdateRatio,
+                                   profile.shared_update_ratio));
+  }
 
   Indices indices;
   for (Reader& item : reader.objects("layers")) {
@@ -322,6 +328,9 @@ Value to_value(const Profile& profile) {
   root.set("samples_per_microbatch", Value::of(profile.samples_per_microbatch));
   root.set("busy_ranks", Value::of(profile.busy_ranks));
   root.set("peak_flops_per_s", Value::of(profile.peak_flops_per_s));
+  if (profile.shared_update_ratio > 0) {
+    root.set("shared_update_ratio", Value::of(profile.shared_update_ratio));
+  }
   Value layers = Value::list();
   for (const LayerProfile& layer : profile.layers) {
     Value item = Value::map();

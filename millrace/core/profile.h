@@ -78,6 +78,8 @@ struct ProfileEdge {
   bool operator==(const ProfileEdge&) const = default;
 };
 
+inline constexpr double kMaxSharedUpdateRatio = 1000;
+
 struct Profile {
   std::string model;
   std::string machine;  // processor name and core count; empty when unknown
@@ -87,6 +89,9 @@ struct Profile {
   // Most FLOPs a second that one rank reached in a matrix product while all `busy_ranks`
   // multiplied; 0 where it was not measured.
   double peak_flops_per_s = 0;
+  // The time in which `busy_ranks` threads sum their gradients and share one update, divided by the
+  // layers' update_s; 0 where it was not measured.
+  double shared_update_ratio = 0;
   std::vector<LayerProfile> layers;  // in an order that respects the edges
   std::vector<ProfileEdge>
       edges;  // empty in a file means a chain in order; always explicit in memory

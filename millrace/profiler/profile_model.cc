@@ -20,6 +20,7 @@
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/measure_group.h"
+#include "millrace/profiler/internal/measure_shared_update.h"
 #include "millrace/profiler/internal/passes.h"
 #include "millrace/profiler/measure_peak.h"
 
@@ -255,6 +256,7 @@ Profile profile_model(const ProfileRequest& request) {
     profile.peak_flops_per_s = measure_gemm_flops_per_s(request.busy_ranks, request.model->dtype(),
                                                         kPeakShare * request.seconds);
   }
+  profile.shared_update_ratio = internal::measure_shared_update_ratio(request, profile.layers);
   profile.edges = request.model->edges();
   return profile;
 }

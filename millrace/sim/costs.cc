@@ -128,6 +128,19 @@ std::vector<int64_t> unit_bytes_of(const std::vector<const LayerProfile*>& layer
   return bytes;
 }
 
+// A shared update as a multiple of a whole one. Each of r replicas runs the optimizer on 1/r of the
+// parameters. The rest is its passes over the same share of the r - 1 others' gradients and
+// weights, and was measured with the profile's busy ranks.
+double shared_update_factor(const Profile& profile, std::size_t replicas) {
+  if (profile.shared_update_ratio == 0 || profile.busy_ranks < 2) {
+    return 0;
+  }
+  const double measured_share = 1.0 / profile.busy_ranks;
+  const double share = 1 / static_cast<double>(replicas);
+  const double rest = std::max(0.0, profile.shared_update_ratio - measured_share);
+  return share + rest * (1 - share) / (1 - measured_share);
+}
+
 }  // namespace
 
 std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
@@ -178,6 +191,8 @@ std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
           plan.recompute == Recompute::kStage ? cost.stash_bytes : scaled(largest_layer_bytes);
       cost.stash_bytes = scaled(taken[static_cast<std::size_t>(s)]);
     }
+    cost.shared_update_s =
+        cost.update_s * shared_update_factor(profile, plan.stages[s].ranks.size());
     if (plan.shard != Shard::kNothing) {
       cost.update_s /= static_cast<double>(plan.stages[s].ranks.size());
       cost.unit_bytes = unit_bytes_of(own);

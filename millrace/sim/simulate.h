@@ -47,6 +47,8 @@ struct StageCost {
   bool recomputes_stage = false;      // in one forward pass, not layer by layer
   int64_t workspace_bytes = 0;        // the largest of its layers
   std::vector<int64_t> unit_bytes{};  // of each ZeRO unit (core/shard_range.h); empty: one unit
+  // Of one replica, where the replicas share the update and sum in it; 0: not measured.
+  double shared_update_s = 0;
 };
 
 // Sums the profile over each stage's layers and scales it to the samples of one part (see

@@ -1,5 +1,6 @@
 #include <gtest/gtest.h>
 
+#include "millrace/base/cores.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"
 #include "tests/support/torch/tiny.h"
@@ -64,6 +65,22 @@ TEST(Profiler, MeasuresEveryLayerAndCountsItsBytes) {
   EXPECT_GT(profile.layers[0].update_s, 0);
   // What it writes reads back.
   EXPECT_EQ(profile_from(parse_json(to_json(to_value(profile)), "profile.json")), profile);
+}
+
+TEST(Profiler, TimesTheSharedUpdateOfRanksThatHaveACoreEach) {
+  const Model model = testing::mlp4();
+  const testing::TensorData data = testing::mlp4_data(5);
+  ProfileRequest request;
+  request.model = &model;
+  request.dataset = &data;
+  request.train.optimizer = "adam";
+  request.seconds = 0;
+  request.peak = false;
+  EXPECT_EQ(profile_model(request).shared_update_ratio, 0) << "one rank";
+  request.busy_ranks = 2;
+  EXPECT_EQ(profile_model(request).shared_update_ratio > 0, num_usable_cores() >= 2);
+  request.other_ranks = num_usable_cores();
+  EXPECT_EQ(profile_model(request).shared_update_ratio, 0) << "too few cores";
 }
 
 TEST(Profiler, ALayerThatFailsEndsEveryThread) {

@@ -48,5 +48,30 @@ TEST(SimulatedSharedUpdate, CountsOneCopyOfTheOptimizerState) {
   EXPECT_EQ(last_rank().optimizer_bytes, 2 * 400);
 }
 
+// The passes take no time and a whole update 4 s. Two replicas were measured at 5 s: 2 s for half
+// of the update, and 3 s for half of one other replica's buffers.
+TEST(SimulatedSharedUpdate, TakesTheMeasuredTime) {
+  Profile profile;
+  profile.busy_ranks = 2;
+  profile.shared_update_ratio = 1.25;
+  profile.layers.resize(1);
+  profile.layers[0].name = "only";
+  profile.layers[0].update_s = 4;
+  profile.layers[0].parameter_bytes = 400;
+  const auto step_s = [&profile](int replicas) {
+    Plan plan = testing::replicated(1, replicas, "gpipe", 1);
+    plan.stages[0].layers = {"only"};
+    PlanSimulation run;
+    run.fuses_updates = true;
+    run.node_of_rank.assign(static_cast<std::size_t>(replicas), 0);
+    return simulate_plan(plan, profile, testing::network(4, 400, 0), replicas, run).step_s;
+  };
+  EXPECT_NEAR(step_s(1), 4, 1e-9);
+  EXPECT_NEAR(step_s(2), 5, 1e-9);
+  EXPECT_NEAR(step_s(4), 1 + 3 * 1.5, 1e-9);
+  profile.shared_update_ratio = 0;
+  EXPECT_NEAR(step_s(2), 2 + 1, 1e-9) << "half of the update, and an all-reduce";
+}
+
 }  // namespace
 }  // namespace millrace

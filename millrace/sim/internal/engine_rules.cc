@@ -59,10 +59,14 @@ bool Engine::shares_update(const std::vector<int>& ranks) const {
 }
 
 // In a shared update a replica updates its share, and passes over that share of the others'
-// gradients and weights. This moves as much memory as an all-reduce, with or without the sum.
+// gradients and weights. Where that was not measured, these passes count as an all-reduce, which
+// moves as much memory.
 double Engine::replica_update_s(const std::vector<int>& ranks, const StageCost& cost) const {
   if (!shares_update(ranks)) {
     return cost.update_s;
+  }
+  if (cost.shared_update_s > 0) {
+    return cost.shared_update_s;
   }
   return cost.update_s / static_cast<double>(ranks.size()) +
          all_reduce_s(ranks, static_cast<double>(cost.parameter_bytes));
