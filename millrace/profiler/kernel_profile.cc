@@ -160,10 +160,13 @@ void run_alone(const KernelRequest& request, KernelProfile& profile,
                const std::vector<OperatorCall>& calls) {
   std::thread([&] {
     at::set_num_threads(1);
+    const Model& model = *request.model;
+    const LayerContext context{.kernels = model.kernels,
+                               .out_of_core = model.out_of_core ? &*model.out_of_core : nullptr};
     for (std::size_t r = 0; r < profile.rows.size(); ++r) {
       KernelRow& row = profile.rows[r];
       if (row.kind == KernelRowKind::kOperator && row.self_s >= kShareRunAlone * profile.step_s) {
-        row.alone_s = internal::time_alone(calls[r], request.alone_s);
+        row.alone_s = internal::time_alone(calls[r], request.alone_s, context);
         row.blocked_s = internal::time_blocked(calls[r], request.alone_s);
       }
     }

@@ -8,6 +8,7 @@
 #include <functional>
 #include <map>
 
+#include "millrace/model/graph/operator_table.h"
 #include "millrace/profiler/internal/kernel_recorder.h"
 
 namespace millrace::internal {
@@ -52,6 +53,27 @@ TEST(KernelAlone, CallsProductsConvolutionsListsIndicesAndInPlaceAgain) {
                            "aten::mul_", "aten::add"}) {
     ASSERT_TRUE(calls.contains(name)) << name;
     expect_time(time_alone(calls.at(name), kBudget), name);
+  }
+}
+
+// Millrace's attention kernel accepts these arguments on every processor.
+TEST(KernelAlone, RunsTheKernelThatWasRecorded) {
+  const std::string name = "aten::_scaled_dot_product_flash_attention_for_cpu";
+  const GraphOperator op = find_graph_operator(name);
+  const at::Tensor heads = at::ones({1, 2, 4, 8});
+  torch::jit::Stack stack = {heads, heads, heads, 0.0, false, c10::IValue(), c10::IValue()};
+  const LayerContext context;
+  const GraphValues outputs(2, GraphValue{0});
+  const OperatorCall own = calls_of([&] {
+                             op.run_cpu_kernel({context, name, stack, outputs});
+                           }).at(name);
+  const OperatorCall libtorch = calls_of([&] { op.dispatch(stack); }).at(name);
+  EXPECT_TRUE(own.is_cpu_kernel);
+  EXPECT_FALSE(libtorch.is_cpu_kernel);
+  EXPECT_NE(key_of(own), key_of(libtorch));
+  for (const OperatorCall& call : {own, libtorch}) {
+    const auto again = calls_of([&] { expect_time(time_alone(call, kBudget), name); });
+    EXPECT_EQ(again.at(name).is_cpu_kernel, call.is_cpu_kernel);
   }
 }
 

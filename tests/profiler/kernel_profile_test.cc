@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "millrace/profiler/internal/marked_model.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -52,6 +53,15 @@ const KernelRow* find_row(const KernelProfile& profile, const std::string& name,
       std::find_if(profile.rows.begin(), profile.rows.end(),
                    [&](const KernelRow& row) { return row.name == name && row.shapes == shapes; });
   return found == profile.rows.end() ? nullptr : &*found;
+}
+
+TEST(KernelProfile, TheRecordedModelKeepsItsKernelSettings) {
+  Model model = testing::mlp4();
+  model.kernels = CpuKernels::kLibtorch;
+  model.out_of_core = OutOfCoreConfig();
+  const Model marked = internal::marked_model(model);
+  EXPECT_EQ(marked.kernels, CpuKernels::kLibtorch);
+  EXPECT_TRUE(marked.out_of_core.has_value());
 }
 
 TEST(KernelProfile, RowsSumToTheStepAndAreGroupedByShape) {

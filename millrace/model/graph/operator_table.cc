@@ -78,6 +78,7 @@ Tensors GraphOperator::run_cpu_kernel(const KernelCall& call) const {
   if (!record.isActive()) {
     return cpu_kernel(call);
   }
+  record.setDebugHandle(kCpuKernelDebugHandle);
   record.before(std::cref(schema()), &call.arguments);
   Tensors results = cpu_kernel(call);
   record.setOutputs(std::vector<c10::IValue>(results.begin(), results.end()));

@@ -58,6 +58,9 @@ struct CpuKernel {
   CpuKernel(const char* name, KernelPredicate accepts, Kernel kernel);
 };
 
+// The debug handle of the at::RecordFunction that announces a call of a CpuKernel.
+inline constexpr int64_t kCpuKernelDebugHandle = 1;
+
 // Either `kernel` and its schema are set, or `handle`.
 struct GraphOperator {
   Kernel kernel = nullptr;

@@ -2,7 +2,6 @@
 
 #include <ATen/Functions.h>
 #include <ATen/core/LegacyTypeDispatch.h>
-#include <ATen/core/dispatch/Dispatcher.h>
 
 #include <algorithm>
 #include <functional>
@@ -10,6 +9,8 @@
 #include <vector>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/error.h"
+#include "millrace/model/graph/operator_table.h"
 
 namespace millrace::internal {
 namespace {
@@ -72,29 +73,44 @@ double median_of(const std::function<double()>& once, double budget_s) {
   return *middle;
 }
 
+// Replaces the arguments on the stack by the results, so that freeing these is not timed.
+void call_again(const OperatorCall& call, const GraphOperator& op, const LayerContext& context,
+                torch::jit::Stack& stack) {
+  if (!call.is_cpu_kernel) {
+    op.dispatch(stack);
+    return;
+  }
+  const GraphValues outputs(call.outputs.size(), GraphValue{0});  // all are needed
+  const KernelCall own{context, call.name, stack, outputs};
+  MILLRACE_CHECK(op.cpu_kernel != nullptr && op.cpu_accepts(own));
+  const Tensors results = op.run_cpu_kernel(own);
+  stack.assign(results.begin(), results.end());
+}
+
 }  // namespace
 
-std::optional<double> time_alone(const OperatorCall& call, double budget_s) {
+std::optional<double> time_alone(const OperatorCall& call, double budget_s,
+                                 const LayerContext& context) {
   for (const TensorShape& tensor : call.tensors()) {
     if (tensor.defined && !tensor.strided) {
       return std::nullopt;
     }
   }
-  const auto found =
-      c10::Dispatcher::singleton().findSchema({call.name.c_str(), call.overload.c_str()});
-  if (!found) {
-    return std::nullopt;
-  }
   const at::AutoDispatchBelowADInplaceOrView guard;
   try {
-    const bool writes = found->schema().is_mutable();
+    const GraphOperator op =
+        find_graph_operator(call.overload.empty() ? call.name : call.name + "." + call.overload);
+    if (op.handle == nullptr) {
+      return std::nullopt;
+    }
+    const bool writes = op.schema().is_mutable();
     const torch::jit::Stack arguments = make_stack(call);
     return median_of(
         [&] {
           // What was written to a thousand times would hold zeros or infinities.
           torch::jit::Stack stack = writes ? make_stack(call) : arguments;
           const double begin_s = monotonic_s();
-          found->callBoxed(stack);
+          call_again(call, op, context, stack);
           return monotonic_s() - begin_s;
         },
         budget_s);

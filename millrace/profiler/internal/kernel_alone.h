@@ -7,14 +7,16 @@
 
 #include <optional>
 
+#include "millrace/model/layer.h"
 #include "millrace/profiler/internal/operator_call.h"
 
 namespace millrace::internal {
 
 // Median seconds of one call. Floats are drawn from [0.1, 1), integers and booleans are zero, so
 // that indices exist. Nothing for a call that cannot be made again: of a layout without strides, or
-// one that throws.
-std::optional<double> time_alone(const OperatorCall& call, double budget_s);
+// one that throws. A call of a CpuKernel runs that kernel again, with the settings of `context`.
+std::optional<double> time_alone(const OperatorCall& call, double budget_s,
+                                 const LayerContext& context = {});
 
 // The same of oneDNN's forward convolution when images, filters and result are in its own layout,
 // so that it has nothing to reorder. Nothing for other operators.

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/model/graph/operator_table.h"
 #include "millrace/model/layer.h"
 
 namespace millrace::internal {
@@ -21,8 +22,8 @@ std::unique_ptr<at::ObserverContext> on_start(const at::RecordFunction& function
     return nullptr;
   }
   const c10::optional<c10::OperatorName> name = function.operator_name();
-  if (!name ||
-      !g_recorder->enter_operator(function.name(), name->overload_name, function.inputs())) {
+  if (!name || !g_recorder->enter_operator(function.name(), name->overload_name, function.inputs(),
+                                           function.debugHandle() == kCpuKernelDebugHandle)) {
     return nullptr;
   }
   return std::make_unique<Recorded>();
@@ -174,12 +175,14 @@ void KernelRecorder::leave() {
 }
 
 bool KernelRecorder::enter_operator(const char* name, const std::string& overload,
-                                    c10::ArrayRef<const c10::IValue> arguments) {
+                                    c10::ArrayRef<const c10::IValue> arguments,
+                                    bool is_cpu_kernel) {
   if (!in_step_ || rows_[frames_.back().row].row.kind == KernelRowKind::kLoading) {
     return false;
   }
   const double now = charge();
   OperatorCall call = capture(name, overload, arguments);
+  call.is_cpu_kernel = is_cpu_kernel;
   const std::size_t row = row_at(key_of(call), KernelRowKind::kOperator, name);
   push(row, "");
   Frame& frame = frames_.back();

@@ -47,7 +47,7 @@ class KernelRecorder {
 
   // An operator, told by libtorch's hooks. Inside of loading it is not told apart.
   bool enter_operator(const char* name, const std::string& overload,
-                      c10::ArrayRef<const c10::IValue> arguments);
+                      c10::ArrayRef<const c10::IValue> arguments, bool is_cpu_kernel);
   void leave_operator(const std::vector<c10::IValue>& outputs);
 
   // All rows and chains so far, their seconds and calls divided by the steps.

@@ -74,6 +74,8 @@ Model marked_model(const Model& model) {
   marked.extra_inputs = model.extra_inputs;
   marked.parameter_dtype = model.parameter_dtype;
   marked.converted = model.converted;
+  marked.kernels = model.kernels;
+  marked.out_of_core = model.out_of_core;
   for (const LayerPtr& layer : model.layers) {
     marked.layers.push_back(std::make_unique<MarkedLayer>(*layer));
   }

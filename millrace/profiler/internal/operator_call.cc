@@ -186,7 +186,7 @@ OperatorCall capture(std::string name, std::string overload,
 }
 
 std::string key_of(const OperatorCall& call) {
-  std::string key = call.name + "." + call.overload;
+  std::string key = call.name + "." + call.overload + (call.is_cpu_kernel ? " own" : "");
   for (const CallArgument& argument : call.arguments) {
     if (const auto* value = std::get_if<c10::IValue>(&argument)) {
       if (value->isIntList()) {

@@ -36,6 +36,7 @@ struct OperatorCall {
   std::string overload;  // "out"; often empty
   std::vector<CallArgument> arguments;
   std::vector<TensorShape> outputs;  // set when the call has ended
+  bool is_cpu_kernel = false;        // a CpuKernel ran in place of libtorch's
 
   // All tensors among the arguments, lists flattened, in order; undefined ones included.
   std::vector<TensorShape> tensors() const;
