@@ -201,7 +201,9 @@ Profile with_samples(Profile profile, int64_t samples) {
   }
   for (LayerProfile& layer : profile.layers) {
     const double time_factor = layer.time_factor(factor);
-    for (double* seconds : {&layer.forward_s, &layer.input_gradient_s, &layer.weight_gradient_s}) {
+    for (double* seconds : {&layer.forward_s, &layer.input_gradient_s, &layer.weight_gradient_s,
+                            &layer.forward_spread_s, &layer.input_gradient_spread_s,
+                            &layer.weight_gradient_spread_s}) {
       *seconds *= time_factor;
     }
     for (int64_t* bytes :

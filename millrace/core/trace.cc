@@ -146,6 +146,7 @@ Trace trace_from(const Document& document) {
   }
   trace.num_steps = reader.count("num_steps", 0);
   trace.step_s = reader.quantity("step_s");
+  trace.slow_step_s = reader.quantity("slow_step_s", 0.0);
   trace.window_s = reader.quantity("window_s");
   trace.complete = reader.boolean("complete");
   std::set<int> seen;
@@ -166,6 +167,9 @@ Value to_value(const Trace& trace) {
   root.set("source", Value::of(trace.source));
   root.set("num_steps", Value::of(trace.num_steps));
   root.set("step_s", Value::of(trace.step_s));
+  if (trace.slow_step_s > 0) {
+    root.set("slow_step_s", Value::of(trace.slow_step_s));
+  }
   root.set("window_s", Value::of(trace.window_s));
   root.set("complete", Value::of(trace.complete));
   Value ranks = Value::list();
@@ -271,6 +275,12 @@ std::vector<StageTimes> stage_times(const Trace& trace) {
     result.push_back(times);
   }
   return result;
+}
+
+std::string describe_step_range(const Trace& trace) {
+  return trace.slow_step_s > 0
+             ? format_seconds(trace.step_s) + " to " + format_seconds(trace.slow_step_s)
+             : "";
 }
 
 std::string describe_stages(const std::vector<int>& stages) {

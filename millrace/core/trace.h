@@ -71,6 +71,8 @@ struct Trace {
   double window_s = 0;              // first start to last end over ranks
   bool complete = true;             // false when events beyond a limit were counted but not kept
   std::vector<RankTrace> ranks;
+  // Of a prediction: the upper end of the range that starts at step_s; 0 where it has none.
+  double slow_step_s = 0;
   bool operator==(const Trace&) const = default;
 };
 
@@ -105,6 +107,9 @@ struct StageTimes {
   double update_s = 0;
 };
 std::vector<StageTimes> stage_times(const Trace& trace);
+
+// "181 ms to 205 ms"; empty if the trace has no range.
+std::string describe_step_range(const Trace& trace);
 
 std::string describe_stages(const std::vector<int>& stages);  // "stage 0", "stages 0, 2", "idle"
 

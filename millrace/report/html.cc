@@ -154,6 +154,11 @@ std::string time_cells(const std::optional<StageTimes>& times, TimeUnit unit) {
   return text;
 }
 
+std::string predicted_step_text(const Trace& predicted) {
+  const std::string range = describe_step_range(predicted);
+  return format_seconds(predicted.step_s) + (range.empty() ? "" : " (range " + range + ")");
+}
+
 // Two rows for each stage: predicted above measured.
 std::string stages(const RunReport& report) {
   const Trace* predicted = report.predicted ? &*report.predicted : nullptr;
@@ -186,7 +191,7 @@ std::string stages(const RunReport& report) {
         "<tfoot>\n<tr><th rowspan=\"2\" colspan=\"3\">whole step</th><th>predicted</th><td "
         "colspan=\"6\">{}</td><td></td></tr>\n<tr><th>measured</th><td "
         "colspan=\"6\">{}</td><td>{}</td></tr>\n</tfoot>\n",
-        predicted != nullptr ? format_seconds(predicted->step_s) : "-",
+        predicted != nullptr ? predicted_step_text(*predicted) : "-",
         measured != nullptr ? format_seconds(measured->step_s) : "-",
         predicted != nullptr && measured != nullptr
             ? escape_markup(internal::difference(predicted->step_s, measured->step_s))

@@ -20,8 +20,8 @@ namespace millrace {
 
 // One row a stage: predicted and measured compute, communicate, synchronise (where any stage does),
 // wait and update time a step, their busy sum (all but the wait) and how far the measured one is
-// from the predicted, in percent; the last row compares the whole step. For the terminal: within
-// 100 columns. A trace without ranks is left out.
+// from the predicted, in percent; the last rows give the whole step and its predicted range. For
+// the terminal: within 100 columns. A trace without ranks is left out.
 std::string stage_table(const Plan& plan, const Trace& predicted, const Trace& measured);
 
 // A line for each row of that table whose busy time is more than `tolerance` (0.2: a fifth) of the

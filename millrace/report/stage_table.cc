@@ -153,6 +153,9 @@ std::string stage_table(const Plan& plan, const Trace& predicted, const Trace& m
   if (!groups.empty()) {
     text += step_row(left, right);
   }
+  if (const std::string range = describe_step_range(predicted); !range.empty()) {
+    text += fmt::format("predicted range: {}\n", range);
+  }
   return text;
 }
 

@@ -96,6 +96,9 @@ std::string describe(const ResolvedRun& job) {
                       row.objective_s > 0 ? format_seconds(row.objective_s) : "-", row.plan});
   }
   text += alternatives.str() + "\n";
+  if (const std::string range = describe_step_range(job.predicted.trace); !range.empty()) {
+    text += fmt::format("predicted range: {} per step, from the spread of the profile\n\n", range);
+  }
   TextTable memory({"memory", "weights", "gradients", "optimizer", "stash", "boundary tensors",
                     "total", "limit"});
   for (std::size_t rank = 0; rank < job.plan.memory.size(); ++rank) {

@@ -13,15 +13,17 @@ class Plan:
         schedule: The schedule's name.
         microbatches: Microbatches per step and replica.
         step_s: The predicted seconds per step.
+        step_range_s: ``step_s``, and the seconds per step with the profile's slower passes.
     """
 
-    def __init__(self, document: str, step_s: float, drawing: str, table: str) -> None:
+    def __init__(self, document: str, step_s: float, drawing: str, table: str, slow_step_s: float = 0) -> None:
         self._document, self._drawing, self._table = document, drawing, table
         fields = self.to_dict()
         self.stages: list[dict[str, Any]] = fields["stages"]
         self.schedule: str = fields["schedule"]
         self.microbatches: int = fields["microbatches"]
         self.step_s = step_s
+        self.step_range_s = (step_s, max(step_s, slow_step_s))
 
     def to_dict(self) -> dict[str, Any]:
         """The contents of a plan file (docs/formats.md)."""

@@ -346,8 +346,8 @@ class Trainer:
             self._graphs = graphs
             self._listener.on_checkpoint = graphs.write
         if self._plan is None:
-            document, step_s, drawing = self._engine.call("plan")
-            self._plan = Plan(document, step_s, drawing, self._listener.summary)
+            document, step_s, slow_step_s, drawing = self._engine.call("plan")
+            self._plan = Plan(document, step_s, drawing, self._listener.summary, slow_step_s)
         return self._graphs
 
     def _count_steps(self) -> int:

@@ -156,9 +156,9 @@ void set_graphs(BoundTrainer& self, const std::string& manifest, const StateDict
   (evaluates ? self.parts->evaluation : self.parts->prediction) = std::move(model);
 }
 
-std::tuple<std::string, double, std::string> describe_plan(BoundTrainer& self) {
+std::tuple<std::string, double, double, std::string> describe_plan(BoundTrainer& self) {
   const Trace predicted = self.trainer.prediction();
-  return {to_json(to_value(self.trainer.plan()), -1), predicted.step_s,
+  return {to_json(to_value(self.trainer.plan()), -1), predicted.step_s, predicted.slow_step_s,
           timeline_svg(predicted, "Predicted steps")};
 }
 

@@ -20,6 +20,7 @@ Trace random_trace(uint64_t seed) {
   trace.source = draws.coin() ? "measured" : "simulated";
   trace.num_steps = draws.between(0, 100);
   trace.step_s = draws.zero_or_more();
+  trace.slow_step_s = draws.zero_or_more();
   trace.window_s = draws.zero_or_more();
   trace.complete = draws.coin();
   const int count = static_cast<int>(draws.between(1, 4));

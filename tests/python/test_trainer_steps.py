@@ -301,6 +301,8 @@ def test_evaluate_predict_state_dict_and_plan():
         plan = trainer.plan(TOKEN_BATCHES[0])
         assert [len(stage["ranks"]) for stage in plan.stages] == [2, 2]
         assert plan.step_s > 0 and "zb-h1" in str(plan) and "<svg" in plan._repr_html_()
+        assert plan.step_s == plan.step_range_s[0] < plan.step_range_s[1]
+        assert "predicted range: " in str(plan)
         trainer.step(TOKEN_BATCHES[0])
         current = copy.deepcopy(model)
         current.load_state_dict(trainer.state_dict(), strict=True)

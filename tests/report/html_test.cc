@@ -187,5 +187,14 @@ TEST(ReportHtml, ListsFailuresWithTheStepsLost) {
                               "<td>4</td></tr>"));
 }
 
+TEST(PredictedRange, IsShownInThePageAndTheStageTable) {
+  RunReport report = full_report();
+  EXPECT_THAT(report_html(report), Not(HasSubstr("(range ")));
+  report.predicted->slow_step_s = 0.013;
+  EXPECT_THAT(report_html(report), HasSubstr("10.0 ms (range 10.0 ms to 13.0 ms)"));
+  EXPECT_THAT(stage_table(report.plan, *report.predicted, *report.measured),
+              HasSubstr("\npredicted range: 10.0 ms to 13.0 ms\n"));
+}
+
 }  // namespace
 }  // namespace millrace

@@ -18,6 +18,7 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
+#include "millrace/sim/step_range.h"
 #include "millrace/train/internal/bucket_choice.h"
 #include "millrace/train/internal/memory_limits.h"
 #include "millrace/train/internal/session_checks.h"
@@ -289,6 +290,7 @@ void Planning::plan() {
   predict();
   share_cores();
   plan_buckets(job_, world_, keeps_plan_ || parallel().plan_is_file());
+  predict_range();
   if (job_.plan.split_parts > 1) {
     job_.notes.push_back(split_note());
   }
@@ -386,6 +388,16 @@ void Planning::predict() {
   job_.predicted =
       simulate_plan(job_.plan, job_.profile, job_.cluster, train().batch, job_.simulated_as);
   job_.plan.memory = memory_by_rank(job_.predicted);
+}
+
+// Emulated devices take exactly the profile's times.
+void Planning::predict_range() {
+  if (job_.emulation && emulates_devices(*job_.emulation)) {
+    return;
+  }
+  const double slow_s =
+      simulate_slow_step_s(job_.plan, job_.profile, job_.cluster, train().batch, job_.simulated_as);
+  job_.predicted.trace.slow_step_s = slow_s > job_.predicted.step_s ? slow_s : 0;
 }
 
 void Planning::share_cores() {

@@ -61,6 +61,7 @@ class Planning {
   std::optional<std::string> why_not(const Plan& plan) const;
   PlanSimulation of_this_run() const;
   std::string split_note() const;
+  void predict_range();
   void share_cores();
   void note_memory();
   Plan alternative_plan(const std::string& planner, const PlanRequest& request) const;
