@@ -26,7 +26,7 @@ std::string stage_table(const Plan& plan, const Trace& predicted, const Trace& m
 
 // A line for each row of that table whose busy time is more than `tolerance` (0.2: a fifth) of the
 // predicted one away from it: by how much, what of it went up or down most, the likely reason and
-// what to do. None where all is near, or either trace is without ranks.
+// what to do. None for a stage off the critical path, or if either trace is without ranks.
 std::vector<std::string> stage_warnings(const Plan& plan, const Trace& predicted,
                                         const Trace& measured, double tolerance);
 

@@ -1,5 +1,6 @@
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 #include <utility>
 #include <vector>
@@ -59,18 +60,46 @@ std::string warning(const std::vector<int>& stages, StageTimes predicted, StageT
       slower ? most->slower : most->faster);
 }
 
+// The largest busy time of any stage, and the step time.
+struct Pace {
+  double busiest_s = 0;
+  double step_s = 0;
+};
+
+Pace pace_of(const Trace& trace) {
+  Pace pace{.step_s = trace.step_s};
+  for (const StageTimes& times : stage_times(trace)) {
+    pace.busiest_s = std::max(pace.busiest_s, internal::busy_s(times));
+  }
+  return pace;
+}
+
+// A stage is on the critical path if it is the busiest in either trace, or if the step shows at
+// least half of its deviation beyond what the busiest stage explains.
+bool is_critical(double predicted_s, double measured_s, Pace predicted, Pace measured) {
+  if (predicted_s >= predicted.busiest_s || measured_s >= measured.busiest_s) {
+    return true;
+  }
+  const double unexplained_s =
+      (measured.step_s - predicted.step_s) - (measured.busiest_s - predicted.busiest_s);
+  return unexplained_s / (measured_s - predicted_s) >= 0.5;
+}
+
 }  // namespace
 
 std::vector<std::string> stage_warnings(const Plan& plan, const Trace& predicted,
                                         const Trace& measured, double tolerance) {
+  const Pace predicted_pace = pace_of(predicted);
+  const Pace measured_pace = pace_of(measured);
   std::vector<std::string> warnings;
   for (const internal::StageRow& row : internal::stage_rows(plan, &predicted, &measured)) {
     if (!row.predicted || !row.measured) {
       continue;
     }
     const double expected_s = internal::busy_s(*row.predicted);
-    const double away_s = std::abs(internal::busy_s(*row.measured) - expected_s);
-    if (expected_s > 0 && away_s > tolerance * expected_s) {
+    const double found_s = internal::busy_s(*row.measured);
+    if (expected_s > 0 && std::abs(found_s - expected_s) > tolerance * expected_s &&
+        is_critical(expected_s, found_s, predicted_pace, measured_pace)) {
       warnings.push_back(warning(row.stages, *row.predicted, *row.measured));
     }
   }

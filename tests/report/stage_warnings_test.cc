@@ -46,6 +46,24 @@ TEST(StageWarnings, NameTheStageWhatChangedAndWhatToDo) {
   EXPECT_THAT(warnings[0], HasSubstr("busier while the layers were profiled"));
 }
 
+// Stage 0 is predicted to be busy for 6 ms of a 10 ms step, and stage 1 for 2 ms.
+TEST(StageWarnings, NoneForAStageOffTheCriticalPath) {
+  const Plan plan = test::two_stages();
+  Trace predicted = test::two_ranks("simulated", 4);
+  predicted.ranks[1].compute_s = 4 * 1e-3;
+  Trace measured = predicted;
+  measured.ranks[1].compute_s += 4 * 2e-3;
+  EXPECT_TRUE(stage_warnings(plan, predicted, measured, 0.2).empty());
+
+  measured.step_s += 2e-3;
+  EXPECT_THAT(stage_warnings(plan, predicted, measured, 0.2),
+              ::testing::ElementsAre(HasSubstr("stage 1 took")));
+
+  measured.ranks[0].compute_s += 4 * 2e-3;  // explains the longer step
+  EXPECT_THAT(stage_warnings(plan, predicted, measured, 0.2),
+              ::testing::ElementsAre(HasSubstr("stage 0 took")));
+}
+
 TEST(StageWarnings, WhatOnlyWaitsIsNoReason) {
   const Trace predicted = test::two_ranks("simulated", 4);
   Trace measured = test::two_ranks("measured", 4);
