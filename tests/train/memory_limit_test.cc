@@ -112,8 +112,8 @@ TEST(MemoryLimit, ThreadsShareOneOptimizerStateUnlessTheyUseBuckets) {
     return prepared(config).plan.memory.front();
   };
   const MemoryUse shared = first_rank("");
-  EXPECT_EQ(shared.optimizer_bytes, shared.weight_bytes) << "half of Adam's two buffers";
-  EXPECT_EQ(first_rank("bucket_bytes = 65536").optimizer_bytes, 2 * shared.weight_bytes);
+  EXPECT_EQ(shared.optimizer_bytes, shared.gradient_bytes) << "half of Adam's two buffers";
+  EXPECT_EQ(first_rank("bucket_bytes = 65536").optimizer_bytes, 2 * shared.gradient_bytes);
 }
 
 // Checkpoints of earlier versions state these keys.
