@@ -16,7 +16,9 @@ class Plan:
         step_range_s: ``step_s``, and the seconds per step with the profile's slower passes.
     """
 
-    def __init__(self, document: str, step_s: float, drawing: str, table: str, slow_step_s: float = 0) -> None:
+    def __init__(
+        self, document: str, step_s: float, drawing: str, table: str, slow_step_s: float = 0
+    ) -> None:
         self._document, self._drawing, self._table = document, drawing, table
         fields = self.to_dict()
         self.stages: list[dict[str, Any]] = fields["stages"]
