@@ -289,6 +289,10 @@ class Collector {
         bytes += static_cast<double>(layer.parameter_bytes);
       }
       const auto replicas = static_cast<int64_t>(stage.ranks.size());
+      // Replicas that are threads may share one optimizer state.
+      const bool may_share = request_.run.fuses_updates && plan.shard == Shard::kNothing;
+      const double state_buffers =
+          request_.run.optimizer_buffers / static_cast<double>(may_share ? replicas : 1);
       double speed = 0;
       double slowest_s = 0;
       for (const int rank : stage.ranks) {
@@ -296,7 +300,7 @@ class Collector {
         busy_s[at(rank)] +=
             compute_s / static_cast<double>(replicas) / request_.cluster.speed_of(rank);
         slowest_s = std::max(slowest_s, busy_s[at(rank)]);
-        weight_bytes[at(rank)] += (2.0 + request_.run.optimizer_buffers) * bytes /
+        weight_bytes[at(rank)] += (2.0 + state_buffers) * bytes /
                                   static_cast<double>(plan.shard == Shard::kNothing ? 1 : replicas);
         candidate.weight_bytes = std::max(candidate.weight_bytes, weight_bytes[at(rank)]);
       }
