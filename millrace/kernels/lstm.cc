@@ -8,6 +8,7 @@
 #include "millrace/base/error.h"
 #include "millrace/kernels/lstm_cell.h"
 #include "millrace/kernels/matmul.h"
+#include "millrace/kernels/parallel.h"
 #include "millrace/kernels/prepacked.h"
 #include "millrace/kernels/task_grid.h"
 
@@ -37,12 +38,14 @@ class GateProducts {
  public:
   GateProducts(const Lstm& lstm, const float* weight, int64_t hidden, int64_t width, int64_t uses)
       : set_(lstm.set),
+        threads_(lstm.threads),
+        batch_(lstm.batch),
         weight_{weight, width},
         width_(width),
         gates_(4 * hidden),
         group_(gates_ / gate_groups(lstm)),
         // A single product needs no packed copy, since matmul() also packs each block once.
-        packed_(lstm.options.pack_weights && uses > 1 ? gate_groups(lstm) : 0) {}
+        packed_(lstm.options.pack_weights && uses > 1 ? gate_groups(lstm) * threads_.count : 0) {}
 
   int64_t count() const { return count_; }
 
@@ -69,17 +72,25 @@ class GateProducts {
   void multiply(int64_t first_gate, const Matmul& product) {
     ++count_;
     if (packed_.empty()) {
-      matmul.on(set_)(product);
+      parallel_matmul(threads_, product, set_);
       return;
     }
-    PrepackedMatrix& packed = packed_[first_gate / group_];
-    if (packed.panels == nullptr) {
-      packed = prepack.on(set_)(product.right, product.size.depth, product.size.columns);
-    }
-    multiply_prepacked.on(set_)(product.size.rows, product.left, packed, product.output);
+    // A thread packs its own columns, so every product is divided like that of one step.
+    const Work work = product_columns({batch_, product.size.columns, product.size.depth});
+    for_ranges(threads_, work, [&](WorkRange columns) {
+      PrepackedMatrix& packed = packed_[first_gate / group_ * threads_.count + columns.index];
+      if (packed.panels == nullptr) {
+        packed = prepack.on(set_)(product.right.from(0, columns.first), product.size.depth,
+                                  columns.count);
+      }
+      multiply_prepacked.on(set_)(product.size.rows, product.left, packed,
+                                  product.output.from(0, columns.first));
+    });
   }
 
   InstructionSet set_;
+  Threads threads_;
+  int64_t batch_;
   MatrixView weight_;
   int64_t width_;
   int64_t gates_;
@@ -246,10 +257,12 @@ int64_t add_lstm_products(const Lstm& lstm, const LstmLayer& layer, StepRange st
   int64_t products = 0;
   for (int64_t row = 0; row < rows; row += depth) {
     for (int64_t g = 0; g < gates; g += group, ++products) {
-      matmul.on(lstm.set)({{group, width, depth},
-                           dgates.from(row, g).transposed(),
-                           {x + row * width, width},
-                           ProductOutput{sum + g * width, width}.accumulating()});
+      parallel_matmul(lstm.threads,
+                      {{group, width, depth},
+                       dgates.from(row, g).transposed(),
+                       {x + row * width, width},
+                       ProductOutput{sum + g * width, width}.accumulating()},
+                      lstm.set);
     }
   }
   return products;

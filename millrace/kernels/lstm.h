@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "millrace/kernels/kernel.h"
+#include "millrace/kernels/threads.h"
 
 namespace millrace::kernels {
 
@@ -70,11 +71,12 @@ struct Lstm {
   std::vector<LstmLayer> layers = {};
   LstmOptions options = {};
   InstructionSet set = instruction_sets().back();
+  Threads threads = {};  // divide each product's columns
 };
 
 // Each needs the results of the one before, and returns the number of its matrix products.
 int64_t lstm_forward(const Lstm& lstm);
-int64_t lstm_backward(const Lstm& lstm);          // does not read `states`
-int64_t lstm_weight_gradients(const Lstm& lstm);  // in the calling thread
+int64_t lstm_backward(const Lstm& lstm);  // does not read `states`
+int64_t lstm_weight_gradients(const Lstm& lstm);
 
 }  // namespace millrace::kernels

@@ -69,5 +69,8 @@ struct PointwiseValue {
 
 // Computes `count` elements of each value.
 MILLRACE_KERNEL(pointwise, void(std::span<const PointwiseValue> program, int64_t count));
+// Only the elements from `begin` to before `end`.
+MILLRACE_KERNEL(pointwise_range,
+                void(std::span<const PointwiseValue> program, int64_t begin, int64_t end));
 
 }  // namespace millrace::kernels

@@ -6,11 +6,13 @@
 
 #include <algorithm>
 #include <cmath>
+#include <vector>
 
 #include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/device.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace {
 namespace {
@@ -128,9 +130,14 @@ class CrossEntropy final : public Loss {
       const int64_t* label = labels.data_ptr<int64_t>();
       T* out = gradient == nullptr ? nullptr : gradient->data_ptr<T>();
       sums.samples = logits.size(0);
-      for (int64_t i = 0; i < sums.samples * positions; ++i) {
-        const LossSums one = cross_entropy_row(rows + i * classes, classes, label[i], share,
-                                               out == nullptr ? nullptr : out + i * classes);
+      std::vector<LossSums> of_rows(sums.samples * positions);
+      parallel_ranges(std::ssize(of_rows), classes, [&](int64_t begin, int64_t end) {
+        for (int64_t i = begin; i < end; ++i) {
+          of_rows[i] = cross_entropy_row(rows + i * classes, classes, label[i], share,
+                                         out == nullptr ? nullptr : out + i * classes);
+        }
+      });
+      for (const LossSums& one : of_rows) {
         sums.loss += one.loss;
         sums.correct += one.correct;
       }

@@ -9,6 +9,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace {
 
@@ -186,11 +187,14 @@ void Optimizer::update_parameters(const at::Tensor& current, at::Tensor& target,
 void Optimizer::update_on_host(const at::Tensor& current, at::Tensor& target,
                                at::Tensor& gradient_sum, ShardRange range,
                                at::IntArrayRef whole_offsets) {
-  if (layout_.store.dtype() == at::kDouble) {
-    update_parameters<double>(current, target, gradient_sum, range, whole_offsets);
-  } else {
-    update_parameters<float>(current, target, gradient_sum, range, whole_offsets);
-  }
+  parallel_ranges(range.end - range.begin, 1, [&](int64_t begin, int64_t end) {
+    const ShardRange part{range.begin + begin, range.begin + end};
+    if (layout_.store.dtype() == at::kDouble) {
+      update_parameters<double>(current, target, gradient_sum, part, whole_offsets);
+    } else {
+      update_parameters<float>(current, target, gradient_sum, part, whole_offsets);
+    }
+  });
 }
 
 void Optimizer::update_range(const at::Tensor& current, at::Tensor& target,

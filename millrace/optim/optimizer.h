@@ -153,6 +153,7 @@ class Optimizer {
     Condition needed;
   };
 
+  // A rank's threads call these at the same time, on different elements.
   virtual void update_parameter(const ParameterUpdate<float>& parameter) = 0;
   virtual void update_parameter(const ParameterUpdate<double>& parameter) = 0;
   // Updates the state, and returns what is to be added to the weights.

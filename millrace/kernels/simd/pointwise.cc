@@ -199,11 +199,15 @@ class PointwiseRun {
 
 }  // namespace
 
-void pointwise(std::span<const PointwiseValue> program, int64_t count) {
-  PointwiseRun run(program, count);
-  for (int64_t first = 0; first < count; first += kPointwiseChunk) {
-    run.run_chunk(first, std::min(kPointwiseChunk, count - first));
+void pointwise_range(std::span<const PointwiseValue> program, int64_t begin, int64_t end) {
+  PointwiseRun run(program, end - begin);
+  for (int64_t first = begin; first < end; first += kPointwiseChunk) {
+    run.run_chunk(first, std::min(kPointwiseChunk, end - first));
   }
+}
+
+void pointwise(std::span<const PointwiseValue> program, int64_t count) {
+  pointwise_range(program, 0, count);
 }
 
 }  // namespace millrace::kernels::MILLRACE_TARGET

@@ -8,8 +8,10 @@
 #include <cmath>
 #include <optional>
 
+#include "millrace/kernels/parallel.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -68,8 +70,8 @@ bool accepts_attention(const KernelCall& call) { return attention_of(call, 0, 3)
 Tensors cpu_attention(const KernelCall& call) {
   at::Tensor output = new_heads_like(call.tensor(0));
   at::Tensor log_sums = at::empty(output.sizes().slice(0, 3), output.options());
-  kernels::attention_forward(*attention_of(call, 0, 3), heads_of<float>(output),
-                             log_sums.data_ptr<float>());
+  kernels::parallel_attention_forward(intra_op_threads(), *attention_of(call, 0, 3),
+                                      heads_of<float>(output), log_sums.data_ptr<float>());
   return {std::move(output), std::move(log_sums)};
 }
 
@@ -86,10 +88,11 @@ bool accepts_attention_backward(const KernelCall& call) {
 Tensors cpu_attention_backward(const KernelCall& call) {
   Tensors results = {new_heads_like(call.tensor(1)), new_heads_like(call.tensor(2)).zero_(),
                      new_heads_like(call.tensor(3)).zero_()};
-  kernels::attention_backward(*attention_of(call, 1, 6), heads_of<const float>(call.tensor(4)),
-                              floats_or_null(call.tensor(5).contiguous()),
-                              {heads_of<const float>(call.tensor(0)), heads_of<float>(results[0]),
-                               heads_of<float>(results[1]), heads_of<float>(results[2])});
+  kernels::parallel_attention_backward(
+      intra_op_threads(), *attention_of(call, 1, 6), heads_of<const float>(call.tensor(4)),
+      floats_or_null(call.tensor(5).contiguous()),
+      {heads_of<const float>(call.tensor(0)), heads_of<float>(results[0]),
+       heads_of<float>(results[1]), heads_of<float>(results[2])});
   return results;
 }
 

@@ -7,8 +7,10 @@
 #include <array>
 #include <optional>
 
+#include "millrace/kernels/parallel.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -62,9 +64,11 @@ Tensors cpu_convolution(const KernelCall& call) {
   const auto shape = conv_shape_of(call, call.tensor(0), call.tensor(1), 3);
   const at::Tensor bias = tensor_or_undefined(call.arguments[2]);
   at::Tensor output = at::empty(conv_output_sizes(*shape), at::kFloat);
-  (uses_winograd(call, *shape) ? kernels::winograd_forward : kernels::direct_forward)(
-      *shape, floats_or_null(call.tensor(0).contiguous()),
-      floats_or_null(call.tensor(1).contiguous()), floats_or_null(bias), output.data_ptr<float>());
+  kernels::parallel_conv_forward(
+      intra_op_threads(),
+      uses_winograd(call, *shape) ? kernels::winograd_forward : kernels::direct_forward, *shape,
+      floats_or_null(call.tensor(0).contiguous()), floats_or_null(call.tensor(1).contiguous()),
+      floats_or_null(bias), output.data_ptr<float>());
   return {std::move(output)};
 }
 
@@ -84,15 +88,18 @@ Tensors cpu_convolution_backward(const KernelCall& call) {
   Tensors results(3);
   if (wanted[0]) {
     results[0] = at::empty(input.sizes(), at::kFloat);
-    (winograd ? kernels::winograd_input_gradient : kernels::direct_input_gradient)(
-        *shape, floats_or_null(gradient), floats_or_null(weight.contiguous()),
+    kernels::parallel_conv_input_gradient(
+        intra_op_threads(),
+        winograd ? kernels::winograd_input_gradient : kernels::direct_input_gradient, *shape,
+        floats_or_null(gradient), floats_or_null(weight.contiguous()),
         results[0].data_ptr<float>());
   }
   if (wanted[1]) {
     results[1] = at::zeros(weight.sizes(), at::kFloat);
-    (winograd ? kernels::winograd_weight_gradient : kernels::direct_weight_gradient)(
-        *shape, floats_or_null(input.contiguous()), floats_or_null(gradient),
-        results[1].data_ptr<float>());
+    kernels::parallel_conv_weight_gradient(
+        intra_op_threads(),
+        winograd ? kernels::winograd_weight_gradient : kernels::direct_weight_gradient, *shape,
+        floats_or_null(input.contiguous()), floats_or_null(gradient), results[1].data_ptr<float>());
   }
   if (wanted[2]) {
     results[2] = gradient.sum({0, 2, 3});

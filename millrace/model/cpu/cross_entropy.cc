@@ -16,6 +16,7 @@
 #include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -66,15 +67,23 @@ Tensors fused_cross_entropy(const KernelCall& call) {
   const at::Tensor logits = given.scores.contiguous();
   const at::Tensor sums = at::empty({logits.size(0), 2}, logits.options());
   auto* out = sums.data_ptr<float>();
+  std::vector<std::optional<double>> losses(logits.size(0));
+  parallel_ranges(logits.size(0), logits.size(1), [&](int64_t begin, int64_t end) {
+    for (int64_t r = begin; r < end; ++r) {
+      const std::optional<kernels::LogitRow> row = given.row(logits, r);
+      const kernels::RowLoss found = row ? kernels::cross_entropy_loss(*row) : kernels::RowLoss();
+      out[2 * r] = found.sums.top;
+      out[2 * r + 1] = found.sums.others;
+      if (row) {
+        losses[r] = found.loss;
+      }
+    }
+  });
   double loss = 0;
   double count = 0;
-  for (int64_t r = 0; r < logits.size(0); ++r) {
-    const std::optional<kernels::LogitRow> row = given.row(logits, r);
-    const kernels::RowLoss found = row ? kernels::cross_entropy_loss(*row) : kernels::RowLoss();
-    out[2 * r] = found.sums.top;
-    out[2 * r + 1] = found.sums.others;
-    loss += found.loss;
-    count += row ? 1 : 0;
+  for (const std::optional<double>& of_row : losses) {
+    loss += of_row.value_or(0);
+    count += of_row ? 1 : 0;
   }
   return {at::scalar_tensor(given.reduction == at::Reduction::Mean ? loss / count : loss,
                             logits.options()),
@@ -98,15 +107,18 @@ Tensors fused_cross_entropy_backward(const KernelCall& call) {
   const at::Tensor result =
       is_exclusive(scores) ? scores : at::empty(scores.sizes(), scores.options());
   const auto* saved = sums.const_data_ptr<float>();
-  for (int64_t r = 0; r < scores.size(0); ++r) {
-    float* out = result.data_ptr<float>() + r * scores.size(1);
-    if (const std::optional<kernels::LogitRow> row = given.row(scores, r)) {
-      kernels::cross_entropy_gradient(*row, kernels::SoftmaxSums{saved[2 * r], saved[2 * r + 1]},
-                                      scale, out);
-    } else {
-      std::fill_n(out, scores.size(1), 0.0F);
+  auto* rows = result.data_ptr<float>();
+  parallel_ranges(scores.size(0), scores.size(1), [&](int64_t begin, int64_t end) {
+    for (int64_t r = begin; r < end; ++r) {
+      float* out = rows + r * scores.size(1);
+      if (const std::optional<kernels::LogitRow> row = given.row(scores, r)) {
+        kernels::cross_entropy_gradient(*row, kernels::SoftmaxSums{saved[2 * r], saved[2 * r + 1]},
+                                        scale, out);
+      } else {
+        std::fill_n(out, scores.size(1), 0.0F);
+      }
     }
-  }
+  });
   return {result};
 }
 

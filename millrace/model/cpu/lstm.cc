@@ -12,6 +12,7 @@
 #include "millrace/kernels/lstm.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -25,7 +26,10 @@ kernels::Lstm lstm_recurrence_of(const at::Tensor& gates, const at::Tensor& weig
                                  .weight_hidden = weight_hidden.const_data_ptr<float>(),
                                  .gates = gates.data_ptr<float>(),
                                  .cells = cells.data_ptr<float>()};
-  return {gates.size(0), gates.size(1), {layer}};
+  return {.steps = gates.size(0),
+          .batch = gates.size(1),
+          .layers = {layer},
+          .threads = intra_op_threads()};
 }
 
 bool is_cpu_float_of(const at::Tensor& tensor, const std::vector<int64_t>& sizes) {
@@ -111,6 +115,7 @@ class LstmDirection {
         .cells = cells_.data_ptr<float>(),
         .states = states_.data_ptr<float>()};
     lstm_ = {input_.size(0), input_.size(1), {layer}};
+    lstm_.threads = intra_op_threads();
     kernels::lstm_forward(lstm_);
   }
 

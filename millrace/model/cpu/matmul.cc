@@ -7,8 +7,10 @@
 #include "millrace/base/heap.h"
 #include "millrace/kernels/out_of_core/emulated_devices.h"
 #include "millrace/kernels/out_of_core/tiled_matmul.h"
+#include "millrace/kernels/parallel.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -36,7 +38,7 @@ void run_product(const KernelCall& call, const kernels::Matmul& product) {
   if (const OutOfCoreConfig* config = call.context.out_of_core) {
     kernels::tiled_matmul(product, *config, kernels::emulated_devices(*config));
   } else {
-    kernels::matmul(product);
+    kernels::parallel_matmul(intra_op_threads(), product);
   }
 }
 
@@ -108,13 +110,16 @@ Tensors cpu_bmm(const KernelCall& call) {
   const at::Tensor& right = call.tensor(1);
   at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());
   const kernels::Matmul first = product_of_tensors(left, right, out);
-  for (int64_t n = 0; n < left.size(0); ++n) {
-    kernels::Matmul product = first;
-    product.left.data += n * left.stride(0);
-    product.right.data += n * right.stride(0);
-    product.output.out += n * out.stride(0);
-    kernels::matmul(product);
-  }
+  const kernels::Work work{left.size(0), 2 * static_cast<double>(out.stride(0) * first.size.depth)};
+  kernels::for_ranges(intra_op_threads(), work, [&](kernels::WorkRange range) {
+    for (int64_t n = range.first; n < range.end(); ++n) {
+      kernels::Matmul product = first;
+      product.left.data += n * left.stride(0);
+      product.right.data += n * right.stride(0);
+      product.output.out += n * out.stride(0);
+      kernels::matmul(product);
+    }
+  });
   return {std::move(out)};
 }
 

@@ -10,9 +10,11 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/kernels/parallel.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/graph/operators.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -264,7 +266,7 @@ void PointwiseChain::run(const ValueSet& dead) {
       program_[i].floats = tensor.data_ptr<float>();
     }
   }
-  kernels::pointwise(program_, c10::multiply_integers(layout_.sizes));
+  kernels::parallel_pointwise(intra_op_threads(), program_, c10::multiply_integers(layout_.sizes));
   for (const GraphValue value : dead) {
     values_[value.index].reset();
   }

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "millrace/model/intra_op.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -46,12 +48,21 @@ double channel_sum(const NormShape& shape, int64_t channel, const F& plane_term)
   return total;
 }
 
+template <typename F>
+void for_each_in_parallel(int64_t items, int64_t item_elements, const F& visit) {
+  parallel_ranges(items, item_elements, [&visit](int64_t begin, int64_t end) {
+    for (int64_t i = begin; i < end; ++i) {
+      visit(i);
+    }
+  });
+}
+
 }  // namespace
 
 template <typename T>
 void channel_moments(const NormShape& shape, const T* in, double* mean, double* variance) {
   const auto count = static_cast<double>(shape.values());
-  for (int64_t c = 0; c < shape.channels; ++c) {
+  for_each_in_parallel(shape.channels, shape.values(), [&](int64_t c) {
     mean[c] = channel_sum<T>(shape, c, [=](int64_t i) { return in[i]; }) / count;
     const T middle = static_cast<T>(mean[c]);
     const double squares = channel_sum<T>(shape, c, [=](int64_t i) {
@@ -60,13 +71,13 @@ void channel_moments(const NormShape& shape, const T* in, double* mean, double* 
     });
     const double shift = static_cast<double>(middle) - mean[c];
     variance[c] = std::max(0.0, squares / count - shift * shift);
-  }
+  });
 }
 
 template <typename T>
 void scale_channels(const NormShape& shape, const T* in, const double* mean, const double* scale,
                     const double* shift, T* out) {
-  for (int64_t n = 0; n < shape.batch; ++n) {
+  for_each_in_parallel(shape.batch, shape.channels * shape.plane, [&](int64_t n) {
     for (int64_t c = 0; c < shape.channels; ++c) {
       const int64_t offset = (n * shape.channels + c) * shape.plane;
       const T* __restrict from = in + offset;
@@ -78,25 +89,25 @@ void scale_channels(const NormShape& shape, const T* in, const double* mean, con
         to[i] = (from[i] - middle) * a + b;
       }
     }
-  }
+  });
 }
 
 template <typename T>
 void channel_products(const NormShape& shape, const T* grad, const T* in, const double* mean,
                       double* sum, double* product) {
-  for (int64_t c = 0; c < shape.channels; ++c) {
+  for_each_in_parallel(shape.channels, shape.values(), [&](int64_t c) {
     const T middle = static_cast<T>(mean[c]);
     sum[c] = channel_sum<T>(shape, c, [=](int64_t i) { return grad[i]; });
     const double about =
         channel_sum<T>(shape, c, [=](int64_t i) { return grad[i] * (in[i] - middle); });
     product[c] = about + sum[c] * (static_cast<double>(middle) - mean[c]);
-  }
+  });
 }
 
 template <typename T>
 void combine_channels(const NormShape& shape, const T* grad, const T* in,
                       const Combination& combination, T* out) {
-  for (int64_t n = 0; n < shape.batch; ++n) {
+  for_each_in_parallel(shape.batch, shape.channels * shape.plane, [&](int64_t n) {
     for (int64_t c = 0; c < shape.channels; ++c) {
       const int64_t offset = (n * shape.channels + c) * shape.plane;
       const T* __restrict g = grad + offset;
@@ -110,7 +121,7 @@ void combine_channels(const NormShape& shape, const T* grad, const T* in,
         to[i] = g[i] * of_grad + (x[i] - middle) * of_in + rest;
       }
     }
-  }
+  });
 }
 
 template void channel_moments(const NormShape&, const float*, double*, double*);

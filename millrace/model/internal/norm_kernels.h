@@ -1,5 +1,5 @@
 // Batch normalization on plain arrays: libtorch's own forward takes nine times as long as a copy of
-// its input. Free of libtorch. Used by layers/batch_norm2d.cc only; pure functions, any thread.
+// its input. Used by layers/batch_norm2d.cc only; pure functions, on the caller's intra-op threads.
 //
 // Sums run over a fixed number of lanes and then in double, always in the same order: the same
 // input gives the same bits on every call.

@@ -13,6 +13,7 @@
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/internal/tensor_key.h"
+#include "millrace/model/intra_op.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
@@ -58,10 +59,13 @@ at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& ke
     const T scale = static_cast<T>(1.0 / (1.0 - p));
     const T* from = source.data_ptr<T>();
     T* to = out.data_ptr<T>();
-    for (int64_t n = 0; n < samples; ++n, from += elements, to += elements) {
-      const int64_t first_word = (first_place + n) * blocks * kernels::kWordsPerBlock;
-      drop_from_sample(from, to, elements, key, first_word, bound, scale);
-    }
+    parallel_ranges(samples, elements, [&](int64_t begin, int64_t end) {
+      for (int64_t n = begin; n < end; ++n) {
+        const int64_t first_word = (first_place + n) * blocks * kernels::kWordsPerBlock;
+        drop_from_sample(from + n * elements, to + n * elements, elements, key, first_word, bound,
+                         scale);
+      }
+    });
   });
   return out;
 }

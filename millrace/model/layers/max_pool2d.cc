@@ -9,6 +9,7 @@
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/internal/pool_kernels.h"
+#include "millrace/model/intra_op.h"
 #include "millrace/model/layers.h"
 
 namespace millrace {
@@ -26,6 +27,16 @@ internal::PoolShape pool_shape_of(const at::Tensor& image, int64_t size) {
   return {image.size(0) * image.size(1), image.size(2), image.size(3), size};
 }
 
+// Calls `visit(part, first element of the image, first window)` for ranges of planes.
+template <typename Visit>
+void for_pool_planes(const internal::PoolShape& shape, const Visit& visit) {
+  const int64_t pixels = shape.height * shape.width;
+  parallel_ranges(shape.planes, pixels, [&](int64_t begin, int64_t end) {
+    visit(internal::PoolShape{end - begin, shape.height, shape.width, shape.size}, begin * pixels,
+          begin * shape.out_height() * shape.out_width());
+  });
+}
+
 // Returns the output, the places of the maxima, and a tensor with the input's sizes from dimension
 // 1 on. Devices use libtorch's kernels, which need the input itself for that.
 Tensors max_pool_kernel(const KernelCall& call) {
@@ -41,8 +52,12 @@ Tensors max_pool_kernel(const KernelCall& call) {
   at::Tensor where = at::empty(out.sizes(), size <= internal::kMaxSmallPool ? at::kByte : at::kInt);
   with_pool_types(input, where, [&](auto zero, auto place) {
     using T = decltype(zero);
-    internal::max_pool_forward(shape, input.data_ptr<T>(), out.data_ptr<T>(),
-                               where.data_ptr<decltype(place)>());
+    const T* from = input.data_ptr<T>();
+    T* to = out.data_ptr<T>();
+    auto* places = where.data_ptr<decltype(place)>();
+    for_pool_planes(shape, [&](const internal::PoolShape& part, int64_t pixel, int64_t window) {
+      internal::max_pool_forward(part, from + pixel, to + window, places + window);
+    });
   });
   return {std::move(out), std::move(where),
           at::empty({0, input.size(1), input.size(2), input.size(3)}, input.options())};
@@ -62,8 +77,13 @@ Tensors max_pool_backward_kernel(const KernelCall& call) {
       at::empty({grad.size(0), like.size(1), like.size(2), like.size(3)}, grad.options());
   with_pool_types(grad, where, [&](auto zero, auto place) {
     using T = decltype(zero);
-    internal::max_pool_backward(pool_shape_of(back, size), grad.data_ptr<T>(),
-                                where.data_ptr<decltype(place)>(), back.data_ptr<T>());
+    const T* from = grad.data_ptr<T>();
+    T* to = back.data_ptr<T>();
+    const auto* places = where.data_ptr<decltype(place)>();
+    const internal::PoolShape shape = pool_shape_of(back, size);
+    for_pool_planes(shape, [&](const internal::PoolShape& part, int64_t pixel, int64_t window) {
+      internal::max_pool_backward(part, from + window, places + window, to + pixel);
+    });
   });
   return {std::move(back)};
 }

@@ -1,0 +1,165 @@
+#include "millrace/kernels/parallel.h"
+
+#include <algorithm>
+#include <memory>
+
+namespace millrace::kernels {
+namespace {
+
+double multiply_add_flops(int64_t a, int64_t b) {
+  return 2 * static_cast<double>(a) * static_cast<double>(b);
+}
+
+Work conv_samples(const ConvShape& shape) {
+  return {shape.batch, multiply_add_flops(shape.in_channels * shape.out_channels,
+                                          shape.out_pixels() * shape.taps())};
+}
+
+ConvShape with_conv_batch(ConvShape shape, int64_t batch) {
+  shape.batch = batch;
+  return shape;
+}
+
+// The place of a part of an attention in the whole.
+struct AttentionPart {
+  int64_t sample = 0;
+  int64_t head = 0;
+  int64_t key_head = 0;
+
+  template <typename Float>
+  Heads<Float> of_queries(Heads<Float> heads) const {
+    heads.data = heads.data == nullptr ? nullptr : heads.row(sample, head, 0);
+    return heads;
+  }
+  template <typename Float>
+  Heads<Float> of_keys(Heads<Float> heads) const {
+    heads.data = heads.row(sample, key_head, 0);
+    return heads;
+  }
+  int64_t first_log_sum(const Attention& whole) const {
+    return (sample * whole.heads + head) * whole.queries;
+  }
+};
+
+// A part is the whole, or one key head of one sample with the heads that read it.
+void for_attention_parts(const Threads& threads, const Attention& whole,
+                         const std::function<void(const Attention&, const AttentionPart&)>& visit) {
+  const int64_t group = whole.heads / whole.key_heads;
+  const Work work{whole.batch * whole.key_heads,
+                  2 * multiply_add_flops(group * whole.queries, whole.keys * whole.width)};
+  for_ranges(threads, work, [&](WorkRange range) {
+    if (range.count == work.items) {
+      visit(whole, {});
+      return;
+    }
+    for (int64_t i = range.first; i < range.end(); ++i) {
+      const int64_t key_head = i % whole.key_heads;
+      const AttentionPart place{i / whole.key_heads, key_head * group, key_head};
+      Attention part = whole;
+      part.batch = part.key_heads = 1;
+      part.heads = group;
+      part.query = place.of_queries(whole.query);
+      part.mask = place.of_queries(whole.mask);
+      part.key = place.of_keys(whole.key);
+      part.value = place.of_keys(whole.value);
+      visit(part, place);
+    }
+  });
+}
+
+}  // namespace
+
+Work product_columns(const ProductSize& size) {
+  constexpr int64_t kWidestPanel = 64;
+  return {size.columns, multiply_add_flops(size.rows, size.depth), kWidestPanel};
+}
+
+void parallel_matmul(const Threads& threads, const Matmul& product, InstructionSet set) {
+  const ProductSize& size = product.size;
+  const bool by_rows = size.rows > size.columns;
+  const Work rows{size.rows, multiply_add_flops(size.columns, size.depth)};
+  for_ranges(threads, by_rows ? rows : product_columns(size), [&](WorkRange range) {
+    const int64_t row = by_rows ? range.first : 0;
+    const int64_t column = by_rows ? 0 : range.first;
+    Matmul part = product;
+    (by_rows ? part.size.rows : part.size.columns) = range.count;
+    part.left = product.left.from(row, 0);
+    part.right = product.right.from(0, column);
+    part.output = product.output.from(row, column);
+    matmul.on(set)(part);
+  });
+}
+
+void parallel_conv_forward(const Threads& threads, const std::function<ConvForward>& kernel,
+                           const ConvShape& shape, const float* input, const float* weight,
+                           const float* bias, float* output) {
+  for_ranges(threads, conv_samples(shape), [&](WorkRange samples) {
+    kernel(with_conv_batch(shape, samples.count),
+           input + samples.first * shape.in_channels * shape.in_pixels(), weight, bias,
+           output + samples.first * shape.out_channels * shape.out_pixels());
+  });
+}
+
+void parallel_conv_input_gradient(const Threads& threads,
+                                  const std::function<ConvInputGradient>& kernel,
+                                  const ConvShape& shape, const float* gradient,
+                                  const float* weight, float* input_gradient) {
+  for_ranges(threads, conv_samples(shape), [&](WorkRange samples) {
+    kernel(with_conv_batch(shape, samples.count),
+           gradient + samples.first * shape.out_channels * shape.out_pixels(), weight,
+           input_gradient + samples.first * shape.in_channels * shape.in_pixels());
+  });
+}
+
+void parallel_conv_weight_gradient(const Threads& threads,
+                                   const std::function<ConvWeightGradient>& kernel,
+                                   const ConvShape& shape, const float* input,
+                                   const float* gradient, float* sum) {
+  constexpr int64_t kChannelAlignment = 8;
+  const int64_t filter = shape.in_channels * shape.taps();
+  const int64_t pixels = shape.out_pixels();
+  const Work work{shape.out_channels, multiply_add_flops(filter, shape.batch * pixels),
+                  kChannelAlignment};
+  for_ranges(threads, work, [&](WorkRange channels) {
+    if (channels.count == shape.out_channels) {
+      kernel(shape, input, gradient, sum);
+      return;
+    }
+    ConvShape part = shape;
+    part.out_channels = channels.count;
+    // The kernels take contiguous arrays.
+    const int64_t image = channels.count * pixels;
+    const auto copy = std::make_unique_for_overwrite<float[]>(shape.batch * image);
+    for (int64_t n = 0; n < shape.batch; ++n) {
+      std::copy_n(gradient + (n * shape.out_channels + channels.first) * pixels, image,
+                  copy.get() + n * image);
+    }
+    kernel(part, input, copy.get(), sum + channels.first * filter);
+  });
+}
+
+void parallel_attention_forward(const Threads& threads, const Attention& attention,
+                                const Heads<float>& output, float* log_sums) {
+  for_attention_parts(threads, attention, [&](const Attention& part, const AttentionPart& place) {
+    attention_forward(part, place.of_queries(output), log_sums + place.first_log_sum(attention));
+  });
+}
+
+void parallel_attention_backward(const Threads& threads, const Attention& attention,
+                                 const Heads<const float>& output, const float* log_sums,
+                                 const AttentionGradients& gradients) {
+  for_attention_parts(threads, attention, [&](const Attention& part, const AttentionPart& place) {
+    attention_backward(part, place.of_queries(output), log_sums + place.first_log_sum(attention),
+                       {place.of_queries(gradients.output), place.of_queries(gradients.query),
+                        place.of_keys(gradients.key), place.of_keys(gradients.value)});
+  });
+}
+
+void parallel_pointwise(const Threads& threads, std::span<const PointwiseValue> program,
+                        int64_t count) {
+  constexpr int64_t kElementAlignment = 512;
+  for_ranges(threads, {count, kElementFlops, kElementAlignment},
+             [&](WorkRange range) { pointwise_range(program, range.first, range.end()); });
+}
+
+}  // namespace millrace::kernels

@@ -1,0 +1,75 @@
+#include "millrace/model/intra_op.h"
+
+#include <ATen/Parallel.h>
+#include <dlfcn.h>
+#include <torch/csrc/stable/c/shim.h>
+
+#include <atomic>
+#include <exception>
+
+#include "millrace/base/error.h"
+
+namespace millrace {
+namespace {
+
+// Calls a function of the OpenMP or MKL that libtorch has loaded, if there is one.
+template <typename Result>
+void call_thread_setter(const char* name, int count) {
+  if (void* function = ::dlsym(RTLD_DEFAULT, name)) {
+    reinterpret_cast<Result (*)(int)>(function)(count);
+  }
+}
+
+struct IntraOpRegion {
+  const kernels::Threads::Part& part;
+  std::atomic<bool> failed = false;
+  std::exception_ptr failure = nullptr;
+};
+
+void run_region_parts(int64_t begin, int64_t end, void* context) {
+  IntraOpRegion& region = *static_cast<IntraOpRegion*>(context);
+  try {
+    for (int64_t index = begin; index < end; ++index) {
+      region.part(index);
+    }
+  } catch (...) {
+    if (!region.failed.exchange(true)) {
+      region.failure = std::current_exception();
+    }
+  }
+}
+
+// at::parallel_for is a template, which is serial in code that is compiled without OpenMP. This is
+// the copy inside libtorch.
+void run_intra_op_region(int64_t parts, const kernels::Threads::Part& part) {
+  IntraOpRegion region{part};
+  const AOTITorchError status = torch_parallel_for(0, parts, 1, &run_region_parts, &region);
+  if (region.failure) {
+    std::rethrow_exception(region.failure);
+  }
+  MILLRACE_CHECK(status == AOTI_TORCH_SUCCESS, "libtorch could not run a parallel region");
+}
+
+}  // namespace
+
+// at::set_num_threads(count) would also store a default for the process, which every thread adopts
+// at its first operator: loaders and transport threads would start teams of their own.
+void set_intra_op_threads(int count) {
+  at::set_num_threads(1);
+  if (count > 1) {
+    at::get_num_threads();  // adopts that default now, so that it replaces nothing later
+    call_thread_setter<void>("omp_set_num_threads", count);
+    call_thread_setter<int>("MKL_Set_Num_Threads_Local", count);
+  }
+}
+
+kernels::Threads intra_op_threads() { return {at::get_num_threads(), &run_intra_op_region}; }
+
+void parallel_ranges(int64_t items, int64_t item_elements,
+                     const std::function<void(int64_t begin, int64_t end)>& visit) {
+  kernels::for_ranges(intra_op_threads(),
+                      {items, kernels::kElementFlops * static_cast<double>(item_elements)},
+                      [&visit](kernels::WorkRange range) { visit(range.first, range.end()); });
+}
+
+}  // namespace millrace

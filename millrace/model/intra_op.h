@@ -1,0 +1,23 @@
+// The intra-op threads of the calling thread. libtorch's operators, MKL and Millrace's kernels
+// share them: they are libtorch's OpenMP team.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+
+#include "millrace/kernels/threads.h"
+
+namespace millrace {
+
+// For the calling thread only. Threads that start later get one. A libtorch without OpenMP keeps
+// one too.
+void set_intra_op_threads(int count);
+
+kernels::Threads intra_op_threads();
+
+// Calls `visit` on ranges that cover the items, each of which is a pass over `item_elements`
+// elements. `visit` may use data pointers, but no tensor operators. Rethrows its first exception.
+void parallel_ranges(int64_t items, int64_t item_elements,
+                     const std::function<void(int64_t begin, int64_t end)>& visit);
+
+}  // namespace millrace
