@@ -2,8 +2,10 @@
 
 #include <fmt/format.h>
 #include <sched.h>
+#include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cmath>
 #include <ctime>
 #include <fstream>
@@ -13,22 +15,20 @@
 
 #include "millrace/base/cgroup.h"
 #include "millrace/base/host_name.h"
+#include "millrace/base/text.h"
 
 namespace millrace {
 namespace {
 
-std::vector<unsigned> usable_cores() {
-  cpu_set_t allowed;
-  // It fails on a machine of more cores than the set holds; then all count.
-  const bool known = ::sched_getaffinity(0, sizeof(allowed), &allowed) == 0;
-  const unsigned end = known ? CPU_SETSIZE : std::max(1U, std::thread::hardware_concurrency());
-  std::vector<unsigned> cores;
-  for (unsigned core = 0; core < end; ++core) {
-    if (!known || CPU_ISSET(core, &allowed)) {
-      cores.push_back(core);
-    }
+std::atomic<bool> has_pinned_threads = false;
+
+void set_own_affinity(const std::vector<int>& cpus) {
+  cpu_set_t mask;
+  CPU_ZERO(&mask);
+  for (const int cpu : cpus) {
+    CPU_SET(cpu, &mask);
   }
-  return cores;
+  ::sched_setaffinity(0, sizeof(mask), &mask);  // a refusal costs only speed
 }
 
 // The tightest CPU quota. It is the whole machine if there is none.
@@ -49,8 +49,23 @@ double cpu_s(clockid_t clock) {
 
 }  // namespace
 
+std::vector<int> usable_cpus() {
+  cpu_set_t allowed;
+  // It fails on a machine of more cores than the set holds; then all count.
+  const bool known = ::sched_getaffinity(::getpid(), sizeof(allowed), &allowed) == 0;
+  const int end =
+      known ? CPU_SETSIZE : std::max(1, static_cast<int>(std::thread::hardware_concurrency()));
+  std::vector<int> cpus;
+  for (int cpu = 0; cpu < end; ++cpu) {
+    if (!known || CPU_ISSET(cpu, &allowed)) {
+      cpus.push_back(cpu);
+    }
+  }
+  return cpus;
+}
+
 int num_usable_cores() {
-  return std::min(static_cast<int>(usable_cores().size()),
+  return std::min(static_cast<int>(usable_cpus().size()),
                   static_cast<int>(std::ceil(cpu_quota().value)));
 }
 
@@ -63,10 +78,31 @@ std::string machine_id() {
 }
 
 std::string usable_cores_id() {
-  const std::vector<unsigned> cores = usable_cores();
+  const std::vector<int> cores = usable_cpus();
   const bool quota_binds = num_usable_cores() < std::ssize(cores);
   return fmt::format("{}:{}{}", machine_id(), fmt::join(cores, ","),
                      quota_binds ? ":" + cpu_quota().group : "");
+}
+
+bool cores_overlap(const std::string& a, const std::string& b) {
+  const std::vector<std::string> first = split(a, ':');
+  const std::vector<std::string> second = split(b, ':');
+  if (first.size() < 2 || second.size() < 2 || first[0] != second[0]) {
+    return false;
+  }
+  const std::vector<std::string> cpus = split(first[1], ',');
+  return std::ranges::find_first_of(cpus, split(second[1], ',')) != cpus.end();
+}
+
+void pin_thread(const std::vector<int>& cpus) {
+  has_pinned_threads = true;
+  set_own_affinity(cpus);
+}
+
+void unpin_thread() {
+  if (has_pinned_threads) {
+    set_own_affinity(usable_cpus());
+  }
 }
 
 double thread_cpu_s() { return cpu_s(CLOCK_THREAD_CPUTIME_ID); }

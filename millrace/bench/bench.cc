@@ -29,6 +29,7 @@ RunConfig bench_config(const std::string& model, int workers, const std::string&
   config.data.options.set("samples", Value::of(4096));
   config.data.options.set("test_samples", Value::of(128));
   config.parallel.workers = workers;
+  config.parallel.threads = 1;  // a worker stands for one core
   config.parallel.plan = planner;
   config.parallel.schedule = schedule;
   if (stages > 1) {

@@ -222,10 +222,35 @@ void leave_open(ParallelConfig& config, const IsGiven& is_given) {
   }
 }
 
+// Unset if the key is missing or "auto".
+std::optional<int> count_or_auto(Reader& reader, const char* key, int64_t most) {
+  const Value* value = reader.raw(key);
+  if (value == nullptr || (value->kind == Value::Kind::kString && value->string == "auto")) {
+    return std::nullopt;
+  }
+  return static_cast<int>(bounded_count(reader, key, 1, most));
+}
+
+// A layout without a number of workers has one.
+void settle_auto_workers(ParallelConfig& config, Reader& reader) {
+  if (config.auto_workers && !has_open_layout(config)) {
+    if (reader.has("workers")) {
+      throw reader.error(
+          "workers",
+          "\"auto\" leaves the whole layout to the planner, so only threads, "
+          "pin_threads and timeout_s may be set beside it; give a number of workers");
+    }
+    config.auto_workers = false;
+  }
+}
+
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
-  config.workers =
-      static_cast<int>(bounded_count(reader, "workers", 1, kRankLimit, config.workers));
+  const std::optional<int> workers = count_or_auto(reader, "workers", kRankLimit);
+  config.workers = workers.value_or(1);
+  config.auto_workers = !workers;
+  config.threads = count_or_auto(reader, "threads", kThreadLimit);
+  config.pin_threads = reader.boolean("pin_threads", config.pin_threads);
   config.plan = name_at(reader, "plan", config.plan);
   if (reader.raw("stages") != nullptr) {
     config.stages = static_cast<int>(bounded_count(reader, "stages", 1, kRankLimit, 1));
@@ -275,6 +300,7 @@ ParallelConfig parallel_from(Reader& reader) {
   }
   leave_open(config, [&reader](const char* key) { return reader.raw(key) != nullptr; });
   reader.finish();
+  settle_auto_workers(config, reader);
   check_ranks(config, reader);
   return config;
 }
@@ -342,6 +368,7 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
     microbatches_given = parallel->find("microbatches") != nullptr;
   } else {
     leave_open(config.parallel, [](const char* /*key*/) { return false; });
+    config.parallel.auto_workers = true;
   }
   if (reader.raw("train") != nullptr) {
     Reader table = reader.object("train");
@@ -384,7 +411,18 @@ std::vector<std::string> open_keys(const ParallelConfig& config) {
   return keys;
 }
 
+bool has_open_layout(const ParallelConfig& config) {
+  ParallelConfig open;
+  open.auto_workers = true;
+  open.threads = config.threads;
+  open.pin_threads = config.pin_threads;
+  open.timeout_s = config.timeout_s;
+  open.free = config.free;
+  return config == open;
+}
+
 RunConfig with_stated_defaults(RunConfig config) {
+  config.parallel.auto_workers = false;
   std::erase_if(config.parallel.free, [&config](const std::string& key) {
     return !planner_chooses(config.parallel, key);
   });
@@ -417,7 +455,13 @@ Value to_value(const RunConfig& config) {
 
   const ParallelConfig& parallel = config.parallel;
   Value& p = root.set("parallel", Value::map());
-  p.set("workers", Value::of(parallel.workers));
+  p.set("workers", has_open_layout(parallel) ? Value::of("auto") : Value::of(parallel.workers));
+  if (parallel.threads) {
+    p.set("threads", Value::of(*parallel.threads));
+  }
+  if (!parallel.pin_threads) {
+    p.set("pin_threads", Value::of(false));
+  }
   p.set("plan", Value::of(parallel.plan));
   if (parallel.stages) {
     p.set("stages", Value::of(*parallel.stages));

@@ -24,7 +24,11 @@ Value to_value(const RunConfig& config);
 
 // ParallelConfig::free without the keys that were since changed in code.
 std::vector<std::string> open_keys(const ParallelConfig& config);
-// The configuration with the defaults stated for keys that only a lack of memory would change.
+// Whether planning chooses the workers and their layout: `auto_workers` is set, and every key but
+// `threads`, `pin_threads` and `timeout_s` has its default.
+bool has_open_layout(const ParallelConfig& config);
+// The configuration with the defaults stated for `workers`, and for keys that only a lack of memory
+// would change.
 RunConfig with_stated_defaults(RunConfig config);
 
 // Applies an override "a.b=c" to a parsed document. The value has TOML syntax; a bare word is a

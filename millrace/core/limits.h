@@ -14,6 +14,8 @@ namespace millrace {
 
 // Ranks, workers, devices or stages.
 inline constexpr int64_t kRankLimit = int64_t{1} << 20;
+// Intra-op threads of a rank.
+inline constexpr int64_t kThreadLimit = 1024;
 // Microbatches per step, in a plan or a configuration.
 inline constexpr int64_t kMicrobatchLimit = int64_t{1} << 30;
 // Stages x microbatches of one schedule. Each pair becomes two or three actions in memory.

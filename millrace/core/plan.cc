@@ -370,6 +370,7 @@ Plan plan_from(const Document& document) {
   plan.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
   plan.bucket_bytes =
       bounded_count(reader, "bucket_bytes", 0, std::numeric_limits<int64_t>::max(), 0);
+  plan.threads = static_cast<int>(bounded_count(reader, "threads", 1, kThreadLimit, 1));
   plan.objective_s = reader.quantity("objective_s", 0.0);
   plan.minibatch_s = reader.quantity("minibatch_s", 0.0);
   plan.data_parallel_minibatch_s = reader.quantity("data_parallel_minibatch_s", 0.0);
@@ -434,6 +435,9 @@ Value to_value(const Plan& plan) {
     root.set("bucket_bytes", Value::of(plan.bucket_bytes));
   }
   root.set("workers", Value::of(plan.workers));
+  if (plan.threads > 1) {
+    root.set("threads", Value::of(plan.threads));
+  }
   root.set("objective_s", Value::of(plan.objective_s));
   root.set("minibatch_s", Value::of(plan.minibatch_s));
   root.set("data_parallel_minibatch_s", Value::of(plan.data_parallel_minibatch_s));

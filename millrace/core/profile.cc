@@ -281,6 +281,7 @@ Profile profile_from(const Document& document) {
                        fmt::format("expected a number of ranks, found {}", busy_ranks));
   }
   profile.busy_ranks = static_cast<int>(busy_ranks);
+  profile.threads = static_cast<int>(bounded_count(reader, "threads", 1, kThreadLimit, 1));
   profile.peak_flops_per_s = reader.quantity("peak_flops_per_s", 0.0);
   profile.shared_update_ratio = reader.quantity("shared_update_ratio", 0.0);
   if (profile.shared_update_ratio > kMaxSharedUpdateRatio) {
@@ -329,6 +330,9 @@ Value to_value(const Profile& profile) {
   root.set("dtype", Value::of(profile.dtype));
   root.set("samples_per_microbatch", Value::of(profile.samples_per_microbatch));
   root.set("busy_ranks", Value::of(profile.busy_ranks));
+  if (profile.threads > 1) {
+    root.set("threads", Value::of(profile.threads));
+  }
   root.set("peak_flops_per_s", Value::of(profile.peak_flops_per_s));
   if (profile.shared_update_ratio > 0) {
     root.set("shared_update_ratio", Value::of(profile.shared_update_ratio));

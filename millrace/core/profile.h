@@ -86,6 +86,7 @@ struct Profile {
   std::string dtype = "float32";
   int64_t samples_per_microbatch = 1;
   int busy_ranks = 1;  // ranks of the machine that were busy while it was measured
+  int threads = 1;     // intra-op threads of each of them
   // Most FLOPs a second that one rank reached in a matrix product while all `busy_ranks`
   // multiplied; 0 where it was not measured.
   double peak_flops_per_s = 0;

@@ -80,6 +80,9 @@ struct ParallelConfig {
   // Gradients are all-reduced in buckets of about this size during the backward pass. 0: once,
   // after it. Unset: whichever is faster.
   std::optional<int64_t> bucket_bytes;
+  std::optional<int> threads{};  // intra-op threads of each rank; unset: its share of the cores
+  bool pin_threads = true;       // where the run takes all cores
+  bool auto_workers = false;     // workers = "auto"; see has_open_layout() in config/parse.h
   // The keys that the file leaves to planning: microbatches, recompute and shard, and schedule,
   // rule and split if the planner chooses them. Empty once there is a plan.
   std::vector<std::string> free;

@@ -4,6 +4,8 @@
 
 #include <utility>
 
+#include "millrace/base/cores.h"
+
 namespace millrace {
 
 Background::~Background() {
@@ -41,7 +43,8 @@ void Background::wait(int64_t number) {
 }
 
 void Background::run() {
-  at::set_num_threads(1);  // as the worker's
+  unpin_thread();
+  at::set_num_threads(1);
   std::unique_lock<std::mutex> lock(mutex_);
   while (true) {
     changed_.wait(lock, [this] { return leaving_ || !todo_.empty(); });

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/cores.h"
 #include "millrace/base/error.h"
 #include "millrace/comm/device_tensors.h"
 #include "millrace/rule/buckets.h"
@@ -107,7 +108,8 @@ void Exchange::start_server(const at::Tensor& weights) {
   server_port_->bind({}, initial, initial);
   server_failure_ = nullptr;
   server_ = std::thread([this] {
-    at::set_num_threads(1);  // as the worker's
+    unpin_thread();
+    at::set_num_threads(1);
     try {
       const c10::StreamGuard guard(server_stream_);
       Task task = rule_->serve(*server_port_);

@@ -20,13 +20,15 @@
 namespace millrace {
 namespace {
 
-// Ranks are the parallelism: a BLAS that starts threads of its own in each of them, or threads
-// that spin while they wait, would take the cores from the other ranks.
-constexpr std::array<std::pair<const char*, const char*>, 4> kThreadVariables = {{
+// The plan gives each rank its threads: a BLAS that starts others, or threads that keep spinning
+// while they wait, would take the cores from other ranks. A short spin bridges the gap between two
+// operators.
+constexpr std::array<std::pair<const char*, const char*>, 5> kThreadVariables = {{
     {"OMP_NUM_THREADS", "1"},
     {"OPENBLAS_NUM_THREADS", "1"},
     {"MKL_NUM_THREADS", "1"},
     {"OMP_WAIT_POLICY", "passive"},
+    {"GOMP_SPINCOUNT", "10000"},
 }};
 
 // So few are not worth checking.

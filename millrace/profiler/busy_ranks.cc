@@ -1,21 +1,22 @@
 #include "millrace/profiler/internal/busy_ranks.h"
 
-#include <ATen/Parallel.h>
-
 #include <exception>
 #include <mutex>
 #include <thread>
 #include <vector>
 
+#include "millrace/model/intra_op.h"
+
 namespace millrace::internal {
 
 void run_among_busy(int ranks, const std::function<void()>& measure,
-                    const std::function<void()>& keep_busy, const std::function<void()>& give_up) {
+                    const std::function<void()>& keep_busy, const std::function<void()>& give_up,
+                    int intra_op_threads) {
   std::exception_ptr failure;
   std::mutex mutex;
   const auto guarded = [&](const std::function<void()>& work) {
     try {
-      at::set_num_threads(1);
+      set_intra_op_threads(intra_op_threads);
       work();
     } catch (...) {
       const std::lock_guard<std::mutex> lock(mutex);

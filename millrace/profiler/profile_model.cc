@@ -251,7 +251,8 @@ Profile profile_model(const ProfileRequest& request) {
   profile.dtype = request.model->dtype() == at::kDouble ? "float64" : "float32";
   profile.samples_per_microbatch = request.samples;
   profile.busy_ranks = request.busy_ranks;
-  if (request.timed && request.peak && request.train.device == "cpu") {
+  profile.threads = request.threads;
+  if (request.timed && request.peak && request.train.device == "cpu" && request.threads == 1) {
     constexpr double kPeakShare = 0.2;  // of the time that the layers had
     profile.peak_flops_per_s = measure_gemm_flops_per_s(request.busy_ranks, request.model->dtype(),
                                                         kPeakShare * request.seconds);

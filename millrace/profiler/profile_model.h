@@ -36,6 +36,7 @@ struct ProfileRequest {
   // Of weights, gradients, optimizer state and outputs that a rank holds at once; see group_layers.
   // More than a core's caches, so that repeated passes find the weights as cold as a run does.
   int64_t group_bytes = 64 << 20;
+  int threads = 1;  // intra-op threads of each busy rank
 };
 
 // Holds one group of consecutive layers at a time. A layer takes the figures of an identical one in

@@ -6,6 +6,7 @@
 #include <chrono>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/error.h"
 
 namespace millrace {
@@ -159,7 +160,8 @@ Batch Loader::load_here(int64_t microbatch) {
 }
 
 void Loader::run() {
-  at::set_num_threads(1);  // as the rank's
+  unpin_thread();
+  at::set_num_threads(1);
   std::exception_ptr failure;
   try {
     load_ahead();

@@ -1,12 +1,14 @@
 #include "millrace/runtime/team.h"
 
-#include <ATen/Parallel.h>
 #include <c10/util/Exception.h>
 
 #include <mutex>
 #include <new>
 #include <optional>
 #include <utility>
+
+#include "millrace/base/cores.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace {
 namespace {
@@ -31,14 +33,21 @@ Error as_error(const std::exception_ptr& exception, int rank) {
 
 }  // namespace
 
+void Team::set_threads(int threads, std::map<int, std::vector<int>> cpus_of_ranks) {
+  intra_op_threads_ = threads;
+  cpus_ = std::move(cpus_of_ranks);
+}
+
 void Team::run(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
                const std::function<void(int)>& work) {
   std::mutex mutex;
   std::optional<Error> first_cause;
   const auto run_rank = [&](int rank) {
     try {
-      // Ranks are the parallelism; threads inside an operation would fight over the same cores.
-      at::set_num_threads(1);
+      if (const auto cpus = cpus_.find(rank); cpus != cpus_.end()) {
+        pin_thread(cpus->second);  // first, so that its intra-op threads inherit the mask
+      }
+      set_intra_op_threads(intra_op_threads_);
       work(rank);
     } catch (...) {
       const Error error = as_error(std::current_exception(), rank);

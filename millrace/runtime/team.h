@@ -15,14 +15,19 @@ namespace millrace {
 // have to fault in all of a step's activations again.
 class Team {
  public:
-  // Runs `work(rank)` for each of `ranks` on that rank's thread, with one intra-op thread each, and
-  // waits for them. On the first exception `abort` is told its cause, so that no other rank waits
-  // for ever; at the end that first cause is thrown, with its rank. One call at a time.
+  // For all later runs. The default is one intra-op thread, and a rank without CPUs is not pinned.
+  void set_threads(int threads, std::map<int, std::vector<int>> cpus_of_ranks);
+
+  // Runs `work(rank)` for each of `ranks` on that rank's thread, and waits for them. On the first
+  // exception `abort` is told its cause, so that no other rank waits for ever; at the end that
+  // first cause is thrown, with its rank. One call at a time.
   void run(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
            const std::function<void(int)>& work);
 
  private:
-  std::map<int, Background> threads_;  // by rank
+  int intra_op_threads_ = 1;
+  std::map<int, std::vector<int>> cpus_;  // by rank
+  std::map<int, Background> threads_;     // by rank
 };
 
 // Team::run() on threads that end with it.

@@ -85,6 +85,9 @@ std::string describe(const ResolvedRun& job) {
   text += job.plan.shard == Shard::kNothing
               ? "\n"
               : fmt::format(", state sharded by {}\n", to_string(job.plan.shard));
+  if (job.plan.threads > 1) {
+    text += fmt::format("threads   {} per worker\n", job.plan.threads);
+  }
   text += fmt::format("plan      {} (by {})\n\n", describe(job.plan), job.plan.planner);
   TextTable alternatives({"predicted", "step", "samples/s", "formula", "stages"});
   for (const Alternative& row : job.alternatives) {

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cstdlib>
+#include <exception>
 #include <string>
 #include <utility>
 #include <vector>
@@ -12,6 +13,7 @@
 #include "millrace/core/world_place.h"
 #include "millrace/model/device.h"
 #include "millrace/train/init_weights.h"
+#include "millrace/train/internal/core_choice.h"
 #include "millrace/train/internal/measurements.h"
 #include "millrace/train/internal/memory_limits.h"
 #include "millrace/train/internal/planning.h"
@@ -23,30 +25,59 @@ namespace {
 // The size that the note on collectives speaks of.
 constexpr double kNotedBytes = 4e6;
 
+// Where the ranks of this process compute, and why.
+std::string device_note(const RunConfig& config, const World* world) {
+  std::vector<std::string> choices;
+  for (int rank = 0; rank < config.parallel.workers; ++rank) {
+    if (world == nullptr || world->process_of(rank) == world->process()) {
+      const at::Device device =
+          compute_device(config.train.device, world == nullptr ? rank : world->device_place(rank));
+      choices.push_back(fmt::format("rank {} on {} ({})", rank, device.str(), device_name(device)));
+    }
+  }
+  const at::Device named(config.train.device);
+  const std::string rule =
+      named.has_index()
+          ? "train.device puts all ranks on one GPU"
+          : fmt::format(
+                "a rank's GPU is (local process index x ranks per process + rank within the "
+                "process) modulo the {} visible",
+                count_devices(named.type()));
+  return fmt::format("{}: {}", rule, join(choices, ", "));
+}
+
+// The configuration, the model and the data.
+ResolvedRun loaded_run(const RunConfig& config, const World* world,
+                       std::shared_ptr<Workload> workload) {
+  ResolvedRun job;
+  job.config = config;
+  internal::check_names(job.config);
+  if (!compute_device(config.train.device, 0).is_cpu()) {  // refuses one that is not there
+    job.notes.push_back(device_note(config, world));
+  }
+  if (workload == nullptr) {
+    workload = std::make_shared<Workload>(load_workload(job.config));
+  }
+  if (!config.train.init_weights.empty()) {
+    job.notes.push_back(apply_init_weights(*workload, config.train.init_weights));
+  }
+  job.config.train.dtype = dtype_name(workload->model.dtype());
+  job.workload = std::move(workload);
+  return job;
+}
+
 class Preparation {
  public:
-  Preparation(const RunConfig& config, const PrepareOptions& options)
+  // `draft`: one of core_choices().
+  Preparation(ResolvedRun draft, const PrepareOptions& options)
       : options_(options),
+        job_(std::move(draft)),
         measurements_(job_, options_, tell()),
         planning_(
             job_, options_.world, [this](int64_t samples) { return profile_for(samples); },
-            tell()) {
-    job_.config = config;
-  }
+            tell()) {}
 
-  ResolvedRun run(std::shared_ptr<Workload> workload) {
-    internal::check_names(job_.config);
-    if (!compute_device(train().device, 0).is_cpu()) {  // refuses one that is not there
-      job_.notes.push_back(device_note());
-    }
-    if (workload == nullptr) {
-      workload = std::make_shared<Workload>(load_workload(job_.config));
-    }
-    if (!train().init_weights.empty()) {
-      job_.notes.push_back(apply_init_weights(*workload, train().init_weights));
-    }
-    job_.config.train.dtype = dtype_name(workload->model.dtype());
-    job_.workload = std::move(workload);
+  ResolvedRun run() {
     if (options_.plan) {
       planning_.keep(*options_.plan);
     }
@@ -84,29 +115,6 @@ class Preparation {
           "\"full\"",
           to_string(train().precision)));
     }
-  }
-
-  // Where the ranks of this process compute, and why.
-  std::string device_note() const {
-    std::vector<std::string> choices;
-    const World* world = options_.world;
-    for (int rank = 0; rank < parallel().workers; ++rank) {
-      if (world == nullptr || world->process_of(rank) == world->process()) {
-        const at::Device device =
-            compute_device(train().device, world == nullptr ? rank : world->device_place(rank));
-        choices.push_back(
-            fmt::format("rank {} on {} ({})", rank, device.str(), device_name(device)));
-      }
-    }
-    const at::Device named(train().device);
-    const std::string rule =
-        named.has_index()
-            ? "train.device puts all ranks on one GPU"
-            : fmt::format(
-                  "a rank's GPU is (local process index x ranks per process + rank within the "
-                  "process) modulo the {} visible",
-                  count_devices(named.type()));
-    return fmt::format("{}: {}", rule, join(choices, ", "));
   }
 
   internal::TellNote tell() const { return options_.callback.on_note; }
@@ -209,6 +217,43 @@ class Preparation {
   internal::Planning planning_;
 };
 
+// Leaves out a choice that cannot run, for lack of memory for example, unless none can.
+std::vector<ResolvedRun> prepare_each(std::vector<ResolvedRun> drafts,
+                                      const PrepareOptions& options) {
+  std::vector<ResolvedRun> runs;
+  std::exception_ptr first_failure;
+  for (ResolvedRun& draft : drafts) {
+    try {
+      runs.push_back(Preparation(std::move(draft), options).run());
+    } catch (const Error& error) {
+      if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
+        throw;
+      }
+      if (!first_failure) {
+        first_failure = std::current_exception();
+      }
+    }
+  }
+  if (runs.empty()) {
+    std::rethrow_exception(first_failure);
+  }
+  return runs;
+}
+
+ResolvedRun fastest_run(std::vector<ResolvedRun> runs) {
+  const auto step_s = [](const ResolvedRun& run) { return run.predicted.step_s; };
+  std::vector<std::string> times;
+  for (const ResolvedRun& run : runs) {
+    times.push_back(
+        fmt::format("{} with {}", format_seconds(step_s(run)), internal::describe_cores(run)));
+  }
+  ResolvedRun fastest = std::move(*std::ranges::min_element(runs, {}, step_s));
+  if (times.size() > 1) {
+    fastest.notes.push_back("a step is predicted to take " + join(times, ", "));
+  }
+  return fastest;
+}
+
 }  // namespace
 
 std::string default_cache_dir() {
@@ -224,7 +269,8 @@ std::string default_cache_dir() {
 
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload) {
-  return Preparation(config, options).run(std::move(workload));
+  ResolvedRun draft = loaded_run(config, options.world, std::move(workload));
+  return fastest_run(prepare_each(internal::core_choices(std::move(draft), options), options));
 }
 
 RunConfig with_fewer_workers(RunConfig config, int workers) {
@@ -258,6 +304,7 @@ RunConfig with_fewer_workers(RunConfig config, int workers) {
 SessionSetup session_setup(const ResolvedRun& run, World* world) {
   SessionSetup setup = session_setup(run.model(), run.plan, run.config);
   setup.world = world;
+  setup.pins_threads = run.pins_threads;
   setup.emulation = run.emulation ? &*run.emulation : nullptr;
   return setup;
 }

@@ -24,6 +24,11 @@
 
 namespace millrace {
 
+struct CoreChoice {
+  int workers = 1;
+  int threads = 1;
+};
+
 struct PrepareOptions {
   std::string cache_dir{};  // where profiles and cluster measurements are kept; empty: no cache
   bool fresh = false;       // measure again even when cached
@@ -38,6 +43,8 @@ struct PrepareOptions {
   std::optional<Cluster> cluster{};
   // A profile that the leading process reads in place of measuring one; empty: none.
   std::string profile_file{};
+  // Of the run that is resumed. It holds wherever the configuration allows it.
+  std::optional<CoreChoice> resumed{};
 };
 
 // One row of the table that shows what was considered.
@@ -67,6 +74,8 @@ struct ResolvedRun {
   // How gradients are summed between processes; null: there is one process.
   std::shared_ptr<const Reductions> reductions;
   RunIdentity identity{};  // for checkpoints; set by whoever trains the run
+  int threads = 1;         // of each rank; decided before the profile and the plan, which record it
+  bool pins_threads = false;
 
   const Model& model() const { return workload->model; }
   const DataSplits& data() const { return workload->data; }

@@ -23,6 +23,7 @@
 #include "millrace/schedule/split.h"
 #include "millrace/schedule/steady_state.h"
 #include "millrace/schedule/validate.h"
+#include "millrace/train/internal/placement.h"
 #include "millrace/train/internal/session_checks.h"
 
 namespace millrace {
@@ -137,6 +138,10 @@ Session::Session(const SessionSetup& setup)
       stage_of_layer[static_cast<std::size_t>(layer)] = static_cast<int>(s);
     }
   }
+  team_.set_threads(setup.plan.threads,
+                    setup.pins_threads
+                        ? internal::cpus_of_ranks(*world_, used_ranks, setup.plan.threads)
+                        : std::map<int, std::vector<int>>());
   world_->exchange("", kPatienceS);  // clocks of several machines start as one
   const double origin_s = monotonic_s();
   run([&](int rank) {

@@ -52,6 +52,7 @@ struct SessionSetup {
   bool measures_stash = false;                 // for Worker::peak_stash_bytes
   // Called before every action of training, on its rank's thread, if set; for tests.
   std::function<void(int rank, const Action& action)> before_action{};
+  bool pins_threads = false;  // where the ranks take all cores; equal in all processes
 };
 
 // The setup that trains `model` under `plan` as `config` says. Every session of a configured run is

@@ -211,6 +211,9 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
   }
   RunConfig verified = config;
   verified.train.precision = Precision::kFull;
+  // As the references, whose bits are compared.
+  verified.parallel.threads = 1;
+  verified.parallel.auto_workers = false;
   if (!options.as_configured) {
     verified.train.dtype = "float64";
     verified.parallel.codec = "none";

@@ -29,6 +29,9 @@ class Config:
             _table(train, "train"),
         )
         self._processes = processes
+        for key in ("workers", "threads"):
+            if self.parallel.get(key) == "auto":
+                del self.parallel[key]
         for key in self.train.keys() & KEYS:
             raise _invalid("this comes from the optimizer; set it there", f"train.{key}")
         sizes = {key: value for key, value in self.parallel.items() if key != "microbatch_size"}
@@ -80,16 +83,19 @@ class Config:
     def _default_workers(self, samples: int) -> int:
         if self._processes > 1 or self.parallel.keys() & {"stages", "replicas"}:
             return self._least_workers()
-        return min(len(os.sched_getaffinity(0)), samples, _MAX_DEFAULT_WORKERS)
+        cores = max(1, len(os.sched_getaffinity(0)) // int(self.parallel.get("threads", 1)))
+        return min(cores, samples, _MAX_DEFAULT_WORKERS)
 
-    @staticmethod
-    def _leave_to_planner(parallel: dict[str, Any], manifest: Table) -> None:
-        """Lets the simulator choose the layout and the microbatches, and nothing that changes the result."""
+    def _leave_to_planner(self, parallel: dict[str, Any], manifest: Table) -> None:
+        """Lets the simulator choose the layout, and the microbatches if they do not change the result."""
         dividing_matters = manifest["whole_batch"] or any(
             layer["mixes_samples"] for layer in manifest["layers"]
         )
         decided = parallel.keys() & {"plan", "microbatches", "microbatch_size", "replan", "deal", "chunks"}
-        if not decided and not dividing_matters and _native.has_flush(parallel.get("schedule", "1f1b")):
+        no_layout = self._processes == 1 and self.parallel.keys() <= {"threads", "pin_threads", "timeout_s"}
+        if no_layout or (
+            not decided and not dividing_matters and _native.has_flush(parallel.get("schedule", "1f1b"))
+        ):
             parallel["plan"] = "auto"
         if parallel.get("plan") == "auto":
             parallel.setdefault("rule", "bsp")

@@ -30,6 +30,7 @@ TEST(ReadRunConfigTest, TakesAGoodFileAndItsSettings) {
 
 TEST(ReadRunConfigTest, TakesTheExamples) {
   EXPECT_EQ(read_run_config("examples/fashion_mnist.toml", {}).model.name, "lenet");
+  EXPECT_EQ(read_run_config("examples/pipeline.toml", {}).parallel.stages, 2);
 }
 
 TEST(ReadRunConfigTest, TakesAFileAsSchedule) {

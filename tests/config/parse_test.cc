@@ -77,8 +77,29 @@ TEST(RunConfigTest, DefaultsAreTheHeaders) {
   expected.model.name = "lenet";
   expected.data.name = "synthetic";
   expected.parallel.free = {"microbatches", "recompute", "shard"};
+  expected.parallel.auto_workers = true;
   EXPECT_EQ(read(kHead), expected);
   EXPECT_EQ(read(std::string("name = \"mine\"\n") + kHead).name, "mine");
+}
+
+TEST(RunConfigTest, TheLayoutIsOpenUntilAKeySetsPartOfIt) {
+  for (const char* keys :
+       {"", "workers = 'auto'", "threads = 'auto'", "threads = 2\npin_threads = false"}) {
+    RunConfig config = read_parallel(keys);
+    EXPECT_TRUE(has_open_layout(config.parallel)) << keys;
+    expect_round_trip(config, [](const Document& document) { return run_config_from(document); });
+    config.parallel.workers = 2;
+    EXPECT_FALSE(has_open_layout(config.parallel)) << keys;
+  }
+  for (const char* keys : {"workers = 1", "stages = 1", "microbatches = 2", "rule = 'easgd'"}) {
+    EXPECT_FALSE(has_open_layout(read_parallel(keys).parallel)) << keys;
+  }
+  EXPECT_EQ(read_parallel("threads = 3").parallel.threads, 3);
+  EXPECT_EQ(caught([] { read_parallel("workers = 'auto'\nstages = 1"); }).key(),
+            "parallel.workers");
+  for (const char* keys : {"threads = 0", "threads = 1025", "threads = 'all'"}) {
+    EXPECT_EQ(caught([&] { read_parallel(keys); }).key(), "parallel.threads") << keys;
+  }
 }
 
 TEST(RunConfigTest, EffectiveConfigsReadBackTheSame) {

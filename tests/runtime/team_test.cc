@@ -1,12 +1,18 @@
 #include "millrace/runtime/team.h"
 
 #include <gtest/gtest.h>
+#include <sched.h>
 
 #include <atomic>
+#include <mutex>
+#include <set>
 #include <stdexcept>
+#include <thread>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/model/intra_op.h"
 #include "millrace/runtime/board.h"
 #include "millrace/runtime/gate.h"
 
@@ -24,6 +30,41 @@ TEST(Team, ARankKeepsItsThreadAlsoAfterAFailure) {
   team.run({1}, ignore, count);
   team.run({1, 0}, ignore, count);
   EXPECT_EQ(counts, std::vector<int>({2, 3}));
+}
+
+int own_cpu_count() {
+  cpu_set_t mask;
+  EXPECT_EQ(::sched_getaffinity(0, sizeof(mask), &mask), 0);
+  return CPU_COUNT(&mask);
+}
+
+TEST(Team, OnlyTheRankHasItsThreadsAndItsCpus) {
+  const std::vector<int> cpus = usable_cpus();
+  Team team;
+  team.set_threads(3, {{0, {cpus.back()}}});
+  std::mutex mutex;
+  std::set<std::thread::id> threads;
+  const auto work = [&](int /*rank*/) {
+    parallel_ranges(3, 1 << 20, [&](int64_t /*begin*/, int64_t /*end*/) {
+      EXPECT_EQ(own_cpu_count(), 1);
+      EXPECT_EQ(::sched_getcpu(), cpus.back());
+      const std::lock_guard lock(mutex);
+      threads.insert(std::this_thread::get_id());
+    });
+    EXPECT_EQ(usable_cpus(), cpus);
+    Background helper;
+    helper.wait(helper.start([&] {
+      EXPECT_EQ(own_cpu_count(), std::ssize(cpus));
+      EXPECT_EQ(intra_op_threads().count, 1);
+    }));
+    EXPECT_EQ(intra_op_threads().count, 3);
+    const auto fail = [](int64_t /*begin*/, int64_t /*end*/) { throw std::range_error("failed"); };
+    EXPECT_THROW(parallel_ranges(3, 1 << 20, fail), std::range_error);
+  };
+  team.run(
+      {0}, [](const Error&) {}, work);
+  EXPECT_EQ(threads.size(), 3U);
+  EXPECT_EQ(own_cpu_count(), std::ssize(cpus));
 }
 
 TEST(Team, FirstCauseIsWhatTheCallerSees) {

@@ -58,6 +58,23 @@ void keep_stored_plan(RunSetup& setup, const RunIdentity& identity) {
   }
 }
 
+// Nothing if the folder has no readable plan, as when `folder` is one checkpoint.
+std::optional<CoreChoice> stored_core_choice(World* world, const std::string& folder) {
+  std::string text;
+  try {
+    if (world == nullptr || world->leads()) {
+      const Plan plan = plan_from(read_document(folder + "/" + kPlanFile));
+      text = fmt::format("{} {}", plan.workers, plan.threads);
+    }
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the run then chooses again
+  }
+  text = from_process_0(world, text);
+  if (text.empty()) {
+    return std::nullopt;
+  }
+  return CoreChoice{std::stoi(text), std::stoi(text.substr(text.find(' ')))};
+}
+
 void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
   const Workload& workload = *setup.workload;
   const std::vector<IdentityDifference> changes =
@@ -118,6 +135,7 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   if (point) {
     report_changes(*point, setup, identity);
+    setup.options.resumed = stored_core_choice(world, where);
   }
   if (const auto data = identity.values.find("data.train"); data != identity.values.end() &&
                                                             data->second.ends_with("unknown") &&

@@ -396,7 +396,7 @@ class Parser {
             "Compare loss, gradients and weights with a sequential reference implementation.\n"
             "By default, ranks run as threads of one process in float64, and codecs are ignored.\n"
             "Backward passes are checked by finite differences. It prints what it did not cover.",
-            "millrace verify examples/fashion_mnist.toml --steps 4");
+            "millrace verify examples/pipeline.toml --steps 4");
     add_run(verify, options_.verify.run);
     verify
         .text("--break", options_.verify.fault, "WHAT",
@@ -410,7 +410,7 @@ class Parser {
     Subcommand& compare =
         add(Command::kCompare, "compare",
             "Compare the predicted and measured performance of pipeline schedules",
-            "millrace compare examples/fashion_mnist.toml --schedules 1f1b,zb-h1 "
+            "millrace compare examples/pipeline.toml --schedules 1f1b,zb-h1 "
             "--set parallel.microbatches=4");
     add_run(compare, options_.compare.run);
     compare

@@ -158,8 +158,8 @@ int run_doctor(const DoctorArgs& args, Output& output) {
   value.set("engines", engines);
   output.text(
       fmt::format("machine   {}, {} memory\n", machine, format_bytes(machine_memory_bytes())));
-  output.text(
-      fmt::format("threads   {} intra-op (parallelism comes from ranks)\n", at::get_num_threads()));
+  output.text(fmt::format("threads   {} intra-op (a run's plan gives each rank its own)\n",
+                          at::get_num_threads()));
   output.text(fmt::format("BLAS      {}\n", blas));
   output.text(fmt::format("backends  {}\n", join(engine_names, ", ")));
   Value devices = Value::list();

@@ -23,6 +23,7 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& 
   request.dataset = workload.data.train.get();
   request.samples = samples;
   request.busy_ranks = config.parallel.workers;
+  request.threads = config.parallel.threads.value_or(1);
   request.train = config.train;
   request.machine = machine_name();
   request.progress = [&](double fraction) {

@@ -20,6 +20,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/comm/c10d/gloo_group.h"
 #include "millrace/comm/control/control_frames.h"
 
@@ -359,6 +360,7 @@ class GlooWire final : public Wire {
   }
 
   void run_peer(int process) {
+    unpin_thread();  // a rank's first message may have started it
     Peer& peer = peer_at(process);
     if (!is_permanent(process)) {
       std::future<GlooPair> pair = begin_pair(process);

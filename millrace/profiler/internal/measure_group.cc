@@ -155,7 +155,7 @@ void measure_group(const ProfileRequest& request, const std::vector<int>& group,
       request.busy_ranks,
       [&] { run.as_rank(0, [&](Passes& passes) { measure_passes(run, passes, layers); }); },
       [&] { run.as_rank(++run.num_busy, [&](Passes& passes) { repeat_passes(run, passes); }); },
-      [&] { run.done = true; });
+      [&] { run.done = true; }, request.threads);
 }
 
 }  // namespace millrace::internal

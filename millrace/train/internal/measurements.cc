@@ -215,6 +215,9 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   const RunConfig& config = job_.config;
   std::string others =
       spans_processes() ? fmt::format(" of {} processes", options_.world->num_processes()) : "";
+  if (job_.threads > 1) {
+    others += fmt::format(" threads {}", job_.threads);
+  }
   if (config.train.precision != Precision::kFull) {
     others += " in " + to_string(config.train.precision);
   }
@@ -310,14 +313,16 @@ Profile Measurements::measured_profile(int64_t samples) {
 }
 
 Value Measurements::measure_profile(const std::string& file, int64_t samples, int busy_ranks) {
-  const std::string what = fmt::format("profiling {} at {} samples, {} busy workers",
-                                       job_.model().name, samples, busy_ranks);
+  const std::string what = fmt::format(
+      "profiling {} at {} samples, {} busy workers{}", job_.model().name, samples, busy_ranks,
+      job_.threads > 1 ? fmt::format(" with {} threads", job_.threads) : "");
   note_(what);
   ProfileRequest request;
   request.model = &job_.model();
   request.dataset = job_.data().train.get();
   request.samples = samples;
   request.busy_ranks = busy_ranks;
+  request.threads = job_.threads;
   request.train = job_.config.train;
   request.place = first_place();
   request.machine = machine_;

@@ -274,6 +274,7 @@ void Planning::plan() {
   adopt_choices();
   check_constraints(features_of(job_.plan));
   fit_to_memory();
+  job_.plan.threads = job_.threads;
   check_rule(job_, note_);
   job_.config.train.lr_replicas = job_.plan.max_replicas();
   const int64_t replicas = batch_divisor(job_.plan);
