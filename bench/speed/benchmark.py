@@ -119,7 +119,7 @@ class WorkloadBenchmark:
         if name is None:
             self._say(f"{kind}: not compared, because no such PyTorch set-up has run successfully")
             return not candidates
-        settings = [f"parallel.workers={options.cores if kind == 'best' else 2}", *options.settings]
+        settings = [*(["parallel.workers=2"] if kind == "pipeline" else []), *options.settings]
         settings += two_stage_settings(options.microbatches) if kind == "pipeline" else []
         program = options.program if self._workload.builtin else "millrace.Trainer"
         comparison = self._results.comparisons[kind] = Comparison(name, program, settings, STARTED)

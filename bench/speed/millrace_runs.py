@@ -29,6 +29,7 @@ def describe_layout(plan: dict[str, Any]) -> str:
     words = [f"replicas {replicas}", f"microbatches {plan['microbatches']}", plan["schedule"], plan["rule"]]
     optional = {"split_parts": 1, "recompute": "none", "shard": "none"}
     words += [f"{key} {plan[key]}" for key, default in optional.items() if plan[key] != default]
+    words += [f"threads {plan['threads']}"] if "threads" in plan else []
     return ", ".join(words)
 
 

@@ -25,7 +25,7 @@ expect_two_processes() {  # RUN_DIR
 
 try_installation() {  # NAME MILLRACE CMAKE_PREFIX
   "$2" train fashion_mnist.toml --set train.max_steps=20 --run-dir "$1-one"
-  "$2" train fashion_mnist.toml --set train.max_steps=20 --run-dir "$1-two" --processes 2
+  "$2" train fashion_mnist.toml --set train.max_steps=20 --run-dir "$1-two" -n 2 --processes 2
   expect_two_processes "$1-two"
   "$2" train own_layer.toml --set model.name=mlp --run-dir "$1-mpi" --processes 2 --backend mpi
   cmake -S . -B "$1-build" -DCMAKE_PREFIX_PATH="$3"
@@ -39,7 +39,8 @@ try_python() {  # NAME
   env/bin/python - "$1" << 'END'
 import sys, millrace
 for processes in (None, 2):
-    done = millrace.train("fashion_mnist.toml", overrides={"train.max_steps": 20}, processes=processes,
+    done = millrace.train("fashion_mnist.toml", processes=processes,
+                          overrides={"train.max_steps": 20, "parallel.workers": 2},
                           run_dir=f"{sys.argv[1]}-python-{processes}")
     assert done["steps"] == 20, done
 END
