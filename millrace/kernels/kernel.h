@@ -17,6 +17,8 @@ enum class InstructionSet { kPortable, kAvx2, kAvx512 };
 const char* name_of(InstructionSet set);  // "portable", "avx2", "avx512"
 // Those that this processor has, from the narrowest to the widest.
 const std::vector<InstructionSet>& instruction_sets();
+// Whether it has AVX2 or more. The portable products are slower than those of BLAS and oneDNN.
+inline bool has_wide_vectors() { return instruction_sets().size() > 1; }
 
 template <typename Signature>
 struct Kernel;

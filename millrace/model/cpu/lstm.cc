@@ -17,9 +17,6 @@
 namespace millrace::internal {
 namespace {
 
-// The portable kernel is slower than any BLAS.
-bool own_lstm_is_faster() { return kernels::instruction_sets().size() > 1; }
-
 kernels::Lstm lstm_recurrence_of(const at::Tensor& gates, const at::Tensor& weight_hidden,
                                  const at::Tensor& cells) {
   const kernels::LstmLayer layer{.hidden = weight_hidden.size(1),
@@ -54,9 +51,9 @@ struct RnnArguments {
 
   // They may come from a model folder, so every size is checked.
   bool fit_lstm_kernel() const {
-    if (!own_lstm_is_faster() || mode != "lstm" || !is_cpu_float(input, 3) || state.size() != 2 ||
-        !is_cpu_float(state[0], 3) || !is_state(state[0]) || !is_state(state[1]) ||
-        std::ssize(weights) != directions * weights_per_direction) {
+    if (!kernels::has_wide_vectors() || mode != "lstm" || !is_cpu_float(input, 3) ||
+        state.size() != 2 || !is_cpu_float(state[0], 3) || !is_state(state[0]) ||
+        !is_state(state[1]) || std::ssize(weights) != directions * weights_per_direction) {
       return false;
     }
     const int64_t gates = 4 * hidden();
@@ -227,7 +224,7 @@ const CpuKernel kCpuRnnBackward("millrace::rnn_backward", &accepts_rnn_backward,
 }  // namespace
 
 bool has_cpu_lstm(CpuKernels choice, const at::Tensor& gates, const at::Tensor& weight_hidden) {
-  return choice != CpuKernels::kLibtorch && own_lstm_is_faster() && is_cpu_float(gates, 3) &&
+  return choice != CpuKernels::kLibtorch && kernels::has_wide_vectors() && is_cpu_float(gates, 3) &&
          is_cpu_float(weight_hidden, 2) && gates.is_contiguous() && weight_hidden.is_contiguous() &&
          gates.size(2) == 4 * weight_hidden.size(1);
 }

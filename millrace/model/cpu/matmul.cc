@@ -15,11 +15,11 @@
 namespace millrace::internal {
 namespace {
 
-// MKL is tuned for Intel's processors. The portable kernel is slower than any BLAS.
+// MKL is tuned for Intel's processors.
 bool own_matmul_is_faster() {
 #if defined(__x86_64__)
   static const bool faster =
-      kernels::instruction_sets().size() > 1 && !(at::hasMKL() && __builtin_cpu_is("intel"));
+      kernels::has_wide_vectors() && !(at::hasMKL() && __builtin_cpu_is("intel"));
   return faster;
 #else
   return false;
