@@ -21,9 +21,9 @@ constexpr int64_t kMaxConvStep = 1 << 16;  // so that no size overflows
 // follow it.
 std::optional<kernels::ConvShape> conv_shape_of(const KernelCall& call, const at::Tensor& input,
                                                 const at::Tensor& weight, std::size_t geometry) {
-  if (kernels::instruction_sets().size() == 1 ||  // oneDNN is faster than the portable kernel
-      !is_cpu_float(input, 4) || !is_cpu_float(weight, 4) || input.size(1) != weight.size(1) ||
-      call.arguments[geometry + 3].toBool() || call.integer(geometry + 5) != 1) {
+  if (!kernels::has_wide_vectors() || !is_cpu_float(input, 4) || !is_cpu_float(weight, 4) ||
+      input.size(1) != weight.size(1) || call.arguments[geometry + 3].toBool() ||
+      call.integer(geometry + 5) != 1) {
     return std::nullopt;
   }
   const auto per_axis = [&](std::size_t argument, int64_t axis) {
@@ -95,11 +95,14 @@ Tensors cpu_convolution_backward(const KernelCall& call) {
         results[0].data_ptr<float>());
   }
   if (wanted[1]) {
-    results[1] = at::zeros(weight.sizes(), at::kFloat);
+    if (call.weight_sum == nullptr) {
+      results[1] = at::zeros(weight.sizes(), at::kFloat);
+    }
     kernels::parallel_conv_weight_gradient(
         intra_op_threads(),
         winograd ? kernels::winograd_weight_gradient : kernels::direct_weight_gradient, *shape,
-        floats_or_null(input.contiguous()), floats_or_null(gradient), results[1].data_ptr<float>());
+        floats_or_null(input.contiguous()), floats_or_null(gradient),
+        (call.weight_sum != nullptr ? *call.weight_sum : results[1]).data_ptr<float>());
   }
   if (wanted[2]) {
     results[2] = gradient.sum({0, 2, 3});

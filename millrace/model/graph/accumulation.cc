@@ -6,6 +6,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/native.h"
 
@@ -62,11 +63,42 @@ Tensors accumulate_rows_kernel(const KernelCall& call) {
   return {};
 }
 
+// After the sum, its arguments are those of aten::convolution_backward. So are its results, of
+// which the second is undefined.
+Tensors accumulate_convolution_kernel(const KernelCall& call) {
+  static const GraphOperator backward = find_graph_operator("aten::convolution_backward");
+  const at::Tensor& sum = call.tensor(0);
+  torch::jit::Stack stack(call.arguments.begin() + 1, call.arguments.end());
+  const KernelCall inner{call.context, call.layer, stack, call.outputs, &sum};
+  if (call.context.kernels != CpuKernels::kLibtorch && backward.cpu_accepts(inner) &&
+      internal::is_cpu_float(sum) && sum.is_contiguous() && sum.is_same_size(inner.tensor(2))) {
+    return backward.run_cpu_kernel(inner);
+  }
+  backward.dispatch(stack);
+  if (const at::Tensor gradient = internal::tensor_or_undefined(stack[1]); gradient.defined()) {
+    sum.add_(gradient);
+  }
+  return {internal::tensor_or_undefined(stack[0]), at::Tensor(),
+          internal::tensor_or_undefined(stack[2])};
+}
+
+Tensors scale_gradient_kernel(const KernelCall& call) {
+  return {call.tensor(0).mul(call.tensor(1))};
+}
+
 const InternalOperator kAccumulateOperator(
     "millrace::accumulate_(Tensor(a!) sum, Tensor gradient) -> ()", &accumulate_kernel);
 const InternalOperator kAccumulateRowsOperator(
     "millrace::accumulate_rows_(Tensor(a!) sum, Tensor rows, Tensor indices, int padding) -> ()",
     &accumulate_rows_kernel);
+const InternalOperator kAccumulateConvolutionOperator(
+    "millrace::accumulate_convolution_(Tensor(a!) sum, Tensor grad_output, Tensor input, "
+    "Tensor weight, SymInt[]? bias_sizes, SymInt[] stride, SymInt[] padding, SymInt[] dilation, "
+    "bool transposed, SymInt[] output_padding, SymInt groups, bool[3] output_mask) "
+    "-> (Tensor, Tensor, Tensor)",
+    &accumulate_convolution_kernel);
+const InternalOperator kScaleGradientOperator(
+    "millrace::scale(Tensor self, Tensor factor) -> Tensor", &scale_gradient_kernel);
 
 bool is_constant_false(const GraphArgument& argument) {
   const auto* constant = argument.as<c10::IValue>();
@@ -92,13 +124,16 @@ class AccumulationPass {
   Graph run() {
     std::map<const GraphNode*, Graph> after;  // null: before all nodes
     for (std::size_t w = 0; w < graph_.outputs.size(); ++w) {
-      if (const GraphValue gradient = graph_.outputs[w]; gradient.defined()) {
+      const GraphValue gradient = graph_.outputs[w];
+      if (gradient.defined() && !add_in_convolution(layer_.sums.at(w), gradient)) {
         add_to(layer_.sums.at(w), gradient, GraphBuilder(layer_, after[producers_[gradient]]));
       }
     }
     Graph result = std::move(after[nullptr]);
     for (const GraphNode& node : graph_.nodes) {
-      if (!replaced_.contains(&node)) {
+      if (const auto found = convolutions_.find(&node); found != convolutions_.end()) {
+        result.nodes.push_back(found->second);
+      } else if (!replaced_.contains(&node)) {
         result.nodes.push_back(node);
       }
       const std::vector<GraphNode>& added = after[&node].nodes;
@@ -141,12 +176,29 @@ class AccumulationPass {
     }
   }
 
+  // The new node takes the old one's place, because it also yields the gradient of the bias.
+  bool add_in_convolution(GraphValue sum, GraphValue gradient) {
+    const GraphNode* node = producers_[gradient];
+    if (node == nullptr || node->op != "aten::convolution_backward" || uses_[gradient] != 1 ||
+        node->outputs.size() != 3 || node->outputs[1] != gradient) {
+      return false;
+    }
+    GraphNode& adding = convolutions_[node];
+    adding = {"millrace::accumulate_convolution_", node->arguments, node->outputs};
+    adding.arguments.emplace(adding.arguments.begin(), sum);
+    adding.outputs[1] = GraphValue();
+    return true;
+  }
+
   void add_to(GraphValue sum, GraphArgument gradient, const GraphBuilder& emit) {
     move_views(sum, gradient, emit);
     const GraphNode* lookup = sole_producer(gradient, "aten::embedding_dense_backward");
     if (const GraphNode* product = sole_producer(gradient, "aten::mm")) {
       const GraphList& given = replace(product);
       emit("aten::addmm_", {sum, given[0], given[1]});
+    } else if (const GraphNode* scaled = sole_producer(gradient, "millrace::scale")) {
+      const GraphList& given = replace(scaled);
+      emit("aten::addcmul_", {sum, given[0], given[1]});
     } else if (lookup != nullptr && is_constant_false(lookup->arguments[4])) {  // no scaling
       const GraphList& given = replace(lookup);
       emit.call("millrace::accumulate_rows_", {sum, given[0], given[1], given[3]}, 0);
@@ -160,6 +212,7 @@ class AccumulationPass {
   std::map<GraphValue, int> uses_;
   std::map<GraphValue, const GraphNode*> producers_;
   std::set<const GraphNode*> replaced_;
+  std::map<const GraphNode*, GraphNode> convolutions_;  // and what runs in their place
 };
 
 // Whether an accumulating graph's node adds to one of `targets`. A view of one joins them.
@@ -171,7 +224,8 @@ bool adds_to(const GraphNode& node, ValueSet& targets) {
   if (node.op == "aten::t" || node.op == "aten::slice.Tensor") {
     targets.insert(node.outputs.begin(), node.outputs.end());
   }
-  return node.op == "aten::addmm_" || node.op.starts_with("millrace::accumulate_");
+  return node.op == "aten::addmm_" || node.op == "aten::addcmul_" ||
+         node.op.starts_with("millrace::accumulate_");
 }
 
 // Removes from `nodes` those that `sum` depends on, and returns them.

@@ -8,8 +8,9 @@
 namespace millrace {
 
 // A graph without outputs that adds each gradient of `layer.weight_gradient` to its sum as soon as
-// it is known. Matrix products and embedding gradients add into the sum directly, also through
-// transposes and slices, so they need no temporary of the weight's size. Adds values to `layer`.
+// it is known. Matrix products, embedding gradients and millrace::scale(tensor, factor) add into
+// the sum directly, also through transposes and slices, so they need no temporary of the weight's
+// size. So do convolutions that run on Millrace's kernels. Adds values to `layer`.
 Graph accumulating_graph(LayerGraphs& layer);
 
 // Both halves of the backward pass, reordered so that sums are complete early. Returns one graph

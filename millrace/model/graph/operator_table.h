@@ -30,6 +30,9 @@ struct KernelCall {
   const std::string& layer;  // for errors
   torch::jit::Stack& arguments;
   const GraphValues& outputs;
+  // Only for aten::convolution_backward: the weight gradient is added to this contiguous tensor.
+  // It is not returned, since the profiler counts results as new memory.
+  const at::Tensor* weight_sum = nullptr;
 
   const at::Tensor& tensor(std::size_t i) const { return arguments[i].toTensor(); }
   int64_t integer(std::size_t i) const { return arguments[i].toInt(); }
