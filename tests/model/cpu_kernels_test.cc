@@ -124,6 +124,27 @@ TEST(CpuKernels, AttentionTakesBroadcastMasksAndAScale) {
   }
 }
 
+TEST(CpuKernels, AttentionKeepsPositionsBeforeSamples) {
+  const auto heads = [] { return floats({30, 2, 4, 12}).permute({1, 2, 0, 3}); };
+  const OperatorCase forward{"aten::_scaled_dot_product_flash_attention_for_cpu",
+                             {heads(), heads(), heads()},
+                             {operand(0), operand(1), operand(2)},
+                             2};
+  OperatorCase backward{
+      forward.op + "_backward",
+      forward.inputs,
+      {operand(5), operand(0), operand(1), operand(2), operand(3), operand(4), 0.0, false},
+      3};
+  for (const at::Tensor& result : forward.run(at::kDouble, CpuKernels::kLibtorch)) {
+    backward.inputs.push_back(result);
+  }
+  backward.inputs.push_back(heads());
+  for (const OperatorCase& each : {forward, backward}) {
+    each.expect_like_float64();
+    EXPECT_EQ(each.run(at::kFloat, CpuKernels::kAuto)[0].strides().vec(), heads().strides().vec());
+  }
+}
+
 TEST(CpuKernels, WrongShapesAreRejected) {
   for (const OperatorCase& wrong :
        {OperatorCase{"aten::mm", {floats({3, 4}), floats({5, 3})}, {operand(0), operand(1)}},

@@ -26,7 +26,12 @@ kernels::Heads<Float> heads_of(const at::Tensor& tensor) {
 }
 
 // With the heads of a position side by side, as the linear layers around attention have them.
+// Positions come before samples if they do in `like`, as under nn.MultiheadAttention.
 at::Tensor new_heads_like(const at::Tensor& like) {
+  if (like.stride(2) > like.stride(0) && like.stride(0) > like.stride(1)) {
+    return at::empty({like.size(2), like.size(0), like.size(1), like.size(3)}, like.options())
+        .permute({1, 2, 0, 3});
+  }
   return at::empty({like.size(0), like.size(2), like.size(1), like.size(3)}, like.options())
       .transpose(1, 2);
 }

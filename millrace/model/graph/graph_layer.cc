@@ -11,6 +11,7 @@
 #include "millrace/model/cpu/cross_entropy.h"
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
+#include "millrace/model/graph/layout_copies.h"
 #include "millrace/model/graph/rematerialization.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/mapped_tensor.h"
@@ -66,6 +67,7 @@ void rewrite_for_own_kernels(LayerGraphs& graphs) {
   const auto casts = [](const GraphNode& node) { return node.op == "millrace::autocast"; };
   if (std::ranges::none_of(graphs.forward.nodes, casts)) {
     internal::fuse_cross_entropy(graphs);
+    internal::remove_layout_copies(graphs);
     internal::rematerialize_pointwise(graphs);
   }
 }

@@ -90,6 +90,12 @@ int64_t constant_of(const GraphArgument& argument) {
   return constant.toScalar().toLong();
 }
 
+bool equals_integer(const GraphArgument& argument, int64_t number) {
+  const auto* constant = argument.as<c10::IValue>();
+  return constant != nullptr && (constant->isInt() || constant->isBool()) &&
+         constant->toScalar().toLong() == number;
+}
+
 std::size_t wrap_dim(int64_t dim, std::size_t rank) {
   const auto count = static_cast<int64_t>(rank);
   if (dim < -count || dim >= count) {
@@ -131,6 +137,23 @@ std::vector<bool> reduced_dims(const GraphNode& node, std::size_t rank) {
     reduced[wrap_dim(constant_of(dim), rank)] = true;
   }
   return reduced;
+}
+
+Producers::Producers(std::initializer_list<const Graph*> graphs) {
+  for (const Graph* graph : graphs) {
+    for (const GraphNode& node : graph->nodes) {
+      for (const GraphValue output : node.outputs) {
+        nodes_[output] = &node;
+      }
+    }
+  }
+  nodes_.erase(GraphValue());
+}
+
+const GraphNode* Producers::of(const GraphArgument& argument) const {
+  const auto* value = argument.as<GraphValue>();
+  const auto found = value == nullptr ? nodes_.end() : nodes_.find(*value);
+  return found == nodes_.end() ? nullptr : found->second;
 }
 
 }  // namespace millrace::internal

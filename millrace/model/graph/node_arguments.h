@@ -5,6 +5,8 @@
 #pragma once
 
 #include <cstdint>
+#include <initializer_list>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -28,6 +30,8 @@ const GraphList& list_at(const GraphNode& node, std::size_t argument);
 bool is_none(const GraphArgument& argument);
 // Of an integer or a boolean.
 int64_t constant_of(const GraphArgument& argument);
+// Likewise, but false for any other argument.
+bool equals_integer(const GraphArgument& argument, int64_t number);
 
 // A dimension in Python's notation, as an index from the first.
 std::size_t wrap_dim(int64_t dim, std::size_t rank);
@@ -38,5 +42,17 @@ std::pair<std::size_t, std::size_t> covered_dims(const Dimensions& sizes, std::s
 std::vector<std::size_t> permutation_of(const GraphNode& node, std::size_t rank);
 // Of aten::sum.dim_IntList and aten::mean.dim: whether each dimension is reduced.
 std::vector<bool> reduced_dims(const GraphNode& node, std::size_t rank);
+
+// The node that defines each value of some graphs. Their nodes must not change while it is in use.
+class Producers {
+ public:
+  explicit Producers(std::initializer_list<const Graph*> graphs);
+
+  // Null unless the argument is a value that these graphs define.
+  const GraphNode* of(const GraphArgument& argument) const;
+
+ private:
+  std::map<GraphValue, const GraphNode*> nodes_;
+};
 
 }  // namespace millrace::internal

@@ -9,12 +9,14 @@
 
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
+#include "millrace/model/graph/layout_copies.h"
 #include "millrace/model/layers.h"
 #include "tests/model/reference.h"
 
 namespace millrace::testing {
 namespace {
 
+using ::testing::Contains;
 using ::testing::ElementsAre;
 
 LayerDefinition definition_of(const LayerPtr& layer) {
@@ -126,6 +128,89 @@ TEST(Accumulation, AnEmbeddingGradientSkipsPaddingAndChecksIndices) {
   EXPECT_LE(difference(sum, at::embedding_dense_backward(dy, indices, 4, 1, false).add(1)), 1e-12);
   EXPECT_THAT(message_of([&] { accumulate_into(sum, graphs, indices.add(1), dy); }),
               ::testing::HasSubstr("index 4 is out of range"));
+}
+
+TEST(Accumulation, AConvolutionAddsIntoTheSumAndYieldsTheBiasGradient) {
+  for (const int64_t kernel : {2, 3}) {  // direct and Winograd
+    const LayerPtr layer = conv2d("c", 32, 40, kernel, 1);
+    LayerGraphs graphs = definition_of(layer).graphs(1);
+    EXPECT_THAT(operators_of(accumulating_graph(graphs)),
+                ElementsAre("millrace::accumulate_convolution_", "millrace::accumulate_"));
+    for (const at::ScalarType dtype : {at::kFloat, at::kDouble}) {
+      const Tensors weights = {random_tensor({40, 32, kernel, kernel}, dtype, 1),
+                               random_tensor({40}, dtype, 2)};
+      Tensors saved;
+      Tensors kept;
+      const at::Tensor y =
+          layer->forward({}, random_tensor({4, 32, 10, 10}, dtype, 3), weights, saved);
+      layer->backward_input({}, saved, weights, y, false, kept);
+      const Tensors alone = {weights[0].mul(0), weights[1].mul(0)};
+      const Tensors sums = {weights[0].clone(), weights[1].clone()};
+      layer->backward_weight({}, kept, alone);
+      layer->backward_weight({}, kept, sums);
+      for (std::size_t w = 0; w < sums.size(); ++w) {
+        EXPECT_GT(alone[w].abs().max().item<double>(), 1);
+        EXPECT_TRUE(same_bits(sums[w], weights[w].add(alone[w]))) << kernel << ", " << w;
+      }
+    }
+  }
+}
+
+// The backward pass of selecting `indices` from a [3, 4, 2] tensor and transposing each part.
+LayerGraphs selection_graphs(const std::vector<int>& indices) {
+  LayerGraphs graphs = new_layer_graphs(1, 0);
+  const GraphBuilder op(graphs, graphs.input_gradient);
+  GraphValue sum;
+  for (const int index : indices) {
+    const GraphValue own = op("aten::mul.Scalar", {graphs.gradients[0], index + 2});
+    const GraphValue copy =
+        op("aten::clone", {op("aten::t", {own}), static_cast<int>(at::MemoryFormat::Contiguous)});
+    const GraphValue part = op("aten::reshape", {copy, GraphList{4, 2}});
+    const GraphValue term = op("aten::select_backward", {part, GraphList{3, 4, 2}, 0, index});
+    sum = sum.defined() ? op("aten::add.Tensor", {sum, term}) : term;
+  }
+  graphs.input_gradient.outputs = {sum};
+  return graphs;
+}
+
+// Checks that the result stays the same, and returns the remaining operators.
+std::vector<std::string> without_layout_copies(LayerGraphs graphs) {
+  const auto run = [&graphs] {
+    Tensors values(graphs.num_values);
+    values[graphs.gradients[0].index] = random_tensor({4, 2}, at::kDouble, 1);
+    return CompiledGraph(graphs.input_gradient).run(values, {}).front();
+  };
+  const at::Tensor expected = run();
+  internal::remove_layout_copies(graphs);
+  EXPECT_TRUE(same_bits(run(), expected));
+  return operators_of(graphs.input_gradient);
+}
+
+TEST(LayoutCopies, SelectionsOfAWholeDimensionBecomeAStack) {
+  const std::vector<std::string> operators = without_layout_copies(selection_graphs({-1, 0, 1}));
+  EXPECT_THAT(operators, Contains("aten::stack"));
+  for (const char* op : {"aten::select_backward", "aten::add.Tensor", "aten::clone"}) {
+    EXPECT_THAT(operators, ::testing::Not(Contains(op)));
+  }
+}
+
+TEST(LayoutCopies, MissingOrRepeatedIndicesStay) {
+  for (const LayerGraphs& graphs : {selection_graphs({2, 0}), selection_graphs({1, 0, 1})}) {
+    EXPECT_EQ(without_layout_copies(graphs), operators_of(graphs.input_gradient));
+  }
+}
+
+TEST(LayoutCopies, ACloneStaysForAViewOrASecondReader) {
+  for (const bool views : {false, true}) {
+    LayerGraphs graphs = new_layer_graphs(1, 0);
+    const GraphBuilder op(graphs, graphs.input_gradient);
+    const int contiguous = static_cast<int>(at::MemoryFormat::Contiguous);
+    const GraphValue copy = op("aten::clone", {op("aten::t", {graphs.gradients[0]}), contiguous});
+    const GraphValue flat = op(views ? "aten::view" : "aten::reshape", {copy, GraphList{8}});
+    graphs.input_gradient.outputs = {op("aten::clone", {flat, contiguous}),
+                                     views ? GraphValue() : copy};
+    EXPECT_EQ(without_layout_copies(graphs), operators_of(graphs.input_gradient));
+  }
 }
 
 }  // namespace

@@ -1,0 +1,14 @@
+// Removes copies that autograd records around views. Private to `model`.
+#pragma once
+
+#include "millrace/model/graph/graph.h"
+
+namespace millrace::internal {
+
+// Two rewrites that change no value:
+// - In the backward pass, a sum of select_backward over every index of a dimension becomes a stack.
+// - A clone that only reaches another contiguous copy, through reshapes and transposes, is dropped.
+//   A reshape still copies where the strides require it.
+void remove_layout_copies(LayerGraphs& layer);
+
+}  // namespace millrace::internal
