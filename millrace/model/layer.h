@@ -123,6 +123,9 @@ struct LayerContext {
   const ParameterStore* store = nullptr;         // of the stage; null: the pass runs on the host
   CpuKernels kernels = CpuKernels::kAuto;        // a stage sets it to its model's
   const OutOfCoreConfig* out_of_core = nullptr;  // likewise, in training; null: off
+  // The next pass is this microbatch's whole backward, with the same weights, so the forward may do
+  // some of its work. That may change the rounding of float32 gradients.
+  bool backward_follows = false;
 
   at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.

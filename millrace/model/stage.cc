@@ -239,6 +239,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     values[v] = inputs[v].contiguous();
   }
   LayerContext own = stash.context;
+  own.backward_follows = context.backward_follows && !stash.keeps_inputs_only;
   Tensors gathered;
   for (std::size_t i = 0; i < steps_.size(); ++i) {
     const Step& step = steps_[i];

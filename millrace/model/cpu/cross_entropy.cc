@@ -13,7 +13,6 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/intra_op.h"
@@ -36,15 +35,8 @@ struct CrossEntropyCall {
            target.size(0) == scores.size(0);
   }
 
-  // Nothing if its target is ignored.
   std::optional<kernels::LogitRow> row(const at::Tensor& logits, int64_t index) const {
-    const int64_t label = target.const_data_ptr<int64_t>()[index * target.stride(0)];
-    if (label == ignore_index) {
-      return std::nullopt;
-    }
-    const int64_t classes = logits.size(1);
-    TORCH_CHECK(label >= 0 && label < classes, "Target ", label, " is out of bounds.");
-    return kernels::LogitRow{logits.const_data_ptr<float>() + index * classes, classes, label};
+    return logit_row(logits, target, index, ignore_index);
   }
 
   const at::Tensor& scores;
@@ -212,6 +204,17 @@ void replace_cross_entropy(GraphNode& softmax, const std::vector<PlacedNode>& us
 }
 
 }  // namespace
+
+std::optional<kernels::LogitRow> logit_row(const at::Tensor& logits, const at::Tensor& target,
+                                           int64_t index, int64_t ignore_index) {
+  const int64_t label = target.const_data_ptr<int64_t>()[index * target.stride(0)];
+  if (label == ignore_index) {
+    return std::nullopt;
+  }
+  const int64_t classes = logits.size(1);
+  TORCH_CHECK(label >= 0 && label < classes, "Target ", label, " is out of bounds.");
+  return kernels::LogitRow{logits.const_data_ptr<float>() + index * classes, classes, label};
+}
 
 void fuse_cross_entropy(LayerGraphs& layer) {
   for (GraphNode& node : layer.forward.nodes) {

@@ -8,6 +8,7 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/model/cpu/chunked_loss.h"
 #include "millrace/model/cpu/cross_entropy.h"
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
@@ -81,6 +82,7 @@ class GraphLayer::Program {
       : roles_(std::move(graphs)), own_kernels_(own_kernels) {
     if (own_kernels) {
       rewrite_for_own_kernels(roles_);
+      compile_chunked(layer, num_own);
     }
     const Graph accumulating = accumulating_graph(roles_);
     Graph forward = std::move(roles_.forward);
@@ -119,6 +121,11 @@ class GraphLayer::Program {
     Tensors values(roles_.num_values);
     put_values(roles_.inputs, inputs, values);
     put_values(roles_.weights, weights, values);
+    if (should_chunk(context, values)) {
+      Tensors outputs = chunked_->forward(context, inputs, weights, saved);
+      saved.push_back(chunked_->tag_);
+      return outputs;
+    }
     for (std::size_t b = 0; b < roles_.buffers.size(); ++b) {
       values[roles_.buffers[b].index] = context.buffers.at(b).clone();  // a backward may read it
     }
@@ -137,6 +144,11 @@ class GraphLayer::Program {
 
   Tensors input_gradient(const LayerContext& context, Tensors& saved, const Tensors& weights,
                          at::TensorList grads, bool needed, Tensors& kept) const {
+    if (is_chunked(saved)) {
+      Tensors gradients = chunked_->input_gradient(context, saved, weights, grads, needed, kept);
+      kept.push_back(chunked_->tag_);
+      return gradients;
+    }
     Tensors values = backward_values(saved, weights, grads);
     Tensors results = run(needed ? *input_gradient_ : *only_kept_, context, values);
     stash_values(kept_, values, weights, kept);
@@ -146,6 +158,10 @@ class GraphLayer::Program {
 
   void weight_gradient(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const {
+    if (is_chunked(kept)) {
+      chunked_->weight_gradient(context, kept, sums);
+      return;
+    }
     Tensors values(roles_.num_values);
     put_values(kept_, kept, values);
     put_values(roles_.sums, sums, values);
@@ -156,6 +172,9 @@ class GraphLayer::Program {
                       at::TensorList grads, const Tensors& sums,
                       const std::function<void(std::size_t)>& added) const {
     MILLRACE_CHECK(!interleaved_.empty(), "not a converted layer");
+    if (is_chunked(saved)) {
+      return chunked_->interleaved(context, saved, weights, grads, sums, added);
+    }
     Tensors values = backward_values(saved, weights, grads);
     put_values(roles_.sums, sums, values);
     for (std::size_t w = interleaved_.size() - 1; w-- > 0;) {
@@ -168,6 +187,25 @@ class GraphLayer::Program {
   }
 
  private:
+  void compile_chunked(const std::string& layer, std::size_t num_own) {
+    if (std::optional<internal::ChunkedLoss> found = internal::with_chunked_loss(roles_)) {
+      // Its graphs have been rewritten already.
+      chunked_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own,
+                                           /*own_kernels=*/false);
+      chunking_applies_ = std::move(found->applies);
+    }
+  }
+
+  bool should_chunk(const LayerContext& context, const Tensors& values) const {
+    return chunked_ != nullptr && context.training && context.backward_follows &&
+           context.out_of_core == nullptr && chunking_applies_(values);
+  }
+
+  // Whether `chunked_` has left these tensors. They then end with its tag.
+  bool is_chunked(const Tensors& stash) const {
+    return chunked_ != nullptr && !stash.empty() && stash.back().is_same(chunked_->tag_);
+  }
+
   Tensors backward_values(Tensors& saved, const Tensors& weights, at::TensorList grads) const {
     Tensors values(roles_.num_values);
     put_values(saved_, saved, values);
@@ -242,7 +280,9 @@ class GraphLayer::Program {
   std::optional<CompiledGraph> input_gradient_;
   std::optional<CompiledGraph> only_kept_;  // where no input needs a gradient
   std::optional<CompiledGraph> weight_gradient_;
-  std::deque<CompiledGraph> interleaved_;  // they run from the last to the first
+  std::deque<CompiledGraph> interleaved_;   // they run from the last to the first
+  std::unique_ptr<const Program> chunked_;  // see chunked_loss.h; null for most layers
+  std::function<bool(const Tensors& values)> chunking_applies_;
 };
 
 GraphLayer::GraphLayer(LayerDefinition definition)

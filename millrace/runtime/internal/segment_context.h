@@ -26,6 +26,7 @@ class SegmentContext {
   const TrainSegment& segment() const { return segment_; }
   const ActionList& actions() const { return actions_; }
   const PolicyEntry& policy() const { return policy_; }
+  bool flushes() const { return lowered_.flush; }
   double clip() const { return clip_; }
   bool skips() const { return skips_; }  // the current update
   // Decides clip(), skips() and the next loss scale from the norm of the mean gradient.

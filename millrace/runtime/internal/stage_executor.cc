@@ -11,6 +11,8 @@ StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStr
       context_(context),
       update_(update),
       recompute_(context.setup().recompute),
+      backward_follows_(context.flushes() &&
+                        backward_follows_forward(context.actions(), held.index)),
       neighbours_(neighbours),
       before_backward_(std::move(before_backward)),
       slots_(flight_window(context.actions())),
@@ -132,7 +134,8 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   LossSums sums;
   if (slot.samples > 0) {
     slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
-    slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators, sums);
+    slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators,
+                              backward_follows_ && recompute_ != Recompute::kStage, sums);
     held_.buffer_samples += slot.samples;
     if (held_.stage.is_last()) {
       slot.outputs.clear();  // the model's output has no consumer
@@ -163,7 +166,8 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
 
 // Loads the batch if the stage needs it and runs the forward pass of the stage's layers.
 Tensors StageExecutor::run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,
-                                  at::TensorList accumulators, LossSums& sums) {
+                                  at::TensorList accumulators, bool backward_follows,
+                                  LossSums& sums) {
   const Stage& stage = held_.stage;
   const int64_t index = context_.feed_index(held_.index, slot.microbatch);
   const Batch batch = context_.load(stage, index);
@@ -174,7 +178,8 @@ Tensors StageExecutor::run_layers(Slot& slot, PassParameters& parameters, at::Te
                                    .first_place = context_.segment().feed->first_place(index),
                                    .buffers = buffers,
                                    .accumulators = accumulators,
-                                   .peers = held_.layer_peers()};
+                                   .peers = held_.layer_peers(),
+                                   .backward_follows = backward_follows};
   return stage.forward(layer_context, slot.inputs, parameters, batch.target, slot.stash, sums);
 }
 
@@ -228,7 +233,7 @@ const WeightViews& StageExecutor::backward_weights(int64_t version) {
 void StageExecutor::prepare_backward(Slot& slot, PassParameters& parameters) {
   if (recompute_ == Recompute::kStage) {
     LossSums ignored;
-    run_layers(slot, parameters, scratch_buffers_, {}, ignored);
+    run_layers(slot, parameters, scratch_buffers_, {}, backward_follows_, ignored);
     slot.inputs.clear();
   } else if (recompute_ == Recompute::kLayer) {
     slot.stash.context.buffers = scratch_buffers_;

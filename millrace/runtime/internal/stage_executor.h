@@ -39,7 +39,7 @@ class StageExecutor {
  private:
   void forward_microbatch(Slot& slot, int64_t version);
   Tensors run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,
-                     at::TensorList accumulators, LossSums& sums);
+                     at::TensorList accumulators, bool backward_follows, LossSums& sums);
   PassParameters& parameters_of(Pass pass, int64_t version);
   const WeightViews& backward_weights(int64_t version);
   void skip_backward(Pass pass, PassParameters& parameters);
@@ -51,6 +51,7 @@ class StageExecutor {
   SegmentContext& context_;
   UpdateStrategy& update_;
   const Recompute recompute_;
+  const bool backward_follows_;  // see LayerContext
   Neighbours neighbours_;
   std::function<void()> before_backward_;
   SlotRing slots_;
