@@ -409,6 +409,9 @@ Plan plan_from(const Document& document) {
   if (reader.has("notes")) {
     plan.notes = reader.texts("notes");
   }
+  if (reader.raw("kernels") != nullptr) {
+    plan.kernels = kernel_choices_from(reader.object("kernels"));
+  }
   // `millrace plan --json` prints these two beside the plan; what it printed can be read back.
   reader.raw("simulated_step_s");
   reader.raw("simulation");
@@ -484,6 +487,9 @@ Value to_value(const Plan& plan) {
     for (const std::string& note : plan.notes) {
       notes.push(Value::of(note));
     }
+  }
+  if (plan.kernels) {
+    root.set("kernels", to_value(*plan.kernels));
   }
   return root;
 }

@@ -3,10 +3,12 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "millrace/base/document.h"
+#include "millrace/core/kernel_choices.h"
 #include "millrace/core/profile.h"
 
 namespace millrace {
@@ -94,6 +96,8 @@ struct Plan {
   double one_worker_minibatch_s = 0;
   std::vector<MemoryUse> memory;   // one a rank, empty when not predicted
   std::vector<std::string> notes;  // the planner's, on how far its answer holds
+  // Of a float32 run on the CPU. A plan without them runs with the default schedules.
+  std::optional<KernelChoices> kernels{};
 
   int num_stages() const { return static_cast<int>(stages.size()); }
   int num_used_ranks() const;

@@ -19,12 +19,27 @@ struct ConvAxis {
   int64_t out() const { return (size + 2 * padding - span()) / stride + 1; }
 };
 
+// How a convolution is computed. Any positive block sizes are valid, and may change the rounding.
+struct ConvSchedule {
+  bool winograd = false;  // tells the caller which kernel to call
+  // The direct method's product.
+  int64_t pixel_block = 384;
+  int64_t column_block = 128;  // with tiles of the default width
+  int64_t depth_block = 256;
+  int64_t tile_vectors = 0;      // at most; 0 is the instruction set's default
+  bool depth_outermost = false;  // the order of the loops over depth and column blocks
+  // Winograd's.
+  int64_t tile_block = 64;  // twice as many for the weight gradient
+  int64_t filter_block = 4096;
+};
+
 struct ConvShape {
   int64_t batch = 1;
   int64_t in_channels = 1;
   int64_t out_channels = 1;
   ConvAxis height;
   ConvAxis width;
+  ConvSchedule schedule = {};
 
   int64_t taps() const { return height.kernel * width.kernel; }
   int64_t in_pixels() const { return height.size * width.size; }

@@ -17,6 +17,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/core/cpu_kernels.h"
+#include "millrace/core/kernel_choices.h"
 #include "millrace/core/out_of_core_config.h"
 #include "millrace/core/shard_range.h"
 #include "millrace/model/parameter_store.h"
@@ -123,6 +124,7 @@ struct LayerContext {
   const ParameterStore* store = nullptr;         // of the stage; null: the pass runs on the host
   CpuKernels kernels = CpuKernels::kAuto;        // a stage sets it to its model's
   const OutOfCoreConfig* out_of_core = nullptr;  // likewise, in training; null: off
+  const KernelTuning* tuning = nullptr;          // likewise; null: the default schedules
   // The next pass is this microbatch's whole backward, with the same weights, so the forward may do
   // some of its work. That may change the rounding of float32 gradients.
   bool backward_follows = false;

@@ -44,6 +44,7 @@ struct Model {
   std::shared_ptr<const ConvertedParts> converted{};  // null for a model written in C++
   CpuKernels kernels = CpuKernels::kAuto;             // a run sets it to [train] kernels
   std::optional<OutOfCoreConfig> out_of_core{};       // and this to [train.out_of_core]
+  KernelTuning tuning{};                              // and this to its plan's schedules
 
   // Adds a layer after the last one, or after those that it is to take its inputs from. Returns its
   // index.

@@ -231,6 +231,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.context.kernels = kernels_;
   stash.context.out_of_core =
       context.training && model_->out_of_core ? &*model_->out_of_core : nullptr;
+  stash.context.tuning = context.training && model_->tuning.is_active() ? &model_->tuning : nullptr;
   stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
 
   Tensors values(border_of_.size());

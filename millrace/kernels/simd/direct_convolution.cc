@@ -12,10 +12,6 @@ namespace {
 
 using Offsets = std::vector<int64_t>;
 
-constexpr int64_t kPixelBlock = 384;
-constexpr int64_t kDepthBlock = 256;
-constexpr int64_t kPanelsPerBlock = 128 / kPanelColumns;
-
 Offsets multiples(int64_t count, int64_t step) {
   Offsets offsets(count);
   for (int64_t i = 0; i < count; ++i) {
@@ -38,12 +34,15 @@ Offsets grid(const Offsets& outer, const Offsets& middle, const Offsets& inner) 
   return offsets;
 }
 
-int64_t images_per_chunk(int64_t batch, int64_t pixels) {
-  return divide_up(batch, divide_up(batch, divide_up(kPixelBlock, pixels)));
+int64_t images_per_chunk(const ConvShape& s) {
+  return divide_up(s.batch, divide_up(s.batch, divide_up(s.schedule.pixel_block, s.out_pixels())));
 }
 
-// Three vectors in one panel are faster than two and one.
-int64_t panel_width_for(int64_t columns) {
+int64_t panel_width_for(const ConvSchedule& schedule, int64_t columns) {
+  if (schedule.tile_vectors > 0) {
+    return std::min(schedule.tile_vectors, kMaxTileVectors) * kLanes;
+  }
+  // Three vectors in one panel are faster than two and one.
   return divide_up(columns, kLanes) == 3 ? 3 * kLanes : kPanelColumns;
 }
 
@@ -90,7 +89,7 @@ class PaddedImages {
 // The patches of a chunk of input images: a row per output pixel, a column per weight of a filter.
 struct Patches {
   explicit Patches(const ConvShape& s)
-      : chunk(images_per_chunk(s.batch, s.out_pixels())),
+      : chunk(images_per_chunk(s)),
         images(chunk, s.in_channels,
                {s.height.size, s.height.padding, s.height.size + 2 * s.height.padding},
                {s.width.size, s.width.padding, s.width.size + 2 * s.width.padding}),
@@ -107,30 +106,35 @@ struct Patches {
   Offsets weights;
 };
 
-void multiply_gathered(const ProductSize& size, const GatheredMatrix& left, const Panels& right,
+void multiply_gathered(const ConvSchedule& schedule, const ProductSize& size,
+                       const GatheredMatrix& left, const Panels& right,
                        const ProductOutput& output) {
-  const int64_t depth = divide_up(size.depth, divide_up(size.depth, kDepthBlock));
-  const int64_t columns = kPanelsPerBlock * right.width;
-  for (int64_t j = 0; j < size.columns; j += columns) {
-    for (int64_t k = 0; k < size.depth; k += depth) {
-      multiply_block(
-          {size.rows, std::min(columns, size.columns - j), std::min(depth, size.depth - k)},
-          left.from(0, k), right.from(k, j), (k == 0 ? output : output.accumulating()).from(0, j));
-    }
+  const int64_t depth = divide_up(size.depth, divide_up(size.depth, schedule.depth_block));
+  const int64_t columns = divide_up(schedule.column_block, kPanelColumns) * right.width;
+  const int64_t depth_blocks = divide_up(size.depth, depth);
+  const int64_t column_blocks = divide_up(size.columns, columns);
+  for (int64_t b = 0; b < depth_blocks * column_blocks; ++b) {
+    const int64_t j = columns * (schedule.depth_outermost ? b % column_blocks : b / depth_blocks);
+    const int64_t k = depth * (schedule.depth_outermost ? b / column_blocks : b % depth_blocks);
+    multiply_block(
+        {size.rows, std::min(columns, size.columns - j), std::min(depth, size.depth - k)},
+        left.from(0, k), right.from(k, j), (k == 0 ? output : output.accumulating()).from(0, j));
   }
 }
 
 // Writes a product whose rows are the pixels of images as [images, size.columns, pixels].
-void multiply_to_images(const ProductSize& size, const GatheredMatrix& left, const Panels& right,
-                        const float* bias, int64_t pixels, float* images) {
+void multiply_to_images(const ConvSchedule& schedule, const ProductSize& size,
+                        const GatheredMatrix& left, const Panels& right, const float* bias,
+                        int64_t pixels, float* images) {
   const int64_t channels = round_up(size.columns, kLanes);
-  const int64_t block = divide_up(size.rows, std::max<int64_t>(1, size.rows / kPixelBlock));
+  const int64_t block =
+      divide_up(size.rows, std::max<int64_t>(1, size.rows / schedule.pixel_block));
   const Scratch product(block * channels);
   std::vector<float> addend(bias, bias + (bias == nullptr ? 0 : size.columns));
   addend.resize(channels);
   for (int64_t first = 0; first < size.rows; first += block) {
     const int64_t end = std::min(size.rows, first + block);
-    multiply_gathered({end - first, channels, size.depth}, left.from(first, 0), right,
+    multiply_gathered(schedule, {end - first, channels, size.depth}, left.from(first, 0), right,
                       {product.data(), channels, bias == nullptr ? nullptr : addend.data(), 0});
     for (int64_t i = first, count = 0; i < end; i += count) {
       count = std::min(end - i, pixels - i % pixels);
@@ -178,9 +182,9 @@ class InputGradient {
  public:
   InputGradient(const ConvShape& shape, const float* weight)
       : s_(shape),
-        chunk_(images_per_chunk(s_.batch, s_.out_pixels())),
+        chunk_(images_per_chunk(s_)),
         images_(chunk_, s_.out_channels, padded_gradient(s_.height), padded_gradient(s_.width)),
-        width_(panel_width_for(s_.in_channels)),
+        width_(panel_width_for(s_.schedule, s_.in_channels)),
         packed_(s_.out_channels * s_.taps() * round_up(s_.in_channels, width_)) {
     int64_t first_row = 0;
     for (const Phase& y : phases_of(s_.height, images_.row())) {
@@ -208,7 +212,7 @@ class InputGradient {
       std::fill_n(result, has_stride ? count * image : 0, 0.0F);
       for (const Part& part : parts_) {
         const int64_t pixels = part.y.count * part.x.count;
-        multiply_to_images({count * pixels, s_.in_channels, std::ssize(part.weights)},
+        multiply_to_images(s_.schedule, {count * pixels, s_.in_channels, std::ssize(part.weights)},
                            {padded, part.pixels.data(), part.weights.data()},
                            weights.from(part.first_row, 0), nullptr, pixels,
                            has_stride ? dense.data() : result);
@@ -275,14 +279,14 @@ void direct_forward(const ConvShape& shape, const float* input, const float* wei
   Patches patches(shape);
   const int64_t depth = std::ssize(patches.weights);
   const int64_t pixels = shape.out_pixels();
-  const int64_t width = panel_width_for(shape.out_channels);
+  const int64_t width = panel_width_for(shape.schedule, shape.out_channels);
   const Scratch packed(depth * round_up(shape.out_channels, width));
   const Panels filters =
       pack_panels({weight, 1, depth}, depth, shape.out_channels, packed.data(), width);
   for (int64_t first = 0; first < shape.batch; first += patches.chunk) {
     const int64_t count = std::min(patches.chunk, shape.batch - first);
     multiply_to_images(
-        {count * pixels, shape.out_channels, depth},
+        shape.schedule, {count * pixels, shape.out_channels, depth},
         {patches.images.load(input, first, count), patches.pixels.data(), patches.weights.data()},
         filters, bias, pixels, output + first * shape.out_channels * pixels);
   }
@@ -300,7 +304,7 @@ void direct_weight_gradient(const ConvShape& shape, const float* input, const fl
   const int64_t rows = std::ssize(patches.weights);
   const int64_t pixels = shape.out_pixels();
   const int64_t channels = round_up(shape.out_channels, kLanes);
-  const int64_t width = panel_width_for(channels);
+  const int64_t width = panel_width_for(shape.schedule, channels);
   const int64_t depth = patches.chunk * pixels;
   const Scratch packed(depth * round_up(channels, width));
   const Scratch product(rows * channels);
@@ -315,7 +319,7 @@ void direct_weight_gradient(const ConvShape& shape, const float* input, const fl
       }
     }
     multiply_gathered(
-        {rows, channels, count * pixels},
+        shape.schedule, {rows, channels, count * pixels},
         {patches.images.load(input, first, count), patches.weights.data(), patches.pixels.data()},
         {packed.data(), width, depth * width, width}, first == 0 ? output : output.accumulating());
   }

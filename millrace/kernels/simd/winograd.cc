@@ -14,8 +14,6 @@ namespace millrace::kernels::MILLRACE_TARGET {
 namespace winograd {
 namespace {
 
-constexpr int64_t kTilesPerBlock = 64;
-constexpr int64_t kFiltersPerBlock = 4096;
 constexpr int64_t kFiltersAtOnce = 16;  // between the weight's layout and the transforms
 
 // 36 matrices of equal size. An odd number of cache lines apart, they use different cache sets.
@@ -47,8 +45,9 @@ struct Tiling {
                         divide_up(shape.batch, std::max<int64_t>(1, most_tiles / per_image)))),
         block(divide_up(chunk * per_image, divide_up(chunk * per_image, most_tiles))),
         has_one_block(block == shape.batch * per_image),
-        channels(std::min(round_up(shape.out_channels, kPanelColumns),
-                          round_up(divide_up(kFiltersPerBlock, shape.in_channels), kPanelColumns))),
+        channels(std::min(
+            round_up(shape.out_channels, kPanelColumns),
+            round_up(divide_up(shape.schedule.filter_block, shape.in_channels), kPanelColumns))),
         channel_blocks(divide_up(shape.out_channels, channels)) {}
 
   int64_t step;     // between tiles, and the side of an output tile
@@ -152,7 +151,7 @@ class Correlation {
  public:
   Correlation(const ConvShape& shape, const float* weight, bool flipped, const float* bias)
       : s_(shape),
-        tiling_(shape, kTilesPerBlock),
+        tiling_(shape, shape.schedule.tile_block),
         weight_(weight),
         flipped_(flipped),
         bias_(bias, bias + (bias == nullptr ? 0 : shape.out_channels)),
@@ -285,7 +284,7 @@ class WeightGradient {
  public:
   WeightGradient(const ConvShape& shape, float* sum)
       : s_(shape),
-        tiling_(shape, 2 * kTilesPerBlock),
+        tiling_(shape, 2 * shape.schedule.tile_block),
         sum_(sum),
         input_(TiledImages::input(tiling_, s_)),
         gradient_(TiledImages::output(tiling_, s_)),
@@ -387,7 +386,7 @@ void winograd_input_gradient(const ConvShape& shape, const float* gradient, cons
     return ConvAxis{axis.out(), axis.kernel, 1, axis.kernel - 1 - axis.padding};
   };
   winograd::correlate({shape.batch, shape.out_channels, shape.in_channels, reversed(shape.height),
-                       reversed(shape.width)},
+                       reversed(shape.width), shape.schedule},
                       gradient, weight, /*flipped=*/true, nullptr, input_gradient);
 }
 

@@ -8,6 +8,7 @@
 #include <optional>
 
 #include "millrace/kernels/parallel.h"
+#include "millrace/kernels/tuned.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/intra_op.h"
@@ -49,8 +50,11 @@ std::array<int64_t, 4> conv_output_sizes(const kernels::ConvShape& shape) {
   return {shape.batch, shape.out_channels, shape.height.out(), shape.width.out()};
 }
 
-bool uses_winograd(const KernelCall& call, const kernels::ConvShape& shape) {
-  return call.context.kernels == CpuKernels::kAuto && kernels::winograd_is_faster(shape);
+kernels::ConvShape scheduled_conv(const KernelCall& call, TunedOperator pass,
+                                  const kernels::ConvShape& shape) {
+  return kernels::with_schedule(
+      kernels::ConvTask{pass, shape, call.context.kernels == CpuKernels::kAuto},
+      call.context.tuning);
 }
 
 bool accepts_convolution(const KernelCall& call) {
@@ -64,9 +68,10 @@ Tensors cpu_convolution(const KernelCall& call) {
   const auto shape = conv_shape_of(call, call.tensor(0), call.tensor(1), 3);
   const at::Tensor bias = tensor_or_undefined(call.arguments[2]);
   at::Tensor output = at::empty(conv_output_sizes(*shape), at::kFloat);
+  const kernels::ConvShape pass = scheduled_conv(call, TunedOperator::kConvForward, *shape);
   kernels::parallel_conv_forward(
       intra_op_threads(),
-      uses_winograd(call, *shape) ? kernels::winograd_forward : kernels::direct_forward, *shape,
+      pass.schedule.winograd ? kernels::winograd_forward : kernels::direct_forward, pass,
       floats_or_null(call.tensor(0).contiguous()), floats_or_null(call.tensor(1).contiguous()),
       floats_or_null(bias), output.data_ptr<float>());
   return {std::move(output)};
@@ -84,24 +89,27 @@ Tensors cpu_convolution_backward(const KernelCall& call) {
   const auto shape = conv_shape_of(call, input, weight, 4);
   const c10::List<bool> wanted = call.arguments[10].toBoolList();
   const at::Tensor gradient = call.tensor(0).contiguous();
-  const bool winograd = uses_winograd(call, *shape);
   Tensors results(3);
   if (wanted[0]) {
     results[0] = at::empty(input.sizes(), at::kFloat);
+    const kernels::ConvShape pass = scheduled_conv(call, TunedOperator::kConvInputGradient, *shape);
     kernels::parallel_conv_input_gradient(
         intra_op_threads(),
-        winograd ? kernels::winograd_input_gradient : kernels::direct_input_gradient, *shape,
-        floats_or_null(gradient), floats_or_null(weight.contiguous()),
+        pass.schedule.winograd ? kernels::winograd_input_gradient : kernels::direct_input_gradient,
+        pass, floats_or_null(gradient), floats_or_null(weight.contiguous()),
         results[0].data_ptr<float>());
   }
   if (wanted[1]) {
     if (call.weight_sum == nullptr) {
       results[1] = at::zeros(weight.sizes(), at::kFloat);
     }
+    const kernels::ConvShape pass =
+        scheduled_conv(call, TunedOperator::kConvWeightGradient, *shape);
     kernels::parallel_conv_weight_gradient(
         intra_op_threads(),
-        winograd ? kernels::winograd_weight_gradient : kernels::direct_weight_gradient, *shape,
-        floats_or_null(input.contiguous()), floats_or_null(gradient),
+        pass.schedule.winograd ? kernels::winograd_weight_gradient
+                               : kernels::direct_weight_gradient,
+        pass, floats_or_null(input.contiguous()), floats_or_null(gradient),
         (call.weight_sum != nullptr ? *call.weight_sum : results[1]).data_ptr<float>());
   }
   if (wanted[2]) {

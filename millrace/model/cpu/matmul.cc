@@ -8,6 +8,7 @@
 #include "millrace/kernels/out_of_core/emulated_devices.h"
 #include "millrace/kernels/out_of_core/tiled_matmul.h"
 #include "millrace/kernels/parallel.h"
+#include "millrace/kernels/tuned.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/intra_op.h"
@@ -26,19 +27,36 @@ bool own_matmul_is_faster() {
 #endif
 }
 
+// A tuned schedule was measured to beat the library. `sum`: what the product is added to, if any.
+bool has_tuned_schedule(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
+                        const at::Tensor* sum) {
+  if (call.context.tuning == nullptr) {
+    return false;
+  }
+  const bool flipped = sum != nullptr && sum->stride(1) != 1;  // as in cpu_addmm_in_place
+  const at::Tensor first = flipped ? right.t() : left;
+  const at::Tensor second = flipped ? left.t() : right;
+  const kernels::MatmulTask task{{first.size(-2), second.size(-1), first.size(-1)},
+                                 matrix_of(first).column_stride != 1,
+                                 matrix_of(second).column_stride != 1,
+                                 sum != nullptr};
+  return call.context.tuning->find(kernels::kernel_task(task)) != nullptr;
+}
+
 // Batched products never run out of core.
 bool can_multiply(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
-                  int64_t dims) {
+                  int64_t dims, const at::Tensor* sum = nullptr) {
   const bool out_of_core = call.context.out_of_core != nullptr && dims == 2;
-  return (out_of_core || own_matmul_is_faster()) && is_cpu_float(left, dims) &&
-         is_cpu_float(right, dims) && left.size(-1) == right.size(-2);
+  return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
+         (out_of_core || own_matmul_is_faster() || has_tuned_schedule(call, left, right, sum));
 }
 
 void run_product(const KernelCall& call, const kernels::Matmul& product) {
   if (const OutOfCoreConfig* config = call.context.out_of_core) {
     kernels::tiled_matmul(product, *config, kernels::emulated_devices(*config));
   } else {
-    kernels::parallel_matmul(intra_op_threads(), product);
+    kernels::parallel_matmul(intra_op_threads(),
+                             kernels::with_schedule(product, call.context.tuning));
   }
 }
 
@@ -84,8 +102,8 @@ Tensors cpu_addmm(const KernelCall& call) {
 
 bool accepts_addmm_in_place(const KernelCall& call) {
   const at::Tensor& sum = call.tensor(0);
-  return can_multiply(call, call.tensor(1), call.tensor(2), 2) && has_no_factors(call) &&
-         is_cpu_float(sum, 2) && sum.size(0) == call.tensor(1).size(0) &&
+  return is_cpu_float(sum, 2) && can_multiply(call, call.tensor(1), call.tensor(2), 2, &sum) &&
+         has_no_factors(call) && sum.size(0) == call.tensor(1).size(0) &&
          sum.size(1) == call.tensor(2).size(1) && (sum.stride(1) == 1 || sum.stride(0) == 1);
 }
 
@@ -109,7 +127,8 @@ Tensors cpu_bmm(const KernelCall& call) {
   const at::Tensor& left = call.tensor(0);
   const at::Tensor& right = call.tensor(1);
   at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());
-  const kernels::Matmul first = product_of_tensors(left, right, out);
+  const kernels::Matmul first =
+      kernels::with_schedule(product_of_tensors(left, right, out), call.context.tuning);
   const kernels::Work work{left.size(0), 2 * static_cast<double>(out.stride(0) * first.size.depth)};
   kernels::for_ranges(intra_op_threads(), work, [&](kernels::WorkRange range) {
     for (int64_t n = range.first; n < range.end(); ++n) {
