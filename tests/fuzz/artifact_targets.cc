@@ -8,6 +8,8 @@
 #include "millrace/core/pipedream_graph.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
+#include "millrace/tune/features.h"
+#include "millrace/tune/record.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {
@@ -80,6 +82,35 @@ void parse_plan(const std::string& input) {
   }
 }
 
+std::vector<std::string> plan_seeds() {
+  std::vector<std::string> seeds = released_files("plan.json");
+  Plan plan = plan_from(parse_json(seeds.front(), "plan.json"));
+  const KernelTask task{TunedOperator::kMatmul, {8, 16, 32}};
+  plan.kernels = KernelChoices{CpuKernels::kAuto, "avx2", {{task, KernelKnobs{8, 16, 32, 6}}}};
+  seeds.push_back(to_json(to_value(plan), -1));
+  return seeds;
+}
+
+void parse_tuning_record(const std::string& input) {
+  const tune::TuningRecord record = tune::tuning_record_from(parse_json(input, "tuning.json"));
+  check_round_trip(record, tune::tuning_record_from);
+  const tune::RegisterFile registers = tune::register_file(kernels::InstructionSet::kAvx2);
+  for (const float feature : tune::schedule_features(record.task, record.best.knobs, registers)) {
+    MILLRACE_CHECK(std::isfinite(feature));
+  }
+}
+
+std::vector<std::string> tuning_record_seeds() {
+  std::vector<std::string> seeds;
+  for (const KernelTask& task :
+       {KernelTask{TunedOperator::kMatmul, {8, 16, 32}},
+        KernelTask{TunedOperator::kConvForward, {2, 3, 4, 8, 3, 1, 1, 1, 8, 3, 1, 1, 1, 1}}}) {
+    const tune::Trial trial{tune::default_knobs(task), 0.5};
+    seeds.push_back(to_json(to_value(tune::TuningRecord{task, {trial}, trial, 1, 1, true}), -1));
+  }
+  return seeds;
+}
+
 void parse_manifest(const std::string& input) {
   check_round_trip(manifest_from(parse_json(input, "manifest.json")), manifest_from);
 }
@@ -107,12 +138,12 @@ std::vector<std::string> manifest_seeds() {
 }  // namespace
 
 std::vector<FuzzTarget> artifact_targets() {
-  return {
-      {"graph_txt", parse_graph_txt, graph_txt_seeds, {" -- ", "Linear(", "inplace=False"}},
-      {"profile", parse_profile, [] { return released_files("profile.json"); }},
-      {"cluster", parse_cluster, cluster_seeds},
-      {"plan", parse_plan, [] { return released_files("plan.json"); }, {R"("idle_ranks":[1],)"}},
-      {"manifest", parse_manifest, manifest_seeds}};
+  return {{"graph_txt", parse_graph_txt, graph_txt_seeds, {" -- ", "Linear(", "inplace=False"}},
+          {"profile", parse_profile, [] { return released_files("profile.json"); }},
+          {"cluster", parse_cluster, cluster_seeds},
+          {"plan", parse_plan, plan_seeds, {R"("idle_ranks":[1],)"}},
+          {"tuning_record", parse_tuning_record, tuning_record_seeds},
+          {"manifest", parse_manifest, manifest_seeds}};
 }
 
 }  // namespace millrace::testing
