@@ -18,6 +18,7 @@
 #include "millrace/train/internal/memory_limits.h"
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
+#include "millrace/train/kernel_choice.h"
 
 namespace millrace {
 namespace {
@@ -82,6 +83,8 @@ class Preparation {
       planning_.keep(*options_.plan);
     }
     planning_.check();
+    Model& model = std::const_pointer_cast<Workload>(job_.workload)->model;
+    const std::optional<KernelChoices> choices = choose_kernels(job_, model, options_);
     note_slow_precision();
     make_cluster();
     if (!options_.cluster) {
@@ -92,6 +95,7 @@ class Preparation {
       job_.cores = measurements_.shared_cores();
     }
     planning_.plan();
+    job_.plan.kernels = choices;
     planning_.add_alternatives();
     return std::move(job_);
   }

@@ -24,11 +24,6 @@
 
 namespace millrace {
 
-struct CoreChoice {
-  int workers = 1;
-  int threads = 1;
-};
-
 struct PrepareOptions {
   std::string cache_dir{};  // where profiles and cluster measurements are kept; empty: no cache
   bool fresh = false;       // measure again even when cached
@@ -43,8 +38,9 @@ struct PrepareOptions {
   std::optional<Cluster> cluster{};
   // A profile that the leading process reads in place of measuring one; empty: none.
   std::string profile_file{};
-  // Of the run that is resumed. It holds wherever the configuration allows it.
-  std::optional<CoreChoice> resumed{};
+  // The plan of the run that this one continues. Its workers, threads and kernel schedules are kept
+  // wherever the configuration allows it.
+  std::optional<Plan> resumed{};
 };
 
 // One row of the table that shows what was considered.

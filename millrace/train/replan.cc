@@ -135,6 +135,7 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, const World* 
   job.alternatives.clear();
   job.notes.clear();
   planning.plan();
+  job.plan.kernels = before.plan.kernels;
   // The learning rate follows the replicas that the run began with.
   job.config.train.lr_replicas = before.config.train.lr_replicas;
   return {std::move(job), before_s};

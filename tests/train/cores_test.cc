@@ -60,7 +60,9 @@ TEST(Cores, OnlyALargeFloat32StepGetsThreadsUnasked) {
 }
 
 TEST(Cores, AResumedRunKeepsItsThreadsUnlessTheConfigurationSetsThem) {
-  const PrepareOptions options{.resumed = CoreChoice{1, 5}};
+  Plan before;
+  before.threads = 5;
+  const PrepareOptions options{.resumed = before};
   EXPECT_THAT(core_divisions(kBusyMlp, "", options), ElementsAre(std::pair(1, 5)));
   EXPECT_THAT(core_divisions(kBusyMlp, "[parallel]\nworkers = 1\nthreads = 2", options),
               ElementsAre(std::pair(1, 2)));

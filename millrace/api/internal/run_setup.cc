@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <filesystem>
 #include <utility>
 
 #include "millrace/checkpoint/resume.h"
@@ -58,21 +59,23 @@ void keep_stored_plan(RunSetup& setup, const RunIdentity& identity) {
   }
 }
 
-// Nothing if the folder has no readable plan, as when `folder` is one checkpoint.
-std::optional<CoreChoice> stored_core_choice(World* world, const std::string& folder) {
+// The plan of the checkpoint's run, in every process. Nothing for a checkpoint outside its run
+// folder.
+std::optional<Plan> resumed_plan(const ResumePoint& point, const PrepareOptions& options) {
+  const std::filesystem::path file = std::filesystem::path(point.path) / "../.." / kPlanFile;
   std::string text;
-  try {
-    if (world == nullptr || world->leads()) {
-      const Plan plan = plan_from(read_document(folder + "/" + kPlanFile));
-      text = fmt::format("{} {}", plan.workers, plan.threads);
+  std::error_code ignored;
+  if ((options.world == nullptr || options.world->leads()) &&
+      std::filesystem::exists(file, ignored)) {
+    try {
+      text = to_json(to_value(plan_from(read_document(file))), -1);
+    } catch (const Error& error) {
+      options.callback.on_note(
+          fmt::format("the run's threads and kernels are chosen again: {}", error.what()));
     }
-  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the run then chooses again
   }
-  text = from_process_0(world, text);
-  if (text.empty()) {
-    return std::nullopt;
-  }
-  return CoreChoice{std::stoi(text), std::stoi(text.substr(text.find(' ')))};
+  text = from_process_0(options.world, text);
+  return text.empty() ? std::nullopt : std::optional(plan_from(parse_json(text, kPlanFile)));
 }
 
 void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
@@ -135,7 +138,7 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   if (point) {
     report_changes(*point, setup, identity);
-    setup.options.resumed = stored_core_choice(world, where);
+    setup.options.resumed = resumed_plan(*point, setup.options);
   }
   if (const auto data = identity.values.find("data.train"); data != identity.values.end() &&
                                                             data->second.ends_with("unknown") &&
@@ -161,7 +164,8 @@ PreparedRun set_up_run(RunSetup setup) {
 
 ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<int>& ranks,
                                  JoinedWorld* world) {
-  PrepareOptions options{.world = world, .profile = before.profile, .cluster = before.cluster};
+  PrepareOptions options{
+      .world = world, .profile = before.profile, .cluster = before.cluster, .resumed = before.plan};
   if (std::ssize(ranks) == before.config.parallel.workers) {
     options.plan = before.plan;
   } else {

@@ -124,7 +124,7 @@ std::vector<ResolvedRun> core_choices(ResolvedRun draft, const PrepareOptions& o
     return only(parallel.workers, 1);
   }
   const int cores = cores_per_rank(nullptr, 1);
-  if (const std::optional<CoreChoice>& before = options.resumed;
+  if (const std::optional<Plan>& before = options.resumed;
       before && (is_open ? before->workers <= cores : before->workers == parallel.workers)) {
     return only(before->workers, before->threads);
   }

@@ -224,6 +224,10 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   if (config.train.kernels != CpuKernels::kAuto) {
     others += " kernels " + to_string(config.train.kernels);
   }
+  if (const KernelSchedules& tuned = job_.model().tuning.schedules; !tuned.empty()) {
+    others += fmt::format(" tuned {:08x}",
+                          crc32_of(to_json(to_value(KernelChoices{.schedules = tuned}), -1)));
+  }
   if (config.train.out_of_core) {
     others += fmt::format(" out of core {:08x}",
                           crc32_of(to_json(to_value(*config.train.out_of_core), -1)));
