@@ -243,6 +243,9 @@ class Parser {
         command->count_of("--out") > 0) {
       throw command->refusal("FILE and --out both name the output file; give one");
     }
+    if (options_.tune.compare && !options_.tune.output.empty()) {
+      throw command->refusal("--compare and --output exclude each other; give one");
+    }
     if (options_.command == Command::kPredict && options_.predict.files.empty()) {
       throw command->refusal("FILE is missing");
     }
@@ -443,6 +446,16 @@ class Parser {
               "profile a step's kernels instead of layers and suggest fixes; writes kernels.json")
         .text("-o,--output", options_.profile.output, "FILE", "output file");
 
+    Subcommand& tune =
+        add(Command::kTune, "tune", "Search for faster matrix product and convolution schedules",
+            "millrace tune examples/fashion_mnist.toml");
+    add_run(tune, options_.tune.run);
+    tune.count("--trials", options_.tune.trials, "schedules to measure per operator and shape")
+        .flag("--compare", options_.tune.compare,
+              "compare the search with random and genetic search; caches no schedule")
+        .text("-o,--output", options_.tune.output, "FILE",
+              "also write the run's plan with the tuned schedules");
+
     add(Command::kEval, "eval", "Evaluate a checkpoint on its whole test set",
         "millrace eval runs/fashion_mnist")
         .positional("DIR", options_.eval.dir, "run directory or checkpoint");
@@ -593,6 +606,7 @@ Inspect and plan
 Measure this machine
   doctor     show backends and devices; --measure writes a cluster file
   profile    measure the time and memory of each layer of a model
+  tune       search for faster matrix product and convolution schedules
 
 Train and analyze
   train      profile, plan and train a model
@@ -677,6 +691,7 @@ bool needs_torch(const Options& options) {
     case Command::kPredict:
     case Command::kDoctor:
     case Command::kBench:
+    case Command::kTune:
       return true;
     case Command::kNone:
     case Command::kList:

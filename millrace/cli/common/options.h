@@ -118,6 +118,13 @@ struct ProfileArgs {
   std::string output = "profile.json";  // with `kernels`, by default kernels.json
 };
 
+struct TuneArgs {
+  RunArgs run;
+  int64_t trials = 192;  // per task
+  bool compare = false;  // the searches with each other, in place of tuning
+  std::string output;    // -o plan.json
+};
+
 struct EvalArgs {
   std::string dir;  // run folder or checkpoint
 };
@@ -159,7 +166,8 @@ enum class Command {
   kDoctor,
   kBench,
   kExport,
-  kPredict
+  kPredict,
+  kTune
 };
 
 struct Options {
@@ -181,6 +189,7 @@ struct Options {
   BenchArgs bench;
   ExportArgs export_weights;
   PredictArgs predict;
+  TuneArgs tune;
 };
 
 // Parses the command line. When help or the version was asked for, or the arguments are wrong,

@@ -11,6 +11,7 @@
 #include "millrace/profiler/profile_model.h"
 #include "millrace/report/flops_text.h"
 #include "millrace/report/progress.h"
+#include "millrace/train/kernel_choice.h"
 
 namespace millrace::cli {
 namespace {
@@ -111,6 +112,9 @@ int run_profile(const ProfileArgs& args, Output& output) {
   if (!args.predict.empty()) {
     return predicted_of(args, config, workload, samples, output);
   }
+  workload.model.tuning.schedules = cached_schedules(
+      config, workload.model, default_cache_dir(),
+      [&output](const std::string& text) { output.warning("warning: " + text + "\n"); });
   return args.kernels ? kernels_of(args, config, workload, samples, output)
                       : layers_of(args, config, workload, samples, output);
 }

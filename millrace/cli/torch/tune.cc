@@ -1,0 +1,214 @@
+// millrace tune: search the schedules of the matrix products and convolutions that a run executes.
+#include <ATen/Parallel.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+#include "millrace/base/file.h"
+#include "millrace/cli/torch/commands.h"
+#include "millrace/cli/torch/library_kernel.h"
+#include "millrace/config/load.h"
+#include "millrace/report/progress.h"
+#include "millrace/train/kernel_choice.h"
+#include "millrace/tune/report.h"
+#include "millrace/tune/tune_task.h"
+
+namespace millrace::cli {
+namespace {
+
+void check_tunable(const RunConfig& config, const Model& model, const std::string& file) {
+  const auto refuse = [&file](const char* key, const char* remedy) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("only Millrace's float32 CPU kernels can be tuned; {}", remedy))
+        .in_file(file)
+        .at_key(key);
+  };
+  if (config.emulates_model()) {
+    refuse("emulate.profile", "tune a run with a real model");
+  } else if (config.train.device != "cpu") {
+    refuse("train.device", "set device = \"cpu\"");
+  } else if (model.dtype() != at::kFloat) {
+    refuse("train.dtype", "set dtype = \"float32\"");
+  } else if (config.train.kernels == CpuKernels::kLibtorch) {
+    refuse("train.kernels", "set kernels = \"auto\"");
+  }
+}
+
+// Trains one full step per replica, and returns the tasks that ran, with the most work first.
+// `model` is the run's.
+std::vector<KernelTask> executed_tasks(const ResolvedRun& run, Model& model) {
+  std::mutex mutex;
+  std::map<KernelTask, double> flops;
+  model.tuning.on_lookup = [&](const KernelTask& task) {
+    const std::lock_guard lock(mutex);
+    flops[task] += tune::product_extents(task).flops();
+  };
+  const TrainConfig& config = run.config.train;
+  const SampleOrder order(run.data().train->size(), config.batch, config.seed, config.drop_last);
+  const int64_t steps = std::min<int64_t>(run.plan.max_replicas(), order.steps_per_epoch());
+  Session(session_setup(run)).train(*run.data().train, order, 0, 0, steps, Callback());
+  model.tuning.on_lookup = nullptr;
+  std::vector<KernelTask> tasks;
+  for (const auto& entry : flops) {
+    tasks.push_back(entry.first);
+  }
+  std::ranges::stable_sort(tasks, std::greater<>(),
+                           [&flops](const KernelTask& task) { return flops.at(task); });
+  return tasks;
+}
+
+class TuneCommand {
+ public:
+  TuneCommand(const TuneArgs& args, const std::string& cache_dir, Output& output)
+      : args_(args),
+        output_(output),
+        progress_(print_progress(output)),
+        // prepare() has warned of the model's own damaged records, and the others only lose
+        // transfer.
+        cache_(tuning_cache(cache_dir, [](const std::string& /*warning*/) {})) {}
+
+  // A task that has a record with enough trials is not searched again.
+  void tune_all(const ResolvedRun& run, const std::vector<KernelTask>& tasks) {
+    const std::string& model = run.model().name;
+    const std::vector<tune::TuningRecord> known = cache_.records(model);
+    std::vector<tune::TuningRecord> history = cache_.all_records();
+    std::vector<tune::TuningRecord> results;
+    for (const KernelTask& task : tasks) {
+      const auto cached = std::ranges::find(known, task, &tune::TuningRecord::task);
+      if (cached != known.end() && !args_.run.fresh &&
+          std::ssize(cached->trials) >= std::min(args_.trials, space_of(task).size())) {
+        results.push_back(*cached);
+        continue;
+      }
+      results.push_back(tuned(task, args_.trials, history,
+                              fmt::format("task {} of {}", results.size() + 1, tasks.size())));
+      cache_.store(model, results.back());
+      history.push_back(results.back());
+    }
+    output_.end_progress();
+    report(run, results);
+  }
+
+  // On the largest product and the largest convolution. The cache is neither read nor written.
+  void compare(const std::vector<KernelTask>& tasks) {
+    Value answer = Value::map();
+    Value& comparisons = answer.set("comparisons", Value::list());
+    for (const bool products : {true, false}) {
+      std::vector<KernelTask> alike = tasks;
+      std::erase_if(alike, [products](const KernelTask& task) {
+        return (task.op == TunedOperator::kMatmul) != products;
+      });
+      if (!alike.empty()) {
+        const tune::ComparisonReport result = compared(alike);
+        output_.text(tune::comparison_table(result));
+        comparisons.push(tune::to_value(result));
+      }
+    }
+    output_.document(answer);
+  }
+
+ private:
+  static tune::ScheduleSpace space_of(const KernelTask& task) {
+    return {task, kernels::instruction_sets().back()};
+  }
+
+  tune::TuningRecord tuned(const KernelTask& task, int64_t trials,
+                           const std::vector<tune::TuningRecord>& history,
+                           const std::string& label) const {
+    const std::string what = fmt::format("{}: {}", label, tune::task_text(task));
+    return tune::tune_task(task, {.trials = trials}, history, library_,
+                           [&](double share) { progress_.on_progress(what, share); });
+  }
+
+  // The first task, with transfer from the next three.
+  tune::ComparisonReport compared(const std::vector<KernelTask>& tasks) const {
+    constexpr std::size_t kTransferTasks = 3;
+    constexpr int kSeeds = 5;
+    std::vector<tune::TuningRecord> history;
+    for (std::size_t t = 1; t < tasks.size() && t <= kTransferTasks; ++t) {
+      history.push_back(
+          tuned(tasks[t], std::max(args_.trials, TuneArgs().trials), {}, "for transfer"));
+    }
+    const KernelTask& task = tasks.front();
+    const tune::ScheduleSpace space = space_of(task);
+    tune::TaskRunner runner(task);
+    int64_t measured = 0;
+    const tune::ScheduleCost cost = [&](const KernelKnobs& knobs) {
+      output_.progress(fmt::format("{}: measurement {}", tune::task_text(task), ++measured));
+      return runner.time_s(knobs);
+    };
+    tune::ComparisonReport result{
+        space.size(), tune::compare_searches(space, cost, args_.trials, kSeeds, history),
+        tune::TuningRecord{task}, runner.naive_time_s()};
+    const KernelKnobs& best = result.comparison.best.knobs;
+    runner.check_against(library_, best);
+    tune::confirm_winner(
+        best, cost, [&] { return runner.time_s(library_); }, result.confirmed);
+    return result;
+  }
+
+  void report(const ResolvedRun& run, const std::vector<tune::TuningRecord>& results) const {
+    Plan plan = run.plan;
+    plan.kernels->schedules.clear();
+    Value answer = Value::map();
+    const std::string folder = cache_.folder_of(run.model().name);
+    answer.set("cache", Value::of(folder));
+    Value& list = answer.set("tasks", Value::list());
+    for (const tune::TuningRecord& record : results) {
+      list.push(tune::summary_value(record));
+      if (record.used) {
+        plan.kernels->schedules[record.task] = record.best.knobs;
+      }
+    }
+    if (!args_.output.empty()) {
+      write_file_atomically(args_.output, to_json(to_value(plan)) + "\n");
+    } else if (run.config.parallel.plan_is_file()) {
+      output_.warning(
+          "warning: a plan file fixes its schedules; -o FILE writes one with the tuned ones\n");
+    }
+    output_.document(answer);
+    output_.text(tune::records_table(results));
+    output_.text(fmt::format("{} of {} tasks use a tuned schedule; cached in {}\n",
+                             plan.kernels->schedules.size(), results.size(), folder));
+  }
+
+  const TuneArgs& args_;
+  Output& output_;
+  const Callback progress_;
+  const tune::TuningCache cache_;
+  const tune::LibraryKernel library_ = libtorch_kernel();
+};
+
+}  // namespace
+
+int run_tune(const TuneArgs& args, Output& output) {
+  const RunConfig config = read_run_config(args.run.config, args.run.set);
+  const std::string cache_dir = default_cache_dir();
+  if (cache_dir.empty()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "there is no folder for the tuning cache; set MILLRACE_CACHE");
+  }
+  tune::open_xgboost();
+  const auto workload = std::make_shared<Workload>(load_workload(config));
+  check_tunable(config, workload->model, args.run.config);
+  make_directories(cache_dir);
+  const ResolvedRun run = prepare(
+      config, {.cache_dir = cache_dir, .fresh = args.run.fresh, .callback = print_progress(output)},
+      workload);
+  const std::vector<KernelTask> tasks = executed_tasks(run, workload->model);
+  at::set_num_threads(1);  // libtorch is timed by this thread's clock
+  TuneCommand command(args, cache_dir, output);
+  if (args.compare) {
+    command.compare(tasks);
+  } else {
+    command.tune_all(run, tasks);
+  }
+  return 0;
+}
+
+}  // namespace millrace::cli
