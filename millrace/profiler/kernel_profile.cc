@@ -162,7 +162,8 @@ void run_alone(const KernelRequest& request, KernelProfile& profile,
     at::set_num_threads(1);
     const Model& model = *request.model;
     const LayerContext context{.kernels = model.kernels,
-                               .out_of_core = model.out_of_core ? &*model.out_of_core : nullptr};
+                               .out_of_core = model.out_of_core ? &*model.out_of_core : nullptr,
+                               .tuning = &model.tuning};
     for (std::size_t r = 0; r < profile.rows.size(); ++r) {
       KernelRow& row = profile.rows[r];
       if (row.kind == KernelRowKind::kOperator && row.self_s >= kShareRunAlone * profile.step_s) {

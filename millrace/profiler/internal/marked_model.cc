@@ -76,6 +76,7 @@ Model marked_model(const Model& model) {
   marked.converted = model.converted;
   marked.kernels = model.kernels;
   marked.out_of_core = model.out_of_core;
+  marked.tuning = model.tuning;
   for (const LayerPtr& layer : model.layers) {
     marked.layers.push_back(std::make_unique<MarkedLayer>(*layer));
   }
