@@ -1,8 +1,8 @@
 // Feed: the samples of a segment's steps, cut the same way for any layout.
 //
-// A step's samples are split into as many parts as it has microbatches (larger first): microbatch m
-// of a feed of p parts is part m mod p of step m / p. Shared by all ranks of a process; const
-// methods are thread-safe.
+// A step has as many parts as microbatches: microbatch m of a feed of p parts is part m mod p of
+// step m / p. By default its samples are split evenly, larger parts first. Shared by all ranks of a
+// process; const methods are thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -13,6 +13,7 @@
 #include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
+#include "millrace/gnn/layout.h"
 #include "millrace/model/model.h"
 
 namespace millrace {
@@ -34,9 +35,14 @@ class Feed {
   virtual void release(int /*rank*/, int /*stage*/, int64_t /*step*/) const {}
 
   // Samples of one part; 0 when the step has fewer samples than parts.
-  int64_t part_samples(int64_t microbatch) const { return find(microbatch).size; }
+  virtual int64_t part_samples(int64_t microbatch) const { return find(microbatch).size; }
   // Place of the part's first sample in the minibatch of its step: what keys random draws.
-  int64_t first_place(int64_t microbatch) const { return find(microbatch).first; }
+  virtual int64_t first_place(int64_t microbatch) const { return find(microbatch).first; }
+  // The part's nodes under a full-graph method; else null.
+  virtual const gnn::Chunk* chunk(int64_t /*microbatch*/) const { return nullptr; }
+  // What a stage's layers aggregate over. `loaded`: the part, or an empty batch on a stage that
+  // takes neither inputs nor targets.
+  gnn::Blocks blocks(int64_t microbatch, const Batch& loaded) const;
 
  protected:
   struct Part {

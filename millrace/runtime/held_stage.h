@@ -12,6 +12,7 @@
 #include "millrace/exchange/exchange.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/runtime/halo_exchange.h"
 #include "millrace/runtime/neighbours.h"
 #include "millrace/runtime/sharded_state.h"
 #include "millrace/runtime/shared_update.h"
@@ -32,6 +33,9 @@ struct StageSetup {
   int part = 0;                   // of split layers
   std::vector<int> parts{};       // world ranks of the replica's parts, in order; empty: not split
   int64_t unit_bytes = kShardUnitBytes;  // up to which ZeRO merges layers
+  // Of a halo stage: the replica's nodes, and the stage's world ranks by partition.
+  const gnn::Partition* partition = nullptr;
+  std::vector<int> partition_ranks{};
 };
 
 struct HeldStage {
@@ -66,6 +70,7 @@ struct HeldStage {
   std::unique_ptr<Group> buffer_group;    // of the replicas, where there are buffers; else null
   // Takes the place of `exchange` in every update, for replicas that share memory; else null.
   std::unique_ptr<SharedUpdate> shared_update;
+  std::unique_ptr<HaloExchange> halo;  // of a halo stage; else null
 
   // The weights that the replicas agree on; undefined where these are their own newest. Collective
   // over the replicas.

@@ -56,6 +56,7 @@ struct WorkerSetup {
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
   TrainConfig train;              // its optimizer, clip_norm and on_nonfinite
   Recompute recompute = Recompute::kNothing;
+  GraphPlan graph{};
   uint64_t seed = 1;
   at::Device computes_on = at::kCPU;  // the rank's stages
   double trace_origin_s = 0;

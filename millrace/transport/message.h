@@ -11,7 +11,7 @@ namespace millrace {
 // What a message is; equal on both sides. Travels in place of order: any interleaving is matched
 // right.
 struct MessageTag {
-  uint8_t kind = 0;  // ActionKind of the send for stage borders; engines number their own above 100
+  uint8_t kind = 0;        // ActionKind of the send; engines number their own above 100
   int32_t stage = 0;       // of the sender's action
   int64_t microbatch = 0;  // or sequence number
   int32_t tensor = 0;      // which of those that one action hands over

@@ -23,6 +23,9 @@ Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, c
   }
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
     Lane& own = lanes_.try_emplace(held->index, worker, *held, model).first->second;
+    if (held->halo != nullptr) {
+      own.halo = held->halo->for_evaluation(*feed.chunk(held->replica));
+    }
     if (held->sharded != nullptr) {
       held->sharded->begin_segment(/*layerwise=*/true);
       const int64_t replicas =
@@ -78,6 +81,9 @@ void Worker::Evaluation::forward(const Action& action) {
       batch = feed_.part(action.first);
     }
     stage.set_data(batch, taken);
+    if (own.halo) {
+      taken.front() = own.halo->store().sources(*feed_.chunk(action.first), taken.front());
+    }
     --own.passes_left;
     HeldStage& held = *own.held;
     WholeParameters whole(held.sharded == nullptr ? &held.versions.newest_views() : nullptr,
@@ -86,10 +92,11 @@ void Worker::Evaluation::forward(const Action& action) {
         held.sharded == nullptr ? static_cast<PassParameters&>(whole) : *held.sharded;
     Stash stash;
     LossSums sums;
-    own.outputs = stage.forward(
-        LayerContext{
-            .training = false, .buffers = own.held->buffers, .peers = own.held->layer_peers()},
-        taken, parameters, batch.target, stash, sums);
+    own.outputs = stage.forward(LayerContext{.training = false,
+                                             .buffers = own.held->buffers,
+                                             .peers = own.held->layer_peers(),
+                                             .blocks = feed_.blocks(action.first, batch)},
+                                taken, parameters, batch.target, stash, sums);
     if (own.held->part == 0) {  // all parts see the same samples
       sums_ += sums;
       if (model_outputs_ != nullptr && stage.is_last()) {
@@ -117,6 +124,15 @@ void Worker::Evaluation::send(const Action& action) {
 void Worker::Evaluation::receive(const Action& action) {
   lane(action).neighbours.receive_inputs(action, feed_.part_samples(action.first),
                                          inputs(action.stage, action.first));
+}
+
+void Worker::Evaluation::send_halo(const Action& action) {
+  lane(action).halo->send_rows(action, *feed_.chunk(action.first),
+                               inputs(action.stage, action.first).front());
+}
+
+void Worker::Evaluation::receive_halo(const Action& action) {
+  lane(action).halo->receive(action, *feed_.chunk(action.first));
 }
 
 void Worker::Evaluation::refuse(const Action& action) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <map>
+#include <optional>
 #include <set>
 #include <utility>
 #include <vector>
@@ -22,6 +23,8 @@ class Worker::Evaluation final : public ActionHandler {
   void forward(const Action& action) override;
   void send(const Action& action) override;
   void receive(const Action& action) override;
+  void send_halo(const Action& action) override;
+  void receive_halo(const Action& action) override;
 
   void backward(const Action& action) override { refuse(action); }
   void input_gradient(const Action& action) override { refuse(action); }
@@ -40,8 +43,9 @@ class Worker::Evaluation final : public ActionHandler {
     Stage stage;  // the held one's layers of the model that is evaluated
     StageBorders borders;
     Neighbours neighbours;
-    Tensors outputs;          // of the forward that ran last
-    int64_t passes_left = 0;  // of as many as the stage's busiest replica runs
+    std::optional<HaloExchange> halo;  // of a halo stage
+    Tensors outputs;                   // of the forward that ran last
+    int64_t passes_left = 0;           // of as many as the stage's busiest replica runs
   };
   [[noreturn]] static void refuse(const Action& action);
   Lane& lane(const Action& action);

@@ -41,6 +41,7 @@ int64_t StageExecutor::backward(const Action& action) {
   PassParameters& parameters = parameters_of(pass, action.version);
   int64_t samples = 0;
   for (int64_t m = action.first; m <= action.last; ++m) {
+    fetch_stored_gradients(m);
     Slot& slot = slots_.at(m);
     samples += slot.samples;
     if (!held_.stage.has_backward()) {
@@ -56,7 +57,11 @@ int64_t StageExecutor::backward(const Action& action) {
     } else {
       skip_backward(pass, parameters);
     }
-    pass_gradients(slot);
+    if (stores_gradients()) {
+      held_.halo->store().add_gradients(chunk(m), std::move(slot.input_gradients.front()));
+    } else {
+      pass_gradients(slot);
+    }
     slot.computed = !input_only;
     SlotRing::release_when_done(slot, held_.borders.num_sources());
   }
@@ -87,6 +92,9 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
 void StageExecutor::send(const Action& action) {
   Slot& slot = slots_.at(action.first);
   const bool is_forward = action.kind == ActionKind::kSendForward;
+  if (!is_forward && stores_gradients()) {
+    take_stored_gradient(slot);
+  }
   Tensors& tensors = is_forward ? slot.outputs : slot.input_gradients;
   // An empty microbatch produced no tensors and sends undefined ones.
   tensors.resize(is_forward ? held_.stage.outputs().size() : held_.stage.inputs().size());
@@ -105,6 +113,37 @@ void StageExecutor::receive(const Action& action) {
     neighbours_.receive_inputs(action, samples, slot.inputs);
   } else {
     neighbours_.receive_gradients(action, samples, slot.gradients);
+  }
+}
+
+Transfer StageExecutor::send_halo(const Action& action) {
+  const gnn::Chunk& nodes = chunk(action.first);
+  return is_forward_halo(action.kind)
+             ? held_.halo->send_rows(action, nodes, slots_.at(action.first).inputs.front())
+             : held_.halo->send_gradients(action, nodes);
+}
+
+Transfer StageExecutor::receive_halo(const Action& action) {
+  return held_.halo->receive(action, chunk(action.first));
+}
+
+const gnn::Chunk& StageExecutor::chunk(int64_t microbatch) const {
+  return *context_.segment().feed->chunk(microbatch);
+}
+
+void StageExecutor::take_stored_gradient(Slot& slot) {
+  slot.input_gradients.front() = held_.halo->store().take_gradients(chunk(slot.microbatch));
+}
+
+// Gets the output gradients from a halo stage on this rank.
+void StageExecutor::fetch_stored_gradients(int64_t microbatch) {
+  for (StageExecutor* consumer : consumers_) {
+    if (consumer->stores_gradients()) {
+      Slot& slot = consumer->slots_.at(microbatch);
+      consumer->take_stored_gradient(slot);
+      consumer->pass_gradients(slot);
+      SlotRing::release_when_done(slot, consumer->held_.borders.num_sources());
+    }
   }
 }
 
@@ -133,6 +172,10 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   PassParameters& parameters = parameters_of(Pass::kForward, version);
   LossSums sums;
   if (slot.samples > 0) {
+    if (held_.halo != nullptr) {
+      slot.inputs.front() =
+          held_.halo->store().sources(chunk(slot.microbatch), slot.inputs.front());
+    }
     slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
     slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators,
                               backward_follows_ && recompute_ != Recompute::kStage, sums);
@@ -179,7 +222,8 @@ Tensors StageExecutor::run_layers(Slot& slot, PassParameters& parameters, at::Te
                                    .buffers = buffers,
                                    .accumulators = accumulators,
                                    .peers = held_.layer_peers(),
-                                   .backward_follows = backward_follows};
+                                   .backward_follows = backward_follows,
+                                   .blocks = context_.segment().feed->blocks(index, batch)};
   return stage.forward(layer_context, slot.inputs, parameters, batch.target, slot.stash, sums);
 }
 

@@ -32,6 +32,8 @@ class StageExecutor {
 
   void send(const Action& action);
   void receive(const Action& action);
+  Transfer send_halo(const Action& action);
+  Transfer receive_halo(const Action& action);
 
   // Adds the size of every stashed tensor, keyed by storage so that shared ones count once.
   void count_stash(std::unordered_map<const void*, int64_t>& bytes_by_storage) const;
@@ -46,6 +48,12 @@ class StageExecutor {
   void prepare_backward(Slot& slot, PassParameters& parameters);
   void pass_outputs(Slot& slot);
   void pass_gradients(Slot& slot);
+  const gnn::Chunk& chunk(int64_t microbatch) const;
+  // Whether the first input's gradient goes through the embedding store. It is then taken out only
+  // when the previous stage needs it, so that it includes what peers have sent by then.
+  bool stores_gradients() const { return held_.halo != nullptr && held_.halo->has_gradients(); }
+  void take_stored_gradient(Slot& slot);
+  void fetch_stored_gradients(int64_t microbatch);
 
   HeldStage& held_;
   SegmentContext& context_;

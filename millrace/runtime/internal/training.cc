@@ -74,6 +74,16 @@ void Worker::Training::weight_gradient(const Action& action) {
   finish_pass(action, stage_of(action).executor.weight_gradient(action), start_s);
 }
 
+void Worker::Training::send_halo(const Action& action) {
+  const double start_s = start(action);
+  record(action, start_s, stage_of(action).executor.send_halo(action));
+}
+
+void Worker::Training::receive_halo(const Action& action) {
+  const double start_s = start(action);
+  record(action, start_s, stage_of(action).executor.receive_halo(action));
+}
+
 void Worker::Training::reduce(const Action& action) {
   const double start_s = start(action);
   record(action, start_s, stage_of(action).update->reduce(action));

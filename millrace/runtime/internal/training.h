@@ -37,6 +37,8 @@ class Worker::Training final : public ActionHandler {
     notify(action);
     stage_of(action).executor.receive(action);
   }
+  void send_halo(const Action& action) override;
+  void receive_halo(const Action& action) override;
   void reduce(const Action& action) override;
   void norm(const Action& action) override;
   void step(const Action& action) override;
