@@ -15,6 +15,7 @@
 #include "millrace/base/median.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/profiler/graph_sample.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/kernel_alone.h"
 #include "millrace/profiler/internal/kernel_findings.h"
@@ -46,6 +47,9 @@ class Steps {
         weights_(stage_.new_flat()),
         sums_(stage_.new_flat()),
         indices_(static_cast<std::size_t>(request.samples)) {
+    if (request.model->num_hops() > 0) {
+      graph_batch_ = graph_sample(*request.dataset->graph(), *request.model, request.samples);
+    }
     stage_.initialize(weights_, 1);
     weight_views_ = stage_.views(weights_);
     sum_views_ = stage_.views(sums_);
@@ -56,8 +60,8 @@ class Steps {
 
   void run() {
     for (int m = 0; m < request_.microbatches; ++m) {
-      Batch batch;
-      {
+      Batch batch = graph_batch_;
+      if (batch.blocks.empty()) {
         const KernelMark mark(KernelRowKind::kLoading, "loading", "loading");
         for (int64_t& index : indices_) {
           index = next_++ % request_.dataset->size();
@@ -68,7 +72,7 @@ class Steps {
       }
       Stash stash;
       LossSums loss;
-      const LayerContext context{.training = true, .buffers = buffers_};
+      const LayerContext context{.training = true, .buffers = buffers_, .blocks = batch.blocks};
       stage_.forward(context, batch.inputs(), weight_views_, batch.target, stash, loss);
       stage_.backward(stash, weight_views_, {}, sum_views_);
     }
@@ -91,6 +95,7 @@ class Steps {
   std::unique_ptr<Optimizer> optimizer_;  // null for a model without parameters
   std::vector<int64_t> indices_;
   int64_t next_ = 0;
+  Batch graph_batch_;  // of a graph model, which loads nothing in its steps
 };
 
 struct Recording {

@@ -18,6 +18,7 @@
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/profiler/graph_sample.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/measure_group.h"
 #include "millrace/profiler/internal/measure_shared_update.h"
@@ -51,6 +52,9 @@ void copy_measured(const LayerProfile& from, LayerProfile& to) {
 }
 
 Batch first_samples(const ProfileRequest& request) {
+  if (request.model->num_hops() > 0) {
+    return graph_sample(*request.dataset->graph(), *request.model, request.samples);
+  }
   std::vector<int64_t> indices(static_cast<std::size_t>(request.samples));
   for (std::size_t i = 0; i < indices.size(); ++i) {
     indices[i] = static_cast<int64_t>(i) % request.dataset->size();

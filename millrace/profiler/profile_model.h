@@ -20,7 +20,7 @@ namespace millrace {
 struct ProfileRequest {
   const Model* model = nullptr;
   const Dataset* dataset = nullptr;  // real samples
-  int64_t samples = 1;               // a microbatch on one replica
+  int64_t samples = 1;   // a microbatch on one replica; of a graph model, see graph_sample.h
   int busy_ranks = 1;    // threads that run the same work meanwhile, the measured one included
   int other_ranks = 0;   // of other processes, on the same cores
   TrainConfig train;     // its optimizer, for update_s, and its device

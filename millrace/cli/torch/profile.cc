@@ -1,16 +1,20 @@
 // millrace profile: measure the layers of a model, or its primitives.
 #include <fmt/format.h>
 
+#include <algorithm>
+
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/predicted_profile.h"
 #include "millrace/config/load.h"
+#include "millrace/profiler/graph_sample.h"
 #include "millrace/profiler/kernel_table.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/report/flops_text.h"
 #include "millrace/report/progress.h"
+#include "millrace/train/graph_config.h"
 #include "millrace/train/kernel_choice.h"
 
 namespace millrace::cli {
@@ -90,10 +94,26 @@ int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload&
   return 0;
 }
 
+// A graph is profiled on a bounded sample of its nodes unless --samples asks for more.
+int64_t samples_to_profile(const ProfileArgs& args, const RunConfig& config,
+                           const Workload& workload) {
+  if (workload.model.num_hops() == 0) {
+    return args.samples.value_or(
+        split_evenly(config.train.batch, config.parallel.microbatches).front());
+  }
+  if (!args.predict.empty()) {
+    throw Error(ErrorCode::kUnsupported,
+                "a latency model cannot predict the layers of a graph model; profile without "
+                "--predict");
+  }
+  const gnn::Graph& graph = *workload.data.train->graph();
+  return std::min(args.samples.value_or(kMostProfiledNodes), graph.num_nodes());
+}
+
 }  // namespace
 
 int run_profile(const ProfileArgs& args, Output& output) {
-  const RunConfig config = read_run_config(args.run.config, args.run.set);
+  RunConfig config = read_run_config(args.run.config, args.run.set);
   if (config.emulates_model()) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("this run is emulated from the profile {} and computes nothing that "
@@ -103,8 +123,8 @@ int run_profile(const ProfileArgs& args, Output& output) {
         .at_key("emulate.profile");
   }
   Workload workload = load_workload(config);
-  const int64_t samples =
-      args.samples.value_or(split_evenly(config.train.batch, config.parallel.microbatches).front());
+  settle_graph_config(config, workload);
+  const int64_t samples = samples_to_profile(args, config, workload);
   if (samples < 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("--samples {}: expected at least 1", samples));

@@ -86,9 +86,10 @@ Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at
 
 Tensors Passes::forward(Part& part, const Activations& activations) const {
   LossSums sums;
-  return part.stage.forward({.training = true, .buffers = part.buffers},
-                            activations.inputs_of(part.stage), part.weight_views,
-                            activations.batch().target, part.stash, sums);
+  return part.stage.forward(
+      {.training = true, .buffers = part.buffers, .blocks = activations.batch().blocks},
+      activations.inputs_of(part.stage), part.weight_views, activations.batch().target, part.stash,
+      sums);
 }
 
 // A saved tensor that an earlier layer saved too is counted there.

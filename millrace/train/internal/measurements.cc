@@ -15,6 +15,7 @@
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/profiler/graph_sample.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_collectives.h"
 #include "millrace/profiler/profile_model.h"
@@ -232,6 +233,9 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
     others += fmt::format(" out of core {:08x}",
                           crc32_of(to_json(to_value(*config.train.out_of_core), -1)));
   }
+  if (job_.model().num_hops() > 0) {
+    others += fmt::format(" graph {:08x}", crc32_of(job_.data().train->graph()->fingerprint));
+  }
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
                           device_name(compute_device(config.train.device, first_place())));
@@ -273,6 +277,10 @@ Profile Measurements::given_profile() {
 Profile Measurements::profile(int64_t samples) {
   if (!options_.profile_file.empty()) {
     return with_samples(given_profile(), samples);
+  }
+  if (job_.model().num_hops() > 0) {
+    return with_samples(measured_profile(profiled_nodes(*job_.data().train->graph(), samples)),
+                        samples);
   }
   const int64_t wanted = std::min(samples, samples_of_a_rank());
   const int64_t measured = affordable_samples(job_.model(), wanted);
