@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <filesystem>
+#include <span>
 #include <string_view>
 #include <utility>
 
@@ -13,6 +14,7 @@
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/load.h"
+#include "millrace/data/graph_batch.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/report/run_folder.h"
@@ -115,6 +117,11 @@ struct SavedRun {
                : std::vector{"the data has changed since the checkpoint: " + describe(changes)};
   }
 
+  // Null unless the model is a graph model.
+  const gnn::Graph* graph() const {
+    return workload.model.num_hops() > 0 ? workload.data.train->graph() : nullptr;
+  }
+
   void check_weights() const {
     check_tensors(checkpoint.manifest, workload.model, config.train, checkpoint.path);
   }
@@ -136,16 +143,26 @@ struct SavedRun {
 
 CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
   const SavedRun run(path);
+  const gnn::Graph* graph = run.graph();
+  if (graph != nullptr && graph->test.empty()) {
+    throw Error(ErrorCode::kUnsupported, "this run's graph has no test nodes").in_file(run.dir);
+  }
   if (run.workload.data.test == nullptr) {
     throw Error(ErrorCode::kUnsupported,
                 "this run's data was passed in code; evaluate it there, with Trainer(resume=...)")
         .in_file(run.dir);
   }
   std::vector<std::string> notes = run.data_changes();
-  const LossSums sums =
-      run.open(ModelPurpose::kEvaluate).evaluate(*run.workload.data.test, run.config.train.batch);
+  CheckpointModel model = run.open(ModelPurpose::kEvaluate);
+  std::vector<LossSums> sums(2);  // of the test and the validation set
+  if (graph != nullptr) {
+    sums = model.evaluate_nodes(*graph, {std::span(graph->test), std::span(graph->validation)});
+  } else {
+    sums[0] = model.evaluate(*run.workload.data.test, run.config.train.batch);
+  }
   const CheckpointManifest& manifest = run.checkpoint.manifest;
-  return {run.checkpoint.path, eval_event(sums, manifest.epoch, manifest.step), std::move(notes)};
+  return {run.checkpoint.path, eval_event(sums[0], sums[1], manifest.epoch, manifest.step),
+          std::move(notes)};
 }
 
 SavedWeights read_weights(const std::string& run_or_checkpoint) {
@@ -195,7 +212,7 @@ std::vector<std::string> Predictor::input_names() const {
   if (model.converted != nullptr) {
     return model.converted->signature.input_names();
   }
-  std::vector<std::string> names = {"input"};
+  std::vector<std::string> names = {model.num_hops() > 0 ? "nodes" : "input"};
   for (std::size_t i = 0; i < model.extra_inputs.size(); ++i) {
     names.push_back(fmt::format("extra{}", i));
   }
@@ -203,6 +220,9 @@ std::vector<std::string> Predictor::input_names() const {
 }
 
 std::vector<at::Tensor> Predictor::predict(const std::vector<at::Tensor>& inputs) {
+  if (const gnn::Graph* graph = impl_->run.graph()) {
+    return {impl_->model.predict_nodes(*graph, checked_nodes(*graph, inputs))};
+  }
   BatchList batches =
       internal::prediction_batches(inputs, impl_->run.workload.model, config().train.batch);
   return internal::joined_outputs(impl_->model.predict(batches));

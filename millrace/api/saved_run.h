@@ -47,7 +47,8 @@ class Predictor {
   // The model's inputs, in the order that predict() takes them.
   std::vector<std::string> input_names() const;
 
-  // The model's outputs for a batch of any size. Dimension 0 is the batch.
+  // The model's outputs for a batch of any size. Dimension 0 is the batch. The input of a graph
+  // model is a list of node numbers.
   std::vector<at::Tensor> predict(const std::vector<at::Tensor>& inputs);
 
  private:

@@ -9,6 +9,7 @@
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/config/load.h"
+#include "millrace/data/graph_batch.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
@@ -33,7 +34,17 @@ RunConfig config_of_given(RunConfig config, const Model& model) {
   return checked_config(config, WorkloadSource::kCaller);
 }
 
+void refuse_graph_model(const Model& model, const char* what) {
+  if (model.num_hops() > 0) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("a graph model cannot take {}; give the trainer a graph dataset, and "
+                            "call fit() and evaluate() without arguments",
+                            what));
+  }
+}
+
 Batch training_batch(const Batch& batch, const Model& model) {
+  refuse_graph_model(model, "single batches");
   if (!batch.target.defined() && model.converted == nullptr) {
     throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
   }
@@ -75,6 +86,7 @@ Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerO
 Trainer::Trainer(const RunConfig& config, Model model, const Batch& example,
                  TrainerOptions options) {
   check_model(model);
+  refuse_graph_model(model, "batches or streams");
   RunConfig own = config_of_given(config, model);
   model.kernels = own.train.kernels;
   model.out_of_core = own.train.out_of_core;
@@ -154,18 +166,27 @@ EvalEvent Trainer::evaluate() {
 
 EvalEvent Trainer::evaluate(const Dataset& dataset) {
   plan();
+  const DataSplits& own = impl_->run().data();
+  if (&dataset != own.test.get() && &dataset != own.train.get()) {
+    refuse_graph_model(impl_->run().model(), "another data set than its own");
+  }
   internal::check_dataset(&dataset, impl_->run().model(), "the data set");
   return unless_interrupted(impl_->guarded([&] { return impl_->loop().evaluate(dataset); }));
 }
 
 EvalEvent Trainer::evaluate(BatchStream& stream) {
+  plan();
+  refuse_graph_model(impl_->run().model(), "a stream");
   return unless_interrupted(impl_->guarded([&] { return impl_->loop().evaluate(stream); }));
 }
 
 at::Tensor Trainer::predict(const at::Tensor& inputs) { return predict_all({inputs}).front(); }
 
 Tensors Trainer::predict_all(const Tensors& inputs) {
-  plan();
+  if (plan().graph.is_full_graph()) {
+    const at::Tensor nodes = checked_nodes(*impl_->run().data().train->graph(), inputs);
+    return {impl_->guarded([&] { return impl_->loop().session().predict_nodes(nodes); })};
+  }
   BatchList batches =
       internal::prediction_batches(inputs, impl_->run().model(), impl_->run().config.train.batch);
   return impl_->guarded(

@@ -96,7 +96,8 @@ class Trainer {
   EvalEvent evaluate(const Dataset& dataset);
   EvalEvent evaluate(BatchStream& stream);
 
-  // The model's output in evaluation mode. Dimension 0 is the batch.
+  // The model's output in evaluation mode. Dimension 0 is the batch. The input of a graph model is
+  // a list of node numbers.
   at::Tensor predict(const at::Tensor& inputs);
   // The same for a model with several inputs or outputs.
   Tensors predict_all(const Tensors& inputs);

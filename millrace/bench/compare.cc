@@ -1,14 +1,16 @@
-// millrace compare: schedules side by side on one model, each predicted before it runs and measured
-// in turn with the others.
+// millrace compare: schedules or graph methods side by side on one model, each predicted before it
+// runs and measured in turn with the others.
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <cmath>
+#include <memory>
 #include <numeric>
 #include <optional>
 
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
+#include "millrace/config/graph_run.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/stop_signal.h"
 #include "millrace/schedule/registry.h"
@@ -47,6 +49,46 @@ std::vector<std::string> schedule_names(const std::string& list) {
     begin = comma + 1;
   }
   return names;
+}
+
+// The rows of a graph run are methods: by default its own, or all full-graph ones, whose steps are
+// alike.
+std::vector<std::string> method_names(const std::string& list, const ParallelConfig& parallel) {
+  if (list.empty() && !parallel.trains_full_graph()) {
+    return {to_string(parallel.graph)};
+  }
+  std::vector<std::string> names;
+  for (const std::string& part : split(list.empty() ? "partition,pipegcn,gnnpipe" : list, ',')) {
+    if (!find_graph_method(names.emplace_back(trim(part)))) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("--schedules: a graph run compares the methods {}, found {}",
+                              join(graph_method_names(), ", "), in_quotes(part)));
+    }
+  }
+  return names;
+}
+
+// Another method than the run's own gets the same workers, and its default layout and options.
+Row prepare_method_row(const std::string& name, RunConfig config, const PrepareOptions& options,
+                       const std::shared_ptr<Workload>& workload) {
+  Row row;
+  row.name = name;
+  ParallelConfig& parallel = config.parallel;
+  if (const GraphMethod method = *find_graph_method(name); method != parallel.graph) {
+    parallel.graph = method;
+    parallel.plan = ParallelConfig().plan;
+    parallel.stages.reset();
+    parallel.replicas.clear();
+    parallel.microbatch_size.reset();
+    parallel.microbatches = method == GraphMethod::kGnnPipe ? default_graph_chunks(parallel) : 1;
+    config.graph = {};
+  }
+  try {
+    row.job = prepare(config, options, workload);
+  } catch (const Error& error) {
+    row.refusal = error.message();
+  }
+  return row;
 }
 
 // The run's configuration under another schedule: the same workers, one stage on each where the
@@ -91,14 +133,30 @@ Row prepare_row(const std::string& name, const CompareArgs& args, const PrepareO
   return row;
 }
 
+std::vector<Row> prepare_rows(const CompareArgs& args, const PrepareOptions& options) {
+  const RunConfig config = read_run_config(args.run.config, args.run.set);
+  std::vector<Row> rows;
+  if (config.parallel.graph == GraphMethod::kNoGraph) {
+    for (const std::string& name : schedule_names(args.schedules)) {
+      rows.push_back(prepare_row(name, args, options));
+    }
+    return rows;
+  }
+  const std::vector<std::string> names = method_names(args.schedules, config.parallel);
+  const auto workload = std::make_shared<Workload>(load_workload(config));
+  for (const std::string& name : names) {
+    rows.push_back(prepare_method_row(name, config, options, workload));
+  }
+  return rows;
+}
+
 void measure(Row& row) {
   const ResolvedRun& job = *row.job;
-  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed,
-                          job.config.train.drop_last);
-  row.steps = std::min(row.steps, order.steps_per_epoch());
   Session session(session_setup(job));
+  const auto source = session.source(*job.data().train);
+  row.steps = std::min(row.steps, source->max_steps(0));
   const Callback hooks{.on_step = [&row](const StepEvent& event) { row.loss = event.loss; }};
-  session.train(*job.data().train, order, 0, 0, row.steps, hooks);
+  session.train(*source, 0, row.steps, hooks);
   const Trace trace = session.trace();
   row.measured_s.push_back(trace.step_s);
   double bytes = 0;
@@ -107,7 +165,8 @@ void measure(Row& row) {
   for (const RankTrace& rank : recorded.ranks) {
     skipped = rank.gap ? rank.gap->steps : skipped;
     for (const TraceEvent& event : rank.events) {
-      bytes += is_receive(event.action.kind) ? 0.0 : static_cast<double>(event.bytes);
+      const bool receives = is_receive(event.action.kind) || is_halo_receive(event.action.kind);
+      bytes += receives ? 0.0 : static_cast<double>(event.bytes);
     }
   }
   double busy_s = 0;
@@ -122,13 +181,12 @@ void measure(Row& row) {
 // A run of its own, since the measuring costs time.
 void measure_stash(Row& row) {
   const ResolvedRun& job = *row.job;
-  const SampleOrder order(job.data().train->size(), job.config.train.batch, job.config.train.seed,
-                          job.config.train.drop_last);
   SessionSetup setup = session_setup(job);
   setup.measures_stash = true;
   Session session(setup);
   const int64_t steps = job.plan.num_used_ranks() + 2;
-  session.train(*job.data().train, order, 0, 0, std::min(steps, order.steps_per_epoch()), {});
+  const auto source = session.source(*job.data().train);
+  session.train(*source, 0, std::min(steps, source->max_steps(0)), {});
   for (int rank = 0; rank < job.plan.workers; ++rank) {
     if (!job.plan.stages_of_rank(rank).empty()) {
       row.stash_bytes = std::max(row.stash_bytes, session.worker(rank).peak_stash_bytes());
@@ -234,15 +292,13 @@ std::string table_of(const std::vector<Row>& rows) {
 }  // namespace
 
 int run_compare(const CompareArgs& args, Output& output) {
-  const std::vector<std::string> names = schedule_names(args.schedules);
   PrepareOptions options{
       .cache_dir = default_cache_dir(), .fresh = args.run.fresh, .callback = stop_on_signals()};
   options.callback.append(print_progress(output));
-  std::vector<Row> rows;
-  for (const std::string& name : names) {
-    rows.push_back(prepare_row(name, args, options));
-    if (rows.back().job) {
-      rows.back().steps = steps_of(rows.back(), args);
+  std::vector<Row> rows = prepare_rows(args, options);
+  for (Row& row : rows) {
+    if (row.job) {
+      row.steps = steps_of(row, args);
     }
   }
   for (int round = 0; round <= args.repeats; ++round) {

@@ -40,6 +40,11 @@ struct EvalEvent {
   int64_t samples = 0;
   int64_t predictions =
       0;  // samples, or their positions where each has a class: what accuracy is of
+  struct Validation {
+    double loss;
+    double accuracy;
+  };
+  std::optional<Validation> validation{};  // of a graph that has validation nodes
 };
 
 struct CheckpointEvent {

@@ -34,9 +34,12 @@ std::string describe(const EvalEvent& event) {
   if (event.predictions == 0) {
     return fmt::format("after epoch {}: test loss {:.4f}", event.epoch, event.loss);
   }
-  return fmt::format("after epoch {}: test accuracy {:.2f}% ({} of {}), loss {:.4f}", event.epoch,
+  const std::string validation = event.validation ? fmt::format("; validation accuracy {:.2f}%",
+                                                                100 * event.validation->accuracy)
+                                                  : "";
+  return fmt::format("after epoch {}: test accuracy {:.2f}% ({} of {}), loss {:.4f}{}", event.epoch,
                      100 * event.accuracy, format_count(event.correct),
-                     format_count(event.predictions), event.loss);
+                     format_count(event.predictions), event.loss, validation);
 }
 
 std::string describe(const CheckpointEvent& event) {

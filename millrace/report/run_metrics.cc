@@ -50,6 +50,10 @@ Value to_value(const EvalEvent& event) {
   line.set("correct", Value::of(event.correct));
   line.set("predictions", Value::of(event.predictions));
   line.set("samples", Value::of(event.samples));
+  if (event.validation) {
+    line.set("validation_accuracy", Value::of(event.validation->accuracy));
+    line.set("validation_loss", finite_or_null(event.validation->loss));
+  }
   return line;
 }
 

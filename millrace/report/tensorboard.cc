@@ -152,6 +152,10 @@ Callback write_tensorboard(const std::string& run_dir, std::optional<int64_t> re
     if (event.predictions > 0) {
       summary += scalar_entry("test/accuracy", event.accuracy);
     }
+    if (event.validation) {
+      summary += scalar_entry("validation/loss", event.validation->loss);
+      summary += scalar_entry("validation/accuracy", event.validation->accuracy);
+    }
     file->write(event.step, bytes_field(kEventSummary, summary));
   };
   callback.on_recovery = [file](const RecoveryEvent& event) { file->start_at(event.step + 1); };

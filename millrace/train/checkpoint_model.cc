@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/heap.h"
+#include "millrace/data/graph_batch.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/runtime/team.h"
@@ -77,6 +78,29 @@ std::vector<Tensors> CheckpointModel::predict(BatchStream& stream) {
   return outputs;
 }
 
+std::vector<LossSums> CheckpointModel::evaluate_nodes(
+    const gnn::Graph& graph, const std::vector<std::span<const gnn::Node>>& splits) {
+  const Batch batch = whole_graph_batch(graph, model_);
+  const Tensors outputs = outputs_of(batch);
+  std::vector<LossSums> sums;
+  for (const std::span<const gnn::Node> nodes : splits) {
+    sums.push_back(split_loss(graph, *batch.blocks.front(), model_, outputs, nodes));
+  }
+  return sums;
+}
+
+at::Tensor CheckpointModel::predict_nodes(const gnn::Graph& graph, const at::Tensor& nodes) {
+  return outputs_of(whole_graph_batch(graph, model_)).front().index_select(0, nodes);
+}
+
+// Of one microbatch without a target.
+Tensors CheckpointModel::outputs_of(const Batch& batch) {
+  std::optional<Batch> left = batch;
+  std::vector<Tensors> outputs;
+  run([&left] { return std::exchange(left, std::nullopt); }, &outputs);
+  return std::move(outputs.front());
+}
+
 LossSums CheckpointModel::run(const NextMicrobatch& next, std::vector<Tensors>* outputs) {
   LossSums sums;
   const auto run_group = [&](std::size_t g, std::vector<Activations>& window) {
@@ -84,9 +108,9 @@ LossSums CheckpointModel::run(const NextMicrobatch& next, std::vector<Tensors>* 
     const LoadedGroup& group = load(stage);
     for (Activations& microbatch : window) {
       Stash stash;
-      Tensors made =
-          stage.forward({.training = false, .buffers = group.buffers}, microbatch.inputs_of(stage),
-                        group.weights, microbatch.batch().target, stash, sums);
+      Tensors made = stage.forward(
+          {.training = false, .buffers = group.buffers, .blocks = microbatch.batch().blocks},
+          microbatch.inputs_of(stage), group.weights, microbatch.batch().target, stash, sums);
       if (!stage.is_last()) {
         microbatch.add(stage, made);
       } else if (outputs != nullptr) {

@@ -5,6 +5,7 @@
 
 #include <functional>
 #include <optional>
+#include <span>
 #include <vector>
 
 #include "millrace/checkpoint/checkpoint.h"
@@ -29,6 +30,10 @@ class CheckpointModel {
   LossSums evaluate(const Dataset& dataset, int64_t batch);
   // The model's outputs for each microbatch of a stream without targets.
   std::vector<Tensors> predict(BatchStream& stream);
+  // Of a graph model, as in Session: each is one pass over the whole graph.
+  std::vector<LossSums> evaluate_nodes(const gnn::Graph& graph,
+                                       const std::vector<std::span<const gnn::Node>>& splits);
+  at::Tensor predict_nodes(const gnn::Graph& graph, const at::Tensor& nodes);
 
  private:
   struct LoadedGroup {
@@ -39,6 +44,7 @@ class CheckpointModel {
   using NextMicrobatch = std::function<std::optional<Batch>()>;
 
   LossSums run(const NextMicrobatch& next, std::vector<Tensors>* outputs);
+  Tensors outputs_of(const Batch& batch);
   std::vector<Activations> next_window(const NextMicrobatch& next) const;
   const LoadedGroup& load(const Stage& stage);
 

@@ -18,6 +18,7 @@
 #include "millrace/config/features.h"
 #include "millrace/model/split.h"
 #include "millrace/runtime/dealer.h"
+#include "millrace/runtime/partition_feed.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
@@ -35,13 +36,25 @@ constexpr double kLongWaitS = 10;
 // After the last step, until its report is here.
 constexpr double kReportS = 30;
 
-// Advances `loss_scale` to the next step's.
+// Where a segment that began at `start` is after `steps` steps. A stream's segment stays in its
+// epoch, whose length is only an estimate.
+RunPosition position_after(RunPosition start, int64_t steps, bool streamed) {
+  start.step += steps;
+  start.step_in_epoch += steps;
+  if (!streamed) {
+    start.epoch += start.step_in_epoch / start.steps_per_epoch;
+    start.step_in_epoch %= start.steps_per_epoch;
+  }
+  return start;
+}
+
+// Of the step that began at `start`. Advances `loss_scale` to the next step's.
 StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr,
                      const TrainConfig& config, LossScale& loss_scale) {
   StepEvent event;
-  event.step = start.step + sums.step + 1;
+  event.step = start.step + 1;
   event.epoch = start.epoch;
-  event.step_in_epoch = start.step_in_epoch + sums.step + 1;
+  event.step_in_epoch = start.step_in_epoch + 1;
   event.steps_in_epoch = start.steps_per_epoch;
   event.loss_sum = sums.sums.loss;
   event.samples = sums.sums.samples;
@@ -142,6 +155,9 @@ Session::Session(const SessionSetup& setup)
                     setup.pins_threads
                         ? internal::cpus_of_ranks(*world_, used_ranks, setup.plan.threads)
                         : std::map<int, std::vector<int>>());
+  if (setup.plan.graph.is_full_graph()) {
+    load_partitions();
+  }
   world_->exchange("", kPatienceS);  // clocks of several machines start as one
   const double origin_s = monotonic_s();
   run([&](int rank) {
@@ -164,6 +180,10 @@ Session::Session(const SessionSetup& setup)
       }
       std::sort(held.replicas.begin(), held.replicas.end());
       held.shard = setup_.plan.shard;
+      if (setup_.plan.graph.is_halo_stage(stage)) {
+        held.partition = &partitions_->partition(held.replica);
+        held.partition_ranks = ranks;
+      }
       if (emulation_) {
         held.unit_bytes = std::llround(kShardUnitBytes *
                                        emulation_->parameter_scale(stage, setup_.model->dtype()));
@@ -192,6 +212,7 @@ Session::Session(const SessionSetup& setup)
       worker.node_of_rank.push_back(world_->process_of(other));
     }
     worker.train = setup_.train;
+    worker.graph = setup_.plan.graph;
     worker.seed = setup_.train.seed;
     const auto r = static_cast<std::size_t>(rank);
     worker.computes_on = streams_[r].device();
@@ -251,20 +272,32 @@ const Worker& Session::worker(int rank) const {
   return *workers_.at(static_cast<std::size_t>(rank));
 }
 
-int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t epoch,
-                       int64_t first_step, int64_t num_steps, const Callback& callback,
-                       UpdateObserver* observer) {
+int64_t Session::train(const BatchSource& source, int64_t first_step, int64_t num_steps,
+                       const Callback& callback, UpdateObserver* observer) {
   if (num_steps <= 0) {
     return 0;
   }
-  const std::unique_ptr<Dataset> augmented = dataset.in_epoch(setup_.train.seed, epoch);
-  const DatasetFeed feed(augmented ? *augmented : dataset, order.shared_epoch(epoch),
-                         setup_.train.batch, first_step, num_parts(), setup_.model->dtype(),
-                         setup_.model);
-  const int64_t steps_per_epoch = order.steps_per_epoch();
-  return train_steps(feed, nullptr,
-                     {epoch * steps_per_epoch + first_step, epoch, first_step, steps_per_epoch},
+  const std::shared_ptr<const Feed> feed = source.feed(first_step, num_parts());
+  const int64_t steps_per_epoch = source.steps_per_epoch();
+  return train_steps(*feed, nullptr,
+                     position_after({.steps_per_epoch = steps_per_epoch}, first_step, false),
                      num_steps, LrSchedule(setup_.train, steps_per_epoch), callback, observer);
+}
+
+int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t epoch,
+                       int64_t first_step, int64_t num_steps, const Callback& callback,
+                       UpdateObserver* observer) {
+  if (setup_.plan.graph.method != GraphMethod::kNoGraph) {
+    throw Error(ErrorCode::kUnsupported,
+                "this command trains on independent samples, not on a graph; use `millrace train` "
+                "or `millrace compare`")
+        .at_key("parallel.graph");
+  }
+  if (first_step >= order.steps_per_epoch()) {
+    return 0;
+  }
+  return train(DatasetSource(dataset, order, setup_.train.batch, setup_.train.seed, *setup_.model),
+               epoch * order.steps_per_epoch() + first_step, num_steps, callback, observer);
 }
 
 int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
@@ -356,7 +389,8 @@ std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard
         ++reported;
         if (!failure) {
           const double lr = step_settings(segment, step->step, setup_.train.lr).lr;
-          callback.on_step(step_event(*step, position, lr, setup_.train, loss_scale));
+          const RunPosition start = position_after(position, step->step, stream != nullptr);
+          callback.on_step(step_event(*step, start, lr, setup_.train, loss_scale));
           if (callback.should_stop()) {
             coordination_->request_stop();
           }

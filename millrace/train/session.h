@@ -12,6 +12,7 @@
 #include <memory>
 #include <optional>
 #include <set>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -25,8 +26,10 @@
 #include "millrace/core/trace.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
+#include "millrace/gnn/layout.h"
 #include "millrace/model/device.h"
 #include "millrace/model/model.h"
+#include "millrace/runtime/batch_source.h"
 #include "millrace/runtime/stream_feed.h"
 #include "millrace/runtime/team.h"
 #include "millrace/runtime/worker.h"
@@ -35,6 +38,8 @@
 #include "millrace/train/state_transfer.h"
 
 namespace millrace {
+
+class LocalPartitions;  // runtime/partition_feed.h
 
 struct SessionSetup {
   const Model* model = nullptr;  // outlives the session
@@ -53,6 +58,10 @@ struct SessionSetup {
   // Called before every action of training, on its rank's thread, if set; for tests.
   std::function<void(int rank, const Action& action)> before_action{};
   bool pins_threads = false;  // where the ranks take all cores; equal in all processes
+  // Under a full-graph method. The graph outlives the session, which divides it if no division is
+  // given.
+  const gnn::Graph* graph = nullptr;
+  std::shared_ptr<const gnn::Division> division{};
 };
 
 // The setup that trains `model` under `plan` as `config` says. Every session of a configured run is
@@ -68,12 +77,12 @@ struct RunPosition {
 };
 
 // What replicas have beside the state that any layout can load: their own weights and optimizer
-// state where these differ, and what exchange rules keep (Rule::keep).
+// state where these differ, what exchange rules keep (Rule::keep), and embedding stores.
 struct ReplicaState {
   // Rule and options; layers, ranks and processes of the stages: equal where it can be loaded.
   Value layout = Value::map();
-  // Flat, by "stage0.replica1.part0/" and "weights", an optimizer's buffer, or "rule/" and what the
-  // rule calls it.
+  // Flat, by "stage0.replica1.part0/" and "weights", an optimizer's buffer, or "rule/" or
+  // "store/" and what the rule or the embedding store calls it.
   std::vector<NamedTensor> tensors;
 };
 
@@ -85,10 +94,16 @@ class Session {
   explicit Session(const SessionSetup& setup);
   ~Session();
 
-  // Trains steps [first_step, first_step + num_steps) of an epoch's order and drains. Returns the
-  // steps done, the same in all processes: fewer when a stop was requested in one of them, then a
-  // multiple of the replicas' rounds. Steps are told in the leading process only. Throws the first
-  // cause when a rank fails; the session is unusable afterwards.
+  // The batches that this session's plan takes from a training set, which must outlive the source.
+  std::unique_ptr<BatchSource> source(const Dataset& train) const;
+
+  // Trains the run's steps [first_step, first_step + num_steps), at most source.max_steps(), and
+  // drains. Returns the steps done, the same in all processes: fewer when a stop was requested in
+  // one of them, then a multiple of the replicas' rounds. Steps are told in the leading process
+  // only. Throws the first cause when a rank fails; the session is unusable afterwards.
+  int64_t train(const BatchSource& source, int64_t first_step, int64_t num_steps,
+                const Callback& callback, UpdateObserver* observer = nullptr);
+  // The same for steps of one epoch of independent samples, in a given order.
   int64_t train(const Dataset& dataset, const SampleOrder& order, int64_t epoch, int64_t first_step,
                 int64_t num_steps, const Callback& callback, UpdateObserver* observer = nullptr);
 
@@ -110,6 +125,14 @@ class Session {
 
   // The model's outputs for each microbatch of a stream without targets, in every process.
   std::vector<Tensors> predict(BatchStream& stream);
+
+  // Under a full-graph method these two take the place of evaluate() and predict(). Each is one
+  // exact pass over the graph, and leaves the embedding stores as they are. A split lists labelled
+  // nodes, ascending; `nodes` are from checked_nodes().
+  std::vector<LossSums> evaluate_nodes(const std::vector<std::span<const gnn::Node>>& splits);
+  at::Tensor predict_nodes(const at::Tensor& nodes);
+  // Whether the embedding stores carry rows from one step to the next.
+  bool keeps_stale_rows() const;
 
   // Collective: returns the logical OR of `flag` over all processes.
   bool all_reduce_or(bool flag);
@@ -168,6 +191,12 @@ class Session {
                        const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
   LossSums run_forward(const Model& model, BatchStream& stream,
                        const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
+  void load_partitions();
+  std::shared_ptr<const LocalPartitions> local_partitions(const gnn::Division& division) const;
+  using TakeOutputs =
+      std::function<void(std::size_t partition, const gnn::Block& block, const Tensors& outputs)>;
+  void forward_graph(const TakeOutputs& take);
+  std::string store_layout() const;
   LossSums sum_over_processes(const LossSums& own);
   void share_loss_scale();
   void report_stalls(const Callback& callback);
@@ -190,6 +219,8 @@ class Session {
   std::vector<int> ranks_;                                    // of this process, used ones
   std::vector<std::unique_ptr<Communicator>> communicators_;  // by rank; null when idle
   std::vector<DeviceStream> streams_;  // by rank; all of its work on the device runs there
+  std::shared_ptr<const LocalPartitions> partitions_;        // null without a full-graph method
+  std::shared_ptr<const LocalPartitions> whole_partitions_;  // of one chunk each, once evaluated
   std::vector<std::unique_ptr<Worker>> workers_;
   Team team_;
   LossScale loss_scale_{.scale = setup_.train.loss_scale};

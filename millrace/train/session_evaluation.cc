@@ -75,6 +75,7 @@ class Session::SettledWeights {
 LossSums Session::run_forward(const Model& model, const NextWindow& next_window,
                               const std::function<bool()>& stop_requested,
                               std::vector<Tensors>* outputs) {
+  MILLRACE_CHECK(partitions_ == nullptr, "a graph is evaluated by evaluate_nodes()");
   average_buffers();
   const SettledWeights settled(*this);
   LossSums total;

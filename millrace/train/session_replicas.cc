@@ -17,6 +17,7 @@ namespace {
 constexpr const char* kWeights = "weights";
 constexpr const char* kUpdates = "updates";
 constexpr const char* kRule = "rule/";
+constexpr const char* kStore = "store/";
 
 std::string prefix_of(int stage, int replica, int part) {
   return fmt::format("stage{}.replica{}.part{}/", stage, replica, part);
@@ -32,6 +33,36 @@ std::vector<std::pair<std::string, at::Tensor>> own_tensors(HeldStage& held) {
     own.emplace_back(kUpdates, held.optimizer->updates());
   }
   return own;
+}
+
+// Likewise of its embedding store; nothing if it has none.
+std::vector<std::pair<std::string, at::Tensor>> store_tensors(const HeldStage& held) {
+  if (held.halo == nullptr) {
+    return {};
+  }
+  std::vector<std::pair<std::string, at::Tensor>> all = held.halo->store().state();
+  for (auto& entry : all) {
+    entry.first.insert(0, kStore);
+  }
+  return all;
+}
+
+// Leaves the tensor as it is if nothing was saved under its name.
+void load_saved(const std::map<std::string, at::Tensor>& saved, const std::string& name,
+                const at::Tensor& tensor) {
+  const auto found = saved.find(name);
+  if (found == saved.end()) {
+    return;
+  }
+  if (!found->second.sizes().equals(tensor.sizes()) ||
+      found->second.scalar_type() != tensor.scalar_type()) {
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("{} has a different shape or dtype than in this run; use another checkpoint",
+                    name))
+        .in_file(kReplicaTensorsFile);
+  }
+  tensor.copy_(found->second);
 }
 
 }  // namespace
@@ -60,17 +91,21 @@ Value Session::replica_layout() const {
     one.set("processes", std::move(processes));
     stages.push(std::move(one));
   }
+  if (keeps_stale_rows()) {
+    layout.set("stores", Value::of(store_layout()));
+  }
   return layout;
 }
 
-// Replicas with an exchange that are here.
+// Replicas with an exchange or an embedding store that are here.
 void Session::visit_replicas(const std::function<void(const std::string& prefix, int rank,
                                                       int stage, HeldStage& held)>& visit) {
   for (int stage = 0; stage < setup_.plan.num_stages(); ++stage) {
     for (int replica = 0; replica < num_replicas(stage); ++replica) {
       for (int part = 0; part < setup_.plan.split_parts; ++part) {
         const int rank = rank_of(stage, replica, part);
-        if (is_here(rank) && held(stage, replica, part).exchange != nullptr) {
+        if (is_here(rank) && (held(stage, replica, part).exchange != nullptr ||
+                              held(stage, replica, part).halo != nullptr)) {
           streams_[static_cast<std::size_t>(rank)].run([&] {
             visit(prefix_of(stage, replica, part), rank, stage, held(stage, replica, part));
           });
@@ -84,6 +119,14 @@ ReplicaState Session::replica_state() {
   const std::map<std::pair<int, int>, at::Tensor> settled = settle();
   std::vector<NamedTensor> own;
   visit_replicas([&](const std::string& prefix, int rank, int stage, HeldStage& held) {
+    if (keeps_stale_rows()) {
+      for (const auto& [name, tensor] : store_tensors(held)) {
+        own.push_back({prefix + name, "", tensor});
+      }
+    }
+    if (held.exchange == nullptr) {
+      return;
+    }
     const auto agreed = settled.find({rank, stage});
     for (const auto& [name, tensor] : own_tensors(held)) {
       // Weights that all agree on, and what is equal on all, are in the checkpoint already.
@@ -120,21 +163,14 @@ bool Session::load_replicas(const ReplicaState& state) {
     saved[tensor.name] = tensor.tensor;
   }
   visit_replicas([&](const std::string& prefix, int /*rank*/, int /*stage*/, HeldStage& held) {
+    for (const auto& [name, tensor] : store_tensors(held)) {
+      load_saved(saved, prefix + name, tensor);
+    }
+    if (held.exchange == nullptr) {
+      return;
+    }
     for (const auto& [name, tensor] : own_tensors(held)) {
-      const auto found = saved.find(prefix + name);
-      if (found == saved.end()) {
-        continue;
-      }
-      if (!found->second.sizes().equals(tensor.sizes()) ||
-          found->second.scalar_type() != tensor.scalar_type()) {
-        throw Error(
-            ErrorCode::kBadFile,
-            fmt::format(
-                "{} has a different shape or dtype than in this run; use another checkpoint",
-                prefix + name))
-            .in_file(kReplicaTensorsFile);
-      }
-      tensor.copy_(found->second);
+      load_saved(saved, prefix + name, tensor);
     }
     KeptTensors kept;
     const std::string rule = prefix + kRule;

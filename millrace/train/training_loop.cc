@@ -44,22 +44,30 @@ EvalEvent eval_event(const LossSums& sums, int64_t epoch, int64_t step) {
   return event;
 }
 
+EvalEvent eval_event(const LossSums& sums, const LossSums& validation, int64_t epoch,
+                     int64_t step) {
+  EvalEvent event = eval_event(sums, epoch, step);
+  if (validation.samples > 0) {
+    const EvalEvent other = eval_event(validation, epoch, step);
+    event.validation = EvalEvent::Validation{other.loss, other.accuracy};
+  }
+  return event;
+}
+
 TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callback,
                            RecoveryHooks hooks)
     : run_(std::move(run)),
       world_(world),
       callback_(callback),
       hooks_(std::move(hooks)),
-      order_(run_.data().train->size(), run_.config.train.batch, run_.config.train.seed,
-             run_.config.train.drop_last && !run_.workload->streamed),
-      session_(std::make_unique<Session>(session_setup(run_, world))),
       time_scale_(run_.emulation ? run_.emulation->time_scale : 1),
       speed_(time_scale_) {
+  start_session(session_setup(run_, world));
   session_->load(run_.workload->initial);
   release_mapped_memory();  // frozen weights of other ranks' layers, which the profiler has read
-  position_.steps_per_epoch = streamed() ? 0 : order_.steps_per_epoch();
+  position_.steps_per_epoch = streamed() ? 0 : source_->steps_per_epoch();
   total_steps_ = streamed() ? run_.config.train.max_steps.value_or(0)
-                            : total_steps(run_.config.train, order_.steps_per_epoch());
+                            : total_steps(run_.config.train, position_.steps_per_epoch);
 }
 
 bool TrainingLoop::is_finished(const EpochStreams* streams) const {
@@ -115,7 +123,7 @@ void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* st
     if (streams != nullptr) {
       train_stream_epoch(streams->train, run_dir);
     } else {
-      train_dataset_segment();
+      train_source_segment();
       replicate(false);
     }
     // Saving comes first, so that an evaluation that fails loses no training.
@@ -180,12 +188,29 @@ double TrainingLoop::run_step(const StepInput& input, Callback callback, UpdateO
 std::optional<EvalEvent> TrainingLoop::evaluate(const Dataset& dataset) {
   callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
   stopped_ = false;
+  if (run_.plan.graph.is_full_graph()) {
+    return evaluate_graph(dataset);
+  }
   const LossSums sums =
       session_->evaluate(dataset, run_.config.train.batch, [this] { return agree_to_stop(); });
   if (sums.samples != dataset.size()) {
     return std::nullopt;
   }
   const EvalEvent event = eval_event(sums, position_.epoch, position_.step);
+  callback_.on_eval(event);
+  return event;
+}
+
+// `dataset` is the run's test or training set.
+std::optional<EvalEvent> TrainingLoop::evaluate_graph(const Dataset& dataset) {
+  if (agree_to_stop()) {
+    return std::nullopt;
+  }
+  const gnn::Graph& graph = *dataset.graph();
+  const std::span<const gnn::Node> nodes =
+      &dataset == run_.data().test.get() ? graph.test : graph.train;
+  const std::vector<LossSums> sums = session_->evaluate_nodes({nodes, std::span(graph.validation)});
+  const EvalEvent event = eval_event(sums[0], sums[1], position_.epoch, position_.step);
   callback_.on_eval(event);
   return event;
 }
@@ -240,13 +265,21 @@ LrSchedule TrainingLoop::lr_schedule() const {
   return {config, config.max_steps.value_or(std::numeric_limits<int32_t>::max())};
 }
 
+void TrainingLoop::start_session(const SessionSetup& setup) {
+  source_.reset();  // it may hold the partitions of the previous session
+  session_ = std::make_unique<Session>(setup);
+  if (!streamed()) {
+    source_ = session_->source(*run_.data().train);
+  }
+}
+
 // Only one session may listen to the other processes.
 void TrainingLoop::restart_session(const SessionSetup& setup, std::vector<StatePiece> state) {
   const TransientMemory transient;
   const LossScale loss_scale = session_->loss_scale();
   session_.reset();
   release_cached_memory(compute_device(setup.train.device, 0));  // of all devices
-  session_ = std::make_unique<Session>(setup);
+  start_session(setup);
   session_->set_loss_scale(loss_scale);
   load_pieces(*session_, std::move(state));
 }
@@ -308,13 +341,20 @@ void TrainingLoop::report_step(StepEvent event) {
   }
 }
 
-// Trains to the end of the epoch or the run, or to the next checkpoint, snapshot or replanning, and
-// drains.
-void TrainingLoop::train_dataset_segment() {
-  const int64_t steps = begin_segment(
-      std::min(order_.steps_per_epoch() - position_.step_in_epoch, total_steps_ - position_.step));
-  end_segment(session_->train(*run_.data().train, order_, position_.epoch, position_.step_in_epoch,
-                              steps, segment_callback()));
+// Trains as far as one feed goes, or to the end of the run or the next evaluation, checkpoint,
+// snapshot or replanning, and drains.
+void TrainingLoop::train_source_segment() {
+  const TrainConfig& config = run_.config.train;
+  int64_t steps = std::min(source_->max_steps(position_.step), total_steps_ - position_.step);
+  for (const int64_t interval : {config.eval_every_epochs, config.checkpoint_every_epochs}) {
+    if (interval > 0) {
+      // At most `steps`, so that the product cannot overflow.
+      const int64_t epochs = std::min(interval - position_.epoch % interval, steps);
+      steps = std::min(steps, epochs * position_.steps_per_epoch - position_.step_in_epoch);
+    }
+  }
+  steps = begin_segment(steps);
+  end_segment(session_->train(*source_, position_.step, steps, segment_callback()));
 }
 
 // Trains to the end of the epoch, or until the run ends or is stopped.

@@ -27,6 +27,9 @@ struct TrainResult {
 // Accuracy and mean loss from the sums of an evaluation.
 EvalEvent eval_event(const LossSums& sums, int64_t epoch, int64_t step);
 
+// The same for a graph, with the sums of its validation nodes, which may be none.
+EvalEvent eval_event(const LossSums& sums, const LossSums& validation, int64_t epoch, int64_t step);
+
 // The data of a run whose workload is `streamed`.
 struct EpochStreams {
   BatchStream& train;
@@ -85,6 +88,7 @@ class TrainingLoop {
   void advance(int64_t steps);
   bool reached_last_step() const;
   LrSchedule lr_schedule() const;
+  void start_session(const SessionSetup& setup);
   void restart_session(const SessionSetup& setup, std::vector<StatePiece> state);
   double run_step(const StepInput& input, Callback callback, UpdateObserver* observer);
   // Whether something that happens every `epochs` epochs is due now.
@@ -98,7 +102,8 @@ class TrainingLoop {
   Callback segment_callback();
   void run_epochs(const std::string& run_dir, const EpochStreams* streams, TrainResult& result);
   void evaluate_test_set(const EpochStreams* streams, TrainResult& result);
-  void train_dataset_segment();
+  std::optional<EvalEvent> evaluate_graph(const Dataset& dataset);
+  void train_source_segment();
   void train_stream_epoch(BatchStream& stream, const std::string& run_dir);
   void check_stream(BatchStream& stream);
   bool save_time_has_come() const;
@@ -124,9 +129,9 @@ class TrainingLoop {
   World* world_;
   const Callback& callback_;
   RecoveryHooks hooks_;
-  SampleOrder order_;
   std::unique_ptr<Session> session_;
-  double time_scale_;  // real seconds per emulated second; 1 without emulation
+  std::unique_ptr<BatchSource> source_;  // of the session; null for streams
+  double time_scale_;                    // real seconds per emulated second; 1 without emulation
   Speedometer speed_;
   int64_t total_steps_ = 0;  // 0: unknown
   RunPosition position_;

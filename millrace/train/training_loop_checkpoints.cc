@@ -21,7 +21,12 @@ std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/chec
 std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
   const CheckpointManifest& manifest = point.manifest;
   std::vector<std::string> notes;
-  if (!load_session(*session_, point)) {
+  const bool fits = load_session(*session_, point);
+  if (session_->keeps_stale_rows() && (!fits || manifest.replica_tensors.empty())) {
+    notes.emplace_back(
+        "the checkpoint has no embedding stores of this graph method and layout: stale embeddings "
+        "and gradients start from zero");
+  } else if (!fits) {
     notes.emplace_back(
         "the checkpoint's per-replica state is of another rule or layout: all replicas start from "
         "the consensus weights");
@@ -144,7 +149,7 @@ void TrainingLoop::save(const std::string& run_dir) {
   manifest.epoch = position_.epoch;
   manifest.step_in_epoch = position_.step_in_epoch;
   manifest.batch = config.batch;
-  manifest.samples = streamed() ? 0 : order_.num_samples();
+  manifest.samples = streamed() ? 0 : run_.data().train->size();
   manifest.seed = config.seed;
   manifest.optimizer = config.optimizer;
   manifest.identity = run_.identity;

@@ -57,7 +57,7 @@ void TrainingLoop::continue_on(Survivors survivors, const Error& failure) {
   world_ = survivors.world;
   survivors.run.identity = run_.identity;
   run_ = std::move(survivors.run);
-  session_ = std::make_unique<Session>(session_setup(run_, world_));
+  start_session(session_setup(run_, world_));
   // A timeout that comes back at the same step would come back for ever.
   if (session_->all_reduce_or(session_->world().leads() && lost_nobody &&
                               reached <= recovered_at_)) {
@@ -70,13 +70,8 @@ void TrainingLoop::continue_on(Survivors survivors, const Error& failure) {
                             "global_replication_steps, or resume from the last checkpoint",
                             survivors.cause));
   }
-  const auto samples_until = [this](int64_t step) {
-    const int64_t last = order_.steps_per_epoch() - 1;
-    return step / order_.steps_per_epoch() * (order_.step_begin(last) + order_.step_size(last)) +
-           order_.step_begin(step % order_.steps_per_epoch());
-  };
   if (session_->world().leads()) {
-    samples_ -= samples_until(reached) - samples_until(restored->step);
+    samples_ -= source_->samples_before(reached) - source_->samples_before(restored->step);
   }
   position_ = *restored;
   plan_step_ = reported_step_ = position_.step;

@@ -8,6 +8,7 @@
 #include "millrace/checkpoint/resume.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/between_processes.h"
+#include "millrace/train/graph_config.h"
 #include "millrace/train/identity.h"
 
 namespace millrace::internal {
@@ -124,6 +125,7 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   Workload& workload = *setup.workload;
   setup.config.train.dtype = dtype_name(workload.model.dtype());
+  settle_graph_config(setup.config, workload);
   workload.initial = std::move(setup.optimizer_state);
   check_replication(setup, workload.streamed);
   if (world != nullptr && workload.model.converted != nullptr) {

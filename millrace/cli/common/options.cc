@@ -418,7 +418,8 @@ class Parser {
     add_run(compare, options_.compare.run);
     compare
         .text("--schedules", options_.compare.schedules, "A,B",
-              "schedules to compare; default: all in `millrace list schedules`")
+              "schedules to compare, or graph methods for a graph run; default: all in `millrace "
+              "list schedules`")
         .count("--steps", options_.compare.steps,
                "steps per measurement; default: enough for about one second")
         .count("--repeats", options_.compare.repeats, "measurements per schedule, interleaved");

@@ -30,6 +30,10 @@ int run_eval(const EvalArgs& args, Output& output) {
   output.text(fmt::format("{} at step {}: test accuracy {:.2f}% ({} of {}), loss {:.4f}\n",
                           checkpoint, event.step, 100 * event.accuracy, format_count(event.correct),
                           format_count(event.predictions), event.loss));
+  if (event.validation) {
+    output.text(fmt::format("validation accuracy {:.2f}%, loss {:.4f}\n",
+                            100 * event.validation->accuracy, event.validation->loss));
+  }
   return 0;
 }
 

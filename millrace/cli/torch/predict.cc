@@ -44,6 +44,11 @@ Tensors read_inputs(const Predictor& predictor, const std::string& file) {
   Tensors inputs;
   if (file.ends_with(".safetensors")) {
     inputs = read_named_inputs(file, predictor.input_names());
+  } else if (predictor.config().parallel.graph != GraphMethod::kNoGraph) {
+    throw Error(ErrorCode::kUnsupported,
+                "a graph model predicts for nodes of its graph; pass their numbers as the tensor "
+                "\"nodes\" of a .safetensors file")
+        .in_file(file);
   } else if (dataset != nullptr) {
     inputs = {dataset->read_input(file)};
   } else {
