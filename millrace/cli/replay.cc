@@ -159,6 +159,12 @@ std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, i
 }
 
 Answer make_answer(const Run& run, const ReplayArgs& args) {
+  if (run.plan.graph.is_full_graph()) {
+    throw Error(ErrorCode::kUnsupported,
+                "full-graph runs cannot be replayed, because a trace does not name the peers of a "
+                "halo exchange; `millrace report` shows their timeline and waits")
+        .in_file(run.dir);
+  }
   Answer answer;
   // Before the work, so that a wrong key is told at once.
   std::vector<WhatIf> what_ifs;

@@ -18,7 +18,7 @@ struct KindName {
   const char* name;
 };
 
-constexpr std::array<KindName, 13> kKinds = {{
+constexpr std::array<KindName, 17> kKinds = {{
     {ActionKind::kForward, "F"},
     {ActionKind::kBackward, "B"},
     {ActionKind::kInputGradient, "I"},
@@ -32,6 +32,10 @@ constexpr std::array<KindName, 13> kKinds = {{
     {ActionKind::kStep, "STEP"},
     {ActionKind::kGather, "GATHER"},
     {ActionKind::kFree, "FREE"},
+    {ActionKind::kSendHaloForward, "SEND_HF"},
+    {ActionKind::kReceiveHaloForward, "RECV_HF"},
+    {ActionKind::kSendHaloBackward, "SEND_HB"},
+    {ActionKind::kReceiveHaloBackward, "RECV_HB"},
 }};
 
 // Reads one action from the left; every failure says what stood where.
@@ -43,8 +47,8 @@ class Parser {
     Action action;
     action.stage = number<int32_t>("a stage number");
     action.kind = kind();
-    const bool must_have =
-        is_compute(action.kind) || is_send(action.kind) || is_receive(action.kind);
+    const bool must_have = is_compute(action.kind) || is_send(action.kind) ||
+                           is_receive(action.kind) || is_halo(action.kind);
     if (must_have || starts_with_digit()) {
       action.first = number<int64_t>("a microbatch number");
       action.last = action.first;
@@ -174,6 +178,20 @@ bool is_send(ActionKind kind) {
 
 bool is_receive(ActionKind kind) {
   return kind == ActionKind::kReceiveForward || kind == ActionKind::kReceiveBackward;
+}
+
+bool is_halo_send(ActionKind kind) {
+  return kind == ActionKind::kSendHaloForward || kind == ActionKind::kSendHaloBackward;
+}
+
+bool is_halo_receive(ActionKind kind) {
+  return kind == ActionKind::kReceiveHaloForward || kind == ActionKind::kReceiveHaloBackward;
+}
+
+bool is_halo(ActionKind kind) { return is_halo_send(kind) || is_halo_receive(kind); }
+
+bool is_forward_halo(ActionKind kind) {
+  return kind == ActionKind::kSendHaloForward || kind == ActionKind::kReceiveHaloForward;
 }
 
 const char* to_string(ActionKind kind) {

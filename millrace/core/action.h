@@ -23,6 +23,11 @@ enum class ActionKind : uint8_t {
   kStep,             // STEP: the optimizer's update; makes a weight version
   kGather,           // GATHER: the stage's replicas join their shards of its weights
   kFree,             // FREE: each keeps its own shard of them only
+  // Between the replicas of a stage of a graph network; see millrace/schedule/halo.h.
+  kSendHaloForward,      // SEND_HF: a chunk's boundary input rows, to every replica that uses them
+  kReceiveHaloForward,   // RECV_HF
+  kSendHaloBackward,     // SEND_HB: the gradients of halo rows, to their owners
+  kReceiveHaloBackward,  // RECV_HB
 };
 
 inline constexpr int64_t kNone = -1;
@@ -32,7 +37,7 @@ inline constexpr int64_t kNone = -1;
 // 2STEP@4 makes version 4. REDUCE, NORM and STEP may carry the microbatches whose gradients they
 // apply (2STEP0-3@1), GATHER and FREE those whose actions need the weights. A message goes to, or
 // comes from, the next stage of its direction, unless another one is named: 2SEND_F0>1:5 goes to
-// stage 5 on rank 1.
+// stage 5 on rank 1. Halo actions name no peer: 2SEND_HF0, 2RECV_HF0, 2SEND_HB0, 2RECV_HB0.
 struct Action {
   ActionKind kind = ActionKind::kForward;
   int32_t stage = 0;
@@ -50,9 +55,13 @@ struct Action {
 
 // The stage next to `stage` that a message of this kind goes to or comes from.
 int32_t next_stage(ActionKind kind, int32_t stage);
-bool is_compute(ActionKind kind);  // F, B, I, W
-bool is_send(ActionKind kind);
-bool is_receive(ActionKind kind);
+bool is_compute(ActionKind kind);        // F, B, I, W
+bool is_send(ActionKind kind);           // SEND_F, SEND_B
+bool is_receive(ActionKind kind);        // RECV_F, RECV_B
+bool is_halo_send(ActionKind kind);      // SEND_HF, SEND_HB
+bool is_halo_receive(ActionKind kind);   // RECV_HF, RECV_HB
+bool is_halo(ActionKind kind);           // any of these four
+bool is_forward_halo(ActionKind kind);   // SEND_HF, RECV_HF
 const char* to_string(ActionKind kind);  // "F", "SEND_F", ...
 
 std::string to_string(const Action& action);

@@ -96,6 +96,30 @@ const std::vector<Constraint>& constraints() {
        "set device = \"cpu\", or remove out_of_core"},
       {kOutOfCore, kLibtorchKernels, "train.out_of_core", "the tiles run on Millrace's kernel",
        "set kernels = \"auto\", or remove out_of_core"},
+      {kGraphNetwork, kMixedPrecision, "train.precision",
+       "the aggregation kernels are float32 and float64", "set precision = \"full\""},
+      {kGraphNetwork, kGpu, "train.device", "the aggregation kernels run on the CPU",
+       "set device = \"cpu\""},
+      {kGraphNetwork, kOutOfCore, "train.out_of_core", "graph layers do not multiply in tiles",
+       "remove out_of_core"},
+      {kGraphNetwork, kTensorParallel, "parallel.split", "graph layers cannot be split",
+       "set split = \"none\""},
+      {kGraphNetwork, kSharding, "parallel.shard",
+       "its memory goes to the nodes' rows, which ZeRO does not divide",
+       "set shard = \"none\", and use more workers"},
+      {kGraphNetwork, kLoadBalancing, "parallel.deal",
+       "each replica works on the nodes of its own partition", "set deal = \"fixed\""},
+      {kGraphNetwork, kReplan, "parallel.replan", "the graph is partitioned once, before training",
+       "set replan = \"never\""},
+      {kGraphNetwork, kPlanFile, "parallel.plan",
+       "its stages follow from the model's aggregating layers",
+       "remove plan, and set stages and replicas"},
+      {kFullGraph, kRuleOtherThanBsp, "parallel.rule",
+       "the partitions compute parts of one gradient, so they need the same weights",
+       "set rule = \"bsp\""},
+      {kFullGraph, kStateReplication, "parallel.graph",
+       "survivors cannot take over a lost partition's embedding stores",
+       "set chain_replication_steps and global_replication_steps to 0, and use max_restarts"},
   };
   return table;
 }
@@ -174,6 +198,12 @@ std::string describe(Feature feature) {
       return "a GPU";
     case Feature::kLibtorchKernels:
       return "libtorch's kernels";
+    case Feature::kGraphNetwork:
+      return "a graph network";
+    case Feature::kFullGraph:
+      return "full-graph training";
+    case Feature::kStateReplication:
+      return "replicating state in memory";
   }
   return "";
 }

@@ -48,6 +48,9 @@ enum class Feature {
   kOutOfCore,
   kGpu,
   kLibtorchKernels,
+  kGraphNetwork,
+  kFullGraph,
+  kStateReplication,
 };
 
 // The features that a run has, each with the setting that causes it, such as `schedule = "gpipe"`.

@@ -139,6 +139,19 @@ std::string describe_ranks(std::vector<int> ranks) {
   return (ranks.size() == 1 ? "rank " : "ranks ") + join(parts, ", ");
 }
 
+// The plan's stages, of which consecutive ones on the same ranks count as one.
+std::vector<PlanStage> joined_by_ranks(const Plan& plan) {
+  std::vector<PlanStage> joined;
+  for (const PlanStage& stage : plan.stages) {
+    if (joined.empty() || joined.back().ranks != stage.ranks) {
+      joined.push_back({.layers = {}, .ranks = stage.ranks});
+    }
+    std::vector<std::string>& layers = joined.back().layers;
+    layers.insert(layers.end(), stage.layers.begin(), stage.layers.end());
+  }
+  return joined;
+}
+
 // Collects findings of check_plan while walking the stages' layers against the model's.
 class Checker {
  public:
@@ -412,6 +425,9 @@ Plan plan_from(const Document& document) {
   if (reader.raw("kernels") != nullptr) {
     plan.kernels = kernel_choices_from(reader.object("kernels"));
   }
+  if (reader.has("graph")) {
+    plan.graph = graph_plan_from(reader.object("graph"));
+  }
   // `millrace plan --json` prints these two beside the plan; what it printed can be read back.
   reader.raw("simulated_step_s");
   reader.raw("simulation");
@@ -491,6 +507,9 @@ Value to_value(const Plan& plan) {
   if (plan.kernels) {
     root.set("kernels", to_value(*plan.kernels));
   }
+  if (plan.graph.method != GraphMethod::kNoGraph) {
+    root.set("graph", to_value(plan.graph));
+  }
   return root;
 }
 
@@ -519,7 +538,7 @@ void check_plan(const Plan& plan, const std::vector<std::string>& model_layers,
 
 std::string describe(const Plan& plan) {
   std::vector<std::string> parts;
-  for (const PlanStage& stage : plan.stages) {
+  for (const PlanStage& stage : plan.graph.is_full_graph() ? joined_by_ranks(plan) : plan.stages) {
     std::string layers = stage.layers.empty() ? "(no layers)" : stage.layers.front();
     if (stage.layers.size() > 1) {
       layers += ".." + stage.layers.back();

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
+#include "millrace/core/graph_plan.h"
 #include "millrace/core/kernel_choices.h"
 #include "millrace/core/profile.h"
 
@@ -98,6 +99,7 @@ struct Plan {
   std::vector<std::string> notes;  // the planner's, on how far its answer holds
   // Of a float32 run on the CPU. A plan without them runs with the default schedules.
   std::optional<KernelChoices> kernels{};
+  GraphPlan graph{};
 
   int num_stages() const { return static_cast<int>(stages.size()); }
   int num_used_ranks() const;

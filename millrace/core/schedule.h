@@ -68,6 +68,7 @@ struct LoweredSchedule {
   int64_t round_steps = 1;
   Shard shard = Shard::kNothing;
   int split_parts = 1;  // as the plan's
+  GraphPlan graph{};    // as the plan's
 
   // The replica that the rank holds, or holds a part of; -1 when it does not hold the stage.
   int replica_of(int rank, int stage) const;

@@ -284,6 +284,11 @@ std::string describe_step_range(const Trace& trace) {
 }
 
 std::string describe_stages(const std::vector<int>& stages) {
+  constexpr int kMostListed = 8;
+  const auto count = static_cast<int64_t>(stages.size());
+  if (count > kMostListed && int64_t{stages.back()} - stages.front() + 1 == count) {
+    return fmt::format("stages {}-{}", stages.front(), stages.back());
+  }
   return stages.empty()
              ? "idle"
              : fmt::format("stage{} {}", stages.size() == 1 ? "" : "s", fmt::join(stages, ", "));

@@ -35,6 +35,12 @@ void dispatch(const Action& action, ActionHandler& handler) {
       return handler.gather(action);
     case ActionKind::kFree:
       return handler.free(action);
+    case ActionKind::kSendHaloForward:
+    case ActionKind::kSendHaloBackward:
+      return handler.send_halo(action);
+    case ActionKind::kReceiveHaloForward:
+    case ActionKind::kReceiveHaloBackward:
+      return handler.receive_halo(action);
   }
   MILLRACE_CHECK(false, "action of unknown kind");
 }
@@ -150,6 +156,14 @@ int64_t run_list(const LoweredSchedule& lowered, const SteadyState& steady, int 
 }
 
 }  // namespace
+
+void ActionHandler::send_halo(const Action& /*action*/) {
+  MILLRACE_CHECK(false, "a halo send in a run without a graph");
+}
+
+void ActionHandler::receive_halo(const Action& /*action*/) {
+  MILLRACE_CHECK(false, "a halo receive in a run without a graph");
+}
 
 int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
                   ActionHandler& handler) {

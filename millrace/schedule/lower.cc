@@ -8,6 +8,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/constraints.h"
+#include "millrace/schedule/halo.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/shard.h"
 #include "millrace/schedule/split.h"
@@ -19,6 +20,7 @@ namespace {
 LoweredSchedule placed(const Plan& plan) {
   LoweredSchedule lowered;
   lowered.num_stages = plan.num_stages();
+  lowered.graph = plan.graph;
   int num_ranks = std::max(plan.workers, 0);
   for (const PlanStage& stage : plan.stages) {
     for (const int rank : stage.ranks) {
@@ -123,6 +125,12 @@ Features lowering_features(const Schedule& schedule, const Plan& plan, bool clip
   }
   if (plan.shard != Shard::kNothing) {
     features[Feature::kSharding] = setting_text("shard", to_string(plan.shard));
+  }
+  if (plan.graph.method != GraphMethod::kNoGraph) {
+    features[Feature::kGraphNetwork] = setting_text("graph", to_string(plan.graph.method));
+  }
+  if (plan.graph.is_full_graph()) {
+    features[Feature::kFullGraph] = features[Feature::kGraphNetwork];
   }
   if (plan.rule != "bsp") {
     features[Feature::kRuleOtherThanBsp] = setting_text("rule", plan.rule);
@@ -412,6 +420,7 @@ LoweredSchedule lower(const Schedule& schedule, const Plan& plan, int64_t num_st
     }
   }
   policy.annotate(lowered.ranks);
+  add_halo_exchanges(lowered);
   if (plan.shard != Shard::kNothing) {
     shard_lists(lowered, plan.shard);
   }
@@ -447,6 +456,8 @@ LoweredSchedule lower_evaluation(const Plan& plan, int64_t num_microbatches,
         ErrorCode::kInvalidArgument,
         fmt::format("evaluation: expected at least one microbatch, found {}", num_microbatches));
   }
+  MILLRACE_CHECK(!plan.graph.is_full_graph() || num_microbatches == plan.max_replicas(),
+                 "a graph is evaluated with one microbatch per partition");
   LoweredSchedule lowered = placed(plan);
   lowered.name = "evaluation";
   lowered.microbatches_per_step = num_microbatches;
@@ -474,6 +485,7 @@ LoweredSchedule lower_evaluation(const Plan& plan, int64_t num_microbatches,
       add_messages(ActionKind::kSendForward);
     }
   }
+  add_halo_exchanges(lowered);
   return lowered;
 }
 

@@ -9,6 +9,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
+#include "millrace/schedule/graph_schedule.h"
 #include "millrace/schedule/internal/builtins.h"
 #include "millrace/schedule/language/language.h"
 #include "millrace/schedule/policy.h"
@@ -29,6 +30,9 @@ const std::vector<ScheduleEntry>& schedules() {
 const ScheduleEntry& find_schedule(const std::string& name) {
   if (is_schedule_file(name)) {
     return schedule_of_file(name);
+  }
+  if (name == kGraphSchedule) {
+    return graph_schedule();
   }
   std::vector<std::string> names;
   for (const ScheduleEntry& entry : schedules()) {
@@ -63,6 +67,9 @@ int ScheduleConfig::num_parts() const {
 ScheduleConfig schedule_config(const Plan& plan) {
   if (plan.split_parts > 1) {
     return schedule_config(plan_of_part(plan, 0));
+  }
+  if (plan.schedule == kGraphSchedule) {
+    return graph_schedule_config(plan);
   }
   const ScheduleBuiltin& builtin = *find_schedule(plan.schedule).builtin;
   ScheduleConfig config;

@@ -27,6 +27,8 @@ struct ScheduleConfig {
   // Equal copies of the whole pipeline, each on num_ranks ranks of its own, that share every step;
   // made by make_schedule, builtins see 1.
   int copies = 1;
+  // Of schedule `graph`: how many consecutive stages each rank holds; empty: `chunks` each.
+  std::vector<int> group_sizes{};
 
   // Of a schedule that deals: one stage a rank, or a replica of one.
   int num_stages() const;

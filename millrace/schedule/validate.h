@@ -29,8 +29,9 @@ std::vector<Finding> find_faults(const ActionLists& lists,
 // all backwards it applies and every gradient is applied once; versions read have been made and are
 // those that the policy states; REDUCEs of a stage agree in number and order. Of a sharded stage:
 // weights are whole (by a GATHER, before a FREE) where they are used, a REDUCE follows every
-// backward before the STEP, and GATHERs and REDUCEs agree in number and order. A schedule with an
-// empty policy (lower_evaluation) is forward-only: neither backwards nor updates nor versions.
+// backward before the STEP, and GATHERs and REDUCEs agree in number and order. Halo actions stand
+// where halo.h puts them. A schedule with an empty policy (lower_evaluation) is forward-only:
+// neither backwards nor updates nor versions.
 std::vector<Finding> find_faults(const LoweredSchedule& lowered);
 
 // Throws Error(kInvalidArgument) with all findings, each (beyond the first few: without it)

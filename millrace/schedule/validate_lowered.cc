@@ -9,6 +9,7 @@
 #include <tuple>
 
 #include "millrace/base/error.h"
+#include "millrace/schedule/internal/halos.h"
 #include "millrace/schedule/internal/norms.h"
 #include "millrace/schedule/internal/places.h"
 #include "millrace/schedule/internal/replay.h"
@@ -459,10 +460,12 @@ void check_versions(Check& check, const std::string& policy_name) {
 // for all other ranks.
 internal::Requirements lowered_requirements(const Check& check, const Borders& borders,
                                             const Reduces& reduces, const internal::Norms& norms,
-                                            const internal::Shards& shards) {
+                                            const internal::Shards& shards,
+                                            const internal::Halos& halos) {
   return [&](Place place, std::vector<Place>& required) {
     const Action& action = check.at(place);
     shards.add_requirements(place, required);
+    halos.add_requirements(place, required);
     if (is_receive(action.kind)) {
       const Place send = borders.partner(place);
       if (send.known()) {
@@ -522,9 +525,11 @@ std::vector<Finding> find_faults(const LoweredSchedule& lowered) {
   shards.check();
   internal::Norms norms(check);
   norms.check();
+  internal::Halos halos(check, places, lowered);
+  halos.check();
   check_versions(check, lowered.policy);
-  internal::check_deadlock(check,
-                           lowered_requirements(check, borders, updates.reduces(), norms, shards));
+  internal::check_deadlock(
+      check, lowered_requirements(check, borders, updates.reduces(), norms, shards, halos));
   return check.findings;
 }
 

@@ -54,6 +54,10 @@ constexpr std::size_t paint_of(ActionKind kind) {
     case ActionKind::kReceiveForward:
     case ActionKind::kSendBackward:
     case ActionKind::kReceiveBackward:
+    case ActionKind::kSendHaloForward:
+    case ActionKind::kReceiveHaloForward:
+    case ActionKind::kSendHaloBackward:
+    case ActionKind::kReceiveHaloBackward:
       break;
   }
   return kTransferPaint;
