@@ -86,6 +86,12 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   add(kGpu, train.device != "cpu", setting_text("device", train.device));
   add(kLibtorchKernels, train.kernels == CpuKernels::kLibtorch,
       setting_text("kernels", to_string(train.kernels)));
+  const std::string graph_text = setting_text("graph", to_string(parallel.graph));
+  add(kGraphNetwork, parallel.graph != GraphMethod::kNoGraph, graph_text);
+  add(kFullGraph, parallel.trains_full_graph(), graph_text);
+  add(kStateReplication, parallel.replicates(),
+      parallel.chain_replication_steps > 0 ? "chain_replication_steps"
+                                           : "global_replication_steps");
   add(kOptimizerOtherThanSgd, train.nesterov.value_or(false), "nesterov");
   add(kOptimizerOtherThanSgd,
       train.groups.size() > 1 ||

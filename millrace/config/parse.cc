@@ -10,6 +10,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/collective/codec.h"
+#include "millrace/config/graph_run.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/internal/train_config.h"
 #include "millrace/core/limits.h"
@@ -244,6 +245,22 @@ void settle_auto_workers(ParallelConfig& config, Reader& reader) {
   }
 }
 
+void read_graph_method(Reader& reader, ParallelConfig& config) {
+  if (reader.raw("graph") == nullptr) {
+    return;
+  }
+  std::vector<std::string> names = graph_method_names();
+  names.emplace_back("auto");
+  const std::string name = internal::choice(reader, "graph", names, "");
+  config.graph = find_graph_method(name).value_or(GraphMethod::kPartition);
+  if (name == "auto") {
+    if (reader.has("plan") && config.plan != "auto") {
+      throw reader.error("plan", "graph = \"auto\" chooses the plan; remove this key");
+    }
+    config.plan = "auto";
+  }
+}
+
 ParallelConfig parallel_from(Reader& reader) {
   ParallelConfig config;
   const std::optional<int> workers = count_or_auto(reader, "workers", kRankLimit);
@@ -292,6 +309,7 @@ ParallelConfig parallel_from(Reader& reader) {
   config.replan = internal::choice(reader, "replan", {"never", "once", "online"}, config.replan);
   config.link_delay_s = reader.quantity("link_delay_s", config.link_delay_s);
   read_recovery(reader, config);
+  read_graph_method(reader, config);
   if (reader.raw("memory_bytes") != nullptr) {
     config.memory_bytes = memory_bytes_from(reader);
   }
@@ -302,7 +320,44 @@ ParallelConfig parallel_from(Reader& reader) {
   reader.finish();
   settle_auto_workers(config, reader);
   check_ranks(config, reader);
+  if (config.graph == GraphMethod::kGnnPipe && !reader.has("microbatches")) {
+    config.microbatches = default_graph_chunks(config);
+  }
   return config;
+}
+
+// Empty if there is none; model_from() reports what is wrong with it.
+std::string stated_model_name(const Document& document) {
+  const Value* model = document.root.find("model");
+  const Value* name = model == nullptr ? nullptr : model->find("name");
+  return name == nullptr ? "" : name->string;
+}
+
+// After [parallel] and before [train]: the method, its options, and the defaults that it implies.
+void read_graph_run(Reader& reader, const std::string& model, RunConfig& config) {
+  ParallelConfig& parallel = config.parallel;
+  parallel.graph = graph_method_of(parallel, model);
+  try {
+    settle_graph_keys(parallel);
+  } catch (const Error& error) {  // no default is rejected, so the table is there
+    throw reader.object("parallel")
+        .error(split(error.key().value_or("parallel"), '.').back(), error.message());
+  }
+  if (reader.raw("graph") != nullptr) {
+    config.graph = graph_config_from(reader.object("graph"), parallel.graph);
+  }
+  if (parallel.graph == GraphMethod::kNoGraph) {
+    return;
+  }
+  const Value none = Value::map();
+  const Value* train = reader.raw("train");
+  config.train = graph_train_defaults(model, parallel.graph, train == nullptr ? none : *train);
+  if (parallel.trains_full_graph() && train != nullptr && train->find("batch") != nullptr) {
+    throw reader.object("train").error(
+        "batch", fmt::format("graph = \"{}\" trains on the whole graph in every step; remove this "
+                             "key, or set [parallel] graph = \"bgl\"",
+                             to_string(parallel.graph)));
+  }
 }
 
 // It becomes a folder's name.
@@ -370,9 +425,10 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
     leave_open(config.parallel, [](const char* /*key*/) { return false; });
     config.parallel.auto_workers = true;
   }
+  read_graph_run(reader, stated_model_name(document), config);
   if (reader.raw("train") != nullptr) {
     Reader table = reader.object("train");
-    config.train = internal::train_from(table);
+    config.train = internal::train_from(table, config.train);
   }
   if (reader.raw("emulate") != nullptr) {
     Reader table = reader.object("emulate");
@@ -397,7 +453,9 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
     config.data = emulated_data(config.train.batch);
   }
   reader.finish();
-  settle_batch(config, reader, microbatches_given);
+  if (!config.parallel.trains_full_graph()) {
+    settle_batch(config, reader, microbatches_given);
+  }
   return config;
 }
 
@@ -521,11 +579,20 @@ Value to_value(const RunConfig& config) {
   if (parallel.bucket_bytes) {
     p.set("bucket_bytes", Value::of(*parallel.bucket_bytes));
   }
+  if (parallel.graph != GraphMethod::kNoGraph) {
+    p.set("graph", Value::of(to_string(parallel.graph)));
+  }
 
   if (!config.rule_options.object.empty()) {
     root.set("rule", config.rule_options);
   }
-  root.set("train", internal::to_value(config.train));
+  if (Value graph = to_value(config.graph, parallel.graph); !graph.object.empty()) {
+    root.set("graph", std::move(graph));
+  }
+  Value& train = root.set("train", internal::to_value(config.train));
+  if (GraphPlan{.method = graph_method_of(parallel, config.model.name)}.is_full_graph()) {
+    std::erase_if(train.object, [](const auto& member) { return member.first == "batch"; });
+  }
   if (config.emulate) {
     root.set("emulate", to_value(*config.emulate));
   }

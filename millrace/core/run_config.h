@@ -11,6 +11,7 @@
 #include "millrace/base/document.h"
 #include "millrace/core/cpu_kernels.h"
 #include "millrace/core/emulate_config.h"
+#include "millrace/core/graph_config.h"
 #include "millrace/core/method_options.h"
 #include "millrace/core/out_of_core_config.h"
 #include "millrace/core/plan.h"
@@ -83,6 +84,9 @@ struct ParallelConfig {
   std::optional<int> threads{};  // intra-op threads of each rank; unset: its share of the cores
   bool pin_threads = true;       // where the run takes all cores
   bool auto_workers = false;     // workers = "auto"; see has_open_layout() in config/parse.h
+  // How a graph network is trained. "auto" in the file is kPartition with plan = "auto".
+  GraphMethod graph = GraphMethod::kNoGraph;
+  bool trains_full_graph() const { return GraphPlan{.method = graph}.is_full_graph(); }
   // The keys that the file leaves to planning: microbatches, recompute and shard, and schedule,
   // rule and split if the planner chooses them. Empty once there is a plan.
   std::vector<std::string> free;
@@ -183,6 +187,7 @@ struct RunConfig {
   TrainConfig train;
   std::optional<EmulateConfig> emulate;
   Value rule_options = Value::map();  // [rule]: keys of parallel.rule, see millrace/rule/rule.h
+  GraphConfig graph{};
   // Whether the model is made from a profile, and so has no [model].
   bool emulates_model() const { return emulate && !emulate->profile.empty(); }
   bool operator==(const RunConfig&) const = default;

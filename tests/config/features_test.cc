@@ -31,6 +31,7 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
   const std::string on_demand = "parallel.deal=on-demand";
   const std::string replan = "parallel.replan=once";
   const std::string out_of_core = "train.out_of_core={}";
+  const std::string graph = "parallel.graph=partition";
   const std::vector<Case> cases = {
       {{clip}, {no_flush}, {.stages = 2}, "train.clip_norm"},
       {{clip}, {"parallel.rule=easgd"}, {.replicas = 2}, "train.clip_norm"},
@@ -86,6 +87,16 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
       {{out_of_core}, {"train.precision=bf16"}, {}, "train.out_of_core"},
       {{out_of_core}, {"train.device=cuda"}, {}, "train.out_of_core"},
       {{out_of_core}, {"train.kernels=libtorch"}, {}, "train.out_of_core"},
+      {{graph}, {"train.precision=bf16"}, {}, "train.precision"},
+      {{graph}, {"train.device=cuda"}, {}, "train.device"},
+      {{graph}, {out_of_core}, {}, "train.out_of_core"},
+      {{graph}, {}, {.tensor_parallel = 2}, "parallel.split"},
+      {{graph}, {shard}, {}, "parallel.shard"},
+      {{graph}, {on_demand}, {}, "parallel.deal"},
+      {{graph}, {replan}, {}, "parallel.replan"},
+      {{graph}, {"parallel.plan=plan.json"}, {}, "parallel.plan"},
+      {{graph}, {"parallel.rule=easgd"}, {}, "parallel.rule"},
+      {{graph}, {"parallel.chain_replication_steps=5"}, {}, "parallel.graph"},
   };
   std::set<std::string> messages;
   for (const Case& each : cases) {

@@ -90,7 +90,9 @@ Value group_value(const ParameterGroup& group) {
 void read_optimizer(Reader& reader, TrainConfig& config) {
   config.optimizer = reader.text("optimizer", config.optimizer);
   for (const OptimizerKey& key : optimizer_keys()) {
-    config.*key.member = read_key(reader, key);
+    if (const std::optional<double> value = read_key(reader, key)) {
+      config.*key.member = value;
+    }
   }
   for (const OptimizerFlag& flag : optimizer_flags()) {
     config.*flag.member = read_flag(reader, flag);
@@ -191,8 +193,8 @@ std::string read_device(Reader& reader, const std::string& fallback) {
 
 }  // namespace
 
-TrainConfig train_from(Reader& reader) {
-  TrainConfig config;
+TrainConfig train_from(Reader& reader, const TrainConfig& defaults) {
+  TrainConfig config = defaults;
   config.epochs = reader.count("epochs", 1, config.epochs);
   if (reader.raw("max_steps") != nullptr) {
     config.max_steps = reader.count("max_steps", 1);

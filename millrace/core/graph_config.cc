@@ -1,0 +1,101 @@
+#include "millrace/core/graph_config.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "millrace/base/text.h"
+
+namespace millrace {
+namespace {
+
+void reject_keys_of_other_methods(const Reader& reader, GraphMethod method) {
+  for (const std::string& name : graph_method_names()) {
+    const Value keys = to_value(GraphConfig(), find_graph_method(name).value());
+    for (const auto& member : keys.object) {
+      if (name != to_string(method) && reader.has(member.first)) {
+        throw reader.error(member.first,
+                           fmt::format("this is an option of {0}; set [parallel] graph = \"{0}\", "
+                                       "or remove the key",
+                                       name));
+      }
+    }
+  }
+}
+
+std::string graph_option_among(Reader& reader, const char* key,
+                               const std::vector<std::string>& offered,
+                               const std::string& fallback) {
+  std::string name = reader.text(key, fallback);
+  if (std::ranges::count(offered, name) == 0) {
+    throw reader.error(
+        key, fmt::format("expected one of {}, found {}", join(offered, ", "), in_quotes(name)));
+  }
+  return name;
+}
+
+void read_sampling_options(Reader& reader, GraphConfig& config) {
+  if (reader.raw("fanouts") != nullptr) {
+    config.fanouts = reader.integers("fanouts");
+  }
+  if (config.fanouts.empty() || std::ranges::min(config.fanouts) < 1) {
+    throw reader.error("fanouts", "expected one or more numbers of at least 1, such as [10, 5]");
+  }
+  config.cache_share = reader.number("cache_share", config.cache_share);
+  if (config.cache_share < 0 || config.cache_share > 1) {
+    throw reader.error("cache_share", fmt::format("expected 0 to 1, found {}", config.cache_share));
+  }
+  config.cache_policy =
+      graph_option_among(reader, "cache_policy", {"fifo", "degree", "none"}, config.cache_policy);
+  config.ordering =
+      graph_option_among(reader, "ordering", {"proximity", "random"}, config.ordering);
+  config.partitioner =
+      graph_option_among(reader, "partitioner", {"bgl", "random", "metis"}, config.partitioner);
+}
+
+}  // namespace
+
+GraphPlan GraphConfig::plan_for(GraphMethod method) const {
+  GraphPlan plan{.method = method};
+  if (method == GraphMethod::kPipeGcn) {
+    plan.smoothing = smoothing;
+    plan.gamma = gamma;
+  } else if (method == GraphMethod::kGnnPipe) {
+    plan.shuffle_chunks = shuffle_chunks;
+  }
+  return plan;
+}
+
+GraphConfig graph_config_from(Reader reader, GraphMethod method) {
+  reject_keys_of_other_methods(reader, method);
+  GraphPlan options;
+  read_graph_options(reader, options);
+  GraphConfig config{.smoothing = options.smoothing,
+                     .gamma = options.gamma,
+                     .shuffle_chunks = options.shuffle_chunks};
+  read_sampling_options(reader, config);
+  reader.finish();
+  return config;
+}
+
+Value to_value(const GraphConfig& config, GraphMethod method) {
+  Value table = Value::map();
+  if (method == GraphMethod::kPipeGcn) {
+    table.set("smoothing", Value::of(to_string(config.smoothing)));
+    table.set("gamma", Value::of(config.gamma));
+  } else if (method == GraphMethod::kGnnPipe) {
+    table.set("shuffle_chunks", Value::of(config.shuffle_chunks));
+  } else if (method == GraphMethod::kBgl) {
+    Value& fanouts = table.set("fanouts", Value::list());
+    for (const int64_t fanout : config.fanouts) {
+      fanouts.push(Value::of(fanout));
+    }
+    table.set("cache_share", Value::of(config.cache_share));
+    table.set("cache_policy", Value::of(config.cache_policy));
+    table.set("ordering", Value::of(config.ordering));
+    table.set("partitioner", Value::of(config.partitioner));
+  }
+  return table;
+}
+
+}  // namespace millrace

@@ -1,0 +1,35 @@
+// [graph]: the options of the methods that [parallel] graph chooses from.
+#pragma once
+
+#include <cstdint>
+#include <string>
+#include <vector>
+
+#include "millrace/base/document.h"
+#include "millrace/core/graph_plan.h"
+
+namespace millrace {
+
+struct GraphConfig {
+  // pipegcn
+  HaloSmoothing smoothing = GraphPlan().smoothing;
+  double gamma = GraphPlan().gamma;
+  // gnnpipe
+  bool shuffle_chunks = GraphPlan().shuffle_chunks;
+  // bgl. Neighbours sampled per node, from the hop next to the batch's nodes outwards. Hops beyond
+  // the list use its last number.
+  std::vector<int64_t> fanouts = {10, 5};
+  double cache_share = 0.1;            // of the graph's nodes, whose features a rank caches
+  std::string cache_policy = "fifo";   // or "degree", "none"
+  std::string ordering = "proximity";  // of the training nodes; or "random"
+  std::string partitioner = "bgl";     // or "random", "metis"
+
+  GraphPlan plan_for(GraphMethod method) const;  // with the options that it uses
+  bool operator==(const GraphConfig&) const = default;
+};
+
+// Rejects the keys of methods other than `method`.
+GraphConfig graph_config_from(Reader reader, GraphMethod method);
+Value to_value(const GraphConfig& config, GraphMethod method);  // the keys of `method`
+
+}  // namespace millrace
