@@ -79,6 +79,11 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
     cluster.set_memory({args.memory.bytes});
   }
   const Plan& plan = *answer.chosen.plan;
+  if (plan.graph.is_full_graph()) {
+    throw wrong(
+        "this plan's times depend on the graph's partitions; use `millrace train --dry-run`")
+        .in_file(args.source.plan);
+  }
   check_plan(plan, layer_names(profile), profile.edges, args.source.plan);
   if (cluster.num_devices() < static_cast<int>(answer.chosen.lowered.ranks.size())) {
     throw wrong(fmt::format("{} devices for the plan's {} workers; use another cluster file or "

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <functional>
 #include <limits>
 #include <map>
@@ -219,6 +220,21 @@ std::vector<StageCost> costs_with_ties(const Plan& plan, const Profile& profile,
   return costs;
 }
 
+// The stages' costs with the memory that they take on this rank's partition of the graph.
+std::vector<StageCost> costs_on_partition(const SimulationInput& input, const RankTrace& rank) {
+  std::vector<StageCost> costs = input.costs;
+  for (const int stage : rank.stages) {
+    const int partition = input.lowered.replica_of(rank.rank, stage);
+    const double factor = input.graph->relative_stash(partition);
+    StageCost& cost = costs[static_cast<std::size_t>(stage)];
+    for (int64_t* bytes : {&cost.stash_bytes, &cost.recomputed_bytes}) {
+      *bytes = std::llround(static_cast<double>(*bytes) * factor);
+    }
+    cost.store_bytes = input.graph->store_bytes(input.lowered.graph, stage, partition);
+  }
+  return costs;
+}
+
 }  // namespace
 
 Simulation simulate(const SimulationInput& input) {
@@ -249,8 +265,11 @@ Simulation simulate(const SimulationInput& input) {
     if (simulation.window_s > 0) {
       rank.bubble_fraction = (simulation.window_s - rank.busy_s) / simulation.window_s;
     }
+    const std::vector<StageCost> own_costs =
+        input.graph == nullptr ? std::vector<StageCost>() : costs_on_partition(input, run.trace);
     internal::RankMemory memory =
-        internal::memory_of(run, input.lowered, input.costs, input.optimizer_buffers);
+        internal::memory_of(run, input.lowered, input.graph == nullptr ? input.costs : own_costs,
+                            input.optimizer_buffers);
     rank.peak_stash_bytes = memory.peak.stash_bytes;
     rank.peak_in_flight = memory.peak_in_flight;
     rank.peak_weight_versions = memory.peak_weight_versions;
@@ -355,7 +374,8 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
         steady_steps(plan.num_used_ranks(), schedule.num_microbatches, round));
   }
   const LoweredSchedule lowered = lower(schedule, plan, num_steps, links, run.clips);
-  const double samples = samples_per_part(schedule, batch);
+  const double samples =
+      run.graph == nullptr ? samples_per_part(schedule, batch) : run.graph->mean_part_nodes();
   SimulationInput input{
       .lowered = lowered,
       .costs = costs_with_ties(plan, profile, cluster, lowered, run.ties, samples),
@@ -386,6 +406,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.all_reduce_s = run.all_reduce_s;
   input.on_demand = run.on_demand;
   input.slowdown = run.slowdown;
+  input.graph = run.graph.get();
   return simulate(input);
 }
 

@@ -16,6 +16,7 @@
 #include "millrace/core/schedule.h"
 #include "millrace/core/trace.h"
 #include "millrace/rule/rule.h"
+#include "millrace/sim/graph_load.h"
 #include "millrace/sim/ties.h"
 
 namespace millrace {
@@ -49,6 +50,7 @@ struct StageCost {
   std::vector<int64_t> unit_bytes{};  // of each ZeRO unit (core/shard_range.h); empty: one unit
   // Of one replica, where the replicas share the update and sum in it; 0: not measured.
   double shared_update_s = 0;
+  int64_t store_bytes = 0;  // of a graph's embedding store; counts as boundary tensors
 };
 
 // Sums the profile over each stage's layers and scales it to the samples of one part (see
@@ -117,6 +119,9 @@ struct SimulationInput {
   // Under `bsp` without buckets: replicas on one node each update their share of the weights,
   // and each counts its share of their one optimizer state.
   bool shares_updates = false;
+  // Under a full-graph method: each microbatch's own size, and the halo rows. `costs` are then
+  // those of its mean part. Null: all microbatches are alike, and halo actions move nothing.
+  const GraphLoad* graph = nullptr;
 };
 
 // One world rank. Of an idle rank everything is 0 but bubble_fraction, which is 1 when there is a
@@ -232,6 +237,8 @@ struct PlanSimulation {
   bool fuses_updates = false;
   // The run will have buckets, and so no shared updates, though the plan may not say so yet.
   bool has_buckets = false;
+  // Of a full-graph plan, whose profile's samples are nodes.
+  std::shared_ptr<const GraphLoad> graph{};
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

@@ -35,6 +35,9 @@ double duration_s(const StageCost& cost, const Action& action) {
 Engine::Engine(const SimulationInput& input) : input_(input), links_(input.cluster) {
   check_input(input);
   const LoweredSchedule& lowered = input.lowered;
+  if (input.graph != nullptr) {
+    graph_work_ = input.graph->relative_work();
+  }
   if (input.on_demand) {
     parts_.emplace(lowered, input.num_steps);
     keeps_order_ = true;
@@ -182,6 +185,13 @@ bool Engine::advance(int rank) {
   if (is_receive(kind)) {
     return receive(rank);
   }
+  if (is_halo_send(kind)) {
+    send_halo(rank);
+    return true;
+  }
+  if (is_halo_receive(kind)) {
+    return receive_halo(rank);
+  }
   const bool sharded = is_sharded(input_.lowered, next_action(rank).action.stage);
   if (kind == ActionKind::kGather || (kind == ActionKind::kReduce && sharded)) {
     return meet_shards(rank);
@@ -205,6 +215,9 @@ bool Engine::compute(int rank) {
   const Action& action = run.action;
   const double start_s = states_[rank].clock_s;
   double work_s = duration_s(input_.costs[action.stage], action) / input_.cluster.speed_of(rank);
+  if (input_.graph != nullptr) {
+    work_s *= graph_work_[graph_part_of(action.first)];
+  }
   if (input_.slowdown) {
     const std::size_t repeat = states_[rank].next / input_.lowered.ranks[rank].size();
     work_s *= input_.slowdown(rank, input_.lowered.flush ? static_cast<int64_t>(repeat) : run.step);
@@ -249,6 +262,10 @@ int64_t Engine::message_bytes(const Action& action) const {
   const LoweredSchedule& lowered = input_.lowered;
   const StageLink link{std::min(action.stage, action.peer_stage),
                        std::max(action.stage, action.peer_stage)};
+  if (input_.graph != nullptr) {
+    return input_.graph->parts[graph_part_of(action.first)].targets *
+           input_.graph->stages[link.from].output_bytes;
+  }
   int64_t bytes = input_.costs[link.from].output_bytes;
   if (!input_.link_bytes.empty()) {
     const auto found = std::lower_bound(lowered.links.begin(), lowered.links.end(), link);

@@ -55,6 +55,11 @@ class Engine final : public PortHost {
     int64_t bytes = 0;
     std::size_t sent_by = 0;  // action of the sender
   };
+  struct HaloMessage {
+    Key key;
+    int peer = 0;  // rank
+    int64_t bytes = 0;
+  };
   struct Norm {
     int num_asked = 0;
     double start_s = 0;  // when the last rank so far asked
@@ -127,6 +132,10 @@ class Engine final : public PortHost {
   double announce(Held& held, double start_s, double work_s, const Action& action);
   void send(int rank);
   bool receive(int rank);
+  std::size_t graph_part_of(int64_t microbatch) const;
+  std::vector<HaloMessage> halo_messages(int rank, const Action& action) const;
+  void send_halo(int rank);
+  bool receive_halo(int rank);
   bool reduce(int rank);
   bool norm(int rank);
   bool step(int rank);
@@ -154,6 +163,7 @@ class Engine final : public PortHost {
   std::vector<RankState> states_;
   std::unordered_map<Key, Tensor, KeyHash> tensors_;
   LinkCalendar links_;
+  std::vector<double> graph_work_;  // GraphLoad::relative_work(); empty without a graph
   std::vector<std::unique_ptr<StagePorts>> stages_;  // null where a stage has no replicas
   std::vector<int> used_ranks_;
   std::vector<Norm> norms_;                                // in the order asked for

@@ -43,7 +43,8 @@ void Engine::expect_all_done() const {
     waits.push_back(describe_wait(rank));
     if (states_[r].next < runs_[r].actions.size()) {
       const RunAction& blocked = next_action(rank);
-      by_schedule = by_schedule || is_receive(blocked.action.kind);
+      by_schedule =
+          by_schedule || is_receive(blocked.action.kind) || is_halo_receive(blocked.action.kind);
       marks.push_back({rank, blocked.index});
     }
   }

@@ -158,6 +158,7 @@ class Ledger {
         change.bytes.weight_bytes = parameters - sharded_bytes(action.stage, Shard::kZero3);
         change.bytes.gradient_bytes = parameters - sharded_bytes(action.stage, Shard::kZero2);
         change.bytes.optimizer_bytes = optimizer_bytes(action.stage);
+        change.bytes.border_bytes = costs_[action.stage].store_bytes;
         change.bytes.workspace_bytes =
             std::max<int64_t>(0, workspace_bytes(action.stage) - workspace);
         workspace += change.bytes.workspace_bytes;

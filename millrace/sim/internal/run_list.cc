@@ -79,6 +79,13 @@ void check_input(const SimulationInput& input) {
     throw refuse(fmt::format("expected the bytes of {} links, found {}", lowered.links.size(),
                              input.link_bytes.size()));
   }
+  if (const GraphLoad* graph = input.graph;
+      graph != nullptr && (std::ssize(graph->parts) != lowered.microbatches_per_step ||
+                           std::ssize(graph->stages) != lowered.num_stages)) {
+    throw refuse(fmt::format("expected a graph in {} parts for {} stages, found {} for {}",
+                             lowered.microbatches_per_step, lowered.num_stages, graph->parts.size(),
+                             graph->stages.size()));
+  }
   if (input.num_steps < 1) {
     throw refuse(fmt::format("expected at least 1 step, found {}", input.num_steps));
   }
@@ -107,7 +114,8 @@ void check_input(const SimulationInput& input) {
     for (std::size_t i = 0; i < list.size(); ++i) {
       const Action& action = list[i];
       const bool message = is_send(action.kind) || is_receive(action.kind);
-      const bool numbered = action.first != kNone || !(is_compute(action.kind) || message);
+      const bool numbered =
+          action.first != kNone || !(is_compute(action.kind) || message || is_halo(action.kind));
       const bool peer_known =
           !message || (action.peer >= 0 && action.peer < num_ranks && action.peer_stage >= 0 &&
                        action.peer_stage < lowered.num_stages &&
