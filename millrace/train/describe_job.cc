@@ -9,6 +9,7 @@
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/rule/rule.h"
+#include "millrace/train/internal/graph_planning.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace {
@@ -61,6 +62,12 @@ std::string describe_optimizer(const TrainConfig& config) {
   return keys.empty() ? text : text + "; " + join(keys, ", ");
 }
 
+std::string describe_batch(const ResolvedRun& job) {
+  const std::string equation = batch_equation(
+      job.config.train.batch, job.config.parallel.microbatches, job.num_split_replicas);
+  return fmt::format("batch     {}\n", equation.substr(equation.find(' ') + 1));
+}
+
 }  // namespace
 
 std::string describe(const ResolvedRun& job) {
@@ -77,9 +84,7 @@ std::string describe(const ResolvedRun& job) {
                             config.data.name.empty() ? "given in code" : config.data.name,
                             format_count(job.data().train->size()),
                             format_count(job.data().test == nullptr ? 0 : job.data().test->size()));
-  const std::string equation =
-      batch_equation(config.train.batch, config.parallel.microbatches, job.num_split_replicas);
-  text += fmt::format("batch     {}\n", equation.substr(equation.find(' ') + 1));
+  text += job.plan.graph.is_full_graph() ? internal::describe_full_graph(job) : describe_batch(job);
   text += fmt::format("optimizer {}\n", describe_optimizer(config.train));
   text += fmt::format("schedule  {}, rule {}", job.plan.schedule, describe_rule(job));
   text += job.plan.shard == Shard::kNothing

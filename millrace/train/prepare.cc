@@ -12,6 +12,7 @@
 #include "millrace/base/text.h"
 #include "millrace/core/world_place.h"
 #include "millrace/model/device.h"
+#include "millrace/train/graph_config.h"
 #include "millrace/train/init_weights.h"
 #include "millrace/train/internal/core_choice.h"
 #include "millrace/train/internal/measurements.h"
@@ -63,6 +64,7 @@ ResolvedRun loaded_run(const RunConfig& config, const World* world,
     job.notes.push_back(apply_init_weights(*workload, config.train.init_weights));
   }
   job.config.train.dtype = dtype_name(workload->model.dtype());
+  settle_graph_config(job.config, *workload);
   job.workload = std::move(workload);
   return job;
 }
@@ -309,6 +311,10 @@ SessionSetup session_setup(const ResolvedRun& run, World* world) {
   SessionSetup setup = session_setup(run.model(), run.plan, run.config);
   setup.world = world;
   setup.pins_threads = run.pins_threads;
+  if (run.plan.graph.method != GraphMethod::kNoGraph) {
+    setup.graph = run.data().train->graph();
+    setup.division = run.division;
+  }
   setup.emulation = run.emulation ? &*run.emulation : nullptr;
   return setup;
 }

@@ -15,6 +15,7 @@
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
+#include "millrace/gnn/layout.h"
 #include "millrace/sim/reductions.h"
 #include "millrace/sim/shared_cores.h"
 #include "millrace/sim/simulate.h"
@@ -69,6 +70,8 @@ struct ResolvedRun {
   std::optional<EmulationConfig> emulation;  // of a run on devices that are not there
   // How gradients are summed between processes; null: there is one process.
   std::shared_ptr<const Reductions> reductions;
+  // Of a full-graph method: the nodes' partitions and chunks.
+  std::shared_ptr<const gnn::Division> division{};
   RunIdentity identity{};  // for checkpoints; set by whoever trains the run
   int threads = 1;         // of each rank; decided before the profile and the plan, which record it
   bool pins_threads = false;

@@ -20,6 +20,7 @@
 #include "millrace/sim/split.h"
 #include "millrace/sim/step_range.h"
 #include "millrace/train/internal/bucket_choice.h"
+#include "millrace/train/internal/graph_planning.h"
 #include "millrace/train/internal/memory_limits.h"
 #include "millrace/train/internal/session_checks.h"
 
@@ -210,6 +211,7 @@ void Planning::apply_config(Plan& plan) const {
   plan.update = parallel().update;
   plan.recompute = parallel().recompute;
   plan.shard = parallel().shard;
+  plan.graph = job_.config.graph.plan_for(parallel().graph);
 }
 
 int64_t Planning::samples_per_part(int64_t replicas) const {
@@ -267,6 +269,14 @@ void Planning::weigh_sizes() {
 }
 
 void Planning::plan() {
+  if (parallel().trains_full_graph()) {
+    job_.simulated_as = of_this_run();
+    plan_full_graph(job_, profile_of_, keeps_plan_);
+    predict();
+    share_cores();
+    note_memory();
+    return;
+  }
   microbatch_ = profile_of_(first_profile_samples());
   weigh_sizes();
   minibatch_ = with_samples(microbatch_, train().batch);
@@ -418,8 +428,10 @@ void Planning::share_cores() {
 // The plan fits by the first profile. The one taken at its own microbatch size may differ.
 void Planning::note_memory() {
   if (const auto shortage = memory_shortage(job_.plan.memory, job_.cluster)) {
-    job_.notes.push_back(fmt::format(
-        "memory may run out: {}; set more microbatches, recompute or shard", *shortage));
+    job_.notes.push_back(fmt::format("memory may run out: {}; {}", *shortage,
+                                     parallel().trains_full_graph()
+                                         ? "use more workers, or graph = \"bgl\""
+                                         : "set more microbatches, recompute or shard"));
   }
 }
 
@@ -472,6 +484,9 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
   if (!parallel().policy.empty() &&
       std::find(policies.begin(), policies.end(), parallel().policy) == policies.end()) {
     return "the schedule does not support the weight policy";
+  }
+  if (parallel().graph == GraphMethod::kBgl && plan.num_stages() > 1) {
+    return "neighbour sampling runs on one stage";
   }
   try {
     check_constraints(features_of(plan));
@@ -554,8 +569,13 @@ Simulation Planning::simulate_alternative(const Plan& plan) const {
 }
 
 void Planning::add_alternatives() {
-  job_.alternatives.push_back(
-      {"this plan", describe(job_.plan), job_.predicted.step_s, job_.plan.minibatch_s});
+  job_.alternatives.insert(
+      job_.alternatives.begin(),
+      Alternative{"this plan", describe(job_.plan), job_.predicted.step_s, job_.plan.minibatch_s});
+  if (parallel().graph != GraphMethod::kNoGraph) {
+    note_idle_workers();
+    return;  // the other planners do not apply
+  }
   const Cluster cluster =
       must_fit_memory(job_.config) ? without_memory_limit(job_.cluster) : job_.cluster;
   PlanRequest free{minibatch_, cluster, parallel().workers, {}, {}, false};
@@ -593,6 +613,10 @@ void Planning::add_alternatives() {
         "plan = \"data-parallel\", schedule = \"1f1b\" and remove stages and replicas",
         format_seconds(data_parallel.predicted_s), format_seconds(own_s)));
   }
+  note_idle_workers();
+}
+
+void Planning::note_idle_workers() {
   if (job_.plan.num_used_ranks() < parallel().workers) {
     job_.notes.push_back(fmt::format("the plan leaves {} of {} workers idle",
                                      parallel().workers - job_.plan.num_used_ranks(),

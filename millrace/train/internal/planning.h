@@ -64,6 +64,7 @@ class Planning {
   void predict_range();
   void share_cores();
   void note_memory();
+  void note_idle_workers();
   Plan alternative_plan(const std::string& planner, const PlanRequest& request) const;
   Simulation simulate_alternative(const Plan& plan) const;
 
