@@ -6,12 +6,16 @@
 #include <cstdint>
 #include <vector>
 
+#include "millrace/gnn/block.h"
+
 namespace millrace {
 
 struct Batch {
   at::Tensor input;   // [B, sample_shape...] in the asked dtype; of int64 data, as it is
   at::Tensor target;  // int64 [B], or [B, T] where every position of a sequence has a class
   std::vector<at::Tensor> extra = {};  // further inputs, such as a mask: Model::extra_inputs
+  // Of a graph. `input` then has a row per node, and `target` one per target of the last block.
+  gnn::Blocks blocks = {};
 
   int64_t samples() const { return input.size(0); }
   // What a layer takes that is fed by the model's input: `input`, then `extra`.

@@ -20,6 +20,7 @@
 #include "millrace/core/kernel_choices.h"
 #include "millrace/core/out_of_core_config.h"
 #include "millrace/core/shard_range.h"
+#include "millrace/gnn/block.h"
 #include "millrace/model/parameter_store.h"
 
 namespace millrace {
@@ -128,6 +129,7 @@ struct LayerContext {
   // The next pass is this microbatch's whole backward, with the same weights, so the forward may do
   // some of its work. That may change the rounding of float32 gradients.
   bool backward_follows = false;
+  gnn::Blocks blocks = {};  // of a graph model: Batch::blocks
 
   at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.
@@ -177,6 +179,10 @@ class Layer {
   // Whether what it keeps for W has samples first in every tensor, so that the kept of several
   // microbatches, one behind the other, is that of all their samples.
   virtual bool joins_kept() const { return false; }
+  // Its index among the model's layers that aggregate over a graph, which selects its Block; -1 if
+  // it does not aggregate. Input 0 of such a layer has one row per source, its outputs one per
+  // target.
+  virtual int hop() const { return -1; }
 
   // Part `part` of `parts` of this layer, of the same name, whose forward and backward meet the
   // other parts at LayerContext::peers: takes the same inputs as the whole and returns the same

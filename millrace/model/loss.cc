@@ -57,10 +57,10 @@ LossSums cross_entropy_row(const double* row, int64_t classes, int64_t target, d
   return {loss * share, best == target && !std::isnan(loss) ? 1 : 0, 0};
 }
 
-void check_classes(const at::Tensor& labels, int64_t classes) {
+void check_classes(const at::Tensor& labels, int64_t classes, int64_t lowest = 0) {
   const int64_t* label = labels.const_data_ptr<int64_t>();
   for (int64_t i = 0, count = labels.numel(); i < count; ++i) {
-    if (label[i] < 0 || label[i] >= classes) {
+    if (label[i] < lowest || label[i] >= classes) {
       throw Error(ErrorCode::kInvalidArgument,
                   fmt::format("the cross_entropy loss expects targets in [0, {}), found {}; "
                               "the model needs as many outputs as the data has classes",
@@ -146,6 +146,56 @@ class CrossEntropy final : public Loss {
   }
 };
 
+class NodeCrossEntropy final : public Loss {
+ public:
+  const char* kind() const override { return "node_cross_entropy"; }
+
+  void check(const TensorSpec& output, const TensorSpec& target) const override {
+    if (!is_float(output.dtype) || output.sample_shape.size() != 1 ||
+        output.sample_elements() < 1 || target.dtype != at::kLong || !target.sample_shape.empty()) {
+      refuse(*this, "an output [classes] of float32 or float64 and a target int64 []", output,
+             target);
+    }
+  }
+
+  LossSums evaluate(const at::Tensor& output, const at::Tensor& target,
+                    at::Tensor* gradient) const override {
+    const NativeGuard guard;
+    check_batch_of(*this, output, target);
+    const at::Tensor logits = output.contiguous();
+    const at::Tensor labels = target.contiguous();
+    const int64_t classes = logits.size(1);
+    check_classes(labels, classes, /*lowest=*/-1);
+    if (gradient != nullptr) {
+      *gradient = at::empty(logits.sizes(), logits.options());
+    }
+    LossSums sums;
+    internal::with_float_type(logits.scalar_type(), [&](auto zero) {
+      using T = decltype(zero);
+      const T* row = logits.const_data_ptr<T>();
+      const int64_t* label = labels.const_data_ptr<int64_t>();
+      T* all = gradient == nullptr ? nullptr : gradient->data_ptr<T>();
+      for (int64_t i = 0, count = logits.size(0); i < count; ++i, row += classes) {
+        T* out = all == nullptr ? nullptr : all + i * classes;
+        if (label[i] >= 0) {
+          sums += cross_entropy_row(row, classes, label[i], 1.0, out);
+          ++sums.samples;
+        } else if (out != nullptr) {
+          std::fill_n(out, classes, zero);
+        }
+      }
+    });
+    return sums;
+  }
+
+  LossSums evaluate_all(at::TensorList outputs, const at::Tensor& target,
+                        Tensors* gradients) const override {
+    LossSums sums = Loss::evaluate_all(outputs, target, gradients);
+    sums.predictions = sums.samples;
+    return sums;
+  }
+};
+
 class HalfSquaredError final : public Loss {
  public:
   const char* kind() const override { return "half_squared_error"; }
@@ -201,6 +251,7 @@ LossSums Loss::evaluate_all(at::TensorList outputs, const at::Tensor& target,
 }
 
 std::unique_ptr<Loss> cross_entropy() { return std::make_unique<CrossEntropy>(); }
+std::unique_ptr<Loss> node_cross_entropy() { return std::make_unique<NodeCrossEntropy>(); }
 std::unique_ptr<Loss> half_squared_error() { return std::make_unique<HalfSquaredError>(); }
 
 }  // namespace millrace

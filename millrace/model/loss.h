@@ -54,6 +54,9 @@ class Loss {
 // -log softmax(x)[target]; output [B, C], target int64 [B]. Of sequences, output [B, T, C] and
 // target [B, T], a sample's loss is the mean over its positions.
 std::unique_ptr<Loss> cross_entropy();
+// The same for nodes of a graph: output [N, C], target [N]. A node whose target is -1 has no loss
+// and is no sample.
+std::unique_ptr<Loss> node_cross_entropy();
 // Focal loss of "Focal Loss for Dense Object Detection" (Lin et al., ICCV'17), section 3, one class
 // against all others each: with p = sigmoid(x), -alpha (1-p)^gamma log p of the target's class and
 // -(1-alpha) p^gamma log(1-p) of the others, summed over classes. Output [B, C]; target int64 [B]

@@ -164,6 +164,11 @@ bool Model::mixes_samples() const {
                      [](const LayerPtr& layer) { return layer->mixes_samples(); });
 }
 
+int Model::num_hops() const {
+  return static_cast<int>(
+      std::ranges::count_if(layers, [](const LayerPtr& layer) { return layer->hop() >= 0; }));
+}
+
 std::vector<std::string> Model::layer_names() const {
   std::vector<std::string> names;
   names.reserve(layers.size());

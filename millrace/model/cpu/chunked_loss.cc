@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "millrace/model/cpu/cross_entropy.h"
+#include "millrace/model/cpu/matmul.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/node_arguments.h"
 #include "millrace/model/graph/operator_table.h"
@@ -30,24 +31,6 @@ enum LossResult : std::size_t {
   kBiasResult,    // [1, classes]
   kNumLossResults
 };
-
-// On the kernel that a node of a graph would use.
-at::Tensor run_matrix_operator(const KernelCall& outer, const char* name, torch::jit::Stack stack) {
-  const GraphOperator op = find_graph_operator(name);
-  const KernelCall call{outer.context, outer.layer, stack, outer.outputs};
-  if (op.cpu_accepts(call)) {
-    return op.run_cpu_kernel(call).front();
-  }
-  op.dispatch(stack);
-  return stack.front().toTensor();
-}
-
-// `sum` may be undefined.
-void add_matrix_product(const KernelCall& call, at::Tensor& sum, const at::Tensor& left,
-                        const at::Tensor& right) {
-  sum = sum.defined() ? run_matrix_operator(call, "aten::addmm_", {sum, left, right, 1, 1})
-                      : run_matrix_operator(call, "aten::mm", {left, right});
-}
 
 struct LossTotal {
   double loss = 0;
@@ -86,17 +69,19 @@ Tensors linear_cross_entropy(const KernelCall& call) {
     const int64_t first = chunk * rows / chunks;
     const int64_t count = (chunk + 1) * rows / chunks - first;
     const at::Tensor x = input.narrow(0, first, count);
-    const at::Tensor scores =
-        (bias.defined() ? run_matrix_operator(call, "aten::addmm", {bias, x, weight, 1, 1})
-                        : run_matrix_operator(call, "aten::mm", {x, weight}))
-            .contiguous();
+    const at::Tensor scores = matrix_product(call.context, x, weight, bias).contiguous();
     total.add(scores, target.narrow(0, first, count), call.integer(4));
     if (call.needs_output(kInputResult)) {
-      input_gradients.push_back(run_matrix_operator(call, "aten::mm", {scores, weight.t()}));
+      input_gradients.push_back(matrix_product(call.context, scores, weight.t()));
     }
     if (call.needs_output(kWeightResult)) {
-      add_matrix_product(call, results[kWeightResult], (classes_first ? scores : x).t(),
-                         classes_first ? x : scores);
+      const at::Tensor left = (classes_first ? scores : x).t();
+      const at::Tensor& right = classes_first ? x : scores;
+      if (chunk == 0) {
+        results[kWeightResult] = matrix_product(call.context, left, right);
+      } else {
+        add_matrix_product(call.context, results[kWeightResult], left, right);
+      }
     }
     if (call.needs_output(kBiasResult)) {
       const at::Tensor part = scores.sum(0, /*keepdim=*/true);

@@ -1,15 +1,19 @@
 // libtorch's matrix multiplications on Millrace's kernel.
-#include "millrace/kernels/matmul.h"
+#include "millrace/model/cpu/matmul.h"
 
 #include <ATen/Context.h>
+#include <ATen/ops/addmm.h>
 #include <ATen/ops/empty.h>
+#include <ATen/ops/mm.h>
 
 #include "millrace/base/heap.h"
+#include "millrace/kernels/matmul.h"
 #include "millrace/kernels/out_of_core/emulated_devices.h"
 #include "millrace/kernels/out_of_core/tiled_matmul.h"
 #include "millrace/kernels/parallel.h"
 #include "millrace/kernels/tuned.h"
 #include "millrace/model/cpu/tensors.h"
+#include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/intra_op.h"
 
@@ -28,9 +32,9 @@ bool own_matmul_is_faster() {
 }
 
 // A tuned schedule was measured to beat the library. `sum`: what the product is added to, if any.
-bool has_tuned_schedule(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
-                        const at::Tensor* sum) {
-  if (call.context.tuning == nullptr) {
+bool has_tuned_schedule(const LayerContext& context, const at::Tensor& left,
+                        const at::Tensor& right, const at::Tensor* sum) {
+  if (context.tuning == nullptr) {
     return false;
   }
   const bool flipped = sum != nullptr && sum->stride(1) != 1;  // as in cpu_addmm_in_place
@@ -40,23 +44,22 @@ bool has_tuned_schedule(const KernelCall& call, const at::Tensor& left, const at
                                  matrix_of(first).column_stride != 1,
                                  matrix_of(second).column_stride != 1,
                                  sum != nullptr};
-  return call.context.tuning->find(kernels::kernel_task(task)) != nullptr;
+  return context.tuning->find(kernels::kernel_task(task)) != nullptr;
 }
 
 // Batched products never run out of core.
-bool can_multiply(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
+bool can_multiply(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
                   int64_t dims, const at::Tensor* sum = nullptr) {
-  const bool out_of_core = call.context.out_of_core != nullptr && dims == 2;
+  const bool out_of_core = context.out_of_core != nullptr && dims == 2;
   return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
-         (out_of_core || own_matmul_is_faster() || has_tuned_schedule(call, left, right, sum));
+         (out_of_core || own_matmul_is_faster() || has_tuned_schedule(context, left, right, sum));
 }
 
-void run_product(const KernelCall& call, const kernels::Matmul& product) {
-  if (const OutOfCoreConfig* config = call.context.out_of_core) {
+void run_product(const LayerContext& context, const kernels::Matmul& product) {
+  if (const OutOfCoreConfig* config = context.out_of_core) {
     kernels::tiled_matmul(product, *config, kernels::emulated_devices(*config));
   } else {
-    kernels::parallel_matmul(intra_op_threads(),
-                             kernels::with_schedule(product, call.context.tuning));
+    kernels::parallel_matmul(intra_op_threads(), kernels::with_schedule(product, context.tuning));
   }
 }
 
@@ -72,37 +75,38 @@ kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& rig
           {out.data_ptr<float>(), out.stride(-2)}};
 }
 
-at::Tensor new_product(const KernelCall& call, const at::Tensor& left, const at::Tensor& right,
+at::Tensor new_product(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
                        const float* bias) {
-  at::Tensor out = at::empty({left.size(0), right.size(1)}, left.options());
-  prefer_huge_pages(out.data_ptr(), out.nbytes());
+  at::Tensor out = new_matrix(left.size(0), right.size(1), left);
   kernels::Matmul product = product_of_tensors(left, right, out);
   product.output.addend = bias;
-  run_product(call, product);
+  run_product(context, product);
   return out;
 }
 
 bool accepts_mm(const KernelCall& call) {
-  return can_multiply(call, call.tensor(0), call.tensor(1), 2);
+  return can_multiply(call.context, call.tensor(0), call.tensor(1), 2);
 }
 
 Tensors cpu_mm(const KernelCall& call) {
-  return {new_product(call, call.tensor(0), call.tensor(1), nullptr)};
+  return {new_product(call.context, call.tensor(0), call.tensor(1), nullptr)};
 }
 
 bool accepts_addmm(const KernelCall& call) {
   const at::Tensor& bias = call.tensor(0);
-  return can_multiply(call, call.tensor(1), call.tensor(2), 2) && has_no_factors(call) &&
+  return can_multiply(call.context, call.tensor(1), call.tensor(2), 2) && has_no_factors(call) &&
          is_cpu_float(bias, 1) && bias.is_contiguous() && bias.size(0) == call.tensor(2).size(1);
 }
 
 Tensors cpu_addmm(const KernelCall& call) {
-  return {new_product(call, call.tensor(1), call.tensor(2), floats_or_null(call.tensor(0)))};
+  return {
+      new_product(call.context, call.tensor(1), call.tensor(2), floats_or_null(call.tensor(0)))};
 }
 
 bool accepts_addmm_in_place(const KernelCall& call) {
   const at::Tensor& sum = call.tensor(0);
-  return is_cpu_float(sum, 2) && can_multiply(call, call.tensor(1), call.tensor(2), 2, &sum) &&
+  return is_cpu_float(sum, 2) &&
+         can_multiply(call.context, call.tensor(1), call.tensor(2), 2, &sum) &&
          has_no_factors(call) && sum.size(0) == call.tensor(1).size(0) &&
          sum.size(1) == call.tensor(2).size(1) && (sum.stride(1) == 1 || sum.stride(0) == 1);
 }
@@ -114,12 +118,12 @@ Tensors cpu_addmm_in_place(const KernelCall& call) {
   kernels::Matmul product = sum.stride(1) == 1 ? product_of_tensors(left, right, sum)
                                                : product_of_tensors(right.t(), left.t(), sum.t());
   product.output = product.output.accumulating();
-  run_product(call, product);
+  run_product(call.context, product);
   return {sum};
 }
 
 bool accepts_bmm(const KernelCall& call) {
-  return can_multiply(call, call.tensor(0), call.tensor(1), 3) &&
+  return can_multiply(call.context, call.tensor(0), call.tensor(1), 3) &&
          call.tensor(0).size(0) == call.tensor(1).size(0);
 }
 
@@ -148,4 +152,31 @@ const CpuKernel kCpuAddmmInPlace("aten::addmm_", &accepts_addmm_in_place, &cpu_a
 const CpuKernel kCpuBmm("aten::bmm", &accepts_bmm, &cpu_bmm);
 
 }  // namespace
+
+at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
+                          const at::Tensor& right, const at::Tensor& bias) {
+  if (runs_own_kernels(context) && can_multiply(context, left, right, 2)) {
+    return new_product(context, left, right, floats_or_null(bias));
+  }
+  return bias.defined() ? at::addmm(bias, left, right) : at::mm(left, right);
+}
+
+void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                        const at::Tensor& right) {
+  MILLRACE_CHECK(sum.size(0) == left.size(0) && sum.size(1) == right.size(1));
+  if (runs_own_kernels(context) && can_multiply(context, left, right, 2, &sum)) {
+    kernels::Matmul product = product_of_tensors(left, right, sum);
+    product.output = product.output.accumulating();
+    run_product(context, product);
+  } else {
+    sum.addmm_(left, right);
+  }
+}
+
+at::Tensor new_matrix(int64_t rows, int64_t columns, const at::Tensor& like) {
+  at::Tensor matrix = at::empty({rows, columns}, like.options());
+  prefer_huge_pages(matrix.data_ptr(), matrix.nbytes());
+  return matrix;
+}
+
 }  // namespace millrace::internal

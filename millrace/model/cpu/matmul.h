@@ -1,0 +1,21 @@
+// Matrix products for layers without operator graphs. They choose between Millrace's kernel and
+// libtorch's as a graph's nodes do. Private to `model`.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include "millrace/model/layer.h"
+
+namespace millrace::internal {
+
+// left x right, plus a contiguous `bias` in every row if it is defined.
+at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
+                          const at::Tensor& right, const at::Tensor& bias = {});
+// sum += left x right. The rows of `sum` are contiguous.
+void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                        const at::Tensor& right);
+
+// Uninitialized, in the dtype of `like`, for a caller that writes all of it.
+at::Tensor new_matrix(int64_t rows, int64_t columns, const at::Tensor& like);
+
+}  // namespace millrace::internal
