@@ -17,6 +17,7 @@
 #include "millrace/verify/internal/coverage.h"
 #include "millrace/verify/internal/faults.h"
 #include "millrace/verify/internal/gradient_check.h"
+#include "millrace/verify/internal/graph_reference.h"
 #include "millrace/verify/internal/verified_run.h"
 #include "millrace/verify/recorded_run.h"
 #include "millrace/verify/rule_oracle.h"
@@ -28,6 +29,7 @@ using internal::VerifiedRun;
 
 void check_supported(const VerifiedRun& run) {
   const ResolvedRun& job = run.job;
+  internal::check_graph_supported(run);
   if (job.config.parallel.deal == "on-demand") {
     throw Error(ErrorCode::kUnsupported,
                 "verify does not support dynamic load balancing (deal = \"on-demand\"); set deal "
@@ -99,7 +101,7 @@ class Verification {
             },
         .on_stall = callback.on_stall,
         .on_heartbeat = callback.on_heartbeat};
-    const int64_t done = session.train(*run_.job.data().train, run_.order, 0, run_.first_step,
+    const int64_t done = session.train(*session.source(*run_.job.data().train), run_.first_step,
                                        run_.num_steps, hooks, &recording_);
     MILLRACE_CHECK(done == run_.num_steps, "the run did fewer steps than requested");
     result_.memory = gather_memory(run_, session);
@@ -117,9 +119,7 @@ class Verification {
   }
 
   void compare() {
-    result_.scale = run_.is_float64() ? "the largest value of a tensor"
-                    : rule_oracle_    ? "a layer's largest gradient or weight"
-                                      : "a layer's largest gradient or update";
+    result_.scale = scale_text();
     if (!rule_oracle_) {
       internal::compare_steps(run_, recording_, losses_, result_);
       return;
@@ -132,6 +132,15 @@ class Verification {
   }
 
  private:
+  const char* scale_text() const {
+    if (run_.is_float64()) {
+      return run_.is_graph() ? "a layer's largest gradient or a tensor's largest weight"
+                             : "the largest value of a tensor";
+    }
+    return rule_oracle_ ? "a layer's largest gradient or weight"
+                        : "a layer's largest gradient or update";
+  }
+
   void record_last_weights(Session& session) {
     for (int s = 0; s < run_.job.plan.num_stages(); ++s) {
       const std::vector<int>& ranks = run_.job.plan.stages[static_cast<std::size_t>(s)].ranks;
@@ -162,9 +171,12 @@ void check_backward(const VerifiedRun& run, bool may_reload, VerifyResult& resul
       return;
     }
     const int64_t count = std::min(run.step_size(0), internal::kGradientCheckSamples);
-    const Batch batch = run.data().get(run.indices(0), count, at::kDouble);
-    internal::check_gradients(model, microbatch_of(model, batch, 0, count),
-                              run.job.config.train.seed, run.layers, result);
+    Batch batch =
+        microbatch_of(model, run.data().get(run.indices(0), count, at::kDouble), 0, count);
+    if (run.is_graph()) {
+      batch.blocks = {internal::path_block(count)};
+    }
+    internal::check_gradients(model, batch, run.job.config.train.seed, run.layers, result);
   };
   if (run.job.config.emulates_model()) {
     skip("the emulated layers are placeholders");

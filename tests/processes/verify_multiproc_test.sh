@@ -33,5 +33,24 @@ for engine in $(engines); do
     --as-configured --set parallel.codec=bf16 --set parallel.rule=local-sgd
 done
 
+config=$work/graph.toml
+cat > "$config" << 'END'
+[model]
+name = "gcnii"
+layers = 4
+width = 8
+[data]
+name = "communities"
+nodes = 200
+features = 6
+[parallel]
+workers = 4
+END
+engine=gloo
+ends "partition" 0 '^equal'
+ends "pipegcn" 0 '^equal' --set parallel.graph=pipegcn --set graph.smoothing=both
+ends "the hybrid" 0 '^equal' --set parallel.graph=gnnpipe --set parallel.stages=2 \
+  --set parallel.microbatches=3
+
 ((failed == 0)) || { echo "$failed checks failed" >&2; exit 1; }
 echo "verify works across processes"

@@ -8,8 +8,10 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <utility>
 
 #include "millrace/verify/internal/float32_check.h"
+#include "millrace/verify/internal/graph_reference.h"
 #include "millrace/verify/internal/oracle_parts.h"
 #include "millrace/verify/internal/run_updates.h"
 #include "millrace/verify/replay_oracle.h"
@@ -27,18 +29,20 @@ LrOfStep rates_of(const VerifiedRun& run) {
   return [&run](int64_t step) { return run.lr(step); };
 }
 
-StepReference whole_batch_reference(const VerifiedRun& run) {
+// A step from all the model's weights, in model order. Its facts have one stage, which holds all.
+using WholeModelStep = std::function<StepFacts(int64_t step, const Tensors& weights)>;
+
+StepReference whole_model_reference(const VerifiedRun& run, std::string text,
+                                    const WholeModelStep& whole_step) {
   const Model& model = run.job.model();
-  const auto oracle = std::make_shared<WholeBatchOracle>(
-      model, run.job.config.train, run.schedule.num_microbatches, rates_of(run));
   // By name: a stage's layers need not be consecutive, and it may hold copies of tied weights.
   const Stage whole(model, 0, static_cast<int>(model.layers.size()));
   std::map<std::string, std::size_t> places;
   for (const ParameterSlot& slot : whole.slots()) {
     places.emplace(slot.name, places.size());
   }
-  return {"one process, whole batches, started from equal weights each step",
-          [&run, oracle, places](int64_t step, const std::vector<RunUpdate>& updates) {
+  return {std::move(text),
+          [&run, whole_step, places](int64_t step, const std::vector<RunUpdate>& updates) {
             Tensors before(places.size());
             for (const RunUpdate& update : updates) {
               for (const ParameterSlot& slot : run.stage(update.stage).slots()) {
@@ -47,8 +51,7 @@ StepReference whole_batch_reference(const VerifiedRun& run) {
                 }
               }
             }
-            const StepFacts all = oracle->step(before, run.data(), run.indices(step),
-                                               run.step_size(step), run.first_step + step);
+            const StepFacts all = whole_step(step, before);
             StepFacts facts;
             facts.loss_sum = all.loss_sum;
             for (int s = 0; s < run.job.plan.num_stages(); ++s) {
@@ -60,6 +63,24 @@ StepReference whole_batch_reference(const VerifiedRun& run) {
             }
             return facts;
           }};
+}
+
+StepReference whole_batch_reference(const VerifiedRun& run) {
+  const auto oracle = std::make_shared<WholeBatchOracle>(
+      run.job.model(), run.job.config.train, run.schedule.num_microbatches, rates_of(run));
+  return whole_model_reference(run,
+                               "one process, whole batches, started from equal weights each step",
+                               [&run, oracle](int64_t step, const Tensors& weights) {
+                                 return oracle->step(weights, run.data(), run.indices(step),
+                                                     run.step_size(step), run.first_step + step);
+                               });
+}
+
+StepReference graph_reference(const VerifiedRun& run) {
+  const auto reference = std::make_shared<GraphReference>(run);
+  return whole_model_reference(
+      run, reference->text(),
+      [reference](int64_t step, const Tensors& weights) { return reference->step(step, weights); });
 }
 
 StepReference microbatch_reference(const VerifiedRun& run) {
@@ -119,6 +140,9 @@ StepReference delayed_reference(const VerifiedRun& run) {
 }
 
 StepReference reference_for(const VerifiedRun& run) {
+  if (run.is_graph()) {
+    return graph_reference(run);
+  }
   if (!run.schedule.flush) {
     return delayed_reference(run);
   }
@@ -149,10 +173,18 @@ void check_same_stages(const VerifiedRun& run, const std::vector<RunUpdate>& upd
                  "a stage did not update where the reference does");
 }
 
-void compare_float64(const Stage& stage, const RunUpdate& update, const StageFacts& facts,
+void compare_float64(const VerifiedRun& run, const RunUpdate& update, const StageFacts& facts,
                      Comparison& compare) {
-  compare.flat(update.call.step, update.stage, stage.slots(), "gradient of ", "",
-               update.call.mean_gradient, flat_of(stage, facts.gradients));
+  const Stage& stage = run.stage(update.stage);
+  const at::Tensor gradient = flat_of(stage, facts.gradients);
+  if (run.is_graph()) {
+    // A GAT layer's target_attention has a true gradient of zero if all logits have one sign.
+    compare.by_layer(update.call.step, update.stage, stage.slots(), "gradient of ", "",
+                     update.call.mean_gradient, gradient, gradient);
+  } else {
+    compare.flat(update.call.step, update.stage, stage.slots(), "gradient of ", "",
+                 update.call.mean_gradient, gradient);
+  }
   compare.flat(update.call.step, update.stage, stage.slots(), "", " after the update", update.after,
                flat_of(stage, facts.weights));
 }
@@ -183,7 +215,7 @@ void compare_steps(const VerifiedRun& run, const RecordedRun& recorded,
       continue;
     }
     for (const RunUpdate& update : updates) {
-      compare_float64(run.stage(update.stage), update, facts.stages.at(update.stage), compare);
+      compare_float64(run, update, facts.stages.at(update.stage), compare);
     }
   }
 }

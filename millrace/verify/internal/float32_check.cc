@@ -64,7 +64,9 @@ void Float32Check::check_gradients(int64_t step, const std::vector<RunUpdate>& u
   for (const RunUpdate& update : updates) {
     const StageFacts& own = facts.stages.at(update.stage);
     expected.push_back(flat_of(run_.stage(update.stage), own.gradients));
-    allowed.push_back(run_.codec_error(update.stage).of_mean(own.magnitude, update.call.samples));
+    const CodecError codec = run_.codec_error(update.stage);
+    allowed.push_back(codec.encodings > 0 ? codec.of_mean(own.magnitude, update.call.samples)
+                                          : at::zeros_like(expected.back()));
   }
   add_tied(run_, updates, expected);
   add_tied(run_, updates, allowed);

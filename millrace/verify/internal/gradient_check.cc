@@ -42,6 +42,7 @@ class GradientCheck {
   }
 
   void run(const Batch& batch) {
+    blocks_ = batch.blocks;
     const std::vector<TensorSpecs> specs = layer_outputs(model_);
     const at::AutoDispatchBelowADInplaceOrView guard;  // as in a stage
     std::map<int, LayerValues> values;
@@ -68,7 +69,7 @@ class GradientCheck {
   }
 
  private:
-  LayerContext context() const { return {.training = true, .seed = seed_}; }
+  LayerContext context() const { return {.training = true, .seed = seed_, .blocks = blocks_}; }
 
   // `arguments`: the inputs, then the weights. Leaves the layer's buffers as they are.
   Tensors forward(const Layer& layer, const Tensors& arguments, std::size_t num_inputs,
@@ -225,6 +226,7 @@ class GradientCheck {
   FiniteDifferences differences_;
   std::map<std::pair<std::string, std::string>, at::Tensor> parameters_;  // by layer and name
   std::map<std::string, Tensors> buffers_;                                // by layer
+  gnn::Blocks blocks_;
   int num_checked_ = 0;
   bool reported_ = false;
 };

@@ -17,8 +17,9 @@ VerifiedRun::VerifiedRun(const ResolvedRun& resolved, const Schedule& its_schedu
       layers(stage_layers(job.plan, job.model())),
       order(job.data().train->size(), job.config.train.batch, job.config.train.seed,
             job.config.train.drop_last),
-      num_steps(std::min(steps, order.steps_per_epoch())),
-      first_step(order.steps_per_epoch() - num_steps),
+      num_steps(std::min<int64_t>(
+          steps, is_full_graph() ? job.config.train.epochs : order.steps_per_epoch())),
+      first_step(is_full_graph() ? 0 : order.steps_per_epoch() - num_steps),
       epoch_(order.epoch(0)),
       augmented_(job.data().train->in_epoch(job.config.train.seed, 0)) {
   for (const std::vector<int>& own : layers) {

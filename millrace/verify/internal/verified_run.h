@@ -21,7 +21,8 @@ constexpr double kFloat32Tolerance = 1e-4;
 
 class VerifiedRun {
  public:
-  // The last `steps` steps of epoch 0. The arguments outlive it. `joined`: null for one process.
+  // The last `steps` steps of epoch 0; under a full-graph method, the first `steps` epochs. The
+  // arguments outlive it. `joined`: null for one process.
   VerifiedRun(const ResolvedRun& resolved, const Schedule& its_schedule, int64_t steps,
               World* joined);
 
@@ -29,6 +30,8 @@ class VerifiedRun {
   // World::exchange, also for one process.
   std::vector<std::string> exchange(const std::string& own) const;
 
+  bool is_graph() const { return job.plan.graph.method != GraphMethod::kNoGraph; }
+  bool is_full_graph() const { return job.plan.graph.is_full_graph(); }
   bool is_float64() const { return job.model().dtype() == at::kDouble; }
   double tolerance() const { return is_float64() ? kFloat64Tolerance : kFloat32Tolerance; }
   // Whether replicas exchange anything but sums of gradients.
