@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <array>
+#include <climits>
 #include <optional>
 #include <utility>
 
@@ -18,11 +19,19 @@ using namespace std::string_view_literals;
 
 constexpr std::string_view kUtf8Mark = "\xEF\xBB\xBF";
 
-// UTF-16 or UTF-32.
-struct WideEncoding {
-  std::size_t unit_bytes = 2;
+struct TextEncoding {
+  std::size_t unit_bytes = 1;  // 2 for UTF-16, 4 for UTF-32
   bool big_endian = false;
 };
+
+uint32_t unit_at(std::string_view bytes, std::size_t at, TextEncoding encoding) {
+  uint32_t unit = 0;
+  for (std::size_t i = 0; i < encoding.unit_bytes; ++i) {
+    const std::size_t place = encoding.big_endian ? i : encoding.unit_bytes - 1 - i;
+    unit = unit << 8 | static_cast<unsigned char>(bytes[at + place]);
+  }
+  return unit;
+}
 
 int line_at(std::string_view text, std::size_t offset) {
   int line = 1;
@@ -46,12 +55,12 @@ void append_utf8(uint32_t code, std::string& out) {
   }
 }
 
-std::optional<WideEncoding> wide_encoding(std::string_view bytes) {
+std::optional<TextEncoding> wide_encoding(std::string_view bytes) {
   if (bytes.starts_with("\xFF\xFE\0\0"sv) || bytes.starts_with("\0\0\xFE\xFF"sv)) {
-    return WideEncoding{4, bytes[0] == '\0'};
+    return TextEncoding{4, bytes[0] == '\0'};
   }
   if (bytes.starts_with("\xFF\xFE") || bytes.starts_with("\xFE\xFF")) {
-    return WideEncoding{2, bytes[0] == '\xFE'};
+    return TextEncoding{2, bytes[0] == '\xFE'};
   }
   // Without a mark, UTF-16 shows in the zero byte of each ASCII character.
   const std::string_view start = bytes.substr(0, 4096);
@@ -61,12 +70,12 @@ std::optional<WideEncoding> wide_encoding(std::string_view bytes) {
   }
   const auto [fewer, more] = std::minmax(zeros[0], zeros[1]);
   if (more * 6 > start.size() && fewer * 4 < more) {
-    return WideEncoding{2, zeros[0] > zeros[1]};
+    return TextEncoding{2, zeros[0] > zeros[1]};
   }
   return std::nullopt;
 }
 
-std::string from_wide(std::string_view bytes, WideEncoding encoding, const std::string& file) {
+std::string from_wide(std::string_view bytes, TextEncoding encoding, const std::string& file) {
   std::string text;
   std::size_t at = 0;
   const auto damaged = [&] {
@@ -79,11 +88,7 @@ std::string from_wide(std::string_view bytes, WideEncoding encoding, const std::
     if (bytes.size() - at < encoding.unit_bytes) {
       throw damaged();
     }
-    uint32_t unit = 0;
-    for (std::size_t i = 0; i < encoding.unit_bytes; ++i) {
-      const std::size_t place = encoding.big_endian ? i : encoding.unit_bytes - 1 - i;
-      unit = unit << 8 | static_cast<unsigned char>(bytes[at + place]);
-    }
+    const uint32_t unit = unit_at(bytes, at, encoding);
     at += encoding.unit_bytes;
     return unit;
   };
@@ -182,6 +187,35 @@ void normalize_lines(std::string& text) {
   text.resize(size);
 }
 
+// Up to the last line end that no later byte can extend.
+std::string_view whole_lines(std::string_view bytes, TextEncoding encoding) {
+  uint32_t following = '\n';
+  for (std::size_t units = bytes.size() / encoding.unit_bytes; units > 0; --units) {
+    const uint32_t unit = unit_at(bytes, (units - 1) * encoding.unit_bytes, encoding);
+    if (unit == '\n' || (unit == '\r' && following != '\n' && following != '\r')) {
+      return bytes.substr(0, units * encoding.unit_bytes);
+    }
+    following = unit;
+  }
+  return {};
+}
+
+std::string decode_lines(std::string_view bytes, TextEncoding encoding, const std::string& file) {
+  std::string text;
+  if (encoding.unit_bytes > 1) {
+    text = from_wide(bytes, encoding, file);
+    reject_binary(text, file);
+  } else {
+    reject_binary(bytes, file);
+    text = from_narrow(bytes, file);
+  }
+  if (text.ends_with('\x1A')) {  // the end-of-file mark that Windows' `copy` appends
+    text.pop_back();
+  }
+  normalize_lines(text);
+  return text;
+}
+
 }  // namespace
 
 std::string_view binary_format(std::string_view start) {
@@ -206,26 +240,37 @@ std::string_view binary_format(std::string_view start) {
   return bzip2 ? "a bzip2 archive" : "";
 }
 
-std::string decode_text(std::string_view bytes, const std::string& file) {
+void TextDecoder::detect_encoding(std::string_view start) {
   const std::string_view format =
-      bytes.starts_with("{\\rtf") ? "a Rich Text document" : binary_format(bytes);
+      start.starts_with("{\\rtf") ? "a Rich Text document" : binary_format(start);
   if (!format.empty()) {
     throw internal::bad_file(
-        file, 0, fmt::format("expected text, found {}; save it as plain text in UTF-8", format));
+        file_, 0, fmt::format("expected text, found {}; save it as plain text in UTF-8", format));
   }
-  std::string text;
-  if (const std::optional<WideEncoding> encoding = wide_encoding(bytes)) {
-    text = from_wide(bytes, *encoding, file);
-    reject_binary(text, file);
-  } else {
-    reject_binary(bytes, file);
-    text = from_narrow(bytes, file);
+  const TextEncoding encoding = wide_encoding(start).value_or(TextEncoding{});
+  unit_bytes_ = encoding.unit_bytes;
+  big_endian_ = encoding.big_endian;
+}
+
+std::string TextDecoder::take_lines(std::string_view& bytes, bool is_last) {
+  if (unit_bytes_ == 0) {
+    detect_encoding(bytes);
   }
-  if (text.ends_with('\x1A')) {  // the end-of-file mark that Windows' `copy` appends
-    text.pop_back();
+  const TextEncoding encoding{unit_bytes_, big_endian_};
+  const std::string_view lines = is_last ? bytes : whole_lines(bytes, encoding);
+  bytes.remove_prefix(lines.size());
+  try {
+    std::string text = decode_lines(lines, encoding, file_);
+    lines_taken_ += std::ranges::count(text, '\n');
+    return text;
+  } catch (const Error& error) {
+    const int64_t line = std::min<int64_t>(lines_taken_ + error.line().value_or(0), INT_MAX);
+    throw internal::bad_file(file_, static_cast<int>(line), error.message());
   }
-  normalize_lines(text);
-  return text;
+}
+
+std::string decode_text(std::string_view bytes, const std::string& file) {
+  return TextDecoder(file).take_lines(bytes, true);
 }
 
 std::string read_text_file(const std::string& path, uint64_t max_bytes) {

@@ -3,11 +3,9 @@
 #include <ATen/ops/empty.h>
 #include <c10/util/accumulate.h>
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <cerrno>
 #include <cstring>
 #include <filesystem>
@@ -17,17 +15,12 @@
 #include <utility>
 
 #include "millrace/base/document.h"
+#include "millrace/base/safetensors_header.h"
 #include "millrace/base/text.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
 namespace {
-
-static_assert(std::endian::native == std::endian::little, "safetensors payloads are little-endian");
-
-constexpr std::size_t kLengthBytes = 8;
-constexpr uint64_t kMaxHeaderBytes = 100'000'000;  // the format's own limit
-constexpr const char* kMetadataKey = "__metadata__";
 
 constexpr std::array<std::pair<const char*, at::ScalarType>, 10> kDtypes = {{
     {"BOOL", at::kBool},
@@ -53,119 +46,16 @@ const std::pair<const char*, at::ScalarType>& safetensors_dtype(const TensorEntr
                           in_quotes(entry.name), entry.dtype));
 }
 
-Error malformed(const std::string& file, const std::string& what) {
-  return Error(ErrorCode::kBadFile, what + "; the file is damaged or is not a safetensors file")
-      .in_file(file);
-}
-
-at::ScalarType read_stored_dtype(Reader& reader) {
-  const std::string found = reader.text("dtype");
-  std::vector<std::string> names;
-  for (const auto& [name, dtype] : kDtypes) {
-    if (found == name) {
-      return dtype;
-    }
-    names.emplace_back(name);
-  }
-  throw Error(ErrorCode::kBadFile,
-              fmt::format("tensor {} has dtype {}; supported: {}", in_quotes(reader.path()),
-                          in_quotes(found), join(names, ", ")))
-      .in_file(reader.file());
-}
-
-StoredTensor read_header_entry(Reader& reader) {
-  StoredTensor entry{
-      .name = reader.path(), .dtype = read_stored_dtype(reader), .shape = reader.integers("shape")};
-  // Sizes of 0 count as 1 here, because the strides of an empty tensor must not overflow either.
-  auto bytes = static_cast<int64_t>(c10::elementSize(entry.dtype));
-  for (const int64_t size : entry.shape) {
-    if (size < 0 || __builtin_mul_overflow(bytes, std::max<int64_t>(size, 1), &bytes)) {
-      throw reader.error("shape",
-                         fmt::format("[{}] is not a valid shape", fmt::join(entry.shape, ", ")));
-    }
-  }
-  if (std::ranges::count(entry.shape, 0) > 0) {
-    bytes = 0;
-  }
-  const std::vector<int64_t> offsets = reader.integers("data_offsets");
-  if (offsets.size() != 2 || offsets[0] < 0 || offsets[1] < offsets[0] ||
-      offsets[1] - offsets[0] != bytes) {
-    throw reader.error("data_offsets", fmt::format("expected a range of {} bytes, found [{}]",
-                                                   bytes, fmt::join(offsets, ", ")));
-  }
-  entry.begin = offsets[0];
-  entry.end = offsets[1];
-  return entry;
-}
-
-std::vector<StoredTensor> parse_header(const std::string& text, const std::string& file) {
-  Document header;
-  try {
-    header = parse_json(text, file);
-  } catch (const Error& error) {
-    throw malformed(file, "invalid header: " + error.message());
-  }
-  std::vector<StoredTensor> entries;
-  for (const auto& member : header.root.object) {
-    if (member.first == kMetadataKey) {
-      continue;
-    }
-    try {
-      Reader reader = Reader(header).object(member.first);
-      entries.push_back(read_header_entry(reader));
-    } catch (const Error& error) {
-      if (error.code() == ErrorCode::kBadFile) {
-        throw;
-      }
-      throw malformed(file, fmt::format("header entry {}: {}", in_quotes(error.key().value_or("")),
-                                        error.message()));
-    }
-  }
-  return entries;
-}
-
-// The tensors must cover the payload without gaps or overlaps, in any order.
-void check_coverage(std::vector<StoredTensor> entries, uint64_t payload_bytes,
-                    const std::string& file) {
-  std::ranges::sort(entries, {},
-                    [](const StoredTensor& entry) { return std::pair(entry.begin, entry.end); });
-  int64_t covered = 0;
-  for (const StoredTensor& entry : entries) {
-    if (entry.begin != covered) {
-      throw malformed(file, fmt::format("expected tensor {} to start at byte {}, found {}",
-                                        in_quotes(entry.name), covered, entry.begin));
-    }
-    covered = entry.end;
-  }
-  if (static_cast<uint64_t>(covered) != payload_bytes) {
-    throw malformed(file,
-                    fmt::format("expected {} bytes of tensors, found {}", covered, payload_bytes));
-  }
-}
-
-// Copies `bytes` bytes from `offset` in the file to `destination`.
-using ReadBytes = std::function<void(uint64_t offset, std::size_t bytes, void* destination)>;
-
 std::vector<StoredTensor> read_header(uint64_t file_bytes, const ReadBytes& read,
                                       const std::string& file) {
-  if (file_bytes < kLengthBytes) {
-    throw malformed(file, fmt::format("expected at least 8 bytes, found {}", file_bytes));
+  std::vector<StoredTensor> tensors;
+  for (const SafetensorsEntry& entry : read_safetensors_header(file_bytes, read, file)) {
+    const auto known =
+        std::ranges::find_if(kDtypes, [&](const auto& item) { return entry.dtype == item.first; });
+    MILLRACE_CHECK(known != kDtypes.end(), entry.dtype);
+    tensors.push_back({entry.name, known->second, entry.shape, entry.begin, entry.end});
   }
-  uint64_t length = 0;
-  read(0, kLengthBytes, &length);
-  if (length > std::min(file_bytes - kLengthBytes, kMaxHeaderBytes)) {
-    throw malformed(file, fmt::format("header of {} bytes in a file of {}", length, file_bytes));
-  }
-  std::string text(length, ' ');
-  read(kLengthBytes, text.size(), text.data());
-  std::vector<StoredTensor> entries = parse_header(text, file);
-  const uint64_t payload = kLengthBytes + length;
-  check_coverage(entries, file_bytes - payload, file);
-  for (StoredTensor& entry : entries) {
-    entry.begin += static_cast<int64_t>(payload);
-    entry.end += static_cast<int64_t>(payload);
-  }
-  return entries;
+  return tensors;
 }
 
 at::Tensor read_stored(const StoredTensor& stored, const ReadBytes& read) {
@@ -193,7 +83,7 @@ std::string safetensors_header(const std::vector<TensorEntry>& tensors,
                                const std::map<std::string, std::string>& metadata) {
   Value header = Value::map();
   if (!metadata.empty()) {
-    Value& table = header.set(kMetadataKey, Value::map());
+    Value& table = header.set(kSafetensorsMetadataKey, Value::map());
     for (const auto& [key, value] : metadata) {
       table.set(key, Value::of(value));
     }
@@ -214,9 +104,11 @@ std::string safetensors_header(const std::vector<TensorEntry>& tensors,
   }
   std::string text = to_json(header, -1);
   // The payload starts at a multiple of 8 bytes, as readers that map the file expect.
-  text.append((kLengthBytes - text.size() % kLengthBytes) % kLengthBytes, ' ');
+  text.append(
+      (kSafetensorsLengthBytes - text.size() % kSafetensorsLengthBytes) % kSafetensorsLengthBytes,
+      ' ');
   const auto length = static_cast<uint64_t>(text.size());
-  return std::string(reinterpret_cast<const char*>(&length), kLengthBytes) + text;
+  return std::string(reinterpret_cast<const char*>(&length), kSafetensorsLengthBytes) + text;
 }
 
 std::string encode_safetensors(const std::vector<NamedTensor>& tensors,

@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/data/internal/gz_file.h"
+#include "millrace/base/gz_file.h"
 
 namespace millrace::internal {
 namespace {

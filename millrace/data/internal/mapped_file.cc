@@ -15,8 +15,8 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/base/gz_file.h"
 #include "millrace/base/text.h"
-#include "millrace/data/internal/gz_file.h"
 
 namespace millrace::internal {
 namespace {

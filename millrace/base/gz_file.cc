@@ -1,4 +1,4 @@
-#include "millrace/data/internal/gz_file.h"
+#include "millrace/base/gz_file.h"
 
 #include <fmt/format.h>
 #include <zlib.h>
@@ -9,7 +9,7 @@
 
 #include "millrace/base/error.h"
 
-namespace millrace::internal {
+namespace millrace {
 
 GzFile::GzFile(const std::string& path) : path_(path), file_(gzopen(path.c_str(), "rbe"), gzclose) {
   if (file_ == nullptr) {
@@ -52,4 +52,4 @@ void GzFile::check_complete() const {
   }
 }
 
-}  // namespace millrace::internal
+}  // namespace millrace

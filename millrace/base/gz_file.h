@@ -7,7 +7,7 @@
 
 struct gzFile_s;
 
-namespace millrace::internal {
+namespace millrace {
 
 // Errors are Error(kBadFile) and name the file.
 class GzFile {
@@ -26,4 +26,4 @@ class GzFile {
   std::unique_ptr<gzFile_s, int (*)(gzFile_s*)> file_;
 };
 
-}  // namespace millrace::internal
+}  // namespace millrace

@@ -1,0 +1,56 @@
+#include "millrace/base/line_reader.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <climits>
+#include <utility>
+
+#include "millrace/base/internal/parse.h"
+#include "millrace/base/text.h"
+
+namespace millrace {
+
+LineReader::LineReader(const std::string& path) : path_(path), file_(path), decoder_(path) {}
+
+std::string_view LineReader::peek() {
+  constexpr std::size_t kPieceBytes = std::size_t{1} << 18;
+  while (position_ >= text_.size() && !at_end_) {
+    const std::size_t kept = undecoded_.size();
+    if (kept >= kMaxLineBytes) {
+      throw internal::bad_file(path_, line_ + 1, "the line is longer than 64 MiB");
+    }
+    const std::size_t wanted = std::max(kPieceBytes, kept);
+    undecoded_.resize(kept + wanted);
+    const std::size_t got = file_.read(undecoded_.data() + kept, wanted);
+    undecoded_.resize(kept + got);
+    at_end_ = got < wanted;
+    if (at_end_) {
+      file_.check_complete();
+    }
+    std::string_view rest = undecoded_;
+    text_ = decoder_.take_lines(rest, at_end_);
+    undecoded_.erase(0, undecoded_.size() - rest.size());
+    position_ = 0;
+  }
+  return std::string_view(text_).substr(std::min(position_, text_.size()));
+}
+
+std::optional<std::string_view> LineReader::next() {
+  const std::string_view rest = peek();
+  if (rest.empty()) {
+    return std::nullopt;
+  }
+  if (++line_ == INT_MAX) {
+    throw error(fmt::format("the file has more than {} lines", format_count(INT_MAX - 1)));
+  }
+  const std::string_view text = rest.substr(0, rest.find('\n'));
+  position_ += text.size() + 1;
+  return text;
+}
+
+Error LineReader::error(std::string message) const {
+  return internal::bad_file(path_, line_, std::move(message));
+}
+
+}  // namespace millrace
