@@ -1,7 +1,7 @@
 # The two shared libraries, and the functions that add a folder's sources to them.
 
 add_library(millrace_core SHARED)
-target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${CMAKE_DL_LIBS})
+target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${METIS_LIBRARY} ${CMAKE_DL_LIBS})
 if(MILLRACE_HAVE_TORCH)
   add_library(millrace_library SHARED)
   add_library(millrace::millrace ALIAS millrace_library)

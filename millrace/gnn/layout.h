@@ -15,14 +15,17 @@ struct Division {
   int num_partitions = 1;
   int num_chunks = 1;
   std::vector<int32_t> part;  // per node: partition x num_chunks + chunk
+
+  int partition(Node node) const { return part[node] / num_chunks; }
 };
 
-// By METIS, with few boundary nodes. Equal arguments give an equal result, and the partitions do not
-// depend on `num_chunks`. No part is empty. Throws Error(kInvalidArgument) with too few nodes.
+// By METIS, with few boundary nodes. Equal arguments give an equal result, and the partitions do
+// not depend on `num_chunks`. No part is empty. Throws Error(kInvalidArgument) with too few nodes.
 Division divide(const Adjacency& neighbours, int num_partitions, int num_chunks, uint64_t seed);
 
-// What a partition and one other exchange for a chunk, as places in Partition::nodes. Both lists are
-// ordered by the nodes' numbers in the whole graph, so one side's `sent` is the other's `received`.
+// What a partition and one other exchange for a chunk, as places in Partition::nodes. Both lists
+// are ordered by the nodes' numbers in the whole graph, so one side's `sent` is the other's
+// `received`.
 struct HaloRows {
   int peer = 0;                // a partition
   std::vector<Node> sent;      // own nodes of this chunk that are in the peer's halo
@@ -36,7 +39,8 @@ struct Chunk {
   std::vector<HaloRows> halo;       // by peer, ascending; only peers with a row to exchange
 };
 
-// All that a replica needs of the graph's structure. With one chunk, the block's sources are `nodes`.
+// All that a replica needs of the graph's structure. With one chunk, the block's sources are
+// `nodes`.
 struct Partition {
   std::vector<Node> nodes;  // own nodes chunk by chunk, then the halo
   int64_t num_own = 0;
@@ -52,7 +56,8 @@ struct PartSizes {
   int64_t edges = 0;
   std::vector<int64_t> rows_sent;  // forward, per partition
 };
-std::vector<PartSizes> part_sizes(const Adjacency& neighbours, const Division& division);  // by part
+std::vector<PartSizes> part_sizes(const Adjacency& neighbours,
+                                  const Division& division);  // by part
 
 // The order in which a step runs the chunks: a permutation keyed by seed and step, or ascending.
 std::vector<int> chunk_order(int num_chunks, bool shuffles, uint64_t seed, int64_t step);

@@ -19,6 +19,7 @@ struct FuzzTarget {
 
 std::vector<FuzzTarget> artifact_targets();
 std::vector<FuzzTarget> file_targets();
+std::vector<FuzzTarget> graph_targets();
 std::vector<FuzzTarget> schedule_targets();
 std::vector<FuzzTarget> tensor_targets();
 std::vector<FuzzTarget> wire_targets();

@@ -1,0 +1,137 @@
+#include "millrace/gnn/internal/feature_writer.h"
+
+#include <fcntl.h>
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cmath>
+#include <cstdlib>
+#include <cstring>
+#include <filesystem>
+#include <utility>
+
+#include "millrace/base/error.h"
+#include "millrace/base/file.h"
+#include "millrace/base/random.h"
+
+namespace millrace::gnn::internal {
+namespace {
+
+Error scratch_error(int number) {
+  const bool full = number == ENOSPC || number == EDQUOT || number == EFBIG;
+  return Error(full ? ErrorCode::kNoSpace : ErrorCode::kBadFile,
+               fmt::format("cannot keep the graph's features in the temporary folder: {}; set "
+                           "TMPDIR to a folder with enough space",
+                           std::strerror(number)));
+}
+
+ScratchFile open_scratch_file() {
+  std::error_code failure;
+  std::string name =
+      (std::filesystem::temp_directory_path(failure) / "millrace-features-XXXXXX").string();
+  const int descriptor = failure ? -1 : ::mkostemp(name.data(), O_CLOEXEC);
+  if (descriptor < 0) {
+    throw scratch_error(failure ? failure.value() : errno);
+  }
+  ::unlink(name.c_str());
+  ScratchFile file(::fdopen(descriptor, "w+b"), std::fclose);
+  MILLRACE_CHECK(file != nullptr);
+  return file;
+}
+
+void normalize_row(std::span<float> row) {
+  double sum = 0;
+  for (const float value : row) {
+    sum += std::abs(value);
+  }
+  if (sum > 0) {
+    for (float& value : row) {
+      value = static_cast<float>(value / sum);
+    }
+  }
+}
+
+class StoredFeatures final : public FeatureTable {
+ public:
+  StoredFeatures(ScratchFile file, int64_t width, std::vector<Node> row_of_node, bool normalizes)
+      : file_(std::move(file)),
+        width_(width),
+        row_of_node_(std::move(row_of_node)),
+        normalizes_(normalizes) {}
+
+  int64_t width() const override { return width_; }
+
+  void read(std::span<const Node> nodes, float* out) const override {
+    for (std::size_t begin = 0, end = 0; begin < nodes.size(); begin = end) {
+      do {
+        ++end;
+      } while (end < nodes.size() && row_of(nodes[end]) == row_of(nodes[end - 1]) + 1);
+      read_rows(row_of(nodes[begin]), end - begin, out + begin * width_);
+    }
+    for (std::size_t i = 0; normalizes_ && i < nodes.size(); ++i) {
+      normalize_row({out + i * width_, out + (i + 1) * width_});
+    }
+  }
+
+ private:
+  Node row_of(Node node) const { return row_of_node_.empty() ? node : row_of_node_.at(node); }
+
+  void read_rows(Node first, std::size_t count, float* out) const {
+    const std::size_t row_bytes = width_ * sizeof(float);
+    for (std::size_t done = 0; done < count * row_bytes;) {
+      const ssize_t got =
+          ::pread(::fileno(file_.get()), reinterpret_cast<char*>(out) + done,
+                  count * row_bytes - done, static_cast<off_t>(first * row_bytes + done));
+      MILLRACE_CHECK(got != 0, "no such node");
+      if (got > 0) {
+        done += got;
+      } else if (errno != EINTR) {
+        throw scratch_error(errno);
+      }
+    }
+  }
+
+  ScratchFile file_;
+  int64_t width_;
+  std::vector<Node> row_of_node_;
+  bool normalizes_;
+};
+
+}  // namespace
+
+FeatureWriter::FeatureWriter(int64_t width) : width_(width), file_(open_scratch_file()) {}
+
+void FeatureWriter::add(std::span<const float> row) {
+  MILLRACE_CHECK(std::ssize(row) == width_);
+  if (std::fwrite(row.data(), 1, row.size_bytes(), file_.get()) != row.size_bytes()) {
+    throw scratch_error(errno);
+  }
+  checksums_.push_back(crc32_of(row.data(), row.size_bytes()));
+  is_binary_ =
+      is_binary_ && std::ranges::all_of(row, [](float value) { return value == 0 || value == 1; });
+}
+
+void FeatureWriter::finish(Normalization normalization, std::vector<Node> row_of_node,
+                           GraphParts& parts) && {
+  if (std::fflush(file_.get()) != 0) {
+    throw scratch_error(errno);
+  }
+  const bool detected = normalization == Normalization::kAuto && is_binary_;
+  const bool normalizes = detected || normalization == Normalization::kRows;
+  if (detected) {
+    parts.notes.emplace_back(
+        "all features are 0 or 1, so each node's are divided by their sum; data.normalize = "
+        "\"none\" keeps them");
+  }
+  RandomKey digest = RandomKey(width_).with(normalizes ? "normalized" : "plain");
+  for (int64_t node = 0; node < num_rows(); ++node) {
+    digest = digest.with(checksums_[row_of_node.empty() ? node : row_of_node[node]]);
+  }
+  parts.feature_digest = std::to_string(digest.value());
+  parts.features = std::make_shared<StoredFeatures>(std::move(file_), width_,
+                                                    std::move(row_of_node), normalizes);
+}
+
+}  // namespace millrace::gnn::internal

@@ -1,0 +1,194 @@
+#include "millrace/gnn/layout.h"
+
+#include <algorithm>
+#include <csignal>
+#include <set>
+
+#include "millrace/gnn/arrays.h"
+#include "millrace/gnn/communities.h"
+#include "tests/gnn/graph_checks.h"
+
+namespace millrace::gnn {
+namespace {
+
+Adjacency random_graph(int64_t nodes, int64_t degree = 4) {
+  return generate_communities(
+             {.nodes = nodes, .classes = 4, .community_size = 50, .degree = degree})
+      .graph->neighbours;
+}
+
+// Node 0 is joined to the first `leaves` others, and the rest are isolated.
+Adjacency star(int64_t nodes, int64_t leaves) {
+  std::vector<int64_t> edges(2 * leaves, 0);
+  std::iota(edges.begin(), edges.begin() + leaves, 1);
+  return graph_from_arrays({edges, std::vector<float>(nodes), std::vector<int64_t>(nodes)})
+      .graph->neighbours;
+}
+
+std::vector<Node> at_places(const std::vector<Node>& nodes, std::span<const Node> places) {
+  std::vector<Node> picked;
+  for (const Node place : places) {
+    picked.push_back(nodes.at(place));
+  }
+  return picked;
+}
+
+// From the definition: the nodes of `part` that have a neighbour in another partition, `peer`.
+std::vector<Node> boundary(const Rows& rows, const Division& division, int part, int peer) {
+  std::vector<Node> nodes;
+  const auto in_peer = [&](Node node) { return division.part[node] / division.num_chunks == peer; };
+  for (Node node = 0; node < std::ssize(rows); ++node) {
+    if (division.part[node] == part && !in_peer(node) && std::ranges::any_of(rows[node], in_peer)) {
+      nodes.push_back(node);
+    }
+  }
+  return nodes;
+}
+
+void check_block(const Rows& rows, const Block& block) {
+  std::set<Node> needed;
+  Rows transposed(block.num_sources());
+  for (Node target = 0; target < block.num_targets(); ++target) {
+    const std::vector<Node>& expected = rows[block.sources[target]];
+    EXPECT_EQ(at_places(block.sources, block.neighbours.row(target)), expected);
+    needed.insert(block.sources[target]);
+    needed.insert(expected.begin(), expected.end());
+    for (const Node source : block.neighbours.row(target)) {
+      transposed[source].push_back(target);
+    }
+  }
+  EXPECT_EQ(block.sources.size(), needed.size());
+  EXPECT_EQ(rows_of(block.transposed), transposed);
+  for (std::size_t source = 0; source < block.sources.size(); ++source) {
+    EXPECT_EQ(block.degrees.at(source), std::ssize(rows[block.sources[source]]));
+  }
+}
+
+void check_halo(const Rows& rows, const Division& division, const Partition& partition, int part,
+                const PartSizes& sizes) {
+  const int own = part / division.num_chunks;
+  const int chunk = part % division.num_chunks;
+  const std::vector<HaloRows>& halo = partition.chunks[chunk].halo;
+  std::size_t next = 0;
+  for (int peer = 0; peer < division.num_partitions; ++peer) {
+    const std::vector<Node> sent = boundary(rows, division, part, peer);
+    const std::vector<Node> received =
+        boundary(rows, division, peer * division.num_chunks + chunk, own);
+    EXPECT_EQ(sizes.rows_sent.at(peer), std::ssize(sent));
+    if (!sent.empty() || !received.empty()) {
+      const HaloRows& found = halo.at(next++);
+      EXPECT_EQ(found.peer, peer);
+      EXPECT_EQ(at_places(partition.nodes, found.sent), sent);
+      EXPECT_EQ(at_places(partition.nodes, found.received), received);
+    }
+  }
+  EXPECT_EQ(next, halo.size());
+}
+
+void check_layout(const Adjacency& graph, int partitions, int chunks) {
+  SCOPED_TRACE(::testing::Message() << partitions << " x " << chunks);
+  const Rows rows = rows_of(graph);
+  const Division division = divide(graph, partitions, chunks, 1);
+  const std::vector<PartSizes> sizes = part_sizes(graph, division);
+  for (int index = 0; index < partitions; ++index) {
+    const Partition partition = partition_of(graph, division, index);
+    std::set<Node> used;
+    int64_t first = 0;
+    for (int part = index * chunks; part < (index + 1) * chunks; ++part) {
+      const Chunk& chunk = partition.chunks.at(part % chunks);
+      const Block& block = *chunk.block;
+      EXPECT_EQ(chunk.first, first);
+      EXPECT_EQ(block.num_targets(), std::ranges::count(division.part, part));
+      for (int64_t target = 0; target < block.num_targets(); ++target) {
+        EXPECT_EQ(chunk.source_places[target], first++);
+        EXPECT_EQ(division.part[block.sources[target]], part);
+      }
+      EXPECT_EQ(at_places(partition.nodes, chunk.source_places), block.sources);
+      EXPECT_TRUE(chunks > 1 || block.sources == partition.nodes);
+      EXPECT_EQ(sizes[part].targets, block.num_targets());
+      EXPECT_EQ(sizes[part].sources, block.num_sources());
+      EXPECT_EQ(sizes[part].edges, std::ssize(block.neighbours.columns));
+      check_block(rows, block);
+      check_halo(rows, division, partition, part, sizes[part]);
+      used.insert(block.sources.begin(), block.sources.end());
+    }
+    EXPECT_EQ(partition.num_own, first);
+    EXPECT_EQ(partition.nodes.size(), used.size());
+  }
+}
+
+TEST(Layout, BlocksHalosAndSizesFollowTheirDefinitions) {
+  for (const Adjacency& graph :
+       {random_graph(400), random_graph(13), star(300, 200), star(100, 0)}) {
+    for (const auto& [partitions, chunks] : {std::pair(1, 1), {3, 1}, {1, 4}, {3, 4}}) {
+      check_layout(graph, partitions, chunks);
+    }
+  }
+}
+
+TEST(Divide, NoPartIsEmptyAndNothingIsPrinted) {
+  ::testing::internal::CaptureStdout();
+  for (const Adjacency& graph : {random_graph(256), random_graph(256, 1), random_graph(256, 200),
+                                 star(256, 255), star(256, 1)}) {
+    for (const int count : {2, 3, 7, 16, 17, 256}) {
+      const Division division = divide(graph, count, 1, count);
+      EXPECT_EQ(std::ssize(std::set(division.part.begin(), division.part.end())), count);
+    }
+  }
+  EXPECT_EQ(::testing::internal::GetCapturedStdout(), "");
+}
+
+TEST(Divide, FindsCommunitiesAndBalances) {
+  const Adjacency graph = random_graph(2000, 10);
+  const Division division = divide(graph, 4, 1, 1);
+  int64_t cut = 0;
+  for (Node node = 0; node < graph.num_rows(); ++node) {
+    cut += std::ranges::count_if(
+        graph.row(node), [&](Node other) { return division.part[other] != division.part[node]; });
+  }
+  // The planted communities cut 7.5% of the edges, and a random division 75%.
+  EXPECT_LT(cut, std::ssize(graph.columns) * 15 / 100);
+  for (const PartSizes& sizes : part_sizes(graph, division)) {
+    EXPECT_LE(sizes.targets, 525);
+  }
+}
+
+TEST(Divide, IsRepeatableAndChunksDoNotMoveThePartitions) {
+  const Adjacency graph = random_graph(1000);
+  const Division chunked = divide(graph, 3, 5, 7);
+  const Division whole = divide(graph, 3, 1, 7);
+  EXPECT_EQ(divide(graph, 3, 5, 7).part, chunked.part);
+  for (Node node = 0; node < graph.num_rows(); ++node) {
+    EXPECT_EQ(chunked.partition(node), whole.part[node]);
+  }
+}
+
+TEST(Divide, RejectsMorePartsThanNodes) {
+  EXPECT_THAT(rejection_of([] { divide(random_graph(11), 3, 4, 1); }),
+              HasSubstr("11 nodes is too small for 3 partitions of 4 chunks"));
+}
+
+TEST(Divide, KeepsTheHandlerOfSigterm) {
+  struct sigaction ours = {};
+  struct sigaction before = {};
+  struct sigaction after = {};
+  ours.sa_handler = [](int) {};
+  ours.sa_flags = SA_RESTART;
+  ::sigaction(SIGTERM, &ours, &before);
+  divide(random_graph(200), 2, 1, 1);
+  ::sigaction(SIGTERM, &before, &after);
+  EXPECT_EQ(after.sa_handler, ours.sa_handler);
+  EXPECT_EQ(after.sa_flags & (SA_RESTART | SA_RESETHAND), SA_RESTART);
+}
+
+TEST(ChunkOrder, IsAPermutationKeyedBySeedAndStep) {
+  const std::vector<int> order = chunk_order(12, true, 1, 5);
+  EXPECT_THAT(chunk_order(4, false, 1, 5), ElementsAre(0, 1, 2, 3));
+  EXPECT_TRUE(std::ranges::is_permutation(order, chunk_order(12, false, 1, 5)));
+  EXPECT_EQ(order, chunk_order(12, true, 1, 5));
+  EXPECT_NE(order, chunk_order(12, true, 1, 6));
+  EXPECT_NE(order, chunk_order(12, true, 2, 5));
+}
+
+}  // namespace
+}  // namespace millrace::gnn
