@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
+#include "millrace/gnn/graph.h"
 #include "millrace/model/batch.h"
 #include "millrace/model/layer.h"
 
@@ -48,6 +49,8 @@ class Dataset {
   virtual std::string fingerprint() const { return ""; }
   // Samples per class, of num_classes() entries. Empty: unknown, or the targets are no classes.
   virtual std::vector<int64_t> class_counts() const { return {}; }
+  // The graph whose nodes are the samples, shared by the training and the test set; else null.
+  virtual const gnn::Graph* graph() const { return nullptr; }
 };
 
 struct DataSplits {
