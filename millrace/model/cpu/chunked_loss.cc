@@ -55,7 +55,8 @@ struct LossTotal {
 Tensors linear_cross_entropy(const KernelCall& call) {
   const at::Tensor& input = call.tensor(0);
   const at::Tensor& weight = call.tensor(1);
-  const at::Tensor bias = tensor_or_undefined(call.arguments[2]);
+  const at::Tensor given_bias = tensor_or_undefined(call.arguments[2]);
+  const at::Tensor bias = given_bias.defined() ? given_bias.contiguous() : given_bias;
   const at::Tensor target = call.tensor(3).to(at::kLong);
   const bool classes_first = call.arguments[5].toBool();
   TORCH_CHECK(is_cpu_float(input, 2) && target.dim() == 1 && target.size(0) == input.size(0),
@@ -121,7 +122,7 @@ struct ChunkingCondition {
   bool operator()(const Tensors& values) const {
     const std::vector<int64_t> sizes = float_sizes(weight.value, values);
     if (sizes.size() != 2 || sizes[weight.transposed ? 0 : 1] != classes ||
-        (bias.defined() && float_sizes(bias, values).size() != 1)) {
+        (bias.defined() && float_sizes(bias, values) != std::vector{classes})) {
       return false;
     }
     const at::Tensor& given = values[symbols.index];
