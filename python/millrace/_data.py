@@ -7,10 +7,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, default_collate
 
 from ._errors import Error
 from ._events import Listener
+from ._node_data import reject_graphs
 from ._optimizer import Settings
 from ._position import Position
 
@@ -36,6 +37,8 @@ class Batches:
     ) -> None:
         if batch_size is not None and (type(batch_size) is not int or batch_size < 1):
             raise _invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
+        if not isinstance(data, list | tuple | Dataset):  # conversion examines their first batch
+            reject_graphs(data)
         if isinstance(data, Tensor | Mapping | str) or not (isinstance(data, Iterable) or _is_indexed(data)):
             raise _invalid(
                 f"expected a Dataset, an IterableDataset or a DataLoader, found a {type(data).__name__}; "

@@ -9,7 +9,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,9 @@ def _raise(error: BaseException) -> None:
 
 @on_stop_signal(_raise)
 def train(
-    config: str | os.PathLike[str],
+    config: str | os.PathLike[str] | Mapping[str, Any],
     *,
+    graph: object = None,
     overrides: Mapping[str, object] | None = None,
     processes: int | None = None,
     hosts: str | os.PathLike[str] | None = None,
@@ -42,7 +44,10 @@ def train(
     torchrun, mpirun or Slurm it joins the other processes.
 
     Args:
-        config: The run's TOML file.
+        config: The run's TOML file, or a dict of its tables.
+        graph: The data of a builtin graph model: a PyTorch Geometric ``Data``, or a dict with
+            ``edge_index``, ``x``, ``y`` and any of ``train_mask``, ``val_mask`` and ``test_mask``. It is
+            stored in the folder ``graphs`` beside the run folder.
         overrides: Values that replace the file's, such as ``{"train.lr": 0.1}``.
         processes: Starts this many processes and spreads the workers over them.
         hosts: A file of hosts on which to start the processes, over ssh.
@@ -60,30 +65,75 @@ def train(
         KeyboardInterrupt: After Ctrl-C, once a checkpoint has been saved.
         SystemExit: The same after SIGTERM, SIGUSR1 or SIGHUP, unless the program handles them itself.
     """
-    settings = [f"{key}={_toml_value(value)}" for key, value in (overrides or {}).items()]
-    sys.stdout.flush()
-    if processes is None and hosts is None:
-        importlib.import_module("torch")  # loads libtorch for the extension module
-        from . import _native
+    _check_config(config, graph, hosts)
+    values = dict(overrides or {})
+    if graph is not None:
+        from ._node_data import store_graph
 
-        answer: dict[str, Any] = json.loads(
-            _native.train(os.fspath(config), settings, os.fspath(run_dir), os.fspath(resume), backend, fresh)
-        )
-    else:
-        options = {
-            "processes": "" if processes is None else str(processes),
-            "hosts": os.fspath(hosts or ""),
-            "backend": backend,
-            "run-dir": os.fspath(run_dir),
-            "resume": os.fspath(resume),
-        }
-        arguments = [f"--{name}={value}" for name, value in options.items() if value]
-        arguments += [f"--set={setting}" for setting in settings] + (["--fresh"] if fresh else [])
-        answer = _launch([*arguments, os.fspath(Path(config).absolute())])
-    if "error" in answer:
-        raise Error(**answer["error"])
+        runs = Path(run_dir).absolute().parent if run_dir else Path("runs")
+        values |= {"data.name": "graph", "data.path": store_graph(graph, runs / "graphs")}
+    settings = [f"{key}={_toml_value(value)}" for key, value in values.items()]
+    sys.stdout.flush()
+    with _config_file(config) as file:
+        if processes is None and hosts is None:
+            importlib.import_module("torch")  # loads libtorch for the extension module
+            from . import _native
+
+            answer: dict[str, Any] = json.loads(
+                _native.train(file, settings, os.fspath(run_dir), os.fspath(resume), backend, fresh)
+            )
+        else:
+            options = {
+                "processes": "" if processes is None else str(processes),
+                "hosts": os.fspath(hosts or ""),
+                "backend": backend,
+                "run-dir": os.fspath(run_dir),
+                "resume": os.fspath(resume),
+            }
+            arguments = [f"--{name}={value}" for name, value in options.items() if value]
+            arguments += [f"--set={setting}" for setting in settings] + (["--fresh"] if fresh else [])
+            answer = _launch([*arguments, os.fspath(Path(file).absolute())])
+        if "error" in answer:
+            raise Error(**answer["error"])
     del answer["event"]
     return answer
+
+
+def _check_config(config: object, graph: object, hosts: object) -> None:
+    if not isinstance(config, str | os.PathLike | Mapping):
+        remedy = (
+            "millrace.Trainer trains a torch.nn.Module"
+            if graph is None
+            else 'a graph needs a builtin model (gcn, graphsage, gat or gcnii): {"model": {"name": "gcn"}}'
+        )
+        raise Error(
+            f"expected a TOML file or a dict of its tables, found a {type(config).__name__}; {remedy}",
+            code="invalid-argument",
+        )
+    if isinstance(config, Mapping) and hosts is not None:
+        raise Error("every host reads the configuration, so pass a TOML file", code="invalid-argument")
+
+
+@contextlib.contextmanager
+def _config_file(config: str | os.PathLike[str] | Mapping[str, Any]) -> Iterator[str]:
+    """A dict becomes a temporary file, which errors do not mention."""
+    if not isinstance(config, Mapping):
+        yield os.fspath(config)
+        return
+    try:
+        text = json.dumps(dict(config), default=os.fspath, allow_nan=False)
+    except (TypeError, ValueError) as error:
+        message = f"the tables may hold only finite numbers, strings, paths, lists and dicts ({error})"
+        raise Error(message, code="invalid-argument") from None
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "run.json")
+        file.write_text(text, encoding="utf-8")
+        try:
+            yield str(file)
+        except Error as error:
+            if error.file == str(file):
+                error.file = error.line = None
+            raise
 
 
 def _toml_value(value: object) -> str:

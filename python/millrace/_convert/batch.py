@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .._node_data import reject_graphs
 from .rejection import invalid, unsupported
 
 Loss = Callable[[Any, Any], Tensor]
@@ -27,7 +28,10 @@ class Signature:
         self._has_target = has_target
         self._order = [getattr(model, "main_input_name", ""), *inspect.signature(model.forward).parameters]
         self.names: list[str] = []
+        reject_graphs(batch)
         inputs, target = self._split(batch)
+        if isinstance(inputs, tuple | list):
+            reject_graphs(dict(zip(self._order[1:], inputs, strict=False)))
         self._inputs = self._describe(inputs, "" if isinstance(inputs, Mapping) else "input")
         count = len(self.names)
         self._target = self._describe(target, "target")
