@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from speed.link import ADDRESSES, DEVICE, linked_namespaces
+
 # Global batch sizes. The mlp is Millrace's builtin one; the transformer is one module for both systems.
 BATCHES = {"mlp": 128, "transformer": 16, "mlp-large-batch": 1024}
 MLP_DEPTH, MLP_WIDTH = 6, 1024
@@ -28,35 +30,7 @@ BLOCKS, WIDTH, LENGTH = 4, 256, 64
 LR, MOMENTUM = 0.001, 0.9
 DDP_BUCKETS_MB = [1, 4, 25]
 WARMUP_STEPS = 3  # DDP rebuilds its buckets in the second step
-ADDRESSES = ["10.77.0.1", "10.77.0.2"]
-DEVICE = "link0"
 TIMEOUT_S = 600
-
-
-def command(text: str) -> None:
-    subprocess.run(text.split(), check=True, timeout=30)
-
-
-@contextlib.contextmanager
-def linked_namespaces(rate: str) -> Iterator[list[str]]:
-    """The same link as that of two_hosts.sh, which explains its settings."""
-    spaces = [f"millrace-ddp-{os.getpid()}-{side}" for side in "ab"]
-    with contextlib.ExitStack() as stack:
-        for space in spaces:
-            try:
-                command(f"ip netns add {space}")
-            except (OSError, subprocess.CalledProcessError):
-                print("ddp_link: skipped: cannot make network namespaces", file=sys.stderr)
-                sys.exit(77)
-            stack.callback(command, f"ip netns del {space}")
-        command(f"ip link add {DEVICE} netns {spaces[0]} type veth peer name {DEVICE} netns {spaces[1]}")
-        for space, address in zip(spaces, ADDRESSES, strict=True):
-            command(f"ip -n {space} addr add {address}/24 dev {DEVICE}")
-            command(f"ip -n {space} link set lo up")
-            command(f"ip -n {space} link set {DEVICE} gso_max_size 16384 up")
-            command(f"ip -n {space} route replace 10.77.0.0/24 dev {DEVICE} congctl reno")
-            command(f"tc -n {space} qdisc add dev {DEVICE} root tbf rate {rate} burst 32kb latency 50ms")
-        yield spaces
 
 
 def make_model(name: str) -> tuple[Any, Any, Any]:

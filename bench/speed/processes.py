@@ -105,15 +105,22 @@ class Processes:
                 if "event" in event:
                     yield event
 
-    def peak_bytes(self) -> int:
-        """The sum of the processes' peak resident memory."""
-        total = 0
+    def wait(self) -> None:
+        """For jobs that end by themselves."""
+        for child in self._children:
+            child.join(max(0, self._deadline - time.monotonic()))
+            if child.exitcode != 0:
+                raise self._failure("a process did not end with status 0")
+
+    def peak_bytes(self) -> list[int]:
+        """Each process's peak resident memory."""
+        peaks = []
         for child in self._children:
             peak = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{child.pid}/status").read_text())
             if peak is None:
                 raise self._failure("a process ended early")
-            total += 1024 * int(peak[1])
-        return total
+            peaks.append(1024 * int(peak[1]))
+        return peaks
 
     def _read(self) -> bytes:
         left_s = self._deadline - time.monotonic()

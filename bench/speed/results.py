@@ -17,6 +17,7 @@ class Run:
     layout: str = ""  # of a Millrace run
     empty_cache: bool = False  # at the start of a Millrace run
     error: str = ""  # why the run failed
+    process_peak_bytes: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -52,9 +52,11 @@ def time_training(jobs: Sequence[Job], batch: int, budget: Budget, log: Path) ->
                 start_s = time.perf_counter()
             elif kind == "step":
                 stopwatch.add(time.perf_counter())
+        peaks = processes.peak_bytes()
         return Run(
             samples_per_s=batch / stopwatch.step_s,
             steps=len(stopwatch.timed),
-            peak_bytes=processes.peak_bytes(),
+            peak_bytes=sum(peaks),
+            process_peak_bytes=peaks,
             first_loss_s=stopwatch.warmup[0] - start_s,
         )

@@ -1,0 +1,122 @@
+"""Time and bytes of the full-graph methods, for gcnii in two processes on a rate-limited link."""
+
+import argparse
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from speed.link import DEVICE, linked_namespaces
+from speed.processes import Processes, RunError
+from speed.report import Row, spread, table
+
+from .millrace_runs import Millrace, Tables
+
+METHODS = ["partition", "pipegcn", "gnnpipe"]
+FLOAT_BYTES = 4
+
+
+@dataclass(frozen=True)
+class LinkRun:
+    step_s: float
+    predicted_s: float
+    halo_nodes: int
+    payload_bytes: float  # per step, from the trace
+    link_bytes: float  # per step, from the kernel's counters: with headers and the all-reduce
+
+
+def link(millrace: Millrace, args: argparse.Namespace) -> str:
+    runs: dict[str, list[LinkRun]] = {method: [] for method in METHODS}
+    with linked_namespaces(args.rate) as spaces:
+        for number in range(args.rounds):
+            for method in reversed(METHODS) if number % 2 else METHODS:
+                runs[method].append(_measure(millrace, method, spaces, args))
+                print(f"{method}: {runs[method][-1].step_s:.3f} s per step", file=sys.stderr, flush=True)
+    rows = {method: _row(method, runs, args) for method in METHODS}
+    replication = 1 + runs["partition"][0].halo_nodes / args.nodes
+    title = (
+        f"gcnii with {args.layers} layers of {args.width} on {args.nodes:,} nodes at {args.rate}; "
+        f"two partitions have replication factor {replication:.2f}. Bytes are per step"
+    )
+    return table(title, rows, "method")
+
+
+def formula_bytes(method: str, nodes: int, halo_nodes: int, layers: int, width: int) -> int:
+    """Forward and backward. Two tensors cross gnnpipe's cut: a layer's output, and the projection's."""
+    rows = 2 * nodes if method == "gnnpipe" else layers * halo_nodes
+    return 2 * rows * width * FLOAT_BYTES
+
+
+def payload_bytes(trace: dict[str, Any]) -> float:
+    """Of the halo rows and boundary tensors that a step sends to other ranks."""
+    total = sum(
+        event.get("bytes", 0)
+        for rank in trace["ranks"]
+        for event in rank["events"]
+        if "SEND_" in event["action"] and not event["action"].endswith(f">{rank['rank']}")
+    )
+    return float(total / trace["num_steps"])
+
+
+def halo_nodes(summary: str) -> int:
+    """Of two partitions together. The summary of a run gives the least and the most, or one number."""
+    found = re.search(r"and ([\d,]+)(?: to ([\d,]+))? halo nodes each", summary)
+    if found is None:
+        raise RunError("the output of `millrace train` has no count of halo nodes")
+    return sum(int(count.replace(",", "")) for count in (found[1], found[2] or found[1]))
+
+
+def _row(method: str, runs: dict[str, list[LinkRun]], args: argparse.Namespace) -> Row:
+    pairs = list(zip(runs[method], runs["partition"], strict=True))
+    last, baseline = pairs[-1]
+    formula = formula_bytes(method, args.nodes, last.halo_nodes, args.layers, args.width)
+    return {
+        "s per step": spread((run.step_s for run in runs[method]), ".3f"),
+        "predicted": f"{last.predicted_s:.3f}",
+        "speed over partition": spread((other.step_s / run.step_s for run, other in pairs), ".2f"),
+        "bytes sent": f"{last.payload_bytes:,.0f}",
+        "formula": f"{formula:,}",
+        "equal": "yes" if all(run.payload_bytes == formula for run in runs[method]) else "NO",
+        "saving": f"{baseline.payload_bytes / last.payload_bytes:.2f}x",
+        "bytes on the link": f"{last.link_bytes:,.0f}",
+    }
+
+
+def _link_bytes(space: str) -> int:
+    """In both directions, so far."""
+    command = ["ip", "-n", space, "-statistics", "-json", "link", "show", DEVICE]
+    counters = json.loads(subprocess.check_output(command, timeout=30))[0]["stats64"]
+    return int(counters["rx"]["bytes"] + counters["tx"]["bytes"])
+
+
+def _measure(millrace: Millrace, method: str, spaces: list[str], args: argparse.Namespace) -> LinkRun:
+    tables: Tables = {
+        "model": {"name": "gcnii", "layers": args.layers, "width": args.width},
+        "data": {"name": "communities", "nodes": args.nodes, "mixing": args.mixing},
+        "parallel": {"workers": 2, "graph": method},
+        "train": {"epochs": args.steps},
+    }
+    with tempfile.TemporaryDirectory() as scratch:
+        jobs = millrace.jobs(tables, Path(scratch), len(spaces), spaces)
+        with Processes(jobs, millrace.log, millrace.timeout_s) as processes:
+            counts = []
+            for event in processes.events():
+                if event["event"] == "step":
+                    counts.append(_link_bytes(spaces[0]))
+                elif event["event"] == "done":
+                    break
+            processes.wait()
+        trace, prediction = (
+            json.loads(Path(scratch, "run", name).read_text()) for name in ("trace.json", "prediction.json")
+        )
+    return LinkRun(
+        step_s=trace["step_s"],
+        predicted_s=prediction["step_s"],
+        halo_nodes=0 if method == "gnnpipe" else halo_nodes(millrace.log.read_text()),
+        payload_bytes=payload_bytes(trace),
+        link_bytes=(counts[-2] - counts[0]) / (len(counts) - 2),  # the evaluation follows the last step
+    )
