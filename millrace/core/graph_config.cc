@@ -51,6 +51,12 @@ void read_sampling_options(Reader& reader, GraphConfig& config) {
       graph_option_among(reader, "ordering", {"proximity", "random"}, config.ordering);
   config.partitioner =
       graph_option_among(reader, "partitioner", {"bgl", "random", "metis"}, config.partitioner);
+  const int64_t threads = reader.integer("loader_threads", config.loader_threads);
+  if (threads != 0 && (threads < 3 || threads > 256)) {  // the loader has three stages
+    throw reader.error("loader_threads",
+                       fmt::format("expected 3 to 256, or 0 for the default, found {}", threads));
+  }
+  config.loader_threads = static_cast<int>(threads);
 }
 
 }  // namespace
@@ -94,6 +100,7 @@ Value to_value(const GraphConfig& config, GraphMethod method) {
     table.set("cache_policy", Value::of(config.cache_policy));
     table.set("ordering", Value::of(config.ordering));
     table.set("partitioner", Value::of(config.partitioner));
+    table.set("loader_threads", Value::of(config.loader_threads));
   }
   return table;
 }

@@ -23,6 +23,7 @@ struct GraphConfig {
   std::string cache_policy = "fifo";   // or "degree", "none"
   std::string ordering = "proximity";  // of the training nodes; or "random"
   std::string partitioner = "bgl";     // or "random", "metis"
+  int loader_threads = 0;              // per replica; 0: by the number of cores
 
   GraphPlan plan_for(GraphMethod method) const;  // with the options that it uses
   bool operator==(const GraphConfig&) const = default;

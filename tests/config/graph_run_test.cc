@@ -87,6 +87,7 @@ TEST(GraphRun, RejectsAKeyThatTheMethodDoesNotUseOrAValueOutOfRange) {
       {"bgl", "graph.fanouts=[0]"},
       {"bgl", "graph.cache_share=2"},
       {"bgl", "graph.cache_policy=lru"},
+      {"bgl", "graph.loader_threads=2"},
       {"bgl", "parallel.graph=metis"},
   };
   for (const auto& [method, setting] : cases) {
