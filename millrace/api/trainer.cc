@@ -183,7 +183,7 @@ EvalEvent Trainer::evaluate(BatchStream& stream) {
 at::Tensor Trainer::predict(const at::Tensor& inputs) { return predict_all({inputs}).front(); }
 
 Tensors Trainer::predict_all(const Tensors& inputs) {
-  if (plan().graph.is_full_graph()) {
+  if (plan().graph.method != GraphMethod::kNoGraph) {
     const at::Tensor nodes = checked_nodes(*impl_->run().data().train->graph(), inputs);
     return {impl_->guarded([&] { return impl_->loop().session().predict_nodes(nodes); })};
   }

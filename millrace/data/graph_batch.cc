@@ -11,13 +11,21 @@
 #include "millrace/gnn/layout.h"
 
 namespace millrace {
+namespace {
+
+at::Tensor node_features(const gnn::Graph& graph, std::span<const gnn::Node> nodes,
+                         const Model& model) {
+  const at::Tensor features = at::empty({std::ssize(nodes), graph.features->width()}, at::kFloat);
+  graph.features->read(nodes, features.data_ptr<float>());
+  return features.to(model.dtype());
+}
+
+}  // namespace
 
 at::Tensor block_features(const gnn::Graph& graph, const gnn::Block& block, const Model& model) {
   const int64_t rows = model.layers.front()->hop() >= 0 ? block.num_sources() : block.num_targets();
-  const at::Tensor features = at::empty({rows, graph.features->width()}, at::kFloat);
-  graph.features->read(std::span(block.sources).first(static_cast<std::size_t>(rows)),
-                       features.data_ptr<float>());
-  return features.to(model.dtype());
+  return node_features(graph, std::span(block.sources).first(static_cast<std::size_t>(rows)),
+                       model);
 }
 
 at::Tensor block_labels(const gnn::Graph& graph, const gnn::Block& block,
@@ -36,6 +44,13 @@ at::Tensor block_labels(const gnn::Graph& graph, const gnn::Block& block,
 LossSums split_loss(const gnn::Graph& graph, const gnn::Block& block, const Model& model,
                     const Tensors& outputs, std::span<const gnn::Node> split) {
   return model.loss->evaluate_all(outputs, block_labels(graph, block, split), nullptr);
+}
+
+Batch sampled_batch(const gnn::Graph& graph, const Model& model, const gnn::Blocks& blocks,
+                    std::span<const gnn::Node> split) {
+  return {.input = node_features(graph, blocks.front()->sources, model),
+          .target = block_labels(graph, *blocks.back(), split),
+          .blocks = blocks};
 }
 
 Batch whole_graph_batch(const gnn::Graph& graph, const Model& model) {

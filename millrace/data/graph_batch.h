@@ -21,6 +21,11 @@ at::Tensor block_labels(const gnn::Graph& graph, const gnn::Block& block,
 LossSums split_loss(const gnn::Graph& graph, const gnn::Block& block, const Model& model,
                     const Tensors& outputs, std::span<const gnn::Node> split);
 
+// For the blocks of a NeighbourSampler: the features of the first one's sources, and the labels of
+// the last one's targets.
+Batch sampled_batch(const gnn::Graph& graph, const Model& model, const gnn::Blocks& blocks,
+                    std::span<const gnn::Node> split);
+
 // All nodes in the order of their numbers, without a target.
 Batch whole_graph_batch(const gnn::Graph& graph, const Model& model);
 

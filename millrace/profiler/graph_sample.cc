@@ -7,6 +7,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/data/graph_batch.h"
+#include "millrace/gnn/sampling/order.h"
+#include "millrace/gnn/sampling/sampler.h"
 
 namespace millrace {
 
@@ -14,7 +16,18 @@ int64_t profiled_nodes(const gnn::Graph& graph, int64_t nodes) {
   return std::min({nodes, graph.num_nodes(), kMostProfiledNodes});
 }
 
-Batch graph_sample(const gnn::Graph& graph, const Model& model, int64_t nodes) {
+std::optional<GraphConfig> sampling_of(const RunConfig& config) {
+  return config.parallel.graph == GraphMethod::kBgl ? std::optional(config.graph) : std::nullopt;
+}
+
+Batch graph_sample(const gnn::Graph& graph, const Model& model, int64_t nodes,
+                   const std::optional<GraphConfig>& sampling) {
+  if (sampling) {
+    const gnn::TrainingOrder order(graph, sampling->ordering, nodes, /*seed=*/0);
+    const gnn::NeighbourSampler sampler(graph.neighbours, model.num_hops(), sampling->fanouts,
+                                        /*seed=*/0);
+    return sampled_batch(graph, model, sampler.blocks(order.step(0), 0), graph.train);
+  }
   MILLRACE_CHECK(nodes >= 1 && nodes <= graph.num_nodes());
   const gnn::Adjacency& all = graph.neighbours;
   auto block = std::make_shared<gnn::Block>();

@@ -48,7 +48,8 @@ class Steps {
         sums_(stage_.new_flat()),
         indices_(static_cast<std::size_t>(request.samples)) {
     if (request.model->num_hops() > 0) {
-      graph_batch_ = graph_sample(*request.dataset->graph(), *request.model, request.samples);
+      graph_batch_ = graph_sample(*request.dataset->graph(), *request.model, request.samples,
+                                  request.sampling);
     }
     stage_.initialize(weights_, 1);
     weight_views_ = stage_.views(weights_);

@@ -53,7 +53,8 @@ void copy_measured(const LayerProfile& from, LayerProfile& to) {
 
 Batch first_samples(const ProfileRequest& request) {
   if (request.model->num_hops() > 0) {
-    return graph_sample(*request.dataset->graph(), *request.model, request.samples);
+    return graph_sample(*request.dataset->graph(), *request.model, request.samples,
+                        request.sampling);
   }
   std::vector<int64_t> indices(static_cast<std::size_t>(request.samples));
   for (std::size_t i = 0; i < indices.size(); ++i) {

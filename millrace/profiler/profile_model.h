@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <functional>
 #include <limits>
+#include <optional>
 #include <string>
 
 #include "millrace/core/profile.h"
@@ -36,7 +37,8 @@ struct ProfileRequest {
   // Of weights, gradients, optimizer state and outputs that a rank holds at once; see group_layers.
   // More than a core's caches, so that repeated passes find the weights as cold as a run does.
   int64_t group_bytes = 64 << 20;
-  int threads = 1;  // intra-op threads of each busy rank
+  int threads = 1;                        // intra-op threads of each busy rank
+  std::optional<GraphConfig> sampling{};  // of a graph model; see graph_sample()
 };
 
 // Holds one group of consecutive layers at a time. A layer takes the figures of an identical one in

@@ -102,7 +102,8 @@ SessionSetup session_setup(const Model& model, const Plan& plan, const RunConfig
           .policy_options = config.parallel.policy_options,
           .train = config.train,
           .timeout_s = config.parallel.timeout_s,
-          .on_demand = config.parallel.deal == "on-demand"};
+          .on_demand = config.parallel.deal == "on-demand",
+          .graph_options = config.graph};
 }
 
 Session::Session(const SessionSetup& setup)
@@ -157,6 +158,8 @@ Session::Session(const SessionSetup& setup)
                         : std::map<int, std::vector<int>>());
   if (setup.plan.graph.is_full_graph()) {
     load_partitions();
+  } else if (setup.plan.graph.method == GraphMethod::kBgl) {
+    make_loaders();
   }
   world_->exchange("", kPatienceS);  // clocks of several machines start as one
   const double origin_s = monotonic_s();

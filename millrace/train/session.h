@@ -40,6 +40,7 @@
 namespace millrace {
 
 class LocalPartitions;  // runtime/partition_feed.h
+class ReplicaLoaders;   // runtime/sampled_feed.h
 
 struct SessionSetup {
   const Model* model = nullptr;  // outlives the session
@@ -58,10 +59,11 @@ struct SessionSetup {
   // Called before every action of training, on its rank's thread, if set; for tests.
   std::function<void(int rank, const Action& action)> before_action{};
   bool pins_threads = false;  // where the ranks take all cores; equal in all processes
-  // Under a full-graph method. The graph outlives the session, which divides it if no division is
-  // given.
+  // Of a graph run. The graph outlives the session. A full-graph method divides it if no division
+  // is given.
   const gnn::Graph* graph = nullptr;
   std::shared_ptr<const gnn::Division> division{};
+  GraphConfig graph_options{};  // read under bgl only
 };
 
 // The setup that trains `model` under `plan` as `config` says. Every session of a configured run is
@@ -126,13 +128,15 @@ class Session {
   // The model's outputs for each microbatch of a stream without targets, in every process.
   std::vector<Tensors> predict(BatchStream& stream);
 
-  // Under a full-graph method these two take the place of evaluate() and predict(). Each is one
-  // exact pass over the graph, and leaves the embedding stores as they are. A split lists labelled
-  // nodes, ascending; `nodes` are from checked_nodes().
+  // On a graph these two take the place of evaluate() and predict(). Each is exact, and leaves the
+  // embedding stores as they are. A split lists labelled nodes, ascending; `nodes` are from
+  // checked_nodes().
   std::vector<LossSums> evaluate_nodes(const std::vector<std::span<const gnn::Node>>& splits);
   at::Tensor predict_nodes(const at::Tensor& nodes);
   // Whether the embedding stores carry rows from one step to the next.
   bool keeps_stale_rows() const;
+  // Under bgl, lines for the user about the cache, the requests and the loader. Collective.
+  std::vector<std::string> sampling_notes();
 
   // Collective: returns the logical OR of `flag` over all processes.
   bool all_reduce_or(bool flag);
@@ -191,6 +195,11 @@ class Session {
                        const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
   LossSums run_forward(const Model& model, BatchStream& stream,
                        const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
+  std::vector<Tensors> gather_outputs(std::vector<Tensors> outputs);
+  void check_same_partitions(const std::vector<int32_t>& parts);
+  void make_loaders();
+  LossSums forward_neighbourhoods(std::span<const gnn::Node> nodes, std::vector<Tensors>* outputs);
+  at::Tensor predict_neighbourhoods(const at::Tensor& nodes);
   void load_partitions();
   std::shared_ptr<const LocalPartitions> local_partitions(const gnn::Division& division) const;
   using TakeOutputs =
@@ -221,6 +230,7 @@ class Session {
   std::vector<DeviceStream> streams_;  // by rank; all of its work on the device runs there
   std::shared_ptr<const LocalPartitions> partitions_;        // null without a full-graph method
   std::shared_ptr<const LocalPartitions> whole_partitions_;  // of one chunk each, once evaluated
+  std::shared_ptr<ReplicaLoaders> subgraph_loaders_;         // null unless under bgl
   std::vector<std::unique_ptr<Worker>> workers_;
   Team team_;
   LossScale loss_scale_{.scale = setup_.train.loss_scale};

@@ -139,6 +139,11 @@ LossSums Session::evaluate(BatchStream& stream, const std::function<bool()>& sto
 std::vector<Tensors> Session::predict(BatchStream& stream) {
   std::vector<Tensors> outputs;
   run_forward(model_for(*setup_.model, ModelPurpose::kPredict), stream, {}, &outputs);
+  return gather_outputs(std::move(outputs));
+}
+
+// Fills in the outputs of the batches that ended in other processes.
+std::vector<Tensors> Session::gather_outputs(std::vector<Tensors> outputs) {
   std::vector<NamedTensor> own;  // each with its batch's number in place of a layer
   for (std::size_t batch = 0; batch < outputs.size(); ++batch) {
     for (const at::Tensor& output : std::exchange(outputs[batch], {})) {

@@ -13,6 +13,7 @@
 #include "millrace/base/file.h"
 #include "millrace/data/graph_batch.h"
 #include "millrace/runtime/partition_feed.h"
+#include "millrace/runtime/sampled_feed.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/session.h"
@@ -20,9 +21,8 @@
 namespace millrace {
 namespace {
 
-std::string division_digest(const gnn::Division& division) {
-  return fmt::format("{:08x}",
-                     crc32_of(division.part.data(), division.part.size() * sizeof(int32_t)));
+std::string division_digest(const std::vector<int32_t>& parts) {
+  return fmt::format("{:08x}", crc32_of(parts.data(), parts.size() * sizeof(int32_t)));
 }
 
 gnn::Division without_chunks(const gnn::Division& division) {
@@ -60,7 +60,12 @@ void Session::load_partitions() {
     setup_.division = std::make_shared<const gnn::Division>(gnn::divide(
         setup_.graph->neighbours, plan.max_replicas(), plan.microbatches, setup_.train.seed));
   }
-  const std::string digest = division_digest(*setup_.division);
+  check_same_partitions(setup_.division->part);
+  partitions_ = local_partitions(*setup_.division);
+}
+
+void Session::check_same_partitions(const std::vector<int32_t>& parts) {
+  const std::string digest = division_digest(parts);
   for (const std::string& other : world_->exchange(digest, kPatienceS)) {
     if (other != digest) {
       throw Error(ErrorCode::kInvalidArgument,
@@ -68,7 +73,6 @@ void Session::load_partitions() {
                   "Millrace and METIS on all hosts");
     }
   }
-  partitions_ = local_partitions(*setup_.division);
 }
 
 std::shared_ptr<const LocalPartitions> Session::local_partitions(
@@ -95,6 +99,9 @@ std::unique_ptr<BatchSource> Session::source(const Dataset& train) const {
     return std::make_unique<PartitionSource>(partitions_, setup_.plan.graph.shuffle_chunks,
                                              config.seed);
   }
+  if (subgraph_loaders_ != nullptr) {
+    return std::make_unique<SampledSource>(subgraph_loaders_, *setup_.model);
+  }
   return std::make_unique<DatasetSource>(
       train, SampleOrder(train.size(), config.batch, config.seed, config.drop_last), config.batch,
       config.seed, *setup_.model);
@@ -110,7 +117,7 @@ std::string Session::store_layout() const {
   const Plan& plan = setup_.plan;
   return fmt::format("{} with smoothing {}, {} chunks, division {}", to_string(plan.graph.method),
                      to_string(plan.graph.smoothing), plan.microbatches,
-                     division_digest(*setup_.division));
+                     division_digest(setup_.division->part));
 }
 
 // Calls `take` for each partition whose last stage is in this process, on that rank's thread.
@@ -139,6 +146,13 @@ void Session::forward_graph(const TakeOutputs& take) {
 
 std::vector<LossSums> Session::evaluate_nodes(
     const std::vector<std::span<const gnn::Node>>& splits) {
+  std::vector<LossSums> totals;
+  if (subgraph_loaders_ != nullptr) {
+    for (const std::span<const gnn::Node> nodes : splits) {
+      totals.push_back(sum_over_processes(forward_neighbourhoods(nodes, nullptr)));
+    }
+    return totals;
+  }
   const auto num_partitions = static_cast<std::size_t>(setup_.plan.max_replicas());
   std::vector<std::vector<LossSums>> sums(splits.size(), std::vector<LossSums>(num_partitions));
   forward_graph([&](std::size_t partition, const gnn::Block& block, const Tensors& outputs) {
@@ -146,7 +160,6 @@ std::vector<LossSums> Session::evaluate_nodes(
       sums[s][partition] = split_loss(*setup_.graph, block, *setup_.model, outputs, splits[s]);
     }
   });
-  std::vector<LossSums> totals;
   for (const std::vector<LossSums>& of_split : sums) {
     LossSums own;
     for (const LossSums& of_partition : of_split) {
@@ -158,6 +171,9 @@ std::vector<LossSums> Session::evaluate_nodes(
 }
 
 at::Tensor Session::predict_nodes(const at::Tensor& nodes) {
+  if (subgraph_loaders_ != nullptr) {
+    return predict_neighbourhoods(nodes);
+  }
   // By partition: places in `nodes`, and the outputs for them.
   std::vector<std::pair<at::Tensor, at::Tensor>> found(
       static_cast<std::size_t>(setup_.plan.max_replicas()));

@@ -108,6 +108,9 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
     callback_.on_note(fmt::format("replication sent {} between processes",
                                   format_bytes(static_cast<double>(replication_.bytes_sent()))));
   }
+  for (const std::string& note : session_->sampling_notes()) {
+    callback_.on_note(note);
+  }
   result.done.run_dir = run_dir;
   result.done.steps = position_.step - fit_begin_step_;
   result.done.samples = samples_ - first_samples;
@@ -188,7 +191,7 @@ double TrainingLoop::run_step(const StepInput& input, Callback callback, UpdateO
 std::optional<EvalEvent> TrainingLoop::evaluate(const Dataset& dataset) {
   callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
   stopped_ = false;
-  if (run_.plan.graph.is_full_graph()) {
+  if (run_.plan.graph.method != GraphMethod::kNoGraph) {
     return evaluate_graph(dataset);
   }
   const LossSums sums =

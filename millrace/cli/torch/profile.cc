@@ -27,6 +27,7 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& 
   request.model = &workload.model;
   request.dataset = workload.data.train.get();
   request.samples = samples;
+  request.sampling = sampling_of(config);
   request.busy_ranks = config.parallel.workers;
   request.threads = config.parallel.threads.value_or(1);
   request.train = config.train;
@@ -77,6 +78,7 @@ int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload&
   request.model = &workload.model;
   request.dataset = workload.data.train.get();
   request.samples = samples;
+  request.sampling = sampling_of(config);
   request.microbatches = config.parallel.microbatches;
   request.busy_ranks = config.parallel.workers;
   request.train = config.train;
@@ -97,14 +99,14 @@ int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload&
 // A graph is profiled on a bounded sample of its nodes unless --samples asks for more.
 int64_t samples_to_profile(const ProfileArgs& args, const RunConfig& config,
                            const Workload& workload) {
-  if (workload.model.num_hops() == 0) {
-    return args.samples.value_or(
-        split_evenly(config.train.batch, config.parallel.microbatches).front());
-  }
-  if (!args.predict.empty()) {
+  if (workload.model.num_hops() > 0 && !args.predict.empty()) {
     throw Error(ErrorCode::kUnsupported,
                 "a latency model cannot predict the layers of a graph model; profile without "
                 "--predict");
+  }
+  if (!config.parallel.trains_full_graph()) {
+    return args.samples.value_or(
+        split_evenly(config.train.batch, config.parallel.microbatches).front());
   }
   const gnn::Graph& graph = *workload.data.train->graph();
   return std::min(args.samples.value_or(kMostProfiledNodes), graph.num_nodes());

@@ -236,6 +236,10 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks) const {
   if (job_.model().num_hops() > 0) {
     others += fmt::format(" graph {:08x}", crc32_of(job_.data().train->graph()->fingerprint));
   }
+  if (sampling_of(config)) {
+    others += fmt::format(" sampled {:08x}",
+                          crc32_of(to_json(to_value(config.graph, GraphMethod::kBgl), -1)));
+  }
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
                           device_name(compute_device(config.train.device, first_place())));
@@ -278,7 +282,7 @@ Profile Measurements::profile(int64_t samples) {
   if (!options_.profile_file.empty()) {
     return with_samples(given_profile(), samples);
   }
-  if (job_.model().num_hops() > 0) {
+  if (job_.model().num_hops() > 0 && !sampling_of(job_.config)) {
     return with_samples(measured_profile(profiled_nodes(*job_.data().train->graph(), samples)),
                         samples);
   }
@@ -333,6 +337,7 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.model = &job_.model();
   request.dataset = job_.data().train.get();
   request.samples = samples;
+  request.sampling = sampling_of(job_.config);
   request.busy_ranks = busy_ranks;
   request.threads = job_.threads;
   request.train = job_.config.train;
