@@ -65,7 +65,7 @@ millrace_folder(profiler TORCH DEPS gnn collective sim report model data optim c
 millrace_folder(checkpoint TORCH DEPS model data optim)
 millrace_folder(train TORCH DEPS kernels tune gnn collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
 millrace_folder(verify TORCH DEPS gnn collective schedule rule model data optim comm runtime checkpoint train)
-millrace_folder(bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
+millrace_folder(bench TORCH DEPS gnn kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
 millrace_folder(api TORCH DEPS schedule replay report config launch model data optim checkpoint train)
 
 include(MillracePrograms)

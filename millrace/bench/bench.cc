@@ -57,6 +57,7 @@ int run_bench(const BenchArgs& args, Output& output) {
                         {"latency", bench_latency},
                         {"out-of-core", bench_out_of_core},
                         {"lstm", bench_lstm},
+                        {"bgl", bench_bgl},
                         {"collectives", bench_collectives}};
   if (args.repeats < 1) {
     throw Error(ErrorCode::kInvalidArgument,

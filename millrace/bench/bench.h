@@ -49,6 +49,7 @@ void bench_emulation(const BenchArgs& args, Output& output, Value& answer);
 void bench_latency(const BenchArgs& args, Output& output, Value& answer);
 void bench_loading(const BenchArgs& args, Output& output, Value& answer);
 void bench_out_of_core(const BenchArgs& args, Output& output, Value& answer);
+void bench_bgl(const BenchArgs& args, Output& output, Value& answer);
 void bench_lstm(const BenchArgs& args, Output& output, Value& answer);
 
 }  // namespace millrace::bench

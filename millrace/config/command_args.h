@@ -22,9 +22,9 @@ struct CompareArgs {
 
 struct BenchArgs {
   std::string what;    // throughput, overhead, prediction, emulation, rules, rule-overhead,
-                       // loading, latency, lstm, out-of-core, collectives
-  std::string config;  // emulation: a run.toml with [emulate]; rules, rule-overhead: a run.toml
-  std::vector<std::string> set;     // emulation, rules: settings over it; lstm: its own keys
+                       // loading, latency, lstm, out-of-core, bgl, collectives
+  std::string config;  // emulation: a run.toml with [emulate]; rules, rule-overhead, bgl: any
+  std::vector<std::string> set;     // emulation, rules, bgl: settings over it; lstm: its own keys
   std::vector<std::string> rules;   // rules: "NAME" or "NAME:KEY=VALUE,..."; default all
   std::vector<std::string> models;  // throughput and prediction, default lenet and mlp; latency,
                                     // default none

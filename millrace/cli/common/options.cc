@@ -505,13 +505,13 @@ class Parser {
         "millrace bench overhead")
         .positional("WHAT", options_.bench.what,
                     "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, "
-                    "latency, lstm, out-of-core or collectives")
+                    "latency, lstm, out-of-core, bgl or collectives")
         .positional(
             "RUN", options_.bench.config,
-            "run configuration for rules, rule-overhead and emulation (which needs [emulate])",
+            "run configuration for rules, rule-overhead, bgl and emulation (which needs [emulate])",
             false)
         .texts("--set", options_.bench.set, "TABLE.KEY=VALUE",
-               "for emulation, rules and rule-overhead: override one configuration key. For "
+               "for emulation, rules, rule-overhead and bgl: override one configuration key. For "
                "lstm: a size or an optimization, such as lstm.hidden=512")
         .texts("--rule", options_.bench.rules, "NAME[:KEY=VALUE,...]",
                "for rules and rule-overhead: a rule and its options (for rules, also lr); may be "
