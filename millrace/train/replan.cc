@@ -119,7 +119,7 @@ void check_runs(const ResolvedRun& job) {
 }
 
 // The plan that the planner makes now, whether or not it is better.
-Replan ask_again(const ResolvedRun& before, const Trace& measured, const World* world) {
+Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world) {
   ResolvedRun job = before;
   if (planner_traits(job.config.parallel.plan).unequal_devices) {
     correct_devices(job, measured);

@@ -12,6 +12,7 @@
 #include "millrace/planner/graph_layout.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/sim/graph_load.h"
+#include "millrace/train/internal/shared_division.h"
 
 namespace millrace::internal {
 namespace {
@@ -38,11 +39,11 @@ struct DividedGraph {
   std::shared_ptr<const GraphLoad> load;
 };
 
-DividedGraph divide_graph_of(const ResolvedRun& job, int partitions) {
+DividedGraph divide_graph_of(const ResolvedRun& job, World* world, int partitions) {
   const gnn::Adjacency& neighbours = graph_of_job(job).neighbours;
   const int chunks = job.config.parallel.microbatches;
   auto division = std::make_shared<const gnn::Division>(
-      gnn::divide(neighbours, partitions, chunks, job.config.train.seed));
+      shared_division(world, neighbours, partitions, chunks, job.config.train.seed));
   auto load =
       std::make_shared<const GraphLoad>(GraphLoad{.num_chunks = chunks,
                                                   .parts = gnn::part_sizes(neighbours, *division),
@@ -91,14 +92,14 @@ GraphCandidate simulated_graph_candidate(const ResolvedRun& job, Plan plan, Divi
 }
 
 // The fastest first, and those that do not fit in memory last.
-std::vector<GraphCandidate> ranked_graph_candidates(const ResolvedRun& job,
+std::vector<GraphCandidate> ranked_graph_candidates(const ResolvedRun& job, World* world,
                                                     const std::vector<GraphLayout>& layouts) {
   const std::vector<std::vector<std::string>> stages = graph_stages(job.model());
   std::map<int, DividedGraph> divided;  // by partitions
   std::vector<GraphCandidate> candidates;
   for (const GraphLayout& layout : layouts) {
     if (!divided.contains(layout.partitions)) {
-      divided[layout.partitions] = divide_graph_of(job, layout.partitions);
+      divided[layout.partitions] = divide_graph_of(job, world, layout.partitions);
     }
     candidates.push_back(
         simulated_graph_candidate(job, graph_layout_plan(job.config, layout, stages, job.profile),
@@ -164,8 +165,8 @@ std::vector<std::vector<std::string>> graph_stages(const Model& model) {
   return stages;
 }
 
-void plan_full_graph(ResolvedRun& job, const std::function<Profile(int64_t nodes)>& profile_of,
-                     bool keeps_plan) {
+void plan_full_graph(ResolvedRun& job, World* world,
+                     const std::function<Profile(int64_t nodes)>& profile_of, bool keeps_plan) {
   const auto profile_for = [&](int partitions) {
     const int64_t parts = int64_t{partitions} * job.config.parallel.microbatches;
     return profile_of((graph_of_job(job).num_nodes() + parts - 1) / parts);
@@ -173,12 +174,12 @@ void plan_full_graph(ResolvedRun& job, const std::function<Profile(int64_t nodes
   DividedGraph graph;
   if (keeps_plan) {
     job.profile = profile_for(job.plan.max_replicas());
-    graph = divide_graph_of(job, job.plan.max_replicas());
+    graph = divide_graph_of(job, world, job.plan.max_replicas());
   } else {
     const std::vector<GraphLayout> layouts =
         feasible_graph_layouts(job, static_cast<int>(graph_stages(job.model()).size()));
     job.profile = profile_for(std::ranges::max(layouts, {}, &GraphLayout::partitions).partitions);
-    const std::vector<GraphCandidate> candidates = ranked_graph_candidates(job, layouts);
+    const std::vector<GraphCandidate> candidates = ranked_graph_candidates(job, world, layouts);
     job.plan = candidates.front().plan;
     graph = candidates.front().graph;
     for (std::size_t i = 1; i < candidates.size(); ++i) {

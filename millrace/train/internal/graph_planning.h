@@ -17,8 +17,9 @@ std::vector<std::vector<std::string>> graph_stages(const Model& model);
 
 // Fills in the job's plan (unless it `keeps_plan`), division, profile and `simulated_as.graph`, and
 // lists the layouts that it did not choose as alternatives. The rest of `simulated_as` must be set.
-void plan_full_graph(ResolvedRun& job, const std::function<Profile(int64_t nodes)>& profile_of,
-                     bool keeps_plan);
+// Collective; `world` is null for one process.
+void plan_full_graph(ResolvedRun& job, World* world,
+                     const std::function<Profile(int64_t nodes)>& profile_of, bool keeps_plan);
 
 // Lines of describe(): the method, the partitions and the bytes of a step.
 std::string describe_full_graph(const ResolvedRun& job);

@@ -63,7 +63,7 @@ int64_t batch_divisor(const Plan& plan) {
 
 }  // namespace
 
-Planning::Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note)
+Planning::Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note)
     : job_(job), world_(world), profile_of_(std::move(profile_of)), note_(std::move(note)) {}
 
 bool Planning::deals() const { return find_schedule(parallel().schedule).builtin->deals; }
@@ -271,7 +271,7 @@ void Planning::weigh_sizes() {
 void Planning::plan() {
   if (parallel().trains_full_graph()) {
     job_.simulated_as = of_this_run();
-    plan_full_graph(job_, profile_of_, keeps_plan_);
+    plan_full_graph(job_, world_, profile_of_, keeps_plan_);
     predict();
     share_cores();
     note_memory();

@@ -24,7 +24,7 @@ class Planning {
 
   // Fills in `job`, the draft of prepare() or replan(), which outlives this. `world`: null: this
   // process alone.
-  Planning(ResolvedRun& job, const World* world, ProfileOf profile_of, TellNote note);
+  Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note);
 
   // Makes this the plan, unless it no longer fits in memory. Call it first.
   void keep(const Plan& plan);
@@ -69,7 +69,7 @@ class Planning {
   Simulation simulate_alternative(const Plan& plan) const;
 
   ResolvedRun& job_;
-  const World* world_;
+  World* world_;
   ProfileOf profile_of_;
   TellNote note_;
   bool keeps_plan_ = false;

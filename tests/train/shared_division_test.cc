@@ -1,0 +1,92 @@
+#include "millrace/train/internal/shared_division.h"
+
+#include <gmock/gmock.h>
+
+#include <deque>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "millrace/gnn/communities.h"
+#include "tests/base/caught.h"
+
+namespace millrace {
+namespace {
+
+// One of two processes that run one after the other. It can only broadcast.
+class BroadcastWorld final : public World {
+ public:
+  BroadcastWorld(int process, std::deque<std::string>& sent) : ranks_{process}, sent_(sent) {}
+
+  std::string broadcast(const std::string& text, double /*timeout_s*/) override {
+    if (leads()) {
+      return sent_.emplace_back(text);
+    }
+    std::string received = sent_.at(0);
+    sent_.pop_front();
+    return received;
+  }
+
+  int num_ranks() const override { return 2; }
+  const std::vector<int>& local_ranks() const override { return ranks_; }
+  int process() const override { return ranks_.front(); }
+  int num_processes() const override { return 2; }
+  int process_of(int rank) const override { return rank; }
+  std::string engine() const override { return "test"; }
+  int place_on_host(int rank) const override { return rank; }
+  std::unique_ptr<Communicator> communicator(int /*rank*/) override { return nullptr; }
+  void abort(const Error& /*cause*/) override {}
+  std::optional<Error> first_cause() const override { return std::nullopt; }
+  std::vector<std::string> exchange(const std::string& /*own*/, double /*timeout_s*/) override {
+    return {};
+  }
+  void tell(int /*process*/, const std::string& /*text*/) override {}
+  void listen(Listener /*listener*/) override {}
+  std::vector<RankWait> waits() const override { return {}; }
+
+ private:
+  std::vector<int> ranks_;
+  std::deque<std::string>& sent_;
+};
+
+class SharedDivision : public ::testing::Test {
+ protected:
+  gnn::Division divide_in(int process, const gnn::Adjacency& graph, int chunks) {
+    BroadcastWorld world(process, sent_);
+    return internal::shared_division(&world, graph, 2, chunks, 1);
+  }
+
+  const gnn::Adjacency graph_ = gnn::generate_communities({.nodes = 400}).graph->neighbours;
+  const gnn::Adjacency no_edges_{std::vector<int64_t>(401), {}};
+  std::deque<std::string> sent_;
+};
+
+TEST_F(SharedDivision, OnlyProcess0ReadsTheEdges) {
+  const gnn::Division expected = gnn::divide(graph_, 2, 3, 1);
+  ASSERT_NE(gnn::divide(no_edges_, 2, 3, 1).part, expected.part);
+  EXPECT_EQ(divide_in(0, graph_, 3).part, expected.part);
+  const gnn::Division received = divide_in(1, no_edges_, 3);
+  EXPECT_EQ(received.part, expected.part);
+  EXPECT_EQ(received.num_partitions, 2);
+  EXPECT_EQ(received.num_chunks, 3);
+  EXPECT_TRUE(sent_.empty());
+}
+
+TEST_F(SharedDivision, EveryProcessThrowsTheErrorOfProcess0) {
+  for (const int process : {0, 1}) {
+    const Error error = caught([&] { divide_in(process, graph_, 201); });
+    EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
+    EXPECT_THAT(error.message(), ::testing::HasSubstr("too small for 2 partitions of 201 chunks"));
+  }
+  EXPECT_TRUE(sent_.empty());
+}
+
+TEST_F(SharedDivision, RejectsAGraphOfAnotherSize) {
+  divide_in(0, graph_, 1);
+  const gnn::Adjacency smaller{std::vector<int64_t>(300), {}};
+  EXPECT_EQ(caught([&] { divide_in(1, smaller, 1); }).key(), "data");
+}
+
+}  // namespace
+}  // namespace millrace
