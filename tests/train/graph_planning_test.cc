@@ -91,6 +91,10 @@ TEST(GraphPlanning, AutoKeepsTheGraphWholeOnASlowLink) {
   EXPECT_GT(run.alternatives[1].predicted_s, run.predicted.step_s);
 }
 
+TEST(GraphPlanning, ThePlanRecordsItsThreads) {
+  EXPECT_EQ(planned_graph_run({"parallel.threads=3"}).plan.threads, 3);
+}
+
 TEST(GraphPlanning, RejectsWhatModelAndGraphCannotGive) {
   const auto key_of_error = [](const std::vector<std::string>& settings) -> std::string {
     try {

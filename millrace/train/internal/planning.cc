@@ -272,6 +272,7 @@ void Planning::plan() {
   if (parallel().trains_full_graph()) {
     job_.simulated_as = of_this_run();
     plan_full_graph(job_, world_, profile_of_, keeps_plan_);
+    job_.plan.threads = job_.threads;
     predict();
     share_cores();
     note_memory();
