@@ -74,6 +74,7 @@ Row prepare_method_row(const std::string& name, RunConfig config, const PrepareO
   Row row;
   row.name = name;
   ParallelConfig& parallel = config.parallel;
+  parallel.auto_workers = false;  // or partition alone would get more
   if (const GraphMethod method = *find_graph_method(name); method != parallel.graph) {
     parallel.graph = method;
     parallel.plan = ParallelConfig().plan;

@@ -239,7 +239,8 @@ void settle_auto_workers(ParallelConfig& config, Reader& reader) {
       throw reader.error(
           "workers",
           "\"auto\" leaves the whole layout to the planner, so only threads, "
-          "pin_threads and timeout_s may be set beside it; give a number of workers");
+          "pin_threads, timeout_s and graph = \"partition\" or \"auto\" may be set beside it; give "
+          "a number of workers");
     }
     config.auto_workers = false;
   }
@@ -476,6 +477,11 @@ bool has_open_layout(const ParallelConfig& config) {
   open.pin_threads = config.pin_threads;
   open.timeout_s = config.timeout_s;
   open.free = config.free;
+  if (config.graph == GraphMethod::kPartition) {
+    open.graph = config.graph;
+    open.plan = config.plan == "auto" ? config.plan : open.plan;  // from graph = "auto"
+    open.schedule = config.schedule == kGraphSchedule ? config.schedule : open.schedule;
+  }
   return config == open;
 }
 

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "millrace/config/load.h"
+#include "millrace/config/parse.h"
 
 namespace millrace {
 namespace {
@@ -64,6 +65,19 @@ TEST(GraphRun, AStoredConfigurationReadsBack) {
     const RunConfig config = graph_config_with(settings);
     EXPECT_EQ(checked_config(config, WorkloadSource::kCaller), config);
   }
+}
+
+TEST(GraphRun, OnlyPartitionLeavesTheWorkersOpen) {
+  for (const std::vector<std::string>& settings :
+       std::vector<std::vector<std::string>>{{"parallel.workers=auto"},
+                                             {"parallel.workers=auto", "parallel.graph=partition"},
+                                             {"parallel.workers=auto", "parallel.graph=auto"}}) {
+    const RunConfig config = graph_config_with(settings);
+    EXPECT_TRUE(has_open_layout(config.parallel));
+    EXPECT_EQ(checked_config(config, WorkloadSource::kCaller), config);
+  }
+  EXPECT_FALSE(has_open_layout(graph_config_with({}).parallel));
+  EXPECT_THROW(graph_config_with({"parallel.workers=auto", "parallel.graph=pipegcn"}), Error);
 }
 
 TEST(GraphRun, RejectsAKeyThatTheMethodDoesNotUseOrAValueOutOfRange) {

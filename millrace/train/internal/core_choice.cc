@@ -26,7 +26,10 @@ double training_step_flops(const ResolvedRun& run) {
   for (int l = 0; l < std::ssize(model.layers); ++l) {
     forward += model.layers[l]->forward_flops(layer_inputs(model, outputs, l));
   }
-  return 3 * forward * static_cast<double>(run.config.train.batch);
+  const int64_t rows = run.config.parallel.trains_full_graph()
+                           ? run.data().train->graph()->num_nodes()
+                           : run.config.train.batch;
+  return 3 * forward * static_cast<double>(rows);
 }
 
 bool keeps_cores_busy(const ResolvedRun& run) {
@@ -48,7 +51,11 @@ bool may_drop_workers(const ParallelConfig& parallel) {
 // Where no layout was given, the keys that stay closed keep the run synchronous: 1f1b and bsp.
 ResolvedRun with_core_choice(ResolvedRun run, int workers, int threads) {
   ParallelConfig& parallel = run.config.parallel;
-  if (has_open_layout(parallel) && workers > 1) {
+  if (has_open_layout(parallel) && parallel.trains_full_graph()) {
+    // One partition per worker: the choices already differ in their number, and a search within
+    // each would partition the graph again.
+    parallel.plan = ParallelConfig().plan;
+  } else if (has_open_layout(parallel) && workers > 1) {
     parallel.plan = "auto";
     if (run.model().mixes_samples()) {
       std::erase(parallel.free, "microbatches");
