@@ -194,7 +194,10 @@ std::vector<IdentityDifference> check_resume(const CheckpointManifest& checkpoin
   for (const auto& [key, before, after] : changes) {
     // A key that one side lacks came or went with a release, or with how the run was started.
     const bool known = before != "unset" && after != "unset";
-    if (known && (prevents_resume(key) || (other_data && key.starts_with("data.")))) {
+    // The rest of the epoch would repeat some nodes and leave out others.
+    const bool reorders_epoch = key == "graph.ordering" && checkpoint.step_in_epoch > 0;
+    if (known &&
+        (prevents_resume(key) || reorders_epoch || (other_data && key.starts_with("data.")))) {
       differences.compare(key, before, after);
     }
   }

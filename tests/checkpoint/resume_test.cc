@@ -110,6 +110,19 @@ TEST_F(Resume, MomentumSwitchedOnOrOffIsADifference) {
   EXPECT_NE(refusal(without).find("/velocity = nothing"), std::string::npos);
 }
 
+TEST_F(Resume, TheOrderOfNodesMayChangeOnlyBetweenEpochs) {
+  const auto resume_at = [&](int64_t step) {
+    CheckpointManifest manifest = saved(step);
+    manifest.identity.values["graph.ordering"] = "proximity";
+    RunIdentity identity;
+    identity.values["graph.ordering"] = "random";
+    return describe(check_resume(manifest, model_, config_.train, kSamples, "", identity));
+  };
+  EXPECT_EQ(resume_at(10), "graph.ordering = random (was proximity)");
+  const std::string message = caught([&] { resume_at(12); }).message();
+  EXPECT_NE(message.find("graph.ordering = proximity, this run has random"), std::string::npos);
+}
+
 TEST_F(Resume, ALongListOfDifferencesIsCut) {
   CheckpointManifest manifest = saved(12);
   for (TensorEntry& tensor : manifest.tensors) {

@@ -8,8 +8,10 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/checkpoint/resume.h"
 #include "millrace/config/load.h"
 #include "millrace/sim/graph_load.h"
+#include "millrace/train/identity.h"
 
 namespace millrace {
 namespace {
@@ -93,6 +95,19 @@ TEST(GraphPlanning, AutoKeepsTheGraphWholeOnASlowLink) {
 
 TEST(GraphPlanning, ThePlanRecordsItsThreads) {
   EXPECT_EQ(planned_graph_run({"parallel.threads=3"}).plan.threads, 3);
+}
+
+// Processes and resumed runs compare it.
+TEST(GraphPlanning, TheIdentityHasTheOptionsOfTheMethod) {
+  Document document = parse_toml(kPlannedGraphRun, "run.toml");
+  apply_setting(document, "parallel.graph=bgl");
+  const RunConfig config = checked_document(document, WorkloadSource::kConfig);
+  RunConfig other = config;
+  other.graph.ordering = "random";
+  const Workload workload = load_workload(config);
+  EXPECT_EQ(
+      describe(compare_identities(run_identity(config, workload), run_identity(other, workload))),
+      "graph.ordering = random (was proximity)");
 }
 
 TEST(GraphPlanning, RejectsWhatModelAndGraphCannotGive) {
