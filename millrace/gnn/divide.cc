@@ -3,15 +3,17 @@
 #include <metis.h>
 
 #include <algorithm>
-#include <csignal>
 #include <limits>
-#include <mutex>
+#include <new>
 #include <numeric>
+#include <optional>
+#include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
+#include "millrace/gnn/internal/forked_call.h"
 #include "millrace/gnn/layout.h"
 
 namespace millrace::gnn {
@@ -19,33 +21,6 @@ namespace {
 
 // With fewer, METIS leaves parts empty and prints complaints.
 constexpr int64_t kLeastNodesPerPart = 16;
-
-// METIS traps a signal while it runs. It then reinstalls the earlier handler, but without its flags
-// and for one use only.
-class KeptSignalAction {
- public:
-  explicit KeptSignalAction(int signal) : signal_(signal) {
-    ::sigaction(signal_, nullptr, &action_);
-  }
-  ~KeptSignalAction() { ::sigaction(signal_, &action_, nullptr); }
-  KeptSignalAction(const KeptSignalAction&) = delete;
-  KeptSignalAction& operator=(const KeptSignalAction&) = delete;
-
- private:
-  int signal_;
-  struct sigaction action_ = {};
-};
-
-void check_metis_status(int status) {
-  if (status == METIS_ERROR_MEMORY) {
-    throw Error(ErrorCode::kOutOfMemory, "METIS ran out of memory while partitioning the graph");
-  }
-  if (status == METIS_ERROR) {
-    throw Error(ErrorCode::kInterrupted,
-                "METIS was stopped by SIGTERM while partitioning the graph");
-  }
-  MILLRACE_CHECK(status == METIS_OK, fmt::format("METIS returned {}", status));
-}
 
 // The halos' size (communication volume) is what matters. Minimizing it takes several times longer
 // than minimizing the cut edges, and more with hubs, so large graphs get the latter.
@@ -58,6 +33,32 @@ idx_t metis_objective(const Adjacency& neighbours) {
   return paths <= kMaxTwoHopPaths ? METIS_OBJTYPE_VOL : METIS_OBJTYPE_CUT;
 }
 
+// Returns METIS's status.
+int call_metis(const Adjacency& neighbours, int count, const RandomKey& key, int32_t* result) {
+  try {
+    std::vector<idx_t> offsets(neighbours.offsets.begin(), neighbours.offsets.end());
+    std::vector<idx_t> columns(neighbours.columns.begin(), neighbours.columns.end());
+    std::vector<idx_t> parts(neighbours.num_rows());
+    std::vector<idx_t> options(METIS_NOPTIONS);
+    METIS_SetDefaultOptions(options.data());
+    options[METIS_OPTION_SEED] = static_cast<idx_t>(key.below(0, 1U << 30));
+    options[METIS_OPTION_OBJTYPE] = metis_objective(neighbours);
+    auto num_nodes = static_cast<idx_t>(neighbours.num_rows());
+    idx_t num_constraints = 1;
+    idx_t num_parts = count;
+    idx_t objective = 0;
+    const int status = METIS_PartGraphKway(
+        &num_nodes, &num_constraints, offsets.data(), columns.data(), nullptr, nullptr, nullptr,
+        &num_parts, nullptr, nullptr, options.data(), &objective, parts.data());
+    std::ranges::copy(parts, result);
+    return status;
+  } catch (const std::bad_alloc&) {
+    return METIS_ERROR_MEMORY;
+  }
+}
+
+// METIS replaces the handler of SIGTERM by a longjmp, which crashes in any other thread, so it gets
+// a process of its own.
 std::vector<int32_t> metis_parts(const Adjacency& neighbours, int count, const RandomKey& key) {
   if (std::ssize(neighbours.columns) > std::numeric_limits<idx_t>::max()) {
     throw Error(
@@ -66,26 +67,18 @@ std::vector<int32_t> metis_parts(const Adjacency& neighbours, int count, const R
                     format_count(std::numeric_limits<idx_t>::max() / 2),
                     format_count(std::ssize(neighbours.columns) / 2)));
   }
-  std::vector<idx_t> offsets(neighbours.offsets.begin(), neighbours.offsets.end());
-  std::vector<idx_t> columns(neighbours.columns.begin(), neighbours.columns.end());
-  std::vector<idx_t> parts(neighbours.num_rows());
-  std::vector<idx_t> options(METIS_NOPTIONS);
-  METIS_SetDefaultOptions(options.data());
-  options[METIS_OPTION_SEED] = static_cast<idx_t>(key.below(0, 1U << 30));
-  options[METIS_OPTION_OBJTYPE] = metis_objective(neighbours);
-  auto num_nodes = static_cast<idx_t>(neighbours.num_rows());
-  idx_t num_constraints = 1;
-  idx_t num_parts = count;
-  idx_t objective = 0;
-
-  static std::mutex mutex;  // METIS seeds and calls the C library's rand()
-  const std::lock_guard lock(mutex);
-  const KeptSignalAction on_abort(SIGABRT);
-  const KeptSignalAction on_terminate(SIGTERM);
-  check_metis_status(METIS_PartGraphKway(
-      &num_nodes, &num_constraints, offsets.data(), columns.data(), nullptr, nullptr, nullptr,
-      &num_parts, nullptr, nullptr, options.data(), &objective, parts.data()));
-  return {parts.begin(), parts.end()};
+  const int64_t num_nodes = neighbours.num_rows();
+  std::optional<std::vector<int32_t>> values = internal::forked_call(
+      num_nodes + 1,
+      [&](int32_t* out) { out[num_nodes] = call_metis(neighbours, count, key, out); });
+  if (!values || values->back() == METIS_ERROR_MEMORY) {
+    throw Error(ErrorCode::kOutOfMemory,
+                "METIS ran out of memory or was killed while partitioning the graph; free memory, "
+                "or use one worker");
+  }
+  MILLRACE_CHECK(values->back() == METIS_OK, fmt::format("METIS returned {}", values->back()));
+  values->pop_back();
+  return std::move(*values);
 }
 
 std::vector<std::vector<Node>> members_of(const std::vector<int32_t>& parts, int count) {

@@ -1,11 +1,14 @@
 #include "millrace/gnn/layout.h"
 
 #include <algorithm>
+#include <atomic>
 #include <csignal>
 #include <set>
+#include <thread>
 
 #include "millrace/gnn/arrays.h"
 #include "millrace/gnn/communities.h"
+#include "millrace/gnn/internal/forked_call.h"
 #include "tests/gnn/graph_checks.h"
 
 namespace millrace::gnn {
@@ -168,17 +171,36 @@ TEST(Divide, RejectsMorePartsThanNodes) {
               HasSubstr("11 nodes is too small for 3 partitions of 4 chunks"));
 }
 
-TEST(Divide, KeepsTheHandlerOfSigterm) {
+std::atomic<int> g_handled_sigterms = 0;
+
+TEST(Divide, LeavesSigtermToTheProgramInEveryThread) {
+  const Adjacency graph = random_graph(5000);
+  const Division expected = divide(graph, 2, 2, 1);
   struct sigaction ours = {};
   struct sigaction before = {};
-  struct sigaction after = {};
-  ours.sa_handler = [](int) {};
-  ours.sa_flags = SA_RESTART;
+  ours.sa_handler = [](int) { ++g_handled_sigterms; };
   ::sigaction(SIGTERM, &ours, &before);
-  divide(random_graph(200), 2, 1, 1);
-  ::sigaction(SIGTERM, &before, &after);
-  EXPECT_EQ(after.sa_handler, ours.sa_handler);
-  EXPECT_EQ(after.sa_flags & (SA_RESTART | SA_RESETHAND), SA_RESTART);
+  g_handled_sigterms = 0;
+  int raised = 0;
+  std::jthread other([&raised](const std::stop_token& stop) {
+    for (; !stop.stop_requested(); ++raised) {
+      std::raise(SIGTERM);
+      std::this_thread::yield();
+    }
+  });
+  do {
+    EXPECT_EQ(divide(graph, 2, 2, 1).part, expected.part);
+  } while (g_handled_sigterms == 0);
+  other.request_stop();
+  other.join();
+  ::sigaction(SIGTERM, &before, nullptr);
+  EXPECT_EQ(g_handled_sigterms.load(), raised);
+}
+
+TEST(ForkedCall, ReturnsTheValuesUnlessTheChildIsKilled) {
+  EXPECT_EQ(internal::forked_call(2, [](int32_t* out) { out[1] = 7; }),
+            (std::vector<int32_t>{0, 7}));
+  EXPECT_FALSE(internal::forked_call(2, [](int32_t*) { std::raise(SIGKILL); }).has_value());
 }
 
 TEST(ChunkOrder, IsAPermutationKeyedBySeedAndStep) {
