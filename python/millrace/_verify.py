@@ -12,6 +12,7 @@ from torch import Tensor
 
 from . import _native
 from ._convert import Conversion, eager_step
+from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
 from ._convert.weights import FileWeights
 from ._engine import Engine
@@ -72,7 +73,6 @@ class Verifier:
     processes: int
 
     def run(self, batch: Any, tensors: list[Tensor], plan: Mapping[str, Any], step: int) -> Verification:
-        result = Verification(TOLERANCES[self.training.manifest["dtype"]])
         state = self.engine.call("state_dict")
         optimizer_state = self.engine.call("optimizer_state")
         loss, gradients, updated, lr_scale, part_sizes = self.engine.call(
@@ -80,13 +80,25 @@ class Verifier:
         )
         seed = self.config["train"].get("seed", 1)
         with self._module_with(state) as current:
-            expected_loss, expected = eager_step(
-                self.model, batch, self.loss, self.training, seed=seed, step=step, part_sizes=part_sizes
-            )
             slack = self._codec_error(current, tensors, part_sizes, seed, step) if self._encodes(plan) else {}
             before = {name: current.tensors[name].clone() for name in gradients}
-        result._note("the loss", abs(loss - expected_loss), abs(expected_loss))
-        self._compare(result, "gradient", gradients, expected, slack)
+            # A run's softmax rounds like PyTorch's, unless it is part of a fused cross-entropy.
+            for softmax in (contextlib.nullcontext(), ExactSoftmax()):
+                with softmax:
+                    expected_loss, expected = eager_step(
+                        self.model,
+                        batch,
+                        self.loss,
+                        self.training,
+                        seed=seed,
+                        step=step,
+                        part_sizes=part_sizes,
+                    )
+                result = Verification(TOLERANCES[self.training.manifest["dtype"]])
+                result._note("the loss", abs(loss - expected_loss), abs(expected_loss))
+                self._compare(result, "gradient", gradients, expected, slack)
+                if result.equal:
+                    break
         after = self._updated_by_pytorch(before, gradients, optimizer_state, step, lr_scale)
         # Each side rounds the new weight, which may be far larger than its change.
         rounding = {name: 2 * torch.finfo(value.dtype).eps * value.abs() for name, value in after.items()}

@@ -50,17 +50,35 @@ class _Draws(TorchDispatchMode):
         return millrace.uniform(list(shape), batch_dim, site, self._key)
 
 
-class Jitter(TorchDispatchMode):
-    """Disturbs every product by a few units in the last place, to show what rounding can cause."""
+class ExactSoftmax(TorchDispatchMode):
+    """Computes log-softmax in float64.
+
+    In float32, PyTorch's sum over 50,000 classes can move a gradient by 1e-4. Millrace's fused
+    cross-entropy does not have this error.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten._log_softmax.default and args[0].dtype == torch.float32:
+            return func(args[0].double(), *args[1:]).float()
+        return func(*args, **(kwargs or {}))
+
+
+class Jitter(ExactSoftmax):
+    """Also disturbs every product by a few units in the last place, to show what rounding can cause."""
 
     def __init__(self, sign: int) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._sign = sign
         self._generator = torch.Generator().manual_seed(0)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        if func._opname in _PRODUCTS and result.is_floating_point():
+        result = super().__torch_dispatch__(func, types, args, kwargs)
+        if getattr(func, "_opname", None) in _PRODUCTS and result.is_floating_point():
             noise = torch.randn(result.shape, dtype=result.dtype, generator=self._generator)
             scale = 4 * self._sign * torch.finfo(result.dtype).eps
             result.addcmul_(noise, result.abs() + result.abs().mean(), value=scale)
