@@ -128,14 +128,6 @@ TEST(ProfileTest, SortsLayersStably) {
   EXPECT_EQ(names, (std::vector<std::string>{"b", "a", "c", "d"}));
 }
 
-TEST(ProfileTest, TheSharedUpdateRatioIsKeptAndBounded) {
-  Profile profile = chain({"a"});
-  profile.shared_update_ratio = 1.25;
-  EXPECT_EQ(read(to_value(profile)), profile);
-  profile.shared_update_ratio = 1001;
-  expect_refused(to_value(profile), "shared_update_ratio", "0 to 1000");
-}
-
 TEST(ProfileTest, OptionalMembersHaveDefaults) {
   Value value = to_value(chain({"a"}));
   for (const char* path :
@@ -151,6 +143,14 @@ void expect_refused(const Value& value, const std::string& key, const std::strin
   EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument) << error.what();
   EXPECT_EQ(error.key(), key) << error.what();
   EXPECT_THAT(error.message(), HasSubstr(part));
+}
+
+TEST(ProfileTest, TheSharedUpdateRatioIsKeptAndBounded) {
+  Profile profile = chain({"a"});
+  profile.shared_update_ratio = 1.25;
+  EXPECT_EQ(read(to_value(profile)), profile);
+  profile.shared_update_ratio = 1001;
+  expect_refused(to_value(profile), "shared_update_ratio", "0 to 1000");
 }
 
 TEST(ProfileTest, RefusesBadMembers) {
