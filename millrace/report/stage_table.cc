@@ -81,7 +81,7 @@ std::string lay_out(const std::vector<Cells>& lines, const std::vector<std::stri
       text.append(gap_before(i), ' ');
       text += fmt::format("{:>{}}", cells[i], widths[i]);
     }
-    text += "\n";
+    text += '\n';
   }
   return text;
 }

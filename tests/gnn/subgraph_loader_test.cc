@@ -19,7 +19,8 @@ class WatchedTable final : public FeatureTable {
   explicit WatchedTable(std::shared_ptr<const FeatureTable> table) : table_(std::move(table)) {}
   int64_t width() const override { return table_->width(); }
   void read(std::span<const Node> nodes, float* out) const override {
-    if ((rows += std::ssize(nodes)) > limit) {
+    const int64_t total = rows += std::ssize(nodes);
+    if (total > limit) {
       throw Error(ErrorCode::kBadFile, "the table is damaged");
     }
     table_->read(nodes, out);

@@ -51,7 +51,7 @@ cache_share = 0.5
 [train]
 optimizer = "sgd"
 momentum = 0.9
-lr = 0.1
+lr = 0.02
 batch = 7
 epochs = 2
 eval_every_epochs = 0
@@ -173,6 +173,7 @@ TEST_F(SampledTraining, StepsDependOnNeitherLayoutNorPartitioner) {
   for (const char* model : {"graphsage", "gat", "gcnii"}) {
     const SampledOutcome expected = train(sampled_run(sampled_config(model)));
     ASSERT_EQ(expected.losses.size(), 18U);
+    ASSERT_LT(expected.evaluation.loss, 3) << "a run that diverges magnifies rounding";
     for (const std::string partitioner : {"bgl", "random", "metis"}) {
       SCOPED_TRACE(fmt::format("{} by {}", model, partitioner));
       const RunConfig config = sampled_config(model, {"graph.partitioner=" + partitioner});
