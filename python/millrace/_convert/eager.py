@@ -68,7 +68,7 @@ class ExactSoftmax(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-class Jitter(ExactSoftmax):
+class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
     """Also disturbs every product by a few units in the last place, to show what rounding can cause."""
 
     def __init__(self, sign: int) -> None:
