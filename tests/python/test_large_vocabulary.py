@@ -29,7 +29,8 @@ def first_gradient(model):
 def test_conversion_and_verify_accept_what_is_more_exact_than_pytorch():
     model = classifier()
     exact = first_gradient(copy.deepcopy(model).double())
-    assert (first_gradient(model) - exact).abs().max() > 1e-4 * exact.abs().max()
+    # 2e-4 with AVX2; wider vectors lose less.
+    assert (first_gradient(model) - exact).abs().max() > 3e-5 * exact.abs().max()
 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with millrace.Trainer(model, optimizer, loss=cross_entropy, parallel={"workers": 1}) as trainer:
