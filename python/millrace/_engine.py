@@ -12,13 +12,14 @@ from ._convert import Conversion
 from ._data import Stream
 from ._errors import Error
 from ._events import Listener
-from ._processes import LocalProcesses, NoStream
+from ._follower import NoStream
+from ._processes import LocalProcesses
 
 
 class Engine:
     def __init__(self, processes: int, listener: Listener) -> None:
         self._listener = listener
-        self._others = LocalProcesses(processes) if processes > 1 else None
+        self._others = LocalProcesses(processes, "millrace._follower:follow") if processes > 1 else None
         self._native: _native.Trainer | None = None
         self._tensors: dict[str, Tensor] = {}
 
@@ -42,7 +43,9 @@ class Engine:
         place = None if self._others is None else self._others.place(0)
         self._native = _native.Trainer(settings, manifest, self._tensors, *rest, place, self._listener)
         if self._others is not None:
-            self._others.start_trainers((settings, manifest, training.weights.portable(self._tensors), *rest))
+            self._others.send("start", settings, manifest, training.weights.portable(self._tensors), *rest)
+            for process, connection in enumerate(self._others.connections, 1):
+                connection.send(self._others.place(process))
 
     def set_graphs(self, conversion: Conversion) -> None:
         assert self._native is not None

@@ -1,39 +1,33 @@
-"""Local processes. Each runs a native trainer and repeats the calls of process 0, the user's.
+"""Starts, messages and stops local processes. Process 0 is the user's.
 
-They run none of the user's code, so a script needs no ``__main__`` guard and a notebook works too.
+The others run none of the user's code, so a script needs no ``__main__`` guard and a notebook works too.
 """
 
 import contextlib
 import os
 import pickle
+import pkgutil
 import signal
 import socket
 import subprocess
 import sys
 import uuid
+from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from typing import Any
 
 import torch
 import torch.distributed
 
-from . import _native
 from ._errors import Error
-from ._events import Listener
-from ._mapped import resolve
 
 _EXIT_S = 10
 
 
-class NoStream:
-    """In place of a stream: the other processes receive their batches from process 0."""
-
-    def length(self) -> int:
-        return 0
-
-
 class LocalProcesses:
-    def __init__(self, count: int) -> None:
+    """Starts ``count - 1`` processes. Each calls ``main``, a ``"module:function"``, with its connection."""
+
+    def __init__(self, count: int, main: str) -> None:
         listening = socket.create_server(("127.0.0.1", 0))
         port = listening.getsockname()[1]
         self._store = torch.distributed.TCPStore(  # type: ignore[attr-defined]
@@ -49,7 +43,7 @@ class LocalProcesses:
             ours, theirs = socket.socketpair()
             with theirs:
                 child = subprocess.Popen(
-                    [sys.executable, "-I", "-c", _START, str(theirs.fileno())],
+                    [sys.executable, "-I", "-c", _START, main, str(theirs.fileno())],
                     env=environment,
                     stdin=subprocess.DEVNULL,
                     pass_fds=[theirs.fileno()],
@@ -57,13 +51,13 @@ class LocalProcesses:
                 )
             self._children.append((child, Connection(ours.detach())))
 
+    @property
+    def connections(self) -> list[Connection]:
+        """To processes 1, 2, ..."""
+        return [connection for _, connection in self._children]
+
     def place(self, process: int) -> tuple[int, int, int, str]:
         return (process, *self._world)
-
-    def start_trainers(self, arguments: tuple[Any, ...]) -> None:
-        self.send("start", *arguments)
-        for process, (_, connection) in enumerate(self._children, 1):
-            connection.send(self.place(process))
 
     def send(self, method: str, *arguments: Any) -> None:
         message = pickle.dumps((method, arguments))
@@ -94,27 +88,22 @@ class LocalProcesses:
 
 _START = (
     "import os, sys; sys.path[:] = os.environ['PYTHONPATH'].split(os.pathsep); "
-    "from millrace._processes import follow; follow(int(sys.argv[1]))"
+    "from millrace._processes import run_child; run_child(sys.argv[1], int(sys.argv[2]))"
 )
 
 
-def follow(descriptor: int) -> None:
-    """The main loop of a started process. Its errors reach process 0 through the backend."""
+def messages(connection: Connection) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """In a child: the method and arguments of each ``send``, until ``stop`` ends the process."""
+    while (message := connection.recv())[0] != "exit":
+        yield message
+    os._exit(0)
+
+
+def run_child(main: str, descriptor: int) -> None:
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):  # process 0 stops the run and saves
         signal.signal(number, signal.SIG_IGN)
-    connection = Connection(descriptor)
-    trainer = None
-    tensors: dict[str, torch.Tensor] = {}
-    with contextlib.suppress(EOFError, ConnectionError):
-        while (message := connection.recv())[0] != "exit":
-            method, arguments = message
-            with contextlib.suppress(Error):
-                if method == "start":
-                    place, tensors = connection.recv(), resolve(arguments[2])
-                    arguments = (*arguments[:2], tensors, *arguments[3:], place, Listener())
-                    trainer = _native.Trainer(*arguments)
-                elif method == "set_graphs" and trainer is not None:
-                    trainer.set_graphs(arguments[0], tensors | resolve(arguments[1]))
-                else:
-                    getattr(trainer, method)(*arguments)
-    os._exit(0)  # without waiting for processes that have gone
+    try:
+        pkgutil.resolve_name(main)(Connection(descriptor))
+    except (EOFError, ConnectionError):
+        os._exit(0)  # before the destructors in main's frame wait for a process that has gone
+    os._exit(0)
