@@ -16,6 +16,7 @@
 #include "millrace/report/report.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
+#include "python/native/arguments.h"
 #include "python/native/bindings.h"
 
 namespace millrace {
@@ -33,17 +34,6 @@ std::vector<OptimizerSettings> group_settings(const GroupValues& groups) {
                    at("epsilon"), at("alpha")});
   }
   return all;
-}
-
-RunConfig config_from_json(const std::string& json) {
-  try {
-    return checked_document(parse_json(json, "Trainer"), WorkloadSource::kCaller);
-  } catch (const Error& error) {
-    if (error.file() != "Trainer") {
-      throw;
-    }
-    throw Error(error.code(), error.message()).at_key(error.key().value_or(""));  // no file exists
-  }
 }
 
 // Calls the methods of a Python object, which outlives it; see _native.pyi.
@@ -111,9 +101,6 @@ Callback python_callback(py::handle listener) {
           }};
 }
 
-// Process, number of processes, the port of a store on this host, and the job's name.
-using LocalPlace = std::tuple<int, int, int, std::string>;
-
 struct BoundTrainer {
   std::shared_ptr<const ConvertedParts> parts;
   Trainer trainer;
@@ -131,16 +118,7 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
                          .profile_s = kProfileS,
                          .optimizer_state = optimizer_state};
   if (place) {
-    const auto& [process, num_processes, port, job] = *place;
-    options.place = WorldPlace{.process = process,
-                               .num_processes = num_processes,
-                               .local_process = process,
-                               .engine = "gloo",
-                               .store_host = "127.0.0.1",
-                               .store_port = port,
-                               .store_served = true,
-                               .job_id = job,
-                               .started_by = "millrace"};
+    options.place = world_place(*place);
   }
   Model model = converted_model(parse_json(manifest, "the converted model"), tensors);
   auto parts = model.converted;

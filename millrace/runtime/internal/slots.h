@@ -68,7 +68,4 @@ class SlotRing {
 // rank at any moment: between their first and their last action of the list, of whatever stage.
 int64_t flight_window(const ActionList& list);
 
-// Whether the rank's next pass after each F of `stage` is the B of that one microbatch.
-bool backward_follows_forward(const ActionList& list, int stage);
-
 }  // namespace millrace::internal

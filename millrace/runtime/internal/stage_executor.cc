@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "millrace/runtime/internal/slot_operations.h"
+#include "millrace/schedule/pass_order.h"
 
 namespace millrace::internal {
 

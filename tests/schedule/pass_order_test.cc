@@ -1,8 +1,8 @@
-#include "millrace/runtime/internal/slots.h"
+#include "millrace/schedule/pass_order.h"
 
 #include <gtest/gtest.h>
 
-namespace millrace::internal {
+namespace millrace {
 namespace {
 
 TEST(BackwardFollowsForward, OnlyIfEachForwardIsFollowedByItsWholeBackward) {
@@ -17,4 +17,4 @@ TEST(BackwardFollowsForward, OnlyIfEachForwardIsFollowedByItsWholeBackward) {
 }
 
 }  // namespace
-}  // namespace millrace::internal
+}  // namespace millrace
