@@ -67,6 +67,7 @@ millrace_folder(profiler TORCH DEPS gnn collective sim report model data optim c
 millrace_folder(generate TORCH DEPS model data comm runtime)
 millrace_folder(checkpoint TORCH DEPS model data optim)
 millrace_folder(train TORCH DEPS kernels tune gnn collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
+millrace_folder(call TORCH DEPS schedule model comm runtime train)
 millrace_folder(verify TORCH DEPS accelerator gnn collective schedule rule model data optim comm runtime checkpoint train)
 millrace_folder(bench TORCH DEPS accelerator gnn kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
 millrace_folder(api TORCH DEPS schedule replay report config launch model data optim checkpoint train)

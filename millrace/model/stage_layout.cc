@@ -51,12 +51,21 @@ void check_layers(const Model& model, const std::vector<int>& layers) {
   }
 }
 
-// Whether a gradient comes back from `layer` to an earlier one.
+// Only a converted model can ask for the gradients of its inputs.
+bool has_input_gradients(const Model& model) {
+  return model.converted != nullptr &&
+         std::ranges::any_of(model.input_specs(), &TensorSpec::has_gradient);
+}
+
+// Whether a gradient comes back from `layer` to an earlier one, or to the model's inputs.
 bool passes_gradient_back(const Model& model, int layer, const std::vector<TensorSpecs>& specs,
                           const std::vector<bool>& has_backward) {
   return std::ranges::any_of(model.inputs_of(layer), [&](int from) {
+    if (from == kModelInput) {
+      return has_input_gradients(model);
+    }
     const auto l = static_cast<std::size_t>(from);
-    return from != kModelInput && has_backward[l] && !model.layers[l]->has_local_loss() &&
+    return has_backward[l] && !model.layers[l]->has_local_loss() &&
            std::ranges::any_of(specs[l], &TensorSpec::has_gradient);
   });
 }
@@ -148,7 +157,8 @@ std::map<int, std::size_t> Stage::find_borders(const std::vector<TensorSpecs>& s
     const bool data = producer == kModelInput;
     const auto l = static_cast<std::size_t>(producer);
     const bool takes_gradient =
-        !data && producer != last && has_backward[l] && !model_->layers[l]->has_local_loss();
+        data ? has_input_gradients(*model_)
+             : producer != last && has_backward[l] && !model_->layers[l]->has_local_loss();
     std::vector<Border> borders;
     for (const TensorSpec& spec : data ? model_->input_specs() : specs[l]) {
       borders.push_back(

@@ -11,18 +11,23 @@ from ._train import train
 
 if TYPE_CHECKING:
     from ._convert import convert
+    from ._parallel import Explanation, explain, parallelize, release
     from ._trainer import Trainer
     from ._verify import Verification
 
 __all__ = [
     "Error",
     "Event",
+    "Explanation",
     "Plan",
     "Trainer",
     "Verification",
     "__version__",
     "cmake_prefix_path",
     "convert",
+    "explain",
+    "parallelize",
+    "release",
     "train",
 ]
 
@@ -33,6 +38,7 @@ cmake_prefix_path: str = str(_installation.PREFIX)
 
 # These import torch, which the `millrace` command must not wait for.
 _MODULE_OF = {"Trainer": "._trainer", "Verification": "._verify", "convert": "._convert"}
+_MODULE_OF |= dict.fromkeys(["Explanation", "explain", "parallelize", "release"], "._parallel")
 
 if not TYPE_CHECKING:
 

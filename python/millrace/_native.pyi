@@ -12,6 +12,38 @@ def copy_initial(destination: Tensor, source: Tensor, /) -> None: ...
 def as_operand(tensor: Tensor, like: Tensor, /) -> Tensor: ...
 def release_mapped_memory() -> None: ...
 
+_CallGraphs = tuple[str, list[int]]
+
+def plan_calls(
+    config: str, graphs: _CallGraphs, tensors: dict[str, Tensor], example: list[Tensor], /
+) -> str: ...
+
+class Phase:
+    FORWARD: Phase
+    BACKWARD: Phase
+    BOTH: Phase
+
+class Program:
+    def num_microbatches(self) -> int: ...
+
+class Call:
+    def __init__(
+        self,
+        program: Program,
+        tensors: dict[str, Tensor],
+        inputs: list[Tensor],
+        sizes: list[int],
+        seed: int,
+        /,
+    ) -> None: ...
+
+class Runner:
+    def __init__(self, config: str, place: tuple[int, int, int, str] | None, /) -> None: ...
+    def load(self, graphs: _CallGraphs, tensors: dict[str, Tensor], plan: str | None, /) -> Program: ...
+    def run(
+        self, call: Call, phase: Phase, gradients: list[list[Tensor | None]], /
+    ) -> tuple[dict[int, list[Tensor]], dict[str, Tensor], dict[tuple[int, int], Tensor]]: ...
+
 class Microbatch: ...
 class Saved: ...
 

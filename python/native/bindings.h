@@ -10,6 +10,7 @@ namespace millrace {
 
 namespace py = pybind11;
 
+void bind_calls(py::module_& module);
 void bind_model(py::module_& module);
 void bind_trainer(py::module_& module);
 

@@ -61,6 +61,7 @@ void raise_error(std::exception_ptr thrown) {
 PYBIND11_MODULE(_native, module) {
   pybind11::register_local_exception_translator(&millrace::raise_error);
   module.def("train", &millrace::train);
+  millrace::bind_calls(module);
   millrace::bind_model(module);
   millrace::bind_trainer(module);
 }

@@ -289,14 +289,14 @@ def test_modes_and_generator_are_kept():
 # Rejections
 
 
-class Reverse(torch.autograd.Function):
+class Clip(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x):
         return x.view_as(x)
 
     @staticmethod
     def backward(ctx, gradient):
-        return -gradient
+        return gradient.clamp(-1, 1)
 
 
 def hooked(self, hidden):
@@ -342,7 +342,7 @@ def with_counter():
 
 
 REJECTED = {
-    "custom function": (lambda: Net(lambda self, h: Reverse.apply(h)), "'middle'.*autograd.Function Reverse"),
+    "custom function": (lambda: Net(lambda self, h: Clip.apply(h)), "'middle'.*Clip is not linear"),
     "tensor hook": (lambda: Net(hooked), "'middle'.*register_hook.*tensor hook"),
     "parameter hook": (lambda: changed(lambda m: m.weight.register_hook(torch.neg)), "'middle.inner'.*hook"),
     "backward hook": (

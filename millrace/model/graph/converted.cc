@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/graph/called_model.h"
 #include "millrace/model/graph/layer_reader.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/mapped_tensor.h"
@@ -100,6 +101,43 @@ class ConvertedLoss final : public Loss {
   }
 };
 
+// The caller computes the loss from the outputs (call/runner.h). The profiler gets zero gradients.
+class CallersLoss final : public Loss {
+ public:
+  explicit CallersLoss(const TensorSpecs& outputs) {
+    for (std::size_t k = 0; k < outputs.size(); ++k) {
+      if (outputs[k].has_gradient) {
+        seeded_.push_back(k);
+      }
+    }
+  }
+
+  const char* kind() const override { return "caller"; }
+  void check(const TensorSpec& /*output*/, const TensorSpec& /*target*/) const override {}
+
+  LossSums evaluate(const at::Tensor& output, const at::Tensor& target,
+                    at::Tensor* gradient) const override {
+    if (gradient != nullptr) {
+      *gradient = output.new_zeros({}).expand(output.sizes());
+    }
+    return {.samples = target.const_data_ptr<int64_t>()[0]};
+  }
+
+  LossSums evaluate_all(at::TensorList outputs, const at::Tensor& target,
+                        Tensors* gradients) const override {
+    if (gradients != nullptr) {
+      gradients->assign(outputs.size(), {});
+      for (const std::size_t k : seeded_) {
+        evaluate(outputs[k], target, &gradients->at(k));
+      }
+    }
+    return evaluate(outputs.front(), target, nullptr);
+  }
+
+ private:
+  std::vector<std::size_t> seeded_;
+};
+
 // What must agree for two layers to use the same flat buffer and buffers.
 std::vector<std::string> layout_names(const Model& model) {
   std::vector<std::string> names;
@@ -117,7 +155,9 @@ std::vector<std::string> layout_names(const Model& model) {
   return names;
 }
 
-Model read_converted(const Document& manifest, const StateDict& tensors) {
+// `differentiated` is null, unless the model is for calls.
+Model read_converted(const Document& manifest, const StateDict& tensors,
+                     const std::vector<std::size_t>* differentiated) {
   Reader reader(manifest);
   expect_artifact(reader, "model", kModelFolderVersion);
   const auto parts = std::make_shared<ConvertedParts>(reader, tensors);
@@ -125,7 +165,12 @@ Model read_converted(const Document& manifest, const StateDict& tensors) {
   Model model;
   model.name = reader.text("name");
   model.parameter_dtype = float_dtype(reader.text("dtype"));
-  const TensorSpecs inputs = parts->signature.specs();
+  TensorSpecs inputs = parts->signature.specs();
+  const std::vector<std::size_t> sources =
+      differentiated == nullptr ? std::vector<std::size_t>() : *differentiated;
+  for (const std::size_t input : sources) {
+    inputs.at(input).has_gradient = true;
+  }
   model.input = inputs.front();
   model.extra_inputs.assign(inputs.begin() + 1, inputs.end());
   model.converted = parts;
@@ -136,9 +181,12 @@ Model read_converted(const Document& manifest, const StateDict& tensors) {
   TensorSpecs previous;
   for (Reader& layer : reader.objects("layers")) {
     const int before = static_cast<int>(model.layers.size()) - 1;
-    model.append(internal::read_converted_layer(layer, *parts, previous, owners),
+    model.append(internal::read_converted_layer(layer, *parts, previous, sources, owners),
                  before < 0 ? std::vector{kModelInput} : std::vector{before, kModelInput});
     previous = model.layers.back()->outputs({});
+  }
+  if (differentiated != nullptr) {
+    model.loss = std::make_unique<CallersLoss>(previous);
   }
   reader.finish();
   check_model(model);
@@ -176,13 +224,18 @@ StateDict ConvertedParts::tensors_of_kind(TensorKind kind) const {
 
 Model converted_model(const Document& manifest, const StateDict& tensors) {
   try {
-    return read_converted(manifest, tensors);
+    return read_converted(manifest, tensors, nullptr);
   } catch (Error& error) {
     if (!error.file()) {
       error.in_file(manifest.file);
     }
     throw;
   }
+}
+
+Model called_model(const Document& manifest, const StateDict& tensors,
+                   const std::vector<std::size_t>& differentiated) {
+  return read_converted(manifest, tensors, &differentiated);
 }
 
 const Model& model_for(const Model& model, ModelPurpose purpose) {

@@ -42,6 +42,7 @@ TensorSpec output_spec(Reader& reader, const BatchSignature& signature) {
 struct ConvertedLayerReader {
   Reader& reader;
   const ConvertedParts& parts;
+  const std::vector<std::size_t>& differentiated;
   std::map<std::string, std::string>& owners;
   GraphScope scope{parts.signature.symbols()};
   LayerDefinition layer{};
@@ -175,8 +176,14 @@ struct ConvertedLayerReader {
     for (std::size_t i = 0; i < num_outputs; ++i) {
       graphs.gradients.push_back(scope.add(fmt::format("gradient.{}", i)));
     }
-    graphs.input_gradient = read_graph_at("input_gradient", num_previous);
-    graphs.input_gradient.outputs.resize(graphs.inputs.size());
+    graphs.input_gradient = read_graph_at("input_gradient", num_previous + differentiated.size());
+    GraphValues& gradients = graphs.input_gradient.outputs;
+    const GraphValues given = gradients;
+    gradients.resize(num_previous);
+    gradients.resize(graphs.inputs.size());
+    for (std::size_t k = 0; k < differentiated.size(); ++k) {
+      gradients.at(num_previous + differentiated[k]) = given[num_previous + k];
+    }
     graphs.weight_gradient = read_graph_at("weight_gradient", graphs.weights.size());
     const GraphValues listed = graphs.weight_gradient.outputs;
     const ValueSet reads = free_values(graphs.weight_gradient);
@@ -193,8 +200,9 @@ struct ConvertedLayerReader {
 
 LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
                               const TensorSpecs& previous,
+                              const std::vector<std::size_t>& differentiated,
                               std::map<std::string, std::string>& owners) {
-  return ConvertedLayerReader{reader, parts, owners}.read(previous.size());
+  return ConvertedLayerReader{reader, parts, differentiated, owners}.read(previous.size());
 }
 
 }  // namespace millrace::internal

@@ -12,6 +12,7 @@ namespace millrace::internal {
 // parameter or buffer, and gains this layer's.
 LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
                               const TensorSpecs& previous,
+                              const std::vector<std::size_t>& differentiated,
                               std::map<std::string, std::string>& owners);
 
 }  // namespace millrace::internal

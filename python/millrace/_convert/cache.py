@@ -12,30 +12,27 @@ from typing import Any
 import torch
 
 from .graph import Json, to_json
-from .trace import Task, Trace
+from .trace import Trace, Traceable
 
 
-def _digest(content: Any) -> str:
+def digest(content: Any) -> str:
     return hashlib.sha256(json.dumps(content, default=str).encode()).hexdigest()
 
 
-def key(task: Task, trace: Trace, training: Json | None) -> str:
+def key(task: Traceable, trace: Trace, context: Any) -> str:
     """The trace holds the model's behaviour: operators, constants, and the branches that it took."""
-    state = task.model.state_dict(keep_vars=True)
-    names = {id(tensor): name for name, tensor in trace.tensors.items()}
-    return _digest(
+    return digest(
         [
             torch.__version__,
-            [file.read_text() for file in sorted(Path(__file__).parent.glob("*.py"))],
-            [type(task.model).__name__, task.purpose, task.signature.names, sorted(task.trained)],
+            [file.read_text() for file in sorted(Path(__file__).parent.rglob("*.py"))],
+            [type(task.model).__name__, task.names, sorted(task.trained)],
             to_json(trace.nodes, [*trace.outputs, *trace.updates.values()], {}),
             [node.scope for node in trace.nodes],
             [one.function == other.function for one, other in itertools.pairwise(trace.nodes)],
             [list(trace.updates), sorted(trace.weights), list(trace.guards.items())],
             [(value.dtype, value.shape) for value in trace.inputs],
             [(name, tensor.dtype, tensor.shape) for name, tensor in trace.tensors.items()],
-            [(name, names.get(id(tensor))) for name, tensor in state.items()],
-            training and [training["layers"], training["tensors"]],
+            context,
         ]
     )
 
@@ -48,7 +45,7 @@ def _file(name: str) -> Path:
 def load(name: str) -> Json | None:
     with contextlib.suppress(OSError, RuntimeError, ValueError, LookupError, TypeError):
         entry = json.loads(_file(name).read_text())
-        if entry["digest"] == _digest([name, entry["manifest"]]):
+        if entry["digest"] == digest([name, entry["manifest"]]):
             return dict(entry["manifest"])
     return None
 
@@ -59,5 +56,5 @@ def store(name: str, manifest: Json) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=file.parent) as folder:
             draft = Path(folder) / file.name
-            draft.write_text(json.dumps({"digest": _digest([name, manifest]), "manifest": manifest}))
+            draft.write_text(json.dumps({"digest": digest([name, manifest]), "manifest": manifest}))
             draft.replace(file)

@@ -15,9 +15,10 @@ from . import eager, sizes
 from .cuts import Layer
 from .eager import Result
 from .graph import Json, Value, needed, replay
-from .rejection import invalid
+from .rejection import invalid, unsupported
 from .shares import Program
-from .trace import Task, Trace
+from .task import Task
+from .trace import Trace
 from .weights import Weights
 
 # Relative to the largest element of a tensor or, for gradients, of the layer's gradients.
@@ -30,9 +31,16 @@ class Mismatch(Exception):
         super().__init__(what)
         self.path = path
 
+    @property
+    def rejection(self) -> Error:
+        advice = (
+            "look for state or random numbers outside PyTorch, and for code that treats tracing specially"
+        )
+        return unsupported(self.path, f"converted, it does not compute what PyTorch does: {self}", advice)
+
 
 @dataclass
-class _Compared:
+class Compared:
     """One tensor of a comparison. Those of one ``group`` are measured on one scale."""
 
     path: str
@@ -68,10 +76,10 @@ def _magnitude(tensor: Tensor) -> float:
     return max((float(piece.abs().nan_to_num_(0, 0, 0).max()) for piece in pieces), default=0.0)
 
 
-def _compare(
+def compare(
     actual: Sequence[Tensor],
-    expected: list[_Compared],
-    repeat: Callable[[int], list[_Compared]],
+    expected: list[Compared],
+    repeat: Callable[[int], list[Compared]],
     tolerance: float,
 ) -> None:
     """Allows, beyond the tolerance, what rounding does to the reference: it can flip a ReLU.
@@ -102,7 +110,7 @@ def _compare(
     )
 
 
-def _resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) -> Tensor:
+def resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) -> Tensor:
     """Takes evenly spaced samples and positions, so that padding and ignored labels occur."""
     for dim, symbol in enumerate(shape):
         if isinstance(symbol, str):
@@ -111,6 +119,44 @@ def _resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) ->
             if symbol == "B" and dim == 0 and available < len(tensor) and tensor.dim() > 1:
                 tensor = torch.stack([sample.roll(index, -1) for index, sample in enumerate(tensor)])
     return tensor.detach().contiguous()
+
+
+def trials(
+    trace: Trace, sizes_of_example: Mapping[str, int], mixes_samples: bool
+) -> Iterator[dict[str, int]]:
+    """Sizes to check at, the smallest first and the example's last."""
+    example, guards = dict(sizes_of_example), trace.guards
+    lengths = [symbol for symbol in example if symbol != "B"]
+    least = 5 if mixes_samples else 3
+    counts = [count for count in (least, least + 1) if count != trace.hints["B"]][:1]
+    counts += [example["B"] + 1, example["B"] - 1, example["B"]]
+    longest = max((example[symbol] for symbol in lengths), default=0)
+    families = [
+        [
+            {s: size + index for index, s in enumerate(lengths)}
+            for size in range(7, min(longest, _SHORT_LENGTH))
+        ]
+        + [{s: example[s] - longest + size for s in lengths} for size in range(7, longest)]
+        + [{s: example[s] + step for s in lengths} for step in (1, 2, -1, -2)],
+        [{s: example[s] // divisor for s in lengths} for divisor in (4, 2)],
+        [{s: example[s] for s in lengths}],
+    ]
+    for family in families:
+        options = ({"B": count, **option} for count in counts for option in family)
+        other = (option for option in options if all(option[s] > 1 for s in lengths) and option["B"] > 0)
+        yield from itertools.islice((option for option in other if sizes.holds(guards, option)), 1)
+    yield example
+
+
+def unequal_parts(count: int, mixes_samples: bool, divides: bool) -> list[int]:
+    first = 2 if mixes_samples else 1
+    return [first, count - first] if divides and count >= 2 * first else [count]
+
+
+def tolerance(trace: Trace, dtype: torch.dtype) -> float:
+    casts = [node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64]
+    rounds = any(node.results[0].dtype == torch.float32 for node in casts)
+    return _TOLERANCE[torch.float32 if rounds else dtype]
 
 
 def add_microbatch(native: Any, manifest: Json, weights: Weights, microbatch: Any, result: Result) -> None:
@@ -145,18 +191,14 @@ class Checker:
         self._task, self._trace, self._example = task, trace, example
         self._manifest, self._native = manifest, native
         self._batch_dims = [node.named["batch_dim"] for node in trace.draws]
-        dtype = getattr(torch, manifest["dtype"])
-        casts = [
-            node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64
-        ]
-        rounds = any(node.results[0].dtype == torch.float32 for node in casts)
-        self._tolerance = _TOLERANCE[torch.float32 if rounds else dtype]
+        self._mixes_samples = any(layer["mixes_samples"] for layer in manifest["layers"])
+        self._tolerance = tolerance(trace, getattr(torch, manifest["dtype"]))
+        self._trials = list(trials(trace, example, self._mixes_samples))
 
     def check(self, program: Program, layers: Sequence[Layer]) -> None:
         """Raises ``Mismatch``, on a batch of other sizes than the example's where the model has such."""
         failure: Exception | None = None
-        trials = list(self._trials())
-        for wanted in trials:
+        for wanted in self._trials:
             inputs, parts = self._batch(wanted), self._parts(wanted["B"])
             try:
                 expected = self._eager(inputs, parts, 0)
@@ -164,7 +206,11 @@ class Checker:
                 failure = error
                 continue
             loss = expected.outputs[0]
-            if self._task.purpose == "predict" or wanted is trials[-1] or (loss.isfinite() and loss != 0):
+            if (
+                self._task.purpose == "predict"
+                or wanted is self._trials[-1]
+                or (loss.isfinite() and loss != 0)
+            ):
                 if self._task.training:
                     self._check_layers(program, layers, inputs, wanted, parts[0])
                 self._check_whole(inputs, parts, expected)
@@ -173,7 +219,7 @@ class Checker:
 
     def agrees_at_one(self, symbol: str) -> bool:
         """Whether the graphs are right where ``symbol`` is 1, although the model branches there."""
-        wanted = {**next(self._trials()), symbol: 1}
+        wanted = {**self._trials[0], symbol: 1}
         inputs, parts = self._batch(wanted), [wanted["B"]]
         try:
             self._check_whole(inputs, parts, self._eager(inputs, parts, 0))
@@ -181,37 +227,14 @@ class Checker:
             return False
         return True
 
-    def _trials(self) -> Iterator[dict[str, int]]:
-        example, guards = dict(self._example), self._trace.guards
-        lengths = [symbol for symbol in example if symbol != "B"]
-        least = 5 if any(layer["mixes_samples"] for layer in self._manifest["layers"]) else 3
-        counts = [count for count in (least, least + 1) if count != self._trace.hints["B"]][:1]
-        counts += [example["B"] + 1, example["B"] - 1, example["B"]]
-        longest = max((example[symbol] for symbol in lengths), default=0)
-        families = [
-            [
-                {s: size + index for index, s in enumerate(lengths)}
-                for size in range(7, min(longest, _SHORT_LENGTH))
-            ]
-            + [{s: example[s] - longest + size for s in lengths} for size in range(7, longest)]
-            + [{s: example[s] + step for s in lengths} for step in (1, 2, -1, -2)],
-            [{s: example[s] // divisor for s in lengths} for divisor in (4, 2)],
-            [{s: example[s] for s in lengths}],
-        ]
-        for family in families:
-            options = ({"B": count, **option} for count in counts for option in family)
-            other = (option for option in options if all(option[s] > 1 for s in lengths) and option["B"] > 0)
-            yield from itertools.islice((option for option in other if sizes.holds(guards, option)), 1)
-        yield example
-
     def _batch(self, wanted: Mapping[str, int]) -> list[Tensor]:
         pairs = zip(self._task.example, self._trace.inputs, strict=True)
-        return [_resized(tensor, value.shape, wanted) for tensor, value in pairs]
+        return [resized(tensor, value.shape, wanted) for tensor, value in pairs]
 
     def _parts(self, count: int) -> list[int]:
-        first = 2 if any(layer["mixes_samples"] for layer in self._manifest["layers"]) else 1
-        divisible = self._task.training and not self._manifest["whole_batch"] and count >= 2 * first
-        return [first, count - first] if divisible else [count]
+        return unequal_parts(
+            count, self._mixes_samples, self._task.training and not self._manifest["whole_batch"]
+        )
 
     def _eager(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
         return eager.run(self._task, inputs, self._batch_dims, parts, jitter=jitter)
@@ -242,19 +265,19 @@ class Checker:
         buffers = [name for name in actual.buffers if len(parts) == 1 or name not in counted]
         count = len(expected.outputs)
 
-        def listed(result: Result) -> list[_Compared]:
+        def listed(result: Result) -> list[Compared]:
             what = "its output" if self._task.purpose == "predict" else "the loss"
-            entries = [_Compared("", what, f"output {i}", result.outputs[i]) for i in range(count)]
+            entries = [Compared("", what, f"output {i}", result.outputs[i]) for i in range(count)]
             for name in actual.gradients:
                 path = name.rpartition(".")[0]
                 entries.append(
-                    _Compared(path, f"the gradient of '{name}'", groups[name], result.gradients[name])
+                    Compared(path, f"the gradient of '{name}'", groups[name], result.gradients[name])
                 )
             for name in buffers if self._task.training else ():
-                entries.append(_Compared(name.rpartition(".")[0], f"'{name}'", name, result.buffers[name]))
+                entries.append(Compared(name.rpartition(".")[0], f"'{name}'", name, result.buffers[name]))
             return entries
 
-        _compare(
+        compare(
             [entry.tensor for entry in listed(actual)],
             listed(expected),
             lambda jitter: listed(self._eager(inputs, parts, jitter)),
@@ -304,7 +327,7 @@ class Checker:
         gradients = {value: g for value, g in zip(layer.previous, flowing, strict=True) if g is not None}
         gradients |= {layer.reads[name]: gradient for name, gradient in weights.items()}
 
-        def reference(jitter: int) -> list[_Compared]:
+        def reference(jitter: int) -> list[Compared]:
             leaves = {value: given[value].detach().requires_grad_() for value in gradients}
             values = given | leaves
             disturbed = eager.Jitter(jitter) if jitter else contextlib.nullcontext()
@@ -317,11 +340,9 @@ class Checker:
                     tensors, cotangents = zip(*roots, strict=True)
                     found = torch.autograd.grad(tensors, list(leaves.values()), cotangents)
             results = [values[value].detach() for value in (*layer.outputs, *layer.updates.values())]
-            entries = [_Compared(layer.name, "an output", str(i), result) for i, result in enumerate(results)]
-            return entries + [
-                _Compared(layer.name, "a gradient", "gradients", gradient) for gradient in found
-            ]
+            entries = [Compared(layer.name, "an output", str(i), result) for i, result in enumerate(results)]
+            return entries + [Compared(layer.name, "a gradient", "gradients", gradient) for gradient in found]
 
         actual = [*outputs, *(buffers[name] for name in layer.updates), *gradients.values()]
-        _compare(actual, reference(0), reference, self._tolerance)
+        compare(actual, reference(0), reference, self._tolerance)
         return list(outputs)

@@ -15,8 +15,10 @@ from . import cache, cuts, dimensions, eager, manifest, shares, sizes, state
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
-from .rejection import invalid, module_name, unsupported
-from .trace import Task, Trace, TraceError
+from .guards import Guards
+from .rejection import invalid, module_name
+from .task import Task
+from .trace import Trace, TraceError
 from .weights import Weights
 
 
@@ -31,6 +33,7 @@ class Conversion:
     tensors: dict[str, Tensor] = field(repr=False)
     native: Any
     weights: Weights
+    guards: Guards = field(repr=False)
     _signature: Signature
     _structure: Any
     _batch_dims: list[int]
@@ -61,7 +64,9 @@ def convert_training(
             raise invalid(f"the model has no parameter '{name}'")
         held = every if trained is None else trained
         task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-        return _convert(task, None)
+        conversion = _convert(task, None)
+    conversion.guards.freeze()
+    return conversion
 
 
 def convert_evaluation(
@@ -82,7 +87,9 @@ def _convert_like(
         task.trained = {
             entry["name"] for entry in training.manifest["tensors"] if entry["kind"] != "constant"
         }
-        return _convert(task, training)
+        conversion = _convert(task, training)
+    conversion.guards.freeze()
+    return conversion
 
 
 def eager_step(
@@ -101,7 +108,14 @@ def eager_step(
     weights, and stays unchanged.
     """
     inputs = conversion.flatten(batch)
-    task = Task(model, loss, "train", conversion._signature, inputs, _parameters(conversion))
+    task = Task(
+        model=model,
+        loss=loss,
+        purpose="train",
+        signature=conversion._signature,
+        example=inputs,
+        trained=_parameters(conversion),
+    )
     result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step)
     return float(result.outputs[0]), result.gradients
 
@@ -119,7 +133,14 @@ def _task(
     with weights.attached(model):
         state.reject_unsupported_state(model, purpose == "train")
         signature = Signature(model, batch, has_target=loss is not None)
-        yield Task(model, loss, purpose, signature, signature.flatten(batch), weights=weights)
+        yield Task(
+            model=model,
+            loss=loss,
+            purpose=purpose,
+            signature=signature,
+            example=signature.flatten(batch),
+            weights=weights,
+        )
 
 
 def _convert(task: Task, training: Conversion | None) -> Conversion:
@@ -135,11 +156,7 @@ def _convert(task: Task, training: Conversion | None) -> Conversion:
             _reject_batch(task)
             raise error.rejection from error.__cause__
         except Mismatch as error:
-            reason = f"converted, it does not compute what PyTorch does: {error}"
-            advice = (
-                "look for state or random numbers outside PyTorch, and for code that treats tracing specially"
-            )
-            raise unsupported(error.path, reason, advice) from error.__cause__
+            raise error.rejection from error.__cause__
 
 
 def _reject_batch(task: Task) -> None:
@@ -153,9 +170,10 @@ def _reject_batch(task: Task) -> None:
 def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversion:
     with state.borrowed(task.model, task.training), state.quiet():
         trace = dimensions.trace_dynamic(task, dynamic)
-    example = dimensions.example_sizes(task, [value.shape for value in trace.inputs])
+    example = dimensions.example_sizes(task.example, [value.shape for value in trace.inputs])
     tensors = {name: task.weights.source(name, tensor) for name, tensor in trace.tensors.items()}
-    key = cache.key(task, trace, training.manifest if training else None)
+    like = training and [training.manifest["layers"], training.manifest["tensors"]]
+    key = cache.key(task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like])
     result = cache.load(key)
     if result is None:
         result = _build(task, trace, example, tensors, training)
@@ -163,7 +181,9 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     result["example"] = example
     batch_dims = [node.named["batch_dim"] for node in trace.draws]
     native = _native.Model(json.dumps(result), tensors)
-    return Conversion(result, tensors, native, task.weights, task.signature, trace.structure, batch_dims)
+    return Conversion(
+        result, tensors, native, task.weights, trace.watched, task.signature, trace.structure, batch_dims
+    )
 
 
 def _build(

@@ -56,7 +56,7 @@ class _Cutter:
         names = [name for name in trace.sources if name in trace.weights or name in buffers]
         self.weight_of = {trace.sources[name]: name for name in names}
         signals = dependents(self.nodes, [value for value in trace.inputs if value.dtype.is_floating_point])
-        anchored = {trace.key, *self.weight_of}
+        anchored = {trace.key, *self.weight_of, *trace.differentiated}
         self.placed: list[Node] = []
         for node in self.nodes:
             source = self.weight_of.get(node.args[0]) if node.op.is_view else None

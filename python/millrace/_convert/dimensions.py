@@ -2,9 +2,10 @@
 
 import contextlib
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from torch import Tensor
 from torch._dispatch.python import enable_python_dispatcher
 
 from .._errors import Error
@@ -12,25 +13,23 @@ from . import sizes
 from .graph import Size, map_leaves, size_argument
 from .rejection import invalid, unsupported
 from .sizes import Expr
-from .trace import Task, Trace, TraceError, trace
+from .trace import Trace, Traceable, TraceError
 
 Shapes = list[tuple[Expr, ...]]
 
 _PER_TOKEN = {"input_ids", "attention_mask", "token_type_ids", "position_ids"}
 
 
-def example_sizes(task: Task, shapes: Shapes) -> dict[str, int]:
-    pairs = (
-        zip(shape, tensor.shape, strict=True) for shape, tensor in zip(shapes, task.example, strict=True)
-    )
+def example_sizes(example: Sequence[Tensor], shapes: Shapes) -> dict[str, int]:
+    pairs = (zip(shape, tensor.shape, strict=True) for shape, tensor in zip(shapes, example, strict=True))
     return {symbol: size for symbol, size in itertools.chain(*pairs) if isinstance(symbol, str)}
 
 
-def _candidates(task: Task, dynamic: bool) -> Shapes:
+def _candidates(task: Traceable, dynamic: bool) -> Shapes:
     """Sequences get symbols; images, and the features of floating-point inputs, do not."""
     first = task.example[0]
     if first.dim() == 0 or len(first) == 0:
-        raise invalid(f"dimension 0 of '{task.signature.names[0]}' must hold at least one sample")
+        raise invalid(f"dimension 0 of '{task.names[0]}' must hold at least one sample")
     config = getattr(task.model, "config", None)
     per_token = _PER_TOKEN | (set() if getattr(config, "is_encoder_decoder", True) else {"labels"})
     has_images = any(tensor.dim() > 3 and tensor.is_floating_point() for tensor in task.example)
@@ -42,13 +41,13 @@ def _candidates(task: Task, dynamic: bool) -> Shapes:
     }
     names: dict[Any, str] = {}
     shapes = []
-    for name, tensor in zip(task.signature.names, task.example, strict=True):
+    for name, tensor, is_batched in zip(task.names, task.example, task.batched, strict=True):
         shape: list[Expr] = list(tensor.shape)
-        if shape and shape[0] == len(first):
+        if is_batched:
             shape[0] = "B"
         is_image = has_images and tensor.dim() > 2
         for dim, size in enumerate(shape):
-            is_feature = tensor is first and tensor.is_floating_point() and dim == tensor.dim() - 1
+            is_feature = tensor is task.main_input and tensor.is_floating_point() and dim == tensor.dim() - 1
             if dynamic and size not in ("B", 0, 1) and not is_image and not (is_feature and size in features):
                 group = ("tokens" if name in per_token else name, dim, size)
                 shape[dim] = names.setdefault(group, f"S{len(names)}")
@@ -56,9 +55,9 @@ def _candidates(task: Task, dynamic: bool) -> Shapes:
     return shapes
 
 
-def _attempt(task: Task, shapes: Shapes, hints: Mapping[str, int]) -> tuple[Trace, dict[str, Expr]]:
+def _attempt(task: Traceable, shapes: Shapes, hints: Mapping[str, int]) -> tuple[Trace, dict[str, Expr]]:
     """The trace, and the symbols that its guards equate with a number or with an earlier symbol."""
-    result = trace(task, shapes, hints)
+    result = task.trace(shapes, hints)
 
     def varies(group: list[str]) -> bool:
         hint = hints[group[0]]
@@ -99,8 +98,8 @@ def _distinct(hints: Mapping[str, int], symbols: list[str]) -> dict[str, int]:
     return result
 
 
-def _trace_open(task: Task, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
-    example = example_sizes(task, shapes)
+def _trace_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
+    example = example_sizes(task.example, shapes)
     hints = example | {"B": max(example["B"], 2)}
     result, found = _attempt(task, shapes, hints)
     # A size may have been fixed only because it happened to equal another one.
@@ -112,7 +111,7 @@ def _trace_open(task: Task, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
     return result, found
 
 
-def trace_dynamic(task: Task, dynamic: bool) -> Trace:
+def trace_dynamic(task: Traceable, dynamic: bool) -> Trace:
     """A trace in the symbols ``B``, ``T``, ``T2``, ...; without ``dynamic``, in ``B`` alone."""
     shapes = _candidates(task, dynamic)
     result, found = _trace_open(task, shapes)
@@ -144,6 +143,7 @@ def _rename(result: Trace, names: Mapping[str, Expr]) -> None:
         values += node.results
     for value in values:
         value.shape = tuple(sizes.substitute(size, names) for size in value.shape)
+    result.numbers = [sizes.substitute(number, names) for number in result.numbers]
     for node in result.draws:
         dim = sizes.batch_dim(node.results[0].shape)
         node.set("batch_dim", -1 if dim is None else dim)

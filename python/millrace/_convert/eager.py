@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from . import randomness, state
 from .operators import millrace
-from .trace import Task
+from .task import Task
 
 _PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
 
@@ -27,7 +27,7 @@ class Result:
     buffers: dict[str, Tensor] = field(default_factory=dict)
 
 
-class _Draws(TorchDispatchMode):
+class Draws(TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self, batch_dims: Sequence[int], key: Tensor) -> None:
@@ -131,14 +131,11 @@ def run(
     model = task.model
     inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
     with state.borrowed(model, task.training), contextlib.ExitStack() as stack:
-        clones = {id(buffer): buffer.clone() for buffer in model.buffers()}
-        for module in model.modules():
-            for name, buffer in module._buffers.items():
-                module._buffers[name] = clones.get(id(buffer), buffer)
+        state.copy_buffers(model)
         stack.enter_context(task.weights.loading())
         if jitter:
             stack.enter_context(Jitter(jitter))
-        with _Draws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])), _NormalizeParts(part_sizes):
+        with Draws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])), _NormalizeParts(part_sizes):
             output = task.signature.call(model, inputs)
             if task.purpose != "predict":
                 output = task.signature.loss(output, task.loss, inputs)

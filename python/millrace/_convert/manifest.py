@@ -2,17 +2,20 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 import torch
 
 from . import sizes
 from .backward import Differentiator
+from .custom_functions import nonlinear_gradient
 from .cuts import Layer
 from .graph import Json, Value, dependents, flops, needed, to_json, torch_name
 from .rejection import unsupported
 from .shares import Program, carries_gradient, mixes_samples
 from .sizes import Expr
-from .trace import Task, Trace
+from .task import Task
+from .trace import Trace
 
 
 def _type(value: Value | torch.Tensor) -> Json:
@@ -39,23 +42,41 @@ def _entry(layer: Layer, parameters: Sequence[str], buffers: Sequence[str], flow
 
 
 def training_layers(task: Task, trace: Trace, program: Program, layers: Sequence[Layer]) -> list[Json]:
-    trained = {value: name for name, value in trace.sources.items() if name in task.trained}
-    reached = dependents(program.nodes, trained, carries_gradient)
+    if node := nonlinear_gradient(trace.nodes):
+        reason = (
+            f"the backward pass of {node.op.function} is not linear in the gradient, which Trainer scales"
+        )
+        raise unsupported(node.path, reason, "train it with millrace.parallelize")
+    entries = differentiate(trace, program, layers, task.trained, [True], Differentiator(trace.hints))
+    if not any(entry["parameters"] for entry in entries):
+        reason = "the loss depends on no trainable parameter"
+        raise unsupported("", reason, "check requires_grad and the optimizer's parameters")
+    return entries
+
+
+def differentiate(
+    trace: Trace,
+    program: Program,
+    layers: Sequence[Layer],
+    parameters: Collection[str],
+    flows: Sequence[bool],
+    differentiator: Differentiator,
+) -> list[Json]:
+    """``flows`` tells which of the program's outputs receive a gradient."""
+    trained = {value: name for name, value in trace.sources.items() if name in parameters}
+    reached = dependents(program.nodes, [*trained, *trace.differentiated], carries_gradient)
     varying = {value for value in reached if value.dtype.is_floating_point or value.dtype.is_complex}
-    differentiator = Differentiator(trace.hints)
-    entries, flows, learning = [], [True], set[str]()
+    entries, learning = [], set[str]()
     for layer in reversed(layers):
-        graphs, weights = differentiator.graphs(layer, _given(layer, program), varying, flows)
+        with_inputs = replace(layer, previous=layer.previous + trace.differentiated)
+        graphs, weights = differentiator.graphs(with_inputs, _given(layer, program), varying, flows)
         names = [trained[value] for value in weights]
         entry = _entry(layer, names, list(layer.updates), flows)
         entries.append(
             entry | dict(zip(("forward", "input_gradient", "weight_gradient"), graphs, strict=True))
         )
         learning.update(name for name, gradient in zip(names, graphs[2]["outputs"], strict=True) if gradient)
-        flows = [gradient is not None for gradient in graphs[1]["outputs"]]
-    if not learning:
-        reason = "the loss depends on no trainable parameter"
-        raise unsupported("", reason, "check requires_grad and the optimizer's parameters")
+        flows = [gradient is not None for gradient in graphs[1]["outputs"][: len(layer.previous)]]
     for entry in entries:
         pairs = zip(entry["parameters"], entry["weight_gradient"]["outputs"], strict=True)
         kept = {name: gradient for name, gradient in pairs if name in learning}
@@ -82,35 +103,44 @@ def guards(conditions: Mapping[Expr, str], skipped: Collection[Expr] = ()) -> li
     return entries
 
 
-def assemble(
-    task: Task, trace: Trace, program: Program, layers: list[Json], tensors: Mapping[str, torch.Tensor]
-) -> Json:
-    kinds = {name: "parameter" for layer in layers for name in layer["parameters"]}
-    kinds |= {name: "buffer" for layer in layers for name in layer["buffers"]}
-    state_names = defaultdict(list)
+def state_names(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> dict[str, list[str]]:
+    """Each tensor's keys in the state dict."""
+    names = defaultdict(list)
     first = {id(tensor): name for name, tensor in tensors.items()}
-    for key, tensor in task.model.state_dict(keep_vars=True).items():
+    for key, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, torch.Tensor):
-            state_names[first.get(id(tensor), key)].append(key)
-    parameter = next(name for name, kind in kinds.items() if kind == "parameter")
+            names[first.get(id(tensor), key)].append(key)
+    return names
+
+
+def header(name: str, dtype: str, purpose: str, inputs: Sequence[str], trace: Trace) -> Json:
     return {
         "artifact": "model",
         "version": 1,
-        "name": type(task.model).__name__,
-        "dtype": torch_name(tensors[parameter].dtype),
-        "purpose": task.purpose,
-        "inputs": [
-            {"name": name} | _type(value)
-            for name, value in zip(task.signature.names, trace.inputs, strict=True)
-        ],
+        "name": name,
+        "dtype": dtype,
+        "purpose": purpose,
+        "inputs": [{"name": own} | _type(value) for own, value in zip(inputs, trace.inputs, strict=True)],
         "example": trace.hints,
         "guards": [],
+    }
+
+
+def graphs(
+    program: Program,
+    layers: list[Json],
+    tensors: Mapping[str, Value | torch.Tensor],
+    keys: Mapping[str, list[str]],
+) -> Json:
+    kinds = {name: "parameter" for layer in layers for name in layer["parameters"]}
+    kinds |= {name: "buffer" for layer in layers for name in layer["buffers"]}
+    return {
         "tensors": [
             {
                 "name": name,
                 "kind": kinds.get(name, "constant"),
                 **_type(tensor),
-                "state_names": state_names[name],
+                "state_names": keys.get(name, []),
             }
             for name, tensor in tensors.items()
         ],
@@ -118,3 +148,11 @@ def assemble(
         "statistics": to_json(needed(program.nodes, program.statistics), program.statistics, {}),
         "layers": layers,
     }
+
+
+def assemble(
+    task: Task, trace: Trace, program: Program, layers: list[Json], tensors: Mapping[str, torch.Tensor]
+) -> Json:
+    dtype = next(tensors[name].dtype for layer in layers for name in layer["parameters"])
+    result = header(type(task.model).__name__, torch_name(dtype), task.purpose, task.names, trace)
+    return result | graphs(program, layers, tensors, state_names(task.model, tensors))

@@ -78,7 +78,7 @@ class Recorder(TorchDispatchMode):
         self.function = 0
         self.draws: list[Node] = []
         self.key = Value(torch.int64, (4,), name="key")
-        self._keeps_detach = keeps_detach
+        self.keeps_detach = keeps_detach
         self._adopt = adopt
         self._decide = decide
         self._slots: dict[int, _Slot] = {}
@@ -93,7 +93,8 @@ class Recorder(TorchDispatchMode):
 
     def given(self, value: Value) -> Tensor:
         """A fake tensor that stands for an input of the graph."""
-        fake = self.symbols.empty(value.shape, value.dtype)
+        with _disable_current_modes():
+            fake = self.symbols.empty(value.shape, value.dtype)
         self._slots[id(fake)] = _Slot(fake, fake, value)
         return fake
 
@@ -102,6 +103,18 @@ class Recorder(TorchDispatchMode):
 
     def value(self, tensor: Tensor) -> Value:
         return self._current(self._slot(tensor))
+
+    def assign(self, tensor: Tensor, value: Value, in_place: bool) -> None:
+        """Gives the tensor another value. ``in_place``: so do the tensors that it is a view of."""
+        slot = self._slot(tensor)
+        if in_place:
+            self._write(slot, value)
+        else:
+            self._slots[id(tensor)] = _Slot(tensor, slot.fake, value)
+
+    def adopted_values(self) -> list[Value]:
+        """The current values of the real tensors that have been read."""
+        return [slot.value for slot in self._slots.values() if slot.fake is not slot.tensor]
 
     def read(self, tensor: Tensor) -> Tensor:
         """A real tensor with the contents, for code that asks for them."""
@@ -136,7 +149,7 @@ class Recorder(TorchDispatchMode):
             args[[formal.name for formal in func._schema.arguments].index("sparse")] = False
         if func is aten._local_scalar_dense.default:
             return self.read(args[0]).item()
-        if func is aten.native_batch_norm.default:
+        if func in (aten.native_batch_norm.default, aten._native_batch_norm_legit.default):
             return self._batch_norm(*args)
         return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
 
@@ -171,7 +184,7 @@ class Recorder(TorchDispatchMode):
         return slot.value
 
     def _append(self, node: Node) -> list[Value]:
-        if node.name in _ALIASES and not (node.name == "detach" and self._keeps_detach):
+        if node.name in _ALIASES and not (node.name == "detach" and self.keeps_detach):
             return [node.args[0]]
         self.nodes.append(node)
         return node.results
@@ -229,7 +242,7 @@ class Recorder(TorchDispatchMode):
         node = Node(op, recorded, outputs, self.scope, self.function)
         values = self._append(node)
         # The autograd rule of a recurrent layer calls it without gradients.
-        stops_gradient = self._keeps_detach and not torch.is_grad_enabled() and node.name != "rnn"
+        stops_gradient = self.keeps_detach and not torch.is_grad_enabled() and node.name != "rnn"
         for index, fake in enumerate(fake for fake in fakes if fake is not None):
             value = values[index]
             if stops_gradient and value.dtype.is_floating_point:
@@ -278,7 +291,7 @@ class Recorder(TorchDispatchMode):
             new = self._record(
                 aten._to_copy.default, bind(aten._to_copy.default, [new], {"dtype": target.dtype})
             )
-        self._write(self._slot(target), self.value(new), self._keeps_detach and not torch.is_grad_enabled())
+        self._write(self._slot(target), self.value(new), self.keeps_detach and not torch.is_grad_enabled())
         return target
 
     def _functional(self, op: Any) -> Any:
@@ -297,7 +310,7 @@ class Recorder(TorchDispatchMode):
         """Gradients pass unchanged through ``hidden`` writes: under ``no_grad``, or into ``data``."""
         parent, view = slot.parent, slot.view
         if parent is not None and view is not None:
-            is_detached = self._keeps_detach and view.name == "detach"
+            is_detached = self.keeps_detach and view.name == "detach"
             self._write(parent, self._scatter(slot, self._current(parent), value), hidden or is_detached)
             if not is_detached:
                 return

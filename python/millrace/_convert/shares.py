@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from . import sizes
+from .custom_functions import nonlinear_gradient
 from .graph import Node, Size, Value, aten, bind, needed, size_argument
 from .rejection import module_name
 from .sizes import Expr
@@ -114,10 +115,10 @@ class _Rewriter:
         changing = [
             value for name, value in trace.sources.items() if name in {*trace.weights, *trace.updates}
         ]
-        self._weighted = {trace.key, *changing}
+        self._weighted = {trace.key, *changing, *trace.differentiated}
         self._derived: set[Value] = set()  # computed from statistics
         self._reductions: dict[Node, Node] = {}  # as the model wrote them
-        self._positions: dict[Value, Node] = {}  # computed from arange(B), and that node
+        self.positions: dict[Value, Node] = {}  # computed from arange(B), and that node
         self._origin = Node(aten.alias.default, [None], [])
 
     def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
@@ -163,13 +164,13 @@ class _Rewriter:
         if not has_samples and self._weighted.isdisjoint(node.inputs):
             return  # a statistic sees the whole batch
         indices = _sample_indices(node)
-        if any(index not in self._positions for index in indices):
+        if any(index not in self.positions for index in indices):
             raise _Indivisible(node, "selects samples of the batch by an index")
-        sources = [self._positions[v] for v in node.inputs if v in self._positions and v not in indices]
+        sources = [self.positions[v] for v in node.inputs if v in self.positions and v not in indices]
         if sources and not has_samples:
             raise _Indivisible(sources[0], "depends on a sample's position in the batch")
         if sources or node.name == "arange":
-            self._positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
+            self.positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
 
     def _append(self, node: Node) -> None:
         self.nodes.append(node)
@@ -327,6 +328,27 @@ def for_training(trace: Trace) -> Program:
     updates = {name: rewriter.values[value] for name, value in trace.updates.items()}
     nodes = needed(rewriter.nodes, [loss, *updates.values()])
     return Program(nodes, [loss], updates, rewriter.statistics)
+
+
+def for_outputs(trace: Trace, outputs: list[Value], whole_batch: str) -> tuple[Program, list[bool]]:
+    """For any of the trace's values, with whether each is partial. ``whole_batch``: a reason not to divide."""
+    if not whole_batch:
+        try:
+            if node := nonlinear_gradient(trace.nodes):
+                raise _Indivisible(node, "has a backward pass that is not linear in the gradient")
+            rewriter = _Rewriter(trace)
+            for node in trace.nodes:
+                rewriter.add(node)
+            own = [rewriter.values[value] for value in outputs]
+            for value in rewriter.positions.keys() & own:
+                raise _Indivisible(rewriter.positions[value], "depends on a sample's position in the batch")
+            program = Program(
+                needed(rewriter.nodes, [*own, *rewriter.statistics]), own, {}, rewriter.statistics
+            )
+            return program, [value in rewriter.partial for value in own]
+        except _Indivisible as reason:
+            whole_batch = str(reason)
+    return Program(trace.nodes, outputs, whole_batch=whole_batch), [False] * len(outputs)
 
 
 def for_evaluation(trace: Trace) -> Program:

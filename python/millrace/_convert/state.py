@@ -5,6 +5,7 @@ import logging
 import pickle
 import random
 import sys
+import threading
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -109,54 +110,110 @@ def _contents(module: torch.nn.Module) -> list[tuple[Any, Any]]:
     return [(value, value.copy()) for value in vars(module).values() if type(value).__name__ in kinds]
 
 
-def generator_states(model: torch.nn.Module) -> dict[tuple[str, str], Any]:
-    """The states of Python's and NumPy's generators, global or held by a submodule, by path and name."""
-    states: dict[tuple[str, str], Any] = {("", "Python's random module"): random.getstate()}
-    if numpy := sys.modules.get("numpy"):
-        _, words, *position = numpy.random.get_state()
-        states["", "NumPy's random generator"] = (words.tobytes(), position)
-    for path, module in model.named_modules():
-        for name, value in vars(module).items():
-            if isinstance(value, random.Random):
-                states[path, f"the generator '{name}'"] = value.getstate()
-            elif numpy and isinstance(value, numpy.random.Generator | numpy.random.RandomState):
-                states[path, f"the generator '{name}'"] = pickle.dumps(value)
-    return states
+class Generators:
+    """The states of Python's and NumPy's generators, global or held by a submodule."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        found: dict[tuple[str, str], Any] = {("", "Python's random module"): random}
+        kinds: tuple[type, ...] = (random.Random,)
+        if numpy := sys.modules.get("numpy"):
+            found["", "NumPy's random generator"] = numpy.random
+            kinds += (numpy.random.Generator, numpy.random.RandomState)
+        for path, module in model.named_modules():
+            found |= {
+                (path, f"the generator '{name}'"): value
+                for name, value in vars(module).items()
+                if isinstance(value, kinds)
+            }
+        self._states = [
+            (key, read, write, read()) for key, each in found.items() for read, write in [_state_access(each)]
+        ]
+
+    def rewind(self) -> list[tuple[str, str]]:
+        """Restores them. Returns the path and name of those that were used."""
+        used = []
+        for key, read, write, before in self._states:
+            if pickle.dumps(read()) != pickle.dumps(before):
+                write(before)
+                used.append(key)
+        return used
 
 
-class _Direct:
-    @staticmethod
-    def apply(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
-        return function(*args)
+def _state_access(generator: Any) -> tuple[Any, Any]:
+    if hasattr(generator, "getstate"):
+        return generator.getstate, generator.setstate
+    if hasattr(generator, "get_state"):
+        return generator.get_state, generator.set_state
+    return lambda: generator.bit_generator.state, lambda value: setattr(
+        generator.bit_generator, "state", value
+    )
 
 
-def _no_checkpoint(*args: Any, **kwargs: Any) -> Iterator[None]:
-    yield
+@contextlib.contextmanager
+def without_checkpoints() -> Iterator[threading.Event]:
+    """Calls checkpointed functions directly. The event tells whether there was one."""
+    used = threading.Event()
+
+    class Direct:
+        @staticmethod
+        def apply(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
+            used.set()
+            return function(*args)
+
+    def no_checkpoint(*args: Any, **kwargs: Any) -> Iterator[None]:
+        used.set()
+        yield
+
+    checkpoint = torch.utils.checkpoint
+    with (
+        patched(checkpoint, "CheckpointFunction", Direct),
+        patched(checkpoint, "_checkpoint_without_reentrant_generator_impl", no_checkpoint),
+    ):
+        yield used
+
+
+class _Thread(threading.local):
+    is_converting = False
+
+
+this_thread = _Thread()
+
+
+@contextlib.contextmanager
+def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
+    """Restores the model's attributes and PyTorch's generator afterwards. Activation checkpoints are off."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(patched(this_thread, "is_converting", True))
+        stack.enter_context(torch.random.fork_rng(devices=[]))
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.set_grad_enabled(gradients))
+        stack.callback(Snapshot(model).restore)
+        stack.enter_context(without_checkpoints())
+        # Both shortcuts inspect a mask's values to choose between equivalent kernels.
+        stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
+        stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))
+        yield
 
 
 @contextlib.contextmanager
 def borrowed(model: torch.nn.Module, training: bool) -> Iterator[None]:
-    """Puts the model into the given mode, without key-value caches and activation checkpoints."""
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(torch.random.fork_rng(devices=[]))
-        stack.enter_context(torch.inference_mode(False))
-        stack.enter_context(torch.set_grad_enabled(training))
-        stack.callback(Snapshot(model).restore)
+    """The ``isolated`` model in the given mode, without key-value caches."""
+    with isolated(model, training), contextlib.ExitStack() as stack:
         if not training or not model.training:
             stack.callback(model.train, model.training)  # an override may do more than set flags
             model.train(training)
         for module in model.modules():
             if getattr(vars(module).get("config"), "use_cache", False):
                 stack.enter_context(patched(module.config, "use_cache", False))
-        checkpoint = torch.utils.checkpoint
-        stack.enter_context(patched(checkpoint, "CheckpointFunction", _Direct))
-        stack.enter_context(
-            patched(checkpoint, "_checkpoint_without_reentrant_generator_impl", _no_checkpoint)
-        )
-        # Both shortcuts inspect a mask's values to choose between equivalent kernels.
-        stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
-        stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))
         yield
+
+
+def copy_buffers(model: torch.nn.Module) -> None:
+    """Gives an ``isolated`` model buffers that it may change."""
+    clones = {id(buffer): buffer.clone() for buffer in model.buffers()}
+    for module in model.modules():
+        for name, buffer in module._buffers.items():
+            module._buffers[name] = clones.get(id(buffer), buffer)
 
 
 def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:

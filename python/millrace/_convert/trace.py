@@ -1,5 +1,6 @@
-"""One forward pass of the model and its loss on fake tensors, as a graph."""
+"""One forward pass of a model on fake tensors, as a graph."""
 
+import abc
 import bisect
 import builtins
 import contextlib
@@ -16,35 +17,54 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn.modules import module as modules
-from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._errors import Error
 from . import functions, state
-from .batch import Loss, Signature
-from .graph import Call, Node, Size, Value, dependents, leaves, needed, replay
+from .custom_functions import CustomFunctions
+from .graph import Call, Node, Size, Value, leaves, needed, replay
+from .guards import Guards
 from .recorder import Recorder
 from .rejection import source_line, unsupported
 from .sizes import Expr
 from .symbolic import Symbols
+from .watcher import Watcher
 from .weights import Weights
 
 
-@dataclass
-class Task:
-    """What to convert. ``purpose`` is ``train``, ``evaluate`` or ``predict``."""
+@dataclass(kw_only=True)
+class Traceable(abc.ABC):
+    """A model, and an example of its inputs. The first holds the samples in dimension 0."""
 
     model: torch.nn.Module
-    loss: Loss | None
-    purpose: str
-    signature: Signature
     example: list[Tensor]
     trained: set[str] = field(default_factory=set)
     weights: Weights = field(default_factory=Weights)
 
     @property
+    @abc.abstractmethod
     def training(self) -> bool:
-        return self.purpose == "train"
+        """Whether gradients are wanted."""
+
+    @property
+    @abc.abstractmethod
+    def names(self) -> list[str]: ...
+
+    @property
+    def changes_buffers(self) -> bool:
+        return self.training
+
+    @property
+    def batched(self) -> list[bool]:
+        return [tensor.shape[:1] == self.example[0].shape[:1] for tensor in self.example]
+
+    @property
+    def main_input(self) -> Tensor:
+        return self.example[0]
+
+    @abc.abstractmethod
+    def trace(self, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> "Trace":
+        """Traces on inputs of these shapes. The model must be ``state.isolated``."""
 
 
 @dataclass
@@ -54,6 +74,8 @@ class Trace:
     ``updates`` has the new value of each changed buffer, ``draws`` the node of each random site, and
     ``guards`` the conditions on sizes, with the source line of those that are Python branches.
     ``fixed`` has the symbols that were read as plain numbers, by the model or by an operator.
+    ``watched`` is what the model read beside tensors, ``differentiated`` the inputs that need a gradient,
+    and ``numbers`` the sizes that ``structure`` refers to.
     """
 
     nodes: list[Node]
@@ -70,6 +92,9 @@ class Trace:
     guards: dict[Expr, str]
     fixed: dict[str, str]
     fixed_by_operator: bool
+    watched: Guards
+    differentiated: list[Value] = field(default_factory=list)
+    numbers: list[Expr] = field(default_factory=list)
 
 
 class TraceError(Exception):
@@ -80,27 +105,59 @@ class TraceError(Exception):
         self.rejection = rejection
 
 
-class _Tracer:
-    def __init__(self, task: Task, symbols: Symbols, tensors: dict[str, Tensor]) -> None:
-        self.task = task
+class Tracer:
+    hooking: tuple[Any, ...] = (Tensor.register_hook,)
+
+    def __init__(
+        self,
+        task: Traceable,
+        shapes: Sequence[tuple[Expr, ...]],
+        hints: Mapping[str, int],
+        tensors: dict[str, Tensor],
+        watched: Guards,
+        symbols: Symbols | None = None,
+    ) -> None:
+        symbols = symbols or Symbols(hints)
+        self.task, self.hints, self.watched = task, dict(hints), watched
+        self.inputs = [
+            Value(tensor.dtype, shape, name=f"input.{index}")
+            for index, (tensor, shape) in enumerate(zip(task.example, shapes, strict=True))
+        ]
+        self._own = tensors
         self.tensors = dict(tensors)
         self.sources: dict[str, Value] = {}
         self.leftovers: dict[Value, Tensor] = {}  # fake tensors that an earlier pass left in the model
         self.decided: dict[str, Error] = {}  # constants whose values Python has read
         self.recorder = Recorder(symbols, keeps_detach=task.training, adopt=self.adopt, decide=self._decide)
+        self._custom = CustomFunctions(self.recorder)
         self._names = {id(tensor): name for name, tensor in tensors.items()}
         self._entries: list[tuple[int, str]] = [(-1, "")]  # autograd's node count at each change of scope
 
-    def run(self, inputs: Sequence[Value]) -> tuple[list[Value], Any]:
-        task, recorder = self.task, self.recorder
-        fakes = [recorder.given(value) for value in inputs]
+    @contextlib.contextmanager
+    def restoring(self) -> Iterator[state.Snapshot]:
+        model = self.task.model
+        before = state.Snapshot(model)
+        with contextlib.ExitStack() as stack:
+            stack.callback(before.restore)
+            stack.callback(_forget_history, [t for t in self._own.values() if not t.requires_grad])
+            stack.enter_context(state.patched(builtins, "len", functions.symbolic_len))
+            stack.enter_context(state.patched(math, "sqrt", functions.symbolic_sqrt))
+            yield before
+
+    @contextlib.contextmanager
+    def recording(self, watcher: Watcher) -> Iterator[None]:
+        """The model's code runs inside."""
+        recorder, generators = self.recorder, state.Generators(self.task.model)
         try:
-            in_model_code = state.patched(recorder.symbols, "in_model_code", True)
-            with self._scopes(), recorder, functions.Functions(recorder, task.training), in_model_code:
-                output = task.signature.call(task.model, fakes)
-                if task.purpose != "predict":
-                    self._enter((Call("loss", "", 0),))
-                    output = task.signature.loss(output, task.loss, fakes)
+            with (
+                self._scopes(),
+                watcher,
+                recorder,
+                functions.Functions(recorder, self.hooking if self.task.training else ()),
+                state.patched(recorder.symbols, "in_model_code", True),
+                self._custom.recording(),
+            ):
+                yield
         except Error:
             raise
         except Exception as error:
@@ -108,17 +165,13 @@ class _Tracer:
             reason = f"tracing it raised {type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
             advice = "write this step with PyTorch's tensor operators"
             raise TraceError(unsupported(recorder.path, reason, advice, line)) from error
-        if task.training:
-            self._reject_custom_functions(output)
-        parts, tree = pytree.tree_flatten(output)
-        for part in parts:
-            if not (part is None or isinstance(part, Tensor | bool | int | float | str)):
-                reason = f"its output holds a {type(part).__name__}"
-                raise unsupported("", reason, "return tensors in tuples, lists or dicts")
-        values = [recorder.value(part) for part in parts if isinstance(part, Tensor)]
-        return values, (tree, [... if isinstance(part, Tensor) else part for part in parts])
+        finally:
+            used = generators.rewind()
+        for path, name in used:
+            reason = f"it draws from {name}, and the draws would be repeated in every step"
+            raise unsupported(path, reason, "use torch.rand or torch.randn")
 
-    def _enter(self, scope: tuple[Call, ...]) -> None:
+    def enter(self, scope: tuple[Call, ...]) -> None:
         self.recorder.scope = scope
         self._entries.append((torch._C._autograd._get_sequence_nr(), self.recorder.path))
 
@@ -130,11 +183,11 @@ class _Tracer:
         def before(module: torch.nn.Module, args: Any) -> None:
             if id(module) in paths and threading.get_ident() == thread:
                 call = Call(paths[id(module)], type(module).__name__, next(numbers))
-                self._enter((*self.recorder.scope, call))
+                self.enter((*self.recorder.scope, call))
 
         def after(module: torch.nn.Module, args: Any, output: Any) -> None:
             if id(module) in paths and threading.get_ident() == thread:
-                self._enter(self.recorder.scope[:-1])
+                self.enter(self.recorder.scope[:-1])
 
         with modules.register_module_forward_pre_hook(before), modules.register_module_forward_hook(after):
             yield
@@ -149,14 +202,18 @@ class _Tracer:
             if tensor.is_meta:
                 reason = "it reads a tensor on the meta device that is no parameter or buffer of the model"
                 raise self.recorder.reject(reason, 'create that tensor with device="cpu"')
-            with _disable_current_modes():
-                tensor = tensor.detach()
-                content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
-            digest = hashlib.sha256(f"{value.dtype}{value.shape}".encode() + content)
-            name = f"constant.{digest.hexdigest()[:16]}"
+            name, tensor = self.constant(tensor)
             self.tensors[name] = tensor
         value.name = f"tensor.{name}"
         return self.sources.setdefault(name, value)
+
+    def constant(self, tensor: Tensor) -> tuple[str, Tensor]:
+        """The name of a tensor that is not the model's, and what the trace keeps of it."""
+        with _disable_current_modes():
+            tensor = tensor.detach()
+            content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+        digest = hashlib.sha256(f"{tensor.dtype}{tuple(tensor.shape)}".encode() + content)
+        return f"constant.{digest.hexdigest()[:16]}", tensor
 
     def _decide(self, value: Value) -> Tensor | None:
         """A tensor's contents, if they are the same in every step."""
@@ -183,9 +240,10 @@ class _Tracer:
         replay(nodes, values, int)
         return values[value]
 
-    def _reject_custom_functions(self, loss: Tensor) -> None:
-        pending: list[Any] = [loss.grad_fn]
-        seen = set()
+    def reject_lost_gradients(self, outputs: Sequence[Tensor]) -> None:
+        """Finds custom functions that were not traced, such as one that the forward pass defines."""
+        pending: list[Any] = [output.grad_fn for output in outputs]
+        seen = {parameter.grad_fn for parameter in self.task.model.parameters()}
         while pending:
             node = pending.pop()
             if node is None or node in seen:
@@ -193,62 +251,75 @@ class _Tracer:
             seen.add(node)
             pending += [following for following, _ in node.next_functions]
             function = getattr(node, "_forward_cls", None)
-            if function and "millrace_rnn" not in function.__name__:
+            if function and "millrace_rnn" not in function.__name__ and not self._custom.has_traced(node):
                 place = bisect.bisect_right([count for count, _ in self._entries], node._sequence_nr())
                 reason = (
                     f"the backward pass of the custom autograd.Function {function.__name__} would be lost"
                 )
-                advice = "write it with PyTorch's operators and detach(), such as `2 * x.detach() - x`"
+                advice = "define that class outside the forward pass"
                 raise unsupported(self._entries[place - 1][1], reason, advice)
 
+    def updates(self) -> dict[str, Value]:
+        """The buffers that the pass wrote into or assigned to."""
+        recorder, task, tensors = self.recorder, self.task, self._own
+        current = tensors | dict(task.model.named_buffers())
+        updates = {}
+        for name, original in tensors.items():
+            if current[name] is original and not recorder.knows(original):
+                continue
+            old, new = self.adopt(original), recorder.value(current[name])
+            if new is old:
+                continue
+            path, _, leaf = name.rpartition(".")
+            if name in self.decided:
+                raise self.decided[name]
+            if isinstance(original, torch.nn.Parameter):
+                raise unsupported(
+                    path, f"it overwrites the parameter '{leaf}'", "compute a new tensor instead"
+                )
+            if (new.dtype, new.shape) != (old.dtype, old.shape):
+                raise unsupported(
+                    path, f"it changes the shape or dtype of '{leaf}'", "keep those of a buffer fixed"
+                )
+            if not task.changes_buffers:
+                raise unsupported(
+                    path, f"it changes '{leaf}' in evaluation mode", "update it only in training"
+                )
+            updates[name] = new
+        for path, module in task.model.named_modules():
+            for name, value in vars(module).items():
+                if type(value) is Tensor and recorder.knows(value) and recorder.value(value).node:
+                    reason = f"it writes into '{name}', which is not a buffer"
+                    raise unsupported(path, reason, "register it with register_buffer")
+        return updates
 
-def trace(task: Task, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> Trace:
-    """Traces the task on inputs of these shapes. The model must be ``state.borrowed``."""
-    model, symbols = task.model, Symbols(hints)
-    inputs = [
-        Value(tensor.dtype, shape, name=f"input.{index}")
-        for index, (tensor, shape) in enumerate(zip(task.example, shapes, strict=True))
-    ]
-    tensors = state.named_tensors(model)
-    before, generators = state.Snapshot(model), state.generator_states(model)
-    tracer = _Tracer(task, symbols, tensors)
-    with contextlib.ExitStack() as stack:
-        stack.callback(before.restore)
-        stack.callback(_forget_history, [tensor for tensor in tensors.values() if not tensor.requires_grad])
-        stack.enter_context(state.patched(builtins, "len", functions.symbolic_len))
-        stack.enter_context(state.patched(math, "sqrt", functions.symbolic_sqrt))
-        outputs, structure = tracer.run(inputs)
-        for (path, name), now in state.generator_states(model).items():
-            if now != generators.get((path, name), now):
-                reason = f"it draws from {name}, and the draws would be repeated in every step"
-                raise unsupported(path, reason, "use torch.rand or torch.randn")
-        updates = _updates(tracer, tensors)
-        if any(before.changes()) or before.grown():
-            _reject_memory(tracer, inputs)
-    weights = {name for name, tensor in tensors.items() if isinstance(tensor, torch.nn.Parameter)}
-    nodes = needed(tracer.recorder.nodes, [*outputs, *updates.values()])
-    read = {*outputs, *updates.values(), *(value for node in nodes for value in node.inputs)}
-    if not read.isdisjoint(tracer.leftovers):
-        raise unsupported(
-            "", "it reads a tensor that an earlier trace left behind", "clear the model's cache"
+    def result(self, outputs: list[Value], structure: Any, updates: dict[str, Value]) -> Trace:
+        tensors, symbols = self._own, self.recorder.symbols
+        weights = {name for name, tensor in tensors.items() if isinstance(tensor, torch.nn.Parameter)}
+        nodes = needed(self.recorder.nodes, [*outputs, *updates.values()])
+        read = {*outputs, *updates.values(), *(value for node in nodes for value in node.inputs)}
+        if not read.isdisjoint(self.leftovers):
+            raise unsupported(
+                "", "it reads a tensor that an earlier trace left behind", "clear the model's cache"
+            )
+        sources = {name: value for name, value in self.sources.items() if value in read or name in updates}
+        return Trace(
+            nodes=nodes,
+            inputs=self.inputs,
+            key=self.recorder.key,
+            outputs=outputs,
+            structure=structure,
+            tensors=tensors | {name: self.tensors[name] for name in sources},
+            sources=sources,
+            weights=weights,
+            updates=updates,
+            draws=self.recorder.draws,
+            hints=self.hints,
+            guards=dict.fromkeys(symbols.conditions(), "") | symbols.branches,
+            fixed=symbols.fixed,
+            fixed_by_operator=symbols.fixed_by_operator,
+            watched=self.watched,
         )
-    sources = {name: value for name, value in tracer.sources.items() if value in read or name in updates}
-    return Trace(
-        nodes=nodes,
-        inputs=inputs,
-        key=tracer.recorder.key,
-        outputs=outputs,
-        structure=structure,
-        tensors=tensors | {name: tracer.tensors[name] for name in sources},
-        sources=sources,
-        weights=weights,
-        updates=updates,
-        draws=tracer.recorder.draws,
-        hints=dict(hints),
-        guards=dict.fromkeys(symbols.conditions(), "") | symbols.branches,
-        fixed=symbols.fixed,
-        fixed_by_operator=symbols.fixed_by_operator,
-    )
 
 
 def _forget_history(buffers: Sequence[Tensor]) -> None:
@@ -256,60 +327,3 @@ def _forget_history(buffers: Sequence[Tensor]) -> None:
     for buffer in buffers:
         if buffer.grad_fn is not None:
             buffer.detach_()
-
-
-def _updates(tracer: _Tracer, tensors: dict[str, Tensor]) -> dict[str, Value]:
-    """The buffers that the pass wrote into or assigned to."""
-    recorder, task = tracer.recorder, tracer.task
-    current = tensors | dict(task.model.named_buffers())
-    updates = {}
-    for name, original in tensors.items():
-        if current[name] is original and not recorder.knows(original):
-            continue
-        old, new = tracer.adopt(original), recorder.value(current[name])
-        if new is old:
-            continue
-        path, _, leaf = name.rpartition(".")
-        if name in tracer.decided:
-            raise tracer.decided[name]
-        if isinstance(original, torch.nn.Parameter):
-            raise unsupported(path, f"it overwrites the parameter '{leaf}'", "compute a new tensor instead")
-        if (new.dtype, new.shape) != (old.dtype, old.shape):
-            raise unsupported(
-                path, f"it changes the shape or dtype of '{leaf}'", "keep those of a buffer fixed"
-            )
-        if not task.training:
-            raise unsupported(path, f"it changes '{leaf}' in evaluation mode", "update it only in training")
-        updates[name] = new
-    for path, module in task.model.named_modules():
-        for name, value in vars(module).items():
-            if type(value) is Tensor and recorder.knows(value) and recorder.value(value).node:
-                reason = f"it writes into '{name}', which is not a buffer"
-                raise unsupported(path, reason, "register it with register_buffer")
-    return updates
-
-
-def _reject_memory(first: _Tracer, inputs: Sequence[Value]) -> None:
-    """The pass assigned attributes. A second pass tells caches from state that carries over."""
-    task, recorder = first.task, first.recorder
-    advice = "keep state in a buffer, or pass it in the batch"
-    between = state.Snapshot(task.model)
-    holders = {
-        id(leaf): (path, name)
-        for path, module in task.model.named_modules()
-        for name, value in (*vars(module).items(), *module._buffers.items())
-        for leaf in leaves(value)
-    }
-    buffers = {id(buffer) for buffer in task.model.buffers()}
-    second = _Tracer(task, recorder.symbols, first.tensors)
-    outputs, _ = second.run(inputs)
-    for path, name, value in between.changes():
-        if isinstance(value, int | float | str):
-            raise unsupported(path, f"its attribute '{name}' changes with every forward pass", advice)
-    changing = [*inputs, recorder.key, *(first.sources[name] for name in task.trained & set(first.sources))]
-    varying = dependents(recorder.nodes, changing)
-    read = {value for node in needed(second.recorder.nodes, outputs) for value in node.inputs}
-    for value, tensor in second.leftovers.items():
-        if value in read and id(tensor) not in buffers and recorder.value(tensor) in varying:
-            path, name = holders.get(id(tensor), ("", "an attribute"))
-            raise unsupported(path, f"'{name}' carries a tensor from one forward pass to the next", advice)

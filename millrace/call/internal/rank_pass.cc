@@ -1,0 +1,185 @@
+#include "millrace/call/internal/rank_pass.h"
+
+#include <algorithm>
+
+namespace millrace::internal {
+
+RankPass::RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& gradients,
+                   Communicator& communicator, GradientPool& pool)
+    : call_(call),
+      phase_(phase),
+      gradients_(gradients),
+      communicator_(communicator),
+      pool_(pool),
+      stages_(call.program->stages_of(communicator.rank())),
+      recompute_(call.program->plan().recompute) {}
+
+void RankPass::run() {
+  unless_failed([this] {
+    for (const auto& [index, own] : stages_) {
+      prepare_stage(index, own);
+    }
+  });
+  interpret(call_.program->schedule(), communicator_.rank(), 1, *this);
+}
+
+void RankPass::prepare_stage(int index, const CallStage& own) {
+  const auto is_empty = [this](int64_t m) { return call_.microbatches[m].samples == 0; };
+  if (std::ranges::all_of(own.microbatches, is_empty)) {
+    return;
+  }
+  weights_[index].resize(own.stage.num_layers());
+  sums_[index].resize(own.stage.num_layers());
+  int layer = 0;
+  for (const ParameterSlot& slot : own.stage.slots()) {
+    while (own.stage.layer(layer).name() != slot.layer) {
+      ++layer;
+    }
+    const at::Tensor& weight = call_.tensors.at(slot.name);
+    weights_[index][layer].push_back(weight);
+    if (phase_ != CallPhase::kForward) {
+      named_sums_.emplace_back(slot.name, pool_.zeros(index, slot.name, weight));
+      sums_[index][layer].push_back(named_sums_.back().second);
+    }
+  }
+}
+
+// Leaving out one direction of a schedule with a flush cannot make the other wait forever.
+bool RankPass::is_in_phase(const Action& action) const {
+  const bool is_forward = action.kind == ActionKind::kForward ||
+                          action.kind == ActionKind::kSendForward ||
+                          action.kind == ActionKind::kReceiveForward;
+  return phase_ != (is_forward ? CallPhase::kBackward : CallPhase::kForward);
+}
+
+void RankPass::unless_failed(const std::function<void()>& work) {
+  try {
+    if (!stopped_) {
+      work();
+    }
+  } catch (...) {
+    stopped_ = true;
+    failure_ = std::current_exception();
+  }
+}
+
+void RankPass::for_microbatches(const Action& action,
+                                const std::function<void(int64_t, CallSlot&)>& work) {
+  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+    if (call_.microbatches[m].samples > 0) {
+      unless_failed([&] { work(m, call_.slots.at({action.stage, m})); });
+    }
+  }
+}
+
+CallSlot* RankPass::local_slot(int stage, int64_t microbatch) {
+  const auto found = stages_.find(stage);
+  return found != stages_.end() && found->second.microbatches.contains(microbatch)
+             ? &call_.slots.at({stage, microbatch})
+             : nullptr;
+}
+
+Tensors RankPass::run_layers(int stage, int64_t microbatch, CallSlot& slot, bool backward_follows) {
+  const Stage& layers = stages_.at(stage).stage;
+  const Call::Microbatch& part = call_.microbatches[microbatch];
+  layers.set_data(part.batch, slot.inputs);
+  slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
+  LossSums unused;
+  return layers.forward(
+      {.seed = call_.seed, .first_place = part.first, .backward_follows = backward_follows},
+      slot.inputs, weights_.at(stage), part.batch.target, slot.stash, unused);
+}
+
+void RankPass::forward(const Action& action) {
+  const CallStage& own = stages_.at(action.stage);
+  const bool repeats = recompute_ == Recompute::kStage && own.stage.has_backward();
+  for_microbatches(action, [&](int64_t m, CallSlot& slot) {
+    slot.outputs = run_layers(action.stage, m, slot,
+                              phase_ == CallPhase::kBoth && own.backward_follows && !repeats);
+    if (repeats) {
+      slot.stash = {};
+    } else {
+      slot.inputs.clear();
+    }
+    if (CallSlot* next = local_slot(action.stage + 1, m)) {
+      const std::vector<int>& places = stages_.at(action.stage + 1).borders.from(action.stage);
+      for (std::size_t k = 0; k < places.size(); ++k) {
+        next->inputs[places[k]] = std::move(slot.outputs[k]);
+      }
+    }
+  });
+}
+
+void RankPass::backward(const Action& action) {
+  const CallStage& own = stages_.at(action.stage);
+  if (!own.stage.has_backward()) {
+    return;
+  }
+  const bool is_whole = action.kind == ActionKind::kBackward;
+  for_microbatches(action, [&](int64_t m, CallSlot& slot) {
+    if (recompute_ == Recompute::kStage) {
+      run_layers(action.stage, m, slot, is_whole);
+      slot.inputs.clear();
+    }
+    if (own.stage.is_last()) {
+      slot.stash.loss_gradients = gradients_.at(m);
+    }
+    const WeightViews& weights = weights_.at(action.stage);
+    slot.input_gradients =
+        is_whole ? own.stage.backward(slot.stash, weights, slot.gradients, sums_.at(action.stage))
+                 : own.stage.backward_input(slot.stash, weights, slot.gradients);
+    slot.gradients.clear();
+    if (CallSlot* previous = local_slot(action.stage - 1, m)) {
+      const std::vector<int>& places = own.borders.from(action.stage - 1);
+      for (int k = 0; k < std::ssize(places); ++k) {
+        if (at::Tensor& gradient = slot.input_gradients[places[k]]; gradient.defined()) {
+          previous->gradients.push_back({k, action.stage, std::move(gradient)});
+        }
+      }
+    }
+  });
+}
+
+void RankPass::weight_gradient(const Action& action) {
+  const Stage& stage = stages_.at(action.stage).stage;
+  for_microbatches(action, [&](int64_t /*microbatch*/, CallSlot& slot) {
+    if (stage.has_backward()) {
+      stage.backward_weight({&slot.stash}, sums_.at(action.stage));
+    }
+  });
+}
+
+Neighbours RankPass::neighbours(int stage) {
+  const CallStage& own = stages_.at(stage);
+  return {own.stage, own.borders, communicator_, nullptr};
+}
+
+void RankPass::send(const Action& action) {
+  if (is_in_phase(action)) {
+    CallSlot& slot = call_.slots.at({action.stage, action.first});
+    neighbours(action.stage)
+        .send(action,
+              action.kind == ActionKind::kSendForward ? slot.outputs : slot.input_gradients);
+  }
+}
+
+void RankPass::receive(const Action& action) {
+  if (!is_in_phase(action)) {
+    return;
+  }
+  CallSlot& slot = call_.slots.at({action.stage, action.first});
+  const int64_t samples = call_.microbatches[action.first].samples;
+  bool is_missing = false;
+  if (action.kind == ActionKind::kReceiveForward) {
+    neighbours(action.stage).receive_inputs(action, samples, slot.inputs);
+    is_missing = !slot.inputs.back().defined();
+  } else {
+    neighbours(action.stage).receive_gradients(action, samples, slot.gradients);
+    is_missing =
+        slot.gradients.empty() &&
+        std::ranges::any_of(stages_.at(action.stage).stage.outputs(), &Border::needs_gradient);
+  }
+  stopped_ = stopped_ || (samples > 0 && is_missing);
+}
+
+}  // namespace millrace::internal

@@ -1,0 +1,73 @@
+#include "millrace/call/program.h"
+
+#include <ATen/ops/zeros.h>
+
+#include "millrace/base/text.h"
+#include "millrace/model/graph/converted.h"
+#include "millrace/schedule/lower.h"
+#include "millrace/schedule/pass_order.h"
+#include "millrace/schedule/registry.h"
+#include "millrace/train/session.h"
+
+namespace millrace {
+
+CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks)
+    : model_(std::move(model)), plan_(std::move(plan)) {
+  MILLRACE_CHECK(model_.converted != nullptr);
+  check_plan(plan_, model_.layer_names(), model_.edges());
+  const Schedule schedule = make_schedule(plan_.schedule, schedule_config(plan_));
+  if (!schedule.flush || !schedule.operations.empty() || plan_.shard != Shard::kNothing ||
+      plan_.split_parts > 1) {
+    throw Error(ErrorCode::kUnsupported,
+                "stale weights, custom operations, ZeRO and tensor parallelism need Trainer")
+        .at_key("parallel");
+  }
+  schedule_ = lower(schedule, plan_, 1);
+
+  const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
+  std::vector<int> stage_of_layer;
+  for (int stage = 0; stage < plan_.num_stages(); ++stage) {
+    stage_of_layer.insert(stage_of_layer.end(), layers[stage].size(), stage);
+  }
+  for (const int rank : local_ranks) {
+    for (const int stage : plan_.stages_of_rank(rank)) {
+      const ActionList& actions = schedule_.ranks[rank];
+      CallStage& own =
+          stages_[rank].try_emplace(stage, model_, layers[stage], stage_of_layer).first->second;
+      own.backward_follows = backward_follows_forward(actions, stage);
+      for (const Action& action : actions) {
+        const bool is_own = action.kind == ActionKind::kForward && action.stage == stage;
+        for (int64_t m = action.first; is_own && m <= action.last; ++m) {
+          own.microbatches.insert(m);
+        }
+      }
+    }
+    if (stages_.contains(rank)) {
+      ranks_.push_back(rank);
+    }
+  }
+  unbind();
+}
+
+// The layers share these tensor objects, so replacing their data reaches every graph.
+CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tensors)
+    : program_(program) {
+  for (const auto& [name, own] : program.model_.converted->tensors) {
+    const auto found = tensors.find(name);
+    if (found == tensors.end() || found->second.scalar_type() != own.dtype ||
+        !found->second.is_same_size(own.value) || !found->second.is_contiguous()) {
+      program.unbind();
+      throw Error(ErrorCode::kInvalidArgument,
+                  "the tensor " + in_quotes(name) + " is missing, or is not as it was converted");
+    }
+    own.value.set_data(found->second);
+  }
+}
+
+void CallProgram::unbind() const {
+  for (const auto& [name, own] : model_.converted->tensors) {
+    own.value.set_data(at::zeros({}, own.dtype).expand(own.value.sizes()));
+  }
+}
+
+}  // namespace millrace

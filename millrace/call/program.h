@@ -1,0 +1,66 @@
+// CallProgram: a converted model, divided and scheduled by a plan, whose weights belong to the
+// caller. It holds no tensor between passes. One pass at a time may use it.
+#pragma once
+
+#include <map>
+#include <set>
+#include <utility>
+#include <vector>
+
+#include "millrace/core/plan.h"
+#include "millrace/core/schedule.h"
+#include "millrace/model/stage.h"
+#include "millrace/runtime/neighbours.h"
+
+namespace millrace {
+
+struct CallStage {
+  CallStage(const Model& model, const std::vector<int>& layers,
+            const std::vector<int>& stage_of_layer)
+      : stage(model, layers), borders(model, stage, stage_of_layer) {}
+
+  Stage stage;
+  StageBorders borders;
+  std::set<int64_t> microbatches;  // that this rank runs
+  bool backward_follows = false;   // LayerContext's, when the whole schedule runs at once
+};
+
+class CallProgram {
+ public:
+  // `local_ranks` are those of this process. Throws Error(kUnsupported) for a plan that needs to
+  // own the weights: one without a flush, with ZeRO, or with tensor parallelism.
+  CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks);
+  CallProgram(const CallProgram&) = delete;
+  CallProgram& operator=(const CallProgram&) = delete;
+
+  const Model& model() const { return model_; }
+  const Plan& plan() const { return plan_; }
+  const LoweredSchedule& schedule() const { return schedule_; }
+  int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
+  const std::vector<int>& ranks() const { return ranks_; }  // local ones that hold a stage
+  const std::map<int, CallStage>& stages_of(int rank) const { return stages_.at(rank); }
+
+  // While this lives, the graphs read their constants from `tensors`. Throws
+  // Error(kInvalidArgument) unless these are contiguous and have the manifest's shapes and dtypes.
+  class Binding {
+   public:
+    Binding(const CallProgram& program, const StateDict& tensors);
+    ~Binding() { program_.unbind(); }
+    Binding(const Binding&) = delete;
+    Binding& operator=(const Binding&) = delete;
+
+   private:
+    const CallProgram& program_;
+  };
+
+ private:
+  void unbind() const;
+
+  Model model_;
+  Plan plan_;
+  LoweredSchedule schedule_;
+  std::vector<int> ranks_;
+  std::map<int, std::map<int, CallStage>> stages_;  // by rank and stage
+};
+
+}  // namespace millrace

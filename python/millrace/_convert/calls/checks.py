@@ -1,0 +1,161 @@
+"""Compares a call's trace with the eager module, and its graphs with the trace, on a few samples."""
+
+import contextlib
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from ... import _native
+from ..._errors import Error
+from .. import check, dimensions, eager, shares, state
+from ..check import Compared, Mismatch
+from ..graph import Value
+from ..rejection import invalid
+from ..trace import Trace
+from . import reference, results
+from .graphs import CallGraphs
+from .tracing import CallTask
+
+Values = dict[Value, Tensor]
+
+
+class _Reference:
+    """The trace's ``outputs``, and the gradients for random ones of the ``seeded``."""
+
+    def __init__(
+        self,
+        trace: Trace,
+        example: Sequence[Tensor],
+        tensors: Mapping[str, Tensor],
+        trained: Collection[str],
+        outputs: list[Value],
+        seeded: Collection[Value],
+        divides: bool,
+    ) -> None:
+        self._trace, self._outputs = trace, outputs
+        self._seeded = [value for value in outputs if value in seeded]
+        self.tensors = {name: tensors[name].detach().contiguous() for name in trace.sources}
+        self.leaves = [*trace.differentiated, *(v for name, v in trace.sources.items() if name in trained)]
+        mixes = any(map(shares.mixes_samples, trace.nodes))
+        shapes = [value.shape for value in trace.inputs]
+        trials = list(check.trials(trace, dimensions.example_sizes(example, shapes), mixes))
+        for self.symbols in trials:
+            self.inputs = [check.resized(*pair, self.symbols) for pair in zip(example, shapes, strict=True)]
+            self.parts = [*check.unequal_parts(self.symbols["B"], mixes, divides), 0][:2]
+            try:
+                self.expected = self._run(0)
+            except Exception as error:
+                if self.symbols is trials[-1]:
+                    raise invalid(
+                        f"the model fails on the batch with {type(error).__name__}: {error}"
+                    ) from error
+                continue
+            if not any(self.expected[value].isnan().any() for value in outputs):
+                break
+
+    def seeds(self, outputs: Values) -> Values:
+        generator = torch.Generator().manual_seed(0)
+        return {v: torch.randn(outputs[v].shape, dtype=v.dtype, generator=generator) for v in self._seeded}
+
+    def with_gradients(self, outputs: Values, given: Values) -> Values:
+        seeds = {value: seed for value, seed in self.seeds(outputs).items() if outputs[value].requires_grad}
+        found = {value: output.detach() for value, output in outputs.items()}
+        if seeds and self.leaves:
+            roots, leaves = [outputs[value] for value in seeds], [given[value] for value in self.leaves]
+            gradients = torch.autograd.grad(roots, leaves, list(seeds.values()), allow_unused=True)
+            found |= {
+                v: gradient
+                for v, gradient in zip(self.leaves, gradients, strict=True)
+                if gradient is not None
+            }
+        return found
+
+    def _run(self, jitter: int) -> Values:
+        given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
+        given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
+        with torch.enable_grad(), eager.Jitter(jitter) if jitter else contextlib.nullcontext():
+            found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
+            return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)
+
+    def compare(self, actual: Values, group_of: Callable[[str], str]) -> None:
+        """The gradients of one group are measured on one scale."""
+
+        def listed(values: Values) -> list[Compared]:
+            entries = [Compared("", "an output", str(i), values[v]) for i, v in enumerate(self._outputs)]
+            for value in self.leaves:
+                name = value.name.removeprefix("tensor.")
+                if (value in values) != (value in self.expected):
+                    raise Mismatch("", f"only one side has a gradient for '{name}'")
+                if value in values:
+                    entries.append(Compared("", f"the gradient of '{name}'", group_of(name), values[value]))
+            return entries
+
+        dtypes = {value.dtype for value in (*self._outputs, *self.leaves)}
+        tolerance = check.tolerance(self._trace, torch.float32 if torch.float32 in dtypes else torch.float64)
+        tensors = [entry.tensor for entry in listed(actual)]
+        check.compare(tensors, listed(self.expected), lambda sign: listed(self._run(sign)), tolerance)
+
+
+def check_trace(task: CallTask, trace: Trace) -> None:
+    """Raises ``Mismatch``. The module and its hooks notice nothing."""
+    model, structure = task.model, trace.structure
+    seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
+    updates = trace.updates
+    outputs = list(dict.fromkeys([*trace.outputs, *updates.values()]))
+    expected = _Reference(trace, task.example, trace.tensors, task.trained, outputs, seeded, divides=False)
+    pairs = zip(expected.inputs, trace.inputs, strict=True)
+    inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
+    given = reference.given_values(trace, inputs, trace.tensors, 0)
+    objects = {id(leaf.key) for leaf in structure.leaves if leaf.kind == "object"}
+    with state.isolated(model, task.training), _without_hooks(trace.tensors.values()):
+        state.copy_buffers(model)
+        try:
+            (args, kwargs, _), _ = task.place(inputs)
+            with eager.Draws([node.named["batch_dim"] for node in trace.draws], given[trace.key]):
+                output = model.forward(*args, **kwargs)
+            assigned = [vars(model.get_submodule(path))[name] for path, name in structure.assigned]
+            _, parts = results.take_apart((output, assigned), lambda part: id(part) in objects)
+            leaves = [leaf for leaf in structure.leaves if leaf.kind not in ("number", "object")]
+            found = zip(leaves, [part for part in parts if isinstance(part, Tensor)], strict=True)
+            actual = {value: model.get_buffer(name) for name, value in updates.items()}
+            actual |= {trace.outputs[leaf.key]: part for leaf, part in found if leaf.kind == "output"}
+            actual = expected.with_gradients(actual, given)
+        except Exception as error:
+            raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
+    expected.compare(actual, lambda name: "gradients")
+
+
+@contextlib.contextmanager
+def _without_hooks(tensors: Collection[Tensor]) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for hooks in filter(None, (tensor._backward_hooks for tensor in tensors)):
+            stack.callback(hooks.update, dict(hooks))
+            hooks.clear()
+        yield
+
+
+def check_graphs(
+    graphs: CallGraphs,
+    example: Sequence[Tensor],
+    tensors: Mapping[str, Tensor],
+    trained: Collection[str],
+    seeded: Collection[Value],
+) -> None:
+    """Runs two unequal microbatches as a real call does. Raises ``Mismatch``."""
+    divides = not graphs.manifest["whole_batch"]
+    expected = _Reference(graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides)
+    parts, symbols = expected.parts, expected.symbols
+    try:
+        runner = _native.Runner(json.dumps({"parallel": {"workers": 1}}), None)
+        program = runner.load(graphs.native, expected.tensors, None)
+        call = _native.Call(program, expected.tensors, expected.inputs, parts, 0)
+        actual = graphs.join(runner.run(call, _native.Phase.FORWARD, [])[0], parts, symbols)
+        if seeded:
+            seeds = graphs.split(expected.seeds(actual), parts, symbols)
+            actual |= graphs.gradients(*runner.run(call, _native.Phase.BACKWARD, seeds)[1:])
+    except (Error, RuntimeError) as error:
+        raise Mismatch("", f"its graphs fail ({error})") from error
+    layers = {name: layer["name"] for layer in graphs.manifest["layers"] for name in layer["parameters"]}
+    expected.compare(actual, lambda name: f"layer {layers.get(name, name)}")

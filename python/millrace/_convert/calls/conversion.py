@@ -1,0 +1,278 @@
+"""The steps of a call's conversion: finding the samples, tracing, and building checked graphs."""
+
+import contextlib
+import itertools
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..._errors import Error
+from .. import cache, dimensions, manifest, shares, sizes, state
+from ..check import Mismatch
+from ..custom_functions import nonlinear_gradient
+from ..graph import Value, flops, torch_name
+from ..guards import Guards
+from ..rejection import unsupported
+from ..trace import Trace, TraceError
+from ..watcher import package_of
+from . import arguments, checks
+from .graphs import CallGraphs, build
+from .tracing import Attribute, CallTask, Structure, graph_inputs
+
+ONE_SAMPLE = "it has one sample"
+
+_MAX_GUESSES = 4  # of the batch dimensions, for each candidate of the batch size
+_HOOKING_LIBRARIES = ("peft", "torch", "transformers")  # their forward hooks only compute
+
+
+class Rejected(Exception):
+    """The call does not convert, and will not while ``guards`` hold."""
+
+    def __init__(self, error: Error, guards: Guards) -> None:
+        super().__init__(error.message)
+        self.guards = guards
+
+
+class CallConversion:
+    """A checked trace, and the places in the module that it reads and writes. It keeps no module alive."""
+
+    def __init__(self, task: CallTask, trace: Trace, whole_batch: str) -> None:
+        model = task.model
+        self.trace, self.form, self.batch_dims = trace, task.form, task.batch_dims
+        self.structure: Structure = trace.structure
+        self.records_gradients = task.training
+        self.trained = [name for name in trace.sources if name in task.trained]
+        self.is_linear = nonlinear_gradient(trace.nodes) is None
+        self.flops = sizes.total(map(flops, trace.nodes))
+        self.carried, self.assigned = (
+            [(vars(model.get_submodule(path)), name) for path, name in attributes]
+            for attributes in (task.carried, self.structure.assigned)
+        )
+        self._whole_batch = whole_batch
+        self._places: dict[str, tuple[Mapping[str, Any], str]] = {}
+        for path, module in model.named_modules():
+            for holder in (module._parameters, module._buffers):
+                self._places |= {f"{path}.{name}".lstrip("."): (holder, name) for name in holder}
+        self._places |= {
+            name: ({name: t}, name) for name, t in trace.tensors.items() if name not in self._places
+        }
+        self._decided = {
+            name: self.tensor(name).clone() for name in self.structure.decided if name in self._places
+        }
+        dtypes = [t.dtype for t in (*model.parameters(), *task.tensors) if t.is_floating_point()]
+        dtype = torch.float64 if dtypes[:1] == [torch.float64] else torch.float32
+        self._header = manifest.header(type(model).__name__, torch_name(dtype), "train", task.names, trace)
+        self._key = cache.key(
+            task, trace, [task.training, task.batch_dims, [v.name for v in trace.differentiated]]
+        )
+        if cache.load(self._key) is None:
+            checks.check_trace(task, trace)
+            cache.store(self._key, {})
+        trace.tensors = {}
+        trace.watched.freeze()
+
+    def tensor(self, name: str) -> Tensor:
+        holder, key = self._places[name]
+        return holder[key]  # type: ignore[no-any-return]
+
+    def change(self) -> str | None:
+        """The first thing that the trace has read and that is different now."""
+        values = (
+            f"model.{name}" for name, old in self._decided.items() if not torch.equal(old, self.tensor(name))
+        )
+        return next(itertools.chain(self.trace.watched.changes(), values), None)
+
+    def symbols(self, tensors: Sequence[Tensor]) -> dict[str, int] | None:
+        """The sizes of a call of this form, if the trace holds for them."""
+        found: dict[str, int] = {}
+        for value, tensor, dim in zip(self.trace.inputs[1:], tensors, self.batch_dims, strict=True):
+            shape = list(tensor.shape)
+            if dim:
+                shape.insert(0, shape.pop(dim))
+            for expected, size in zip(value.shape, shape, strict=True):
+                if size != (found.setdefault(expected, size) if isinstance(expected, str) else expected):
+                    return None
+        found.setdefault("B", 1)
+        return found if sizes.holds(self.trace.guards, found) else None
+
+    def graphs(
+        self,
+        outputs: list[Value],
+        seeded: Collection[Value],
+        example: Sequence[Tensor],
+        tensors: Mapping[str, Tensor],
+    ) -> CallGraphs:
+        """Needs only the trace, so it also works after the module has changed."""
+        trace = self.trace
+        numbers = {
+            value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
+        }
+        key = cache.digest([self._key, [(numbers[value], value in seeded) for value in outputs]])
+        if stored := cache.load(key):
+            result = CallGraphs(trace, outputs, **stored)
+        else:
+            with _converting(), state.quiet():
+                result = self._checked_graphs(outputs, seeded, example, tensors, self._whole_batch)
+            cache.store(key, {"manifest": result.manifest, "joins": result.joins})
+        result.manifest["example"] = dimensions.example_sizes(
+            example, [value.shape for value in trace.inputs]
+        )
+        return result
+
+    def _checked_graphs(
+        self,
+        outputs: list[Value],
+        seeded: Collection[Value],
+        example: Sequence[Tensor],
+        tensors: Mapping[str, Tensor],
+        whole_batch: str,
+    ) -> CallGraphs:
+        try:
+            result = build(self.trace, self._header, self.trained, outputs, seeded, whole_batch)
+            checks.check_graphs(result, example, tensors, self.trained, seeded)
+            return result
+        except TraceError as error:
+            raise error.rejection from error.__cause__
+        except Mismatch as error:
+            if result.manifest["whole_batch"]:
+                raise error.rejection from error.__cause__
+            reason = f"the model depends on other samples: when the batch is divided, {error}"
+        return self._checked_graphs(outputs, seeded, example, tensors, reason)
+
+
+@contextlib.contextmanager
+def _converting() -> Iterator[None]:
+    """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
+    autograd: Any = torch._C._autograd
+    with contextlib.ExitStack() as stack:
+        while hooks := autograd._top_saved_tensors_default_hooks(True):
+            autograd._pop_saved_tensors_default_hooks()
+            stack.callback(autograd._push_saved_tensors_default_hooks, *hooks)
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.autograd.set_detect_anomaly(False))
+        yield
+
+
+def reject_module(model: torch.nn.Module) -> None:
+    """Raises for what no trace would show. The hooks of the module itself run around the call."""
+    state.reject_unsupported_state(model, training=False)
+    for path, module in model.named_modules():
+        hooks = [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
+        is_hooked = any(package_of(hook) not in _HOOKING_LIBRARIES for hook in hooks)
+        if path and (is_hooked or module._backward_hooks or module._backward_pre_hooks):
+            raise unsupported(
+                path, "it has a hook, which must run in Python", "remove it when it is not needed"
+            )
+        if isinstance(module, torch.nn.SyncBatchNorm) and module.training:
+            raise unsupported(
+                path, "it communicates with other processes", "use ordinary batch normalization"
+            )
+        if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and module.sparse:
+            raise unsupported(path, "its gradient is sparse", "set sparse=False")
+
+
+def convert_call(model: torch.nn.Module, args: Any, kwargs: Any) -> CallConversion:
+    """In the present modes of the module and of autograd. Raises ``Rejected``."""
+    search = _Search(model, args, kwargs)
+    with _converting():
+        try:
+            return search.run(list(_tensor_attributes(model)))
+        except Error as error:
+            search.watched.freeze()
+            raise Rejected(error, search.watched) from error
+
+
+def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
+    registered = {*map(id, model.parameters()), *map(id, model.buffers())}
+    for path, module in model.named_modules():
+        for name, value in vars(module).items():
+            with contextlib.suppress(Error, RecursionError):
+                arguments.flatten(value, tensors := list[Tensor]())
+                if tensors and registered.isdisjoint(map(id, tensors)):
+                    yield path, name
+
+
+def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[int | None]]:
+    """Batch dimensions, the likely ones first: dimension 0 of the first input, or 1 if it is time-major."""
+    first = next((tensor.shape for tensor in tensors if tensor.dim()), None)
+    if first is None or first[0] == 1:
+        return
+    others = list(dict.fromkeys(tensor.shape for tensor in tensors if tensor.shape != first))
+    for main in (0, 1) if len(first) in (2, 3) and first[1] > 1 else (0,):
+        options = [
+            [*(d for d, size in enumerate(shape[:3]) if size == first[main]), None] for shape in others
+        ]
+        for dims in itertools.islice(itertools.product(*options), _MAX_GUESSES):
+            chosen = {first: main, **dict(zip(others, dims, strict=True))}
+            yield [chosen[tensor.shape] for tensor in tensors]
+
+
+class _Search:
+    """Prefers a trace whose batch can be divided, then one with open sizes, then any."""
+
+    def __init__(self, model: torch.nn.Module, args: Any, kwargs: Any) -> None:
+        self.watched = Guards()
+        self._model, self._given = model, (args, kwargs)
+        self._records_gradients = torch.is_grad_enabled()
+        self._failures: list[Error] = []
+
+    def run(self, carried: list[Attribute]) -> CallConversion:
+        model, tensors = self._model, list[Tensor]()
+        values = tuple(vars(model.get_submodule(path))[name] for path, name in carried)
+        form = arguments.flatten((*self._given, values), tensors)
+        named = (*model.named_parameters(), *model.named_buffers())
+        trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
+        undivided = None
+        for dims in [*_guesses(tensors), [None] * len(tensors)]:
+            has_samples = any(dim is not None for dim in dims)
+            if undivided and not has_samples:
+                break
+            task = CallTask(
+                model=model,
+                example=graph_inputs([tensor.detach() for tensor in tensors], dims),
+                trained=trained,
+                form=form,
+                carried=carried,
+                tensors=tensors,
+                batch_dims=dims,
+                records_gradients=self._records_gradients,
+            )
+            for trace in self._traces(task):
+                if trace.structure.carried != carried:
+                    return self.run(trace.structure.carried)
+                reason = shares.for_outputs(trace, trace.outputs, "" if has_samples else self._no_samples())[
+                    0
+                ].whole_batch
+                if reason and undivided:
+                    break
+                try:
+                    conversion = CallConversion(task, trace, reason)
+                except Mismatch as error:
+                    self._failures.append(error.rejection)
+                    continue
+                if not reason:
+                    return conversion
+                undivided = conversion
+                break
+        if undivided is None:
+            raise self._failures[-1]
+        return undivided
+
+    def _no_samples(self) -> str:
+        if self._failures:
+            return self._failures[0].message.removeprefix("cannot convert ")
+        return ONE_SAMPLE
+
+    def _traces(self, task: CallTask) -> Iterator[Trace]:
+        for dynamic in (True, False):
+            try:
+                with state.isolated(task.model, task.training), state.quiet():
+                    trace = dimensions.trace_dynamic(task, dynamic)
+            except TraceError as error:
+                self._failures.append(error.rejection)
+                continue
+            finally:
+                self.watched = task.watched
+            yield trace

@@ -1,0 +1,183 @@
+"""The layers that compute some of a trace's values, and how their microbatches are joined."""
+
+import json
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .. import cuts, manifest, shares, sizes
+from ..backward import Differentiator
+from ..graph import Json, Value, dependents, map_leaves, to_json
+from ..sizes import Expr
+from ..trace import Trace
+
+
+@dataclass
+class CallGraphs:
+    """``joins`` says for each of ``outputs`` how the microbatches' tensors make the whole.
+
+    That is their ``sum``, their ``mean`` by samples, the ``first`` of equal ones, or a concatenation. The last
+    is a list that holds the number of rows, in each of which the samples follow one another.
+    """
+
+    trace: Trace
+    outputs: list[Value]
+    manifest: Json
+    joins: list[Any]
+
+    @property
+    def native(self) -> tuple[str, list[int]]:
+        return json.dumps(self.manifest), list(map(self.trace.inputs.index, self.trace.differentiated))
+
+    @property
+    def mixes_samples(self) -> bool:
+        return any(layer["mixes_samples"] for layer in self.manifest["layers"])
+
+    def join(
+        self, found: Mapping[int, Sequence[Tensor]], parts: Sequence[int], symbols: Mapping[str, int]
+    ) -> dict[Value, Tensor]:
+        """New tensors, into which the user may write."""
+        order, joined = sorted(found), {}
+        for index, (value, kind) in enumerate(zip(self.outputs, self.joins, strict=True)):
+            pieces = [found[microbatch][index] for microbatch in order]
+            if len(pieces) == 1 or kind == "first":
+                whole = pieces[0].clone(memory_format=torch.contiguous_format)
+            elif kind == "sum":
+                whole = sum(pieces[1:], pieces[0])
+            elif kind == "mean":
+                whole = torch.zeros_like(pieces[0])
+                for microbatch, piece in zip(order, pieces, strict=True):
+                    whole.add_(piece, alpha=parts[microbatch] / symbols["B"])
+            else:
+                whole = pieces[0].new_empty(shape_at(value, symbols))
+                rows = sizes.evaluate(kind[0], symbols)
+                if whole.numel():
+                    torch.cat([piece.reshape(rows, -1) for piece in pieces], 1, out=whole.view(rows, -1))
+            joined[value] = whole
+        return joined
+
+    def split(
+        self, gradients: Mapping[Value, Tensor], parts: Sequence[int], symbols: Mapping[str, int]
+    ) -> list[list[Tensor | None]]:
+        """The gradients of each microbatch's outputs."""
+        result: list[list[Tensor | None]] = [[None] * len(self.outputs) for _ in parts]
+        for value, gradient in gradients.items():
+            index, first = self.outputs.index(value), 0
+            kind, gradient = self.joins[index], gradient.resolve_conj().resolve_neg()
+            for own, part in zip(result, parts, strict=True):
+                if part == symbols["B"] or kind == "sum":
+                    own[index] = gradient
+                elif isinstance(kind, str):
+                    own[index] = gradient * (part / symbols["B"])
+                elif part:
+                    rows = gradient.reshape(sizes.evaluate(kind[0], symbols), symbols["B"], -1)
+                    own[index] = rows[:, first : first + part].reshape(
+                        shape_at(value, {**symbols, "B": part})
+                    )
+                first += part
+        return result
+
+    def gradients(
+        self, of_weights: Mapping[str, Tensor], of_inputs: Mapping[tuple[int, int], Tensor]
+    ) -> dict[Value, Tensor]:
+        found = {self.trace.sources[name]: gradient for name, gradient in of_weights.items()}
+        for index in {index for index, _ in of_inputs}:
+            value = self.trace.inputs[index]
+            pieces = [of_inputs[key] for key in sorted(of_inputs) if key[0] == index]
+            found[value] = torch.cat(pieces) if sizes.has_batch(value.shape) else torch.stack(pieces).sum(0)
+        return found
+
+
+def shape_at(value: Value, symbols: Mapping[str, int]) -> list[int]:
+    return [sizes.evaluate(size, symbols) for size in value.shape]
+
+
+def bytes_at(value: Value, symbols: Mapping[str, int]) -> int:
+    return math.prod(shape_at(value, symbols)) * value.dtype.itemsize
+
+
+def build(
+    trace: Trace,
+    header: Json,
+    trained: Collection[str],
+    outputs: list[Value],
+    seeded: Collection[Value],
+    whole_batch: str,
+) -> CallGraphs:
+    """``seeded`` are the outputs that get a gradient. ``whole_batch`` is a reason not to divide."""
+    program, partial = shares.for_outputs(trace, outputs, whole_batch)
+    layers = cuts.cut(trace, program)
+    if seeded:
+        flows = [value in seeded for value in outputs]
+        entries = manifest.differentiate(trace, program, layers, trained, flows, _PassThrough(trace.hints))
+    else:
+        entries = manifest.forward_layers(program, layers, [{"parameters": [], "buffers": []}] * len(layers))
+        for layer, entry in zip(layers, entries, strict=True):
+            entry["input_gradient"] = to_json([], [None] * len(layer.previous + trace.differentiated), {})
+            entry["weight_gradient"] = to_json([], [], {})
+    per_part = dependents(
+        trace.nodes, [v for node in trace.nodes if shares.mixes_samples(node) for v in node.results]
+    )
+
+    def join(value: Value, is_partial: bool) -> Any:
+        if program.whole_batch:
+            return "first"
+        if sizes.has_batch(value.shape):
+            return [_rows(value)]
+        return "sum" if is_partial else "mean" if value in per_part else "first"
+
+    result = header | manifest.graphs(program, entries, trace.sources, {})
+    return CallGraphs(trace, outputs, result, list(map(join, outputs, partial)))
+
+
+def _rows(value: Value) -> Expr:
+    """How often the samples start again in row-major order: ``T`` for ``[T, B]``, even once flattened."""
+    dim = sizes.batch_dim(value.shape)
+    assert dim is not None
+    outer, size = sizes.product(value.shape[:dim]), value.shape[dim]
+    while size != "B" and (node := value.node):
+        if earlier := [source for source in node.inputs if size in source.shape]:
+            value = earlier[0]
+        elif node.name == "reshape":
+            before = sizes.product(value.shape[: value.shape.index(size)])
+            return sizes.product([outer, ("max", 1, ("floordiv", _rows(node.args[0]), before))])
+        else:
+            break
+    return outer
+
+
+class _PassThrough(Differentiator):
+    """Hides what a layer only hands on, such as earlier keys and values, so that blocks stay alike."""
+
+    def graphs(
+        self, layer: cuts.Layer, names: Mapping[Value, str], varying: Collection[Value], flows: Sequence[bool]
+    ) -> tuple[list[Json], list[Value]]:
+        read = {value for node in layer.nodes for value in node.inputs}
+        idle = {v for v, flow in zip(layer.outputs, flows, strict=True) if not flow} & {
+            *layer.previous
+        } - read
+        kept = [index for index, value in enumerate(layer.outputs) if value not in idle]
+        inner = replace(
+            layer,
+            previous=[v for v in layer.previous if v not in idle],
+            outputs=[layer.outputs[i] for i in kept],
+        )
+        graphs, weights = super().graphs(inner, names, varying, [flows[index] for index in kept])
+        renamed = {f"gradient.{own}": f"gradient.{index}" for own, index in enumerate(kept)}
+
+        def rename(leaf: Any) -> Any:
+            is_gradient = isinstance(leaf, dict) and leaf.get("value") in renamed
+            return {"value": renamed[leaf["value"]]} if is_gradient else leaf
+
+        for graph in graphs[1:]:
+            graph["outputs"] = [renamed.get(name, name) for name in graph["outputs"]]
+            for node in graph["nodes"]:
+                node["args"] = map_leaves(node["args"], rename)
+        forward, backward = (iter(graph["outputs"]) for graph in graphs[:2])
+        graphs[0]["outputs"] = [names.get(v, v.name) if v in idle else next(forward) for v in layer.outputs]
+        graphs[1]["outputs"] = [None if value in idle else next(backward) for value in layer.previous]
+        return graphs, weights

@@ -1,0 +1,113 @@
+"""What a trace read outside its inputs. The trace stays valid while none of that changes."""
+
+import functools
+import operator
+import types
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+MISSING: Any = object()
+
+_Test = Callable[[Any], bool]
+CONTAINERS = (list, tuple, dict, set, frozenset, deque)
+_VALUES = (bool, int, float, complex, str, bytes, range, slice, torch.device, types.MethodType)
+
+
+class Guards:
+    """The attributes and variables that a ``Watcher`` saw the model read, with their values.
+
+    Parameters and buffers are compared by their type. Other tensors are compared by identity and, with
+    ``versions``, by the writes that PyTorch has counted.
+    """
+
+    def __init__(self, versions: bool = True) -> None:
+        self._versions = versions
+        self._places: dict[tuple[int, str], tuple[str, Mapping[str, Any], str]] = {}
+        self._registries: dict[int, tuple[str, dict[str, Any]]] = {}
+        self._tests: list[tuple[str, Mapping[str, Any], str, Any, _Test]] = []
+
+    def add(self, label: str, holder: Mapping[str, Any], name: str) -> None:
+        self._places.setdefault((id(holder), name), (label, holder, name))
+
+    def add_registry(self, label: str, registry: dict[str, Any]) -> None:
+        self._registries.setdefault(id(registry), (label, registry))
+
+    def discard(self, holder: Mapping[str, Any], name: str) -> bool:
+        """Returns whether it was read."""
+        return self._places.pop((id(holder), name), None) is not None
+
+    def freeze(self) -> None:
+        """Accepts the present values."""
+        self._tests = []
+        for label, holder, name in self._places.values():
+            value = holder.get(name, MISSING)
+            is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or _is_array(value)
+            self._tests.append((label, holder, name, object() if is_mutable else value, self._test(value)))
+        first: dict[int, tuple[dict[str, Any], str]] = {}
+        for label, registry in self._registries.values():
+            self._tests.append((label, {"": registry}, "", None, _has_keys(list(registry))))
+            for name, value in registry.items():
+                if isinstance(value, Tensor):
+                    value, test = object(), _like(value, *first.setdefault(id(value), (registry, name)))
+                else:
+                    test = self._test(value)
+                self._tests.append((f"{label}.{name}", registry, name, value, test))
+
+    def changes(self) -> Iterator[str]:
+        """The names of what differs from the frozen values."""
+        for label, holder, name, value, test in self._tests:
+            now = holder.get(name, MISSING)
+            if now is not value and not test(now):
+                yield label
+
+    def _test(self, value: Any, outer: tuple[int, ...] = ()) -> _Test:
+        kind = type(value)
+        if isinstance(value, CONTAINERS) and id(value) not in outer:
+            if isinstance(value, set | frozenset):
+                return functools.partial(operator.eq, frozenset(value))
+            if not value:
+                return lambda now: type(now) is kind and not now
+            tests = [self._test(item, (*outer, id(value))) for item in items_of(value)]
+            return lambda now: (
+                type(now) is kind
+                and len(items := items_of(now)) == len(tests)
+                and all(test(item) for test, item in zip(tests, items, strict=True))
+            )
+        if _is_array(value):
+            content = (value.shape, value.tobytes())
+            return lambda now: type(now) is kind and (now.shape, now.tobytes()) == content
+        if isinstance(value, Tensor):
+            counts = self._versions and not isinstance(value, torch.nn.Parameter) and not value.is_inference()
+            state = (_type_of(value), counts and value._version)
+            return lambda now: now is value and (_type_of(now), counts and now._version) == state
+        if isinstance(value, _VALUES):
+            return lambda now: now is value or (type(now) is kind and bool(now == value))
+        return functools.partial(operator.is_, value)
+
+
+def _is_array(value: Any) -> bool:
+    return type(value).__module__ == "numpy" and hasattr(value, "tobytes")
+
+
+def items_of(container: Any) -> list[Any]:
+    return [*container, *container.values()] if isinstance(container, dict) else list(container)
+
+
+def _has_keys(keys: list[str]) -> _Test:
+    return lambda now: list(now) == keys
+
+
+def _type_of(tensor: Tensor) -> tuple[Any, ...]:
+    if torch.nn.parameter.is_lazy(tensor):
+        return ()
+    return tensor.shape, tensor.dtype, tensor.requires_grad, tensor.is_cpu, type(tensor)
+
+
+def _like(tensor: Tensor, registry: dict[str, Any], name: str) -> _Test:
+    """Also checks that a tied tensor is still the one at its first place."""
+    expected = _type_of(tensor)
+    return lambda now: isinstance(now, Tensor) and now is registry.get(name) and _type_of(now) == expected

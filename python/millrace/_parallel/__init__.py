@@ -1,0 +1,68 @@
+"""``millrace.parallelize``: a module whose calls run on Millrace's workers, in the user's own loop."""
+
+from typing import TypeVar
+
+import torch
+
+from .._config import Table
+from .._convert.rejection import invalid
+from .attachment import Attachment, attachment_of
+from .layout import Layout
+from .report import Explanation
+
+__all__ = ["Explanation", "explain", "parallelize", "release"]
+
+Model = TypeVar("Model", bound=torch.nn.Module)
+
+
+def parallelize(
+    model: Model,
+    *,
+    parallel: Table | None = None,
+    train: Table | None = None,
+    processes: int = 1,
+    verbose: bool = True,
+) -> Model:
+    """Changes the module in place so that its calls run as a pipeline or on replicas, and returns it.
+
+    The script keeps its loop, loss and optimizer, and gets the same result up to rounding and random draws.
+    The first call converts, profiles and plans. A call that does not convert runs in Python, with a warning.
+    Under torchrun each process passes its own batch and gets averaged gradients, as with DDP.
+
+    Args:
+        model: The module. Its class, parameters and state dict stay as they are.
+        parallel: Keys of the ``[parallel]`` table, such as ``stages``, ``replicas`` and ``microbatches``.
+            What it leaves open is planned.
+        train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``.
+        processes: Local processes, this one included. They share the weights' memory.
+        verbose: Whether to print the plan.
+    """
+    _check_module(model)
+    layout = Layout(parallel, train, processes)
+    if hasattr(model, "_orig_mod") or isinstance(model, torch.nn.parallel.DistributedDataParallel):
+        raise invalid("pass the module itself, without torch.compile or DistributedDataParallel around it")
+    if any(parameter.is_meta for parameter in model.parameters()):
+        raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
+    release(model)
+    Attachment(model, layout, verbose)
+    return model
+
+
+def explain(model: torch.nn.Module) -> Explanation:
+    """The plan of a parallelized module, or of one that it wraps, and where its calls have run so far."""
+    _check_module(model)
+    for attachment in filter(None, map(attachment_of, model.modules())):
+        return attachment.report.explanation()
+    raise invalid("this module is not parallelized; call millrace.parallelize(model) first")
+
+
+def release(model: torch.nn.Module) -> None:
+    """Undoes ``parallelize`` for the module and its submodules, and ends their workers."""
+    _check_module(model)
+    for attachment in filter(None, map(attachment_of, model.modules())):
+        attachment.remove()
+
+
+def _check_module(model: object) -> None:
+    if not isinstance(model, torch.nn.Module):
+        raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")

@@ -1,0 +1,137 @@
+"""Intercepts the calls of a module, through the attribute that ``Module.compile`` uses."""
+
+import contextlib
+import functools
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch.nn import Module
+
+from .._convert import state
+from . import distributed
+from .dispatch import Dispatcher
+from .layout import Layout
+from .report import Report
+from .variant import Runtime
+from .workers import Workers
+
+_ATTRIBUTE = "_compiled_call_impl"
+
+
+class _Thread(threading.local):
+    is_inside = False  # a call of the model, whose submodules then run as they are
+
+
+class Attachment:
+    """All that ``parallelize`` adds. It refers to modules weakly, so dropping the model ends the workers.
+
+    Direct submodules are intercepted too, for loops that call those, as a ``training_step`` often does.
+    """
+
+    def __init__(self, model: Module, layout: Layout, verbose: bool) -> None:
+        self.model = weakref.ref(model)
+        self.thread = _Thread()
+        self.reducer = distributed.join(model)
+        self.report = Report(
+            type(model).__name__, layout.forbids_fallback, verbose and distributed.rank() == 0
+        )
+        self._workers = Workers(layout, model)
+        self._close = weakref.finalize(model, _end, self._workers, weakref.ref(self))
+        runtime = Runtime(layout, self._workers, self.report)
+        self.interceptors = [
+            _Interceptor(self, module, Dispatcher(runtime, path))
+            for path, module in [("", model), *_called_parts(model, "")]
+            if not path or vars(module).get(_ATTRIBUTE) is None
+        ]
+
+    def remove(self) -> None:
+        if (model := self.model()) is not None:
+            self._workers.return_weights(model)
+            if self.reducer is not None:
+                self.reducer.remove(model)
+        self._close()
+
+
+def _end(workers: Workers, reference: "weakref.ref[Attachment]") -> None:
+    workers.close()
+    if attachment := reference():
+        while attachment.interceptors:
+            attachment.interceptors.pop().remove()
+
+
+def attachment_of(module: Module) -> Attachment | None:
+    interceptor = vars(module).get(_ATTRIBUTE)
+    is_root = isinstance(interceptor, _Interceptor) and interceptor.attachment.model() is module
+    return interceptor.attachment if interceptor and is_root else None
+
+
+def _called_parts(module: Module, prefix: str) -> Iterator[tuple[str, Module]]:
+    for name, child in module.named_children():
+        if type(child).forward is Module.forward:  # a container
+            yield from _called_parts(child, f"{prefix}{name}.")
+        elif next(child.parameters(), None) is not None:
+            yield prefix + name, child
+
+
+class _Interceptor:
+    def __init__(self, attachment: Attachment, module: Module, dispatcher: Dispatcher) -> None:
+        self.attachment = attachment
+        self._module, self._dispatcher = weakref.ref(module), dispatcher
+        self._attributes = vars(module)
+        self._replaced = self._attributes.get(_ATTRIBUTE)
+        self._ran_inside = False
+        self._attributes[_ATTRIBUTE] = self
+
+    def __reduce__(self) -> Any:
+        return type(None), ()  # for a module whose own __getstate__ keeps this attribute
+
+    def remove(self) -> None:
+        if self._attributes.get(_ATTRIBUTE) is self:
+            del self._attributes[_ATTRIBUTE]
+            if self._replaced is not None:
+                self._attributes[_ATTRIBUTE] = self._replaced
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        module: Any = self._module()
+        thread, reducer = self.attachment.thread, self.attachment.reducer
+        if state.this_thread.is_converting:
+            return module._call_impl(*args, **kwargs)
+        # Activation checkpointing repeats a call during the backward pass, and it must run as it did before.
+        self._ran_inside = thread.is_inside or (self._ran_inside and distributed.is_in_backward())
+        if self._ran_inside:
+            return module._call_impl(*args, **kwargs)
+        forward = functools.partial(self._dispatcher.call, module)
+        with state.patched(thread, "is_inside", True):
+            output = _call_with_hooks(module, forward, args, kwargs)
+        if reducer is not None:
+            reducer.after_forward(output)
+        return output
+
+
+def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any, kwargs: Any) -> Any:
+    """Lets PyTorch run the module's own hooks, around ``forward`` in place of the module's."""
+    hooks = (
+        module._forward_pre_hooks,
+        module._forward_hooks,
+        module._backward_pre_hooks,
+        module._backward_hooks,
+    )
+    if not any(hooks) and not torch.nn.modules.module._has_any_global_hook():  # type: ignore[no-untyped-call]
+        return forward(args, kwargs)
+    attributes = vars(module)
+    with contextlib.ExitStack() as restore:
+        if "forward" in attributes:
+            restore.callback(attributes.update, forward=attributes["forward"])
+        else:
+            restore.callback(attributes.pop, "forward")
+
+        def once(*args: Any, **kwargs: Any) -> Any:
+            restore.close()
+            return forward(args, kwargs)
+
+        attributes["forward"] = once
+        return module._call_impl(*args, **kwargs)

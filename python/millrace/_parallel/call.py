@@ -1,0 +1,201 @@
+"""One call of a converted module: its passes on the workers, and their repetition where needed."""
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._convert import sizes
+from .._convert.calls import reference, results
+from .._convert.calls.tracing import graph_inputs
+from .._convert.graph import Value
+from .._errors import Error
+from .._native import Phase
+from . import nodes
+from .deferred import Tail
+from .variant import Program, Variant
+from .workers import Pending
+
+Values = dict[Value, Tensor]
+
+
+class Call:
+    """Keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results."""
+
+    def __init__(self, variant: Variant, arguments: list[Tensor], symbols: dict[str, int]) -> None:
+        self.variant = variant
+        self._arguments, self._symbols = arguments, symbols
+        conversion = variant.conversion
+        self._trace = trace = conversion.trace
+        self._seed = int(torch.randint(1 << 62, (), device="cpu")) if trace.draws else 0
+        inputs = graph_inputs(arguments, conversion.batch_dims)
+        self._own = {name: conversion.tensor(name) for name in trace.sources}
+        given = reference.given_values(trace, inputs, self._own, self._seed)
+        self.leaves = {value: given[value] for value in variant.leaves}
+        # The script may refill its batch before the backward pass.
+        self._inputs = [tensor.detach().clone(memory_format=torch.contiguous_format) for tensor in inputs]
+        self._tensors = {
+            name: (tensor.detach().clone() if name in trace.updates else tensor.detach()).contiguous()
+            for name, tensor in self._own.items()
+        }
+        self._versions = {
+            name: tensor._version
+            for name, tensor in self._own.items()
+            if name not in trace.updates and not tensor.is_inference()
+        }
+        self._seeded = variant.seeded
+        self._parts: list[int] = []
+        self._saved: tuple[Program, Pending] | None = None  # until the backward pass
+        self._unscaled: Values | None = None  # the gradients of the model's own loss
+        self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
+        self._native_flops = sizes.evaluate(conversion.flops, symbols)
+
+    def run(self) -> Any:
+        """What the module returns. A failure leaves the module unchanged."""
+        variant, trace = self.variant, self._trace
+        tails = variant.tails(self._symbols)
+        program, pending = self._start(self._seeded, tails)
+        graphs = program.graphs
+        if variant.is_loss(self._seeded) and variant.expects_backward:
+            ones = {value: torch.ones((), dtype=value.dtype, device="cpu") for value in self._seeded}
+            found, *gradients = pending.run(Phase.BOTH, graphs.split(ones, self._parts, self._symbols))
+            self._unscaled = graphs.gradients(*gradients)
+        else:
+            found = pending.run(Phase.FORWARD, [])[0]
+            self._saved = (program, pending)
+        variant.expects_backward = False
+        values = graphs.join(found, self._parts, self._symbols)
+        for name, value in trace.updates.items():
+            self._own[name].data.copy_(values[value])
+        for value, tail in tails.items():
+            values[value] = tail.defer(values[tail.start], self._tensors, self._symbols)
+        trains = variant.conversion.records_gradients
+        variant.runtime.report.count_native(
+            variant.path, self._arguments, trains, self._native_flops, program.plan
+        )
+        if variant.differentiable:
+            values |= nodes.connect(self, values)
+        return self._result(values)
+
+    def _start(self, seeded: frozenset[Value], tails: Mapping[Value, Tail]) -> tuple[Program, Pending]:
+        program = self.variant.program(seeded, tails, self._inputs, self._tensors)
+        count, samples = program.loaded.native.num_microbatches(), self._symbols["B"]
+        used = 1 if program.graphs.manifest["whole_batch"] else count
+        if program.graphs.mixes_samples:  # batch normalization needs two, and the same ones when repeated
+            used = min(used, sum(map(bool, self._parts)) or max(1, samples // 2))
+        parts = [samples // used + (index < samples % used) for index in range(used)]
+        if program.graphs.mixes_samples and self._parts and parts != list(filter(None, self._parts)):
+            raise Error("its repetition would normalize other microbatches", code="unsupported")
+        self._parts = parts + [0] * (count - used)
+        return program, Pending(program.loaded, self._tensors, self._inputs, self._parts, self._seed)
+
+    def _result(self, values: Values) -> Any:
+        conversion, trace, arguments = self.variant.conversion, self._trace, self._arguments
+        readers: dict[str, Any] = {
+            "output": lambda index: values[trace.outputs[index]],
+            "input": arguments.__getitem__,
+            "number": lambda index: sizes.evaluate(trace.numbers[index], self._symbols),
+            "tensor": conversion.tensor,
+            "object": lambda thing: thing,
+        }
+        leaves = [readers[kind](key) for kind, key in conversion.structure.leaves]
+        output, assigned = results.put_together(conversion.structure.template, leaves)
+        for (holder, name), value in zip(conversion.assigned, assigned, strict=True):
+            holder[name] = value
+        self._arguments = []
+        return output
+
+    def backward(self, seeds: Values, keeps_graph: bool) -> Values:
+        """The gradients of the leaves that ``seeds``, the gradients of some outputs, reach."""
+        variant = self.variant
+        if torch.is_grad_enabled():
+            gradients = self.repeat_in_python(seeds, [], "create_graph=True differentiates its backward pass")
+        elif not all(map(torch._C._has_storage, seeds.values())):
+            gradients = self.repeat_in_python(seeds, [], "it gets a sparse or batched gradient")
+        elif reason := variant.runtime.workers.why_unavailable():
+            gradients = self.repeat_in_python(seeds, [], reason)
+        else:
+            self._check(seeds)
+            try:
+                with variant.runtime.workers.lock, torch.autocast("cpu", enabled=False):
+                    gradients = self._backward_natively(seeds)
+            except Error as error:
+                if error.code != "unsupported":
+                    raise
+                gradients = self.repeat_in_python(seeds, [], error.message)
+        if not keeps_graph:
+            self._differentiated.update(seeds)
+            self._saved = self._unscaled = None
+            if all(variant.share_activations([v], self._differentiated) for v in variant.differentiable):
+                self._inputs, self._tensors, self._own, self.leaves = [], {}, {}, {}
+        return gradients
+
+    def _backward_natively(self, seeds: Values) -> Values:
+        variant, seeded = self.variant, frozenset(seeds)
+        saved, unscaled = (self._saved, self._unscaled) if seeded == self._seeded else (None, None)
+        self._saved = self._unscaled = None
+        variant.expects_backward = True
+        if unscaled is not None:
+            (scale,) = map(float, seeds.values())
+            if scale != 1 and unscaled:
+                torch._foreach_mul_(list(unscaled.values()), scale)
+            return unscaled
+        if saved is not None and saved[0].loaded.is_usable:
+            (program, pending), phase = saved, Phase.BACKWARD
+        else:
+            tails = variant.tails(self._symbols) if seeded == variant.seeded else {}
+            (program, pending), phase = self._start(seeded, tails), Phase.BOTH
+        variant.seeded = seeded
+        _, *gradients = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
+        return program.graphs.gradients(*gradients)
+
+    def _check(self, seeds: Values) -> None:
+        """Raises where autograd does."""
+        variant = self.variant
+        if variant.share_activations(seeds, self._differentiated):
+            raise RuntimeError(
+                "Trying to backward through the graph a second time, but its saved activations are freed; "
+                "pass retain_graph=True the first time"
+            )
+        for name, version in self._versions.items():
+            value = self._trace.sources[name]
+            if self._own[name]._version != version and (
+                value not in self.leaves or variant.reached([value], seeds)
+            ):
+                raise RuntimeError(
+                    "one of the variables needed for gradient computation has been modified by an inplace "
+                    f"operation: '{name}' changed between the call of the model and its backward pass"
+                )
+
+    def repeat_in_python(self, seeds: Values, stops: Sequence[Value], reason: str) -> Values:
+        """Gradients end at the outputs in ``stops``, and the result holds those too."""
+        self._check(seeds)
+        report, path, start = self.variant.runtime.report, self.variant.path, time.perf_counter()
+        is_released = self.variant.runtime.workers.is_closed
+        if not is_released:
+            report.check_fallback(path, reason)
+        creates_graph = torch.is_grad_enabled()
+        with torch.enable_grad(), torch.autocast("cpu", enabled=False):
+            given = reference.given_values(self._trace, self._inputs, self._tensors, self._seed)
+            ends = {value: nodes.Substitute.apply(leaf, given[value]) for value, leaf in self.leaves.items()}
+            ends |= zip(
+                stops,
+                reference.evaluate(self._trace, stops, given | ends, self._symbols, self._parts),
+                strict=True,
+            )
+            ends = {value: tensor.view_as(tensor) for value, tensor in ends.items()}
+            outputs = reference.evaluate(self._trace, list(seeds), given | ends, self._symbols, self._parts)
+            found = torch.autograd.grad(
+                outputs,
+                list(ends.values()),
+                list(seeds.values()),
+                create_graph=creates_graph,
+                allow_unused=True,
+            )
+        report.count_repeated(self._native_flops)
+        self._native_flops = 0
+        if not is_released:
+            report.fallback(path, reason, time.perf_counter() - start)
+        return {value: gradient for value, gradient in zip(ends, found, strict=True) if gradient is not None}

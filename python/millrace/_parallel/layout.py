@@ -1,0 +1,156 @@
+"""Checks the tables that ``parallelize`` is given, and plans each program."""
+
+import json
+import math
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from .. import _native
+from .._config import Config, Table
+from .._convert.calls.conversion import ONE_SAMPLE
+from .._convert.calls.graphs import CallGraphs
+from .._errors import Error
+from . import distributed
+
+_DIVIDING_KEYS = {"replicas", "microbatches", "microbatch_size"}
+_LAYOUT_KEYS = {"workers", "stages", "schedule", "chunks", "plan", *_DIVIDING_KEYS}
+_KEYS = {"threads", "recompute", "memory_bytes", "cluster", "timeout_s", *_LAYOUT_KEYS}
+_FIXED = {"rule": "bsp", "shard": "none", "split": "none"}
+_REPLANNED_GROWTH = 4  # of the batch
+
+
+@dataclass(eq=False)
+class CallPlan:
+    """``fields`` are those of a plan file. ``note`` says why it is not the layout that was asked for."""
+
+    fields: dict[str, Any]
+    samples: int
+    note: str
+
+    @property
+    def document(self) -> str:
+        return json.dumps(self.fields)
+
+    @property
+    def replicas(self) -> int:
+        return max(len(stage["ranks"]) for stage in self.fields["stages"])
+
+    def suits(self, samples: int) -> bool:
+        return samples < _REPLANNED_GROWTH * self.samples
+
+
+class Layout:
+    def __init__(self, parallel: Table | None, train: Table | None, processes: int) -> None:
+        if type(processes) is not int or processes < 1:
+            raise Error(
+                f"processes must be a whole number from 1, not {processes!r}", code="invalid-argument"
+            )
+        if processes > 1 and distributed.world_size() > 1:
+            raise Error(
+                "the launcher has started the processes; leave out processes", code="invalid-argument"
+            )
+        fallback = "warn"
+        if isinstance(train, Mapping):
+            train = dict(train)
+            fallback = train.pop("fallback", fallback)
+        if fallback not in ("warn", "error"):
+            message = f'expected "warn" or "error", found {fallback!r}'
+            raise Error(message, code="invalid-argument", key="train.fallback")
+        config = Config(parallel, None, train, processes)
+        self.processes, self.forbids_fallback = processes, fallback == "error"
+        self._parallel = {key: value for key, value in config.parallel.items() if _FIXED.get(key) != value}
+        self._train = {key: value for key, value in config.train.items() if (key, value) != ("device", "cpu")}
+        for key in sorted(self._parallel.keys() - _KEYS):
+            raise _needs_trainer(f"parallel.{key}", "this key")
+        for key in sorted(self._train.keys() - {"kernels"}):
+            raise _needs_trainer(f"train.{key}", "this key")
+        if not _native.has_flush(self._parallel.get("schedule", "1f1b")):
+            raise _needs_trainer("parallel.schedule", "a schedule without a flush")
+        self.timeout_s = float(self._parallel.get("timeout_s", 60))
+        sharing = distributed.local_processes()
+        cores = max(1, len(os.sched_getaffinity(0)) // sharing)
+        is_open = processes == 1 and not self._parallel.keys() & {"stages", "replicas"}
+        self._workers = self._parallel.get("workers", cores if is_open else config._least_workers())
+        self._is_given = processes > 1 or bool(self._parallel.keys() & _LAYOUT_KEYS)
+        # The planner would take all cores for this process.
+        self._cores = cores if sharing > 1 or processes > 1 else None
+        self._plans: dict[Any, dict[str | None, CallPlan]] = {}
+
+    @property
+    def runner_config(self) -> str:
+        parallel = {"workers": self._workers, "timeout_s": self.timeout_s}
+        return json.dumps({"parallel": parallel, "train": {"batch": 1 << 30} | self._train})
+
+    def plan(
+        self,
+        graphs: CallGraphs,
+        order: str | None,
+        checkpoints: bool,
+        inputs: Sequence[Tensor],
+        tensors: dict[str, Tensor],
+    ) -> CallPlan:
+        """``order`` is the schedule that suits the calls, or None if they have no backward pass."""
+        manifest, samples = graphs.manifest, len(inputs[0])
+        layers = tuple(layer["name"] for layer in manifest["layers"])
+        plans = self._plans.setdefault(
+            (layers, bool(manifest["whole_batch"]), graphs.mixes_samples, checkpoints), {}
+        )
+        for planned_order, plan in plans.items():
+            if order in (None, planned_order) and plan.suits(samples):
+                return plan
+        parallel, note = self._possible_layout(graphs, samples)
+        recompute = parallel.pop("recompute", "layer" if checkpoints else None)
+        if self._cores is not None:
+            parallel.setdefault(
+                "threads", max(1, self._cores // parallel.setdefault("workers", self._workers))
+            )
+        config = Config(parallel, None, self._train, 1).complete(graphs, samples, {})
+        table = config["parallel"]
+        table |= _FIXED | {"schedule": parallel.get("schedule", order or "gpipe")}
+        if recompute and not manifest["whole_batch"]:  # where the planner keeps Trainer from recomputing
+            table["recompute"] = recompute
+
+        def planned() -> Any:
+            return json.loads(_native.plan_calls(json.dumps(config), graphs.native, tensors, list(inputs)))
+
+        plan = CallPlan(planned(), samples, note)
+        # With one microbatch, only one stage would work at a time.
+        is_open = not table.keys() & {"microbatches", "chunks"} and samples >= 2 * plan.replicas
+        if is_open and len(plan.fields["stages"]) > 1 and plan.fields["microbatches"] == 1:
+            table["microbatches"] = 2
+            plan.fields = planned()
+        plan.fields["recompute"] = recompute or plan.fields.get("recompute", "none")
+        plans[order] = plan
+        return plan
+
+    def _possible_layout(self, graphs: CallGraphs, samples: int) -> tuple[dict[str, Any], str]:
+        parallel, manifest, note = dict(self._parallel), graphs.manifest, ""
+        replicas = parallel.get("replicas", 1)
+        stages = parallel.get("stages", len(replicas) if isinstance(replicas, list) else 1)
+        replicas = max(replicas) if isinstance(replicas, list) else replicas
+        reason = manifest["whole_batch"]
+        if graphs.mixes_samples and not reason and not parallel.keys() & _DIVIDING_KEYS:
+            reason = "batch normalization takes its statistics from all of it; set microbatches to divide it"
+        layers = len(manifest["layers"])
+        if reason or layers < stages:
+            if self._is_given and self._workers > 1 and reason != ONE_SAMPLE:
+                note = (
+                    f"the batch is not divided: {reason}"
+                    if reason
+                    else f"it has too few layers for {stages} stages"
+                )
+            parallel = {key: value for key, value in parallel.items() if key not in _LAYOUT_KEYS}
+            stages = min(stages, layers, self._workers)
+            parallel |= {"workers": stages, "stages": stages} | ({"microbatches": 1} if reason else {})
+        elif size := parallel.pop("microbatch_size", None):
+            parallel["microbatches"] = math.ceil(samples / (size * replicas))
+        return parallel, note
+
+
+def _needs_trainer(key: str, what: str) -> Error:
+    message = f"parallelize leaves the loop and the weights to your script; {what} needs millrace.Trainer"
+    return Error(message, code="unsupported", key=key)

@@ -1,0 +1,104 @@
+"""Tensors and messages in memory that local processes share. It needs no space in /dev/shm."""
+
+import io
+import math
+import mmap
+import os
+import pickle
+import weakref
+from collections import Counter
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._convert.calls.arguments import is_plain
+
+_ALIGNMENT = 64
+
+
+def _aligned(size: int) -> int:
+    return -(-size // _ALIGNMENT) * _ALIGNMENT
+
+
+class Segment:
+    """A file in memory that may grow. Another process opens it by its ``path``."""
+
+    def __init__(self, path: str = "") -> None:
+        self._descriptor = os.open(path, os.O_RDWR) if path else os.memfd_create("millrace")
+        self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
+        self._memory: Any = b""
+        weakref.finalize(self, os.close, self._descriptor)
+
+    def reserve(self, size: int) -> None:
+        if size > os.fstat(self._descriptor).st_size:
+            os.ftruncate(self._descriptor, size)
+
+    def tensor(self, offset: int, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+        """Its storage is its own and has exactly its size, as savers of state dicts expect."""
+        count = math.prod(shape)
+        if count == 0:
+            return torch.empty(shape, dtype=dtype, device="cpu")
+        if offset + count * dtype.itemsize > len(self._memory):
+            self._memory = mmap.mmap(self._descriptor, 0)
+        return torch.frombuffer(self._memory, dtype=dtype, count=count, offset=offset).view(shape)
+
+
+class SharedWeights:
+    """Moves a model's parameters into one segment. Any that the script replaces later travel as copies."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self.segment = Segment()
+        dense = [p for p in model.parameters() if is_plain(p) and p.is_contiguous() and p.numel()]
+        owners = Counter(parameter.data_ptr() for parameter in dense)
+        moved = [parameter for parameter in dense if owners[parameter.data_ptr()] == 1]
+        self.segment.reserve(sum(_aligned(parameter.nbytes) for parameter in moved))
+        self.offsets: dict[int, int] = {}  # by address
+        offset = 0
+        for parameter in moved:
+            parameter.data = self.segment.tensor(offset, parameter.dtype, parameter.shape).copy_(
+                parameter.data
+            )
+            self.offsets[parameter.data_ptr()] = offset
+            offset += _aligned(parameter.nbytes)
+
+    def move_back(self, model: torch.nn.Module) -> None:
+        for parameter in filter(is_plain, model.parameters()):
+            if parameter.data_ptr() in self.offsets:
+                parameter.data = parameter.data.clone()
+
+
+def pack(message: Any, outbox: Segment, weights: dict[int, int]) -> bytes:
+    """Copies the tensors into ``outbox``, over those of the last message, unless they are shared weights."""
+    file, copies, size = io.BytesIO(), list[tuple[Any, Tensor]](), 0
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, part: Any) -> Any:
+            nonlocal size
+            if not isinstance(part, Tensor):
+                return None
+            if part.data_ptr() in weights and part.is_contiguous():
+                return True, (weights[part.data_ptr()], part.dtype, tuple(part.shape))
+            copies.append(((size, part.dtype, tuple(part.shape)), part))
+            size += _aligned(part.nbytes)
+            return False, copies[-1][0]
+
+    Pickler(file).dump(message)
+    outbox.reserve(size)
+    while copies:
+        place, tensor = copies.pop()
+        outbox.tensor(*place).copy_(tensor.detach())
+    return file.getvalue()
+
+
+def unpack(data: bytes, inbox: Segment, weights: Segment, copies: bool) -> Any:
+    """Without ``copies``, the tensors are valid until the next message."""
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, identifier: Any) -> Tensor:
+            is_weight, place = identifier
+            if is_weight:
+                return weights.tensor(*place)
+            return inbox.tensor(*place).clone() if copies else inbox.tensor(*place)
+
+    return Unpickler(io.BytesIO(data)).load()

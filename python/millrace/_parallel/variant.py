@@ -1,0 +1,131 @@
+"""A conversion in use: its programs, and what earlier calls showed about the script."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from .._convert.calls import arguments
+from .._convert.calls.conversion import CallConversion
+from .._convert.calls.graphs import CallGraphs
+from .._convert.graph import Value
+from .._convert.shares import carries_gradient
+from .._errors import Error
+from .deferred import Tail, find_tail
+from .layout import CallPlan, Layout
+from .report import Report
+from .workers import Loaded, Workers
+
+
+@dataclass
+class Runtime:
+    layout: Layout
+    workers: Workers
+    report: Report
+
+
+@dataclass
+class Program:
+    graphs: CallGraphs
+    plan: CallPlan
+    loaded: Loaded
+
+
+class Variant:
+    """A program differentiates exactly the outputs that get a gradient, the ``seeded`` ones.
+
+    Only the backward pass shows which those are, so a call expects what the last one had. ``leaves`` are the
+    inputs and tensors that may get a gradient, and ``upstream`` the outputs that each output depends on.
+    """
+
+    def __init__(self, runtime: Runtime, path: str, form: Any, conversion: CallConversion) -> None:
+        self.runtime, self.path, self.form, self.conversion = runtime, path, form, conversion
+        trace = conversion.trace
+        sources = [*trace.differentiated, *(trace.sources[name] for name in conversion.trained)]
+        self._bits = {value: 1 << index for index, value in enumerate(sources)}
+        self._of_sources = (1 << len(sources)) - 1
+        reach = dict(self._bits)  # the bits of the values that a value's gradient flows through
+        for node in filter(carries_gradient, trace.nodes):
+            if inherited := _union(reach.get(value, 0) for value in node.inputs):
+                for value in node.results:
+                    reach[value] = inherited | self._bits.setdefault(value, 1 << len(self._bits))
+        flags = zip(trace.outputs, conversion.structure.differentiable, strict=True)
+        self._reach = {value: reach[value] for value, flag in flags if flag and value in reach}
+        self.differentiable = list(self._reach)
+        self.leaves = self.reached(sources, self.differentiable)
+        self.upstream = {
+            value: [other for other in self.reached(self.differentiable, [value]) if other is not value]
+            for value in self.differentiable
+        }
+        self.seeded = frozenset(sorted(self.differentiable, key=lambda value: value.shape != ())[:1])
+        self.expects_backward = True
+        self._tails = {value: tail for value in self.differentiable if (tail := find_tail(trace, value))}
+        self._graphs: dict[Any, CallGraphs | Error] = {}
+        self._programs: dict[Any, Program] = {}
+
+    def reached(self, values: Iterable[Value], outputs: Iterable[Value]) -> list[Value]:
+        """Those of ``values`` that the outputs' gradients flow to."""
+        reach = _union(self._reach[output] for output in outputs)
+        return [value for value in values if reach & self._bits[value]]
+
+    def share_activations(self, outputs: Iterable[Value], others: Iterable[Value]) -> bool:
+        ours, theirs = (_union(self._reach[value] for value in values) for values in (outputs, others))
+        return bool(ours & theirs & ~self._of_sources)
+
+    def match(self, args: Any, kwargs: Any) -> tuple[list[Tensor], dict[str, int]] | str:
+        """The call's tensors and sizes, or the name of what keeps this conversion from holding."""
+        conversion, tensors = self.conversion, list[Tensor]()
+        carried = tuple(holder.get(name) for holder, name in conversion.carried)
+        if arguments.flatten((args, kwargs, carried), tensors) != conversion.form:
+            return "a tensor in an attribute"
+        if (symbols := conversion.symbols(tensors)) is None:
+            return "the size of an input"
+        return conversion.change() or (tensors, symbols)
+
+    def is_loss(self, seeded: frozenset[Value]) -> bool:
+        """Whether the gradients can be computed in advance and scaled later."""
+        is_number = all(value.shape == () and value.dtype.is_floating_point for value in seeded)
+        return len(seeded) == 1 and is_number and self.conversion.is_linear
+
+    def tails(self, symbols: Mapping[str, int]) -> dict[Value, Tail]:
+        """The outputs to compute only if they are read."""
+        if not self.is_loss(self.seeded):
+            return {}
+        return {value: tail for value, tail in self._tails.items() if tail.pays_off(symbols)}
+
+    def program(
+        self,
+        seeded: frozenset[Value],
+        tails: Mapping[Value, Tail],
+        inputs: Sequence[Tensor],
+        tensors: dict[str, Tensor],
+    ) -> Program:
+        conversion, runtime, key = self.conversion, self.runtime, (seeded, *tails)
+        if key not in self._graphs:
+            outputs = [tails[v].start if v in tails else v for v in conversion.trace.outputs]
+            outputs = list(dict.fromkeys([*outputs, *conversion.trace.updates.values()]))
+            try:
+                self._graphs[key] = conversion.graphs(outputs, seeded, inputs, tensors)
+            except Error as error:
+                if error.code != "unsupported":
+                    raise
+                self._graphs[key] = Error(error.message, code=error.code)
+        graphs = self._graphs[key]
+        if isinstance(graphs, Error):
+            raise Error(graphs.message, code=graphs.code)
+        program = self._programs.get(key)
+        if program is None or not program.plan.suits(len(inputs[0])) or not program.loaded.is_usable:
+            order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
+            plan = runtime.layout.plan(graphs, order, conversion.structure.checkpoints, inputs, tensors)
+            loaded = runtime.workers.load(graphs.native, tensors, plan.document)
+            program = self._programs[key] = Program(graphs, plan, loaded)
+            runtime.report.planned(self.path, graphs, plan, trains=bool(seeded))
+        return program
+
+
+def _union(masks: Iterable[int]) -> int:
+    result = 0
+    for mask in masks:
+        result |= mask
+    return result

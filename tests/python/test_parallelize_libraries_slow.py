@@ -1,0 +1,148 @@
+"""A parallelized model in the trainers of Transformers, TRL, Lightning and Accelerate, with their defaults."""
+
+import tempfile
+from pathlib import Path
+
+import accelerate
+import datasets
+import lightning
+import peft
+import pytest
+import safetensors.torch
+import torch
+import transformers
+import trl
+from architectures import ARCHITECTURES, VOCABULARY, text
+from parallelizing import LAYOUTS, assert_ran_on, assert_same_script, mlp
+from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.nn import functional as F
+from torch.utils.data import DataLoader, TensorDataset
+
+STEPS = 20
+
+
+def arguments(**more):
+    common = {"max_steps": STEPS, "logging_steps": 1, "per_device_train_batch_size": 4, "learning_rate": 1e-3}
+    quiet = {"use_cpu": True, "bf16": False, "report_to": [], "disable_tqdm": True}
+    # With the default epsilon, Adam turns the rounding of a gradient that should be 0 into a full step.
+    return {"output_dir": tempfile.mkdtemp(dir="."), "adam_epsilon": 1e-5} | common | quiet | more
+
+
+def logged(trainer, *keys):
+    values = [entry[key] for entry in trainer.state.log_history for key in keys if key in entry]
+    assert len(values) >= STEPS
+    return values
+
+
+def tokenizer():
+    words = Tokenizer(models.WordLevel({f"w{index}": index for index in range(VOCABULARY)}, "w2"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="w0", eos_token="w1")
+
+
+def sentences():
+    rows = (torch.randint(3, VOCABULARY, (int(length),)) for length in torch.randint(3, 12, (42,)))
+    return ["".join(f" w{index}" for index in row) + " " for row in rows]
+
+
+def lora():
+    return peft.LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM")
+
+
+def transformers_trainer(wrap):
+    data = datasets.Dataset.from_dict(text(42, 9, 0))
+    settings = arguments(gradient_accumulation_steps=2, save_steps=12, eval_strategy="steps", eval_steps=10)
+    for checkpoint in (None, f"{settings['output_dir']}/checkpoint-12"):
+        trainer = transformers.Trainer(
+            wrap(ARCHITECTURES["gpt2"]().model),
+            transformers.TrainingArguments(**settings),
+            train_dataset=data,
+            eval_dataset=data,
+            compute_metrics=lambda found: {"largest": float(found.predictions.max())},
+        )
+        trainer.train(resume_from_checkpoint=checkpoint)
+        yield logged(trainer, "loss", "grad_norm", "eval_loss", "eval_largest")
+
+
+def sft_trainer(wrap):
+    """TRL adds the adapter, after the model is parallelized."""
+    data = datasets.Dataset.from_dict({"text": sentences()})
+    model, settings = wrap(ARCHITECTURES["llama"]().model), trl.SFTConfig(**arguments())
+    trainer = trl.SFTTrainer(
+        model, settings, train_dataset=data, processing_class=tokenizer(), peft_config=lora()
+    )
+    trainer.train()
+    yield logged(trainer, "loss", "entropy", "mean_token_accuracy")
+
+
+def dpo_trainer(wrap):
+    data = datasets.Dataset.from_dict({key: sentences() for key in ("prompt", "chosen", "rejected")})
+    model = wrap(peft.get_peft_model(ARCHITECTURES["llama"]().model, lora()))
+    trainer = trl.DPOTrainer(
+        model, args=trl.DPOConfig(**arguments()), train_dataset=data, processing_class=tokenizer()
+    )
+    trainer.train()
+    yield logged(trainer, "loss", "rewards/margins")
+
+
+class Classifier(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.save_hyperparameters({"scale": 2.0})
+        self.network, self.losses = mlp().float(), []
+
+    def forward(self, x):
+        return self.network(x) * self.hparams.scale / (1 + self.current_epoch)
+
+    def training_step(self, batch, index):
+        loss = F.cross_entropy((self if index % 2 else self.network)(batch[0]), batch[1])
+        self.log("loss", loss)
+        self.losses.append(loss.item())
+        return loss
+
+    validation_step = training_step
+
+    def configure_optimizers(self):
+        return torch.optim.NAdam(self.parameters(), 0.01)
+
+
+def lightning_trainer(wrap):
+    model = wrap(Classifier())
+    loader = DataLoader(TensorDataset(torch.randn(62, 4), torch.arange(62) % 3), 8, shuffle=True)
+    trainer = lightning.Trainer(
+        max_steps=STEPS, gradient_clip_val=0.5, logger=False, enable_progress_bar=False
+    )
+    trainer.fit(model, loader, loader)
+    yield model.losses
+    yield torch.load(trainer.checkpoint_callback.best_model_path)["state_dict"]
+
+
+def accelerate_loop(wrap):
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
+    model = wrap(ARCHITECTURES["gpt2"]().model)
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9))
+    folder = Path(tempfile.mkdtemp(dir="."))
+    for step in range(2 * STEPS):
+        with accelerator.accumulate(model):
+            accelerator.backward(loss := model(**text(4, 6 + step % 3, step)).loss)
+            optimizer.step()
+            optimizer.zero_grad()
+        yield loss
+        if step == 9:
+            accelerator.save_state(folder)
+        elif step == 19:
+            accelerator.load_state(folder)
+    yield safetensors.torch.load_file(folder / "model.safetensors")
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    "script", [transformers_trainer, sft_trainer, dpo_trainer, lightning_trainer, accelerate_loop]
+)
+def test_library(script, layout):
+    for explanation in assert_same_script(script, LAYOUTS[layout], tolerance=1e-4):
+        assert_ran_on(explanation, LAYOUTS[layout])
+
+
+def test_accelerate_saves_every_tensor_from_shared_memory():
+    assert_same_script(accelerate_loop, tolerance=1e-4, processes=2)
