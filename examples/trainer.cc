@@ -17,7 +17,7 @@ int main(int argc, char** argv) try {
   model.append(linear("out", 128, data.train->num_classes()));
 
   Trainer trainer(config, std::move(model), std::move(data));
-  trainer.add_callback(print_progress());
+  trainer.add_observer(print_progress());
   trainer.fit();
 
   const at::Tensor weight = trainer.state_dict().at("out.weight");

@@ -2,15 +2,13 @@
 
 #include <fmt/format.h>
 
-#include <set>
+#include <cmath>
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/config/load.h"
-#include "millrace/data/graph_batch.h"
-#include "millrace/data/graph_dataset.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/local_learning.h"
 #include "millrace/optim/optimizer.h"
@@ -60,6 +58,38 @@ EvalEvent unless_interrupted(const std::optional<EvalEvent>& event) {
   return *event;
 }
 
+// Also makes `config` that of this model.
+std::shared_ptr<Workload> streamed_workload(RunConfig& config, Model model, const Batch& example) {
+  check_model(model);
+  refuse_graph_model(model, "batches or streams");
+  config = config_of_given(config, model);
+  model.kernels = config.train.kernels;
+  model.out_of_core = config.train.out_of_core;
+  add_local_heads(model, config.train.local);
+  DataSplits data{internal::dataset_of(example, model), nullptr};
+  return std::make_shared<Workload>(Workload{std::move(data), std::move(model), true});
+}
+
+StateDict cloned(StateDict state) {
+  for (auto& [name, tensor] : state) {
+    tensor = tensor.clone();
+  }
+  return state;
+}
+
+void check_epochs(bool streamed, int64_t epochs) {
+  if (!streamed || epochs < 1) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        "fit() on streams needs at least one epoch, and a trainer that was given an example batch");
+  }
+  constexpr int64_t kMostEpochs = 1'000'000'000;  // so that no count of steps overflows
+  if (epochs > kMostEpochs) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("expected at most {} epochs, found {}", kMostEpochs, epochs));
+  }
+}
+
 }  // namespace
 
 RunConfig load_config(const std::string& file, const std::vector<std::string>& overrides) {
@@ -88,23 +118,69 @@ Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerO
 
 Trainer::Trainer(const RunConfig& config, Model model, const Batch& example,
                  TrainerOptions options) {
-  check_model(model);
-  refuse_graph_model(model, "batches or streams");
-  RunConfig own = config_of_given(config, model);
-  model.kernels = own.train.kernels;
-  model.out_of_core = own.train.out_of_core;
-  add_local_heads(model, own.train.local);
-  DataSplits data{internal::dataset_of(example, model), nullptr};
-  impl_ = std::make_unique<Impl>(
-      std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model), true}),
-      std::move(options));
+  RunConfig own = config;
+  std::shared_ptr<Workload> workload = streamed_workload(own, std::move(model), example);
+  impl_ = std::make_unique<Impl>(std::move(own), std::move(workload), std::move(options));
 }
 
 Trainer::~Trainer() = default;
 Trainer::Trainer(Trainer&&) noexcept = default;
 Trainer& Trainer::operator=(Trainer&&) noexcept = default;
 
-void Trainer::add_callback(const Callback& callback) { impl_->add_callback(callback); }
+void Trainer::add_callback(const Callback& callback) {
+  add_observer(callback);
+  set_pausing(true);
+}
+
+void Trainer::add_observer(const Callback& callback) {
+  const auto lock = impl_->lock();
+  impl_->events().add(impl_->leads() ? callback
+                                     : Callback{.on_stall = callback.on_stall,
+                                                .on_heartbeat = callback.on_heartbeat,
+                                                .stop_requested = callback.stop_requested});
+}
+
+void Trainer::add_epoch_callback(const std::function<void(int64_t, int64_t)>& callback) {
+  const auto lock = impl_->lock_outside_callbacks("add_epoch_callback");
+  impl_->control().on_epoch.append(
+      [callback, &events = impl_->events()](int64_t epochs, int64_t steps) {
+        events.call([&] { callback(epochs, steps); });
+      });
+}
+
+void Trainer::set_pausing(bool pausing) {
+  const auto lock = impl_->lock();
+  impl_->control().pauses = pausing;
+}
+
+bool Trainer::pauses() {
+  return impl_->guarded([this] { return impl_->loop().pauses(); });
+}
+
+void Trainer::request_stop() { impl_->control().stops_early = true; }
+
+void Trainer::set_learning_rate(double lr) {
+  if (!std::isfinite(lr) || lr < 0) {
+    throw Error(ErrorCode::kInvalidArgument, fmt::format("expected 0 or more, found {}", lr))
+        .at_key("train.lr");
+  }
+  const auto lock = impl_->lock();
+  steps_done();  // a resume comes first
+  impl_->check_allowed("set_learning_rate");
+  impl_->control().overrides.lr = lr;
+}
+
+void Trainer::set_group_settings(const std::vector<OptimizerSettings>& groups) {
+  const auto lock = impl_->lock();
+  steps_done();
+  impl_->check_allowed("set_group_settings");
+  impl_->loop().check_settings(groups);
+  impl_->control().overrides.groups = groups;
+}
+
+void Trainer::set_update(const std::function<StateDict(const StepGradients&)>& update) {
+  impl_->collective({"set_update", {update ? "custom" : ""}}, [&] { impl_->set_update(update); });
+}
 
 Plan Trainer::plan() {
   return impl_->guarded([this] { return impl_->run().plan; });
@@ -118,7 +194,13 @@ int64_t Trainer::steps_done() {
   return impl_->guarded([this] { return impl_->loop().steps_done(); });
 }
 
+TrainerPosition Trainer::position() {
+  const RunPosition now = impl_->guarded([this] { return impl_->loop().position(); });
+  return {now.step, now.epoch, now.step_in_epoch};
+}
+
 DoneEvent Trainer::fit() {
+  const auto lock = impl_->lock_outside_callbacks("fit");
   if (impl_->streamed()) {
     throw Error(ErrorCode::kInvalidArgument,
                 "this trainer has no training set; pass streams to fit()");
@@ -127,21 +209,21 @@ DoneEvent Trainer::fit() {
 }
 
 DoneEvent Trainer::fit(BatchStream& train, BatchStream* test, int64_t epochs) {
-  if (!impl_->streamed() || epochs < 1) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        "fit() on streams needs at least one epoch, and a trainer that was given an example batch");
-  }
-  constexpr int64_t kMostEpochs = 1'000'000'000;  // so that no count of steps overflows
-  if (epochs > kMostEpochs) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected at most {} epochs, found {}", kMostEpochs, epochs));
-  }
+  const auto lock = impl_->lock_outside_callbacks("fit");
+  check_epochs(impl_->streamed(), epochs);
   const EpochStreams streams{train, test, epochs};
   return impl_->guarded([&] { return impl_->fit(&streams); });
 }
 
+DoneEvent Trainer::fit_until(BatchStream& train, BatchStream* test, int64_t last_epoch) {
+  const auto lock = impl_->lock_outside_callbacks("fit");
+  check_epochs(impl_->streamed(), last_epoch);
+  const EpochStreams streams{train, test, last_epoch, true};
+  return impl_->guarded([&] { return impl_->fit(&streams); });
+}
+
 double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
+  const auto lock = impl_->lock_outside_callbacks("step");
   const std::string schedule = plan().schedule;
   if (!has_flush(*find_schedule(schedule).builtin)) {
     throw Error(ErrorCode::kUnsupported,
@@ -155,11 +237,24 @@ double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& g
 }
 
 TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
+  const auto lock = impl_->lock_outside_callbacks("try_step");
+  plan();
   const StepInput input{training_batch(batch, impl_->run().model()), groups};
   return impl_->guarded([&] { return impl_->loop().try_step(input); });
 }
 
+StepGradients Trainer::compute_gradients(const Batch& batch) {
+  const auto lock = impl_->lock();
+  plan();
+  const Batch checked = training_batch(batch, impl_->run().model());
+  auto [loss, gradients] =
+      impl_->collective({"compute_gradients", {}, internal::numbered(tensors_of(checked))},
+                        [&] { return impl_->loop().compute_gradients(checked); });
+  return {loss, std::move(gradients)};
+}
+
 EvalEvent Trainer::evaluate() {
+  const auto lock = impl_->lock();
   plan();
   const Dataset* test = impl_->run().data().test.get();
   if (test == nullptr) {
@@ -169,69 +264,113 @@ EvalEvent Trainer::evaluate() {
 }
 
 EvalEvent Trainer::evaluate(const Dataset& dataset) {
+  const auto lock = impl_->lock();
   plan();
   const DataSplits& own = impl_->run().data();
-  if (&dataset != own.test.get() && &dataset != own.train.get()) {
+  const bool is_own = &dataset == own.test.get() || &dataset == own.train.get();
+  if (!is_own) {
     refuse_graph_model(impl_->run().model(), "another data set than its own");
   }
   internal::check_dataset(&dataset, impl_->run().model(), "the data set");
-  return unless_interrupted(impl_->guarded([&] { return impl_->loop().evaluate(dataset); }));
+  const Model& model = model_for(impl_->run().model(), ModelPurpose::kEvaluate);
+  if (!is_own && impl_->forwards_calls()) {
+    return evaluate(*internal::stream_of(dataset, impl_->run().config.train.batch, model.dtype()));
+  }
+  const ForwardedCall call{"evaluate", {&dataset == own.test.get() ? "test" : "train"}};
+  return unless_interrupted(
+      impl_->collective(call, [&] { return impl_->loop().evaluate(dataset); }));
 }
 
 EvalEvent Trainer::evaluate(BatchStream& stream) {
+  const auto lock = impl_->lock();
   plan();
   refuse_graph_model(impl_->run().model(), "a stream");
-  return unless_interrupted(impl_->guarded([&] { return impl_->loop().evaluate(stream); }));
+  model_for(impl_->run().model(), ModelPurpose::kEvaluate);  // throws if it has no such graphs
+  return unless_interrupted(
+      impl_->collective({"evaluate"}, [&] { return impl_->loop().evaluate(stream); }));
 }
 
 at::Tensor Trainer::predict(const at::Tensor& inputs) { return predict_all({inputs}).front(); }
 
 Tensors Trainer::predict_all(const Tensors& inputs) {
-  if (plan().graph.method != GraphMethod::kNoGraph) {
-    const at::Tensor nodes =
-        checked_nodes(node_splits(*impl_->run().data().train).num_nodes, inputs);
-    return {impl_->guarded([&] { return impl_->loop().session().predict_nodes(nodes); })};
-  }
-  BatchList batches =
-      internal::prediction_batches(inputs, impl_->run().model(), impl_->run().config.train.batch);
-  return impl_->guarded(
-      [&] { return internal::joined_outputs(impl_->loop().session().predict(batches)); });
+  const auto lock = impl_->lock();
+  plan();
+  const std::function<Tensors()> work = impl_->prediction_of(inputs);
+  return impl_->collective({"predict", {}, internal::numbered(inputs)}, work);
 }
 
 StateDict Trainer::state_dict() {
-  return impl_->guarded([this] {
+  return impl_->collective({"state_dict"}, [this] {
     const Model& model = impl_->run().model();
-    const std::vector<std::string> names = state_names(model);
-    const StateDict all =
-        by_name(impl_->loop().session().state_everywhere({names.begin(), names.end()}));
-    StateDict state = public_state(model, all);
-    for (auto& [name, tensor] : state) {
-      tensor = tensor.clone();
-    }
-    return state;
+    return cloned(public_state(model, impl_->read_state(state_names(model))));
   });
 }
 
 StateDict Trainer::optimizer_state() {
-  return impl_->guarded([this] {
+  return impl_->collective({"optimizer_state"}, [this] {
     const OptimizerState kept = millrace::optimizer_state(impl_->run().config.train);
-    std::set<std::string> names;
+    std::vector<std::string> suffixes = kept.buffers;
+    suffixes.insert(suffixes.end(), kept.omitted.begin(), kept.omitted.end());
+    suffixes.emplace_back("updates");
+    std::vector<std::string> names;
     for (const std::string& parameter : parameter_names(impl_->run().model())) {
-      for (const std::string& buffer : kept.buffers) {
-        names.insert(fmt::format("{}/{}", parameter, buffer));
+      for (const std::string& suffix : suffixes) {
+        names.push_back(fmt::format("{}/{}", parameter, suffix));
       }
-      names.insert(parameter + "/updates");
     }
-    StateDict state;
-    for (const NamedTensor& item : impl_->loop().session().state_everywhere(names)) {
-      state[item.name] = item.tensor.clone();
-    }
-    return state;
+    return cloned(impl_->read_state(names));
   });
 }
 
+StateDict Trainer::read_state(const std::vector<std::string>& names) {
+  return impl_->collective({"read_state"}, [&] { return cloned(impl_->read_state(names)); });
+}
+
+void Trainer::load_state(const StateDict& values) {
+  impl_->collective({"load_state"}, [&] { impl_->loop().load(values); });
+}
+
+StateDict Trainer::aliases() {
+  const auto lock = impl_->lock();
+  impl_->check_allowed("aliases");
+  return impl_->guarded([this] { return impl_->loop().session().aliases(); });
+}
+
+void Trainer::replace_model(const RunConfig& config, Model model, const Batch& example,
+                            const StateDict& optimizer_state) {
+  const auto lock = impl_->lock_outside_callbacks("replace_model");
+  RunConfig own = config;
+  const std::shared_ptr<Workload> workload = streamed_workload(own, std::move(model), example);
+  impl_->guarded([&] { impl_->replace_model(own, workload, optimizer_state); });
+}
+
+void Trainer::set_graphs(const std::string& manifest, const StateDict& tensors) {
+  const auto lock = impl_->lock();
+  impl_->check_allowed("set_graphs");
+  impl_->set_graphs(manifest, tensors);
+  if (impl_->forwards_calls()) {
+    ForwardedCall call{"set_graphs", {manifest}, tensors};
+    std::erase_if(call.tensors, [this](const auto& entry) {
+      return impl_->converted().tensors.contains(entry.first);
+    });
+    impl_->collective(call, [] {});
+  }
+}
+
+void Trainer::set_user_state(std::function<std::string()> text,
+                             std::function<StateDict()> tensors) {
+  const auto lock = impl_->lock_outside_callbacks("set_user_state");
+  impl_->control().user_text = std::move(text);
+  impl_->control().user_tensors = std::move(tensors);
+}
+
+UserState Trainer::take_user_state() {
+  auto [text, tensors] = impl_->guarded([this] { return impl_->loop().take_user_state(); });
+  return {std::move(text), std::move(tensors)};
+}
+
 void Trainer::save_checkpoint(const std::string& run_dir) {
-  impl_->guarded([&] { impl_->save(run_dir); });
+  impl_->collective({"save_checkpoint", {run_dir}}, [&] { impl_->save(run_dir); });
 }
 
 void Trainer::export_weights(const std::string& path, int64_t max_shard_bytes) {
@@ -239,15 +378,17 @@ void Trainer::export_weights(const std::string& path, int64_t max_shard_bytes) {
     throw Error(ErrorCode::kInvalidArgument,
                 "export_weights() needs a path, and a max_shard_bytes of 0 or more");
   }
-  const std::optional<Error> failure = impl_->guarded([&] {
-    return export_session(impl_->loop().session(), impl_->run().model(), path, max_shard_bytes);
-  });
+  const std::optional<Error> failure = impl_->collective(
+      {"export_weights"}, [&] { return impl_->export_weights(path, max_shard_bytes); });
   if (failure) {
     throw Error(*failure);
   }
 }
 
-void Trainer::abort(const Error& error) { impl_->fail(error); }
+void Trainer::abort(const Error& error) {
+  const auto lock = impl_->lock_outside_callbacks("abort");
+  impl_->fail(error);
+}
 
 void Trainer::close() { impl_->close(); }
 

@@ -1,13 +1,15 @@
 // Trainer: Millrace's C++ interface. It profiles a model, plans its layout, and trains it.
 //
 //   millrace::Trainer trainer(millrace::load_config("run.toml"), std::move(model),
-//   std::move(data)); trainer.add_callback(millrace::print_progress()); trainer.fit();
+//   std::move(data)); trainer.add_observer(millrace::print_progress()); trainer.fit();
 //
-// Use one from one thread. Under torchrun, mpirun, Slurm or launch_processes() (api/launch.h) it
-// joins the other processes, which must make the same calls with the same arguments. Failures throw
-// millrace::Error. After a failure other than a rejected argument the trainer is closed.
+// Use one from one thread at a time. Under torchrun, mpirun, Slurm or launch_processes()
+// (api/launch.h) it joins the other processes, which must make the same calls with the same
+// arguments. Failures throw millrace::Error. A failed step, evaluation, prediction, save or
+// callback keeps the last good state and leaves the trainer open; see docs/library.md.
 #pragma once
 
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
@@ -55,6 +57,27 @@ struct TrainerOptions {
   StateDict optimizer_state{};
   // A file from `millrace profile`, used in place of profiling. Only process 0 reads it.
   std::string profile{};
+  // False: any failure closes the trainer, and stages need not agree before each update.
+  bool recover_from_errors = true;
+};
+
+struct TrainerPosition {
+  int64_t step = 0;   // updates done
+  int64_t epoch = 0;  // epochs finished
+  int64_t step_in_epoch = 0;
+};
+
+// What the caller keeps in a checkpoint, such as the state of its schedulers and generators.
+struct UserState {
+  std::string text{};  // UTF-8
+  StateDict tensors{};
+};
+
+struct StepGradients {
+  double loss = 0;
+  // By parameter, in process 0: of the mean loss, reduced and clipped. They may share memory with
+  // the workers, which the next passes overwrite.
+  StateDict gradients{};
 };
 
 class Trainer {
@@ -69,20 +92,49 @@ class Trainer {
   Trainer(Trainer&&) noexcept;
   Trainer& operator=(Trainer&&) noexcept;
 
+  // on_start, on_step, on_eval, on_checkpoint and on_done may call the trainer, except to train or
+  // close it. Process 0 makes such a call alone. The workers wait while on_step runs, if pauses().
+  // An exception from a callback stops the run as Ctrl-C does, and is then rethrown.
   void add_callback(const Callback& callback);
+  // The same, but it does not make the workers wait. For progress output and signals.
+  void add_observer(const Callback& callback);
+  // Called after each epoch and its evaluation, with the counts so far. It may call the trainer.
+  void add_epoch_callback(const std::function<void(int64_t epochs, int64_t steps)>& callback);
+  // Whether fit() should wait for on_step; add_callback() turns this on.
+  void set_pausing(bool pausing);
+  // Whether it will. It cannot without a flush, or with a parameter server, an asynchronous rule
+  // or dynamic load balancing. on_step then lags, and can neither read nor change the training
+  // state.
+  bool pauses();
+  // Early stopping, from a callback or any thread: the running fit() saves and returns normally.
+  void request_stop();
+
+  // From the next step on, and after a resume. The first replaces [train] lr, and the second,
+  // unless empty, the StepInput::groups of streams. lr_schedule still scales both.
+  void set_learning_rate(double lr);
+  void set_group_settings(const std::vector<OptimizerSettings>& groups);
+
+  // Replaces the optimizer; an empty function restores it. Process 0 calls `update` in each step,
+  // and passes its result to load_state(). It may call the trainer. Throws kUnsupported if the
+  // schedule, the rule or ZeRO must own the update.
+  void set_update(const std::function<StateDict(const StepGradients&)>& update);
 
   // Profiles and plans, once. The functions below do that first if it has not been done.
   Plan plan();
   // The simulated steps of that plan.
   Trace prediction();
   int64_t steps_done();  // including those before a resume
+  TrainerPosition position();
 
   // Trains to the last step of [train], evaluates, and writes the run folder. The result is
   // complete in process 0 only.
   DoneEvent fit();
-  // The same for `epochs` more epochs, on a trainer that was given an example; after a resume, up
-  // to that many. `test` may be null. Of several processes only process 0 reads its streams.
+  // The same for `epochs` more epochs, on a trainer that was given an example. The calls of a
+  // resumed run count from epoch 0 too, and skip what is done. Repeating a stopped call finishes
+  // it. `test` may be null. Of several processes only process 0 reads its streams.
   DoneEvent fit(BatchStream& train, BatchStream* test, int64_t epochs);
+  // The same until position().epoch is `last_epoch`.
+  DoneEvent fit_until(BatchStream& train, BatchStream* test, int64_t last_epoch);
 
   // One optimizer step on a global batch of any size; returns its mean loss. Needs a schedule with
   // a flush. To an exchange rule each call is a whole epoch.
@@ -90,6 +142,8 @@ class Trainer {
   double step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
   // The same step under rule bsp, with its gradients. The trainer's state does not change.
   TrialStep try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
+  // The forward and backward passes of a step, without its update. Limited as set_update() is.
+  StepGradients compute_gradients(const Batch& batch);
 
   // Loss and accuracy, counting every sample once. Throws kInterrupted after a stop request.
   EvalEvent evaluate();  // on the test set
@@ -106,6 +160,27 @@ class Trainer {
   StateDict state_dict();
   // A copy of the optimizer's state, such as "fc1.weight/m".
   StateDict optimizer_state();
+  // Copies of some parameters, buffers and optimizer state, by their names in checkpoints.
+  StateDict read_state(const std::vector<std::string>& names);
+  // Overwrites any of these with process 0's values. New parameters restart an exchange rule.
+  void load_state(const StateDict& values);
+  // The same tensors on the workers' own memory, to read and write between calls and in callbacks.
+  // Only in one process, on the CPU, with a flush and rule bsp, and without ZeRO. Tensor-parallel
+  // shards and the buffers of replicas are left out. Call it again after try_step() or
+  // replace_model().
+  StateDict aliases();
+
+  // Plans again, and continues at the same position with this model and its initial weights. For a
+  // trainer that was given an example. The number of workers stays.
+  void replace_model(const RunConfig& config, Model model, const Batch& example,
+                     const StateDict& optimizer_state = {});
+  // Gives a converted model its graphs for evaluation or prediction (docs/model-folder.md).
+  void set_graphs(const std::string& manifest, const StateDict& tensors);
+
+  // Process 0 calls these for every checkpoint, and `text` again after the callbacks of that step.
+  void set_user_state(std::function<std::string()> text, std::function<StateDict()> tensors = {});
+  // That of the resumed checkpoint: once, and before training.
+  UserState take_user_state();
 
   // Writes a checkpoint below `run_dir`, from which TrainerOptions::resume continues. Empty: the
   // trainer's own run folder.

@@ -79,6 +79,25 @@ CheckpointReader::CheckpointReader(const std::string& path)
   }
 }
 
+std::vector<NamedTensor> CheckpointReader::read_user_tensors() {
+  const auto expected = manifest_.identity.values.find(kUserChecksumKey);
+  if (expected == manifest_.identity.values.end()) {
+    return {};
+  }
+  SafetensorsFile& file = open(kUserTensorsFile);
+  std::vector<NamedTensor> tensors;
+  uint32_t checksum = 0;
+  for (const StoredTensor& stored : file.tensors()) {
+    const at::Tensor tensor = file.read(stored);
+    checksum += crc32_of(tensor.data_ptr(), tensor.nbytes());
+    tensors.push_back({stored.name, "", tensor});
+  }
+  if (std::to_string(checksum) != expected->second) {
+    throw damaged_checkpoint(file, "its checksum differs from the manifest's");
+  }
+  return tensors;
+}
+
 SafetensorsFile& CheckpointReader::open(const std::string& file) {
   return files_.try_emplace(file, (fs::path(path_) / file).string()).first->second;
 }

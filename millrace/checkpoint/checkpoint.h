@@ -15,7 +15,12 @@ namespace millrace {
 inline constexpr const char* kManifestFile = "manifest.json";
 inline constexpr const char* kTensorsFile = "tensors.safetensors";
 inline constexpr const char* kReplicaTensorsFile = "replicas.safetensors";
+inline constexpr const char* kUserTensorsFile = "user.safetensors";
 inline constexpr const char* kLatestFile = "latest";  // beside the checkpoints; names the newest
+
+// Keys of the manifest's identity: the text of the caller's state, and its tensors' checksum.
+inline constexpr const char* kUserTextKey = "run.user_text";
+inline constexpr const char* kUserChecksumKey = "run.user_crc32";
 
 // The checkpoint that a path means: a checkpoint itself, or the latest one of a `checkpoints`
 // folder or a run folder.
@@ -32,6 +37,8 @@ class CheckpointReader {
   const CheckpointManifest& manifest() const { return manifest_; }
   // A tensor of the manifest, also a replica's or by an alias. Verifies its checksum.
   at::Tensor read(const std::string& name);
+  // Those of the caller's state, if it saved any.
+  std::vector<NamedTensor> read_user_tensors();
 
  private:
   SafetensorsFile& open(const std::string& file);

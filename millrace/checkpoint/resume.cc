@@ -26,9 +26,28 @@ std::string form_of(const std::string& dtype, const std::vector<int64_t>& shape)
   return fmt::format("{} [{}]", dtype, fmt::join(shape, ", "));
 }
 
+// The configured state, but with momentum only if the checkpoint has it: a run's steps can bring
+// other settings than its configuration.
+OptimizerState saved_state(const CheckpointManifest& checkpoint, TrainConfig config) {
+  config.momentum.reset();
+  for (ParameterGroup& group : config.groups) {
+    group.settings.momentum.reset();
+    group.settings.nesterov.reset();
+  }
+  config.nesterov.reset();
+  OptimizerState state = optimizer_state(config);
+  for (const std::string& name : state.omitted) {
+    if (std::ranges::any_of(checkpoint.tensors, [&](const TensorEntry& entry) {
+          return entry.name.ends_with("/" + name);
+        })) {
+      state.buffers.push_back(name);
+    }
+  }
+  return state;
+}
+
 // What a checkpoint of this model holds.
-Forms expected_tensors(const Model& model, const TrainConfig& config) {
-  const OptimizerState state = optimizer_state(config);
+Forms expected_tensors(const Model& model, const TrainConfig& config, const OptimizerState& state) {
   Forms forms;
   for (const auto& layer : model.layers) {
     for (const ParameterSpec& parameter : layer->parameters()) {
@@ -160,7 +179,8 @@ std::string describe(const std::vector<IdentityDifference>& differences) {
 void check_tensors(const CheckpointManifest& checkpoint, const Model& model,
                    const TrainConfig& config, const std::string& path) {
   Differences differences;
-  differences.compare_tensors(checkpoint, expected_tensors(model, config));
+  differences.compare_tensors(checkpoint,
+                              expected_tensors(model, config, saved_state(checkpoint, config)));
   differences.refuse_any(path);
 }
 
@@ -201,7 +221,17 @@ std::vector<IdentityDifference> check_resume(const CheckpointManifest& checkpoin
       differences.compare(key, before, after);
     }
   }
-  differences.compare_tensors(checkpoint, expected_tensors(model, config));
+  // With a data set, the configuration must not switch momentum on or off.
+  const bool strict =
+      num_samples && (checkpoint.identity.values.empty() ||
+                      std::ranges::any_of(changes, [](const IdentityDifference& change) {
+                        return change.key == "train.momentum" || change.key == "train.centered" ||
+                               change.key.starts_with("train.groups");
+                      }));
+  differences.compare_tensors(
+      checkpoint,
+      expected_tensors(model, config,
+                       strict ? optimizer_state(config) : saved_state(checkpoint, config)));
   differences.refuse_any(path);
   if (!num_samples) {
     return changes;

@@ -163,6 +163,27 @@ void CheckpointWriter::write(const at::Tensor& tensor) {
   ++written_;
 }
 
+void CheckpointWriter::write_user_tensors(const std::map<std::string, at::Tensor>& tensors) {
+  if (tensors.empty()) {
+    return;
+  }
+  std::vector<TensorEntry> entries;
+  for (const auto& [name, tensor] : tensors) {
+    entries.push_back(entry_of({name, "", tensor}));
+  }
+  make_directories(aside_);
+  FileWriter file(aside_ / kUserTensorsFile);
+  file.append(safetensors_header(entries));
+  uint32_t checksum = 0;
+  for (const auto& [name, tensor] : tensors) {
+    const at::Tensor dense = tensor.cpu().contiguous();
+    checksum += crc32_of(dense.data_ptr(), dense.nbytes());
+    file.append({static_cast<const char*>(dense.data_ptr()), dense.nbytes()});
+  }
+  file.finish();
+  manifest_.identity.values[kUserChecksumKey] = std::to_string(checksum);
+}
+
 std::string CheckpointWriter::commit(bool finite) {
   MILLRACE_CHECK(written_ == manifest_.tensors.size() + manifest_.replica_tensors.size());
   if (!file_) {
@@ -180,10 +201,10 @@ std::string CheckpointWriter::commit(bool finite) {
   return dir_ / name_;
 }
 
-void replace_stream_state(const std::string& path, const std::string& state) {
+void edit_manifest(const std::string& path, const std::function<void(CheckpointManifest&)>& edit) {
   const fs::path file = fs::path(path) / kManifestFile;
   CheckpointManifest manifest = manifest_from(read_document(file));
-  manifest.stream_state = state;
+  edit(manifest);
   write_file_atomically(file, to_json(to_value(manifest)) + "\n");
 }
 

@@ -5,6 +5,8 @@
 #include <ATen/core/Tensor.h>
 
 #include <filesystem>
+#include <functional>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -25,6 +27,8 @@ class CheckpointWriter {
 
   // The next of the manifest's `tensors`, and after those the next of its `replica_tensors`.
   void write(const at::Tensor& tensor);
+  // The tensors of the caller's state, at most once.
+  void write_user_tensors(const std::map<std::string, at::Tensor>& tensors);
 
   // Makes it `dir`/step-NNNNNNNN, points `dir`/latest at it, and returns its path. Then `dir` holds
   // the `keep` checkpoints that were written last (0: all), and the last finite one.
@@ -42,7 +46,7 @@ class CheckpointWriter {
   std::size_t written_ = 0;
 };
 
-// Replaces the stream_state in the manifest of the checkpoint at `path`, atomically.
-void replace_stream_state(const std::string& path, const std::string& state);
+// Changes the manifest of the checkpoint at `path`, atomically.
+void edit_manifest(const std::string& path, const std::function<void(CheckpointManifest&)>& edit);
 
 }  // namespace millrace

@@ -105,8 +105,36 @@ at::Tensor Optimizer::add_state_if(const char* name, const char* key, Condition 
   if (needed(defaults_) || std::ranges::any_of(groups_, group_needs)) {
     return add_state(name);
   }
-  omitted_.push_back({name, key, needed});
-  return {};
+  omitted_.push_back({name, key, needed, layout_.store.empty(0)});
+  return omitted_.back().tensor;
+}
+
+std::vector<std::string> Optimizer::omitted_state() const {
+  std::vector<std::string> names;
+  for (const OmittedState& state : omitted_) {
+    names.emplace_back(state.name);
+  }
+  return names;
+}
+
+void Optimizer::keep_state(const std::string& name) {
+  const auto found = std::ranges::find(omitted_, name, &OmittedState::name);
+  if (found != omitted_.end()) {
+    found->tensor.set_data(layout_.store.zeros(layout_.elements));  // the subclass's handle follows
+    state_.push_back({name, found->tensor});
+    omitted_.erase(found);
+  }
+}
+
+void Optimizer::keep_state_for(const std::vector<OptimizerSettings>& groups) {
+  for (const OmittedState& state : std::vector(omitted_)) {
+    if (std::ranges::any_of(groups, [&](const OptimizerSettings& group) {
+          return state.needed(overridden(defaults_, group));
+        })) {
+      keep_state(state.name);
+    }
+  }
+  settings_for({.groups = &groups});
 }
 
 std::vector<Hyperparameters> Optimizer::settings_for(const UpdateFactors& factors) const {
@@ -269,6 +297,7 @@ OptimizerState optimizer_state(const TrainConfig& config) {
     state.buffers.push_back(buffer.name);
   }
   state.counts_updates = probe->updates().defined();
+  state.omitted = probe->omitted_state();
   return state;
 }
 

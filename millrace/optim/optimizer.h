@@ -82,9 +82,9 @@ struct ParameterUpdate {
   double age;  // the parameter's updates including this one; 0 unless the optimizer counts them
   Hyperparameters settings;
 
-  // The parameter's part of a state buffer; null if the buffer is undefined.
+  // The parameter's part of a state buffer; null if the optimizer does not keep it.
   T* part_of(const at::Tensor& state) const {
-    return state.defined() ? state.data_ptr<T>() + offset : nullptr;
+    return state.numel() > 0 ? state.data_ptr<T>() + offset : nullptr;
   }
 };
 
@@ -124,7 +124,7 @@ class Optimizer {
   // `current` itself.
   // Padding is zero and stays so. A group's learning rate is factors.lr x its lr / TrainConfig::lr.
   // Throws Error(kInvalidArgument), and changes nothing, if `factors.groups` has the wrong size, is
-  // out of range or needs a state buffer that the configuration did not.
+  // out of range or needs a state buffer that the optimizer does not keep.
   void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
               const UpdateFactors& factors);
   // The same for the optimizer of a ZeRO shard. A buffer that is larger than the layout is the
@@ -142,6 +142,13 @@ class Optimizer {
   // Flat like the weights; they share memory with the optimizer.
   const std::vector<OptimizerBuffer>& state() const { return state_; }
 
+  // The buffers that only other settings need, such as "velocity" without momentum.
+  std::vector<std::string> omitted_state() const;
+  // Appends one of these to state(), filled with zeros. Other names are ignored.
+  void keep_state(const std::string& name);
+  // The same for all that UpdateFactors::groups needs. Throws as update() does for bad settings.
+  void keep_state_for(const std::vector<OptimizerSettings>& groups);
+
   // How many updates each parameter has had, float64, [number of parameters], for optimizers whose
   // update depends on it; else undefined. On the host. Shares memory.
   const at::Tensor& updates() const { return updates_; }
@@ -153,8 +160,8 @@ class Optimizer {
   Optimizer(const TrainConfig& config, FlatLayout layout);
   at::Tensor add_state(const char* name);
   // Adds the buffer if [train] or any group needs it, so all stages keep the same buffers.
-  // Otherwise returns an undefined tensor. `key` is the setting that `needed` tests, for error
-  // messages.
+  // Otherwise the tensor is empty until keep_state(). `key` is the setting that `needed` tests, for
+  // error messages.
   at::Tensor add_state_if(const char* name, const char* key, Condition needed);
   void count_updates();
   // The marked parameters are updated by delta_of_matrix() alone.
@@ -165,6 +172,7 @@ class Optimizer {
     const char* name;
     const char* key;
     Condition needed;
+    at::Tensor tensor;
   };
 
   // A rank's threads call these at the same time, on different elements.
@@ -223,6 +231,7 @@ std::unique_ptr<Optimizer> make_optimizer(const TrainConfig& config, FlatLayout 
 struct OptimizerState {
   std::vector<std::string> buffers;
   bool counts_updates = false;
+  std::vector<std::string> omitted{};  // buffers that it adds when a step's settings need them
 };
 OptimizerState optimizer_state(const TrainConfig& config);
 

@@ -34,6 +34,11 @@ void StepBoard::report_norm(int64_t step, double gradient_norm) {
   }
 }
 
+void StepBoard::report_no_targets(int64_t step) {
+  const std::lock_guard<std::mutex> lock(mutex_);
+  pending_[step].has_targets = false;
+}
+
 void StepBoard::wait_for_reader() {
   constexpr std::chrono::milliseconds kLongestWait{50};
   std::unique_lock<std::mutex> lock(mutex_);
@@ -46,13 +51,15 @@ std::optional<StepSums> StepBoard::next(double timeout_s) {
     const auto it = pending_.find(next_step_);
     return it != pending_.end() && complete(next_step_, it->second);
   };
-  changed_.wait_for(lock, std::chrono::duration<double>(timeout_s),
-                    [&] { return ready() || closed_; });
+  if (timeout_s > 0) {
+    changed_.wait_for(lock, std::chrono::duration<double>(timeout_s),
+                      [&] { return ready() || closed_; });
+  }
   if (!ready()) {
     return std::nullopt;
   }
   const auto it = pending_.find(next_step_);
-  StepSums result{next_step_, {}, it->second.gradient_norm};
+  StepSums result{next_step_, {}, it->second.gradient_norm, it->second.has_targets};
   for (const LossSums& sums : it->second.by_reporter) {
     result.sums += sums;
   }

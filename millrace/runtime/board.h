@@ -19,6 +19,7 @@ struct StepSums {
   int64_t step = 0;
   LossSums sums;
   std::optional<double> gradient_norm;  // where the ranks compute it
+  bool has_targets = true;
 };
 
 // Where ranks report to: the board itself, or the way to one in another process. Thread-safe.
@@ -28,6 +29,8 @@ class StepReporter {
   // Sums of one microbatch or more of a step, by a replica of the last stage.
   virtual void report(int64_t step, int reporter, const LossSums& sums) = 0;
   virtual void report_norm(int64_t step, double gradient_norm) = 0;  // by one rank, once a step
+  // Before report(): the loss is NaN only because all of the step's targets are ignored.
+  virtual void report_no_targets(int64_t /*step*/) {}
   // Called by a rank before each step. Slows it down while many complete steps are unread, so that
   // they do not pile up behind a slow callback. Waits briefly, so no peer's timeout expires.
   virtual void wait_for_reader() {}
@@ -48,6 +51,7 @@ class StepBoard final : public StepReporter {
   // depend on timing.
   void report(int64_t step, int reporter, const LossSums& sums) override;
   void report_norm(int64_t step, double gradient_norm) override;
+  void report_no_targets(int64_t step) override;
   void wait_for_reader() override;
 
   // The next complete step in order, waiting at most `timeout_s`; nothing on timeout or after
@@ -65,6 +69,7 @@ class StepBoard final : public StepReporter {
     std::vector<LossSums> by_reporter;
     int64_t samples = 0;
     std::optional<double> gradient_norm;
+    bool has_targets = true;
   };
   bool complete(int64_t step, const Pending& pending) const {
     return pending.samples == step_samples_(step) && (!norms_ || pending.gradient_norm);

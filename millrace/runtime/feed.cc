@@ -9,14 +9,57 @@
 #include "millrace/base/error.h"
 
 namespace millrace {
+namespace {
+
+int64_t num_filled_parts(int64_t samples, int64_t parts, int64_t least_samples) {
+  return std::clamp<int64_t>(samples / least_samples, 1, parts);
+}
+
+}  // namespace
+
+int64_t least_microbatch(const Model& model) {
+  if (!model.mixes_samples()) {
+    return 1;
+  }
+  if (model.converted != nullptr) {
+    return 2;  // its graphs have no shapes
+  }
+  const std::vector<TensorSpecs> outputs = layer_outputs(model);
+  for (int index = 0; index < std::ssize(model.layers); ++index) {
+    if (model.layers[static_cast<std::size_t>(index)]->mixes_samples()) {
+      const TensorSpec input = layer_inputs(model, outputs, index).front();
+      if (input.dynamic || input.sample_shape.empty() ||
+          input.sample_elements() == input.sample_shape.front()) {
+        return 2;
+      }
+    }
+  }
+  return 1;
+}
+
+std::vector<int64_t> microbatch_sizes(const Model& model, int64_t samples, int64_t parts) {
+  std::vector<int64_t> sizes =
+      split_evenly(samples, num_filled_parts(samples, parts, least_microbatch(model)));
+  sizes.resize(static_cast<std::size_t>(parts));
+  return sizes;
+}
+
+void Feed::set_parts(int64_t parts, const Model& model) {
+  parts_ = parts;
+  least_samples_ = parts > 1 ? least_microbatch(model) : 1;
+}
 
 Feed::Part Feed::find(int64_t microbatch) const {
   const int64_t step = microbatch / parts_;
   const int64_t part = microbatch % parts_;
   const int64_t samples = step_samples(step);
-  // The first `samples % parts_` parts hold one sample more (split_evenly, without the vector).
-  const int64_t base = samples / parts_;
-  const int64_t larger = samples % parts_;
+  const int64_t filled = num_filled_parts(samples, parts_, least_samples_);
+  if (part >= filled) {
+    return {step, samples, 0};
+  }
+  // The first `samples % filled` parts hold one sample more (split_evenly, without the vector).
+  const int64_t base = samples / filled;
+  const int64_t larger = samples % filled;
   return {step, part * base + std::min(part, larger), base + (part < larger ? 1 : 0)};
 }
 
@@ -42,6 +85,9 @@ DatasetFeed::DatasetFeed(const Dataset& dataset, std::shared_ptr<const std::vect
       dtype_(dtype),
       model_(model) {
   MILLRACE_CHECK(batch >= 1 && parts >= 1 && first_step >= 0);
+  if (model != nullptr) {
+    set_parts(parts, *model);
+  }
 }
 
 int64_t DatasetFeed::num_steps() const {

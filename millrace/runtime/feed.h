@@ -1,7 +1,7 @@
 // Feed: the samples of a segment's steps, cut the same way for any layout.
 //
 // A step has as many parts as microbatches: microbatch m of a feed of p parts is part m mod p of
-// step m / p. By default its samples are split evenly, larger parts first. Shared by all ranks of a
+// step m / p. By default their sizes are microbatch_sizes(). Shared by all ranks of a
 // process; const methods are thread-safe.
 #pragma once
 
@@ -17,6 +17,12 @@
 #include "millrace/model/model.h"
 
 namespace millrace {
+
+// 2 if one sample may give a batch norm layer a single value per channel; otherwise 1.
+int64_t least_microbatch(const Model& model);
+// An even split, larger parts first. The last parts stay empty where that is needed to give the
+// others least_microbatch() samples.
+std::vector<int64_t> microbatch_sizes(const Model& model, int64_t samples, int64_t parts);
 
 class Feed {
  public:
@@ -34,7 +40,7 @@ class Feed {
   // A stage of a rank will ask for no step before `step` any more.
   virtual void release(int /*rank*/, int /*stage*/, int64_t /*step*/) const {}
 
-  // Samples of one part; 0 when the step has fewer samples than parts.
+  // Samples of one part; may be 0 in a short step.
   virtual int64_t part_samples(int64_t microbatch) const { return find(microbatch).size; }
   // Place of the part's first sample in the minibatch of its step: what keys random draws.
   virtual int64_t first_place(int64_t microbatch) const { return find(microbatch).first; }
@@ -51,10 +57,11 @@ class Feed {
     int64_t size;
   };
   Part find(int64_t microbatch) const;
-  void set_parts(int64_t parts) { parts_ = parts; }
+  void set_parts(int64_t parts, const Model& model);
 
  private:
   int64_t parts_;
+  int64_t least_samples_ = 1;
 };
 
 // Samples by index, in one global order.

@@ -80,23 +80,7 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
         ShardedState::Whole{stage, versions, gradient, gradient_views}, setup.unit_bytes,
         worker.seed);
   } else if (setup.replicas.size() > 1) {
-    ExchangeSetup own{.rule = worker.rule,
-                      .rule_options = worker.rule_options,
-                      .seed = worker.seed,
-                      .stage = setup.stage,
-                      .replicas = setup.replicas,
-                      .nodes = {},
-                      .dtype = stage.store().dtype(),
-                      .elements = stage.flat_elements(),
-                      .work = worker.device ? worker.device->rule_work(setup.stage) : RuleWork()};
-    own.buckets = worker.buckets;
-    own.device = stage.store().device();
-    own.matrices = weight_matrices(stage);
-    for (const int rank : setup.replicas) {
-      own.nodes.push_back(
-          worker.node_of_rank.empty() ? 0 : worker.node_of_rank.at(static_cast<std::size_t>(rank)));
-    }
-    exchange = std::make_unique<Exchange>(own, communicator);
+    start_exchange(worker, setup, communicator);
   }
   const bool shares = exchange != nullptr && shares_update(worker, setup);
   FlatLayout layout = sharded != nullptr ? sharded->layout().packed() : flat_layout(stage);
@@ -106,6 +90,27 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
     shared_update = std::make_unique<SharedUpdate>(communicator.group(setup.replicas, setup.stage),
                                                    gradient, *optimizer);
   }
+}
+
+void HeldStage::start_exchange(const WorkerSetup& worker, const StageSetup& setup,
+                               Communicator& communicator) {
+  ExchangeSetup own{.rule = worker.rule,
+                    .rule_options = worker.rule_options,
+                    .seed = worker.seed,
+                    .stage = setup.stage,
+                    .replicas = setup.replicas,
+                    .nodes = {},
+                    .dtype = stage.store().dtype(),
+                    .elements = stage.flat_elements(),
+                    .work = worker.device ? worker.device->rule_work(setup.stage) : RuleWork()};
+  own.buckets = worker.buckets;
+  own.device = stage.store().device();
+  own.matrices = weight_matrices(stage);
+  for (const int rank : setup.replicas) {
+    own.nodes.push_back(
+        worker.node_of_rank.empty() ? 0 : worker.node_of_rank.at(static_cast<std::size_t>(rank)));
+  }
+  exchange = std::make_unique<Exchange>(own, communicator);
 }
 
 MemoryUse HeldStage::memory() const {

@@ -46,6 +46,10 @@ struct HeldStage {
   // Collective over the stage's replicas when there are several, and over a replica's parts.
   HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communicator& communicator);
 
+  // Makes `exchange`. Collective over the replicas.
+  void start_exchange(const WorkerSetup& worker, const StageSetup& setup,
+                      Communicator& communicator);
+
   // The ranges of the flat buffer that this rank updates, and the gradient sums of a part of one.
   std::vector<ShardRange> updated_ranges() const;
   at::Tensor reduced_gradient(ShardRange range) const;
@@ -66,6 +70,7 @@ struct HeldStage {
   std::unique_ptr<Optimizer> optimizer;
   at::Tensor gradient;  // flat sums; undefined under zero-2 and zero-3
   WeightViews gradient_views;
+  bool keeps_gradient = false;  // the last segment left its mean gradient there
   Tensors buffers;             // in buffer_slots() order: no versions, updated in order of forwards
   Tensors accumulators;        // of train.batch_norm = "deferred"; else empty
   int64_t buffer_samples = 0;  // that went through training forwards since average_buffers()

@@ -1,6 +1,9 @@
 #include "millrace/runtime/neighbours.h"
 
+#include <ATen/ops/zeros.h>
+
 #include <algorithm>
+#include <array>
 #include <utility>
 
 #include "millrace/base/clock.h"
@@ -10,6 +13,16 @@
 
 namespace millrace {
 namespace {
+
+// An int16 tensor of this shape stands for a failure.
+constexpr std::array<int64_t, 6> kFailureShape = {1, 1, 1, 1, 1, 13};
+
+MessageTag first_tag_of(const Action& send) {
+  return {.kind = static_cast<uint8_t>(send.kind),
+          .stage = send.stage,
+          .microbatch = send.first,
+          .to_stage = send.peer_stage};
+}
 
 Fingerprint border_fingerprint(const TensorSpec& spec, int64_t samples) {
   Fingerprint fingerprint;
@@ -81,10 +94,7 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
   const int other = action.peer_stage;
   const bool forward = action.kind == ActionKind::kSendForward;
   Transfer total;
-  MessageTag tag{.kind = static_cast<uint8_t>(action.kind),
-                 .stage = action.stage,
-                 .microbatch = action.first,
-                 .to_stage = other};
+  MessageTag tag = first_tag_of(action);
   for (const int index : forward ? borders_.to(other) : borders_.from(other)) {
     at::Tensor& tensor = tensors[static_cast<std::size_t>(index)];
     const bool kept = forward && borders_.last_user(index) != other;
@@ -102,8 +112,18 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
   }
 }
 
-at::Tensor Neighbours::receive_one(const Action& action, const Border& border, bool is_gradient,
-                                   int64_t samples, int32_t index, Transfer& total) {
+void Neighbours::send_failure(const Action& action) {
+  const std::vector<int>& borders = action.kind == ActionKind::kSendForward
+                                        ? borders_.to(action.peer_stage)
+                                        : borders_.from(action.peer_stage);
+  for (MessageTag tag = first_tag_of(action); tag.tensor < std::ssize(borders); ++tag.tensor) {
+    communicator_.send(action.peer, tag, at::zeros(kFailureShape, at::kShort));
+  }
+}
+
+std::optional<at::Tensor> Neighbours::receive_one(const Action& action, const Border& border,
+                                                  bool is_gradient, int64_t samples, int32_t index,
+                                                  Transfer& total) {
   const bool comes = !is_gradient || border.needs_gradient;
   const Fingerprint expected = border_fingerprint(border.spec, comes ? samples : 0);
   const ActionKind sent = is_gradient ? ActionKind::kSendBackward : ActionKind::kSendForward;
@@ -118,9 +138,16 @@ at::Tensor Neighbours::receive_one(const Action& action, const Border& border, b
   const bool known = expected.dtype == Fingerprint::kNoTensor ||
                      (codec == nullptr && !border.spec.dynamic &&
                       expected.num_dimensions <= expected.sizes.size());
-  at::Tensor tensor =
-      communicator_.receive(action.peer, tag, known ? &expected : nullptr, &transfer);
+  at::Tensor tensor = communicator_.receive(action.peer, tag, nullptr, &transfer);
   total += transfer;
+  if (tensor.defined() && tensor.scalar_type() == at::kShort &&
+      tensor.sizes().equals(kFailureShape)) {
+    return std::nullopt;
+  }
+  if (known && fingerprint_of(tensor) != expected) {
+    internal::throw_unlike_message(communicator_.rank(), {action.peer, tag}, expected,
+                                   fingerprint_of(tensor));
+  }
   if (codec != nullptr && tensor.defined()) {
     tensor = decode_boundary(*codec, border.spec, samples, tensor);
   }
@@ -130,34 +157,41 @@ at::Tensor Neighbours::receive_one(const Action& action, const Border& border, b
   return tensor;
 }
 
-void Neighbours::receive_inputs(const Action& action, int64_t samples, Tensors& inputs) {
+bool Neighbours::receive_inputs(const Action& action, int64_t samples, Tensors& inputs) {
   const double start_s = monotonic_s();
   Transfer total;
   int32_t number = 0;
+  bool succeeded = true;
   for (const int index : borders_.from(action.peer_stage)) {
     const auto i = static_cast<std::size_t>(index);
-    inputs[i] = receive_one(action, stage_.inputs()[i], false, samples, number++, total);
+    const auto input = receive_one(action, stage_.inputs()[i], false, samples, number++, total);
+    succeeded = input.has_value();
+    inputs[i] = input.value_or(at::Tensor());
   }
   if (recorder_ != nullptr) {
     recorder_->add(action, start_s, monotonic_s(), total.wait_s, total.bytes);
   }
+  return succeeded;
 }
 
-void Neighbours::receive_gradients(const Action& action, int64_t samples,
+bool Neighbours::receive_gradients(const Action& action, int64_t samples,
                                    std::vector<BorderGradient>& gradients) {
   const double start_s = monotonic_s();
   Transfer total;
   int32_t number = 0;
+  bool succeeded = true;
   for (const int index : borders_.to(action.peer_stage)) {
     const Border& border = stage_.outputs()[static_cast<std::size_t>(index)];
-    at::Tensor gradient = receive_one(action, border, true, samples, number++, total);
-    if (gradient.defined()) {
-      gradients.push_back({index, action.peer_stage, std::move(gradient)});
+    auto gradient = receive_one(action, border, true, samples, number++, total);
+    succeeded = gradient.has_value();
+    if (gradient && gradient->defined()) {
+      gradients.push_back({index, action.peer_stage, *std::move(gradient)});
     }
   }
   if (recorder_ != nullptr) {
     recorder_->add(action, start_s, monotonic_s(), total.wait_s, total.bytes);
   }
+  return succeeded;
 }
 
 }  // namespace millrace

@@ -6,6 +6,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <vector>
 
 #include "millrace/collective/boundary_codec.h"
@@ -52,19 +53,23 @@ class Neighbours {
   // SEND_F: takes outputs of the stage, by its outputs(). SEND_B: input gradients, by its inputs().
   // A tensor that no later send needs is moved out.
   void send(const Action& action, Tensors& tensors);
+  // In place of send() for a microbatch that has failed. The matching receive returns false.
+  void send_failure(const Action& action);
 
   // RECV_F: fills in inputs of the stage. What must arrive is known from the borders: a part of no
   // `samples` is an undefined tensor.
-  void receive_inputs(const Action& action, int64_t samples, Tensors& inputs);
+  bool receive_inputs(const Action& action, int64_t samples, Tensors& inputs);
   // RECV_B: appends gradients of outputs; none is undefined.
-  void receive_gradients(const Action& action, int64_t samples,
+  bool receive_gradients(const Action& action, int64_t samples,
                          std::vector<BorderGradient>& gradients);
 
  private:
   // Null if that tensor and its gradient travel uncompressed.
   const Codec* codec_of(const Action& action, const Border& border) const;
-  at::Tensor receive_one(const Action& action, const Border& border, bool is_gradient,
-                         int64_t samples, int32_t index, Transfer& total);
+  // Nothing after send_failure().
+  std::optional<at::Tensor> receive_one(const Action& action, const Border& border,
+                                        bool is_gradient, int64_t samples, int32_t index,
+                                        Transfer& total);
 
   const Stage& stage_;
   const StageBorders& borders_;

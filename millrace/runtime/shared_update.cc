@@ -33,13 +33,19 @@ SharedUpdate::SharedUpdate(std::unique_ptr<Group> group, const at::Tensor& gradi
       member_(static_cast<std::size_t>(group_->member())),
       optimizer_(optimizer) {
   Transfer ignored;
-  for (const OptimizerBuffer& buffer : optimizer.state()) {
+  gradients_ = group_->all_gather_views(gradient, ignored);
+  share_state();
+}
+
+void SharedUpdate::share_state() {
+  Transfer ignored;
+  while (num_shared_ < optimizer_.state().size()) {
+    const OptimizerBuffer& buffer = optimizer_.state()[num_shared_++];
     const at::Tensor first = group_->all_gather_views(buffer.tensor, ignored).front();
     if (member_ != 0) {
       buffer.tensor.set_(first);  // the optimizer's other handles follow
     }
   }
-  gradients_ = group_->all_gather_views(gradient, ignored);
 }
 
 ShardRange SharedUpdate::own_share() const {

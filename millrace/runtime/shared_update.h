@@ -31,6 +31,9 @@ class SharedUpdate {
   // Replaces the state of `optimizer`, which must outlive this object, by the first replica's.
   SharedUpdate(std::unique_ptr<Group> group, const at::Tensor& gradient, Optimizer& optimizer);
 
+  // The same for the buffers that the optimizers have added since.
+  void share_state();
+
   int64_t num_replicas() const { return std::ssize(gradients_); }
 
   // A REDUCE is one of these two. Both report the bytes of an all-reduce.
@@ -51,6 +54,7 @@ class SharedUpdate {
   std::unique_ptr<Group> group_;
   const std::size_t member_;
   Optimizer& optimizer_;
+  std::size_t num_shared_ = 0;         // of its buffers
   std::vector<at::Tensor> gradients_;  // by member
 };
 

@@ -53,7 +53,7 @@ void StreamFeed::advance(int64_t count) {
 
 void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead) {
   const std::lock_guard lock(mutex_);
-  set_parts(parts);
+  set_parts(parts, model_);
   num_readers_ = num_readers;
   steps_ahead_ = steps_ahead;
   released_.clear();
@@ -63,10 +63,13 @@ void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t s
 
 void StreamFeed::serve(double timeout_s) {
   std::unique_lock lock(mutex_);
-  const bool woken = wanted_.wait_for(lock, std::chrono::duration<double>(timeout_s), [this] {
-    return segment_ended_ || (!ended_ && num_arrived() <= furthest_ + steps_ahead_);
-  });
-  if (!woken || segment_ended_) {
+  const auto wanted = [this] { return !ended_ && num_arrived() <= furthest_ + steps_ahead_; };
+  if (timeout_s > 0) {
+    wanted_.wait_for(lock, std::chrono::duration<double>(timeout_s),
+                     [&] { return segment_ended_ || woken_ || wanted(); });
+  }
+  woken_ = false;
+  if (segment_ended_ || !wanted()) {
     return;
   }
   lock.unlock();
@@ -99,6 +102,12 @@ int64_t StreamFeed::num_loaded() const {
 void StreamFeed::end_segment() const {
   const std::lock_guard lock(mutex_);
   segment_ended_ = true;
+  wanted_.notify_all();
+}
+
+void StreamFeed::wake() const {
+  const std::lock_guard lock(mutex_);
+  woken_ = true;
   wanted_.notify_all();
 }
 

@@ -41,6 +41,8 @@ class StreamFeed final : public Feed {
   int64_t num_loaded() const;
   // Ends the wait in serve(). From any thread.
   void end_segment() const;
+  // The same for one call of serve() only.
+  void wake() const;
   // As step_samples(), but it returns nothing where that would wait. From any thread.
   std::optional<int64_t> poll_samples(int64_t step) const;
 
@@ -74,6 +76,7 @@ class StreamFeed final : public Feed {
   mutable std::map<std::pair<int, int>, int64_t> released_;  // by rank and stage
   mutable int64_t furthest_ = 0;                             // step that a rank has asked for
   mutable bool segment_ended_ = false;
+  mutable bool woken_ = false;
 };
 
 }  // namespace millrace

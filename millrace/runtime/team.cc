@@ -1,37 +1,14 @@
 #include "millrace/runtime/team.h"
 
-#include <c10/util/Exception.h>
-
 #include <mutex>
-#include <new>
 #include <optional>
 #include <utility>
 
 #include "millrace/base/cores.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/runtime/failure.h"
 
 namespace millrace {
-namespace {
-
-Error as_error(const std::exception_ptr& exception, int rank) {
-  try {
-    std::rethrow_exception(exception);
-  } catch (const Error& error) {
-    Error copy = error;
-    return copy.rank() ? copy : copy.at_rank(rank);
-  } catch (const std::bad_alloc&) {
-    return Error(ErrorCode::kOutOfMemory, "out of memory; use a smaller batch or more microbatches")
-        .at_rank(rank);
-  } catch (const c10::OutOfMemoryError& device) {
-    return Error(ErrorCode::kOutOfMemory,
-                 device.msg() + "; use more stages, ZeRO, or more microbatches")
-        .at_rank(rank);
-  } catch (const std::exception& other) {
-    return Error(ErrorCode::kInternal, other.what()).at_rank(rank);
-  }
-}
-
-}  // namespace
 
 void Team::set_threads(int threads, std::map<int, std::vector<int>> cpus_of_ranks) {
   intra_op_threads_ = threads;
@@ -50,7 +27,8 @@ void Team::run(const std::vector<int>& ranks, const std::function<void(const Err
       set_intra_op_threads(intra_op_threads_);
       work(rank);
     } catch (...) {
-      const Error error = as_error(std::current_exception(), rank);
+      Error error = error_of(std::current_exception());
+      error.at_rank(error.rank().value_or(rank));
       {
         const std::lock_guard<std::mutex> lock(mutex);
         // What a rank was told of another's failure gives way to the failure itself.

@@ -23,8 +23,14 @@ std::vector<int> numbers_of(const std::vector<StageSetup>& stages) {
 }  // namespace
 
 StepSettings step_settings(const TrainSegment& segment, int64_t step, double base_lr) {
-  StepSettings settings{segment.lr->at(segment.first_step + step), segment.feed->groups(step)};
+  const StepOverrides overrides =
+      segment.pause != nullptr ? segment.pause->overrides(step) : segment.overrides;
+  StepSettings settings{segment.lr->at(segment.first_step + step),
+                        overrides.groups.empty() ? segment.feed->groups(step) : overrides.groups};
   const double scale = settings.lr / base_lr;
+  if (overrides.lr) {
+    settings.lr = *overrides.lr * scale;
+  }
   for (OptimizerSettings& group : settings.groups) {
     if (group.lr) {
       *group.lr *= scale;
@@ -57,7 +63,7 @@ Worker::Worker(const WorkerSetup& setup, Communicator& communicator)
   for (const StageSetup& stage : setup_.stages) {
     stages_.push_back(std::make_unique<HeldStage>(setup_, stage, communicator));
   }
-  if (needs_gradient_norm(setup.train) && setup.used_ranks.size() > 1) {
+  if ((needs_gradient_norm(setup.train) || setup.recovers) && setup.used_ranks.size() > 1) {
     norm_group_ = communicator.group(setup.used_ranks);
   }
 }
@@ -81,6 +87,9 @@ int64_t Worker::train(const TrainSegment& segment) {
   const int rank = communicator_->rank();
   const LoweredSchedule& lowered = segment.schedule->lowered;
   for (const std::unique_ptr<HeldStage>& held : stages_) {
+    if (std::exchange(held->keeps_gradient, segment.keeps_gradients)) {
+      held->gradient.zero_();
+    }
     held->versions.start(lowered.ranks.at(static_cast<std::size_t>(rank)), held->index,
                          segment.schedule->steady.versions[static_cast<std::size_t>(held->index)],
                          aggregated_versions(lowered.policy, lowered.num_stages, held->index));
@@ -95,14 +104,26 @@ int64_t Worker::train(const TrainSegment& segment) {
   const int64_t steps = interpret(*segment.schedule, rank, most_steps, handler);
   handler.finish();
   note_memory();
-  return steps;
+  return handler.rejected_step() ? steps - 1 : steps;
 }
 
 LossSums Worker::evaluate(const LoweredSchedule& lowered, const Feed& feed, const Model& model,
-                          std::vector<Tensors>* outputs) {
-  Evaluation handler(*this, lowered, feed, model, outputs);
+                          std::vector<Tensors>* outputs, FailureLog* failures) {
+  Evaluation handler(*this, lowered, feed, model, outputs, failures);
   interpret(lowered, communicator_->rank(), 1, handler);
   return handler.finish();
+}
+
+void Worker::restart_rules() {
+  for (std::size_t i = 0; i < stages_.size(); ++i) {
+    HeldStage& held = *stages_[i];
+    if (const at::Tensor consensus = held.settled(); consensus.defined()) {
+      held.versions.newest().copy_(consensus);
+    }
+    if (held.exchange != nullptr) {
+      held.start_exchange(setup_, setup_.stages[i], *communicator_);
+    }
+  }
 }
 
 void Worker::finish(const Action& action, int64_t step, int64_t samples, double start_s) const {

@@ -20,10 +20,12 @@
 #include "millrace/runtime/board.h"
 #include "millrace/runtime/dealer.h"
 #include "millrace/runtime/emulated_device.h"
+#include "millrace/runtime/failure.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/runtime/gate.h"
 #include "millrace/runtime/held_stage.h"
 #include "millrace/runtime/recorder.h"
+#include "millrace/runtime/step_pause.h"
 #include "millrace/runtime/tied_gradients.h"
 #include "millrace/schedule/interpret.h"
 
@@ -69,6 +71,7 @@ struct WorkerSetup {
   // samples.
   bool divide_twice = false;
   std::optional<EmulatedDevice> device;  // what the rank's actions take the time of
+  bool recovers = false;                 // segments may be TrainSegment::atomic
   bool measures_stash = false;           // walks all stashes at every action
   // Called before every action of training, if set; for tests.
   std::function<void(const Action& action)> before_action;
@@ -87,10 +90,18 @@ struct TrainSegment {
   StepGate* gate = nullptr;
   StepReporter* board = nullptr;
   UpdateObserver* observer = nullptr;
+  StepOverrides overrides{};
+  StepPause* pause = nullptr;      // if set, it supplies the overrides
+  FailureLog* failures = nullptr;  // null: a failure aborts the world
+  // All ranks agree that a step has succeeded before any of them updates. One that has not ends the
+  // segment and does not count.
+  bool atomic = false;
+  // A segment of one step leaves its mean gradient in HeldStage::gradient, and does not update.
+  bool keeps_gradients = false;
 };
 
-// The optimizer's settings in a segment's step: those that came with its batch, with their rates
-// scaled as the learning rate schedule scales `base_lr`. `lr` is the first group's rate.
+// The optimizer's settings in a segment's step: its overrides or those of its batch, with their
+// rates scaled as the learning rate schedule scales `base_lr`. `lr` is the first group's rate.
 struct StepSettings {
   double lr = 0;
   std::vector<OptimizerSettings> groups{};
@@ -121,7 +132,10 @@ class Worker {
   // prediction. With `outputs` the feed has no targets, and the last
   // stage stores the model's outputs for each microbatch that it ran there instead.
   LossSums evaluate(const LoweredSchedule& lowered, const Feed& feed, const Model& model,
-                    std::vector<Tensors>* outputs = nullptr);
+                    std::vector<Tensors>* outputs = nullptr, FailureLog* failures = nullptr);
+
+  // Gives all replicas their consensus weights and a new exchange rule. Collective over them.
+  void restart_rules();
 
   // After the last train(). All ranks that hold a stage have the same.
   const LossScale& loss_scale() const { return loss_scale_; }
@@ -146,7 +160,7 @@ class Worker {
   WorkerSetup setup_;
   Communicator* communicator_;
   std::vector<std::unique_ptr<HeldStage>> stages_;
-  std::unique_ptr<Group> norm_group_;  // null without a gradient norm or for a single rank
+  std::unique_ptr<Group> norm_group_;  // all used ranks, for the norm and atomic steps; or null
   TiedGradients ties_;
   Recorder recorder_;
   LossScale loss_scale_;

@@ -5,12 +5,12 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <cstring>
 #include <limits>
 #include <utility>
 
+#include "millrace/base/error_text.h"
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/graph/converted.h"
@@ -24,11 +24,7 @@ constexpr uint8_t kGatherMessage = kFirstProcessKind;
 constexpr uint8_t kBatchMessage = kFirstProcessKind + 1;
 constexpr uint16_t kBatchLane = std::numeric_limits<uint16_t>::max();
 
-// The settings that can change between steps.
-constexpr std::array kStepSettings = {
-    &OptimizerSettings::lr,    &OptimizerSettings::momentum, &OptimizerSettings::weight_decay,
-    &OptimizerSettings::beta1, &OptimizerSettings::beta2,    &OptimizerSettings::epsilon,
-    &OptimizerSettings::alpha};
+constexpr std::size_t kMostErrorBytes = 1 << 16;
 
 // A safetensors file: the groups' settings, NaN where unset, and then the batch.
 at::Tensor encode_step(const StepInput& input) {
@@ -124,6 +120,41 @@ std::vector<NamedTensor> all_gather(World& world, const std::vector<NamedTensor>
   return all;
 }
 
+StateDict broadcast_tensors(World& world, const StateDict& tensors) {
+  std::vector<NamedTensor> own;
+  for (const auto& [name, tensor] : world.leads() ? tensors : StateDict()) {
+    own.push_back({name, "", tensor.contiguous()});
+  }
+  return by_name(all_gather(world, own));
+}
+
+void in_process_0(World& world, const std::function<void()>& work) {
+  try {
+    if (world.leads()) {
+      work();
+    }
+  } catch (...) {
+    world.broadcast(to_text(error_of(std::current_exception()), kMostErrorBytes), kPatienceS);
+    throw RecoverableError(std::current_exception());
+  }
+  if (const std::string text = world.broadcast("", kPatienceS); !text.empty()) {
+    throw RecoverableError(error_from_text(text));
+  }
+}
+
+std::optional<Error> first_failure(World& world, const FailureLog& log) {
+  const std::optional<FailureLog::Entry> own = log.first();
+  FailureLog all;
+  for (const std::string& text : world.exchange(
+           own ? fmt::format("{} {}", own->step, to_text(own->error, kMostErrorBytes)) : "",
+           kPatienceS)) {
+    if (!text.empty()) {
+      all.add(std::stoll(text), error_from_text(text.substr(text.find(' ') + 1)));
+    }
+  }
+  return all.first() ? std::optional(all.first()->error) : std::nullopt;
+}
+
 bool equal_everywhere(World& world, const Tensors& tensors) {
   if (!world.spans_processes()) {
     return true;
@@ -172,17 +203,38 @@ void broadcast_initial_weights(World& world, const Model& model) {
   }
 }
 
-SharedEpoch::SharedEpoch(BatchStream& stream, World* world)
-    : stream_(stream), world_(world), length_(stream.length()) {
+SharedEpoch::SharedEpoch(BatchStream& stream, World* world, Use use,
+                         std::function<void(const StepInput&)> check)
+    : stream_(stream),
+      world_(world),
+      lane_(use == Use::kTraining ? kBatchLane : kBatchLane - 1),
+      check_(std::move(check)),
+      length_(stream.length()) {
   if (world_ != nullptr) {
     length_ = std::stoll(world_->broadcast(std::to_string(length_), kPatienceS));
-    communicator_ = world_->communicator(world_->local_ranks().front())->on_lane(kBatchLane);
+    communicator_ = world_->communicator(world_->local_ranks().front())->on_lane(lane_);
   }
 }
 
 void SharedEpoch::begin(int64_t epoch, int64_t skipped) {
   if (!follows()) {
-    stream_.begin(epoch, skipped);
+    attempt([&] { stream_.begin(epoch, skipped); });
+  }
+}
+
+void SharedEpoch::attempt(const std::function<void()>& read) {
+  try {
+    if (!failure_) {
+      read();
+    }
+  } catch (...) {
+    failure_ = std::current_exception();
+  }
+}
+
+void SharedEpoch::rethrow_failure() const {
+  if (failure_) {
+    std::rethrow_exception(failure_);
   }
 }
 
@@ -190,23 +242,20 @@ void SharedEpoch::begin(int64_t epoch, int64_t skipped) {
 void SharedEpoch::send(const at::Tensor& message) {
   ended_ = !message.defined();
   for (int process = 1; world_ != nullptr && process < world_->num_processes(); ++process) {
-    communicator_->send(first_rank_of(*world_, process),
-                        {.kind = kBatchMessage, .lane = kBatchLane}, message);
+    communicator_->send(first_rank_of(*world_, process), {.kind = kBatchMessage, .lane = lane_},
+                        message);
   }
 }
 
 bool SharedEpoch::ready(double timeout_s) {
-  if (Arrived arrived; follows() && !arrived_ &&
-                       communicator_->receive_any(kBatchLane, timeout_s, arrived, nullptr)) {
+  if (Arrived arrived;
+      follows() && !arrived_ && communicator_->receive_any(lane_, timeout_s, arrived, nullptr)) {
     arrived_ = std::move(arrived);
   }
   return !follows() || arrived_.has_value();
 }
 
 std::optional<StepInput> SharedEpoch::next() {
-  if (world_ == nullptr) {
-    return stream_.next();
-  }
   if (follows()) {
     if (!ready(kPatienceS) || !arrived_) {
       throw Error(ErrorCode::kTimeout, "process 0 has sent no batch for a day");
@@ -217,13 +266,16 @@ std::optional<StepInput> SharedEpoch::next() {
     return ended_ ? std::nullopt : std::optional(decode_step(message));
   }
   std::optional<StepInput> input;
-  try {
-    input = stream_.next();
-  } catch (...) {
-    send({});
-    throw;
+  attempt([&] {
+    std::optional<StepInput> read = stream_.next();
+    if (read && check_) {
+      check_(*read);
+    }
+    input = std::move(read);
+  });
+  if (world_ != nullptr) {
+    send(input ? encode_step(*input) : at::Tensor());
   }
-  send(input ? encode_step(*input) : at::Tensor());
   return input;
 }
 

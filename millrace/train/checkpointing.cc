@@ -18,6 +18,7 @@
 #include "millrace/checkpoint/writer.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/train/between_processes.h"
 
 namespace millrace {
 namespace {
@@ -95,7 +96,8 @@ std::vector<StatePiece> pieces_in_order(Session& session, const std::vector<std:
 }  // namespace
 
 std::string save_session(Session& session, const Model& model, const TrainConfig& config,
-                         const std::string& dir, CheckpointManifest manifest) {
+                         const std::string& dir, CheckpointManifest manifest,
+                         const StateDict& user_tensors) {
   const TransientMemory transient;
   World& world = session.world();
   std::vector<StatePiece> pieces = session.state_pieces();
@@ -120,29 +122,51 @@ std::string save_session(Session& session, const Model& model, const TrainConfig
 
   const int64_t step = manifest.step;
   std::optional<CheckpointWriter> writer;
-  if (world.leads()) {
-    writer.emplace(dir, std::move(manifest), config.keep_checkpoints);
-  }
+  std::exception_ptr failure;  // kept until the transfer is over
+  const auto attempt = [&](const std::function<void()>& write) {
+    try {
+      if (world.leads() && !failure) {
+        write();
+      }
+    } catch (const std::exception&) {
+      if (!session.recovers()) {
+        throw;
+      }
+      failure = std::current_exception();
+    }
+  };
+  attempt([&] {
+    writer.emplace(dir, std::move(manifest), config.keep_checkpoints)
+        .write_user_tensors(user_tensors);
+  });
   const std::vector<std::string> names = parameter_names(model);
   const std::set<std::string> parameters(names.begin(), names.end());
   bool finite = true;
-  transfer.run(
-      [&world](const std::string& /*name*/) { return world.leads(); },
-      [&](const TensorEntry& entry, const at::Tensor& tensor) {
-        const bool is_trained = parameters.contains(entry.name) ||
-                                parameters.contains(entry.name.substr(0, entry.name.rfind('/')));
-        finite = finite && (entry.layer.empty() || has_finite_values(tensor, !is_trained));
-        if (!finite && config.on_nonfinite != "continue") {
-          throw Error(
-              ErrorCode::kDiverged,
-              fmt::format(
-                  "{} is not finite after step {}: training has diverged. It was not "
-                  "saved, and earlier checkpoints are intact; try a smaller lr or clip_norm",
-                  entry.name, step));
-        }
-        writer->write(tensor);
-      });
-  return world.broadcast(writer ? writer->commit(finite) : "", kPatienceS);
+  const auto write = [&](const TensorEntry& entry, const at::Tensor& tensor) {
+    const bool is_trained = parameters.contains(entry.name) ||
+                            parameters.contains(entry.name.substr(0, entry.name.rfind('/')));
+    finite = finite && (entry.layer.empty() || has_finite_values(tensor, !is_trained));
+    if (!finite && config.on_nonfinite != "continue") {
+      throw Error(
+          ErrorCode::kDiverged,
+          fmt::format("{} is not finite after step {}: training has diverged. It was not "
+                      "saved, and earlier checkpoints are intact; try a smaller lr or clip_norm",
+                      entry.name, step));
+    }
+    writer->write(tensor);
+  };
+  transfer.run([&world](const std::string& /*name*/) { return world.leads(); },
+               [&](const TensorEntry& entry, const at::Tensor& tensor) {
+                 attempt([&] { write(entry, tensor); });
+               });
+  std::string path;
+  attempt([&] { path = writer->commit(finite); });
+  in_process_0(world, [&failure] {
+    if (failure) {
+      std::rethrow_exception(failure);
+    }
+  });
+  return world.broadcast(path, kPatienceS);
 }
 
 std::optional<ResumePoint> find_resume_point(World* world, const std::string& where, bool strict) {
@@ -184,6 +208,7 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
 
 bool load_session(Session& session, const ResumePoint& point) {
   const TransientMemory transient;
+  session.keep_optimizer_state(point.manifest.tensors);
   TensorLoaders loaders = session.loaders();
   const CheckpointManifest& manifest = point.manifest;
   std::vector<TensorEntry> entries = manifest.tensors;
@@ -231,9 +256,9 @@ std::vector<StatePiece> take_state(Session& session) {
 }
 
 int64_t load_pieces(Session& session, std::vector<StatePiece> offered) {
-  const TransientMemory transient;
-  const TensorLoaders loaders = session.loaders();
   StateTransfer transfer(session.world(), std::move(offered));
+  session.keep_optimizer_state(transfer.entries());
+  const TensorLoaders loaders = session.loaders();
   transfer.run(
       [&](const std::string& name) { return loaders.contains(name); },
       [&](const TensorEntry& entry, const at::Tensor& tensor) { loaders.at(entry.name)(tensor); });

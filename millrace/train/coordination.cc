@@ -36,6 +36,9 @@ class Coordination::Remote final : public StepReporter {
   void report_norm(int64_t step, double gradient_norm) override {
     world_.tell(0, fmt::format("norm {} {} {}", segment_, step, exact(gradient_norm)));
   }
+  void report_no_targets(int64_t step) override {
+    world_.tell(0, fmt::format("no-targets {} {}", segment_, step));
+  }
 
  private:
   World& world_;
@@ -53,7 +56,7 @@ Coordination::Coordination(World& world, double timeout_s)
 
 Coordination::~Coordination() { world_.listen({}); }
 
-void Coordination::begin(StepGate& gate, StepBoard& board, Dealer* dealer) {
+void Coordination::begin(StepGate& gate, StepBoard& board, Dealer* dealer, StepPause* pause) {
   Outgoing out;
   {
     const std::lock_guard lock(mutex_);
@@ -61,6 +64,7 @@ void Coordination::begin(StepGate& gate, StepBoard& board, Dealer* dealer) {
     gate_ = &gate;
     board_ = &board;
     dealer_ = dealer;
+    pause_ = pause;
     asked_ = false;
     freezing_ = false;
     furthest_.clear();
@@ -79,6 +83,7 @@ void Coordination::end() {
   gate_ = nullptr;
   board_ = nullptr;
   dealer_ = nullptr;
+  pause_ = nullptr;
 }
 
 StepReporter& Coordination::reporter() {
@@ -131,6 +136,18 @@ void Coordination::request_stop() {
   world_.tell(0, fmt::format("stop {}", segment));
 }
 
+void Coordination::resume(const StepOverrides& overrides) {
+  tell_all(fmt::format("resume {} {}", segment_, encode_overrides(overrides)));
+}
+
+void Coordination::close_pause() { tell_all(fmt::format("close {}", segment_)); }
+
+void Coordination::tell_all(const std::string& text) {
+  for (int process = world_.num_processes(); process-- > 0;) {
+    world_.tell(process, text);
+  }
+}
+
 void Coordination::hear(int from, const std::string& text) {
   std::vector<std::string> words = split(text, ' ');
   MILLRACE_CHECK(words.size() >= 2, text);
@@ -162,6 +179,12 @@ void Coordination::handle(int from, const Note& note, Outgoing& out) {
                     .samples = integer(note.words.at(4))});
   } else if (note.what == "norm") {
     board_->report_norm(integer(note.words.at(0)), exact(note.words.at(1)));
+  } else if (note.what == "no-targets") {
+    board_->report_no_targets(integer(note.words.at(0)));
+  } else if (note.what == "resume") {
+    pause_->resume(decode_overrides(note.words.at(0)));
+  } else if (note.what == "close") {
+    pause_->close();
   } else if (note.what == "ask") {
     out.emplace_back(from, deal(note));
   } else if (note.what == "part") {

@@ -19,6 +19,7 @@
 #include "millrace/comm/world.h"
 #include "millrace/runtime/board.h"
 #include "millrace/runtime/gate.h"
+#include "millrace/runtime/step_pause.h"
 #include "millrace/train/remote_dealer.h"
 
 namespace millrace {
@@ -37,7 +38,7 @@ class Coordination {
   // A segment begins here. Notes about it that came earlier are heard now. `dealer` is null without
   // dynamic load balancing; it and `board` are used where this process leads. All outlive the
   // segment.
-  void begin(StepGate& gate, StepBoard& board, Dealer* dealer);
+  void begin(StepGate& gate, StepBoard& board, Dealer* dealer, StepPause* pause = nullptr);
   void end();
 
   // Where this process's ranks report steps of the current segment.
@@ -47,6 +48,9 @@ class Coordination {
 
   // Asks that the current segment stops as soon as it can. Repeated calls change nothing.
   void request_stop();
+  // From the leading process: StepPause::resume() and close() in all processes.
+  void resume(const StepOverrides& overrides);
+  void close_pause();
 
  private:
   class Remote;
@@ -63,6 +67,7 @@ class Coordination {
   void take_part(const Note& answer);
   void ask_for_part(int64_t request, int replica, int64_t turn);
   void send(const Outgoing& out);
+  void tell_all(const std::string& text);
 
   World& world_;
   std::mutex mutex_;
@@ -70,6 +75,7 @@ class Coordination {
   StepGate* gate_ = nullptr;
   StepBoard* board_ = nullptr;
   Dealer* dealer_ = nullptr;
+  StepPause* pause_ = nullptr;
   bool asked_ = false;                       // this process has asked for a stop of this segment
   bool freezing_ = false;                    // as leader: all were asked to freeze
   std::map<int, int64_t> furthest_;          // as leader: answers, by process

@@ -8,6 +8,7 @@
 #include <string>
 #include <utility>
 
+#include "millrace/base/heap.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/train/checkpointing.h"
 
@@ -113,6 +114,7 @@ std::optional<RunPosition> Replication::restore(Session& session) {
         offered.insert(offered.end(), pieces.begin(), pieces.end());
       }
     }
+    const TransientMemory transient;
     load_pieces(session, std::move(offered));
     session.set_loss_scale(holders.loss_scale);
     return holders.position;

@@ -3,79 +3,27 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <atomic>
 #include <cmath>
-#include <exception>
 #include <map>
 #include <optional>
-#include <thread>
 #include <utility>
 
 #include "millrace/base/clock.h"
-#include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
 #include "millrace/config/features.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/split.h"
 #include "millrace/rule/local_clipping.h"
-#include "millrace/runtime/dealer.h"
-#include "millrace/runtime/padded_feed.h"
 #include "millrace/runtime/partition_feed.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
-#include "millrace/schedule/steady_state.h"
 #include "millrace/schedule/validate.h"
-#include "millrace/sim/on_demand.h"
 #include "millrace/train/internal/placement.h"
 #include "millrace/train/internal/session_checks.h"
 
 namespace millrace {
-namespace {
-
-constexpr double kPollS = 0.1;
-// Who has waited so long for a message is told, and again after as long.
-constexpr double kLongWaitS = 10;
-// After the last step, until its report is here.
-constexpr double kReportS = 30;
-
-// Where a segment that began at `start` is after `steps` steps. A stream's segment stays in its
-// epoch, whose length is only an estimate.
-RunPosition position_after(RunPosition start, int64_t steps, bool streamed) {
-  start.step += steps;
-  start.step_in_epoch += steps;
-  if (!streamed) {
-    start.epoch += start.step_in_epoch / start.steps_per_epoch;
-    start.step_in_epoch %= start.steps_per_epoch;
-  }
-  return start;
-}
-
-// Of the step that began at `start`. Advances `loss_scale` to the next step's.
-StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr,
-                     const TrainConfig& config, LossScale& loss_scale) {
-  StepEvent event;
-  event.step = start.step + 1;
-  event.epoch = start.epoch;
-  event.step_in_epoch = start.step_in_epoch + 1;
-  event.steps_in_epoch = start.steps_per_epoch;
-  event.loss_sum = sums.sums.loss;
-  event.samples = sums.sums.samples;
-  event.loss = event.loss_sum / static_cast<double>(event.samples);
-  event.lr = lr;
-  if (config.clip_norm) {
-    event.gradient_norm = sums.gradient_norm;
-  }
-  event.skipped = sums.gradient_norm && skips_update(config, *sums.gradient_norm);
-  if (config.scales_loss()) {
-    event.loss_scale = loss_scale.scale;
-    loss_scale.update(!event.skipped, config.loss_scale_steps);
-  }
-  return event;
-}
-
-}  // namespace
 
 std::vector<std::vector<int>> stage_layers(const Plan& plan, const Model& model) {
   std::map<std::string, int> index;
@@ -205,6 +153,7 @@ Session::Session(const SessionSetup& setup)
       worker.stage_replicas.push_back(std::move(stage.ranks));
     }
     worker.recompute = setup_.plan.recompute;
+    worker.recovers = recovers();
     worker.measures_stash = setup_.measures_stash;
     if (setup_.before_action) {
       worker.before_action = [this, rank](const Action& action) {
@@ -286,226 +235,18 @@ const Worker& Session::worker(int rank) const {
   return *workers_.at(static_cast<std::size_t>(rank));
 }
 
-int64_t Session::train(const BatchSource& source, int64_t first_step, int64_t num_steps,
-                       const Callback& callback, UpdateObserver* observer) {
-  if (num_steps <= 0) {
-    return 0;
-  }
-  const std::shared_ptr<const Feed> feed = source.feed(first_step, num_parts());
-  const int64_t steps_per_epoch = source.steps_per_epoch();
-  return train_steps(*feed, nullptr,
-                     position_after({.steps_per_epoch = steps_per_epoch}, first_step, false),
-                     num_steps, LrSchedule(setup_.train, steps_per_epoch), callback, observer);
+bool Session::recovers() const {
+  return setup_.recovers && !emulation_ && setup_.plan.graph.method == GraphMethod::kNoGraph;
 }
 
-int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t epoch,
-                       int64_t first_step, int64_t num_steps, const Callback& callback,
-                       UpdateObserver* observer) {
-  if (setup_.plan.graph.method != GraphMethod::kNoGraph) {
-    throw Error(ErrorCode::kUnsupported,
-                "this command trains on independent samples, not on a graph; use `millrace train` "
-                "or `millrace compare`")
-        .at_key("parallel.graph");
-  }
-  if (first_step >= order.steps_per_epoch()) {
-    return 0;
-  }
-  return train(DatasetSource(dataset, order, setup_.train.batch, setup_.train.seed, *setup_.model,
-                             setup_.balances_samples),
-               epoch * order.steps_per_epoch() + first_step, num_steps, callback, observer);
-}
-
-int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
-                       const LrSchedule& lr, const Callback& callback, UpdateObserver* observer) {
-  std::size_t num_readers = 0;
+std::vector<HeldStage*> Session::held_stages() {
+  std::vector<HeldStage*> all;
   for (const int rank : ranks_) {
-    num_readers += setup_.plan.stages_of_rank(rank).size();
-  }
-  // Without a flush, a rank of another process may be a whole pipeline ahead of those here.
-  const int64_t steps_ahead = schedule_.flush ? 2 : 2 * (setup_.plan.workers + 1);
-  feed.begin_segment(setup_.balances_samples ? 1 : num_parts(), num_readers, steps_ahead);
-  const auto train_on = [&](const Feed& parts) {
-    return train_steps(parts, &feed, position, num_steps, lr, callback, observer);
-  };
-  const int64_t steps = setup_.balances_samples
-                            ? train_on(PaddedFeed(feed, num_parts(), *setup_.model))
-                            : train_on(feed);
-  feed.advance(steps);
-  return steps;
-}
-
-// `stream`: the feed or its source, if this thread must read its batches.
-int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosition& position,
-                             int64_t num_steps, const LrSchedule& lr, const Callback& callback,
-                             UpdateObserver* observer) {
-  const Plan& plan = setup_.plan;
-  const bool norms = needs_gradient_norm(setup_.train) && !clips_locally(plan);
-  const LoweredSegment schedule = lower_segment(schedule_, plan, num_steps, links_, norms);
-  const LoweredSchedule& lowered = schedule.lowered;
-  internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
-  StepGate gate(lowered.round_steps, [this] { return world_->first_cause().has_value(); });
-  // Another process may report a step that this one has not read yet. The board must not wait for
-  // it, because the thread that reads the stream also reads the board.
-  const auto step_samples = [&feed, stream](int64_t step) {
-    return stream == nullptr ? feed.step_samples(step) : stream->poll_samples(step).value_or(-1);
-  };
-  StepBoard board(step_samples, num_replicas(plan.num_stages() - 1), norms);
-  TrainSegment segment;
-  segment.schedule = &schedule;
-  segment.feed = &feed;
-  segment.num_steps = num_steps;
-  segment.lr = &lr;
-  segment.first_step = position.step;
-  segment.loss_scale = loss_scale_;
-  segment.gate = &gate;
-  std::optional<Dealer> dealer;
-  if (setup_.on_demand) {
-    check_on_demand(lowered);
-    dealer.emplace(num_steps, static_cast<int>(plan.stages.front().ranks.size()));
-  }
-  segment.observer = observer;
-  coordination_->begin(gate, board, dealer ? &*dealer : nullptr);
-  segment.dealer = coordination_->part_source();
-  segment.board = &coordination_->reporter();
-
-  int64_t steps_done = 0;
-  std::exception_ptr failure;
-  std::thread team([&] {
-    try {
-      steps_done = run_segment(segment, board);
-    } catch (...) {
-      failure = std::current_exception();
-    }
-    board.close();
-    if (stream != nullptr) {
-      stream->end_segment();
-    }
-  });
-  const std::exception_ptr hook_failure = serve_segment(segment, board, stream, position, callback);
-  team.join();
-  coordination_->end();
-  if (failure) {
-    std::rethrow_exception(failure);
-  }
-  if (hook_failure) {
-    std::rethrow_exception(hook_failure);
-  }
-  return steps_done;
-}
-
-// The calling thread's part of train(), until the ranks are done. If a callback or the stream
-// fails, they stop at the next step, and that failure is returned.
-std::exception_ptr Session::serve_segment(const TrainSegment& segment, StepBoard& board,
-                                          StreamFeed* stream, const RunPosition& position,
-                                          const Callback& callback) {
-  std::exception_ptr failure;
-  int64_t reported = 0;
-  LossScale loss_scale = segment.loss_scale;  // follows the ranks' own
-  for (bool closed = false; !closed;) {
-    closed = board.closed();
-    try {
-      if (stream != nullptr) {
-        if (ranks_.empty()) {
-          stream->follow(world_->leads() ? reported : stream->num_loaded());
-        }
-        stream->serve(kPollS);
-      }
-      for (auto step = board.next(stream == nullptr ? kPollS : 0); step; step = board.next(0)) {
-        ++reported;
-        if (!failure) {
-          const double lr = step_settings(segment, step->step, setup_.train.lr).lr;
-          const RunPosition start = position_after(position, step->step, stream != nullptr);
-          callback.on_step(step_event(*step, start, lr, setup_.train, loss_scale));
-          if (callback.should_stop()) {
-            coordination_->request_stop();
-          }
-        }
-      }
-      if (stream != nullptr) {
-        stream->forget_before(world_->leads() ? reported : stream->num_loaded());
-      }
-      if (!failure && !closed) {
-        if (callback.should_stop()) {
-          coordination_->request_stop();
-        }
-        callback.on_heartbeat(RunPhase::kTraining,
-                              position.step + std::max<int64_t>(segment.gate->furthest(), 0));
-        report_stalls(callback);
-      }
-    } catch (...) {
-      if (!failure) {
-        failure = std::current_exception();
-        coordination_->request_stop();
-      }
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      all.push_back(&workers_[static_cast<std::size_t>(rank)]->held(stage));
     }
   }
-  return failure;
-}
-
-// The ranks' part of train(): their steps, which all processes then know, and in the leading one
-// every report.
-int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
-  std::atomic<int64_t> own_steps{0};
-  run([&](int rank) {
-    const int64_t done = workers_[static_cast<std::size_t>(rank)]->train(segment);
-    if (rank == ranks_.front()) {
-      own_steps = done;
-    }
-  });
-  if (segment.dealer != nullptr) {
-    own_steps = segment.gate->furthest() + 1;  // replicas do different numbers of their own
-  }
-  while (own_steps > 0 && segment.feed->step_samples(own_steps - 1) == 0) {
-    --own_steps;  // empty steps that completed a round
-  }
-  int64_t steps = 0;
-  // A process all of whose ranks are idle knows of none.
-  for (const std::string& each : world_->exchange(std::to_string(own_steps), kPatienceS)) {
-    steps = std::max<int64_t>(steps, std::stoll(each));
-  }
-  if (setup_.train.scales_loss()) {
-    share_loss_scale();
-  }
-  if (world_->leads() && !board.wait_complete(steps, kReportS)) {
-    throw Error(ErrorCode::kTimeout,
-                fmt::format("{} steps are done, and the losses of some were not reported within "
-                            "{:g} s",
-                            steps, kReportS));
-  }
-  return steps;
-}
-
-// A process whose ranks are all idle has seen no gradient.
-void Session::share_loss_scale() {
-  std::string own;
-  if (!ranks_.empty()) {
-    const LossScale& scale = worker(ranks_.front()).loss_scale();
-    own = fmt::format("{} {}", scale.scale, scale.finite_steps);
-  }
-  for (const std::string& text : world_->exchange(own, kPatienceS)) {
-    if (!text.empty()) {
-      loss_scale_ = {std::stod(text), std::stoll(text.substr(text.find(' ')))};
-    }
-  }
-}
-
-void Session::report_stalls(const Callback& callback) {
-  if (monotonic_s() - waits_told_s_ < kLongWaitS) {
-    return;
-  }
-  for (const RankWait& wait : world_->waits()) {
-    if (wait.waited_s < kLongWaitS) {
-      continue;
-    }
-    waits_told_s_ = monotonic_s();
-    callback.on_stall(fmt::format(
-        "rank {} ({}) has waited {:.0f} s for {} from rank {}{}", wait.rank,
-        describe_stages(setup_.plan.stages_of_rank(wait.rank)), wait.waited_s, to_string(wait.tag),
-        wait.from,
-        wait.last_heard_s < 0
-            ? ""
-            : fmt::format(", whose process was last heard {:.0f} s ago", wait.last_heard_s)));
-  }
+  return all;
 }
 
 }  // namespace millrace

@@ -67,6 +67,15 @@ struct SessionSetup {
   std::shared_ptr<const gnn::Division> division{};
   GraphConfig graph_options{};  // read under bgl only
   LinkCodecs link_codecs{};     // equal in all processes
+  bool recovers = false;        // from failed passes and saves; see Session::recovers()
+};
+
+// How Session::train() runs. Equal in all processes.
+struct SegmentOptions {
+  // Read when the segment begins, and in process 0 after each pause. May be null.
+  const StepOverrides* overrides = nullptr;
+  bool pauses = false;           // the ranks wait while on_step runs, if Session::can_pause()
+  bool keeps_gradients = false;  // see TrainSegment
 };
 
 // The setup that trains `model` under `plan` as `config` says. Every session of a configured run is
@@ -115,6 +124,26 @@ class Session {
   // The same for the next steps of a stream, at most `num_steps`. Advances the feed past them.
   int64_t train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
                 const LrSchedule& lr, const Callback& callback, UpdateObserver* observer = nullptr);
+  void set_options(const SegmentOptions& options) { options_ = options; }
+  // Whether every step is complete before the next begins: with a flush, and without a parameter
+  // server, an asynchronous rule or dynamic load balancing.
+  bool can_pause() const;
+  // From a hook of train(): whether the ranks may be computing.
+  bool is_computing() const;
+  // From on_step, during a pause: ends the segment with this step, in all processes. The session
+  // is then between segments.
+  void end_paused_segment();
+
+  // Whether a failed pass or a non-finite loss or gradient leaves the session usable. train() then
+  // returns early, and evaluation and prediction throw RecoverableError. Never on graphs or
+  // emulated devices.
+  bool recovers() const;
+  // Why the last train() returned early; the same in all processes.
+  std::optional<Error> take_failure() { return std::exchange(failure_, std::nullopt); }
+  bool has_flush() const { return schedule_.flush; }
+  // Whether replicas exchange by another rule than bsp.
+  bool has_rule() const { return setup_.plan.rule != "bsp" && setup_.plan.max_replicas() > 1; }
+
   // Of the next step, under fp16; the same in all processes.
   const LossScale& loss_scale() const { return loss_scale_; }
   void set_loss_scale(const LossScale& scale) { loss_scale_ = scale; }
@@ -129,7 +158,9 @@ class Session {
   LossSums evaluate(BatchStream& stream, const std::function<bool()>& stop_requested = {});
 
   // The model's outputs for each microbatch of a stream without targets, in every process.
-  std::vector<Tensors> predict(BatchStream& stream);
+  // None after a stop request.
+  std::vector<Tensors> predict(BatchStream& stream,
+                               const std::function<bool()>& stop_requested = {});
 
   // On a graph these two take the place of evaluate() and predict(). Each is exact, and leaves the
   // embedding stores as they are. A split lists labelled nodes, ascending; `nodes` are from
@@ -157,6 +188,17 @@ class Session {
   TensorLoaders loaders();
   // Calls the loaders that have a value, and returns their number.
   std::size_t load(const StateDict& values);
+  // Makes the optimizers keep the buffers that these tensors need, such as "fc.weight/velocity".
+  void keep_optimizer_state(const std::vector<TensorEntry>& tensors);
+  // See Worker::restart_rules(). Collective.
+  void restart_rules();
+  // See Trainer::aliases().
+  StateDict aliases();
+  bool has_aliases() const { return has_aliases_; }
+  // After a segment that kept them: the mean gradients, in process 0. Collective.
+  StateDict gradients();
+  // Returns a function that gives the buffers here their present values again.
+  std::function<void()> back_up_buffers();
 
   // Of the replicas in this process. Collective, between segments.
   ReplicaState replica_state();
@@ -189,9 +231,10 @@ class Session {
   int64_t train_steps(const Feed& feed, StreamFeed* stream, const RunPosition& position,
                       int64_t num_steps, const LrSchedule& lr, const Callback& callback,
                       UpdateObserver* observer);
-  std::exception_ptr serve_segment(const TrainSegment& segment, StepBoard& board,
-                                   StreamFeed* stream, const RunPosition& position,
-                                   const Callback& callback);
+  class RunningSegment;
+  bool is_atomic(int64_t num_steps) const;
+  std::vector<HeldStage*> held_stages();
+  void spread_aliases();
   // Returns the feed of the next batches, at most so many, and their number; 0 at the end.
   using NextWindow = std::function<std::pair<const Feed*, int64_t>(int64_t max_batches)>;
   LossSums run_forward(const Model& model, const NextWindow& next_window,
@@ -238,6 +281,11 @@ class Session {
   Team team_;
   LossScale loss_scale_{.scale = setup_.train.loss_scale};
   double waits_told_s_ = 0;
+  SegmentOptions options_;
+  RunningSegment* running_ = nullptr;  // during train()
+  std::optional<Error> failure_;
+  bool has_aliases_ = false;
+  std::vector<std::pair<at::Tensor, at::Tensor>> alias_copies_;  // aliases and their other places
 };
 
 // Indices of the model's layers that each stage of a plan holds, ascending. Throws

@@ -76,6 +76,7 @@ LossSums Session::run_forward(const Model& model, const NextWindow& next_window,
                               const std::function<bool()>& stop_requested,
                               std::vector<Tensors>* outputs) {
   MILLRACE_CHECK(partitions_ == nullptr, "a graph is evaluated by evaluate_nodes()");
+  spread_aliases();
   average_buffers();
   const SettledWeights settled(*this);
   LossSums total;
@@ -87,11 +88,16 @@ LossSums Session::run_forward(const Model& model, const NextWindow& next_window,
     const LoweredSchedule lowered = lower_evaluation(setup_.plan, window.second, links_);
     std::vector<LossSums> sums(workers_.size());
     std::vector<Tensors> window_outputs(static_cast<std::size_t>(window.second));
+    FailureLog failures;
     run([&](int rank) {
       const auto r = static_cast<std::size_t>(rank);
       sums[r] = workers_[r]->evaluate(lowered, *window.first, model,
-                                      outputs == nullptr ? nullptr : &window_outputs);
+                                      outputs == nullptr ? nullptr : &window_outputs,
+                                      recovers() ? &failures : nullptr);
     });
+    if (const auto failure = recovers() ? first_failure(*world_, failures) : std::nullopt) {
+      throw RecoverableError(*failure);
+    }
     if (outputs != nullptr) {
       outputs->insert(outputs->end(), window_outputs.begin(), window_outputs.end());
     }
@@ -136,10 +142,14 @@ LossSums Session::evaluate(BatchStream& stream, const std::function<bool()>& sto
   return sum_over_processes(run_forward(model, stream, stop_requested, nullptr));
 }
 
-std::vector<Tensors> Session::predict(BatchStream& stream) {
+std::vector<Tensors> Session::predict(BatchStream& stream,
+                                      const std::function<bool()>& stop_requested) {
   std::vector<Tensors> outputs;
-  run_forward(model_for(*setup_.model, ModelPurpose::kPredict), stream, {}, &outputs);
-  return gather_outputs(std::move(outputs));
+  bool stopped = false;
+  run_forward(
+      model_for(*setup_.model, ModelPurpose::kPredict), stream,
+      [&] { return stopped = stop_requested && stop_requested(); }, &outputs);
+  return stopped ? std::vector<Tensors>() : gather_outputs(std::move(outputs));
 }
 
 // Fills in the outputs of the batches that ended in other processes.

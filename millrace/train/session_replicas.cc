@@ -187,4 +187,8 @@ bool Session::load_replicas(const ReplicaState& state) {
   return true;
 }
 
+void Session::restart_rules() {
+  run([this](int rank) { workers_[static_cast<std::size_t>(rank)]->restart_rules(); });
+}
+
 }  // namespace millrace

@@ -1,4 +1,5 @@
 // A session's tensors by name: the pieces that this process holds, and where values are loaded.
+#include <ATen/ops/from_blob.h>
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
@@ -9,6 +10,7 @@
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/whole_parameter.h"
+#include "millrace/schedule/policy.h"
 #include "millrace/train/session.h"
 
 namespace millrace {
@@ -135,11 +137,31 @@ void copy_into(const HeldTensor& target, const at::Tensor& value) {
     throw Error(ErrorCode::kBadFile,
                 "tensor " + target.whole.name + " has another shape or dtype than this model's");
   }
+  if (value.is_cpu() && value.is_contiguous() &&
+      value.const_data_ptr() == target.values.const_data_ptr()) {
+    return;  // an alias
+  }
   if (target.ranges.empty()) {
     copy_initial(target.values, value.reshape(target.values.sizes()));
     return;
   }
   copy_from_whole(target.values, target.ranges, value.contiguous());
+}
+
+// Every place where these stages hold a part of each tensor.
+std::map<std::string, std::vector<HeldTensor>> places_by_name(
+    const Model& model, const std::vector<HeldStage*>& stages) {
+  std::map<std::string, std::vector<HeldTensor>> places;
+  for (HeldStage* held : stages) {
+    for (const std::vector<HeldTensor>& tensors :
+         {ParameterLister(model, *held).list({}), gathered_weights(model, *held),
+          held_buffers(*held)}) {
+      for (const HeldTensor& tensor : tensors) {
+        places[tensor.whole.name].push_back(tensor);
+      }
+    }
+  }
+  return places;
 }
 
 }  // namespace
@@ -187,21 +209,8 @@ std::vector<NamedTensor> Session::state_everywhere(const std::set<std::string>& 
 }
 
 TensorLoaders Session::loaders() {
-  std::map<std::string, std::vector<HeldTensor>> targets;
-  for (const int rank : ranks_) {
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
-      for (const std::vector<HeldTensor>& tensors :
-           {ParameterLister(*setup_.model, held).list({}), gathered_weights(*setup_.model, held),
-            held_buffers(held)}) {
-        for (const HeldTensor& tensor : tensors) {
-          targets[tensor.whole.name].push_back(tensor);
-        }
-      }
-    }
-  }
   TensorLoaders all;
-  for (auto& entry : targets) {
+  for (auto& entry : places_by_name(*setup_.model, held_stages())) {
     all[entry.first] = [places = std::move(entry.second)](const at::Tensor& value) {
       for (const HeldTensor& place : places) {
         copy_into(place, value);
@@ -212,6 +221,11 @@ TensorLoaders Session::loaders() {
 }
 
 std::size_t Session::load(const StateDict& values) {
+  std::vector<TensorEntry> entries;
+  for (const auto& [name, value] : values) {
+    entries.emplace_back().name = name;
+  }
+  keep_optimizer_state(entries);
   std::size_t found = 0;
   for (const auto& [name, loader] : loaders()) {
     if (const auto value = values.find(name); value != values.end()) {
@@ -220,6 +234,107 @@ std::size_t Session::load(const StateDict& values) {
     }
   }
   return found;
+}
+
+void Session::keep_optimizer_state(const std::vector<TensorEntry>& tensors) {
+  for (const std::string& name : optimizer_state(setup_.train).omitted) {
+    if (std::ranges::none_of(
+            tensors, [&](const TensorEntry& entry) { return entry.name.ends_with("/" + name); })) {
+      continue;
+    }
+    run([&](int rank) {
+      for (const int stage : setup_.plan.stages_of_rank(rank)) {
+        HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
+        held.optimizer->keep_state(name);
+        if (held.shared_update != nullptr) {
+          held.shared_update->share_state();
+        }
+      }
+    });
+  }
+}
+
+StateDict Session::aliases() {
+  const std::vector<HeldStage*> stages = held_stages();
+  const auto updates_in_place = [this](const HeldStage* held) {
+    return held->sharded == nullptr && held->stage.store().device().is_cpu() &&
+           aggregated_versions(schedule_.policy, schedule_.num_stages, held->index) == 1;
+  };
+  if (world_->spans_processes() || !has_flush() || has_rule() ||
+      !std::ranges::all_of(stages, updates_in_place)) {
+    return {};
+  }
+  auto all = places_by_name(*setup_.model, stages);
+  for (const HeldStage* held : stages) {
+    for (const BufferSlot& slot : held->stage.buffer_slots()) {
+      if (held->replica > 0) {
+        all.erase(slot.name);  // each replica has its own
+      }
+    }
+  }
+  StateDict found;
+  has_aliases_ = true;
+  alias_copies_.clear();
+  for (const auto& [name, places] : all) {
+    if (!std::ranges::all_of(places, [](const HeldTensor& place) {
+          return place.ranges.empty() && place.values.is_contiguous();
+        })) {
+      continue;
+    }
+    const at::Tensor values = std::ranges::find_if(places, &HeldTensor::is_offered)->values;
+    // Not a view: libraries that save a model take tensors of one storage for tied weights.
+    found[name] = at::from_blob(
+        values.data_ptr(), places.front().whole.shape, [values](void* /*data*/) {},
+        values.options());
+    for (const HeldTensor& place : places) {
+      if (place.values.const_data_ptr() != values.const_data_ptr()) {
+        alias_copies_.emplace_back(values, place.values);
+      }
+    }
+  }
+  return found;
+}
+
+// Writes through an alias cannot be detected.
+void Session::spread_aliases() {
+  for (const auto& [alias, copy] : alias_copies_) {
+    copy.copy_(alias);
+  }
+}
+
+StateDict Session::gradients() {
+  std::vector<StatePiece> pieces;
+  for (const HeldStage* held : held_stages()) {
+    for (const ParameterSlot& slot : held->stage.slots()) {
+      if (held->replica == 0 && !slot.is_copy && (held->part == 0 || slot.is_shard())) {
+        HeldTensor tensor =
+            held_part(*setup_.model, slot, 0, held->gradient.narrow(0, slot.offset, slot.elements));
+        pieces.push_back({std::move(tensor.whole), held->index, std::move(tensor.ranges),
+                          [values = tensor.values] { return values; }});
+      }
+    }
+  }
+  StateDict all;
+  StateTransfer(*world_, std::move(pieces))
+      .run(
+          [this](const std::string& /*name*/) { return world_->leads(); },
+          [&all](const TensorEntry& entry, const at::Tensor& tensor) { all[entry.name] = tensor; });
+  return all;
+}
+
+std::function<void()> Session::back_up_buffers() {
+  std::vector<std::pair<at::Tensor, at::Tensor>> saved;
+  for (const HeldStage* held : held_stages()) {
+    for (const at::Tensor& buffer : held->buffers) {
+      saved.emplace_back(
+          buffer, buffer.to(at::kCPU, buffer.scalar_type(), /*non_blocking=*/false, /*copy=*/true));
+    }
+  }
+  return [saved = std::move(saved)] {
+    for (const auto& [buffer, values] : saved) {
+      buffer.copy_(values);
+    }
+  };
 }
 
 }  // namespace millrace

@@ -3,8 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cmath>
-#include <cstdlib>
 #include <limits>
 #include <numeric>
 #include <utility>
@@ -14,7 +12,7 @@
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/data/graph_dataset.h"
-#include "millrace/model/graph/signature.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/replan.h"
@@ -29,6 +27,31 @@ constexpr int64_t kReplanMeasuredSteps = 20;
 
 // The segment of a stream of unknown length ends with the stream.
 constexpr int64_t kStreamSegmentSteps = int64_t{1} << 40;
+
+void check_streamed_batch(const Batch& batch, const Model& model) {
+  if (model.converted != nullptr) {
+    model.converted->signature.check(batch);
+  } else if (!batch.input.defined() || batch.input.dim() == 0 || batch.samples() == 0) {
+    throw Error(ErrorCode::kInvalidArgument, "the stream has a batch without samples");
+  } else if (std::ranges::any_of(tensors_of(batch), [&](const at::Tensor& tensor) {
+               return tensor.dim() == 0 || tensor.size(0) != batch.samples();
+             })) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "the tensors of a batch differ in their number of samples");
+  }
+}
+
+// Leaves no batch on its way to another process, and throws what the stream has thrown.
+void read_epoch(SharedEpoch& shared, World& world, const std::function<void()>& read) {
+  try {
+    read();
+  } catch (const RecoverableError&) {
+    shared.finish();
+    throw;
+  }
+  shared.finish();
+  in_process_0(world, [&shared] { shared.rethrow_failure(); });
+}
 
 }  // namespace
 
@@ -56,14 +79,37 @@ EvalEvent eval_event(const LossSums& sums, const LossSums& validation, int64_t e
 }
 
 TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callback,
-                           RecoveryHooks hooks)
+                           RecoveryHooks hooks, RunControl* control)
     : run_(std::move(run)),
       world_(world),
       callback_(callback),
       hooks_(std::move(hooks)),
+      control_(control == nullptr ? default_control_ : *control),
       time_scale_(run_.emulation ? run_.emulation->time_scale : 1),
       speed_(time_scale_) {
-  start_session(session_setup(run_, world));
+  start_run();
+}
+
+void TrainingLoop::replace_run(const std::function<ResolvedRun()>& prepare) {
+  const LossScale loss_scale = session_->loss_scale();
+  const RunPosition position = position_;
+  RunIdentity before = run_.identity;
+  session_.reset();
+  run_ = prepare();
+  std::erase_if(before.values, [](const auto& entry) {
+    return !entry.first.starts_with("stream.") && !entry.first.starts_with("run.");
+  });
+  run_.identity.values.merge(before.values);
+  start_run();
+  session_->set_loss_scale(loss_scale);
+  position_ = position;
+  plan_step_ = position_.step;
+  saved_at_.reset();
+  control_.overrides = {};
+}
+
+void TrainingLoop::start_run() {
+  start_session(session_setup(run_, world_));
   run_.division.reset();  // a graph run has only this session, which keeps what it needs
   session_->load(run_.workload->initial);
   release_mapped_memory();  // frozen weights of other ranks' layers, which the profiler has read
@@ -73,24 +119,56 @@ TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callba
 }
 
 bool TrainingLoop::is_finished(const EpochStreams* streams) const {
-  return reached_last_step() ||
-         (streams != nullptr && position_.epoch >= fitted_epochs_ + streams->epochs);
+  return reached_last_step() || (streams != nullptr && position_.epoch >= last_epoch_of(*streams));
+}
+
+int64_t TrainingLoop::last_epoch_of(const EpochStreams& streams) const {
+  if (streams.in_total) {
+    return streams.epochs;
+  }
+  if (!unfinished_epochs_) {
+    return fitted_epochs_ + streams.epochs;
+  }
+  const bool at_end =
+      position_.step_in_epoch > 0 && position_.step_in_epoch == position_.steps_per_epoch;
+  const int64_t trained = position_.epoch + (at_end ? 1 : 0);
+  return unfinished_epochs_ == streams.epochs && trained < last_epoch_ ? last_epoch_
+                                                                       : trained + streams.epochs;
+}
+
+void TrainingLoop::begin_streams(const EpochStreams& streams) {
+  const int64_t last = last_epoch_of(streams);
+  if (position_.epoch >= last) {
+    callback_.on_note(fmt::format(
+        "nothing to train: this call ends with epoch {}, and the run has already finished {}", last,
+        position_.epoch));
+  } else {
+    in_process_0(session_->world(), [&] { check_stream(streams.train); });
+    stream_ = &streams.train;
+    if (unfinished_epochs_ && last == last_epoch_ && !streams.in_total) {
+      callback_.on_note(fmt::format("the stopped run continues to {} epochs in total", last));
+    }
+  }
+  last_epoch_ = last;
+  unfinished_epochs_ = streams.epochs;
 }
 
 TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* streams) {
   MILLRACE_CHECK(streamed() == (streams != nullptr));
   fit_begin_step_ = position_.step;
   const int64_t first_samples = samples_;
-  stopped_ = false;
+  stopped_ = interrupted_ = false;
+  user_state_ = {};
   evaluated_at_ = -1;
   replan_interval_ = kReplanInterval;
   if (run_.config.parallel.replan != "never") {
     next_replan_ = position_.step + in_whole_rounds(Recorder::kFirstSteps);
   }
-  last_epoch_ = fitted_epochs_ + (streams != nullptr ? streams->epochs : 0);
+  const ScopedValue<BatchStream*> reading(stream_, nullptr);
+  std::optional<EpochStreams> counted;
   if (streams != nullptr) {
-    check_stream(streams->train);
-    stream_ = &streams->train;
+    begin_streams(*streams);
+    streams = &counted.emplace(EpochStreams{streams->train, streams->test, last_epoch_, true});
   }
   const double start_s = saved_s_ = monotonic_s();
   TrainResult result;
@@ -98,6 +176,9 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
     try {
       run_epochs(run_dir, streams, result);
       finished = true;
+    } catch (const RecoverableError&) {
+      save_after_failure(run_dir);
+      throw;
     } catch (const Error& error) {
       if (!can_recover_from(error)) {
         throw;
@@ -105,7 +186,6 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
       recover(error);
     }
   }
-  stream_ = nullptr;
   if (replication_.bytes_sent() > 0) {
     callback_.on_note(fmt::format("replication sent {} between processes",
                                   format_bytes(static_cast<double>(replication_.bytes_sent()))));
@@ -117,14 +197,17 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
   result.done.steps = position_.step - fit_begin_step_;
   result.done.samples = samples_ - first_samples;
   result.done.train_s = (monotonic_s() - start_s) / time_scale_;
-  result.done.interrupted = std::exchange(stopped_, false);
+  result.done.interrupted = interrupted_;
   return result;
 }
 
 void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* streams,
                               TrainResult& result) {
   replicate(true);
+  finish_callbacks();
+  stopped_ = session_->all_reduce_or(control_.stops_early);
   while (!stopped_ && !is_finished(streams)) {
+    const int64_t epoch = position_.epoch;
     if (streams != nullptr) {
       train_stream_epoch(streams->train, run_dir);
     } else {
@@ -132,18 +215,33 @@ void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* st
       replicate(false);
     }
     // Saving comes first, so that an evaluation that fails loses no training.
-    if (due(run_.config.train.checkpoint_every_epochs) || checkpoint_is_due() ||
-        is_finished(streams)) {
+    const bool saves = due(run_.config.train.checkpoint_every_epochs) || checkpoint_is_due() ||
+                       is_finished(streams);
+    if (saves) {
       save_unless_saved(run_dir);
     }
-    if (due(run_.config.train.eval_every_epochs)) {
+    if (due(run_.config.train.eval_every_epochs) || is_finished(streams)) {
       evaluate_test_set(streams, result);
+    }
+    if (position_.epoch > epoch) {
+      run_callbacks([this] { control_.on_epoch(position_.epoch, position_.step); });
+    }
+    if (saves && !saved_at_) {  // a callback has loaded other weights
+      save(run_dir);
+    }
+    if (!is_finished(streams)) {
+      agree_to_stop();
     }
   }
   save_unless_saved(run_dir);
-  evaluate_test_set(streams, result);
+  if (streams == nullptr || position_.epoch <= last_epoch_) {
+    evaluate_test_set(streams, result);
+  }
   result.measured = session_->trace();
-  fitted_epochs_ = stopped_ ? fitted_epochs_ : position_.epoch;
+  if (is_finished(streams)) {
+    fitted_epochs_ = std::min(last_epoch_, position_.epoch);
+    unfinished_epochs_.reset();
+  }
 }
 
 void TrainingLoop::evaluate_test_set(const EpochStreams* streams, TrainResult& result) {
@@ -154,88 +252,61 @@ void TrainingLoop::evaluate_test_set(const EpochStreams* streams, TrainResult& r
   evaluated_at_ = position_.step;
   result.evaluation = streams != nullptr ? evaluate(*streams->test) : evaluate(*run_.data().test);
   result.done.accuracy = result.evaluation ? result.evaluation->accuracy : result.done.accuracy;
-  if (position_.step > fit_begin_step_) {  // else the checkpoint may be another run's
-    update_saved_stream_state();
+  if (!result.evaluation) {
+    stopped_ = interrupted_ = true;
   }
 }
 
-double TrainingLoop::step(const StepInput& input) {
-  Callback callback = step_callback();
-  callback.stop_requested = nullptr;  // the caller's loop decides when to stop
-  const double loss = run_step(input, std::move(callback), nullptr);
-  if (streamed()) {
-    ++position_.step;  // the batch is no part of an epoch
-  } else {
-    advance(1);
-  }
-  return loss;
-}
-
-double TrainingLoop::run_step(const StepInput& input, Callback callback, UpdateObserver* observer) {
-  if (world_ != nullptr && !equal_everywhere(*world_, tensors_of(input.batch))) {
-    throw Error(ErrorCode::kInvalidArgument,
-                "the processes were given different batches; pass the same global batch in every "
-                "process, and Millrace divides it");
-  }
-  double loss = 0;
-  callback.on_step.append([&loss](const StepEvent& event) { loss = event.loss; });
-  BatchList batches({input});
-  StreamFeed feed(batches, run_.model());
-  feed.load(1);
-  session_->train(feed, position_, 1, lr_schedule(), callback, observer);
-  if (world_ != nullptr) {
-    const std::string text = world_->exchange(fmt::format("{:a}", loss), kPatienceS).front();
-    loss = std::strtod(text.c_str(), nullptr);
-  }
-  return loss;
+EvalEvent TrainingLoop::report_evaluation(const EvalEvent& event) {
+  run_callbacks([&] { callback_.on_eval(event); });
+  return event;
 }
 
 std::optional<EvalEvent> TrainingLoop::evaluate(const Dataset& dataset) {
   callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
-  stopped_ = false;
   if (run_.plan.graph.method != GraphMethod::kNoGraph) {
     return evaluate_graph(dataset);
   }
   const LossSums sums =
-      session_->evaluate(dataset, run_.config.train.batch, [this] { return agree_to_stop(); });
+      session_->evaluate(dataset, run_.config.train.batch, [this] { return is_interrupted(); });
   if (sums.samples != dataset.size()) {
     return std::nullopt;
   }
-  const EvalEvent event = eval_event(sums, position_.epoch, position_.step);
-  callback_.on_eval(event);
-  return event;
+  return report_evaluation(eval_event(sums, position_.epoch, position_.step));
 }
 
 // `dataset` is the run's test or training set.
 std::optional<EvalEvent> TrainingLoop::evaluate_graph(const Dataset& dataset) {
-  if (agree_to_stop()) {
+  if (is_interrupted()) {
     return std::nullopt;
   }
   const NodeSplits splits = node_splits(dataset);
   const std::span<const gnn::Node> nodes =
       &dataset == run_.data().test.get() ? splits.test : splits.train;
   const std::vector<LossSums> sums = session_->evaluate_nodes({nodes, splits.validation});
-  const EvalEvent event = eval_event(sums[0], sums[1], position_.epoch, position_.step);
-  callback_.on_eval(event);
-  return event;
+  return report_evaluation(eval_event(sums[0], sums[1], position_.epoch, position_.step));
 }
 
 std::optional<EvalEvent> TrainingLoop::evaluate(BatchStream& stream) {
   callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
-  stopped_ = false;
-  SharedEpoch shared(stream, world_);
+  SharedEpoch shared(stream, world_, SharedEpoch::Use::kEvaluation, [this](const StepInput& input) {
+    check_streamed_batch(input.batch, model_for(run_.model(), ModelPurpose::kEvaluate));
+  });
   shared.begin(0, 0);
-  const LossSums sums = session_->evaluate(shared, [this] { return agree_to_stop(); });
-  shared.finish();
-  if (agree_to_stop()) {  // which may be why the stream ended
+  LossSums sums;
+  read_epoch(shared, session_->world(),
+             [&] { sums = session_->evaluate(shared, [this] { return is_interrupted(); }); });
+  if (is_interrupted()) {  // which may be why the stream ended
     return std::nullopt;
   }
   if (sums.samples == 0) {
-    throw Error(ErrorCode::kInvalidArgument, "the data to evaluate has no batch");
+    throw RecoverableError(Error(ErrorCode::kInvalidArgument, "the data to evaluate has no batch"));
   }
-  const EvalEvent event = eval_event(sums, position_.epoch, position_.step);
-  callback_.on_eval(event);
-  return event;
+  return report_evaluation(eval_event(sums, position_.epoch, position_.step));
+}
+
+std::vector<Tensors> TrainingLoop::predict(BatchStream& stream) {
+  return session_->predict(stream, [this] { return is_interrupted(); });
 }
 
 void TrainingLoop::advance(int64_t steps) {
@@ -260,19 +331,22 @@ LrSchedule TrainingLoop::lr_schedule() const {
     return {config, position_.steps_per_epoch};
   }
   if (config.lr_schedule != "constant" && (!config.max_steps || config.lr_schedule == "step")) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("lr_schedule {} needs the length of the run; use data that has a "
-                            "length, or set max_steps",
-                            in_quotes(config.lr_schedule)))
-        .at_key("train.lr_schedule");
+    throw RecoverableError(
+        Error(ErrorCode::kInvalidArgument,
+              fmt::format("lr_schedule {} needs the length of the run; use data that has a "
+                          "length, or set max_steps",
+                          in_quotes(config.lr_schedule)))
+            .at_key("train.lr_schedule"));
   }
   config.epochs = 1;
   return {config, config.max_steps.value_or(std::numeric_limits<int32_t>::max())};
 }
 
-void TrainingLoop::start_session(const SessionSetup& setup) {
+void TrainingLoop::start_session(SessionSetup setup) {
+  setup.recovers = control_.recovers;
   source_.reset();  // it may hold the partitions of the previous session
   session_ = std::make_unique<Session>(setup);
+  can_pause_ = session_->can_pause();
   if (!streamed()) {
     source_ = session_->source(*run_.data().train);
   }
@@ -294,56 +368,14 @@ bool TrainingLoop::due(int64_t epochs) const {
 }
 
 bool TrainingLoop::agree_to_stop() {
-  stopped_ = stopped_ || session_->all_reduce_or(callback_.should_stop());
+  if (!stopped_) {
+    const char* own = callback_.should_stop() ? "interrupt" : control_.stops_early ? "stop" : "";
+    for (const std::string& wish : session_->world().exchange(own, kPatienceS)) {
+      stopped_ = stopped_ || !wish.empty();
+      interrupted_ = interrupted_ || wish == "interrupt";
+    }
+  }
   return stopped_;
-}
-
-Callback TrainingLoop::step_callback() {
-  Callback callback = callback_;
-  callback.on_step = [this](const StepEvent& event) { report_step(event); };
-  return callback;
-}
-
-Callback TrainingLoop::segment_callback() {
-  Callback callback = step_callback();
-  callback.stop_requested = [this] {
-    return callback_.should_stop() || (reported_step_ > position_.step && save_time_has_come());
-  };
-  return callback;
-}
-
-void TrainingLoop::report_step(StepEvent event) {
-  reported_step_ = event.step;
-  samples_ += event.samples;
-  speed_.add(event.samples);
-  event.total_steps = total_steps_;
-  event.samples_per_s = speed_.samples_per_s();
-  const double samples_left = static_cast<double>(std::max<int64_t>(0, total_steps_ - event.step)) *
-                              static_cast<double>(run_.config.train.batch);
-  // In real seconds, also under emulation.
-  event.time_left_s =
-      event.samples_per_s > 0 ? samples_left / event.samples_per_s * time_scale_ : 0;
-  callback_.on_step(event);
-  const bool finite = std::isfinite(event.loss) && std::isfinite(event.gradient_norm.value_or(0));
-  // An overflow is ordinary while the loss scale can still fall.
-  if ((event.skipped || !finite) && event.loss_scale.value_or(0) <= LossScale::kLeast) {
-    const std::string what = std::isfinite(event.loss)
-                                 ? fmt::format("the gradient is not finite at step {}", event.step)
-                                 : fmt::format("the loss is {} at step {}", event.loss, event.step);
-    if (run_.config.train.on_nonfinite == "stop") {
-      throw Error(ErrorCode::kDiverged,
-                  what +
-                      ": training has diverged. Earlier checkpoints are intact; try a smaller "
-                      "lr, clip_norm, or on_nonfinite = \"skip\"");
-    }
-    if (!std::exchange(reported_divergence_, true)) {
-      callback_.on_note(what + (event.skipped ? ": this update and later such ones are skipped"
-                                              : ": training has diverged; try a smaller lr"));
-    }
-  }
-  if (!reported_first_steps_ && !session_->world().spans_processes()) {
-    report_first_steps(session_->recent_steps());
-  }
 }
 
 // Trains as far as one feed goes, or to the end of the run or the next evaluation, checkpoint,
@@ -359,12 +391,17 @@ void TrainingLoop::train_source_segment() {
     }
   }
   steps = begin_segment(steps);
-  end_segment(session_->train(*source_, position_.step, steps, segment_callback()));
+  run_segment([&](const RunPosition& start, const Callback& callback) {
+    return session_->train(*source_, start.step, steps, callback);
+  });
 }
 
 // Trains to the end of the epoch, or until the run ends or is stopped.
 void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& run_dir) {
-  SharedEpoch shared(stream, world_);
+  SharedEpoch shared(stream, world_, SharedEpoch::Use::kTraining, [this](const StepInput& input) {
+    check_streamed_batch(input.batch, run_.model());
+    check_settings(input.groups);
+  });
   shared.begin(position_.epoch, position_.step_in_epoch);
   const int64_t length = position_.steps_per_epoch = shared.length();
   const int64_t max_steps =
@@ -375,25 +412,30 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& ru
   }
   StreamFeed feed(shared, run_.model());
   bool has_more = feed.load(1) > 0;
-  while (has_more && !agree_to_stop() && !reached_last_step()) {
-    const int64_t left = length > position_.step_in_epoch ? length - position_.step_in_epoch
-                                                          : in_whole_rounds(kStreamSegmentSteps);
-    const int64_t steps = begin_segment(std::min(left, max_steps - position_.step));
-    end_segment(session_->train(feed, position_, steps, lr_schedule(), segment_callback()));
-    has_more = feed.load(1) > 0;
-    if (has_more && checkpoint_is_due()) {
-      save_unless_saved(run_dir);
+  read_epoch(shared, session_->world(), [&] {
+    while (has_more && !agree_to_stop() && !reached_last_step()) {
+      const int64_t left = length > position_.step_in_epoch ? length - position_.step_in_epoch
+                                                            : in_whole_rounds(kStreamSegmentSteps);
+      const int64_t steps = begin_segment(std::min(left, max_steps - position_.step));
+      run_segment([&](const RunPosition& start, const Callback& callback) {
+        return session_->train(feed, start, steps, lr_schedule(), callback);
+      });
+      has_more = feed.load(1) > 0;
+      if (has_more && checkpoint_is_due()) {
+        save_unless_saved(run_dir);
+      }
     }
-  }
-  shared.finish();
+  });
   // A stream may end early because the run does.
   if (agree_to_stop() || has_more || (reached_last_step() && position_.step_in_epoch != length)) {
     return;
   }
   if (position_.step_in_epoch == 0) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the training data has no batch in epoch {}", position_.epoch + 1));
+    throw RecoverableError(
+        Error(ErrorCode::kInvalidArgument,
+              fmt::format("the training data has no batch in epoch {}", position_.epoch + 1)));
   }
+  seal_checkpoints();
   ++position_.epoch;
   position_.step_in_epoch = 0;
 }
@@ -401,6 +443,9 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& ru
 // Returns the segment's number of steps.
 int64_t TrainingLoop::begin_segment(int64_t max_steps) {
   speed_.restart();
+  if (control_.update) {
+    return 1;
+  }
   const ParallelConfig& parallel = run_.config.parallel;
   for (const int64_t interval : {run_.config.train.checkpoint_every_steps,
                                  replicates() ? parallel.chain_replication_steps : 0,
@@ -412,8 +457,7 @@ int64_t TrainingLoop::begin_segment(int64_t max_steps) {
   return next_replan_ ? std::min(max_steps, *next_replan_ - position_.step) : max_steps;
 }
 
-void TrainingLoop::end_segment(int64_t steps) {
-  advance(steps);
+void TrainingLoop::end_segment() {
   if (!reported_first_steps_ && position_.step - plan_step_ >= Recorder::kFirstSteps) {
     report_first_steps(session_->all_recent_steps());
   }
@@ -440,6 +484,11 @@ int64_t TrainingLoop::in_whole_rounds(int64_t steps) const {
 }
 
 void TrainingLoop::consider_replanning() {
+  if (session_->has_aliases() || control_.update) {
+    callback_.on_note("the run keeps its plan, because the caller shares or updates its weights");
+    next_replan_.reset();
+    return;
+  }
   const std::optional<Trace> measured = session_->all_recent_steps();
   const bool changed = measured && change_plan(*measured);
   if (run_.config.parallel.replan == "once") {

@@ -3,9 +3,11 @@
 #pragma once
 
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/core/events.h"
@@ -13,6 +15,7 @@
 #include "millrace/train/checkpointing.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/replication.h"
+#include "millrace/train/run_control.h"
 #include "millrace/train/speedometer.h"
 #include "millrace/train/trial_step.h"
 
@@ -34,7 +37,8 @@ EvalEvent eval_event(const LossSums& sums, const LossSums& validation, int64_t e
 struct EpochStreams {
   BatchStream& train;
   BatchStream* test = nullptr;
-  int64_t epochs = 1;  // after those of the last fit() that finished
+  int64_t epochs = 1;     // as Trainer::fit() counts them
+  bool in_total = false;  // from the beginning of the run instead
 };
 
 // The world and the plan of the processes that survived a failure.
@@ -54,13 +58,31 @@ struct RecoveryHooks {
 
 class TrainingLoop {
  public:
-  // `world` is null for one process. It and `callback` must outlive the loop.
-  TrainingLoop(ResolvedRun run, World* world, const Callback& callback, RecoveryHooks hooks = {});
+  // `world` is null for one process. It, `callback` and `control` must outlive the loop.
+  TrainingLoop(ResolvedRun run, World* world, const Callback& callback, RecoveryHooks hooks = {},
+               RunControl* control = nullptr);
 
   // Under [parallel] replan, fit() may replace it.
   const ResolvedRun& run() const { return run_; }
   Session& session() { return *session_; }
   int64_t steps_done() const { return position_.step; }
+  const RunPosition& position() const { return position_; }
+  bool pauses() const { return control_.update || (control_.pauses && can_pause_); }
+  bool is_computing() const { return session_ != nullptr && session_->is_computing(); }
+  // Continues at the same position with the run that `prepare` returns, and its initial state.
+  void replace_run(const std::function<ResolvedRun()>& prepare);
+
+  // Collective. Process 0 runs `callbacks`, and the others make the calls that it forwards.
+  void run_callbacks(const std::function<void()>& callbacks);
+  // In process 0, before it makes that call itself. Needs RunControl::allows_calls.
+  void forward(const ForwardedCall& call);
+
+  // These throw if the optimizer rejects the settings, or if the plan must own the update.
+  void check_settings(const std::vector<OptimizerSettings>& groups) const;
+  void check_custom_update() const;
+  void load(const StateDict& values);
+  // The resumed checkpoint's text and tensors of the caller. Training discards them.
+  std::pair<std::string, StateDict> take_user_state() { return std::exchange(user_state_, {}); }
 
   // Continues from a checkpoint that check_resume() has accepted. Returns notes for the user.
   std::vector<std::string> resume(const ResumePoint& point);
@@ -75,31 +97,45 @@ class TrainingLoop {
   double step(const StepInput& input);
   // The same under rule bsp, in a session of its own, after which all state is as before.
   TrialStep try_step(const StepInput& input);
+  // The passes of a step. Returns its loss and, in process 0, its gradients.
+  std::pair<double, StateDict> compute_gradients(const Batch& batch);
 
   // Nothing if a stop request came before every sample was seen.
   std::optional<EvalEvent> evaluate(const Dataset& dataset);
   std::optional<EvalEvent> evaluate(BatchStream& stream);
+  std::vector<Tensors> predict(BatchStream& stream);
 
-  // Writes a checkpoint below `run_dir`.
-  void save(const std::string& run_dir);
+  // Writes a checkpoint below `run_dir`. `is_extra`: that is not the run's own folder.
+  void save(const std::string& run_dir, bool is_extra = false);
+  // Until this or the next step, checkpoints follow what callbacks do to settings and generators.
+  void seal_checkpoints() { unsealed_.clear(); }
 
  private:
   bool streamed() const { return run_.workload->streamed; }
   void advance(int64_t steps);
   bool reached_last_step() const;
   LrSchedule lr_schedule() const;
-  void start_session(const SessionSetup& setup);
+  void start_session(SessionSetup setup);
+  void start_run();
   void restart_session(const SessionSetup& setup, std::vector<StatePiece> state);
-  double run_step(const StepInput& input, Callback callback, UpdateObserver* observer);
+  using TrainSteps = std::function<int64_t(const RunPosition& start, const Callback& callback)>;
+  StepEvent run_unreported(const TrainSteps& train, const SegmentOptions& options);
+  StepEvent run_step(const StepInput& input, bool keeps_gradients, UpdateObserver* observer);
+  StepEvent with_update(const std::function<StepEvent()>& run);
+  void run_segment(const TrainSteps& train);
+  void throw_failure();
+  void finish_callbacks();
+  int64_t last_epoch_of(const EpochStreams& streams) const;
+  void begin_streams(const EpochStreams& streams);
+  void save_after_failure(const std::string& run_dir);
+  EvalEvent report_evaluation(const EvalEvent& event);
+  bool is_interrupted() { return session_->all_reduce_or(callback_.should_stop()); }
   // Whether something that happens every `epochs` epochs is due now.
   bool due(int64_t epochs) const;
   // Collective: whether any process was asked to stop.
   bool agree_to_stop();
-  // `callback_` with step events that also carry the speed and the time left.
-  Callback step_callback();
+  // Adds the speed and the time left.
   void report_step(StepEvent event);
-  // The same, and it ends the segment when checkpoint_every_s has passed.
-  Callback segment_callback();
   void run_epochs(const std::string& run_dir, const EpochStreams* streams, TrainResult& result);
   void evaluate_test_set(const EpochStreams* streams, TrainResult& result);
   std::optional<EvalEvent> evaluate_graph(const Dataset& dataset);
@@ -110,7 +146,8 @@ class TrainingLoop {
   // Collective: whether checkpoint_every_steps or checkpoint_every_s asks for a checkpoint now.
   bool checkpoint_is_due();
   void save_unless_saved(const std::string& run_dir);
-  void update_saved_stream_state();
+  void record_caller_state(CheckpointManifest& manifest);
+  void update_unsealed();
   bool replicates() const { return world_ != nullptr && run_.config.parallel.replicates(); }
   // Takes the snapshots that are due; with `all`, those of both kinds.
   void replicate(bool all);
@@ -119,7 +156,7 @@ class TrainingLoop {
   void recover(const Error& failure);
   void continue_on(Survivors survivors, const Error& failure);
   int64_t begin_segment(int64_t max_steps);
-  void end_segment(int64_t steps);
+  void end_segment();
   void report_first_steps(const std::optional<Trace>& measured);
   int64_t in_whole_rounds(int64_t steps) const;
   void consider_replanning();
@@ -129,6 +166,8 @@ class TrainingLoop {
   World* world_;
   const Callback& callback_;
   RecoveryHooks hooks_;
+  RunControl default_control_;
+  RunControl& control_;
   std::unique_ptr<Session> session_;
   std::unique_ptr<BatchSource> source_;  // of the session; null for streams
   double time_scale_;                    // real seconds per emulated second; 1 without emulation
@@ -137,6 +176,7 @@ class TrainingLoop {
   RunPosition position_;
   int64_t fitted_epochs_ = 0;  // of streams: where the last fit() that finished ended
   int64_t last_epoch_ = 1;     // and where the current one will
+  std::optional<int64_t> unfinished_epochs_;  // the argument of a fit() that stopped or failed
   int64_t samples_ = 0;
   int64_t fit_begin_step_ = 0;
   int64_t plan_step_ = 0;               // at which the current plan began
@@ -144,6 +184,9 @@ class TrainingLoop {
   std::optional<int64_t> next_replan_;  // step at which the planner runs again
   std::string saved_in_;                // the checkpoint that holds the state at `saved_at_`
   std::optional<RunPosition> saved_at_;
+  // By path: only what record_caller_state() wrote into the checkpoints of this step.
+  std::map<std::string, CheckpointManifest> unsealed_;
+  std::pair<std::string, StateDict> user_state_;
   double saved_s_ = 0;  // when fit() began or last saved
   int64_t evaluated_at_ = -1;
   int64_t reported_step_ = 0;      // the last, in process 0
@@ -154,6 +197,9 @@ class TrainingLoop {
   Replication replication_;
   int64_t recovered_at_ = -1;  // the furthest step before the last recovery
   bool stopped_ = false;
+  bool interrupted_ = false;  // stopped by Callback::stop_requested
+  bool can_pause_ = false;
+  std::optional<Error> divergence_;  // until throw_failure()
   bool reported_divergence_ = false;
   bool reported_first_steps_ = false;
 };

@@ -8,11 +8,14 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/writer.h"
+#include "millrace/train/between_processes.h"
 #include "millrace/train/identity.h"
 #include "millrace/train/training_loop.h"
 
 namespace millrace {
 namespace {
+
+constexpr const char* kOverridesKey = "run.optimizer_settings";
 
 std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/checkpoints"; }
 
@@ -46,7 +49,22 @@ std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
   for (const auto& [key, value] : manifest.identity.values) {
     if (key.starts_with("stream.")) {
       run_.identity.values[key] = value;
+    } else if (key == kUserTextKey) {
+      user_state_.first = value;
+    } else if (key == kUserChecksumKey) {
+      World& world = session_->world();
+      user_state_.second = broadcast_tensors(
+          world, world.leads() ? by_name(point.reader->read_user_tensors()) : StateDict());
+    } else if (key == kOverridesKey) {
+      control_.overrides = decode_overrides(value);
     }
+  }
+  if (control_.overrides.groups.size() != run_.config.train.groups.size()) {
+    control_.overrides.groups.clear();
+  }
+  if (control_.overrides.lr) {
+    notes.push_back(
+        fmt::format("lr stays {}, as it was set during the run", *control_.overrides.lr));
   }
   run_.identity.values["run.resumed_from"] = fmt::format(
       "step {} with digest {}", manifest.step, digest_of(to_json(to_value(manifest), -1)));
@@ -62,9 +80,6 @@ std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
 }
 
 void TrainingLoop::check_stream(BatchStream& stream) {
-  if (!session_->world().leads()) {
-    return;  // its stream is not read
-  }
   const std::string id = run_.identity.values["stream.id"] = stream.id();
   const std::string length = run_.identity.values["stream.batches"] =
       std::to_string(stream.length());
@@ -81,6 +96,9 @@ void TrainingLoop::check_stream(BatchStream& stream) {
     difference = fmt::format("{} batches per epoch, and this run has {}", saved_length, length);
   }
   if (!difference.empty() && position_.step_in_epoch > 0) {
+    run_.identity.values["stream.id"] = saved_id;
+    run_.identity.values["stream.batches"] = saved_length;
+    resumed_identity_ = saved;
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format("the checkpoint is in the middle of an epoch of data with {}; resume with "
@@ -123,27 +141,65 @@ void TrainingLoop::save_unless_saved(const std::string& run_dir) {
   }
 }
 
-// Reading the test data may draw from the generator that orders the next epoch. A run that resumes
-// from this step does not evaluate it again, so its checkpoint gets the state after the evaluation.
-void TrainingLoop::update_saved_stream_state() {
-  if (stream_ == nullptr || !session_->world().leads() || !saved_at_ ||
-      saved_at_->step != position_.step || saved_at_->epoch != position_.epoch) {
-    return;
-  }
-  std::string state = stream_->state(position_.epoch, position_.step_in_epoch);
-  if (state != stream_state_) {
-    stream_state_ = std::move(state);
-    replace_stream_state(saved_in_, stream_state_);
+void TrainingLoop::save_after_failure(const std::string& run_dir) {
+  try {
+    if (control_.recovers && position_.step > 0) {
+      save_unless_saved(run_dir);
+    }
+  } catch (const RecoverableError& error) {
+    callback_.on_note(fmt::format("no checkpoint was written: {}", error.what()));
   }
 }
 
-void TrainingLoop::save(const std::string& run_dir) {
-  callback_.on_heartbeat(RunPhase::kSaving, position_.step);
-  if (stream_ != nullptr && session_->world().leads()) {
+void TrainingLoop::record_caller_state(CheckpointManifest& manifest) {
+  if (stream_ != nullptr) {
     stream_state_ = stream_->state(position_.epoch, position_.step_in_epoch);
   }
+  manifest.stream_state = stream_state_;
+  if (control_.user_text) {
+    manifest.identity.values[kUserTextKey] = control_.user_text();
+  }
+  if (control_.overrides != StepOverrides()) {
+    manifest.identity.values[kOverridesKey] = encode_overrides(control_.overrides);
+  }
+}
+
+// Reading the test data may draw from the generator that orders the next epoch, and a callback may
+// change the learning rate. A run that resumes from this step repeats neither.
+void TrainingLoop::update_unsealed() {
+  if (unsealed_.empty()) {
+    return;
+  }
+  try {
+    CheckpointManifest now;
+    record_caller_state(now);
+    for (auto& [path, recorded] : unsealed_) {
+      if (std::exchange(recorded, now) != now && std::filesystem::exists(path)) {
+        edit_manifest(path, [&now](CheckpointManifest& manifest) {
+          manifest.stream_state = now.stream_state;
+          manifest.identity.values.erase(kOverridesKey);
+          for (const auto& [key, value] : now.identity.values) {
+            manifest.identity.values[key] = value;
+          }
+        });
+      }
+    }
+  } catch (const std::exception& error) {
+    callback_.on_note(fmt::format(
+        "the checkpoint lacks the last changes to settings and generators: {}", error.what()));
+  }
+}
+
+void TrainingLoop::save(const std::string& run_dir, bool is_extra) {
+  callback_.on_heartbeat(RunPhase::kSaving, position_.step);
+  CheckpointManifest recorded;
+  StateDict user_tensors;
+  in_process_0(session_->world(), [&] {
+    record_caller_state(recorded);
+    user_tensors = control_.user_tensors ? control_.user_tensors() : StateDict();
+  });
   const TrainConfig& config = run_.config.train;
-  CheckpointManifest manifest;
+  CheckpointManifest manifest = recorded;
   manifest.model = run_.model().name;
   manifest.step = position_.step;
   manifest.epoch = position_.epoch;
@@ -154,18 +210,21 @@ void TrainingLoop::save(const std::string& run_dir) {
   manifest.optimizer = config.optimizer;
   manifest.identity = run_.identity;
   manifest.identity.values["run.plan"] = describe(run_.plan);
-  manifest.stream_state = stream_state_;
+  manifest.identity.values.insert(recorded.identity.values.begin(), recorded.identity.values.end());
   if (config.scales_loss()) {
     manifest.loss_scale = session_->loss_scale();
   }
-  const std::string path =
-      save_session(*session_, run_.model(), config, checkpoints_of(run_dir), std::move(manifest));
-  saved_at_ = position_;
-  saved_in_ = path;
-  saved_s_ = monotonic_s();
-  if (session_->world().leads()) {
-    callback_.on_checkpoint({path, position_.step});
+  const std::string path = save_session(*session_, run_.model(), config, checkpoints_of(run_dir),
+                                        std::move(manifest), user_tensors);
+  if (!is_extra) {
+    saved_at_ = position_;
+    saved_in_ = path;
+    saved_s_ = monotonic_s();
   }
+  run_callbacks([&] {
+    unsealed_[path] = recorded;
+    callback_.on_checkpoint({path, position_.step});
+  });
 }
 
 }  // namespace millrace

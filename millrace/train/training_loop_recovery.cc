@@ -78,7 +78,8 @@ void TrainingLoop::continue_on(Survivors survivors, const Error& failure) {
   recovered_at_ = reached;
   evaluated_at_ = -1;
   saved_at_.reset();
-  stopped_ = false;
+  seal_checkpoints();
+  stopped_ = interrupted_ = false;
   reported_first_steps_ = false;
   replan_interval_ =
       std::stoll(session_->world().broadcast(std::to_string(replan_interval_), kPatienceS));

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/model/whole_parameter.h"
+#include "millrace/runtime/feed.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/training_loop.h"
 
@@ -72,19 +73,28 @@ TrialStep TrainingLoop::try_step(const StepInput& input) {
   restart_session(setup, state);
 
   GradientRecorder recorder(run_.plan.split_parts);
-  TrialStep trial{.loss = run_step(input, {}, &recorder),
-                  .lr_scale = lr_schedule().at(position_.step) / run_.config.train.lr};
+  const auto restore = [&] {
+    restart_session(session_setup(run_, world_), state);
+    session_->load_replicas(replicas);
+  };
+  TrialStep trial;
+  try {
+    trial.loss = run_step(input, false, &recorder).loss;
+  } catch (const RecoverableError&) {
+    restore();
+    throw;
+  }
+  trial.lr_scale = lr_schedule().at(position_.step) / run_.config.train.lr;
   trial.gradients = recorder.whole(*session_, run_.model());
   std::set<std::string> names;
   for (const auto& [name, gradient] : trial.gradients) {
     names.insert(name);
   }
   trial.weights = by_name(session_->state_everywhere(names));
-  trial.part_sizes = split_evenly(input.batch.samples(), session_->num_parts());
+  trial.part_sizes = microbatch_sizes(run_.model(), input.batch.samples(), session_->num_parts());
   std::erase(trial.part_sizes, 0);
 
-  restart_session(session_setup(run_, world_), state);
-  session_->load_replicas(replicas);
+  restore();
   return trial;
 }
 

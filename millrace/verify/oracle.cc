@@ -6,6 +6,7 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/runtime/feed.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
@@ -38,7 +39,7 @@ StepFacts WholeBatchOracle::step(const std::vector<at::Tensor>& weights, const D
   const WeightViews sum_views = stage_.views(sums);
   LossSums loss;
   int64_t place = 0;
-  for (const int64_t size : split_evenly(count, parts_)) {
+  for (const int64_t size : microbatch_sizes(*model_, count, parts_)) {
     if (size == 0) {
       continue;
     }

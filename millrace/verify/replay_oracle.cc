@@ -8,6 +8,7 @@
 #include <numeric>
 
 #include "millrace/core/run_config.h"
+#include "millrace/runtime/feed.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
@@ -154,7 +155,7 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
   const Batch whole = dataset.get(indices, count, model_->dtype());
   int64_t place = 0;
   int64_t microbatch = minibatch_ * microbatches_;
-  for (const int64_t size : split_evenly(count, microbatches_)) {
+  for (const int64_t size : microbatch_sizes(*model_, count, microbatches_)) {
     if (size > 0) {
       internal::MicrobatchPass pass(microbatch_of(*model_, whole, place, size));
       for (std::size_t s = 0; s < parts_.size(); ++s) {

@@ -7,6 +7,7 @@
 #include <map>
 #include <utility>
 
+#include "millrace/runtime/feed.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace {
@@ -172,8 +173,8 @@ LossSums RuleOracle::run_step(int64_t step) {
   LossSums loss;
   int64_t place = 0;
   int64_t part = 0;
-  for (const int64_t size :
-       split_evenly(verified_.step_size(step), verified_.schedule.num_microbatches)) {
+  for (const int64_t size : microbatch_sizes(job_.model(), verified_.step_size(step),
+                                             verified_.schedule.num_microbatches)) {
     if (size > 0) {
       run_part(step, part, whole, place, size, loss);
     }

@@ -28,10 +28,13 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
   Value answer;
   try {
     const py::gil_scoped_release released;
-    Trainer trainer(load_config(config, overrides),
-                    {.run_dir = run_dir, .resume = resume, .backend = backend, .fresh = fresh});
-    trainer.add_callback(print_progress());
-    trainer.add_callback({.stop_requested = signal_handler_raised});
+    Trainer trainer(load_config(config, overrides), {.run_dir = run_dir,
+                                                     .resume = resume,
+                                                     .backend = backend,
+                                                     .fresh = fresh,
+                                                     .recover_from_errors = false});
+    trainer.add_observer(print_progress());
+    trainer.add_observer({.stop_requested = signal_handler_raised});
     answer = to_value(trainer.fit());
     trainer.close();
   } catch (const std::exception& error) {

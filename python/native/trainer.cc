@@ -1,18 +1,19 @@
 // _native.Trainer: the C++ trainer for a converted model. Its calls do not hold the GIL.
 #include "millrace/api/trainer.h"
 
+#include <fmt/format.h>
+
 #include <cstdlib>
 #include <map>
-#include <memory>
 #include <optional>
 #include <tuple>
 #include <utility>
 
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/collective/codec.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/local_learning.h"
 #include "millrace/report/report.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
@@ -72,6 +73,14 @@ class PythonStream final : public BatchStream {
   py::handle source_;
 };
 
+template <typename Result>
+std::function<Result()> python_getter(py::handle listener, const char* method) {
+  return [listener, method] {
+    const py::gil_scoped_acquire gil;
+    return listener.attr(method)().template cast<Result>();
+  };
+}
+
 // Passes each event to `listener.event(kind, fields as JSON, text)`.
 Callback python_callback(py::handle listener) {
   const auto tell = [listener](const char* kind, const Value& fields, const std::string& text) {
@@ -94,17 +103,17 @@ Callback python_callback(py::handle listener) {
       .on_recovery = described_event("recovery"),
       .on_done = [tell](const DoneEvent& event) { tell("done", to_value(event), ""); },
       .on_stall = text_event("note"),
-      .stop_requested =
-          [listener] {
-            const py::gil_scoped_acquire gil;
-            return listener.attr("stop_requested")().cast<bool>();
-          }};
+      .stop_requested = python_getter<bool>(listener, "stop_requested")};
 }
 
-struct BoundTrainer {
-  std::shared_ptr<const ConvertedParts> parts;
-  Trainer trainer;
+// `listener` outlives it.
+struct BoundTrainer : Trainer {
+  py::handle listener;
 };
+
+Model model_from_json(const std::string& manifest, const StateDict& tensors) {
+  return converted_model(parse_json(manifest, "the converted model"), tensors);
+}
 
 BoundTrainer make_trainer(const std::string& config, const std::string& manifest,
                           const StateDict& tensors, const Tensors& example,
@@ -120,34 +129,57 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
   if (place) {
     options.place = world_place(*place);
   }
-  Model model = converted_model(parse_json(manifest, "the converted model"), tensors);
-  auto parts = model.converted;
-  BoundTrainer bound{std::move(parts), Trainer(config_from_json(config), std::move(model),
-                                               batch_of(example), options)};
-  bound.trainer.add_callback(python_callback(listener));
+  BoundTrainer bound{Trainer(config_from_json(config), model_from_json(manifest, tensors),
+                             batch_of(example), options),
+                     listener};
+  bound.add_observer(python_callback(listener));
+  bound.add_epoch_callback([listener](int64_t epoch, int64_t step) {
+    const py::gil_scoped_acquire gil;
+    listener.attr("event")("epoch", fmt::format(R"({{"epoch": {}, "step": {}}})", epoch, step), "");
+  });
+  if (py::hasattr(listener, "user_text")) {
+    bound.set_user_state(python_getter<std::string>(listener, "user_text"),
+                         python_getter<StateDict>(listener, "user_tensors"));
+  }
   return bound;
 }
 
-void set_graphs(BoundTrainer& self, const std::string& manifest, const StateDict& tensors) {
-  auto model = std::make_shared<Model>(
-      converted_model(parse_json(manifest, "the converted model"), tensors));
-  insert_local_heads(*model, self.parts->local_heads);
-  const bool evaluates = model->converted->purpose == ModelPurpose::kEvaluate;
-  (evaluates ? self.parts->evaluation : self.parts->prediction) = std::move(model);
+void use_own_update(BoundTrainer& self, bool own) {
+  if (!own) {
+    self.set_update({});
+    return;
+  }
+  self.set_update([listener = self.listener](const StepGradients& step) {
+    const py::gil_scoped_acquire gil;
+    const py::object weights = listener.attr("update")(step.gradients, step.loss);
+    if (weights.is_none()) {
+      throw Error(ErrorCode::kInterrupted, "the optimizer's step failed in process 0");
+    }
+    return weights.cast<StateDict>();
+  });
+}
+
+void replace_model(BoundTrainer& self, const std::string& config, const std::string& manifest,
+                   const StateDict& tensors, const Tensors& example,
+                   const StateDict& optimizer_state) {
+  self.replace_model(config_from_json(config), model_from_json(manifest, tensors),
+                     batch_of(example), optimizer_state);
 }
 
 std::tuple<std::string, double, double, std::string> describe_plan(BoundTrainer& self) {
-  const Trace predicted = self.trainer.prediction();
-  return {to_json(to_value(self.trainer.plan()), -1), predicted.step_s, predicted.slow_step_s,
+  const Trace predicted = self.prediction();
+  return {to_json(to_value(self.plan()), -1), predicted.step_s, predicted.slow_step_s,
           timeline_svg(predicted, "Predicted steps")};
 }
 
-std::string fit_streams(BoundTrainer& self, py::handle train, py::handle test, int64_t epochs) {
+std::string fit_streams(BoundTrainer& self, py::handle train, py::handle test, int64_t epochs,
+                        bool total) {
   PythonStream train_stream(train);
   PythonStream test_stream(test);
-  return to_json(
-      to_value(self.trainer.fit(train_stream, test.is_none() ? nullptr : &test_stream, epochs)),
-      -1);
+  BatchStream* tested = test.is_none() ? nullptr : &test_stream;
+  return to_json(to_value(total ? self.fit_until(train_stream, tested, epochs)
+                                : self.fit(train_stream, tested, epochs)),
+                 -1);
 }
 
 }  // namespace
@@ -166,62 +198,82 @@ void bind_trainer(py::module_& module) {
     const WorldPlace place = find_world({.engine = backend}, std::getenv);
     return std::pair(place.process, place.num_processes);
   });
+  module.def("find_checkpoint", &find_checkpoint);
   constexpr int kListener = 11;  // counted from `self` as 1
   py::class_<BoundTrainer>(module, "Trainer")
       .def(py::init(&make_trainer), py::keep_alive<1, kListener>())
-      .def("set_graphs", &set_graphs, without_gil)
+      .def("set_graphs", &Trainer::set_graphs, without_gil)
+      .def("replace_model", &replace_model, without_gil)
+      .def("use_own_update", &use_own_update, without_gil)
       .def("plan", &describe_plan, without_gil)
+      .def("steps_done", &Trainer::steps_done, without_gil)
+      .def("set_pausing", &Trainer::set_pausing, without_gil)
+      .def("pauses", &Trainer::pauses, without_gil)
+      .def("request_stop", &Trainer::request_stop, without_gil)
       .def(
-          "steps_done", [](BoundTrainer& self) { return self.trainer.steps_done(); }, without_gil)
+          "position",
+          [](BoundTrainer& self) {
+            const TrainerPosition now = self.position();
+            return std::tuple(now.step, now.epoch, now.step_in_epoch);
+          },
+          without_gil)
+      .def(
+          "set_groups",
+          [](BoundTrainer& self, const GroupValues& groups) {
+            self.set_group_settings(group_settings(groups));
+          },
+          without_gil)
+      .def(
+          "compute_gradients",
+          [](BoundTrainer& self, const Tensors& batch) {
+            const StepGradients step = self.compute_gradients(batch_of(batch));
+            return std::pair(step.loss, step.gradients);
+          },
+          without_gil)
+      .def(
+          "take_user_state",
+          [](BoundTrainer& self) {
+            const UserState state = self.take_user_state();
+            return std::pair(state.text, state.tensors);
+          },
+          without_gil)
       .def(
           "step",
           [](BoundTrainer& self, const Tensors& batch, const GroupValues& groups) {
-            return self.trainer.step(batch_of(batch), group_settings(groups));
+            return self.step(batch_of(batch), group_settings(groups));
           },
           without_gil)
       .def(
           "try_step",
           [](BoundTrainer& self, const Tensors& batch, const GroupValues& groups) {
-            const TrialStep trial = self.trainer.try_step(batch_of(batch), group_settings(groups));
+            const TrialStep trial = self.try_step(batch_of(batch), group_settings(groups));
             return std::tuple(trial.loss, trial.gradients, trial.weights, trial.lr_scale,
                               trial.part_sizes);
           },
           without_gil)
-      .def("fit", &fit_streams, without_gil)
+      .def("fit", &fit_streams, py::arg("train"), py::arg("test"), py::arg("epochs"),
+           py::arg("total") = false, without_gil)
       .def(
           "evaluate",
           [](BoundTrainer& self, py::handle data) {
             PythonStream stream(data);
-            return to_json(to_value(self.trainer.evaluate(stream)), -1);
+            return to_json(to_value(self.evaluate(stream)), -1);
           },
           without_gil)
-      .def(
-          "predict",
-          [](BoundTrainer& self, const Tensors& inputs) {
-            return self.trainer.predict_all(inputs);
-          },
-          without_gil)
-      .def(
-          "state_dict", [](BoundTrainer& self) { return self.trainer.state_dict(); }, without_gil)
-      .def(
-          "optimizer_state", [](BoundTrainer& self) { return self.trainer.optimizer_state(); },
-          without_gil)
-      .def(
-          "save_checkpoint", [](BoundTrainer& self) { self.trainer.save_checkpoint(); },
-          without_gil)
-      .def(
-          "export_weights",
-          [](BoundTrainer& self, const std::string& path, int64_t max_shard_bytes) {
-            self.trainer.export_weights(path, max_shard_bytes);
-          },
-          without_gil)
-      .def("is_closed", [](const BoundTrainer& self) { return self.trainer.is_closed(); })
-      .def(
-          "close", [](BoundTrainer& self) { self.trainer.close(); }, without_gil)
+      .def("predict", &Trainer::predict_all, without_gil)
+      .def("state_dict", &Trainer::state_dict, without_gil)
+      .def("optimizer_state", &Trainer::optimizer_state, without_gil)
+      .def("read_state", &Trainer::read_state, without_gil)
+      .def("load_state", &Trainer::load_state, without_gil)
+      .def("aliases", &Trainer::aliases, without_gil)
+      .def("export_weights", &Trainer::export_weights, without_gil)
+      .def("close", &Trainer::close, without_gil)
+      .def("save_checkpoint", &Trainer::save_checkpoint, py::arg("run_dir") = "", without_gil)
+      .def("is_closed", &Trainer::is_closed)
       .def(
           "abort",
           [](BoundTrainer& self, const std::string& message) {
-            self.trainer.abort(Error(ErrorCode::kPeerLost, message));
+            self.abort(Error(ErrorCode::kPeerLost, message));
           },
           without_gil);
 }

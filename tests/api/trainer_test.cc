@@ -225,13 +225,6 @@ TEST_F(TrainerTest, StepNeedsAFlush) {
   EXPECT_EQ(caught([&] { trainer.step(batch_of(8)); }).key(), "parallel.schedule");
 }
 
-TEST_F(TrainerTest, AFailedCallbackClosesIt) {
-  Trainer trainer = make({});
-  trainer.add_callback({.on_step = [](const StepEvent&) { throw std::range_error("mine"); }});
-  EXPECT_THROW(trainer.step(batch_of(8)), std::range_error);
-  EXPECT_THAT(caught([&] { trainer.state_dict(); }).message(), HasSubstr("closed"));
-}
-
 TEST_F(TrainerTest, AConfigurationFromCodeIsChecked) {
   RunConfig config;
   config.model.name = "mlp";

@@ -5,6 +5,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <numeric>
 #include <utility>
 
 #include "millrace/model/graph/converted.h"
@@ -43,6 +44,30 @@ class BatchDataset final : public Dataset {
  private:
   Batch batch_;
   const BatchSignature* signature_;  // of a converted model; else null
+};
+
+class DatasetStream final : public BatchStream {
+ public:
+  DatasetStream(const Dataset& dataset, int64_t batch, at::ScalarType dtype)
+      : dataset_(dataset), batch_(batch), dtype_(dtype) {}
+
+  void begin(int64_t /*epoch*/, int64_t skipped) override { first_ = skipped * batch_; }
+  std::optional<StepInput> next() override {
+    if (first_ >= dataset_.size()) {
+      return std::nullopt;
+    }
+    std::vector<int64_t> indices(
+        static_cast<std::size_t>(std::min(batch_, dataset_.size() - first_)));
+    std::iota(indices.begin(), indices.end(), first_);
+    first_ += batch_;
+    return StepInput{dataset_.get(indices.data(), std::ssize(indices), dtype_)};
+  }
+
+ private:
+  const Dataset& dataset_;
+  int64_t batch_;
+  at::ScalarType dtype_;
+  int64_t first_ = 0;
 };
 
 // Floating-point types convert into each other.
@@ -142,6 +167,27 @@ void check_dataset(const Dataset* dataset, const Model& model, const std::string
                             what, to_string(dataset->input())));
   }
   check_fit(model, *dataset);
+}
+
+std::unique_ptr<BatchStream> stream_of(const Dataset& dataset, int64_t batch,
+                                       at::ScalarType dtype) {
+  return std::make_unique<DatasetStream>(dataset, batch, dtype);
+}
+
+StateDict numbered(const Tensors& tensors) {
+  StateDict all;
+  for (const at::Tensor& tensor : tensors) {
+    all.emplace(std::to_string(all.size()), tensor.detach());
+  }
+  return all;
+}
+
+Tensors in_order(const StateDict& tensors) {
+  Tensors list(tensors.size());
+  for (const auto& [position, tensor] : tensors) {
+    list.at(std::stoul(position)) = tensor;
+  }
+  return list;
 }
 
 }  // namespace millrace::internal

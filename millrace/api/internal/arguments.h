@@ -21,4 +21,11 @@ std::unique_ptr<Dataset> dataset_of(const Batch& batch, const Model& model);
 // `what` names the data set in the error.
 void check_dataset(const Dataset* dataset, const Model& model, const std::string& what);
 
+// A data set's samples in their order. The data set must outlive the stream.
+std::unique_ptr<BatchStream> stream_of(const Dataset& dataset, int64_t batch, at::ScalarType dtype);
+
+// A list of tensors by their positions, and back.
+StateDict numbered(const Tensors& tensors);
+Tensors in_order(const StateDict& tensors);
+
 }  // namespace millrace::internal

@@ -12,6 +12,7 @@
 #include "millrace/report/run_folder.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/report/tensorboard.h"
+#include "millrace/train/between_processes.h"
 
 namespace millrace {
 
@@ -26,7 +27,8 @@ void Trainer::Impl::start(const std::function<bool()>& is_finished) {
     return;
   }
   join();
-  if (directory_) {
+  const bool has_weights = loop_.has_value();
+  if (directory_ && !has_weights) {
     directory_->claim();
   }
   run();
@@ -35,10 +37,25 @@ void Trainer::Impl::start(const std::function<bool()>& is_finished) {
     throw Error(ErrorCode::kInterrupted, "interrupted");
   }
   loop();
-  started_ = true;
-  if (!directory_) {
-    return;
+  int64_t last_logged = 0;
+  if (has_weights) {  // which an unusable folder must not cost
+    in_process_0(loop_->session().world(), [&] { last_logged = open_folder(is_finished); });
+  } else if (directory_) {
+    last_logged = open_folder(is_finished);
   }
+  started_ = true;
+  loop_->run_callbacks([&] {
+    callback_.on_start({run_dir_, start_notes_});
+    if (place_.attempt.restarts > 0) {
+      callback_.on_recovery({"restart", place_.attempt.cause, first_step_,
+                             std::max<int64_t>(0, last_logged - first_step_),
+                             config_.parallel.workers});
+    }
+  });
+}
+
+// Returns the last step that was logged.
+int64_t Trainer::Impl::open_folder(const std::function<bool()>& is_finished) {
   const bool is_new = directory_->create();
   run_dir_ = directory_->path();
   // The records of a finished run stay as they are.
@@ -50,15 +67,10 @@ void Trainer::Impl::start(const std::function<bool()>& is_finished) {
     last_logged = start_logs(first_step_, directory_->continues());
   }
   for (const std::string& note : start_notes_) {
-    logs_.on_note(note);
+    events_.logs().on_note(note);
   }
   start_notes_.insert(start_notes_.end(), run().notes.begin(), run().notes.end());
-  callback_.on_start({run_dir_, start_notes_});
-  if (place_.attempt.restarts > 0) {
-    callback_.on_recovery({"restart", place_.attempt.cause, first_step_,
-                           std::max<int64_t>(0, last_logged - first_step_),
-                           config_.parallel.workers});
-  }
+  return last_logged;
 }
 
 void Trainer::Impl::write_inputs(bool folder_is_new) {
@@ -81,13 +93,8 @@ int64_t Trainer::Impl::start_logs(int64_t step, bool rewinds) {
   const int64_t last = rewinds ? rewind_metrics(metrics_file, step) : step;
   Callback logs = write_metrics(metrics_file);
   logs.append(write_tensorboard(run_dir_, rewinds ? std::optional(step) : std::nullopt));
-  set_logs(std::move(logs));
+  events_.set_logs(std::move(logs));
   return last;
-}
-
-void Trainer::Impl::set_logs(Callback logs) {
-  callback_ = logs_ = std::move(logs);
-  callback_.append(handlers_);
 }
 
 void Trainer::Impl::adopt_new_plan() {
@@ -110,8 +117,10 @@ void Trainer::Impl::save(const std::string& run_dir) {
   }
   std::optional<internal::FolderLock> lock;
   std::error_code ignored;
-  if (membership_.leads() && !run_dir.empty() &&
-      !std::filesystem::equivalent(run_dir, run_dir_, ignored)) {
+  in_process_0(loop().session().world(), [&] {
+    if (run_dir.empty() || std::filesystem::equivalent(run_dir, run_dir_, ignored)) {
+      return;
+    }
     if (std::filesystem::exists(run_dir + "/" + kConfigFile) &&
         !std::filesystem::equivalent(run_dir, directory_->path(), ignored)) {
       throw Error(ErrorCode::kInvalidArgument, "this folder holds another run; save elsewhere")
@@ -119,8 +128,9 @@ void Trainer::Impl::save(const std::string& run_dir) {
     }
     make_directories(run_dir);
     lock.emplace(run_dir);
-  }
-  loop().save(run_dir.empty() ? run_dir_ : run_dir);
+  });
+  loop().save(run_dir.empty() ? run_dir_ : run_dir,
+              loop().session().all_reduce_or(lock.has_value()));
 }
 
 }  // namespace millrace

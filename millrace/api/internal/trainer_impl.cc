@@ -1,5 +1,7 @@
 #include "millrace/api/internal/trainer_impl.h"
 
+#include <fmt/format.h>
+
 #include <cstdlib>
 #include <utility>
 
@@ -31,12 +33,8 @@ Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, Traine
       config_(place_.attempt.workers > 0
                   ? with_fewer_workers(std::move(config), place_.attempt.workers)
                   : std::move(config)),
-      membership_(place_) {
-  if (options_.keep_freed_memory) {
-    keep_freed_memory();
-  }
-  handlers_ = callback_ =
-      Callback{.on_first_steps =
+      membership_(place_),
+      events_({.on_first_steps =
                    [this](const Trace& measured, int64_t first, int64_t last) {
                      internal::compare_first_steps(run(), measured, first, last, callback_);
                    },
@@ -45,7 +43,12 @@ Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, Traine
                    [this](RunPhase phase, int64_t step) {
                      membership_.at_step(step);
                      membership_.at(job_phase(phase));
-                   }};
+                   }}) {
+  if (options_.keep_freed_memory) {
+    keep_freed_memory();
+  }
+  control_.recovers = options_.recover_from_errors;
+  control_.serve = [this](const ForwardedCall& call) { serve(call); };
 }
 
 Trainer::Impl::~Impl() {
@@ -59,12 +62,100 @@ Trainer::Impl::~Impl() {
   }
 }
 
-void Trainer::Impl::add_callback(const Callback& callback) {
-  handlers_.append(membership_.leads() ? callback
-                                       : Callback{.on_stall = callback.on_stall,
-                                                  .on_heartbeat = callback.on_heartbeat,
-                                                  .stop_requested = callback.stop_requested});
-  set_logs(logs_);
+std::unique_lock<std::recursive_mutex> Trainer::Impl::lock() {
+  std::unique_lock held(mutex_, std::try_to_lock);
+  if (!held) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "another thread is using the trainer; call it from a callback, or after that call "
+                "has returned");
+  }
+  return held;
+}
+
+std::unique_lock<std::recursive_mutex> Trainer::Impl::lock_outside_callbacks(const char* method) {
+  auto held = lock();
+  if (depth_ > 0) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("{}() cannot be called from a callback; stop the run, and call it afterwards",
+                    method));
+  }
+  return held;
+}
+
+void Trainer::Impl::check_allowed(const std::string& method) const {
+  if (loop_ && loop_->is_computing()) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format(
+            "{}() cannot be called while later steps are under way; use a callback's on_eval or "
+            "on_checkpoint, or its on_step with a flushing schedule and a synchronous rule",
+            method));
+  }
+  if (depth_ > 0 && !control_.allows_calls) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("{}() cannot be called here; use a callback's on_start, on_step, "
+                            "on_eval, on_checkpoint or on_done",
+                            method));
+  }
+}
+
+void Trainer::Impl::check_not_preparing() const {
+  if (depth_ > 1) {
+    throw RecoverableError(
+        Error(ErrorCode::kInvalidArgument,
+              "a callback cannot call the trainer while the run is being prepared"));
+  }
+}
+
+void Trainer::Impl::run_guarded(const std::function<void()>& work) {
+  const auto held = lock();
+  if (closed_) {
+    throw Error(ErrorCode::kInvalidArgument, "the trainer is closed, or an earlier call failed");
+  }
+  events_.rethrow_fatal();
+  if (depth_ == 0 && loop_) {
+    loop_->seal_checkpoints();
+  }
+  std::exception_ptr failure;
+  try {
+    const ScopedValue deeper(depth_, depth_ + 1);
+    const ScopedValue busy(control_.allows_calls, false);
+    work();
+  } catch (const RecoverableError& error) {
+    if (depth_ == 0 && !options_.recover_from_errors) {
+      fail(error);
+    }
+    failure = error.cause();
+  } catch (const std::exception& error) {
+    handle_failure(as_error(error));
+    throw;
+  }
+  if (const std::exception_ptr deferred = depth_ == 0 ? events_.take_exception() : nullptr) {
+    failure = deferred;
+  }
+  if (failure) {
+    std::rethrow_exception(failure);
+  }
+}
+
+// In a catch block, for a failure that ends the run.
+void Trainer::Impl::handle_failure(const Error& error) {
+  if (depth_ > 0) {  // the outer call still uses the loop
+    if (loop_) {
+      loop_->session().world().abort(error);
+    }
+    events_.set_fatal(std::current_exception());
+    return;
+  }
+  const bool by_stop =
+      error.code() == ErrorCode::kInterrupted || error.code() == ErrorCode::kPeerLost;
+  if (!loop_ && by_stop && callback_.should_stop()) {
+    membership_.interrupt(error);
+    release();
+    throw Error(ErrorCode::kInterrupted, "interrupted before training");
+  }
+  fail(error);
 }
 
 const ResolvedRun& Trainer::Impl::run() {
@@ -72,6 +163,7 @@ const ResolvedRun& Trainer::Impl::run() {
     return loop_->run();
   }
   if (!prepared_) {
+    check_not_preparing();
     prepare_run();
   }
   return *prepared_;
@@ -79,11 +171,12 @@ const ResolvedRun& Trainer::Impl::run() {
 
 TrainingLoop& Trainer::Impl::loop() {
   if (!loop_) {
+    check_not_preparing();
     if (run().config.emulates_model()) {
       check_threads();
     }
     membership_.planned(prepared_->plan, prepared_->reductions);
-    loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks());
+    loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks(), &control_);
     release_whole_graph(*prepared_, loop_->session().world());
     if (resume_) {
       for (const std::string& note : loop_->resume(*std::exchange(resume_, std::nullopt))) {
@@ -93,6 +186,9 @@ TrainingLoop& Trainer::Impl::loop() {
       check_equal_weights(loop_->session(), run().plan);
     }
     first_step_ = loop_->steps_done();
+    if (options_.recover_from_errors) {
+      events_.defer_exceptions();
+    }
   }
   return *loop_;
 }
@@ -106,15 +202,55 @@ double Trainer::Impl::step(const StepInput& input) {
 }
 
 DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
+  control_.stops_early = false;
   start([&] { return loop().is_finished(streams); });
   const TrainResult result = loop().fit(run_dir_, streams);
-  if (membership_.leads()) {
-    internal::finish_run(run(), result, callback_);
-  }
+  finish(result);
   return result.done;
 }
 
+void Trainer::Impl::finish(const TrainResult& result) {
+  try {
+    loop().run_callbacks([&] { internal::finish_run(run(), result, callback_); });
+  } catch (const Error& error) {
+    // The work is done, and such a run does not end for a lost process.
+    if (!config_.parallel.replicates() ||
+        (error.code() != ErrorCode::kPeerLost && error.code() != ErrorCode::kTimeout)) {
+      throw;
+    }
+  }
+}
+
+void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> workload,
+                                  const StateDict& optimizer_state) {
+  if (!streamed() ||
+      (membership_.world() != nullptr && config.parallel.workers != config_.parallel.workers)) {
+    throw RecoverableError(Error(ErrorCode::kInvalidArgument,
+                                 "replace_model() needs a trainer that was given an example batch, "
+                                 "and the same number of workers"));
+  }
+  config.train.init_weights.clear();
+  loop().replace_run([&] {
+    config_ = std::move(config);
+    workload_ = std::move(workload);
+    prepared_ = internal::set_up_run({.config = config_,
+                                      .workload = workload_,
+                                      .optimizer_state = optimizer_state,
+                                      .options = prepare_options(),
+                                      .directory = nullptr,
+                                      .resume = ""})
+                    .run;
+    membership_.planned(prepared_->plan, prepared_->reductions);
+    return *prepared_;
+  });
+  callback_.on_summary(describe(run()));
+  if (started_) {
+    callback_.on_replan(run().plan);
+  }
+}
+
 void Trainer::Impl::close() {
+  const auto held = lock_outside_callbacks("close");
   if (!closed_) {
     guarded([this] {
       loop_.reset();
@@ -158,6 +294,15 @@ void Trainer::Impl::join() {
   }
 }
 
+PrepareOptions Trainer::Impl::prepare_options() {
+  return {.cache_dir = default_cache_dir(),
+          .fresh = options_.fresh,
+          .profile_s = options_.profile_s,
+          .callback = callback_,
+          .world = membership_.joined(),
+          .profile_file = options_.profile};
+}
+
 void Trainer::Impl::prepare_run() {
   if (!config_.emulates_model()) {  // planning for one starts no thread
     check_threads();
@@ -175,12 +320,7 @@ void Trainer::Impl::prepare_run() {
       internal::set_up_run({.config = config_,
                             .workload = workload_,
                             .optimizer_state = options_.optimizer_state,
-                            .options = {.cache_dir = default_cache_dir(),
-                                        .fresh = options_.fresh,
-                                        .profile_s = options_.profile_s,
-                                        .callback = callback_,
-                                        .world = membership_.joined(),
-                                        .profile_file = options_.profile},
+                            .options = prepare_options(),
                             .directory = directory_ ? &*directory_ : nullptr,
                             .resume = options_.resume});
   resume_ = std::move(prepared.resume);

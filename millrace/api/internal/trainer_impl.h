@@ -7,10 +7,12 @@
 #include <exception>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <vector>
 
+#include "millrace/api/internal/event_dispatch.h"
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/api/trainer.h"
 #include "millrace/report/output.h"
@@ -31,42 +33,73 @@ class Trainer::Impl {
   bool is_closed() const { return closed_; }
   bool streamed() const { return workload_ != nullptr && workload_->streamed; }
 
-  void add_callback(const Callback& callback);
+  RunControl& control() { return control_; }
+  internal::EventDispatch& events() { return events_; }
+  bool leads() const { return membership_.leads(); }
+  bool forwards_calls() { return depth_ > 0 && membership_.world() != nullptr; }
 
-  // Runs `work`. If it fails, the other processes and the launcher are told, and the trainer
-  // closes.
+  // Throws if another thread is in a call.
+  std::unique_lock<std::recursive_mutex> lock();
+  // The same, and it throws inside a callback.
+  std::unique_lock<std::recursive_mutex> lock_outside_callbacks(const char* method);
+
+  // Runs `work`. If it fails and cannot recover, the other processes and the launcher are told,
+  // and the trainer closes.
   template <typename Work>
   auto guarded(const Work& work) {
-    if (closed_) {
-      throw Error(ErrorCode::kInvalidArgument, "the trainer is closed, or an earlier call failed");
-    }
-    try {
-      return work();
-    } catch (const Error& error) {
-      const bool by_stop =
-          error.code() == ErrorCode::kInterrupted || error.code() == ErrorCode::kPeerLost;
-      if (!loop_ && by_stop && callback_.should_stop()) {
-        membership_.interrupt(error);
-        release();
-        throw Error(ErrorCode::kInterrupted, "interrupted before training");
-      }
-      fail(error);
-      throw;
-    } catch (const std::exception& error) {
-      fail(as_error(error));
-      throw;
+    if constexpr (std::is_void_v<decltype(work())>) {
+      run_guarded(work);
+    } else {
+      decltype(work()) result{};
+      run_guarded([&] { result = work(); });
+      return result;
     }
   }
+
+  // The same for work that all processes do. From a callback, the others are sent `call`.
+  template <typename Work>
+  auto collective(const ForwardedCall& call, const Work& work) {
+    const auto held = lock();
+    const bool in_callback = depth_ > 0;
+    check_allowed(call.method);
+    return guarded([&] {
+      if (in_callback) {
+        loop().forward(call);
+      }
+      return work();
+    });
+  }
+  // Throws in a callback that may not use the workers.
+  void check_allowed(const std::string& method) const;
 
   const ResolvedRun& run();
   TrainingLoop& loop();
   double step(const StepInput& input);
   DoneEvent fit(const EpochStreams* streams);
+  void replace_model(RunConfig config, std::shared_ptr<Workload> workload,
+                     const StateDict& optimizer_state);
+
+  // What a callback's calls do in every process: trainer_calls.cc.
+  StateDict read_state(const std::vector<std::string>& names);  // may share memory with the workers
+  // Checks the inputs, and returns the collective part.
+  std::function<Tensors()> prediction_of(const Tensors& inputs);
+  using Update = std::function<StateDict(const StepGradients&)>;
+  void set_update(const Update& update);
+  const ConvertedParts& converted() const;
+  void set_graphs(const std::string& manifest, StateDict tensors) const;
+  std::optional<Error> export_weights(const std::string& path, int64_t max_shard_bytes);
   void save(const std::string& run_dir);
+
   void close();
   void fail(const Error& error);
 
  private:
+  void run_guarded(const std::function<void()>& work);
+  void handle_failure(const Error& error);
+  void finish(const TrainResult& result);
+  void check_not_preparing() const;
+  void serve(const ForwardedCall& call);
+  PrepareOptions prepare_options();
   void leave();
   void check_threads() const;
   void join();
@@ -76,20 +109,22 @@ class Trainer::Impl {
 
   // The run folder and its logs: trainer_folder.cc.
   void start(const std::function<bool()>& is_finished = {});
+  int64_t open_folder(const std::function<bool()>& is_finished);
   void write_inputs(bool folder_is_new);
   int64_t start_logs(int64_t step, bool rewinds);
-  void set_logs(Callback logs);
   void adopt_new_plan();
 
-  const std::shared_ptr<Workload> workload_;
+  std::shared_ptr<Workload> workload_;
   const TrainerOptions options_;
   const WorldPlace place_;
-  const RunConfig config_;
+  RunConfig config_;
   const int caller_threads_ = at::get_num_threads();
   Membership membership_;
-  Callback logs_;                                    // write the run folder
-  Callback handlers_;                                // this object's and the user's
-  Callback callback_;                                // both
+  std::recursive_mutex mutex_;
+  int depth_ = 0;  // of calls; above 1, a callback has made one
+  RunControl control_;
+  internal::EventDispatch events_;
+  const Callback& callback_ = events_.callback();
   std::optional<internal::RunDirectory> directory_;  // in process 0
   std::optional<ResumePoint> resume_;                // until it is loaded
   std::optional<ResolvedRun> prepared_;

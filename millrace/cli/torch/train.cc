@@ -37,10 +37,11 @@ int run_train(const TrainArgs& args, Output& output) {
                                            .resume = args.resume,
                                            .backend = args.launch.backend,
                                            .fresh = args.run.fresh,
-                                           .profile = args.profile});
-    trainer->add_callback(stop);
-    trainer->add_callback(print_progress(output));
-    trainer->add_callback(
+                                           .profile = args.profile,
+                                           .recover_from_errors = false});
+    trainer->add_observer(stop);
+    trainer->add_observer(print_progress(output));
+    trainer->add_observer(
         {.on_heartbeat = [&training_began](RunPhase, int64_t) { training_began = true; }});
     int status = 0;
     if (args.dry_run) {

@@ -3,6 +3,7 @@
 #include <limits>
 
 #include "millrace/base/clock.h"
+#include "millrace/runtime/internal/resumable_pass.h"
 
 namespace millrace {
 
@@ -13,8 +14,9 @@ Worker::Evaluation::Lane::Lane(const Worker& worker, HeldStage& own, const Model
       neighbours(stage, borders, *worker.communicator_, nullptr) {}
 
 Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed,
-                               const Model& model, std::vector<Tensors>* outputs)
-    : worker_(worker), feed_(feed), model_outputs_(outputs) {
+                               const Model& model, std::vector<Tensors>* outputs,
+                               FailureLog* failures)
+    : worker_(worker), feed_(feed), model_outputs_(outputs), failures_(failures) {
   for (const Action& action :
        lowered.ranks[static_cast<std::size_t>(worker.communicator_->rank())]) {
     if (action.kind == ActionKind::kForward) {
@@ -76,32 +78,24 @@ void Worker::Evaluation::forward(const Action& action) {
   Tensors taken = std::move(inputs(action.stage, action.first));
   inputs_.erase({action.stage, action.first});
   if (samples > 0) {
-    Batch batch;
-    if (stage.takes_data() || stage.is_last()) {
-      batch = feed_.part(action.first);
-    }
-    stage.set_data(batch, taken);
-    if (own.halo) {
-      taken.front() = own.halo->store().sources(*feed_.chunk(action.first), taken.front());
-    }
     --own.passes_left;
     HeldStage& held = *own.held;
     WholeParameters whole(held.sharded == nullptr ? &held.versions.newest_views() : nullptr,
                           nullptr);
     PassParameters& parameters =
         held.sharded == nullptr ? static_cast<PassParameters&>(whole) : *held.sharded;
-    Stash stash;
-    LossSums sums;
-    own.outputs = stage.forward(LayerContext{.training = false,
-                                             .buffers = own.held->buffers,
-                                             .peers = own.held->layer_peers(),
-                                             .blocks = feed_.blocks(action.first, batch)},
-                                taken, parameters, batch.target, stash, sums);
-    if (own.held->part == 0) {  // all parts see the same samples
-      sums_ += sums;
-      if (model_outputs_ != nullptr && stage.is_last()) {
-        model_outputs_->at(static_cast<std::size_t>(action.first)) = own.outputs;
+    internal::ResumablePass pass(parameters);
+    try {
+      if (!failed_) {
+        run_layers(own, action.first, taken, pass);
       }
+    } catch (...) {
+      log_current_exception(failures_, action.first, worker_.communicator_->rank(), action);
+      failed_ = true;
+    }
+    if (failed_) {
+      pass.rewind();
+      stage.skip(Pass::kForward, pass);
     }
   }
   // To stages that this rank runs on the microbatch; the others are sent it.
@@ -116,14 +110,40 @@ void Worker::Evaluation::forward(const Action& action) {
   worker_.finish(action, 0, samples, start_s);
 }
 
+void Worker::Evaluation::run_layers(Lane& own, int64_t microbatch, Tensors& taken,
+                                    PassParameters& parameters) {
+  const Stage& stage = own.stage;
+  Batch batch;
+  if (stage.takes_data() || stage.is_last()) {
+    batch = feed_.part(microbatch);
+  }
+  stage.set_data(batch, taken);
+  if (own.halo) {
+    taken.front() = own.halo->store().sources(*feed_.chunk(microbatch), taken.front());
+  }
+  Stash stash;
+  LossSums sums;
+  own.outputs = stage.forward(LayerContext{.training = false,
+                                           .buffers = own.held->buffers,
+                                           .peers = own.held->layer_peers(),
+                                           .blocks = feed_.blocks(microbatch, batch)},
+                              taken, parameters, batch.target, stash, sums);
+  if (own.held->part == 0) {  // all parts see the same samples
+    sums_ += sums;
+    if (model_outputs_ != nullptr && stage.is_last()) {
+      model_outputs_->at(static_cast<std::size_t>(microbatch)) = own.outputs;
+    }
+  }
+}
+
 void Worker::Evaluation::send(const Action& action) {
   Lane& own = lane(action);
-  own.neighbours.send(action, own.outputs);
+  failed_ ? own.neighbours.send_failure(action) : own.neighbours.send(action, own.outputs);
 }
 
 void Worker::Evaluation::receive(const Action& action) {
-  lane(action).neighbours.receive_inputs(action, feed_.part_samples(action.first),
-                                         inputs(action.stage, action.first));
+  failed_ |= !lane(action).neighbours.receive_inputs(action, feed_.part_samples(action.first),
+                                                     inputs(action.stage, action.first));
 }
 
 void Worker::Evaluation::send_halo(const Action& action) {

@@ -14,7 +14,7 @@ namespace millrace {
 class Worker::Evaluation final : public ActionHandler {
  public:
   Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed, const Model& model,
-             std::vector<Tensors>* outputs);
+             std::vector<Tensors>* outputs, FailureLog* failures);
 
   // After the last action. Returns the sums over this rank's microbatches.
   LossSums finish();
@@ -49,6 +49,7 @@ class Worker::Evaluation final : public ActionHandler {
   };
   [[noreturn]] static void refuse(const Action& action);
   Lane& lane(const Action& action);
+  void run_layers(Lane& own, int64_t microbatch, Tensors& taken, PassParameters& parameters);
   void finish_stages_before(int stage);
   // What a forward to come takes.
   Tensors& inputs(int stage, int64_t microbatch);
@@ -60,6 +61,8 @@ class Worker::Evaluation final : public ActionHandler {
   std::set<std::pair<int, int64_t>> runs_;             // stages and microbatches of this rank
   std::map<std::pair<int, int64_t>, Tensors> inputs_;  // by stage and microbatch
   LossSums sums_;
+  FailureLog* failures_;
+  bool failed_ = false;  // here or in an earlier stage: nothing more is computed
 };
 
 }  // namespace millrace

@@ -9,6 +9,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/model/device.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/optim/find_nonfinite.h"
 
 namespace millrace::internal {
@@ -55,6 +56,35 @@ void GradientCheck::fail(int64_t element, int64_t step) const {
                           "training has diverged; try a smaller lr, or set on_nonfinite = "
                           "\"skip\" or \"continue\"",
                           std::prev(after)->name, held_.index, step + 1));
+}
+
+// The loss's denominators are the batch's statistics. A model whose batch stays whole may have
+// none.
+bool has_no_targets(const Model& model, const Batch& microbatch) {
+  const std::vector<std::string>& names = model.converted->signature.value_names();
+  const Tensors values = microbatch.inputs();
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const at::Tensor& value = values[i];
+    if (names[i].starts_with("statistic.")
+            ? value.numel() == 1 && value.item<double>() == 0
+            : !model.converted->whole_batch.empty() && value.scalar_type() == at::kLong &&
+                  value.lt(0).all().item<bool>()) {
+      return true;
+    }
+  }
+  return false;
+}
+
+void check_single_sample(const HeldStage& held) {
+  for (std::size_t i = 0; i < held.buffers.size(); ++i) {
+    const std::string& name = held.stage.buffer_slots()[i].name;
+    if (name.ends_with("running_var") && held.buffers[i].isnan().all().item<bool>()) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("a batch of one sample makes \"{}\" NaN: batch norm expects more "
+                              "than one value per channel when training; use drop_last",
+                              name));
+    }
+  }
 }
 
 void BufferBackup::save(const HeldStage& held, int64_t step) {

@@ -31,6 +31,13 @@ class GradientCheck {
   at::Tensor first_;  // the first such element since finish(), or the largest int64
 };
 
+// Whether the loss of a converted model's microbatch is a mean over no target, and therefore NaN.
+bool has_no_targets(const Model& model, const Batch& microbatch);
+
+// After the forward pass of a single sample: throws if it gave a converted batch norm layer a
+// single value per channel, whose variance is NaN.
+void check_single_sample(const HeldStage& held);
+
 // Copies of a stage's buffers from before each step whose update is still to come.
 class BufferBackup {
  public:

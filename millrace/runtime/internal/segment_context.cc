@@ -1,5 +1,7 @@
 #include "millrace/runtime/internal/segment_context.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <cmath>
 #include <utility>
@@ -17,6 +19,7 @@ SegmentContext::SegmentContext(const WorkerSetup& setup, const TrainSegment& seg
                                const std::vector<std::unique_ptr<HeldStage>>& stages)
     : setup_(setup),
       segment_(segment),
+      rank_(rank),
       lowered_(segment.schedule->lowered),
       actions_(lowered_.ranks[static_cast<std::size_t>(rank)]),
       microbatches_per_step_(lowered_.microbatches_per_step),
@@ -77,6 +80,23 @@ void SegmentContext::note_loss(int64_t microbatch, double loss) {
   if (skips_on_nonfinite_ && !std::isfinite(loss)) {
     nonfinite_losses_.insert(step_of(microbatch));
   }
+  if (stops_on_nonfinite_ && recovers() && !std::isfinite(loss)) {
+    throw Error(ErrorCode::kDiverged,
+                fmt::format("the loss is {} at step {}: training has diverged; try a smaller lr, "
+                            "clip_norm, or on_nonfinite = \"skip\"",
+                            loss, segment_.first_step + feed_step(step_of(microbatch)) + 1));
+  }
+}
+
+void SegmentContext::fail(int64_t step) {
+  log_current_exception(segment_.failures, feed_step(step), rank_, action_);
+  failed_.insert(step);
+}
+
+void SegmentContext::abandon(int64_t microbatch) {
+  failed_.insert(step_of(microbatch));
+  abandoned_.insert(step_of(microbatch));
+  loader_.reset();  // it expects every batch to be taken
 }
 
 bool SegmentContext::take_nonfinite_loss(int64_t last_step) {
@@ -96,6 +116,9 @@ bool SegmentContext::enter_fixed_step(int64_t step) {
 }
 
 bool SegmentContext::enter_step(int replica, int64_t step) {
+  if (rejected_ || (segment_.pause != nullptr && !segment_.pause->enter(step))) {
+    return false;
+  }
   segment_.board->wait_for_reader();
   if (segment_.dealer == nullptr) {
     return enter_fixed_step(step);

@@ -44,10 +44,24 @@ class SegmentContext {
   // [train] on_nonfinite is "stop", or "skip".
   bool stops_on_nonfinite() const { return stops_on_nonfinite_; }
   bool skips_on_nonfinite() const { return skips_on_nonfinite_; }
-  // Remembers a microbatch's loss if the update must be skipped for it.
+  // Remembers a microbatch's loss if the update must be skipped for it. Throws kDiverged if the
+  // step must fail for it.
   void note_loss(int64_t microbatch, double loss);
   // Whether there was such a loss in a step up to `last_step` since the last call.
   bool take_nonfinite_loss(int64_t last_step);
+
+  // The action that a failure is attributed to.
+  void begin_action(const Action& action) { action_ = action; }
+  bool recovers() const { return segment_.failures != nullptr; }
+  // In a catch block: the step has failed. See log_current_exception().
+  void fail(int64_t step);
+  bool has_failed(int64_t step) const { return failed_.contains(step); }
+  // A pass has failed, here or in a neighbour. The other passes of its step compute nothing.
+  void abandon(int64_t microbatch);
+  bool is_abandoned(int64_t microbatch) const { return abandoned_.contains(step_of(microbatch)); }
+  // In an atomic segment, a rank has failed: all skip the current update and stop.
+  void reject() { rejected_ = skips_ = true; }
+  bool rejected() const { return rejected_; }
 
   // Returns false if the segment ends before `step`. Under dynamic load balancing, also fetches
   // the replica's next assignment.
@@ -102,6 +116,7 @@ class SegmentContext {
 
   const WorkerSetup& setup_;
   const TrainSegment& segment_;
+  const int rank_;
   const LoweredSchedule& lowered_;
   const PolicyEntry& policy_ = find_policy(lowered_.policy);
   const ActionList& actions_;
@@ -115,6 +130,10 @@ class SegmentContext {
   Dealer::Part assignment_;                      // of the current step
   double clip_ = 1;                              // gradient clipping factor from the last NORM
   bool skips_ = false;
+  bool rejected_ = false;
+  Action action_{};
+  std::set<int64_t> failed_;     // steps
+  std::set<int64_t> abandoned_;  // some of these
   LossScale loss_scale_ = segment_.loss_scale;
   double update_factor_ = 1;
   std::set<int64_t> nonfinite_losses_;  // steps

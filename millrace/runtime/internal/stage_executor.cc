@@ -1,8 +1,11 @@
 #include "millrace/runtime/internal/stage_executor.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
+#include "millrace/runtime/internal/nonfinite.h"
+#include "millrace/runtime/internal/resumable_pass.h"
 #include "millrace/runtime/internal/slot_operations.h"
 #include "millrace/schedule/pass_order.h"
 
@@ -28,6 +31,30 @@ void StageExecutor::connect(StageExecutor& consumer) {
   }
 }
 
+void StageExecutor::drop_if_abandoned(Slot& slot) const {
+  if (context_.is_abandoned(slot.microbatch)) {
+    slot.samples = 0;
+  }
+}
+
+template <typename Compute, typename Skip>
+void StageExecutor::run_pass(Slot& slot, PassParameters& parameters, const Compute& compute,
+                             const Skip& skip) {
+  ResumablePass pass(parameters);
+  if (slot.samples > 0) {
+    try {
+      compute(pass);
+      return;
+    } catch (...) {
+      context_.fail(context_.step_of(slot.microbatch));
+    }
+    context_.abandon(slot.microbatch);
+    slot.samples = 0;
+    pass.rewind();
+  }
+  skip(pass);
+}
+
 int64_t StageExecutor::forward(const Action& action) {
   int64_t samples = 0;
   for (int64_t m = action.first; m <= action.last; ++m) {
@@ -46,20 +73,22 @@ int64_t StageExecutor::backward(const Action& action) {
   for (int64_t m = action.first; m <= action.last; ++m) {
     fetch_stored_gradients(m);
     Slot& slot = slots_.at(m);
+    drop_if_abandoned(slot);
     samples += slot.samples;
     operations_before(action.kind, held_.index, slot, context_);
     if (!held_.stage.has_backward()) {
       slot.input_gradients.resize(held_.stage.inputs().size());
-    } else if (slot.samples > 0) {
-      prepare_backward(slot, parameters);
-      before_backward_();
-      slot.input_gradients =
-          input_only ? held_.stage.backward_input(slot.stash, parameters, slot.gradients)
-                     : held_.stage.backward(slot.stash, parameters, slot.gradients,
-                                            update_.gradient_hook(m));
-      slot.gradients.clear();
     } else {
-      skip_backward(pass, parameters);
+      const auto compute = [&](PassParameters& own) {
+        prepare_backward(slot, own);
+        before_backward_();
+        slot.input_gradients =
+            input_only
+                ? held_.stage.backward_input(slot.stash, own, slot.gradients)
+                : held_.stage.backward(slot.stash, own, slot.gradients, update_.gradient_hook(m));
+        slot.gradients.clear();
+      };
+      run_pass(slot, parameters, compute, [&](PassParameters& own) { skip_backward(pass, own); });
     }
     operations_after(action.kind, held_.index, slot, context_);
     if (stores_gradients()) {
@@ -78,6 +107,7 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
   int64_t samples = 0;
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = slots_.at(m);
+    drop_if_abandoned(slot);
     samples += slot.samples;
     operations_before(action.kind, held_.index, slot, context_);
     if (slot.samples > 0 && held_.stage.has_backward()) {
@@ -85,8 +115,14 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
     }
   }
   before_backward_();
-  held_.stage.backward_weight(stashes, parameters_of(Pass::kWeightGradient, action.version),
-                              update_.gradient_hook(action.last));
+  ResumablePass pass(parameters_of(Pass::kWeightGradient, action.version));
+  try {
+    held_.stage.backward_weight(stashes, pass, update_.gradient_hook(action.last));
+  } catch (...) {
+    context_.fail(context_.step_of(action.last));
+    pass.rewind();
+    held_.stage.skip(Pass::kWeightGradient, pass);
+  }
   for (int64_t m = action.first; m <= action.last; ++m) {
     Slot& slot = slots_.at(m);
     operations_after(action.kind, held_.index, slot, context_);
@@ -105,7 +141,8 @@ void StageExecutor::send(const Action& action) {
   Tensors& tensors = is_forward ? slot.outputs : slot.input_gradients;
   // An empty microbatch produced no tensors and sends undefined ones.
   tensors.resize(is_forward ? held_.stage.outputs().size() : held_.stage.inputs().size());
-  neighbours_.send(action, tensors);
+  context_.is_abandoned(action.first) ? neighbours_.send_failure(action)
+                                      : neighbours_.send(action, tensors);
   if (!is_forward) {
     ++slot.num_sent_back;
     SlotRing::release_when_done(slot, held_.borders.num_sources());
@@ -122,11 +159,15 @@ void StageExecutor::receive(const Action& action) {
   }
   const int64_t samples = context_.samples(held_.index, action.first);
   Slot& slot = slots_.at(action.first);
+  bool succeeded = false;
   if (action.kind == ActionKind::kReceiveForward) {
     slot.inputs.resize(held_.stage.inputs().size());
-    neighbours_.receive_inputs(action, samples, slot.inputs);
+    succeeded = neighbours_.receive_inputs(action, samples, slot.inputs);
   } else {
-    neighbours_.receive_gradients(action, samples, slot.gradients);
+    succeeded = neighbours_.receive_gradients(action, samples, slot.gradients);
+  }
+  if (!succeeded) {
+    context_.abandon(action.first);
   }
 }
 
@@ -182,11 +223,11 @@ void StageExecutor::count_stash(std::unordered_map<const void*, int64_t>& bytes_
 }
 
 void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
-  slot.samples = context_.samples(held_.index, slot.microbatch);
+  const int64_t samples = slot.samples = context_.samples(held_.index, slot.microbatch);
+  drop_if_abandoned(slot);
   operations_before(ActionKind::kForward, held_.index, slot, context_);
-  PassParameters& parameters = parameters_of(Pass::kForward, version);
   LossSums sums;
-  if (slot.samples > 0) {
+  const auto compute = [&](PassParameters& parameters) {
     if (held_.halo != nullptr) {
       slot.inputs.front() =
           held_.halo->store().sources(chunk(slot.microbatch), slot.inputs.front());
@@ -195,12 +236,18 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
     slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators,
                               backward_follows_ && recompute_ != Recompute::kStage, sums);
     held_.buffer_samples += slot.samples;
+    if (samples == 1 && held_.stage.model().converted != nullptr) {
+      check_single_sample(held_);
+    }
     if (held_.stage.is_last()) {
       slot.outputs.clear();  // the model's output has no consumer
+      note_loss(slot.microbatch, sums);
     }
-  } else {
+  };
+  run_pass(slot, parameters_of(Pass::kForward, version), compute, [&](PassParameters& parameters) {
     held_.stage.skip(Pass::kForward, parameters);
-  }
+    sums = {.loss = std::nan(""), .samples = samples};
+  });
   if (recompute_ == Recompute::kStage && held_.stage.has_backward()) {
     slot.stash = Stash{};
     for (std::size_t i = 0; i < slot.inputs.size(); ++i) {
@@ -213,13 +260,23 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   }
   operations_after(ActionKind::kForward, held_.index, slot, context_);
   pass_outputs(slot);
-  if (held_.stage.is_last() && sums.samples > 0) {
-    update_.add_loss(sums);
-    context_.note_loss(slot.microbatch, sums.loss);
+  if (held_.stage.is_last() && sums.samples > 0 && held_.part == 0) {
+    const int64_t step = context_.step_of(context_.feed_index(held_.index, slot.microbatch));
+    context_.segment().board->report(step, held_.replica, sums);
+  }
+}
+
+void StageExecutor::note_loss(int64_t microbatch, const LossSums& sums) {
+  const int64_t index = context_.feed_index(held_.index, microbatch);
+  const Model& model = held_.stage.model();
+  if (std::isnan(sums.loss) && model.converted != nullptr &&
+      has_no_targets(model, context_.segment().feed->part(index))) {
     if (held_.part == 0) {
-      const int64_t step = context_.step_of(context_.feed_index(held_.index, slot.microbatch));
-      context_.segment().board->report(step, held_.replica, sums);
+      context_.segment().board->report_no_targets(context_.step_of(index));
     }
+  } else if (sums.samples > 0) {
+    context_.note_loss(microbatch, sums.loss);
+    update_.add_loss(sums);
   }
 }
 
@@ -263,8 +320,8 @@ void StageExecutor::skip_backward(Pass pass, PassParameters& parameters) {
   held_.stage.skip(pass, parameters);
 }
 
-// The weights for a backward pass: `version`, or, if the policy mixes versions, a weighted mean of
-// that version and the newest.
+// The weights for a backward pass: `version`, or, if the policy mixes versions, a weighted mean
+// of that version and the newest.
 const WeightViews& StageExecutor::backward_weights(int64_t version) {
   const PolicyEntry& policy = context_.policy();
   WeightVersions& versions = held_.versions;
@@ -293,8 +350,9 @@ const WeightViews& StageExecutor::backward_weights(int64_t version) {
   return blended_views_;
 }
 
-// Sets up activation checkpointing, scales the loss and orders the output gradients. Recomputation
-// writes to scratch buffers because the original forward pass has already updated the real ones.
+// Sets up activation checkpointing, scales the loss and orders the output gradients.
+// Recomputation writes to scratch buffers because the original forward pass has already updated
+// the real ones.
 void StageExecutor::prepare_backward(Slot& slot, PassParameters& parameters) {
   if (recompute_ == Recompute::kStage) {
     LossSums ignored;

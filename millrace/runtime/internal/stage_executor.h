@@ -40,6 +40,12 @@ class StageExecutor {
   void count_stash(std::unordered_map<const void*, int64_t>& bytes_by_storage) const;
 
  private:
+  // Calls `compute`, or `skip` for a microbatch that is empty or has failed. Both take the
+  // parameters. A slot has no samples after a failure.
+  template <typename Compute, typename Skip>
+  void run_pass(Slot& slot, PassParameters& parameters, const Compute& compute, const Skip& skip);
+  void drop_if_abandoned(Slot& slot) const;
+  void note_loss(int64_t microbatch, const LossSums& sums);
   void forward_microbatch(Slot& slot, int64_t version);
   Tensors run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,
                      at::TensorList accumulators, bool backward_follows, LossSums& sums);

@@ -3,6 +3,7 @@
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
+#include <array>
 #include <cmath>
 #include <limits>
 #include <unordered_map>
@@ -60,7 +61,7 @@ void Worker::Training::finish() {
 void Worker::Training::forward(const Action& action) {
   const double start_s = start(action);
   LocalStage& stage = stage_of(action);
-  if (context_.skips_on_nonfinite()) {
+  if (context_.skips_on_nonfinite() || context_.recovers()) {
     stage.backup.save(stage.held, context_.step_of(action.first));
   }
   finish_pass(action, stage.executor.forward(action), start_s);
@@ -89,41 +90,45 @@ void Worker::Training::receive_halo(const Action& action) {
 
 void Worker::Training::reduce(const Action& action) {
   const double start_s = start(action);
-  record(action, start_s, stage_of(action).update->reduce(action));
+  internal::UpdateStrategy& update = *stage_of(action).update;
+  Transfer transfer =
+      context_.segment().atomic && update.updates_in_reduce() ? vote(action) : Transfer{};
+  transfer += update.reduce(action);
+  record(action, start_s, transfer);
   record_async_reductions(action);
 }
 
 void Worker::Training::norm(const Action& action) {
   const double start_s = start(action);
   Transfer transfer = sum_tied_gradients(action);
-  at::Tensor sum = at::zeros({1}, at::kDouble);
-  bool reports = false;
+  double sum = 0;
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
-    const HeldStage& held = stage->held;
-    const double term = stage->update->squared_gradient_norm();
-    if (!std::isfinite(term) && context_.stops_on_nonfinite()) {
+    double term = stage->update->squared_gradient_norm();
+    // Only replica 0 has a term. Without a vote, the others must find a failure for themselves.
+    const bool checks = !std::isfinite(term) || (context_.recovers() && !context_.segment().atomic);
+    if (checks && context_.stops_on_nonfinite()) {
       stage->update->check_gradient(action);
+      term = std::isfinite(term) ? term : stage->update->squared_gradient_norm();
     }
-    *sum.data_ptr<double>() += term;
-    reports = reports || (held.replica == 0 && held.index == 0 && held.part == 0);
+    sum += term;
   }
   const int64_t first_step = context_.step_of(action.first);
   const int64_t last_step = context_.step_of(action.last);
   if (context_.take_nonfinite_loss(last_step)) {
     // Only the last stage sees the loss. This tells all ranks to skip.
-    *sum.data_ptr<double>() = std::numeric_limits<double>::quiet_NaN();
+    sum = std::numeric_limits<double>::quiet_NaN();
   }
-  if (worker_.norm_group_ != nullptr) {
-    transfer += worker_.norm_group_->all_reduce_sum(sum);
+  sum = sum_over_ranks(sum, last_step, transfer);
+  if (context_.rejected()) {
+    return;
   }
   int64_t samples = 0;
   for (int64_t step = first_step; step <= last_step; ++step) {
     samples += context_.segment().feed->step_samples(step);
   }
-  const double norm = std::sqrt(*sum.data_ptr<double>()) /
-                      (static_cast<double>(samples) * context_.backward_factor());
+  const double norm = std::sqrt(sum) / (static_cast<double>(samples) * context_.backward_factor());
   context_.set_gradient_norm(norm);
-  for (int64_t step = first_step; reports && step <= last_step; ++step) {
+  for (int64_t step = first_step; reports_norm() && step <= last_step; ++step) {
     if (context_.segment().feed->step_samples(step) > 0) {
       context_.segment().board->report_norm(step, norm);
     }
@@ -135,12 +140,14 @@ void Worker::Training::step(const Action& action) {
   const double start_s = start(action);
   LocalStage& stage = stage_of(action);
   Transfer transfer = sum_tied_gradients(action);
-  if (context_.stops_on_nonfinite() && !has_norm_) {
+  if (context_.segment().atomic) {
+    transfer += vote(action);
+  } else if (context_.stops_on_nonfinite() && !has_norm_) {
     stage.update->check_gradient(action);
   }
   transfer += stage.update->step(action);
   const int64_t last_step = context_.step_of(action.last);
-  stage.backup.finish(stage.held, last_step, context_.skips());
+  stage.backup.finish(stage.held, last_step, context_.skips() || context_.has_failed(last_step));
   context_.segment().feed->release(worker_.communicator_->rank(), action.stage,
                                    context_.feed_step(last_step));
   if (!stage.update->emulates_step_time()) {
@@ -170,6 +177,47 @@ Transfer Worker::Training::sum_tied_gradients(const Action& action) {
   const int64_t step = context_.step_of(action.last);
   return std::exchange(ties_summed_for_, step) == step ? Transfer{}
                                                        : worker_.ties_.sum(worker_.stages_);
+}
+
+// Once per step of an atomic segment, before anything changes. A NORM includes it.
+Transfer Worker::Training::vote(const Action& action) {
+  const int64_t step = context_.step_of(action.last);
+  Transfer transfer;
+  if (voted_on_ == step) {
+    return transfer;
+  }
+  if (context_.stops_on_nonfinite()) {
+    for (const std::unique_ptr<LocalStage>& stage : stages_) {
+      stage->update->check_gradient(action);
+    }
+  }
+  sum_over_ranks(0, step, transfer);
+  if (!has_norm_ && !context_.rejected() && reports_norm()) {
+    context_.segment().board->report_norm(step, 0);  // completes the step
+  }
+  return transfer;
+}
+
+// In an atomic segment, the same all-reduce counts the ranks where `step` has failed.
+double Worker::Training::sum_over_ranks(double term, int64_t step, Transfer& transfer) {
+  const bool atomic = context_.segment().atomic;
+  std::array<double, 2> sums = {term, context_.has_failed(step) ? 1.0 : 0.0};
+  if (worker_.norm_group_ != nullptr) {
+    at::Tensor tensor = at::zeros({atomic ? 2 : 1}, at::kDouble);
+    std::copy_n(sums.begin(), tensor.numel(), tensor.data_ptr<double>());
+    transfer += worker_.norm_group_->all_reduce_sum(tensor);
+    std::copy_n(tensor.data_ptr<double>(), tensor.numel(), sums.begin());
+  }
+  voted_on_ = step;
+  if (atomic && sums[1] > 0) {
+    context_.reject();
+  }
+  return sums[0];
+}
+
+bool Worker::Training::reports_norm() const {
+  const HeldStage& held = stages_.front()->held;
+  return held.index == 0 && held.replica == 0 && held.part == 0;
 }
 
 // Completes and records a pass. An emulated device does not compute while the pass waits for its

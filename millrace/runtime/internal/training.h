@@ -21,6 +21,7 @@ class Worker::Training final : public ActionHandler {
   // Called before the segment's first action and after its last.
   void begin();
   void finish();
+  bool rejected_step() const { return context_.rejected(); }  // the last one
 
   bool enter_step(int64_t step) override {
     return context_.enter_step(stages_.front()->held.replica, step);
@@ -62,11 +63,15 @@ class Worker::Training final : public ActionHandler {
     }
   }
   // Returns the action's start time.
-  double start(const Action& action) const {
+  double start(const Action& action) {
+    context_.begin_action(action);
     notify(action);
     return monotonic_s();
   }
   Transfer sum_tied_gradients(const Action& action);
+  Transfer vote(const Action& action);
+  double sum_over_ranks(double term, int64_t step, Transfer& transfer);
+  bool reports_norm() const;
   void finish_pass(const Action& action, int64_t samples, double start_s);
   void record(const Action& action, double start_s, const Transfer& transfer = {});
   void record_async_reductions(Action action);
@@ -78,6 +83,7 @@ class Worker::Training final : public ActionHandler {
   std::vector<LocalStage*> by_index_;                // null for stages of other ranks
   const bool has_norm_ = needs_gradient_norm(worker_.setup_.train);  // a NORM precedes the STEPs
   int64_t ties_summed_for_ = kNone;                                  // a step
+  int64_t voted_on_ = kNone;                                         // a step
 };
 
 }  // namespace millrace

@@ -17,7 +17,7 @@ namespace {
 // The optimizer call and the bookkeeping that all strategies share.
 class UpdateBase : public UpdateStrategy {
  public:
-  UpdateBase(HeldStage& held, const SegmentContext& context)
+  UpdateBase(HeldStage& held, SegmentContext& context)
       : held_(held), context_(context), observer_(context.segment().observer) {}
 
   // Replicas hold equal gradients, so only the first contributes.
@@ -26,20 +26,37 @@ class UpdateBase : public UpdateStrategy {
   }
 
   void check_gradient(const Action& action) override {
-    const int64_t step =
-        context_.segment().first_step + context_.feed_step(context_.step_of(action.last));
+    const int64_t step = context_.step_of(action.last);
     for (const ShardRange range : pending_ranges()) {
-      check_.add(held_.reduced_gradient(range), range.begin, step);
+      check_range(range, step);
     }
-    check_.finish(step);
+    check_.finish(context_.segment().first_step + context_.feed_step(step));
   }
 
  protected:
+  // To be followed by check_.finish().
+  void check_range(ShardRange range, int64_t step) {
+    const int64_t run_step = context_.segment().first_step + context_.feed_step(step);
+    const at::Tensor gradient = held_.reduced_gradient(range);
+    try {
+      check_.add(gradient, range.begin, run_step);
+      if (context_.recovers()) {
+        check_.finish(run_step);
+      }
+    } catch (const Error&) {
+      context_.fail(step);
+      gradient.zero_();
+    }
+  }
+
   // Makes the update of a REDUCE or STEP, shifted by `step_offset` steps, the current one.
   void select_update(const Action& action, int64_t step_offset = 0) {
-    std::tie(update_, groups_) =
-        context_.describe_update(held_.index, context_.step_of(action.first) + step_offset,
-                                 context_.step_of(action.last) + step_offset);
+    last_step_ = context_.step_of(action.last) + step_offset;
+    std::tie(update_, groups_) = context_.describe_update(
+        held_.index, context_.step_of(action.first) + step_offset, last_step_);
+    if (!groups_.empty() && !context_.segment().keeps_gradients) {
+      held_.optimizer->keep_state_for(groups_);
+    }
   }
 
   // Whether parts of the gradient may be applied before all of it is reduced. The norm, a sum over
@@ -47,7 +64,7 @@ class UpdateBase : public UpdateStrategy {
   bool may_fuse() const {
     const WorkerSetup& setup = context_.setup();
     return setup.fuses_updates && observer_ == nullptr && !needs_gradient_norm(setup.train) &&
-           !may_tie_stages(setup);
+           !may_tie_stages(setup) && !context_.segment().keeps_gradients;
   }
 
   UpdateFactors update_factors(double samples, bool delta_only) const {
@@ -77,9 +94,14 @@ class UpdateBase : public UpdateStrategy {
       observer_->before_update(held_.index, held_.place, segment_step, gradient_sum, samples,
                                on_host(full(current)));
     }
-    if (context_.skips()) {
+    if (skips()) {
       delta_only ? target.zero_() : target.copy_(current);
       gradient.zero_();
+      return;
+    }
+    if (context_.segment().keeps_gradients) {
+      target.copy_(current);
+      gradient.div_(samples * context_.update_factor() / context_.clip());
       return;
     }
     optimize(current, target, gradient, update_factors(samples, delta_only));
@@ -100,6 +122,7 @@ class UpdateBase : public UpdateStrategy {
     }
   }
 
+  virtual bool skips() const { return context_.skips(); }
   // What this rank still has to update in the current step.
   virtual std::vector<ShardRange> pending_ranges() const { return held_.updated_ranges(); }
   // The newest weights that this rank updates.
@@ -112,8 +135,9 @@ class UpdateBase : public UpdateStrategy {
   }
 
   HeldStage& held_;
-  const SegmentContext& context_;
-  Update update_;  // the current update, or the last one
+  SegmentContext& context_;
+  Update update_;          // the current update, or the last one
+  int64_t last_step_ = 0;  // of the segment that it applies
   GradientCheck check_{held_};
 
  private:
@@ -134,16 +158,23 @@ class LocalUpdate final : public UpdateBase {
     commit(action);
     return {};
   }
+
+ private:
+  bool skips() const override { return context_.skips() || context_.has_failed(last_step_); }
 };
 
 class ReplicatedUpdate final : public UpdateBase {
  public:
-  ReplicatedUpdate(HeldStage& held, const SegmentContext& context)
+  ReplicatedUpdate(HeldStage& held, SegmentContext& context)
       : UpdateBase(held, context),
         exchange_(*held.exchange),
         // An emulated device has no per-layer timing to overlap with.
         overlaps_(exchange_.traits().overlaps && !context.setup().device),
-        updates_early_(overlaps_ && context.setup().rule == "bsp" && may_fuse()),
+        // Stages that had to agree before their reductions could not overlap these.
+        updates_early_(overlaps_ && context.setup().rule == "bsp" && may_fuse() &&
+                       (!context.segment().atomic || context.setup().stage_replicas.size() == 1)),
+        checks_own_(!exchange_.traits().sums_gradients ||
+                    (updates_early_ && context.segment().atomic)),
         reduce_after_(context.num_list_indices()) {
     int64_t last_backward = kNone;
     for (const Action& action : context.actions()) {
@@ -180,19 +211,13 @@ class ReplicatedUpdate final : public UpdateBase {
   }
 
   Transfer reduce(const Action& action) override {
-    select_update(action);
-    if (overlaps_ && !exchange_.announced()) {
-      // The last microbatch was empty, but the other replicas still expect every layer.
-      held_.stage.tell_all(layer_callback());
+    finish_own_gradient(action);
+    if (bypasses_rule()) {
+      return {};
     }
     Transfer transfer = std::exchange(overlapped_, Transfer{});
-    if (!exchange_.announced()) {
-      inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
-      check_own_gradient(0, held_.gradient.numel());
-    }
-    check_.finish(update_.step);
     RangeReduced on_reduced;
-    if (updates_early_ && update_.samples > 0) {
+    if (updates_early_ && update_.samples > 0 && !context_.rejected()) {
       early_.emplace(held_, update_factors(update_.samples, false), context_.stops_on_nonfinite());
       on_reduced = [this](Range range) { early_->apply({range.begin, range.end}); };
     }
@@ -209,17 +234,23 @@ class ReplicatedUpdate final : public UpdateBase {
     }
     losses_ = LossSums{};
     Transfer transfer;
-    exchange_.step(update_, tensors, optimizer_callback(), transfer);
+    if (bypasses_rule()) {
+      run_optimizer(current, tensors.target, held_.gradient, update_.samples, false);
+    } else {
+      exchange_.step(update_, tensors, optimizer_callback(), transfer);
+    }
+    own_is_final_ = false;
+    num_announced_ = 0;
     early_.reset();
     commit(action);
     return transfer;
   }
 
   void check_gradient(const Action& action) override {
-    if (exchange_.traits().sums_gradients) {
-      UpdateBase::check_gradient(action);
-    }
+    checks_own_ ? finish_own_gradient(action) : UpdateBase::check_gradient(action);
   }
+
+  bool updates_in_reduce() const override { return checks_own_; }
 
   bool emulates_step_time() const override {
     return context_.setup().device && context_.setup().device->rule_work(held_.index);
@@ -234,6 +265,12 @@ class ReplicatedUpdate final : public UpdateBase {
   void optimize(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient,
                 const UpdateFactors& factors) override {
     if (early_) {
+      for (const ShardRange range : early_->remaining()) {
+        if (checks_own_ &&
+            context_.stops_on_nonfinite()) {  // finite terms may have an infinite sum
+          check_.add(held_.reduced_gradient(range), range.begin, update_.step);
+        }
+      }
       early_->finish();
     } else if (const std::optional<double>& limit = context_.setup().local_clip_norm) {
       UpdateFactors clipped = factors;
@@ -247,10 +284,35 @@ class ReplicatedUpdate final : public UpdateBase {
   // A rule that does not leave the sum in the gradient may delay, scatter or still be sending it at
   // the STEP, so the replica checks its own gradient before it hands it over.
   void check_own_gradient(int64_t begin, int64_t end) {
-    if (context_.stops_on_nonfinite() && !exchange_.traits().sums_gradients) {
-      check_.add(held_.gradient.narrow(0, begin, end - begin), begin, update_.step);
+    if (context_.stops_on_nonfinite() && checks_own_) {
+      check_range({begin, end}, last_step_);
     }
   }
+
+  // Once per update, after its backward passes.
+  void finish_own_gradient(const Action& action) {
+    if (std::exchange(own_is_final_, true)) {
+      return;
+    }
+    select_update(action);
+    if (overlaps_) {
+      // If the last microbatch was empty or failed, the other replicas still expect every layer.
+      int64_t repeated = num_announced_;
+      held_.stage.tell_all([&, announce = layer_callback()](int64_t begin, int64_t end) {
+        if (--repeated < 0) {
+          announce(begin, end);
+        }
+      });
+    }
+    if (!exchange_.announced()) {
+      inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
+      check_own_gradient(0, held_.gradient.numel());
+    }
+    check_.finish(update_.step);
+  }
+
+  // A rule with a state must not learn of a rejected step.
+  bool bypasses_rule() const { return context_.rejected() && !exchange_.traits().sums_gradients; }
 
   StageTensors newest_tensors() { return {held_.gradient, weights(), weights()}; }
 
@@ -264,6 +326,7 @@ class ReplicatedUpdate final : public UpdateBase {
     return [this](int64_t begin, int64_t end) {
       inject_scale_fault(held_.gradient, begin, end);
       check_own_gradient(begin, end);
+      ++num_announced_;
       exchange_.ready(update_, newest_tensors(), {begin, end}, overlapped_);
     };
   }
@@ -271,6 +334,9 @@ class ReplicatedUpdate final : public UpdateBase {
   Exchange& exchange_;
   const bool overlaps_;  // the rule receives gradients layer by layer during the backward pass
   const bool updates_early_;
+  const bool checks_own_;  // its own gradient, not the sum
+  bool own_is_final_ = false;
+  int64_t num_announced_ = 0;         // ranges of the current update
   std::optional<EarlyUpdate> early_;  // from a REDUCE to its STEP
   // By list index: the REDUCE that this microbatch's B or W is the last one before, or null.
   std::vector<const Action*> reduce_after_;
@@ -281,12 +347,16 @@ class ReplicatedUpdate final : public UpdateBase {
 // If it may fuse, REDUCE only waits for the replicas, and STEP sums and checks their gradients.
 class SharedMemoryUpdate final : public UpdateBase {
  public:
-  SharedMemoryUpdate(HeldStage& held, const SegmentContext& context)
+  SharedMemoryUpdate(HeldStage& held, SegmentContext& context)
       : UpdateBase(held, context), shared_(*held.shared_update), fuses_(may_fuse()) {}
 
   Transfer reduce(const Action& action) override {
     select_update(action);
     inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
+    shared_.share_state();
+    if (fuses_ && context_.recovers() && context_.stops_on_nonfinite()) {
+      UpdateBase::check_gradient(action);  // the fused check comes too late to keep the weights
+    }
     return fuses_ ? shared_.await_gradients() : shared_.all_reduce();
   }
 
@@ -327,7 +397,7 @@ class SharedMemoryUpdate final : public UpdateBase {
 
 class ShardedUpdate final : public UpdateBase {
  public:
-  ShardedUpdate(HeldStage& held, const SegmentContext& context)
+  ShardedUpdate(HeldStage& held, SegmentContext& context)
       : UpdateBase(held, context), state_(*held.sharded) {}
 
   Transfer reduce(const Action& /*action*/) override {
@@ -379,8 +449,7 @@ Transfer UpdateStrategy::gather() {
 
 void UpdateStrategy::free() { throw Error(ErrorCode::kInternal, "FREE requires a sharded stage"); }
 
-std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held,
-                                                     const SegmentContext& context) {
+std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held, SegmentContext& context) {
   if (held.sharded != nullptr) {
     return std::make_unique<ShardedUpdate>(held, context);
   }

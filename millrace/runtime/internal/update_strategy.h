@@ -32,9 +32,12 @@ class UpdateStrategy {
   virtual void free();
   // This rank's term of the squared global gradient norm.
   virtual double squared_gradient_norm() = 0;
-  // Throws if the gradient that `action`, a NORM or STEP, is about to use is not finite.
+  // The step fails if the gradient that `action` is about to use is not finite. If the segment
+  // recovers from that, the gradient becomes zero.
   virtual void check_gradient(const Action& action) = 0;
 
+  // True if reduce() already changes weights or a rule's state.
+  virtual bool updates_in_reduce() const { return false; }
   // True if step() itself waits for the emulated device.
   virtual bool emulates_step_time() const { return false; }
   // Asynchronous reductions that completed since the last call.
@@ -42,7 +45,6 @@ class UpdateStrategy {
 };
 
 // `held` and `context` must outlive the result.
-std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held,
-                                                     const SegmentContext& context);
+std::unique_ptr<UpdateStrategy> make_update_strategy(HeldStage& held, SegmentContext& context);
 
 }  // namespace millrace::internal

@@ -82,7 +82,9 @@ void check_last_step(const ResolvedRun& job) {
   }
   const int64_t parts =
       make_schedule(job.plan.schedule, schedule_config(job.plan)).num_microbatches;
-  const int64_t smallest = std::max<int64_t>(1, rest / parts);
+  std::vector<int64_t> sizes = microbatch_sizes(job.model(), rest, parts);
+  std::erase(sizes, 0);
+  const int64_t smallest = sizes.back();
   if (smallest >= train.batch / parts) {
     return;
   }

@@ -9,6 +9,7 @@
 #include <string>
 
 #include "millrace/optim/clip.h"
+#include "millrace/runtime/feed.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace::internal {
@@ -142,7 +143,7 @@ StepFacts flush_step_by_stages(const VerifiedRun& run, int64_t step,
   LossSums loss;
   int64_t place = 0;
   const std::vector<int64_t> sizes =
-      split_evenly(run.step_size(step), run.schedule.num_microbatches);
+      microbatch_sizes(model, run.step_size(step), run.schedule.num_microbatches);
   for (std::size_t m = 0; m < sizes.size() && sizes[m] > 0; ++m) {
     MicrobatchPass pass(microbatch_of(model, whole, place, sizes[m]));
     for (std::size_t s = 0; s < states.size(); ++s) {
