@@ -1,6 +1,6 @@
 import pytest
 
-pytest.register_assert_rewrite("converting")
+pytest.register_assert_rewrite("converting", "parallelizing")
 
 
 @pytest.fixture(scope="session", autouse=True)

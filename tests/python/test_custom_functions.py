@@ -92,7 +92,7 @@ MODELS = {
 def test_parallelize(name):
     def script(wrap):
         model = wrap(Net(MODELS[name]))
-        for size in (8, 5):
+        for size in (150, 5):
             yield descend(model, model(randn(size, 4)).square().mean())
 
     def penalty(wrap):

@@ -281,13 +281,16 @@ def test_a_language_models_cache_generation_and_files(tmp_path):
         yield from output.hidden_states
         with torch.no_grad():
             yield model(batch["input_ids"][:, :1], cache=output.cache).logits
-        model.gradient_checkpointing_enable()
-        yield descend(model, model(**batch).loss)
+        for _ in range(2):
+            model.gradient_checkpointing_enable()
+            yield descend(model, model(**batch).loss)
         yield model.eval().generate(batch["input_ids"][:1], max_new_tokens=3, pad_token_id=0)
         safetensors.torch.save_model(model, tmp_path / "weights")
         yield {key: value.clone() for key, value in safetensors.torch.load_file(tmp_path / "weights").items()}
 
-    assert_ran_on(assert_same_script(script, train=None, tolerance=1e-5)[0], STAGES)
+    (explanation,) = assert_same_script(script, train=None, tolerance=1e-5)
+    assert_ran_on(explanation, STAGES)
+    assert explanation.conversions == 2
 
 
 def count_threads(at_most):

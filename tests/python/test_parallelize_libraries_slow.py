@@ -1,4 +1,4 @@
-"""A parallelized model in the trainers of Transformers, TRL, Lightning and Accelerate, with their defaults."""
+"""A parallelized model in the trainers of Transformers, TRL, Lightning and Accelerate."""
 
 import tempfile
 from pathlib import Path
@@ -142,6 +142,7 @@ def accelerate_loop(wrap):
 def test_library(script, layout):
     for explanation in assert_same_script(script, LAYOUTS[layout], tolerance=1e-4):
         assert_ran_on(explanation, LAYOUTS[layout])
+        assert explanation.conversions < STEPS / 2
 
 
 def test_accelerate_saves_every_tensor_from_shared_memory():

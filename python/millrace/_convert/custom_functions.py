@@ -35,7 +35,8 @@ class CustomGradient:
 
     _opname = "custom_gradient"
     _schema = torch._C.parse_schema(
-        "millrace::custom_gradient(Tensor[] results, Tensor[] inputs, Tensor[] saved, SymInt[] sizes) -> Tensor[]"
+        "millrace::custom_gradient(Tensor[] results, Tensor[] inputs, Tensor[] saved, SymInt[] sizes) "
+        "-> Tensor[]"
     )
     is_view = False
 
@@ -145,17 +146,28 @@ class CustomFunctions:
             for application in self._applications:
                 self._trace_backward(application)
 
+    @contextlib.contextmanager
+    def _inside(self, method: Any, keeps_detach: bool = False) -> Iterator[None]:
+        scope = getattr(inspect.unwrap(method), "__globals__", {})
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(state.patched(self._recorder, "keeps_detach", keeps_detach))
+            stack.enter_context(state.patched(self._recorder, "in_custom_function", True))
+            if "range" not in scope:
+                scope["range"] = _chunk_starts
+                stack.callback(scope.pop, "range")
+            yield
+
     def _forward(self, name: str, original: Any) -> Callable[..., Any]:
         @functools.wraps(original)
         def forward(*args: Any, **kwargs: Any) -> Any:
             recorder = self._recorder
             if not recorder.keeps_detach or torch.is_grad_enabled():  # no gradient, or not through apply
-                with _open_loops(original):
+                with self._inside(original, keeps_detach=recorder.keeps_detach):
                     return original(*args, **kwargs)
             context = args[0] if args and isinstance(args[0], FunctionCtx) else None
             arguments = args if context is None else args[1:]
             before = {id(part): recorder.value(part) for part in arguments if _is_float(part)}
-            with state.patched(recorder, "keeps_detach", False), _open_loops(original):
+            with self._inside(original):
                 returned = original(*args, **kwargs)
                 results = [
                     aten.alias(part)
@@ -199,7 +211,7 @@ class CustomFunctions:
         recorder.scope = marker.scope
         first, draws, sources = len(recorder.nodes), len(recorder.draws), recorder.adopted_values()
         backward = context._forward_cls.backward
-        with state.patched(recorder, "keeps_detach", False), torch.no_grad(), _open_loops(backward):
+        with self._inside(backward), torch.no_grad():
             seeds = iter(op.seeds)
             given = [
                 recorder.given(seed)
@@ -243,7 +255,7 @@ class CustomFunctions:
         op.reads, op.sizes = [*marker.results, *marker.args[1], *saved], [size.expr for size in sizes]
 
 
-def _subclasses(kind: type) -> Iterator[type]:
+def _subclasses(kind: Any) -> Iterator[type]:
     for subclass in kind.__subclasses__():
         yield subclass
         yield from _subclasses(subclass)
@@ -254,19 +266,8 @@ def _chunk_starts(*bounds: Any) -> Sequence[int]:
     if [type(bound) for bound in bounds] != [int, torch.SymInt, int] or bounds[2] <= 1:
         return builtins.range(*bounds)
     start, stop, step = bounds
+    stop.node.shape_env.chunk_sizes.add(step)
     end = start
     while end < stop:
         end += step
     return builtins.range(start, end, step)
-
-
-@contextlib.contextmanager
-def _open_loops(function: Any) -> Iterator[None]:
-    scope = getattr(inspect.unwrap(function), "__globals__", {})
-    is_free = "range" not in scope
-    scope.setdefault("range", _chunk_starts)
-    try:
-        yield
-    finally:
-        if is_free:
-            del scope["range"]

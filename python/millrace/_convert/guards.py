@@ -46,13 +46,15 @@ class Guards:
         for label, holder, name in self._places.values():
             value = holder.get(name, MISSING)
             is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or _is_array(value)
-            self._tests.append((label, holder, name, object() if is_mutable else value, self._test(value)))
+            test = self._test_hooks(value) if name == "_forward_hooks" and is_mutable else self._test(value)
+            self._tests.append((label, holder, name, object() if is_mutable else value, test))
         first: dict[int, tuple[dict[str, Any], str]] = {}
         for label, registry in self._registries.values():
             self._tests.append((label, {"": registry}, "", None, _has_keys(list(registry))))
             for name, value in registry.items():
                 if isinstance(value, Tensor):
-                    value, test = object(), _like(value, *first.setdefault(id(value), (registry, name)))
+                    test = _like(value, *first.setdefault(id(value), (registry, name)))
+                    value = object()
                 else:
                     test = self._test(value)
                 self._tests.append((f"{label}.{name}", registry, name, value, test))
@@ -63,6 +65,10 @@ class Guards:
             now = holder.get(name, MISSING)
             if now is not value and not test(now):
                 yield label
+
+    def _test_hooks(self, hooks: Mapping[int, Any]) -> _Test:
+        test = self._test(effective_hooks(hooks))
+        return lambda now: test(effective_hooks(now))
 
     def _test(self, value: Any, outer: tuple[int, ...] = ()) -> _Test:
         kind = type(value)
@@ -84,9 +90,41 @@ class Guards:
             counts = self._versions and not isinstance(value, torch.nn.Parameter) and not value.is_inference()
             state = (_type_of(value), counts and value._version)
             return lambda now: now is value and (_type_of(now), counts and now._version) == state
+        if (parts := _parts_of(value)) and id(value) not in outer:
+            test = self._test(parts, (*outer, id(value)))
+            return lambda now: now is value or test(_parts_of(now))
         if isinstance(value, _VALUES):
             return lambda now: now is value or (type(now) is kind and bool(now == value))
         return functools.partial(operator.is_, value)
+
+
+def effective_hooks(hooks: Mapping[int, Any]) -> list[Any]:
+    """Leaves out those that only mark an output as needing a gradient, for activation checkpoints.
+
+    Transformers adds one more whenever checkpointing is switched on, which some trainers do in every step.
+    """
+    codes = ((hook, getattr(hook, "__code__", None)) for hook in hooks.values())
+    return [hook for hook, code in codes if code is None or _behaviour(code) != _MARKS_OUTPUT]
+
+
+def _behaviour(code: types.CodeType) -> Any:
+    return code.co_code, code.co_names, code.co_consts
+
+
+def _mark_output(module: Any, inputs: Any, output: Tensor) -> None:
+    output.requires_grad_(True)
+
+
+_MARKS_OUTPUT = _behaviour(_mark_output.__code__)
+
+
+def _parts_of(value: Any) -> tuple[Any, ...]:
+    """What makes a function equal to one that is built again; empty for anything else."""
+    if type(value) is functools.partial:
+        return value.func, value.args, value.keywords
+    if isinstance(value, types.FunctionType) and value.__closure__ is None:
+        return value.__code__, value.__defaults__, value.__kwdefaults__
+    return ()
 
 
 def _is_array(value: Any) -> bool:
@@ -110,4 +148,4 @@ def _type_of(tensor: Tensor) -> tuple[Any, ...]:
 def _like(tensor: Tensor, registry: dict[str, Any], name: str) -> _Test:
     """Also checks that a tied tensor is still the one at its first place."""
     expected = _type_of(tensor)
-    return lambda now: isinstance(now, Tensor) and now is registry.get(name) and _type_of(now) == expected
+    return lambda now: isinstance(now, Tensor) and _type_of(now) == expected and now is registry.get(name)

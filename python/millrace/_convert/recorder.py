@@ -76,6 +76,7 @@ class Recorder(TorchDispatchMode):
         self.nodes: list[Node] = []
         self.scope: tuple[Call, ...] = ()
         self.function = 0
+        self.in_custom_function = False
         self.draws: list[Node] = []
         self.key = Value(torch.int64, (4,), name="key")
         self.keeps_detach = keeps_detach
@@ -186,6 +187,9 @@ class Recorder(TorchDispatchMode):
     def _append(self, node: Node) -> list[Value]:
         if node.name in _ALIASES and not (node.name == "detach" and self.keeps_detach):
             return [node.args[0]]
+        written = node.args[0].node if node.name == "slice" and self.in_custom_function else None
+        if written and written.name == "slice_scatter" and written.args[2:] == node.args[1:]:
+            return [written.args[1]]  # so that a scratch buffer drops out of the graph
         self.nodes.append(node)
         return node.results
 

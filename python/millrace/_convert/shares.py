@@ -331,7 +331,7 @@ def for_training(trace: Trace) -> Program:
 
 
 def for_outputs(trace: Trace, outputs: list[Value], whole_batch: str) -> tuple[Program, list[bool]]:
-    """For any of the trace's values, with whether each is partial. ``whole_batch``: a reason not to divide."""
+    """For any traced values, with whether each is partial. ``whole_batch``: a reason not to divide."""
     if not whole_batch:
         try:
             if node := nonlinear_gradient(trace.nodes):

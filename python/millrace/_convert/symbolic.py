@@ -81,6 +81,7 @@ class Symbols(ShapeEnv):
         self.branches: dict[Expr, str] = {}
         self.fixed: dict[str, str] = {}  # symbols that were read as plain numbers, and where
         self.fixed_by_operator = False
+        self.chunk_sizes: set[int] = set()  # the steps of loops over a symbolic size
         self.values: dict[str, Any] = {}
         self._names: dict[Any, str] = {}
         self._convert = functools.cache(self._from_sympy)

@@ -91,7 +91,7 @@ class Dispatcher:
                     break
                 causes.append(found)
         else:
-            variant = self._convert(module, args, kwargs, form, causes[0] if causes else "an argument")
+            variant = self._convert(module, args, kwargs, form, causes[0] if causes else "the kind of call")
             found = variant.match(args, kwargs)
             if isinstance(found, str):
                 raise _InPython(f"its conversion does not hold for {found}")
@@ -108,7 +108,7 @@ class Dispatcher:
                 f"{cause} changes with almost every call, and each change needs a conversion; "
                 "pass a changing number as a tensor, and keep sizes of images fixed"
             )
-        self._runtime.report.say_once(self._path, "converting")
+        self._runtime.report.converting(self._path, cause)
         try:
             return Variant(self._runtime, self._path, form, convert_call(module, args, kwargs))
         except Rejected as rejected:

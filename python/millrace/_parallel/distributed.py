@@ -91,10 +91,9 @@ class Reducer:
             handle.remove()
 
     def _state_of_copy(self) -> Any:
-        model: Any = self._model()
-        return {
-            name: value for name, value in type(model).__getstate__(model).items() if name not in self._added
-        }
+        model = self._model()
+        kind: Any = type(model)
+        return {name: value for name, value in kind.__getstate__(model).items() if name not in self._added}
 
     def no_sync(self) -> contextlib.AbstractContextManager[None]:
         """The gradients of calls inside stay local until the backward pass of a call outside."""

@@ -38,7 +38,7 @@ class Followers:
         self._sent_at = time.monotonic()
 
     def replies(self) -> list[Any]:
-        """A result or an ``Error`` from each. They get as long again as this process took, and the timeout."""
+        """A result or an ``Error`` from each. They get the timeout, plus this process's own time."""
         found = self._receive(self._timeout_s + time.monotonic() - self._sent_at)
         pairs = zip(found, self._inboxes, strict=True)
         return [unpack(data, inbox, self._weights.segment, copies=False) for data, inbox in pairs]

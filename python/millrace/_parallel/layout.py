@@ -76,8 +76,7 @@ class Layout:
         is_open = processes == 1 and not self._parallel.keys() & {"stages", "replicas"}
         self._workers = self._parallel.get("workers", cores if is_open else config._least_workers())
         self._is_given = processes > 1 or bool(self._parallel.keys() & _LAYOUT_KEYS)
-        # The planner would take all cores for this process.
-        self._cores = cores if sharing > 1 or processes > 1 else None
+        self._cores, self._has_processes = cores, sharing > 1 or processes > 1
         self._plans: dict[Any, dict[str | None, CallPlan]] = {}
 
     @property
@@ -104,7 +103,7 @@ class Layout:
                 return plan
         parallel, note = self._possible_layout(graphs, samples)
         recompute = parallel.pop("recompute", "layer" if checkpoints else None)
-        if self._cores is not None:
+        if self._has_processes:  # the planner would give all cores to this one
             parallel.setdefault(
                 "threads", max(1, self._cores // parallel.setdefault("workers", self._workers))
             )
@@ -124,6 +123,10 @@ class Layout:
             table["microbatches"] = 2
             plan.fields = planned()
         plan.fields["recompute"] = recompute or plan.fields.get("recompute", "none")
+        if plan.replicas == plan.fields["microbatches"] == 1 and "threads" not in self._parallel:
+            # The stages take turns, so each may use the cores of all.
+            threads = plan.fields.get("threads", 1) * plan.fields["workers"]
+            plan.fields["threads"] = min(threads, self._cores)
         plans[order] = plan
         return plan
 

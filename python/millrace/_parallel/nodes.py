@@ -71,7 +71,7 @@ class _CallNode(torch.autograd.Function):
 class _IfReached(functools.partial[Any]):
     """Autograd passes None to the hooks of a node's unused inputs, which it would not reach otherwise."""
 
-    def __call__(self, gradient: Tensor | None) -> Any:  # type: ignore[override]
+    def __call__(self, gradient: Tensor | None) -> Any:
         return None if gradient is None else self.func(*self.args, gradient, **self.keywords)
 
 

@@ -23,6 +23,7 @@ class Explanation:
         replicas: The replicas of its most replicated stage.
         microbatches: Its microbatches per call and replica.
         calls: The number of calls.
+        conversions: How often a call of any kind needed a new conversion.
         native_share: The share of their forward FLOPs that ran on Millrace's workers.
         fallbacks: The reasons why calls ran in Python, by the name of the module; the model's is ``""``.
     """
@@ -31,6 +32,7 @@ class Explanation:
     replicas: int
     microbatches: int
     calls: int
+    conversions: int
     native_share: float
     fallbacks: dict[str, str]
     _table: str
@@ -69,19 +71,24 @@ class Report:
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
         self._said: set[str] = set()
         self._notes: list[str] = []
+        self._causes: list[str] = []  # of the conversions
 
     def _title(self, path: str) -> str:
         return f"{self._name}.{path}" if path else self._name
 
-    def say_once(self, path: str, text: str) -> None:
+    def _say_once(self, path: str, text: str) -> None:
         line = f"millrace: {self._title(path)}: {text}"
         if self._verbose and line not in self._said:
             self._said.add(line)
             print(line, flush=True)
 
+    def converting(self, path: str, cause: str) -> None:
+        self._say_once(path, "converting")
+        self._causes.append(cause)
+
     def planned(self, path: str, graphs: CallGraphs, plan: CallPlan, trains: bool) -> None:
         if trains or not self._work[True].calls:
-            self.say_once(path, _summary(plan))
+            self._say_once(path, _summary(plan))
         note = plan.note
         if graphs.mixes_samples and plan.replicas * plan.fields["microbatches"] > 1:
             note = (
@@ -139,9 +146,20 @@ class Report:
             for path, each in self._fallbacks.items()
             for why in each
         ]
+        if again := Counter(self._causes[1:]).most_common(3):
+            rows.append(
+                ("converted", "again for " + ", ".join(f"{cause} ({count}x)" for cause, count in again))
+            )
         rows += [("note", note) for note in self._notes]
         fallbacks = {path: "\n".join(reasons) for path, reasons in self._fallbacks.items()}
-        return Explanation(*layout, work.calls, share, fallbacks, "\n".join(f"{a:<11}{b}" for a, b in rows))
+        return Explanation(
+            *layout,
+            work.calls,
+            len(self._causes),
+            share,
+            fallbacks,
+            "\n".join(f"{a:<11}{b}" for a, b in rows),
+        )
 
 
 def _elements(inputs: Sequence[Tensor]) -> int:
@@ -155,7 +173,8 @@ def _summary(plan: CallPlan) -> str:
     fields = plan.fields
     text = (
         f"{counted(len(fields['stages']), 'stage')} x {counted(plan.replicas, 'replica')} x "
-        f"{counted(fields.get('threads', 1), 'thread')}, {counted(fields['microbatches'], 'microbatch', 'es')}, "
+        f"{counted(fields.get('threads', 1), 'thread')}, "
+        f"{counted(fields['microbatches'], 'microbatch', 'es')}, "
         f"schedule {fields['schedule']}"
     )
     return text if fields["recompute"] == "none" else f"{text}, activation checkpointing"

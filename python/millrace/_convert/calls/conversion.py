@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from .. import cache, dimensions, manifest, shares, sizes, state
 from ..check import Mismatch
 from ..custom_functions import nonlinear_gradient
 from ..graph import Value, flops, torch_name
-from ..guards import Guards
+from ..guards import Guards, effective_hooks
 from ..rejection import unsupported
 from ..trace import Trace, TraceError
 from ..watcher import package_of
@@ -159,7 +160,7 @@ def reject_module(model: torch.nn.Module) -> None:
     """Raises for what no trace would show. The hooks of the module itself run around the call."""
     state.reject_unsupported_state(model, training=False)
     for path, module in model.named_modules():
-        hooks = [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
+        hooks = [*module._forward_pre_hooks.values(), *effective_hooks(module._forward_hooks)]
         is_hooked = any(package_of(hook) not in _HOOKING_LIBRARIES for hook in hooks)
         if path and (is_hooked or module._backward_hooks or module._backward_pre_hooks):
             raise unsupported(
@@ -209,6 +210,31 @@ def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[int | None]]:
             yield [chosen[tensor.shape] for tensor in tensors]
 
 
+def _without_chunks(task: CallTask, trace: Trace, dynamic: bool) -> Trace:
+    """Lets microbatches take the place of a custom function's loop over chunks of independent samples."""
+
+    def bounds(found: Trace, side: int) -> set[sizes.Expr]:
+        """The guards with a chunk size on that side of the comparison, and the samples on the other."""
+        compared = (
+            guard for guard in found.guards if guard[0] in ("lt", "le") and "B" in sizes.symbols(guard)
+        )
+        return {guard for guard in compared if guard[side] in found.structure.chunk_sizes}
+
+    single = trace
+    if bounds(trace, 1):
+        pairs = zip(task.example, task.batched, strict=True)
+        fewer = replace(
+            task, example=[tensor[:2] if has_samples else tensor for tensor, has_samples in pairs]
+        )
+        single = dimensions.trace_dynamic(fewer, dynamic)
+    limits = bounds(single, 2)
+    if not limits or shares.for_outputs(single, single.outputs, "")[0].whole_batch:
+        return trace
+    single.guards = {guard: line for guard, line in single.guards.items() if guard not in limits}
+    example = dimensions.example_sizes(task.example, [value.shape for value in single.inputs])
+    return single if sizes.holds(single.guards, example) else trace
+
+
 class _Search:
     """Prefers a trace whose batch can be divided, then one with open sizes, then any."""
 
@@ -225,7 +251,8 @@ class _Search:
         named = (*model.named_parameters(), *model.named_buffers())
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
         undivided = None
-        for dims in [*_guesses(tensors), [None] * len(tensors)]:
+        without_samples: list[int | None] = [None] * len(tensors)
+        for dims in [*_guesses(tensors), without_samples]:
             has_samples = any(dim is not None for dim in dims)
             if undivided and not has_samples:
                 break
@@ -269,7 +296,7 @@ class _Search:
         for dynamic in (True, False):
             try:
                 with state.isolated(task.model, task.training), state.quiet():
-                    trace = dimensions.trace_dynamic(task, dynamic)
+                    trace = _without_chunks(task, dimensions.trace_dynamic(task, dynamic), dynamic)
             except TraceError as error:
                 self._failures.append(error.rejection)
                 continue

@@ -20,8 +20,8 @@ from ..trace import Trace
 class CallGraphs:
     """``joins`` says for each of ``outputs`` how the microbatches' tensors make the whole.
 
-    That is their ``sum``, their ``mean`` by samples, the ``first`` of equal ones, or a concatenation. The last
-    is a list that holds the number of rows, in each of which the samples follow one another.
+    That is their ``sum``, their ``mean`` by samples, the ``first`` of equal ones, or a concatenation. The
+    last is a list that holds the number of rows, in each of which the samples follow one another.
     """
 
     trace: Trace

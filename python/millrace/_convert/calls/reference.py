@@ -34,7 +34,9 @@ def evaluate(
 ) -> list[Tensor]:
     """Batch normalization in training mode sees each of ``parts`` by itself."""
     values = dict(given)
-    for node in needed(trace.nodes, wanted, given.__contains__):
+    nodes = needed(trace.nodes, wanted, given.__contains__)
+    last_reader = {value: node for node in nodes for value in node.inputs} | dict.fromkeys(wanted)
+    for node in nodes:
         step = replace(node, outputs=[])
         step.outputs = [None if output in given else output for output in node.outputs]
         if node.name == "rnn":
@@ -42,6 +44,9 @@ def evaluate(
         elif mixes_samples(node) and sizes.has_batch(node.args[0].shape[:1]) and max(parts) < sum(parts):
             step.op = _NormalizeParts(node.op, [part for part in parts if part])
         replay([step], values, lambda expr: sizes.evaluate(expr, symbols))
+        for value in node.inputs:
+            if last_reader[value] is node:
+                values.pop(value, None)
     return [values[value] for value in wanted]
 
 

@@ -45,6 +45,7 @@ class Structure:
     carried: list[Attribute]  # of those given, the ones that were read
     decided: list[str]  # tensors whose values Python has read
     checkpoints: bool
+    chunk_sizes: set[int]
 
 
 @dataclass(kw_only=True)
@@ -183,7 +184,14 @@ class _CallTracer(Tracer):
         outputs, leaves = self._leaves(parts, tensors)
         flags = list(outputs.values())
         return list(outputs), Structure(
-            template, leaves, assigned, flags, carried, list(self.decided), checkpoints.is_set()
+            template,
+            leaves,
+            assigned,
+            flags,
+            carried,
+            list(self.decided),
+            checkpoints.is_set(),
+            recorder.symbols.chunk_sizes,
         )
 
     @contextlib.contextmanager
