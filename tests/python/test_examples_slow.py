@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import timm
 import torch
 from peft import PeftModel
@@ -33,10 +34,15 @@ def accuracy_in(output):
     return float(re.search(r"test accuracy: (\S+)%", output)[1]) / 100
 
 
-def test_the_readme_example():
-    Path("readme.py").write_text(re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[1])
+@pytest.mark.parametrize("options", ["", ", processes=2"])
+def test_the_readme_example(options):
+    script = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[1]
+    script = script.replace("parallelize(model)", f"parallelize(model{options})")
+    Path("readme.py").write_text(script + "assert millrace.explain(model).native_share == 1")
     run("readme.py")
-    AutoModelForCausalLM.from_pretrained("tuned")
+    tuned = AutoModelForCausalLM.from_pretrained("tuned")
+    initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
 
 
 def test_finetune_gpt2():
