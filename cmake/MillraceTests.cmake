@@ -11,6 +11,24 @@ if(MILLRACE_TESTS)
   include(GoogleTest)
 endif()
 
+# Sources below tests/ that are compiled alone, for clashes that millrace_unity() does not detect.
+set(MILLRACE_UNBATCHED_TESTS
+  # They define a name that their neighbours take from a header.
+  comm/inproc/inproc_test.cc
+  data/dataset_test.cc data/idx_files.cc data/idx_test.cc data/text_test.cc
+  planner/cost_model/layer_features_test.cc planner/family_test.cc planner/pipedream/partition_test.cc
+  report/html_test.cc
+  rule/averaging_test.cc
+  train/clip_test.cc train/processes_test.cc train/session_test.cc
+  # They and their neighbours disagree on whether `testing` is ::testing or millrace::testing.
+  comm/inproc/device_test.cc comm/joined/device_test.cc
+  config/emulate_config_test.cc
+  exchange/device_test.cc
+  model/emulated_test.cc
+  sim/reductions_test.cc
+  train/membership_multiproc_test.cc)
+list(TRANSFORM MILLRACE_UNBATCHED_TESTS PREPEND "${PROJECT_SOURCE_DIR}/tests/")
+
 # Sets what every entry has: labels, timeout, working folder, environment.
 function(millrace_test_properties test file)
   cmake_parse_arguments(PARSE_ARGV 2 arg "" "" "LABELS;ENVIRONMENT")
@@ -78,6 +96,9 @@ function(millrace_tests name)
 
   set(target millrace_${name}_test)
   add_executable(${target} ${sources})
+  set(batched ${sources})
+  list(REMOVE_ITEM batched ${MILLRACE_UNBATCHED_TESTS})
+  millrace_unity(${target} ${batched})
   set_property(TARGET ${target} PROPERTY RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
   if(arg_LABEL STREQUAL "torch")
     millrace_precompiled(${target} TORCH TESTS)
