@@ -306,7 +306,9 @@ std::optional<EvalEvent> TrainingLoop::evaluate(BatchStream& stream) {
 }
 
 std::vector<Tensors> TrainingLoop::predict(BatchStream& stream) {
-  return session_->predict(stream, [this] { return is_interrupted(); });
+  // A request that has ended fit() may still stand. Only a new one interrupts.
+  const bool was_stopped = is_interrupted();
+  return session_->predict(stream, [&] { return !was_stopped && is_interrupted(); });
 }
 
 void TrainingLoop::advance(int64_t steps) {

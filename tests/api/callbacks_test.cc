@@ -120,6 +120,17 @@ TEST_F(TrainerCallbacks, AnExceptionStopsTheRunAndLosesNothing) {
   });
 }
 
+TEST_F(TrainerCallbacks, OnlyANewStopRequestInterruptsAPrediction) {
+  run({kPipeline}, [&](Trainer& trainer) {
+    trainer.step(labelled(0));
+    int polls = 0;
+    trainer.add_observer({.stop_requested = [&polls] { return ++polls > 2; }});
+    const at::Tensor inputs = labelled(0, 300).input;
+    EXPECT_EQ(caught([&] { trainer.predict(inputs); }).code(), ErrorCode::kInterrupted);
+    EXPECT_EQ(trainer.predict(inputs).size(0), 300);
+  });
+}
+
 TEST_F(TrainerCallbacks, PauseARunOnADataSetToo) {
   DataSplits data{std::make_unique<TensorData>(labelled(0, 43).input, labelled(0, 43).target, 4),
                   nullptr};

@@ -25,22 +25,34 @@ struct Layout {
 inline const std::string kPipeline = "workers=2 stages=2 microbatches=2";
 inline const std::string kReplicas = "workers=2 plan=data-parallel";
 
+inline bool runs_all_layouts() {
+  const char* full = std::getenv("MILLRACE_FULL");
+  return full != nullptr && std::string(full) == "1";
+}
+
 // With a flush and rule bsp, and without ZeRO.
 inline std::vector<Layout> plain_layouts() {
-  return {{"workers=1"},
-          {kPipeline},
-          {kPipeline + " schedule=zb-h1 train.clip_norm=0.1"},
-          {kReplicas},
-          {kReplicas + " bucket_bytes=64"},
-          {"workers=2 split=tensor"},
-          {kPipeline, 2},
-          {kReplicas + " bucket_bytes=64", 2}};
+  std::vector<Layout> all = {{"workers=1"},
+                             {kPipeline},
+                             {kPipeline + " schedule=zb-h1 train.clip_norm=0.1"},
+                             {kReplicas},
+                             {kReplicas + " bucket_bytes=64"},
+                             {"workers=2 split=tensor"},
+                             {kPipeline, 2}};
+  if (runs_all_layouts()) {
+    all.insert(all.end(), {{kReplicas + " bucket_bytes=64", 2},
+                           {"workers=4 stages=2 replicas=2 microbatches=2 bucket_bytes=64", 2},
+                           {"workers=2 microbatches=2 schedule=1f1b-interleaved"},
+                           {"workers=2 microbatches=4 schedule=bitpipe"},
+                           {"workers=2 stages=1 replicas=1", 2}});
+  }
+  return all;
 }
 
 inline std::vector<Layout> pausing_layouts() {
   std::vector<Layout> all = plain_layouts();
   all.insert(all.end(), {{kReplicas + " shard=zero-1"},
-                         {kReplicas + " shard=zero-3 recompute=stage", 2},
+                         {kReplicas + " shard=zero-3 recompute=stage", runs_all_layouts() ? 2 : 1},
                          {kReplicas + " rule=local-sgd rule.tau=3"},
                          {kReplicas + " rule=pipe-sgd"}});
   return all;
@@ -135,7 +147,7 @@ class LayoutTest : public ::testing::Test {
   }
 
   RunConfig config_of(const Layout& layout) const {
-    std::vector<std::string> settings = split("threads=1 " + layout.settings, ' ');
+    std::vector<std::string> settings = split("threads=1 collective=ring " + layout.settings, ' ');
     for (std::string& setting : settings) {
       setting.insert(0, setting.find('.') < setting.find('=') ? "" : "parallel.");
     }

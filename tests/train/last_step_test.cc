@@ -32,30 +32,24 @@ ResolvedRun prepared(const RunConfig& config) {
 }
 
 TEST(LastStep, AMicrobatchOfOneValueForBatchNormIsRejected) {
-  for (const int64_t samples : {33, 39}) {
-    const Error error = caught([&] { prepared(small_resnet(samples)); });
-    EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
-    EXPECT_THAT(error.message(), HasSubstr("a microbatch of only 1"));
-    EXPECT_THAT(error.message(), HasSubstr("(batch_norm2d)"));
-    EXPECT_THAT(error.message(), HasSubstr("drop_last = true"));
-  }
+  const Error error = caught([&] { prepared(small_resnet(33)); });
+  EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
+  EXPECT_THAT(error.message(), HasSubstr("a microbatch of only 1"));
+  EXPECT_THAT(error.message(), HasSubstr("(batch_norm2d)"));
+  EXPECT_THAT(error.message(), HasSubstr("drop_last = true"));
 }
 
-TEST(LastStep, ReplicasDivideTheLastStepToo) {
-  RunConfig config = small_resnet(39);
-  config.parallel.microbatches = 2;
-  EXPECT_NO_THROW(prepared(config));
-  config.parallel.workers = 2;
-  config.parallel.plan = "data-parallel";
-  EXPECT_THAT(caught([&] { prepared(config); }).message(), HasSubstr("drop_last = true"));
+TEST(LastStep, AShortOneGoesToFewerMicrobatches) {
+  const ResolvedRun run = prepared(small_resnet(39));
+  EXPECT_THAT(microbatch_sizes(run.model(), 7, 4), ::testing::ElementsAre(3, 2, 2, 0));
 }
 
 TEST(LastStep, PassesIfTheStepIsLargeEnoughDroppedOrNeverReached) {
   EXPECT_NO_THROW(prepared(small_resnet(40)));
-  RunConfig dropped = small_resnet(39);
+  RunConfig dropped = small_resnet(33);
   dropped.train.drop_last = true;
   EXPECT_NO_THROW(prepared(dropped));
-  RunConfig short_run = small_resnet(39);
+  RunConfig short_run = small_resnet(33);
   short_run.train.max_steps = 2;
   EXPECT_NO_THROW(prepared(short_run));
   short_run.train.max_steps = 3;

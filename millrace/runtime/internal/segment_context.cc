@@ -84,7 +84,8 @@ void SegmentContext::note_loss(int64_t microbatch, double loss) {
     throw Error(ErrorCode::kDiverged,
                 fmt::format("the loss is {} at step {}: training has diverged; try a smaller lr, "
                             "clip_norm, or on_nonfinite = \"skip\"",
-                            loss, segment_.first_step + feed_step(step_of(microbatch)) + 1));
+                            std::isnan(loss) ? "NaN" : "infinite",
+                            segment_.first_step + feed_step(step_of(microbatch)) + 1));
   }
 }
 
