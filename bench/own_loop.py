@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares a loop around millrace.parallelize with Trainer.step, on the same layout and schedule.
 
-Fresh processes alternate. Prints the loop's speed and peak memory over the trainer's: the median of the pairs,
-and their range.
+Fresh processes alternate. Prints the loop's speed and peak memory over the trainer's: the median of the
+pairs, and their range.
 """
 
 import argparse

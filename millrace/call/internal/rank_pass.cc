@@ -155,7 +155,9 @@ Neighbours RankPass::neighbours(int stage) {
 }
 
 void RankPass::send(const Action& action) {
-  if (is_in_phase(action)) {
+  if (is_in_phase(action) && stopped_) {
+    neighbours(action.stage).send_failure(action);
+  } else if (is_in_phase(action)) {
     CallSlot& slot = call_.slots.at({action.stage, action.first});
     neighbours(action.stage)
         .send(action,
@@ -169,17 +171,11 @@ void RankPass::receive(const Action& action) {
   }
   CallSlot& slot = call_.slots.at({action.stage, action.first});
   const int64_t samples = call_.microbatches[action.first].samples;
-  bool is_missing = false;
-  if (action.kind == ActionKind::kReceiveForward) {
-    neighbours(action.stage).receive_inputs(action, samples, slot.inputs);
-    is_missing = !slot.inputs.back().defined();
-  } else {
-    neighbours(action.stage).receive_gradients(action, samples, slot.gradients);
-    is_missing =
-        slot.gradients.empty() &&
-        std::ranges::any_of(stages_.at(action.stage).stage.outputs(), &Border::needs_gradient);
-  }
-  stopped_ = stopped_ || (samples > 0 && is_missing);
+  const bool arrived =
+      action.kind == ActionKind::kReceiveForward
+          ? neighbours(action.stage).receive_inputs(action, samples, slot.inputs)
+          : neighbours(action.stage).receive_gradients(action, samples, slot.gradients);
+  stopped_ = stopped_ || !arrived;
 }
 
 }  // namespace millrace::internal

@@ -1,7 +1,7 @@
 // RankPass: one rank's actions in one phase of a call.
 //
-// After a failed computation it still sends and receives every message, with undefined tensors, so
-// that no rank waits and the world stays usable.
+// After a failed computation it still sends and receives every message, so that
+// no rank waits and the world stays usable.
 #pragma once
 
 #include <exception>
