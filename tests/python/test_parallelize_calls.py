@@ -57,7 +57,7 @@ def test_gradients_between_outputs():
     def script(wrap):
         model = wrap(Net(two_heads))
         output = model(randn(5, 4))
-        yield from torch.autograd.grad(output["b"].square().sum(), output["hidden"])
+        yield from torch.autograd.grad(output["b"].square().sum(), [output["hidden"], model.a.weight])
         output = model(randn(5, 4))
         output["hidden"].retain_grad()
         output["hidden"].register_hook(lambda gradient: -gradient)

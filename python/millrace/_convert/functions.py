@@ -1,7 +1,7 @@
 """The PyTorch functions that a trace rejects, or replaces because they would fix a size or read a value."""
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,16 +17,15 @@ from .recorder import Recorder
 class Functions(TorchFunctionMode):
     """Also tells the model's own code from PyTorch's, which runs inside this mode's calls."""
 
-    def __init__(self, recorder: Recorder, hooking: Collection[Any]) -> None:
-        """``hooking`` are the functions that observe a gradient, and are rejected."""
+    def __init__(self, recorder: Recorder, observe: Callable[[Any, Any, Any], None]) -> None:
+        """``observe`` first sees each function with its arguments."""
         super().__init__()
         self._recorder = recorder
-        self._hooking = hooking
+        self._observe = observe
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         recorder, symbols = self._recorder, self._recorder.symbols
-        if func in self._hooking:
-            raise recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
+        self._observe(func, args, kwargs or {})
         if func in (Tensor.numpy, Tensor.__array__):
             raise recorder.reject("it passes a tensor to NumPy", "compute with PyTorch's operators")
         if func in (Tensor.backward, torch.autograd.grad, torch.autograd.backward):

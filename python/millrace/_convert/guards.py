@@ -45,7 +45,7 @@ class Guards:
         self._tests = []
         for label, holder, name in self._places.values():
             value = holder.get(name, MISSING)
-            is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or _is_array(value)
+            is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
             test = self._test_hooks(value) if name == "_forward_hooks" and is_mutable else self._test(value)
             self._tests.append((label, holder, name, object() if is_mutable else value, test))
         first: dict[int, tuple[dict[str, Any], str]] = {}
@@ -56,7 +56,7 @@ class Guards:
                     test = _like(value, *first.setdefault(id(value), (registry, name)))
                     value = object()
                 else:
-                    test = self._test(value)
+                    test, value = _same_module(value), object()
                 self._tests.append((f"{label}.{name}", registry, name, value, test))
 
     def changes(self) -> Iterator[str]:
@@ -83,7 +83,7 @@ class Guards:
                 and len(items := items_of(now)) == len(tests)
                 and all(test(item) for test, item in zip(tests, items, strict=True))
             )
-        if _is_array(value):
+        if is_array(value):
             content = (value.shape, value.tobytes())
             return lambda now: type(now) is kind and (now.shape, now.tobytes()) == content
         if isinstance(value, Tensor):
@@ -127,12 +127,17 @@ def _parts_of(value: Any) -> tuple[Any, ...]:
     return ()
 
 
-def _is_array(value: Any) -> bool:
+def is_array(value: Any) -> bool:
     return type(value).__module__ == "numpy" and hasattr(value, "tobytes")
 
 
 def items_of(container: Any) -> list[Any]:
     return [*container, *container.values()] if isinstance(container, dict) else list(container)
+
+
+def _same_module(module: Any) -> _Test:
+    kind = type(module)
+    return lambda now: now is module and type(now) is kind
 
 
 def _has_keys(keys: list[str]) -> _Test:

@@ -10,7 +10,7 @@ import torch
 
 from .._errors import Error
 
-_LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parent}/", "<")
+_LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/", "<")
 
 
 def module_name(path: str) -> str:

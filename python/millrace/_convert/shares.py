@@ -74,7 +74,7 @@ _INDEXED_ALONG_DIM = {
 }
 
 
-class _Indivisible(Exception):
+class Indivisible(Exception):
     def __init__(self, node: Node, what: str) -> None:
         super().__init__(f"{module_name(node.path)} {what} ({node.name})")
 
@@ -140,7 +140,7 @@ class _Rewriter:
         per_sample = [value for value in node.inputs if sizes.has_batch(value.shape)]
         for value in node.results:
             if sizes.has_batch(value.shape) and sizes.batch_dim(value.shape) is None:
-                raise _Indivisible(node, "pairs or selects samples of the batch")
+                raise Indivisible(node, "pairs or selects samples of the batch")
         if node.name != "arange":
             for index, formal in enumerate(node.op._schema.arguments):
                 if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
@@ -151,7 +151,7 @@ class _Rewriter:
         elif per_sample and not sizes.has_batch(node.results[0].shape):
             self._reduce(node, original)
         elif per_sample and _mixes(node):
-            raise _Indivisible(node, "combines different samples")
+            raise Indivisible(node, "combines different samples")
         else:
             self._append(node)
 
@@ -165,10 +165,10 @@ class _Rewriter:
             return  # a statistic sees the whole batch
         indices = _sample_indices(node)
         if any(index not in self.positions for index in indices):
-            raise _Indivisible(node, "selects samples of the batch by an index")
+            raise Indivisible(node, "selects samples of the batch by an index")
         sources = [self.positions[v] for v in node.inputs if v in self.positions and v not in indices]
         if sources and not has_samples:
-            raise _Indivisible(sources[0], "depends on a sample's position in the batch")
+            raise Indivisible(sources[0], "depends on a sample's position in the batch")
         if sources or node.name == "arange":
             self.positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
 
@@ -204,7 +204,7 @@ class _Rewriter:
                 shape = node.args[0].shape
                 count = _whole(sizes.product(shape[:1] if node.name in _ROW_LOSSES else shape))
         elif node.name not in ("sum", "nansum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
-            raise _Indivisible(node, "reduces over the batch, and not by a sum or a mean")
+            raise Indivisible(node, "reduces over the batch, and not by a sum or a mean")
         self._append(node)
         self.partial.add(result)
         self._reductions[node] = original
@@ -217,7 +217,7 @@ class _Rewriter:
     def _valid_targets(self, node: Node) -> Value:
         target, weight, dtype = node.args[1], node.args[2], node.results[0].dtype
         if target in self._weighted:
-            raise _Indivisible(node, "counts targets that the model computes")
+            raise Indivisible(node, "counts targets that the model computes")
         valid = self.emit(aten.ne.Scalar, torch.bool, target.shape, target, node.named["ignore_index"])
         if weight is not None:
             classes = self.emit(aten.mul.Tensor, target.dtype, target.shape, target, valid)
@@ -225,7 +225,7 @@ class _Rewriter:
             valid = self.emit(aten.mul.Tensor, dtype, target.shape, weights, valid)
         count = self.emit(aten.sum.default, dtype, (), valid, dtype=dtype)
         if count in self._weighted:
-            raise _Indivisible(node, "uses class weights that the model computes")
+            raise Indivisible(node, "uses class weights that the model computes")
         self._statistic([count])
         return count
 
@@ -233,7 +233,7 @@ class _Rewriter:
         """An operator on partial values must be linear in them."""
         if any(sizes.has_batch(value.shape) for value in (*node.inputs, *node.results)):
             source = next(value for value in node.inputs if value in self.partial)
-            raise _Indivisible(self._reduction(source), "applies a sum or mean over the batch to each sample")
+            raise Indivisible(self._reduction(source), "applies a sum or mean over the batch to each sample")
         is_partial = [isinstance(arg, Value) and arg in self.partial for arg in node.args]
         divides = node.name == "div" and not is_partial[1] and node.named.get("rounding_mode") is None
         if node.name in ("add", "sub", "rsub"):
@@ -250,7 +250,7 @@ class _Rewriter:
         elif node.name == "where" and not is_partial[0]:
             node.args[1:] = map(self.share, node.args[1:])
         elif not (node.name in _LINEAR or (node.name in ("mul", "dot") and sum(is_partial) == 1)):
-            raise _Indivisible(node, "applies a nonlinear function to a sum or mean over the batch")
+            raise Indivisible(node, "applies a nonlinear function to a sum or mean over the batch")
         self._append(node)
         self.partial.update(node.results)
 
@@ -268,6 +268,10 @@ def _mixes(node: Node) -> bool:
         return sizes.has_batch(node.args[1].shape[-2:])
     if node.name in ("mm", "bmm", "addmm", "baddbmm"):
         return sizes.has_batch(node.args["add" in node.name].shape[-1:])
+    if node.name in ("tril", "triu"):
+        return sizes.has_batch(node.args[0].shape[-2:])
+    if "embedding" in node.name:
+        return bool(node.named.get("scale_grad_by_freq"))
     if node.name in _ALONG_DIM:
         shape, dims = node.args[0].shape, node.named.get("dim", node.named.get("dims"))
         dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
@@ -310,7 +314,7 @@ def _rewrite(trace: Trace) -> tuple[_Rewriter, Value]:
     rewriter = _Rewriter(trace)
     for name in sorted(trace.updates.keys() - _batch_norm_state(trace)):
         node = trace.updates[name].node or trace.nodes[-1]
-        raise _Indivisible(node, f"changes the buffer '{name}' in every forward pass")
+        raise Indivisible(node, f"changes the buffer '{name}' in every forward pass")
     for node in trace.nodes:
         rewriter.add(node)
     return rewriter, rewriter.share(rewriter.values.get(trace.outputs[0], trace.outputs[0]))
@@ -323,39 +327,32 @@ def undivided(trace: Trace, reason: str = "") -> Program:
 def for_training(trace: Trace) -> Program:
     try:
         rewriter, loss = _rewrite(trace)
-    except _Indivisible as reason:
+    except Indivisible as reason:
         return undivided(trace, str(reason))
     updates = {name: rewriter.values[value] for name, value in trace.updates.items()}
     nodes = needed(rewriter.nodes, [loss, *updates.values()])
     return Program(nodes, [loss], updates, rewriter.statistics)
 
 
-def for_outputs(trace: Trace, outputs: list[Value], whole_batch: str) -> tuple[Program, list[bool]]:
-    """For any traced values, with whether each is partial. ``whole_batch``: a reason not to divide."""
-    if not whole_batch:
-        try:
-            if node := nonlinear_gradient(trace.nodes):
-                raise _Indivisible(node, "has a backward pass that is not linear in the gradient")
-            rewriter = _Rewriter(trace)
-            for node in trace.nodes:
-                rewriter.add(node)
-            own = [rewriter.values[value] for value in outputs]
-            for value in rewriter.positions.keys() & own:
-                raise _Indivisible(rewriter.positions[value], "depends on a sample's position in the batch")
-            program = Program(
-                needed(rewriter.nodes, [*own, *rewriter.statistics]), own, {}, rewriter.statistics
-            )
-            return program, [value in rewriter.partial for value in own]
-        except _Indivisible as reason:
-            whole_batch = str(reason)
-    return Program(trace.nodes, outputs, whole_batch=whole_batch), [False] * len(outputs)
+def for_outputs(trace: Trace, outputs: list[Value]) -> tuple[Program, list[bool]]:
+    """For any traced values, with whether each is partial. Raises ``Indivisible``."""
+    if node := nonlinear_gradient(trace.nodes):
+        raise Indivisible(node, "has a backward pass that is not linear in the gradient")
+    rewriter = _Rewriter(trace)
+    for node in trace.nodes:
+        rewriter.add(node)
+    own = [rewriter.values[value] for value in outputs]
+    for value in rewriter.positions.keys() & own:
+        raise Indivisible(rewriter.positions[value], "depends on a sample's position in the batch")
+    program = Program(needed(rewriter.nodes, [*own, *rewriter.statistics]), own, {}, rewriter.statistics)
+    return program, [value in rewriter.partial for value in own]
 
 
 def for_evaluation(trace: Trace) -> Program:
     """The loss, its weight in a mean over batches and, for one classification term, the accuracy."""
     try:
         rewriter, loss = _rewrite(trace)
-    except _Indivisible:
+    except Indivisible:
         rewriter, loss = _Rewriter(trace), trace.outputs[0]
         rewriter.nodes = list(trace.nodes)
     terms = [node for node in rewriter.nodes if node.name in _NLL]

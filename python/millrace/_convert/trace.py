@@ -106,8 +106,6 @@ class TraceError(Exception):
 
 
 class Tracer:
-    hooking: tuple[Any, ...] = (Tensor.register_hook,)
-
     def __init__(
         self,
         task: Traceable,
@@ -153,7 +151,7 @@ class Tracer:
                 self._scopes(),
                 watcher,
                 recorder,
-                functions.Functions(recorder, self.hooking if self.task.training else ()),
+                functions.Functions(recorder, self.observe),
                 state.patched(recorder.symbols, "in_model_code", True),
                 self._custom.recording(),
             ):
@@ -170,6 +168,10 @@ class Tracer:
         for path, name in used:
             reason = f"it draws from {name}, and the draws would be repeated in every step"
             raise unsupported(path, reason, "use torch.rand or torch.randn")
+
+    def observe(self, func: Any, args: Any, kwargs: Any) -> None:
+        if func is Tensor.register_hook and self.task.training:
+            raise self.recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
 
     def enter(self, scope: tuple[Call, ...]) -> None:
         self.recorder.scope = scope

@@ -1,7 +1,7 @@
 """Finds the attributes and variables that a model's code reads and changes while it is traced."""
 
-import argparse
 import contextlib
+import contextvars
 import dis
 import enum
 import functools
@@ -9,19 +9,24 @@ import operator
 import sys
 import threading
 import types
-from collections.abc import Iterator, Mapping
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.nn import Module
 
-from .guards import CONTAINERS, MISSING, Guards, items_of
+from .guards import CONTAINERS, MISSING, Guards, is_array, items_of
+from .holders import Attributes, Cell, Context
 
 _REGISTRIES = ("_parameters", "_buffers", "_modules")
 # Their global variables are registries and caches, which no script changes between steps.
 _LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
 _IMMUTABLE_TYPE = 1 << 8
+_NAMESPACES = {"argparse", "collections", "types", "_thread"}  # the standard library's holders of settings
+
+Setting = tuple[dict[str, Any], str, Any]
+"""An object's attribute that was None, and the number or text that the model gave it on first use."""
 
 
 def package_of(thing: Any) -> str:
@@ -39,11 +44,22 @@ class Watcher:
     ``assigned`` holds the attributes of modules that were assigned, by the module's id.
     """
 
-    def __init__(self, guards: Guards, roots: Mapping[str, Any]) -> None:
+    def __init__(
+        self, guards: Guards, roots: Mapping[str, Any], check: Callable[[str, Any], None] = lambda *_: None
+    ) -> None:
+        """``check`` sees each object before the model does."""
         self.assigned: dict[tuple[int, str], None] = {}
         self._guards, self._roots = guards, roots
         self._watched: dict[int, tuple[str, Any]] = {}
         self._contents: list[tuple[str, Any, list[Any]]] = []
+        self._check = check
+        self._objects: list[tuple[str, dict[str, Any], dict[str, Any]]] = []
+        self._variables: list[tuple[str, Any, str, Any]] = []
+        # Whose reads cannot be intercepted. They are guarded by the attribute names in the user's code.
+        self._namespaces: list[tuple[str, Any]] = []
+        self._names: set[str] = set()
+        self._holders: dict[int, Attributes] = {}
+        self._user_classes: set[tuple[type, bool]] = set()
         self._classes: set[type] = set()
         self._patches = contextlib.ExitStack()
         self._thread: int | None = None  # None while this class itself reads
@@ -56,9 +72,11 @@ class Watcher:
                 self.assigned[id(module), name] = None
             original(module, name, value)
 
-        self._replace(Module, "__setattr__", assign)
-        for label, root in self._roots.items():
-            self._watch(label, root)
+        with contextlib.ExitStack() as self._patches:
+            self._replace(Module, "__setattr__", assign)
+            for label, root in self._roots.items():
+                self._watch(label, root)
+            self._patches = self._patches.pop_all()
         self._thread = threading.get_ident()
         return self
 
@@ -70,14 +88,27 @@ class Watcher:
         """Its name, if it was there before and has been read."""
         return self._watched.get(id(thing), (None,))[0]
 
-    def undo_changes(self) -> list[str]:
-        """Restores the watched containers and objects other than modules, and names the changed ones."""
-        changed = []
+    def undo_changes(self) -> tuple[list[str], list[Setting]]:
+        """Restores what is watched, apart from modules' attributes. Names the changes that are no setting."""
+        changed, settings = [], []
+        for label, holder, before in self._objects:
+            for name in holder.keys() | before.keys():
+                old, new = before.get(name, MISSING), holder.get(name, MISSING)
+                if old is None and isinstance(new, int | float | str):
+                    settings.append((holder, name, new))
+                elif old is not new:
+                    changed.append(f"{label}.{name}")
+            holder.clear()
+            holder.update(before)
+        for label, holder, name, value in reversed(self._variables):
+            if holder.get(name, MISSING) is not value:
+                changed.append(label)
+                holder[name] = value
         for label, container, items in self._contents:
-            if isinstance(container, types.CellType):
-                if _Cell(container).get("", MISSING) is not items[0]:
+            if is_array(container):
+                if container.tobytes() != items[0].tobytes():
                     changed.append(label)
-                    container.cell_contents = items[0]
+                    container[...] = items[0]
             elif len(now := items_of(container)) != len(items) or any(map(operator.is_not, now, items)):
                 changed.append(label)
                 container.clear()
@@ -85,7 +116,7 @@ class Watcher:
                     container.update(zip(items, items[len(items) // 2 :], strict=False))
                 else:
                     (container.update if isinstance(container, set) else container.extend)(items)
-        return changed
+        return changed, settings
 
     def _replace(self, kind: type, name: str, method: Any) -> None:
         if name in vars(kind):
@@ -112,14 +143,13 @@ class Watcher:
 
     def _read_attribute(self, owner: Any, name: str) -> None:
         is_own = name in _REGISTRIES or name == "_compiled_call_impl" or (id(owner), name) in self.assigned
-        if is_own or name.startswith("__"):
-            return
-        label = f"{self.label_of(owner)}.{name}"
-        self._read(label, vars(owner), name)
-        if name not in vars(owner):
-            self._read_class(label, type(owner), name)
-            if hasattr(type(owner), "__getattr__") and not isinstance(owner, Module):
-                self._read_all(owner)  # it may look anywhere in __dict__
+        if name == "__dict__" and not isinstance(owner, Module):
+            self._read_all(owner)
+        elif not is_own and not name.startswith("__"):
+            label = f"{self.label_of(owner)}.{name}"
+            self._read(label, vars(owner), name)
+            if name not in vars(owner):
+                self._read_class(label, type(owner), name)
 
     def _read_all(self, owner: Any) -> None:
         for name in vars(owner):
@@ -128,30 +158,34 @@ class Watcher:
     def _read_class(self, label: str, kind: type, name: str) -> None:
         for base in kind.__mro__:
             if name in vars(base):
-                if base is not Module:
-                    self._read(label, _class_attributes(base), name)
+                if base is not Module and not base.__flags__ & _IMMUTABLE_TYPE:
+                    self._read_variable(label, self._holders.setdefault(id(base), Attributes(base)), name)
                 if not callable(vars(base)[name]):  # a method may call the one that it overrides
                     return
+
+    def _read_variable(self, label: str, holder: Any, name: str) -> None:
+        value = holder.get(name, MISSING)
+        if value is not MISSING:
+            if not callable(value):  # tracing replaces some functions
+                self._variables.append((label, holder, name, value))
+            self._read(label, holder, name)
 
     def _read(self, label: str, holder: Any, name: str) -> None:
         self._guards.add(label, holder, name)
         self._watch(label, holder.get(name))
 
     def _watch(self, label: str, value: Any) -> None:
-        kind = type(value)
         if id(value) in self._watched or value is None or isinstance(value, int | float | str | enum.Enum):
             return
         self._watched[id(value)] = (label, value)
+        self._check(label, value)
         if isinstance(value, Module):
             self._intercept(Module)
+            self._watch_class(type(value), methods=False)
             for registry in (vars(value)[name] for name in _REGISTRIES):
                 self._guards.add_registry(label, registry)
                 for name, item in registry.items():
                     self._watch(f"{label}.{name}", item)
-        elif isinstance(value, CONTAINERS):
-            self._contents.append((label, value, items_of(value)))
-            for item in items_of(value):
-                self._watch(label, item)
         elif isinstance(value, types.FunctionType):
             self._watch_function(value)
         elif isinstance(value, types.MethodType | staticmethod | classmethod | property | functools.partial):
@@ -160,16 +194,49 @@ class Watcher:
         elif isinstance(value, types.BuiltinMethodType):
             self._watch(label, value.__self__)  # such as a list's append, or a Function's apply
         elif isinstance(value, type):
-            if issubclass(value, torch.autograd.Function):
-                self._read_class(label, value, "forward")
-                self._read_class(label, value, "backward")
-        elif isinstance(value, types.SimpleNamespace | argparse.Namespace) or _is_plain_object(value):
-            self._contents.append((label, vars(value), items_of(vars(value))))
-            if kind.__flags__ & _IMMUTABLE_TYPE:
-                self._read_all(value)
-            else:
-                self._intercept(kind)
-                self._read_class(label, kind, "__call__")
+            self._watch_class(value, methods=not issubclass(value, Module))
+        elif isinstance(value, types.ModuleType | Tensor):
+            if vars(value) and not _is_library(vars(value)):
+                self._add_namespace(label, vars(value))
+        elif isinstance(value, contextvars.ContextVar):
+            self._read(label, Context(value), "")
+        elif is_array(value):
+            self._contents.append((label, value, [value.copy()]))
+        else:
+            self._watch_object(label, value)
+
+    def _watch_object(self, label: str, value: Any) -> None:
+        kind = type(value)
+        if isinstance(value, CONTAINERS):
+            self._contents.append((label, value, items_of(value)))
+            for item in items_of(value):
+                self._watch(label, item)
+        is_standard = package_of(value) in sys.stdlib_module_names and package_of(value) not in _NAMESPACES
+        if is_standard or kind in (OrderedDict, deque) or kind.__module__.startswith(("torch._", "numpy")):
+            return
+        if kind.__dictoffset__ and not kind.__flags__ & _IMMUTABLE_TYPE:
+            self._objects.append((label, vars(value), dict(vars(value))))
+            self._intercept(kind)
+        elif hasattr(value, "__dict__"):
+            self._add_namespace(label, vars(value))
+        if getattr(kind, "__slots__", None):
+            self._add_namespace(label, Attributes(value))
+        for name in ("__call__", "__getattr__", "__getitem__"):
+            self._read_class(label, kind, name)
+
+    def _watch_class(self, kind: type, methods: bool) -> None:
+        for base in kind.__mro__:
+            scope = getattr(sys.modules.get(base.__module__), "__dict__", {})
+            if not _is_library(scope) and (base, methods) not in self._user_classes:
+                self._user_classes.add((base, methods))
+                self._add_namespace(base.__name__, Attributes(base, methods))
+                for name in ("__init__", "__call__", "forward", "backward") if methods else ():
+                    self._read_class(f"{base.__name__}.{name}", base, name)
+
+    def _add_namespace(self, label: str, holder: Any) -> None:
+        self._namespaces.append((label, holder))
+        for name in sorted(self._names):
+            self._read_variable(f"{label}.{name}", holder, name)
 
     def _watch_function(self, function: types.FunctionType) -> None:
         self._watch("", getattr(function, "__wrapped__", None))
@@ -177,24 +244,21 @@ class Watcher:
             return
         code, scope = function.__code__, function.__globals__
         instructions = list(_instructions(code))
-        names = {each.argval for each in instructions if each.opname in ("LOAD_ATTR", "LOAD_METHOD")}
-        places = [(scope, each.argval) for each in instructions if each.opname == "LOAD_GLOBAL"]
         if any(each.opname == "STORE_GLOBAL" for each in instructions):
             self._contents.append(("a global variable", scope, items_of(scope)))
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            holder: Any = _Cell(cell)
-            self._contents.append((f"the variable '{name}'", cell, [holder.get(name, MISSING)]))
-            places.append((holder, name))
-        for holder, name in places:
-            label, value = f"the variable '{name}'", holder.get(name)
-            if value is not None or holder.get(name, MISSING) is None:  # not a builtin
-                self._read(label, holder, name)
-            if isinstance(value, type) and package_of(value) not in _LIBRARIES:
-                for attribute in names - {"apply"}:
-                    self._read_class(f"{name}.{attribute}", value, attribute)
-            elif isinstance(value, types.ModuleType) and not _is_library(vars(value)):
-                for attribute in names & vars(value).keys():
-                    self._read(f"{name}.{attribute}", vars(value), attribute)
+        variables: dict[str, Any] = {
+            each.argval: scope for each in instructions if each.opname == "LOAD_GLOBAL"
+        }
+        variables |= zip(code.co_freevars, map(Cell, function.__closure__ or ()), strict=True)
+        for name, holder in variables.items():
+            self._read_variable(f"the variable '{name}'", holder, name)
+        self._read("a default argument", {"": (function.__defaults__, function.__kwdefaults__)}, "")
+        uses = ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "LOAD_CONST")  # the last for getattr
+        for name in (each.argval for each in instructions if each.opname in uses):
+            if isinstance(name, str) and name not in self._names and not name.startswith("__"):
+                self._names.add(name)
+                for label, holder in list(self._namespaces):
+                    self._read_variable(f"{label}.{name}", holder, name)
 
 
 def _is_library(scope: Mapping[str, Any]) -> bool:
@@ -203,33 +267,8 @@ def _is_library(scope: Mapping[str, Any]) -> bool:
     return is_installed or package in _LIBRARIES
 
 
-def _is_plain_object(value: Any) -> bool:
-    if isinstance(value, Tensor | types.ModuleType) or package_of(value) in sys.stdlib_module_names:
-        return False
-    return type(value).__dictoffset__ != 0 and not type(value).__module__.startswith(("torch._", "numpy"))
-
-
-@functools.lru_cache(maxsize=1024)
-def _class_attributes(kind: type) -> Mapping[str, Any]:
-    """One object per class, so that a class attribute is guarded once."""
-    return vars(kind)
-
-
 def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
     yield from dis.get_instructions(code)
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from _instructions(constant)
-
-
-class _Cell:
-    """A closure variable, read like an entry of a dict."""
-
-    def __init__(self, cell: types.CellType) -> None:
-        self._cell = cell
-
-    def get(self, name: str, default: Any = None) -> Any:
-        try:
-            return self._cell.cell_contents
-        except ValueError:  # not assigned yet, or deleted
-            return default

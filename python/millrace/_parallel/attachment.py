@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -89,16 +90,21 @@ class _Interceptor:
         return type(None), ()  # for a module whose own __getstate__ keeps this attribute
 
     def remove(self) -> None:
+        self._dispatcher.forget()
         if self._attributes.get(_ATTRIBUTE) is self:
             del self._attributes[_ATTRIBUTE]
             if self._replaced is not None:
                 self._attributes[_ATTRIBUTE] = self._replaced
 
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        # A clone that copied the module's __dict__ holds this object too.
+        caller = None if torch.compiler.is_compiling() else sys._getframe(1).f_locals.get("self")
+        return self._call(caller if isinstance(caller, Module) else self._module(), args, kwargs)
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        module: Any = self._module()
+    def _call(self, module: Any, args: Any, kwargs: Any) -> Any:
         thread, reducer = self.attachment.thread, self.attachment.reducer
-        if state.this_thread.is_converting:
+        if state.this_thread.is_converting or module is not self._module():
             return module._call_impl(*args, **kwargs)
         # Activation checkpointing repeats a call during the backward pass, and it must run as it did before.
         self._ran_inside = thread.is_inside or (self._ran_inside and distributed.is_in_backward())

@@ -50,6 +50,8 @@ class Call:
         self._saved: tuple[Program, Pending] | None = None  # until the backward pass
         self._unscaled: Values | None = None  # the gradients of the model's own loss
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
+        self._sums: dict[str, str] = {}  # of the constant tensors, while a repetition is likely
+        self._unreachable: set[Value] = set()  # outputs whose node is gone
         self._native_flops = sizes.evaluate(conversion.flops, symbols)
 
     def run(self) -> Any:
@@ -67,8 +69,14 @@ class Call:
             self._saved = (program, pending)
         variant.expects_backward = False
         values = graphs.join(found, self._parts, self._symbols)
+        if any(values[value] for value in trace.structure.violations):
+            raise Error("an assertion on its values fails", code="invalid-argument")
         for name, value in trace.updates.items():
-            self._own[name].data.copy_(values[value])
+            variant.conversion.store(name, values[value])
+        for holder, name, setting in trace.structure.settings:
+            holder[name] = setting
+        if variant.is_guessing:
+            self._sums = self._checksums()
         for value, tail in tails.items():
             values[value] = tail.defer(values[tail.start], self._tensors, self._symbols)
         trains = variant.conversion.records_gradients
@@ -117,7 +125,6 @@ class Call:
         elif reason := variant.runtime.workers.why_unavailable():
             gradients = self.repeat_in_python(seeds, [], reason)
         else:
-            self._check(seeds)
             try:
                 with variant.runtime.workers.lock, torch.autocast("cpu", enabled=False):
                     gradients = self._backward_natively(seeds)
@@ -128,21 +135,30 @@ class Call:
         if not keeps_graph:
             self._differentiated.update(seeds)
             self._saved = self._unscaled = None
-            if all(variant.share_activations([v], self._differentiated) for v in variant.differentiable):
-                self._inputs, self._tensors, self._own, self.leaves = [], {}, {}, {}
+            self.free()
         return gradients
+
+    def free(self, *unreachable: Value) -> None:
+        """Lets go of the batch once no output can be differentiated any more."""
+        self._unreachable.update(unreachable)
+        left = set(self.variant.differentiable) - self._unreachable
+        if all(self.variant.share_activations([value], self._differentiated) for value in left):
+            self._inputs, self._tensors, self._own, self.leaves = [], {}, {}, {}
 
     def _backward_natively(self, seeds: Values) -> Values:
         variant, seeded = self.variant, frozenset(seeds)
         saved, unscaled = (self._saved, self._unscaled) if seeded == self._seeded else (None, None)
+        saved = saved if saved is not None and saved[0].loaded.is_usable else None
+        has_activations = saved is not None and saved[0].plan.fields["recompute"] == "none"
+        self._check(seeds, repeats=unscaled is None and not has_activations)
         self._saved = self._unscaled = None
-        variant.expects_backward = True
+        variant.expects_backward, variant.is_guessing = True, False
         if unscaled is not None:
             (scale,) = map(float, seeds.values())
             if scale != 1 and unscaled:
                 torch._foreach_mul_(list(unscaled.values()), scale)
             return unscaled
-        if saved is not None and saved[0].loaded.is_usable:
+        if saved is not None:
             (program, pending), phase = saved, Phase.BACKWARD
         else:
             tails = variant.tails(self._symbols) if seeded == variant.seeded else {}
@@ -151,19 +167,23 @@ class Call:
         _, *gradients = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
         return program.graphs.gradients(*gradients)
 
-    def _check(self, seeds: Values) -> None:
-        """Raises where autograd does."""
+    def _checksums(self) -> dict[str, str]:
+        constants = self._tensors.keys() - self.variant.conversion.trained
+        return {name: str(self._tensors[name].sum().item()) for name in constants}
+
+    def _check(self, seeds: Values, repeats: bool) -> None:
+        """Raises where autograd does, or where repeating the forward pass would give other values."""
         variant = self.variant
         if variant.share_activations(seeds, self._differentiated):
             raise RuntimeError(
                 "Trying to backward through the graph a second time, but its saved activations are freed; "
                 "pass retain_graph=True the first time"
             )
-        for name, version in self._versions.items():
-            value = self._trace.sources[name]
-            if self._own[name]._version != version and (
-                value not in self.leaves or variant.reached([value], seeds)
-            ):
+        changed = [name for name, version in self._versions.items() if self._own[name]._version != version]
+        if repeats and self._sums:  # PyTorch does not count writes through .data
+            changed += [name for name, _ in self._checksums().items() - self._sums.items()]
+        for name in changed:
+            if variant.reads(self._trace.sources[name], seeds, repeats):
                 raise RuntimeError(
                     "one of the variables needed for gradient computation has been modified by an inplace "
                     f"operation: '{name}' changed between the call of the model and its backward pass"
@@ -171,7 +191,7 @@ class Call:
 
     def repeat_in_python(self, seeds: Values, stops: Sequence[Value], reason: str) -> Values:
         """Gradients end at the outputs in ``stops``, and the result holds those too."""
-        self._check(seeds)
+        self._check(seeds, repeats=True)
         report, path, start = self.variant.runtime.report, self.variant.path, time.perf_counter()
         is_released = self.variant.runtime.workers.is_closed
         if not is_released:

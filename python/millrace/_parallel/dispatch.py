@@ -42,7 +42,7 @@ class _InPython(Exception):
 class Dispatcher:
     def __init__(self, runtime: Runtime, path: str) -> None:
         self._runtime, self._path = runtime, path
-        self._variants: deque[Variant] = deque(maxlen=_MAX_VARIANTS)  # the most recently used first
+        self._variants: deque[Variant] = deque()  # the most recently used first
         self._rejections: deque[_Rejection] = deque(maxlen=_MAX_VARIANTS)
         self._calls = 0
         self._history: dict[str, deque[int]] = {}  # the calls that converted, by cause
@@ -76,7 +76,12 @@ class Dispatcher:
         return output
 
     def _call_natively(self, module: Module, args: Any, kwargs: Any) -> Any:
-        form = (torch.is_grad_enabled(), torch.get_default_dtype(), arguments.flatten((args, kwargs), []))
+        form = (
+            type(module),
+            torch.is_grad_enabled(),
+            torch.get_default_dtype(),
+            arguments.flatten((args, kwargs), []),
+        )
         causes = []
         for rejection in self._rejections:
             if rejection.form == form:
@@ -91,12 +96,19 @@ class Dispatcher:
                     break
                 causes.append(found)
         else:
-            variant = self._convert(module, args, kwargs, form, causes[0] if causes else "the kind of call")
+            variant = self._convert(
+                module, args, kwargs, form, causes[0] if causes else "an argument or the gradient mode"
+            )
             found = variant.match(args, kwargs)
             if isinstance(found, str):
                 raise _InPython(f"its conversion does not hold for {found}")
         self._variants.appendleft(variant)
+        self.forget(keeping=_MAX_VARIANTS)
         return Call(variant, *found).run()
+
+    def forget(self, keeping: int = 0) -> None:
+        while len(self._variants) > keeping:
+            self._variants.pop().conversion.forget_module()
 
     def _convert(self, module: Module, args: Any, kwargs: Any, form: Any, cause: str) -> Variant:
         reject_module(module)

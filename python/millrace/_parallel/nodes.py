@@ -1,16 +1,19 @@
 """A call's place in autograd's graph.
 
-One node leads from all outputs to the inputs and trained parameters. Where an output depends on another, as
-a loss does on the logits, each also gets a node of its own, so that the script can ask for that gradient.
+One node leads from all outputs to the inputs and trained parameters. Several outputs also get a node each, so
+that the script can ask for the gradient of one with respect to another, as of a loss to the logits.
 """
 
 import functools
+import sys
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from .._convert.graph import Value
 
@@ -24,12 +27,12 @@ def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
     """The differentiable outputs, with their history."""
     variant, leaves = call.variant, list(call.leaves.values())
     outputs = [values[value] for value in variant.differentiable]
-    if not any(variant.upstream.values()):
+    if len(outputs) == 1:
         return dict(zip(variant.differentiable, _CallNode.apply(call, outputs, *leaves), strict=True))
     blanks = [torch.empty((), dtype=t.dtype, device="cpu").expand(t.shape) for t in outputs]
     ports = dict(zip(variant.differentiable, _CallNode.apply(call, blanks, *leaves), strict=True))
     connected: dict[Value, Tensor] = {}
-    observers: dict[Value, Callable[[], bool]] = {}
+    observers: dict[Value, Callable[[list[Any]], bool]] = {}
     for value in sorted(ports, key=lambda value: len(variant.upstream[value])):
         earlier = [connected[other] for other in variant.upstream[value]]
         arguments = (call, value, values[value], observers)
@@ -38,11 +41,13 @@ def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
     return connected
 
 
-def _observer(tensor: Tensor) -> Callable[[], bool]:
+def _observer(tensor: Tensor) -> Callable[[list[Any]], bool]:
     """Tells whether the script has asked for the tensor's gradient. Its hooks outlive the tensor."""
     tensor.register_hook(id).remove()  # type: ignore[no-untyped-call]
     hooks, reference = tensor._backward_hooks, weakref.ref(tensor)
-    return lambda: bool(hooks) or getattr(reference(), "retains_grad", False)
+    return lambda requested: (
+        bool(hooks) or getattr(reference(), "retains_grad", False) or id(reference()) in map(id, requested)
+    )
 
 
 class _CallNode(torch.autograd.Function):
@@ -60,26 +65,56 @@ class _CallNode(torch.autograd.Function):
         found = (
             call.backward(seeds, _internal._autograd._get_current_graph_task_keep_graph()) if seeds else {}
         )
-        for value in leaves.keys() - found.keys():
-            hooks = leaves[value]._backward_hooks or {}
-            hooks.update(
-                {key: _IfReached(hook) for key, hook in hooks.items() if not isinstance(hook, _IfReached)}
-            )
+        for value, leaf in leaves.items():
+            if value not in found:
+                _skip_hooks_when_unreached(leaf)
+            elif leaf.is_leaf and not leaf.is_contiguous():  # fused optimizers expect equal strides
+                found[value] = torch.empty_like(leaf).copy_(found[value])
         return None, None, *map(found.get, call.variant.leaves)
 
 
-class _IfReached(functools.partial[Any]):
-    """Autograd passes None to the hooks of a node's unused inputs, which it would not reach otherwise."""
+def _skip_hooks_when_unreached(leaf: Tensor) -> None:
+    """Autograd visits all inputs of a node, and calls the hooks of the unused ones with None."""
+    for hooks in filter(None, (leaf._backward_hooks, leaf._post_accumulate_grad_hooks)):
+        hooks.update(
+            {
+                key: _IfReached(hook, hooks is leaf._backward_hooks)
+                for key, hook in hooks.items()
+                if not isinstance(hook, _IfReached)
+            }
+        )
 
-    def __call__(self, gradient: Tensor | None) -> Any:
-        return None if gradient is None else self.func(*self.args, gradient, **self.keywords)
+
+class _IfReached:
+    def __init__(self, hook: Callable[[Any], Any], takes_gradient: bool) -> None:
+        self._hook, self._takes_gradient = hook, takes_gradient
+
+    def __call__(self, tensor: Any) -> Any:
+        return None if (tensor if self._takes_gradient else tensor.grad) is None else self._hook(tensor)
+
+
+def _requested() -> list[Any]:
+    """The ``inputs`` of the running ``autograd.grad``, which the engine tells no node."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code is torch.autograd.grad.__code__:
+            return pytree.tree_leaves(frame.f_locals["inputs"])
+    return []
+
+
+class _OnRelease:
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+
+    def __del__(self) -> None:
+        self._callback()
 
 
 class _OutputNode(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, arguments: Any, port: Tensor, *others: Tensor) -> Any:
         ctx.call, ctx.value, output, ctx.observers = arguments
-        ctx.call_node, ctx.count = port.grad_fn, len(others)
+        ctx.release = _OnRelease(functools.partial(ctx.call.free, ctx.value))
+        ctx.count = len(others)
         ctx.set_materialize_grads(False)
         return output
 
@@ -87,12 +122,8 @@ class _OutputNode(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor | None) -> Any:
         variant = ctx.call.variant
         earlier = variant.upstream[ctx.value]
-        is_observed = any(ctx.observers[value]() for value in earlier)
-        if (
-            gradient is None
-            or not earlier
-            or (not is_observed and _internal._will_engine_execute_node(ctx.call_node))
-        ):
+        requested = [] if gradient is None or not earlier else _requested()
+        if gradient is None or not any(ctx.observers[value](requested) for value in earlier):
             return None, gradient, *[None] * ctx.count
         reason = "the script asks for the gradient of one of its outputs with respect to another"
         found = ctx.call.repeat_in_python({ctx.value: gradient}, earlier, reason)

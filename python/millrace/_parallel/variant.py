@@ -1,6 +1,6 @@
 """A conversion in use: its programs, and what earlier calls showed about the script."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +9,7 @@ from torch import Tensor
 from .._convert.calls import arguments
 from .._convert.calls.conversion import CallConversion
 from .._convert.calls.graphs import CallGraphs
-from .._convert.graph import Value
+from .._convert.graph import Value, dependents, needed
 from .._convert.shares import carries_gradient
 from .._errors import Error
 from .deferred import Tail, find_tail
@@ -60,6 +60,7 @@ class Variant:
         }
         self.seeded = frozenset(sorted(self.differentiable, key=lambda value: value.shape != ())[:1])
         self.expects_backward = True
+        self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
         self._tails = {value: tail for value in self.differentiable if (tail := find_tail(trace, value))}
         self._graphs: dict[Any, CallGraphs | Error] = {}
         self._programs: dict[Any, Program] = {}
@@ -68,6 +69,13 @@ class Variant:
         """Those of ``values`` that the outputs' gradients flow to."""
         reach = _union(self._reach[output] for output in outputs)
         return [value for value in values if reach & self._bits[value]]
+
+    def reads(self, source: Value, outputs: Collection[Value], repeats: bool) -> bool:
+        """Whether the outputs' backward pass may read ``source``, or their forward pass if it ``repeats``."""
+        nodes = needed(self.conversion.trace.nodes, outputs)
+        views = dependents(nodes, [source], lambda node: node.op.is_view)
+        results = [value for node in nodes if not views.isdisjoint(node.inputs) for value in node.results]
+        return bool(results if repeats else self.reached(self._bits.keys() & results, outputs))
 
     def share_activations(self, outputs: Iterable[Value], others: Iterable[Value]) -> bool:
         ours, theirs = (_union(self._reach[value] for value in values) for values in (outputs, others))

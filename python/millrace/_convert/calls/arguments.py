@@ -2,8 +2,9 @@
 
 import dataclasses
 import enum
+import numbers
 from collections import UserDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -16,9 +17,7 @@ Form = tuple[Any, ...]
 
 _CONSTANTS = (
     type(None),
-    bool,
-    int,
-    float,
+    numbers.Number,
     str,
     bytes,
     enum.Enum,
@@ -29,6 +28,22 @@ _CONSTANTS = (
 )
 
 
+class _Texts:
+    """Stands for a text per sample, such as file names, which a batch may hold if the model ignores them."""
+
+    def _reject(self, *args: Any) -> Any:
+        raise unsupported("", "it uses a list of texts in its batch", "pass them as numbers in a tensor")
+
+    __getitem__ = __len__ = __contains__ = __reduce_ex__ = _reject
+
+
+_TEXTS = _Texts()
+
+
+def _is_texts(part: Any) -> bool:
+    return type(part) in (list, tuple) and all(isinstance(item, str) for item in part)
+
+
 def flatten(part: Any, tensors: list[Tensor]) -> Form:
     """Appends to ``tensors``. Raises for an object that the model could use or change unnoticed."""
     kind = type(part)
@@ -37,23 +52,26 @@ def flatten(part: Any, tensors: list[Tensor]) -> Form:
             raise unsupported(
                 "", "an argument is empty, or is no dense tensor on the CPU", "pass such tensors"
             )
-        tensors.append(part)
+        index = next((index for index, other in enumerate(tensors) if other is part), len(tensors))
+        tensors[index : index + 1] = [part]
         # Code treats a size of 1 specially, as squeeze() and broadcasting do.
-        return Tensor, part.dtype, part.requires_grad, tuple(size == 1 for size in part.shape)
-    if isinstance(part, _CONSTANTS):
+        return Tensor, index, part.dtype, part.requires_grad, tuple(size == 1 for size in part.shape)
+    if isinstance(part, _CONSTANTS) or part is _TEXTS:
         return kind, part
     if kind in (tuple, list) or (isinstance(part, tuple) and hasattr(part, "_fields")):
         return kind, None, tuple(flatten(item, tensors) for item in part)
     if isinstance(part, dict | UserDict) and not hasattr(part, "default_factory"):
-        return kind, tuple(part), tuple(flatten(item, tensors) for item in part.values())
+        counts = {item.shape[:1] for item in part.values() if isinstance(item, Tensor) and not item.is_nested}
+        items = [_TEXTS if _is_texts(item) and (len(item),) in counts else item for item in part.values()]
+        return kind, tuple(part), tuple(flatten(item, tensors) for item in items)
     if dataclasses.is_dataclass(kind) and hasattr(part, "__dict__"):
         return kind, tuple(vars(part)), tuple(flatten(item, tensors) for item in vars(part).values())
     raise unsupported("", f"an argument is a {kind.__name__}", "pass tensors, in tuples, lists or dicts")
 
 
-def unflatten(form: Form, tensors: Iterator[Tensor]) -> Any:
+def unflatten(form: Form, tensors: Sequence[Tensor]) -> Any:
     if form[0] is Tensor:
-        return next(tensors)
+        return tensors[form[1]]
     if len(form) == 2:
         return form[1]
     kind, keys, forms = form

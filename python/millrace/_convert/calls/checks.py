@@ -103,7 +103,7 @@ def check_trace(task: CallTask, trace: Trace) -> None:
     model, structure = task.model, trace.structure
     seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
     updates = trace.updates
-    outputs = list(dict.fromkeys([*trace.outputs, *updates.values()]))
+    outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
     expected = _Reference(trace, task.example, trace.tensors, task.trained, outputs, seeded, divides=False)
     pairs = zip(expected.inputs, trace.inputs, strict=True)
     inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
@@ -124,6 +124,9 @@ def check_trace(task: CallTask, trace: Trace) -> None:
             actual = expected.with_gradients(actual, given)
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
+        finally:
+            for holder, name, _ in structure.settings:
+                holder[name] = None
     expected.compare(actual, lambda name: "gradients")
 
 
@@ -136,6 +139,14 @@ def _without_hooks(tensors: Collection[Tensor]) -> Iterator[None]:
         yield
 
 
+def _varied(tensor: Tensor) -> Tensor:
+    """Disturbs a constant tensor, such as a gate of zeros, which would hide what depends on other samples."""
+    if not tensor.is_floating_point() or not tensor.numel() or not torch.equal(*tensor.aminmax()):
+        return tensor
+    noise = torch.rand(tensor.shape, dtype=tensor.dtype, generator=torch.Generator().manual_seed(0)) / 10
+    return tensor * (1 - noise) if tensor.any() else noise
+
+
 def check_graphs(
     graphs: CallGraphs,
     example: Sequence[Tensor],
@@ -145,6 +156,10 @@ def check_graphs(
 ) -> None:
     """Runs two unequal microbatches as a real call does. Raises ``Mismatch``."""
     divides = not graphs.manifest["whole_batch"]
+    example, tensors = (
+        list(map(_varied, example)),
+        {name: _varied(tensor) for name, tensor in tensors.items()},
+    )
     expected = _Reference(graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides)
     parts, symbols = expected.parts, expected.symbols
     try:

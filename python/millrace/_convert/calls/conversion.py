@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ..._errors import Error
-from .. import cache, dimensions, manifest, shares, sizes, state
+from .. import cache, dimensions, manifest, sizes, state
 from ..check import Mismatch
 from ..custom_functions import nonlinear_gradient
 from ..graph import Value, flops, torch_name
@@ -19,7 +19,7 @@ from ..rejection import unsupported
 from ..trace import Trace, TraceError
 from ..watcher import package_of
 from . import arguments, checks
-from .graphs import CallGraphs, build
+from .graphs import CallGraphs, build, divide
 from .tracing import Attribute, CallTask, Structure, graph_inputs
 
 ONE_SAMPLE = "it has one sample"
@@ -52,16 +52,14 @@ class CallConversion:
             for attributes in (task.carried, self.structure.assigned)
         )
         self._whole_batch = whole_batch
-        self._places: dict[str, tuple[Mapping[str, Any], str]] = {}
+        self._places: dict[str, tuple[dict[str, Any], str]] = {}
         for path, module in model.named_modules():
             for holder in (module._parameters, module._buffers):
                 self._places |= {f"{path}.{name}".lstrip("."): (holder, name) for name in holder}
         self._places |= {
             name: ({name: t}, name) for name, t in trace.tensors.items() if name not in self._places
         }
-        self._decided = {
-            name: self.tensor(name).clone() for name in self.structure.decided if name in self._places
-        }
+        self._decided = {name: self.tensor(name).clone() for name in self.structure.decided}
         dtypes = [t.dtype for t in (*model.parameters(), *task.tensors) if t.is_floating_point()]
         dtype = torch.float64 if dtypes[:1] == [torch.float64] else torch.float32
         self._header = manifest.header(type(model).__name__, torch_name(dtype), "train", task.names, trace)
@@ -77,6 +75,18 @@ class CallConversion:
     def tensor(self, name: str) -> Tensor:
         holder, key = self._places[name]
         return holder[key]  # type: ignore[no-any-return]
+
+    def store(self, name: str, value: Tensor) -> None:
+        """Updates a buffer as the module does."""
+        holder, key = self._places[name]
+        if name in self.structure.rebound:
+            holder[key] = value.detach()
+        else:
+            holder[key].data.copy_(value)
+
+    def forget_module(self) -> None:
+        """An attribute may hold an output, whose graph leads here. Python cannot collect such a cycle."""
+        self.carried, self.assigned, self._places, self.trace.watched = [], [], {}, Guards()
 
     def change(self) -> str | None:
         """The first thing that the trace has read and that is different now."""
@@ -197,7 +207,7 @@ def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
 
 def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[int | None]]:
     """Batch dimensions, the likely ones first: dimension 0 of the first input, or 1 if it is time-major."""
-    first = next((tensor.shape for tensor in tensors if tensor.dim()), None)
+    first = next((tensor.shape for tensor in tensors if tensor.numel() > 1), None)
     if first is None or first[0] == 1:
         return
     others = list(dict.fromkeys(tensor.shape for tensor in tensors if tensor.shape != first))
@@ -228,7 +238,7 @@ def _without_chunks(task: CallTask, trace: Trace, dynamic: bool) -> Trace:
         )
         single = dimensions.trace_dynamic(fewer, dynamic)
     limits = bounds(single, 2)
-    if not limits or shares.for_outputs(single, single.outputs, "")[0].whole_batch:
+    if not limits or divide(single, single.outputs)[0].whole_batch:
         return trace
     single.guards = {guard: line for guard, line in single.guards.items() if guard not in limits}
     example = dimensions.example_sizes(task.example, [value.shape for value in single.inputs])
@@ -269,7 +279,7 @@ class _Search:
             for trace in self._traces(task):
                 if trace.structure.carried != carried:
                     return self.run(trace.structure.carried)
-                reason = shares.for_outputs(trace, trace.outputs, "" if has_samples else self._no_samples())[
+                reason = divide(trace, trace.outputs, "" if has_samples else self._no_samples(tensors))[
                     0
                 ].whole_batch
                 if reason and undivided:
@@ -287,8 +297,8 @@ class _Search:
             raise self._failures[-1]
         return undivided
 
-    def _no_samples(self) -> str:
-        if self._failures:
+    def _no_samples(self, tensors: list[Tensor]) -> str:
+        if self._failures and any(tensor.dim() > 1 for tensor in tensors):
             return self._failures[0].message.removeprefix("cannot convert ")
         return ONE_SAMPLE
 

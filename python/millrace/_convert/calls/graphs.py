@@ -12,8 +12,8 @@ from torch import Tensor
 from .. import cuts, manifest, shares, sizes
 from ..backward import Differentiator
 from ..graph import Json, Value, dependents, map_leaves, to_json
-from ..sizes import Expr
 from ..trace import Trace
+from .order import SampleOrder
 
 
 @dataclass
@@ -109,7 +109,7 @@ def build(
     whole_batch: str,
 ) -> CallGraphs:
     """``seeded`` are the outputs that get a gradient. ``whole_batch`` is a reason not to divide."""
-    program, partial = shares.for_outputs(trace, outputs, whole_batch)
+    program, joins = divide(trace, outputs, whole_batch)
     layers = cuts.cut(trace, program)
     if seeded:
         flows = [value in seeded for value in outputs]
@@ -119,35 +119,27 @@ def build(
         for layer, entry in zip(layers, entries, strict=True):
             entry["input_gradient"] = to_json([], [None] * len(layer.previous + trace.differentiated), {})
             entry["weight_gradient"] = to_json([], [], {})
-    per_part = dependents(
-        trace.nodes, [v for node in trace.nodes if shares.mixes_samples(node) for v in node.results]
-    )
+    return CallGraphs(trace, outputs, header | manifest.graphs(program, entries, trace.sources, {}), joins)
+
+
+def divide(trace: Trace, outputs: list[Value], whole_batch: str = "") -> tuple[shares.Program, list[Any]]:
+    """What a microbatch computes, and the ``joins`` of its outputs."""
+    if whole_batch:
+        return shares.Program(trace.nodes, outputs, whole_batch=whole_batch), ["first"] * len(outputs)
+    try:
+        program, partial = shares.for_outputs(trace, outputs)
+        order = SampleOrder(trace)
+    except shares.Indivisible as reason:
+        return divide(trace, outputs, str(reason))
+    normalized = [value for node in filter(shares.mixes_samples, trace.nodes) for value in node.results]
+    per_part = dependents(trace.nodes, normalized)
 
     def join(value: Value, is_partial: bool) -> Any:
-        if program.whole_batch:
-            return "first"
         if sizes.has_batch(value.shape):
-            return [_rows(value)]
+            return [order.rows(value)]
         return "sum" if is_partial else "mean" if value in per_part else "first"
 
-    result = header | manifest.graphs(program, entries, trace.sources, {})
-    return CallGraphs(trace, outputs, result, list(map(join, outputs, partial)))
-
-
-def _rows(value: Value) -> Expr:
-    """How often the samples start again in row-major order: ``T`` for ``[T, B]``, even once flattened."""
-    dim = sizes.batch_dim(value.shape)
-    assert dim is not None
-    outer, size = sizes.product(value.shape[:dim]), value.shape[dim]
-    while size != "B" and (node := value.node):
-        if earlier := [source for source in node.inputs if size in source.shape]:
-            value = earlier[0]
-        elif node.name == "reshape":
-            before = sizes.product(value.shape[: value.shape.index(size)])
-            return sizes.product([outer, ("max", 1, ("floordiv", _rows(node.args[0]), before))])
-        else:
-            break
-    return outer
+    return program, list(map(join, outputs, partial))
 
 
 class _PassThrough(Differentiator):

@@ -4,9 +4,7 @@ Tensors that the module keeps in plain attributes, such as a recurrent state, ar
 assigns to attributes is a further result.
 """
 
-import builtins
-import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -19,8 +17,8 @@ from ..guards import CONTAINERS, Guards
 from ..rejection import unsupported
 from ..sizes import Expr
 from ..trace import Trace, Traceable, Tracer
-from ..watcher import Watcher
-from . import arguments, results
+from ..watcher import Setting, Watcher
+from . import arguments, effects, results
 
 Attribute = tuple[str, str]
 """A submodule's path, and a name."""
@@ -44,8 +42,11 @@ class Structure:
     differentiable: list[bool]  # per output
     carried: list[Attribute]  # of those given, the ones that were read
     decided: list[str]  # tensors whose values Python has read
+    settings: list[Setting]
+    violations: list[Value]  # outputs that count the elements for which an assertion fails
     checkpoints: bool
     chunk_sizes: set[int]
+    rebound: set[str] = field(default_factory=set)  # buffers that are assigned, not written into
 
 
 @dataclass(kw_only=True)
@@ -72,12 +73,12 @@ class CallTask(Traceable):
 
     @property
     def names(self) -> list[str]:
-        args, kwargs, carried = arguments.unflatten(self.form, iter(self.tensors))
+        args, kwargs, carried = arguments.unflatten(self.form, self.tensors)
         parts = [*(("input", arg) for arg in args), *kwargs.items(), *(("attribute", c) for c in carried)]
-        names = ["(samples)"]
+        names, tensors = ["(samples)"], list[Tensor]()
         for name, part in parts:
-            arguments.flatten(part, tensors := list[Tensor]())
-            for _ in tensors:
+            arguments.flatten(part, tensors)
+            while len(names) <= len(tensors):
                 names.append(f"{name}.{len(names)}" if name in names else name)
         return names
 
@@ -93,7 +94,7 @@ class CallTask(Traceable):
         """Sets the carried attributes. Returns them with the arguments, and the tensors of both."""
         pairs = zip(inputs[1:], self.batch_dims, strict=True)
         tensors = [tensor.movedim(0, dim).contiguous() if dim else tensor for tensor, dim in pairs]
-        given = arguments.unflatten(self.form, iter(tensors))
+        given = arguments.unflatten(self.form, tensors)
         for (path, name), value in zip(self.carried, given[2], strict=True):
             vars(self.model.get_submodule(path))[name] = value
         return given, tensors
@@ -106,13 +107,16 @@ class CallTask(Traceable):
             outputs, structure = tracer.run(self)
             updates = {name: tracer.computed(value) for name, value in tracer.updates().items()}
             for name, buffer in self.model.named_buffers():
-                if name in updates and buffer is not tensors[name] and buffer.requires_grad:
+                if name in updates and buffer is not tensors[name]:
+                    structure.rebound.add(name)
+                if name in structure.rebound and buffer.requires_grad:
                     reason = f"the buffer '{name}' carries a gradient to the next call"
                     raise unsupported("", reason, "detach its new value")
         if not outputs:
             raise unsupported("", "it computes no tensor", "parallelize the module that does")
         trace = tracer.result(outputs, structure, updates)
         trace.weights |= self.trained | dict(self.model.named_parameters()).keys()
+        trace.tensors |= {name: tracer.tensors[name] for name in structure.decided}
         trace.numbers = tracer.numbers
         del tracer.task  # the tracer is in a reference cycle, which must not keep a dropped model alive
         pairs = zip(trace.inputs[1:], self.tensors, strict=True)
@@ -129,8 +133,21 @@ def graph_inputs(tensors: Sequence[Tensor], batch_dims: Sequence[int | None]) ->
 
 
 class _CallTracer(Tracer):
-    hooking = (Tensor.register_hook, Tensor.retain_grad)
-    numbers: list[Expr]
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.numbers: list[Expr] = []
+        self._violations: list[Value] = []
+
+    def observe(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Keeps the checks of values that PyTorch makes only on real tensors."""
+        super().observe(func, args, kwargs)
+        effects.check_function(self.recorder, func, args, kwargs)
+        with state.patched(self.recorder.symbols, "in_model_code", False):
+            if func in (torch._is_all_true, Tensor._is_all_true):
+                self._violations.append(self.recorder.value(args[0].logical_not().sum()))
+            elif func is torch.nn.functional.one_hot and args:
+                classes = kwargs.get("num_classes", args[-1])
+                self._violations.append(self.recorder.value(((args[0] < 0) | (args[0] >= classes)).sum()))
 
     def constant(self, tensor: Tensor) -> tuple[str, Tensor]:
         """Each call reads the tensor itself, so equal ones stay apart."""
@@ -162,18 +179,20 @@ class _CallTracer(Tracer):
                 for part in (*given[:2], *given[2])
             ]
 
-        before, registered = describe(), _registered(model)
-        watcher = Watcher(self.watched, {"model": model})
+        before = describe()
+        watcher = Watcher(self.watched, {"model": model}, effects.check_reachable)
         try:
-            with self._silent(), state.without_checkpoints() as checkpoints, self.recording(watcher):
+            with (
+                effects.forbidden(model, recorder),
+                state.without_checkpoints() as checkpoints,
+                self.recording(watcher),
+            ):
                 output = model.forward(*given[0], **given[1])
             after = describe()
         finally:
-            changed = watcher.undo_changes()
+            changed, settings = watcher.undo_changes()
             modules = dict(model.named_modules())
             carried = [(p, name) for p, name in task.carried if self.watched.discard(vars(modules[p]), name)]
-        if _registered(model) != registered:
-            raise unsupported("", "it adds or removes a parameter, buffer or submodule", "do that beforehand")
         changed += [label for label, old, new in zip(labels, before, after, strict=True) if old != new]
         assigned = self._assigned(watcher, changed)
         result = (output, [vars(modules[path])[name] for path, name in assigned])
@@ -182,6 +201,7 @@ class _CallTracer(Tracer):
         )
         self.reject_lost_gradients([part for part in parts if isinstance(part, Tensor)])
         outputs, leaves = self._leaves(parts, tensors)
+        outputs |= dict.fromkeys(self._violations, False)
         flags = list(outputs.values())
         return list(outputs), Structure(
             template,
@@ -190,17 +210,11 @@ class _CallTracer(Tracer):
             flags,
             carried,
             list(self.decided),
+            settings,
+            self._violations,
             checkpoints.is_set(),
             recorder.symbols.chunk_sizes,
         )
-
-    @contextlib.contextmanager
-    def _silent(self) -> Iterator[None]:
-        def reject(*args: Any, **kwargs: Any) -> None:
-            raise self.recorder.reject("it prints", "print outside the model")
-
-        with state.patched(builtins, "print", reject):
-            yield
 
     def _assigned(self, watcher: Watcher, changed: list[str]) -> list[Attribute]:
         """Rejects every other side effect."""
@@ -231,11 +245,12 @@ class _CallTracer(Tracer):
         }
         known |= {id(tensor): Leaf("input", index) for index, tensor in enumerate(tensors)}
         outputs: dict[Value, bool] = {}
-        self.numbers = []
         for part in parts:
             if id(part) in known:
                 continue
             if isinstance(part, Tensor):
+                if part.requires_grad and part.is_leaf == self.task.training:
+                    raise unsupported("", "it turns on the gradient of a result", "do that outside the model")
                 value = self.computed(self.recorder.value(part))
                 outputs.setdefault(value, part.requires_grad and self.task.training)
                 known[id(part)] = Leaf("output", list(outputs).index(value))
@@ -243,8 +258,3 @@ class _CallTracer(Tracer):
                 known[id(part)] = Leaf("number", len(self.numbers))
                 self.numbers.append(self.recorder.symbols.expr(part))
         return outputs, [known.get(id(part), Leaf("object", part)) for part in parts]
-
-
-def _registered(model: torch.nn.Module) -> list[Any]:
-    buffers = [name for name, _ in model.named_buffers(remove_duplicate=False)]
-    return [*map(id, model.modules()), *map(id, model.parameters()), *buffers]
