@@ -104,7 +104,7 @@ class _Interceptor:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _call(self, module: Any, args: Any, kwargs: Any) -> Any:
         thread, reducer = self.attachment.thread, self.attachment.reducer
-        if state.this_thread.is_converting or module is not self._module():
+        if state.this_thread.is_converting or vars(module) is not self._attributes:
             return module._call_impl(*args, **kwargs)
         # Activation checkpointing repeats a call during the backward pass, and it must run as it did before.
         self._ran_inside = thread.is_inside or (self._ran_inside and distributed.is_in_backward())
