@@ -39,7 +39,7 @@ def fingerprint(source: str) -> str:
 
 
 def cpp_files() -> list[Path]:
-    command = ["git", "ls-files", "-coz", "--exclude-standard", "*.cc", "*.h"]
+    command = ["git", "ls-files", "-coz", "--exclude-standard", "*.cc", "*.h", ":!tests/released"]
     names = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split("\0")
     return sorted({Path(name) for name in names if Path(name).is_file()})
 

@@ -4,13 +4,14 @@ import ast
 from pathlib import Path
 
 import nbformat
+from example_versions import each_version
 from nbclient import NotebookClient
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "python"
 
 
-def read_notebook():
-    return nbformat.read(EXAMPLES / "tour.ipynb", as_version=4)
+def read_notebook(path):
+    return nbformat.read(path, as_version=4)
 
 
 def code_cells(notebook):
@@ -20,12 +21,14 @@ def code_cells(notebook):
 def test_every_example_is_under_60_lines():
     sources = {path.name: path.read_text() for path in EXAMPLES.glob("*.py")}
     assert sources
-    sources["tour.ipynb"] = "\n".join(cell.source for cell in code_cells(read_notebook()))
+    notebook = read_notebook(EXAMPLES / "tour.ipynb")
+    sources["tour.ipynb"] = "\n".join(cell.source for cell in code_cells(notebook))
     assert [name for name, source in sources.items() if len(source.splitlines()) >= 60] == []
 
 
-def test_the_notebook_draws_its_plan_and_learns(tmp_path):
-    notebook = read_notebook()
+@each_version("tour.ipynb")
+def test_the_notebook_draws_its_plan_and_learns(example, tmp_path):
+    notebook = read_notebook(example)
     nbformat.validate(notebook)
     assert not any(cell.outputs for cell in code_cells(notebook))
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import timm
 import torch
+from example_versions import each_version
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = ROOT / "examples" / "python"
 GPL = Path("/usr/share/common-licenses/GPL-3")
 
 
@@ -25,7 +25,7 @@ def run(script, *arguments):
 
 def tune_briefly(script):
     Path("text.txt").write_text(GPL.read_text()[:6000])
-    output = run(EXAMPLES / script, "text.txt", "--steps=4", "--batch=4", "--length=32")
+    output = run(script, "text.txt", "--steps=4", "--batch=4", "--length=32")
     before, after = map(float, re.search(r"test loss: (\S+) -> (\S+)", output).groups())
     assert after < before
 
@@ -45,23 +45,26 @@ def test_the_readme_example(options):
     assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
 
 
-def test_finetune_gpt2():
-    tune_briefly("finetune_gpt2.py")
+@each_version("finetune_gpt2.py")
+def test_finetune_gpt2(example):
+    tune_briefly(example)
     AutoTokenizer.from_pretrained("tuned")
     tuned = AutoModelForCausalLM.from_pretrained("tuned")
     initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
 
 
-def test_large_model():
-    run(EXAMPLES / "large_model.py", "--steps=2", "--length=32", "--processes=2")
+@each_version("large_model.py")
+def test_large_model(example):
+    run(example, "--steps=2", "--length=32", "--processes=2")
     tuned = AutoModelForCausalLM.from_pretrained("tuned")
     initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     assert 0 < (tuned.lm_head.weight - initial.lm_head.weight).abs().max() < 1e-3  # two steps of 5e-5
 
 
-def test_lora_gpt2():
-    tune_briefly("lora_gpt2.py")
+@each_version("lora_gpt2.py")
+def test_lora_gpt2(example):
+    tune_briefly(example)
     base = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     adapted = PeftModel.from_pretrained(base, "adapter")
     zero_at_first = [value for name, value in adapted.named_parameters() if "lora_B" in name]
@@ -69,13 +72,15 @@ def test_lora_gpt2():
     assert all(value.any() for value in zero_at_first)
 
 
-def test_resnet_fashion_mnist():
-    output = run(EXAMPLES / "resnet_fashion_mnist.py", "--steps=30", "--batch=32", "--test-samples=200")
+@each_version("resnet_fashion_mnist.py")
+def test_resnet_fashion_mnist(example):
+    output = run(example, "--steps=30", "--batch=32", "--test-samples=200")
     assert accuracy_in(output) > 0.3  # guessing gives 0.1
     timm.create_model("resnet18", in_chans=1, num_classes=10).load_state_dict(torch.load("resnet18.pt"))
 
 
-def test_classify_distilbert():
-    output = run(EXAMPLES / "classify_distilbert.py", "--steps=3", "--batch=4", "--length=48")
+@each_version("classify_distilbert.py")
+def test_classify_distilbert(example):
+    output = run(example, "--steps=3", "--batch=4", "--length=48")
     assert 0 < accuracy_in(output) <= 1
     assert re.search(r"^(Apache|GFDL|GPL|MPL)\S+: You may", output, re.M)

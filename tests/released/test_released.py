@@ -90,7 +90,8 @@ def test_stored_runs_evaluate_and_resume(run, name, losses):
 
 
 @pytest.mark.parametrize(
-    ("release", "name"), [(release, source.stem) for release in RELEASES for source in release.glob("*.cc")]
+    ("release", "name"),
+    [(release, source.stem) for release in RELEASES for source in release.glob("own_*.cc")],
 )
 def test_user_programs_verify_and_train_in_two_processes(run, release, name, tmp_path):
     program = MILLRACE.parent.parent / "tests" / f"{release.name}_{name}"
@@ -98,3 +99,9 @@ def test_user_programs_verify_and_train_in_two_processes(run, release, name, tmp
     run(f"train {name}.toml --run-dir two --processes 2", program)
     ranks = json.loads((tmp_path / "two/trace.json").read_text())["ranks"]
     assert {rank["process"] for rank in ranks} == {0, 1}
+
+
+@pytest.mark.parametrize("release", [release for release in RELEASES if (release / "trainer.cc").exists()])
+def test_the_trainer_program_learns(run, release):
+    output = run("trainer.toml", MILLRACE.parent.parent / "tests" / f"{release.name}_trainer")
+    assert float(re.search(r"test loss (\S+), largest output weight", output)[1]) < 1  # 2.3 if untrained

@@ -1,0 +1,105 @@
+"""The Python interface, installed headers, Trainer runs and model folders of earlier releases keep working.
+
+Each release computed the results in its python/offered.json with the model, data and settings below.
+"""
+
+import inspect
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import millrace
+
+TOLERANCE = 1e-4  # relative: another libtorch or kernel may round differently
+LOSS = nn.CrossEntropyLoss()
+IMAGES, LABELS = torch.arange(32 * 64.0).sin().view(32, 1, 8, 8), torch.arange(32) % 4
+
+
+@pytest.fixture(params=sorted(Path(__file__).parent.glob("*/python")), ids=lambda path: path.parent.name)
+def recorded(request, tmp_path, tmp_path_factory, monkeypatch):
+    """Enters a copy of a release's folder and returns its offered.json."""
+    shutil.copytree(request.param, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path_factory.getbasetemp() / "cache"))
+    return json.loads(Path("offered.json").read_text())
+
+
+def network():
+    model = nn.Sequential(
+        nn.Flatten(1, 2),
+        nn.TransformerEncoderLayer(8, 2, 16, 0.0, batch_first=True),
+        nn.Conv1d(8, 4, 3),
+        nn.Dropout(0.2),
+        nn.Flatten(),
+        nn.Linear(24, 4),
+    )
+    for number, weight in enumerate(model.parameters()):
+        weight.data.copy_((torch.arange(weight.numel()) * 1.7 + number).cos().view_as(weight) * 0.3)
+    model[2].bias.requires_grad_(False)
+    return model
+
+
+def interface(name, value):
+    """The name, a class's public members, and a function's arguments by name and by position."""
+    yield name
+    if inspect.isclass(value):
+        for member in dir(value):
+            if member == "__init__" or not member.startswith("_"):
+                yield from interface(f"{name}.{member}", getattr(value, member))
+    elif inspect.isfunction(value):
+        for position, parameter in enumerate(inspect.signature(value).parameters.values()):
+            yield f"{name}({parameter.name})"
+            if parameter.kind != parameter.KEYWORD_ONLY:
+                yield f"{name}({parameter.name} at {position})"
+
+
+def test_names_arguments_and_headers_remain(recorded):
+    names = {entry for name in millrace.__all__ for entry in interface(name, getattr(millrace, name))}
+    include = Path(millrace.cmake_prefix_path) / "include"
+    headers = {str(header.relative_to(include)) for header in include.rglob("*.h")}
+    assert set(recorded["offered"]) - names - headers == set()
+
+
+@pytest.mark.parametrize(
+    ("name", "epochs", "arguments"), [("fresh", 1, {}), ("resumed", 2, {"resume": "run"})]
+)
+def test_a_trainer_gives_the_recorded_losses(recorded, name, epochs, arguments):
+    model, data = network(), torch.utils.data.TensorDataset(IMAGES, LABELS)
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01, eps=1e-4)
+    with millrace.Trainer(
+        model,
+        optimizer,
+        loss=LOSS,
+        lr_scheduler=torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5),
+        parallel={"stages": 2, "microbatches": 2},
+        verbose=False,
+        **arguments,
+    ) as trainer:
+        before = trainer.evaluate(data, batch_size=8)["loss"]
+        trainer.fit(data, epochs=epochs, batch_size=8)
+        after = trainer.evaluate(data, batch_size=8)["loss"]
+    closed = LOSS(model.eval()(IMAGES), LABELS).item()
+    assert [before, after, closed] == pytest.approx(recorded["results"][name], rel=TOLERANCE)
+
+
+def test_a_stored_model_folder_trains(recorded):
+    config = {
+        "model": {"path": "converted"},
+        "data": {
+            "name": "synthetic",
+            "samples": 32,
+            "test_samples": 16,
+            "classes": 4,
+            "height": 8,
+            "width": 8,
+        },
+        "parallel": {"workers": 2, "stages": 2, "microbatches": 2},
+        "train": {"batch": 8, "lr": 0.05},
+    }
+    lines = Path(millrace.train(config)["run_dir"], "metrics.jsonl").read_text().splitlines()
+    losses = [event["loss"] for event in map(json.loads, lines) if event["event"] == "eval"]
+    assert losses == pytest.approx(recorded["results"]["model_folder"], rel=TOLERANCE)
