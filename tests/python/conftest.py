@@ -21,5 +21,8 @@ def isolated(tmp_path, monkeypatch):
     import torch
 
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "cache"))
+    threads = torch.get_num_threads()
     torch.set_num_threads(1)
     torch.manual_seed(0)
+    yield
+    torch.set_num_threads(threads)  # other files run in the same interpreter
