@@ -8,13 +8,17 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from . import _native
 from ._convert import Conversion
-from ._errors import Error
+from ._errors import invalid
 from ._optimizer import KEYS
+from ._plan import Plan
 
 Table = Mapping[str, Any]
 _MAX_DEFAULT_WORKERS = 8
+_MAX_MANUAL_SEED = 2**42  # without manual_seed, PyTorch starts from 64 random bits
 
 
 class Config:
@@ -29,26 +33,41 @@ class Config:
             _table(train, "train"),
         )
         self._processes = processes
+        self._workers: int | None = None  # of a run that has begun
         for key in ("workers", "threads"):
             if self.parallel.get(key) == "auto":
                 del self.parallel[key]
         for key in self.train.keys() & KEYS:
-            raise _invalid("this comes from the optimizer; set it there", f"train.{key}")
+            raise invalid("this comes from the optimizer; set it there", f"train.{key}")
         sizes = {key: value for key, value in self.parallel.items() if key != "microbatch_size"}
-        parallel = {"workers": self._least_workers()} | sizes
+        parallel = {"workers": self.least_workers()} | sizes
         _native.check_config(
             json.dumps({"parallel": parallel, "rule": self.rule, "train": {"batch": 1 << 30} | self.train})
         )
         if self.parallel.get("max_restarts"):
-            raise _invalid(
+            raise invalid(
                 "Millrace cannot start your script again; use torchrun --max-restarts, with run_dir and "
                 'resume="auto"',
                 "parallel.max_restarts",
             )
         if parallel["workers"] < processes:
-            raise _invalid(f"{processes} processes need at least as many workers", "parallel.workers")
+            raise invalid(f"{processes} processes need at least as many workers", "parallel.workers")
 
-    def _least_workers(self) -> int:
+    def choose_seed(self, saved: int | None, launched: bool) -> str | None:
+        """Takes a checkpoint's seed, else that of ``torch.manual_seed``, else 1. Returns a note for that."""
+        # Under a launcher each process may have another, and all must agree before they connect.
+        is_manual = torch.initial_seed() < _MAX_MANUAL_SEED and not launched
+        self.train["seed"] = saved if saved is not None else torch.initial_seed() if is_manual else 1
+        if saved is None and not is_manual:
+            return 'dropout and shuffling use seed 1; train={"seed": N} sets another'
+        return None
+
+    def continue_from(self, settings: Table) -> None:
+        """A model that is converted again keeps its workers and its weights."""
+        self._workers = settings["parallel"]["workers"]
+        self.train.pop("init_weights", None)
+
+    def least_workers(self) -> int:
         """The number that the layout and the processes need. Wrong types are left to the native check."""
         stages, replicas = self.parallel.get("stages", 1), self.parallel.get("replicas", 1)
         try:
@@ -61,13 +80,12 @@ class Config:
         except (TypeError, ValueError):
             return self._processes
 
-    def complete(self, training: Conversion, samples: int, optimizer_keys: Table) -> dict[str, Any]:
-        manifest = training.manifest
+    def complete(self, manifest: Table, samples: int, optimizer_keys: Table) -> dict[str, Any]:
         if self.train.get("dtype", manifest["dtype"]) != manifest["dtype"]:
-            raise _invalid(
+            raise invalid(
                 f"the model's parameters are {manifest['dtype']}; convert the model instead", "train.dtype"
             )
-        parallel = {"workers": self._default_workers(samples)} | self.parallel
+        parallel = {"workers": self._workers or self._default_workers(samples, manifest)} | self.parallel
         self._leave_to_planner(parallel, manifest)
         # A first batch that is too small for the layout leaves microbatches empty, as a last one may.
         ranks_of_replica = parallel.get("stages", 1) * parallel.get("split_parts", 1)
@@ -80,20 +98,25 @@ class Config:
             "train": {"batch": batch} | self.train | dict(optimizer_keys),
         }
 
-    def _default_workers(self, samples: int) -> int:
+    def _default_workers(self, samples: int, manifest: Table) -> int:
         if self._processes > 1 or self.parallel.keys() & {"stages", "replicas"}:
-            return self._least_workers()
+            return self.least_workers()
+        if self._has_no_layout() and _dividing_matters(manifest):
+            return 1  # with all cores as its threads; stages would only take turns
         cores = max(1, len(os.sched_getaffinity(0)) // int(self.parallel.get("threads", 1)))
         return min(cores, samples, _MAX_DEFAULT_WORKERS)
 
+    def _has_no_layout(self) -> bool:
+        return self._processes == 1 and self.parallel.keys() <= {"threads", "pin_threads", "timeout_s"}
+
     def _leave_to_planner(self, parallel: dict[str, Any], manifest: Table) -> None:
         """Lets the simulator choose the layout, and the microbatches if they do not change the result."""
-        dividing_matters = manifest["whole_batch"] or any(
-            layer["mixes_samples"] for layer in manifest["layers"]
-        )
+        dividing_matters = _dividing_matters(manifest)
         decided = parallel.keys() & {"plan", "microbatches", "microbatch_size", "replan", "deal", "chunks"}
-        no_layout = self._processes == 1 and self.parallel.keys() <= {"threads", "pin_threads", "timeout_s"}
-        if no_layout or (
+        if self._has_no_layout() and dividing_matters and parallel["workers"] > 1:
+            parallel["replicas"] = 1
+        # Planner auto profiles parts of the batch, which such a model may not accept.
+        if (self._has_no_layout() and not manifest["whole_batch"]) or (
             not decided and not dividing_matters and _native.has_flush(parallel.get("schedule", "1f1b"))
         ):
             parallel["plan"] = "auto"
@@ -105,6 +128,32 @@ class Config:
                 parallel.setdefault("microbatches", 1)
 
 
+def describe_batch_norm(training: Conversion, plan: Plan) -> str | None:
+    """Says if the plan divides the batch of a batch norm."""
+    if _divides(plan) and any(layer["mixes_samples"] for layer in training.manifest["layers"]):
+        return (
+            "this layout divides the batch, so batch norm uses the statistics of each part; one replica with "
+            "one microbatch matches PyTorch"
+        )
+    return None
+
+
+def check_replacement(training: Conversion, plan: Plan) -> None:
+    """Rejects a new conversion that the planner would reject only after the workers have ended."""
+    if training.manifest["whole_batch"] and _divides(plan):
+        raise invalid(f"this layout divides the batch, but {training.manifest['whole_batch']}")
+
+
+def _divides(plan: Plan) -> bool:
+    shards = plan.to_dict().get("split_parts", 1)
+    has_replicas = any(len(stage["ranks"]) > shards for stage in plan.stages)
+    return _native.has_flush(plan.schedule) and (plan.microbatches > 1 or has_replicas)
+
+
+def _dividing_matters(manifest: Table) -> bool:
+    return bool(manifest["whole_batch"]) or any(layer["mixes_samples"] for layer in manifest["layers"])
+
+
 def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
@@ -112,13 +161,13 @@ def _listed(value: Any) -> list[Any]:
 def _table(table: Table | None, name: str) -> dict[str, Any]:
     """A copy with JSON's types. A key whose value is None is left out."""
     if table is not None and not isinstance(table, Mapping):
-        raise _invalid(f"expected a dict of the keys of [{name}], found a {type(table).__name__}", name)
+        raise invalid(f"expected a dict of the keys of [{name}], found a {type(table).__name__}", name)
     copy = {}
     for key, value in (table or {}).items():
         try:
             copy[str(key)] = json.loads(json.dumps(value, default=_plain, allow_nan=False))
         except (TypeError, ValueError, AttributeError):
-            raise _invalid(
+            raise invalid(
                 f"expected a finite number, a text or a list, found {value!r}", f"{name}.{key}"
             ) from None
     return {key: value for key, value in copy.items() if value is not None}
@@ -126,7 +175,3 @@ def _table(table: Table | None, name: str) -> dict[str, Any]:
 
 def _plain(value: Any) -> Any:
     return str(value) if isinstance(value, Path) else value.tolist()
-
-
-def _invalid(message: str, key: str) -> Error:
-    return Error(message, code="invalid-argument", key=key)

@@ -7,9 +7,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
-from ._errors import Error
+from ._columns import collate
+from ._errors import Error, invalid
 from ._events import Listener
 from ._node_data import reject_graphs
 from ._optimizer import Settings
@@ -36,32 +37,33 @@ class Batches:
         drop_last: bool = False,
     ) -> None:
         if batch_size is not None and (type(batch_size) is not int or batch_size < 1):
-            raise _invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
+            raise invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
         if not isinstance(data, list | tuple | Dataset):  # conversion examines their first batch
             reject_graphs(data)
         if isinstance(data, Tensor | Mapping | str) or not (isinstance(data, Iterable) or _is_indexed(data)):
-            raise _invalid(
+            raise invalid(
                 f"expected a Dataset, an IterableDataset or a DataLoader, found a {type(data).__name__}; "
                 "TensorDataset(inputs, targets) wraps tensors"
             )
         if isinstance(data, DataLoader):
             _check_loader(data, batch_size, collate_fn)
             if drop_last and not data.drop_last:
-                raise _invalid("a DataLoader has its own drop_last; set it there")
+                raise invalid("a DataLoader has its own drop_last; set it there")
         elif batch_size is None and (collate_fn or not isinstance(data, list | tuple | Iterator)):
             batch_size = default_size or DEFAULT_BATCH
-        self._data, self._seed = data, seed
+        self.data, self._seed = data, seed
         self._size = None if isinstance(data, DataLoader) else batch_size
-        self._collate = collate_fn or default_collate
+        self._collate = collate_fn or collate
         self._drop_last = drop_last
         self._peeked: Iterator[Any] | None = None
-        self.position = Position(data)
-        self.on_note: Callable[[str], None] = lambda text: None
+        self._seeks = self._size is not None and _is_indexed(data)
+        self._first: list[Any] = []  # of an iterator, which cannot yield it again
+        self.position = Position(data, collate_fn, self._read, self._seeks)
 
     def length(self) -> int:
         """Batches per epoch; 0 if unknown."""
         try:
-            count = len(self._data)
+            count = len(self.data)
         except TypeError:
             return 0
         if self._size is None:
@@ -74,45 +76,50 @@ class Batches:
         try:
             yield
         except Error as error:
-            assumed = self._size is None and not isinstance(self._data, DataLoader)
+            assumed = self._size is None and not isinstance(self.data, DataLoader)
             if assumed and error.code == "invalid-argument" and error.key is None and error.file is None:
                 error.message += " (each item was read as a batch; pass batch_size if the items are samples)"
             raise
+
+    def make_repeatable(self) -> None:
+        if isinstance(self.data, Iterator):
+            self.data = list(self.data)
 
     def peek(self) -> Any:
         """The first batch of epoch 0, which that epoch still yields."""
         batches = self.epoch(0, 0)
         for first in batches:
-            self._peeked = itertools.chain([first], batches)
+            if isinstance(self.data, Iterator):
+                self._first = [first]
+            else:
+                self._peeked = itertools.chain([first], batches)
             return first
-        raise _invalid("the data has no batch")
+        raise invalid("the data has no batch")
 
-    def epoch(self, epoch: int, skipped: int) -> Iterator[Any]:
+    def forget_peek(self, was_read_before: bool) -> None:
+        """Returns the random numbers that ``peek`` drew. Some streams can be read only once."""
+        source = getattr(self.data, "dataset", self.data)
+        holds_iterator = any(isinstance(each, Iterator) for each in getattr(source, "__dict__", {}).values())
+        if _is_indexed(source) or (isinstance(self.data, DataLoader) and not holds_iterator):
+            self._peeked = None
+            self.position.rewind(keep_workers=was_read_before)
+
+    def epoch(self, epoch: int, steps: int) -> Iterator[Any]:
         peeked, self._peeked = self._peeked, None
-        once = isinstance(self._data, Iterator)
-        if peeked is not None and not self.position.is_restoring and (epoch == 0 or once):
-            return self._skip(peeked, skipped)
-        data = self._data
-        for part in (data, *(getattr(data, name, None) for name in ("dataset", "sampler", "batch_sampler"))):
-            if part is not None and hasattr(part, "set_epoch"):
-                part.set_epoch(epoch)
-        if self.position.begin(epoch):
-            return self.position.follow(self._in_order(), skipped)
-        if peeked is not None and once:
-            return self._skip(peeked, skipped)
-        if self._size is not None and _is_indexed(data):
-            return self._shuffled(epoch, skipped, self._size)
-        return self._skip(self.position.follow(self._in_order(), 0), skipped)
+        if peeked is not None and not self.position.is_restoring:
+            if epoch == steps == 0:
+                return peeked
+            self.position.rewind()
+        return self.position.batches(epoch, steps)
 
-    def _skip(self, batches: Iterator[Any], count: int) -> Iterator[Any]:
-        if count:
-            self.on_note(
-                f"the data has no usable state_dict, so its first {count} batches are read and skipped"
-            )
-        return itertools.islice(batches, count, None)
+    def _read(self, epoch: int, first: int) -> Iterator[Any]:
+        if self._seeks and self._size is not None:
+            return self._shuffled(epoch, first, self._size)
+        peeked, self._first = self._first, []
+        return itertools.chain(peeked, self._in_order())
 
     def _in_order(self) -> Iterator[Any]:
-        items: Iterator[Any] = iter(self._data)
+        items: Iterator[Any] = iter(self.data)
         size = self._size
         if size is None:
             return items
@@ -120,12 +127,23 @@ class Batches:
         return (self._collate(group) for group in groups if len(group) == size or not self._drop_last)
 
     def _shuffled(self, epoch: int, skipped: int, size: int) -> Iterator[Any]:
-        order = list(range(len(self._data)))
+        order = list(range(len(self.data)))
         if self._seed is not None:
-            generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
+            generator = torch.Generator().manual_seed((self._seed * 1_000_003 + epoch) % 2**64)
             order = torch.randperm(len(order), generator=generator).tolist()
         indices = [order[batch * size : (batch + 1) * size] for batch in range(skipped, self.length())]
-        return iter(DataLoader(self._data, batch_sampler=indices, collate_fn=self._collate))
+        return iter(DataLoader(self.data, batch_sampler=indices, collate_fn=self._collate))
+
+
+def test_batching(
+    train: Any, test: Any, size: int | None, collate_fn: Collate | None
+) -> tuple[int | None, Collate | None]:
+    """A test set is batched like the training data, unless it holds batches already."""
+    if isinstance(test, DataLoader):
+        return None, None
+    if isinstance(train, DataLoader) and train.batch_size and not isinstance(test, list | tuple | Iterator):
+        return train.batch_size, train.collate_fn
+    return size, collate_fn
 
 
 def _is_indexed(data: Any) -> bool:
@@ -134,39 +152,47 @@ def _is_indexed(data: Any) -> bool:
 
 def _check_loader(loader: DataLoader[Any], batch_size: int | None, collate_fn: Collate | None) -> None:
     if collate_fn is not None or batch_size not in (None, loader.batch_size):
-        raise _invalid("a DataLoader has its own batch_size and collate_fn; leave out these arguments")
+        raise invalid("a DataLoader has its own batch_size and collate_fn; leave out these arguments")
     for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
-            raise _invalid(
+            raise invalid(
                 "with a DistributedSampler, only a part of the data would be used; remove it and give the "
                 "DataLoader the global batch size, which Millrace divides"
             )
 
 
-def _invalid(message: str) -> Error:
-    return Error(message, code="invalid-argument")
-
-
 class Stream:
     """What the native trainer reads. An exception ends the epoch, and ``listener`` keeps it.
 
-    ``prepare`` gets a batch and its number among those read, which are at most ``limit``.
+    ``prepare`` gives a batch's tensors, and ``groups_for`` the optimizer's settings for them.
     """
 
-    def __init__(
-        self,
-        batches: Batches,
-        prepare: Callable[[Any, int], tuple[list[Tensor], list[Settings]]],
-        listener: Listener,
-        limit: int | None = None,
-        data_id: str = "",
-    ) -> None:
-        self._id = data_id
-        batches.on_note = listener.say
-        self._batches, self._prepare, self._listener, self._limit = batches, prepare, listener, limit
-        self._iterator: Iterator[Any] = iter(())
-        self._count = 0
-        self._expects_batch = False
+    def __init__(self, batches: Batches, prepare: Callable[[Any], list[Tensor]], listener: Listener) -> None:
+        batches.position.on_note = listener.say
+        self._batches, self._prepare, self._listener = batches, prepare, listener
+        self.data_id = ""
+        self.limit: int | None = None  # of the batches still to read
+        self.groups_for: Callable[[list[Tensor]], list[Settings]] = lambda tensors: []
+        self._iterator: Iterator[list[Tensor]] = iter(())
+        self._first: list[list[Tensor]] = []
+        self._epoch: int | None = None
+        self._continues = self._expects_batch = False
+
+    @property
+    def has_begun(self) -> bool:
+        return self._epoch is not None
+
+    def prepend(self, batches: list[list[Tensor]]) -> None:
+        self._first = batches + self._first
+
+    def continue_with(self, untrained: list[list[Tensor]]) -> None:
+        """The next ``begin`` of the same epoch goes on where training stopped."""
+        self.prepend(untrained)
+        self._continues = True
+
+    def release(self) -> None:
+        """Ends a loader's workers."""
+        self._iterator = iter(())
 
     def length(self) -> int:
         with self._listener.keeping_errors():
@@ -174,7 +200,7 @@ class Stream:
         return 0
 
     def id(self) -> str:
-        return self._id
+        return self.data_id
 
     def state(self, epoch: int, batches: int) -> str:
         with self._listener.keeping_errors():
@@ -186,21 +212,22 @@ class Stream:
             self._batches.position.restore(state)
 
     def begin(self, epoch: int, skipped: int) -> None:
-        self._iterator, self._expects_batch = iter(()), skipped == 0
-        with self._listener.keeping_errors():
-            self._iterator = self._batches.epoch(epoch, skipped)
+        continues, self._continues = self._continues and epoch == self._epoch, False
+        if not continues:
+            self._iterator, self._epoch, self._expects_batch = iter(()), epoch, skipped == 0
+            with self._listener.keeping_errors(may_hang=True):
+                self._iterator = map(self._prepare, self._batches.epoch(epoch, skipped))
 
     def next(self) -> tuple[list[Tensor], list[Settings]] | None:
-        if self._limit is not None and self._count >= self._limit:
+        if self.limit is not None and self.limit <= 0:
             return None
-        with self._listener.keeping_errors():
-            for batch in self._iterator:
-                item = self._prepare(batch, self._count)
-                self._count += 1
+        with self._listener.keeping_errors(may_hang=True):
+            if (tensors := self._first.pop(0) if self._first else next(self._iterator, None)) is not None:
+                self.limit = None if self.limit is None else self.limit - 1
                 self._expects_batch = False
-                return item
+                return tensors, self.groups_for(tensors)
             if self._expects_batch:
-                raise _invalid(
+                raise invalid(
                     "the data has no batch for this epoch; a generator can be read only once, so pass an "
                     "IterableDataset or a DataLoader"
                 )

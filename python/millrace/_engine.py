@@ -1,8 +1,8 @@
 """The native trainer of this process, and of the processes that it started."""
 
-import contextlib
 import json
-from collections.abc import Mapping
+import threading
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -17,29 +17,45 @@ from ._processes import LocalProcesses
 
 
 class Engine:
-    def __init__(self, processes: int, listener: Listener) -> None:
-        self._listener = listener
-        self._others = LocalProcesses(processes, "millrace._follower:follow") if processes > 1 else None
+    """``launched``: a launcher has started the processes, and each runs the script."""
+
+    def __init__(
+        self, processes: int, launched: bool, listener: Listener, run_dir: str, resume: str, backend: str
+    ) -> None:
+        self.processes, self.launched, self.run_dir, self.resume = processes, launched, run_dir, resume
+        self._listener, self._backend = listener, backend
+        starts_others = processes > 1 and not launched
+        self._others = LocalProcesses(processes, "millrace._follower:follow") if starts_others else None
         self._native: _native.Trainer | None = None
         self._tensors: dict[str, Tensor] = {}
+        self.shared_error: Error | None = None  # the last one that all processes have raised
+        self._caller: int | None = None  # the thread that is in a native call
 
     @property
     def running(self) -> bool:
         return self._native is not None and not self._native.is_closed()
 
+    @property
+    def in_call(self) -> bool:
+        return self._caller is not None
+
+    @property
+    def is_busy_elsewhere(self) -> bool:
+        return self._caller not in (None, threading.get_ident())
+
+    @property
+    def native(self) -> _native.Trainer:
+        """For the methods that involve no other process."""
+        assert self._native is not None
+        return self._native
+
     def start(
-        self,
-        config: Mapping[str, Any],
-        training: Conversion,
-        example: list[Tensor],
-        optimizer_state: dict[str, Tensor],
-        options: tuple[str, str, str],
+        self, config: Mapping[str, Any], training: Conversion, example: list[Tensor], state: dict[str, Tensor]
     ) -> None:
-        """``options`` are the run folder, the checkpoint to resume and the backend."""
+        """``state`` is the optimizer's."""
         self._tensors = training.tensors
-        example = [tensor.clone() for tensor in example]
         settings, manifest = json.dumps(config), json.dumps(training.manifest)
-        rest = (example, optimizer_state, *options)
+        rest = (example, state, self.run_dir, self.resume, self._backend)
         place = None if self._others is None else self._others.place(0)
         self._native = _native.Trainer(settings, manifest, self._tensors, *rest, place, self._listener)
         if self._others is not None:
@@ -47,27 +63,48 @@ class Engine:
             for process, connection in enumerate(self._others.connections, 1):
                 connection.send(self._others.place(process))
 
+    def replace(
+        self, config: Mapping[str, Any], training: Conversion, example: list[Tensor], state: dict[str, Tensor]
+    ) -> None:
+        """Like ``start``, for a run that goes on."""
+        self._tensors = training.tensors
+        manifest = json.dumps(training.manifest)
+        self.call("replace_model", json.dumps(config), manifest, self._tensors, example, state)
+        self.call("steps_done")
+
     def set_graphs(self, conversion: Conversion) -> None:
-        assert self._native is not None
         manifest = json.dumps(conversion.manifest)
-        self._native.set_graphs(manifest, conversion.tensors)
-        if self._others is not None:
+        self.native.set_graphs(manifest, conversion.tensors)
+        if self._others is not None and not self.in_call:
             added = {name: tensor for name, tensor in conversion.tensors.items() if name not in self._tensors}
             self._others.send("set_graphs", manifest, conversion.weights.portable(added))
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Calls a method of ``_native.Trainer`` in every process, and returns this one's result."""
-        assert self._native is not None
         result = None
+        if self.in_call:  # from a callback: the native trainer passes it on
+            with self._listener.nested_call():
+                result = getattr(self.native, method)(*arguments)
+            return result
         with self._listener.native_call():
-            if self._others is not None and self.running:
-                try:
-                    self._others.send(method, *map(_portable, arguments))
-                except Error as error:
-                    self._native.abort(error.message)
-                    raise
-            result = getattr(self._native, method)(*arguments)
+            self._send(method, [{}] if method == "load_state" else arguments)
+            self._caller = threading.get_ident()
+            try:
+                result = getattr(self.native, method)(*arguments)
+            except Error as error:
+                self.shared_error = error if self.launched else None
+                raise
+            finally:
+                self._caller = None
         return result
+
+    def _send(self, method: str, arguments: Sequence[Any]) -> None:
+        if self._others is not None and self.running:
+            try:
+                self._others.send(method, *map(_portable, arguments))
+            except Error as error:
+                self.native.abort(error.message)
+                raise
 
     def abort(self, message: str) -> None:
         if self._native is not None:
@@ -82,10 +119,6 @@ class Engine:
             others, self._others = self._others, None
             if others is not None:
                 others.stop()
-
-    def close_quietly(self) -> None:
-        with contextlib.suppress(Error):
-            self.close()
 
 
 def _portable(argument: Any) -> Any:

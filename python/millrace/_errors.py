@@ -1,4 +1,9 @@
-"""The exception that Millrace raises."""
+"""The exception that Millrace raises, and its warnings."""
+
+import sys
+import warnings
+
+_LIBRARIES = ("millrace", "torch", "contextlib", "weakref")
 
 
 class Error(Exception):
@@ -35,3 +40,15 @@ class Error(Exception):
         place = f"{self.file}:{self.line}" if self.file and self.line else self.file
         text = ": ".join(filter(None, [place, self.key, self.message]))
         return text if self.rank is None else f"{text} (rank {self.rank})"
+
+
+def invalid(message: str, key: str | None = None) -> Error:
+    return Error(message, code="invalid-argument", key=key)
+
+
+def warn(message: str) -> None:
+    """Warns at the nearest line of the user's code."""
+    level, frame = 2, sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+        level, frame = level + 1, frame.f_back
+    warnings.warn(message, stacklevel=level)

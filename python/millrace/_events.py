@@ -4,16 +4,21 @@ import contextlib
 import json
 import math
 import re
+import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 from ._errors import Error
 from ._signals import on_stop_signal
 
-_METHODS = ("on_step", "on_eval", "on_checkpoint", "on_done", "on_note")
+_METHODS = ("on_step", "on_eval", "on_epoch", "on_checkpoint", "on_done", "on_note")
+_BETWEEN_STEPS = ("step", "eval", "epoch", "checkpoint", "done")
+_HANG_S = 3.0  # after Ctrl-C, until a callback or the data is interrupted
 _RANKED_CANDIDATE = re.compile(r"\S+ \S+ per step: ")  # a note of planner auto; the summary has its choice
 
 
@@ -59,7 +64,7 @@ class _Progress:
 
 
 class Listener:
-    """The native trainer calls ``event`` and ``stop_requested``.
+    """The native trainer calls ``event``, ``update`` and ``stop_requested``.
 
     No exception may pass through them, because it would end the workers in the middle of a step. It is
     kept instead, and raised once the run has stopped and saved.
@@ -77,65 +82,111 @@ class Listener:
         self._progress = _Progress() if verbose else None
         self._pending: BaseException | None = None
         self._keeping = False
-        self.fitting = False
+        self._may_hang: object | None = None  # identifies the running piece of user code
+        self._after_event: Callable[[str], None] | None = None  # during fit
+        self._in_event = False
+        self.remark = ""  # for the line of the current evaluation
         self._has_stepped = False
         self.summary = ""
         self.run_dir: Path | None = None
-        self.on_checkpoint: Callable[[Path], None] = lambda run_dir: None
+        # By kind of event. They run before the callbacks, which miss an event for which one returns True.
+        self.handlers: dict[str, Callable[[Event], bool | None]] = {}
+        self.around_callbacks: Callable[[str], AbstractContextManager[Any]] = contextlib.nullcontext
+        self.on_update: Callable[[dict[str, Any]], None] = lambda gradients: None
+        self.user_text: Callable[[], str] = str
+        self.user_tensors: Callable[[], dict[str, Any]] = dict
 
     def say(self, text: str) -> None:
         if self._progress is not None:
             self._progress.write(text)
 
+    def has_callbacks(self, kind: str) -> bool:
+        return bool(self._functions(kind))
+
+    def _functions(self, kind: str) -> list[Callable[[Event], Any]]:
+        found = (getattr(each, f"on_{kind}", each if kind == "step" else None) for each in self._callbacks)
+        return [function for function in found if callable(function)]
+
+    @contextlib.contextmanager
+    def fitting(
+        self, around: Callable[[str], AbstractContextManager[Any]], after_event: Callable[[str], None]
+    ) -> Iterator[None]:
+        before, self.around_callbacks, self._after_event = self.around_callbacks, around, after_event
+        try:
+            yield
+        finally:
+            self.around_callbacks, self._after_event = before, None
+
     def event(self, kind: str, fields: str, text: str) -> None:
+        is_nested, self._in_event = self._in_event, True
         with self.keeping_errors():
             if kind == "start":
                 self.run_dir = Path(text)
-            elif kind == "checkpoint" and self.run_dir is not None:
-                self.on_checkpoint(self.run_dir)
             event = parse_event(fields)
-            self._show(kind, event, text)
-            for callback in self._callbacks:
-                if hasattr(callback, f"on_{kind}"):
-                    getattr(callback, f"on_{kind}")(event)
-                elif kind == "step" and callable(callback):
-                    callback(event)
+            if kind not in self.handlers or not self.handlers[kind](event):
+                self._show(kind, event, text)
+                self._call_back(kind, event)
+            if self._after_event is not None and kind in _BETWEEN_STEPS and not is_nested:
+                self._after_event(kind)
+        self._in_event = is_nested
+
+    def _call_back(self, kind: str, event: Event) -> None:
+        if functions := self._functions(kind):
+            around = self.around_callbacks if kind in _BETWEEN_STEPS else contextlib.nullcontext
+            with around(kind), self.keeping_errors(may_hang=True):
+                for function in functions:
+                    function(event)
+
+    def update(self, gradients: dict[str, Any], loss: float) -> dict[str, Any] | None:
+        with self.keeping_errors():
+            self.on_update(gradients)
+            return {}
+        return None
 
     def _show(self, kind: str, event: Event, text: str) -> None:
+        fitting = self._after_event is not None
         if kind == "note" and _RANKED_CANDIDATE.match(text):
             return
         if kind == "step" and not self._has_stepped:
             self._has_stepped = True
-            if not self.fitting:  # fit prints the plan itself
+            if not fitting:  # fit prints the plan itself
                 self.say(f"\n{self.summary}")
         if kind == "summary" and not self.summary:
             self.summary = text
-        elif kind in ("note", "checkpoint") or (self.fitting and kind in ("summary", "eval")):
+        elif kind in ("note", "checkpoint") or (fitting and kind == "summary"):
             self.say(text)
-        elif kind == "step" and self.fitting and self._progress is not None:
+        elif kind == "eval" and fitting:
+            self.say(text + self.remark)
+            self.remark = ""
+        elif kind == "step" and fitting and self._progress is not None:
             self._progress.update(text, last=event.step_in_epoch == event.steps_in_epoch)
 
     def stop_requested(self) -> bool:
         return self._pending is not None
 
     @contextlib.contextmanager
-    def keeping_errors(self) -> Iterator[None]:
+    def keeping_errors(self, may_hang: bool = False) -> Iterator[None]:
+        before = self._keeping, self._may_hang
         try:
-            self._keeping = True
+            self._keeping, self._may_hang = True, object() if may_hang else None
             yield
         except BaseException as error:
             self._pending = self._pending or error
         finally:
-            self._keeping = False
+            self._keeping, self._may_hang = before
 
     @contextlib.contextmanager
     def native_call(self) -> Iterator[None]:
-        """Raises the kept exception at the end. A second signal interrupts user code that hangs."""
+        """Raises the kept exception at the end. A second signal interrupts user code at once."""
+        ended, watchers = threading.Event(), []
 
-        def stop(signal: BaseException) -> None:
+        def stop(error: BaseException) -> None:
             if self._pending is not None and self._keeping:
-                raise signal
-            self._pending = self._pending or signal
+                raise error
+            self._pending = self._pending or error
+            if isinstance(error, KeyboardInterrupt) and not watchers:
+                watchers.append(threading.Thread(target=self._interrupt_hangs, args=[ended], daemon=True))
+                watchers[0].start()
 
         try:
             with on_stop_signal(stop):
@@ -144,6 +195,29 @@ class Listener:
             if self._pending is None or error.code != "interrupted":
                 raise
         finally:
+            ended.set()
             pending, self._pending = self._pending, None
         if pending is not None:
             raise pending
+
+    @contextlib.contextmanager
+    def nested_call(self) -> Iterator[None]:
+        """A call from a callback raises its own exceptions there. A signal stays pending for the run."""
+        earlier, keeping, self._keeping = self._pending, self._keeping, False
+        try:
+            yield
+        except Error as error:
+            if error.code != "interrupted" or earlier or not isinstance(self._pending, Exception):
+                raise
+        finally:
+            self._keeping = keeping
+        if earlier is None and isinstance(pending := self._pending, Exception):
+            self._pending = None
+            raise pending
+
+    def _interrupt_hangs(self, ended: threading.Event) -> None:
+        running = self._may_hang
+        while not ended.wait(_HANG_S):
+            if running is not None and running is self._may_hang:
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            running = self._may_hang

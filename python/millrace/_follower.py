@@ -32,4 +32,5 @@ def follow(connection: Connection) -> None:
             elif method == "set_graphs" and trainer is not None:
                 trainer.set_graphs(arguments[0], tensors | resolve(arguments[1]))
             else:
+                tensors = arguments[2] if method == "replace_model" else tensors
                 getattr(trainer, method)(*arguments)

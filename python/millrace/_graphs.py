@@ -8,13 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ._columns import Columns
 from ._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from ._convert.batch import Loss, without_targets
-from ._convert.captured import CapturedValues
 from ._convert.padding import PaddingCheck
 from ._convert.weights import Weights
 from ._engine import Engine
 from ._errors import Error
+from ._model_changes import ModelChanges, changed_value
 
 
 class Graphs:
@@ -29,16 +30,39 @@ class Graphs:
         trims_padding: bool,
     ) -> None:
         self._model, self._loss, self._engine = model, loss, engine
-        self.training = convert_training(model, batch, loss, trained, weights)
-        self._captured = CapturedValues(model, loss)
+        self.example, self.columns = batch, Columns(model)
+        self.training = self.columns.convert(
+            batch, lambda b: convert_training(model, b, loss, trained, weights)
+        )
+        self.changes = ModelChanges(model)
         self._padding = PaddingCheck(self.training) if trims_padding else None
         self.trained = {name for layer in self.training.manifest["layers"] for name in layer["parameters"]}
         self._current: dict[str, Conversion] = {}  # by purpose
         self._written: tuple[str, ...] | None = None
 
-    @staticmethod
-    def checked_tensors(conversion: Conversion, batch: Any) -> list[Tensor]:
-        tensors = conversion.flatten(batch)
+    @property
+    def evaluation(self) -> Conversion | None:
+        return self._current.get("evaluate")
+
+    def absorb(self, other: "Graphs") -> bool:
+        """Takes the guards of a later conversion, if that computes the same."""
+        own, new = self.training, other.training
+        if own.manifest != new.manifest or self.changes.replaced():
+            return False
+        captured = [each["name"] for each in own.manifest["tensors"] if not each["state_names"]]
+        # A captured tensor that was written in place equals itself, but other processes have the old one.
+        if captured and self._engine.processes > 1:
+            return False
+        if not all(torch.equal(own.tensors[name], new.tensors[name]) for name in captured):
+            return False
+        own.guards, self.changes = new.guards, other.changes
+        return True
+
+    def forget_forward_graphs(self) -> None:
+        self._current.clear()
+
+    def checked_tensors(self, conversion: Conversion, batch: Any) -> list[Tensor]:
+        tensors = conversion.flatten(self.columns.adapt(batch))
         if any(tensor.device.type != "cpu" or tensor.layout != torch.strided for tensor in tensors):
             raise Error("a batch must hold dense tensors on the CPU", code="invalid-argument")
         _reject_other_fixed_sizes(conversion, tensors)
@@ -47,7 +71,6 @@ class Graphs:
         return [tensor.detach().clone() for tensor in tensors]
 
     def training_tensors(self, batch: Any) -> list[Tensor]:
-        self._captured.warn_if_changed()
         tensors = self.checked_tensors(self.training, batch)
         if self._padding is not None:
             self._padding.check(tensors)
@@ -55,31 +78,35 @@ class Graphs:
 
     def for_evaluation(self, batch: Any) -> Conversion:
         return self._fitting(
-            "evaluate", batch, lambda: convert_evaluation(self._model, batch, self._loss, self.training)
+            "evaluate", batch, lambda b: convert_evaluation(self._model, b, self._loss, self.training)
         )
 
     def for_prediction(self, inputs: Any) -> tuple[Conversion, list[Tensor]]:
         conversion = self._fitting(
-            "predict", inputs, lambda: convert_prediction(self._model, inputs, self.training)
+            "predict", inputs, lambda b: convert_prediction(self._model, b, self.training)
         )
         return conversion, self.checked_tensors(conversion, inputs)
 
-    def _fitting(self, purpose: str, batch: Any, convert: Callable[[], Conversion]) -> Conversion:
-        """The last conversion for this purpose, or a new one if the batch has another structure."""
-        if purpose in self._current:
+    def _fitting(self, purpose: str, batch: Any, convert: Callable[[Any], Conversion]) -> Conversion:
+        """The last conversion for this purpose, unless the model or the batch's structure has changed."""
+        if purpose in self._current and not changed_value(self._current[purpose]):
             with contextlib.suppress(Error):
                 self.checked_tensors(self._current[purpose], batch)
+                if self._engine.launched and not self._engine.in_call:  # a callback may have set others
+                    self._engine.set_graphs(self._current[purpose])
                 return self._current[purpose]
-        self._current[purpose] = convert()
-        self._engine.set_graphs(self._current[purpose])
-        return self._current[purpose]
+        conversion = convert(self.columns.adapt(batch))
+        self._engine.set_graphs(conversion)
+        self._current[purpose] = conversion
+        return conversion
 
-    def write(self, run_dir: Path, example: Any = None) -> None:
-        """Writes the model folder, for ``millrace export``; given an example, for ``predict`` too."""
+    def write(self, run_dir: Path, with_prediction: bool = False) -> None:
+        """Writes the model folder, for ``millrace export`` and ``millrace predict``."""
         found = dict(self._current)
-        if example is not None and "predict" not in found:
+        is_written = {*found, "predict"} <= set(self._written or ())
+        if with_prediction and "predict" not in found and not is_written:
             with contextlib.suppress(Error):  # `millrace predict` then says that it is missing
-                inputs = without_targets(example, self._loss)
+                inputs = without_targets(self.columns.adapt(self.example), self._loss)
                 found["predict"] = convert_prediction(self._model, inputs, self.training)
         if self._written is None or not found.keys() <= set(self._written):
             write_folder(run_dir / "model", self.training, found.get("evaluate"), found.get("predict"))

@@ -24,6 +24,7 @@ class Plan:
         self.stages: list[dict[str, Any]] = fields["stages"]
         self.schedule: str = fields["schedule"]
         self.microbatches: int = fields["microbatches"]
+        self._rule: str = fields["rule"]
         self.step_s = step_s
         self.step_range_s = (step_s, max(step_s, slow_step_s))
 

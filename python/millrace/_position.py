@@ -1,111 +1,181 @@
 """Where training is in the user's data, as text for a checkpoint."""
 
-import base64
-import io
-import pickle
-import random
+import itertools
+import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch import Tensor
 
-from ._errors import Error
+from ._columns import NumberLists
+from ._data_sources import Generators, Samplers, parts_of, resumable_stream
+from ._errors import warn
+from ._serialization import Packer, decode, encode, equal, pack, unpack
 
 _MAX_PREFETCH = 1024  # batches that the trainer may have read beyond the last trained one
+_DIGEST_ELEMENTS = 64
+_END = object()
 
 
 class Position:
-    """Records the random state at an epoch's start, which decides a sampler's order, and the
-    ``state_dict`` of a stream that has one after every batch.
+    """Records the state of the data at an epoch's start and after each batch, and returns to it.
+
+    ``read(epoch, first)`` starts an epoch's batches. Only with ``seeks`` may ``first`` be above 0.
     """
 
-    def __init__(self, data: Any) -> None:
-        parts = [data, getattr(data, "sampler", None)]
-        parts.append(getattr(getattr(data, "batch_sampler", None), "sampler", None))
-        generators = [getattr(part, "generator", None) for part in parts]
-        self._generators = [torch.default_generator]
-        self._generators += [each for each in generators if isinstance(each, torch.Generator)]
-        candidates = [data]
-        if isinstance(data, DataLoader) and data.num_workers == 0:  # workers read copies of the data set
-            candidates.append(data.dataset)
-        self._stream = next((each for each in candidates if _has_state(each)), None)
+    def __init__(
+        self, data: Any, collate: Any, read: Callable[[int, int], Iterator[Any]], seeks: bool
+    ) -> None:
+        self._data, self._read, self._seeks = data, read, seeks
+        self._generators = Generators(data, collate)
+        self._samplers = Samplers(data)
+        self._stream = resumable_stream(data)
         self._epoch: int | None = None
         self._start: dict[str, Any] = {}
-        self._recent: deque[tuple[int, str]] = deque(maxlen=_MAX_PREFETCH)
+        self._after_first: dict[str, Any] | None = None  # the generators, after one batch
+        self._offset = 0  # steps of this epoch that were made on other data
+        self._count, self._digest = 0, 0  # of the last batch read
+        self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=_MAX_PREFETCH)
         self._restored: dict[str, Any] | None = None
+        self.on_note: Callable[[str], None] = lambda text: None
 
     @property
     def is_restoring(self) -> bool:
         return self._restored is not None
 
-    def begin(self, epoch: int) -> bool:
-        """Call it before the epoch's iterator is made. Returns whether the stream is now past the
-        batches that a restored checkpoint has trained on.
-        """
-        restored, self._restored = self._restored, None
-        if restored is not None:
-            random.setstate(restored["python"])
-            for generator, state in zip(self._generators, restored["torch"], strict=False):
-                generator.set_state(state)
-        self._epoch, self._start = epoch, self._random_state()
+    def batches(self, epoch: int, steps: int) -> Iterator[Any]:
+        """The rest of an epoch in which ``steps`` have been made."""
+        saved, self._restored = self._restored or {}, None
+        if "start" in saved:
+            self._return_to(saved["start"])
+        self._epoch, self._start, self._after_first = epoch, self._snapshot(), None
+        self._offset = saved.get("offset", 0)
+        self._count = steps
         self._recent.clear()
-        if restored is None or self._stream is None or not restored.get("stream"):
-            return False
-        self._stream.load_state_dict(_decode(restored["stream"]))
-        return True
+        for part in parts_of(self._data):
+            if hasattr(part, "set_epoch"):
+                part.set_epoch(epoch)
+        used, generators = steps - self._offset, unpack(saved.get("generators", {}))
+        if self._seeks:
+            batches = self._read(epoch, used)
+        elif used and self._stream is not None and saved.get("stream") is not None:
+            self._stream.load_state_dict(unpack(saved["stream"]))
+            batches = self._read(epoch, 0)
+            if not saved.get("keeps_drawing"):  # it may draw its order again, as at the epoch's start
+                generators = {}
+        else:
+            batches = self._read_restored(epoch) if "start" in saved else self._read(epoch, 0)
+            self._skip(batches, used, saved.get("digest"))
+        if used:
+            self._generators.set(generators)
+        kept = {"stream": saved.get("stream"), "digest": saved.get("digest")}
+        self._recent.append((steps, kept | {"generators": self._generators.get()}))
+        return self._follow(batches)
 
-    def follow(self, batches: Iterable[Any], first: int) -> Iterator[Any]:
-        """Yields the batches, the first of which has that number in its epoch."""
-        for count, batch in enumerate(batches, first + 1):
-            if self._stream is not None:
-                self._recent.append((count, _encode(self._stream.state_dict())))
+    def rewind(self, keep_workers: bool = False) -> None:
+        """Undoes the reading of the current epoch."""
+        self._return_to(self._start | ({"has_workers": True} if keep_workers else {}))
+
+    def state(self, epoch: int, steps: int) -> str:
+        if self._restored is not None:
+            return encode(self._restored)
+        start = self._start if epoch == self._epoch else self._snapshot()
+        state = {"start": start | {"samplers": self._samplers.without_settings(start["samplers"])}}
+        if epoch != self._epoch:
+            return encode(state)
+        mark = dict(self._recent).get(steps) or (self._mark() if steps == self._count else {})
+        generators = pack(mark.get("generators", {}))
+        draws = self._after_first is not None and not equal(pack(self._after_first), generators)
+        return encode(
+            state | mark | {"generators": generators, "keeps_drawing": draws, "offset": self._offset}
+        )
+
+    def restore(self, text: str) -> None:
+        state = decode(text, "position in the data") if text else None
+        self._restored = self._upgraded(state) if state and "torch" in state else state
+
+    def start_after(self, steps: int) -> None:
+        """The epoch has had this many steps on other data, so none of this data is skipped."""
+        self._restored = {"offset": steps}
+
+    def _upgraded(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Earlier checkpoints list PyTorch's generator, then those of the loader and its samplers."""
+        parts = [self._data, getattr(self._data, "sampler", None)]
+        parts.append(getattr(getattr(self._data, "batch_sampler", None), "sampler", None))
+        own = [torch.default_generator, *(getattr(part, "generator", None) for part in parts)]
+        paths = [self._generators.path_of(each) for each in own if isinstance(each, torch.Generator)]
+        generators = dict(zip(paths, state["torch"], strict=False)) | {"python": state["python"]}
+        return {
+            "start": {"generators": generators, "samplers": [], "has_workers": True},
+            "stream": decode(state["stream"], "position in the data") if state.get("stream") else None,
+        }
+
+    def _snapshot(self) -> dict[str, Any]:
+        return {
+            "generators": pack(self._generators.get()),
+            "samplers": self._samplers.get(),
+            "has_workers": getattr(self._data, "_iterator", None) is not None,
+        }
+
+    def _return_to(self, start: Mapping[str, Any]) -> None:
+        # A loader draws a seed when it starts persistent workers, and none in later epochs.
+        if getattr(self._data, "persistent_workers", False):
+            if not start["has_workers"]:
+                self._data._iterator = None
+            elif self._data._iterator is None:
+                iter(self._data)
+        self._samplers.set(start["samplers"])
+        self._generators.set(unpack(start["generators"]))
+
+    def _read_restored(self, epoch: int) -> Iterator[Any]:
+        """A stream that has loaded its state from an epoch's end may first finish that epoch."""
+        batches = self._read(epoch, 0)
+        first = next(batches, _END)
+        yield from self._read(epoch, 0) if first is _END else itertools.chain([first], batches)
+
+    def _skip(self, batches: Iterator[Any], count: int, digest: int | None) -> None:
+        if count == 0:
+            return
+        self.on_note(f"the data has no usable state_dict, so its first {count} batches are read and skipped")
+        last = next(itertools.islice(batches, count - 1, None), None)
+        if digest is not None and _digest(last) != digest:
+            warn(
+                f"batch {count} of this epoch is not the one that was trained on, so the resumed run may "
+                "repeat or miss samples; seed the data's order and augmentation, or give it a state_dict"
+            )
+
+    def _follow(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for read in itertools.count():
+            if read > 0:
+                self._recent.append((self._count, self._mark()))
+            if read == 1:
+                self._after_first = self._recent[-1][1]["generators"]
+            if (batch := next(batches, _END)) is _END:
+                return
+            self._count, self._digest = self._count + 1, 0 if self._seeks else _digest(batch)
             yield batch
 
-    def state(self, epoch: int, batches: int) -> str:
-        if self._restored is not None:
-            return _encode(self._restored)
-        if epoch != self._epoch:
-            return _encode(self._random_state())
-        stream = dict(self._recent).get(batches, "")
-        return _encode(self._start | {"stream": stream if _is_readable(stream) else ""})
-
-    def restore(self, state: str) -> None:
-        if state and not _is_readable(state):
-            raise Error("the checkpoint's position in the data is damaged", code="bad-file")
-        self._restored = _decode(state) if state else None
-
-    def _random_state(self) -> dict[str, Any]:
-        return {"python": random.getstate(), "torch": [each.get_state() for each in self._generators]}
+    def _mark(self) -> dict[str, Any]:
+        packer = Packer()
+        stream = packer.pack(self._stream.state_dict()) if self._stream is not None else None
+        return {
+            "generators": self._generators.get(),
+            "stream": None if packer.omitted else stream,
+            "digest": self._digest,
+        }
 
 
-def _has_state(data: Any) -> bool:
-    if isinstance(data, torch.nn.Module):
-        return False
-    is_stream = isinstance(data, DataLoader | torch.utils.data.IterableDataset) or not hasattr(
-        data, "__getitem__"
-    )
-    return is_stream and hasattr(data, "state_dict") and hasattr(data, "load_state_dict")
-
-
-def _encode(state: Any) -> str:
-    buffer = io.BytesIO()
-    try:
-        torch.save(state, buffer)
-    except (pickle.PicklingError, TypeError, AttributeError):
-        return ""
-    return base64.b64encode(buffer.getvalue()).decode()
-
-
-def _decode(text: str) -> Any:
-    """Reads tensors and plain values only, so a checkpoint cannot run code."""
-    return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=True)
-
-
-def _is_readable(text: str) -> bool:
-    try:
-        _decode(text)
-    except (pickle.UnpicklingError, RuntimeError, EOFError, ValueError):
-        return False
-    return True
+def _digest(part: Any) -> int:
+    """Of a sample of a batch's numbers."""
+    values: Any = None
+    if isinstance(part, Mapping):
+        values = sorted(map(_digest, part.values()))
+    elif isinstance(part, list | tuple):
+        values = list(map(_digest, part))
+    elif isinstance(part, NumberLists):
+        values = part.rows[0]
+    elif isinstance(part, Tensor) and part.layout == torch.strided and not part.is_nested:
+        values = part.flatten()[:: part.numel() // _DIGEST_ELEMENTS + 1].tolist()
+    return zlib.crc32(repr(values).encode())

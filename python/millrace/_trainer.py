@@ -1,38 +1,34 @@
 """``millrace.Trainer``: trains a ``torch.nn.Module`` on the native runtime."""
 
 import contextlib
-import copy
 import os
-import warnings
+import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 import torch
-from torch import Tensor
-from torch.utils.data import DataLoader
 
 from . import _native
 from ._config import Config, Table
 from ._convert.batch import Loss
-from ._convert.state import substituted
-from ._convert.weight_names import is_pretrained
-from ._convert.weights import FileWeights, open_weights
-from ._data import Batches, Collate, Stream
+from ._convert.weights import open_weights
+from ._data import Batches, Collate, test_batching
 from ._engine import Engine
-from ._errors import Error
-from ._events import Event, Listener, parse_event
-from ._graphs import Graphs
-from ._optimizer import OptimizerReader, Optimizers, Schedulers, Settings
+from ._errors import Error, invalid
+from ._evaluation import Evaluation
+from ._events import Event, Listener
+from ._export import copy_of_module, current_state, export
+from ._fit import Fit, FitOptions
+from ._metrics import Metrics
+from ._optimizer import OptimizerReader, Optimizers
 from ._plan import Plan
-from ._verify import Verification, Verifier
-
-_DISCARDED = (
-    "the last steps are lost, because a model on the meta device gets no weights back; "
-    "call export_weights() or save_checkpoint() before closing, or pass run_dir"
-)
+from ._run import Run
+from ._schedulers import Schedulers
+from ._updates import Updates
+from ._verify import Verification, verify
 
 
 class Trainer:
@@ -42,18 +38,21 @@ class Trainer:
     arguments. With ``loss=None`` it is the dict alone. Dimension 0 is the batch. Batch size and sequence
     length may change from one batch to the next.
 
-    The first batch converts, profiles and plans the model. From then on the trainer has its own copy of the
-    trained weights, which ``close`` writes back. Failures raise ``millrace.Error``.
+    The first batch converts, profiles and plans the model. Failures raise ``millrace.Error``.
 
     Args:
         model: The module. A model wholly in ``eval()`` trains in training mode; submodules in ``eval()``
             inside a model in ``train()`` stay so.
-        optimizer: ``torch.optim.SGD``, ``Adam``, ``AdamW``, ``RMSprop`` or ``Muon``, whose settings each
-            step reads. Or a list: of ``Muon`` and ``AdamW``, or of one class.
+        optimizer: Any optimizer, or a list of them. The workers run ``SGD``, ``Adam``, ``AdamW``,
+            ``RMSprop`` and ``Muon`` themselves. Any other runs its own ``step``, which implies ``live``.
+        live: The model and the optimizer are current between calls and in callbacks, and may be changed
+            there. Otherwise the trainer has its own copy of the weights, which ``close`` writes back.
         loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss.
         weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
             either. Each process reads only its own part, and ``close`` writes nothing back.
-        lr_scheduler: A scheduler or a list of them, advanced once per step.
+        lr_scheduler: A scheduler or a list of them. Checkpoints hold their state.
+        lr_interval: When a scheduler advances: ``"step"``, ``"epoch"`` or ``"manual"``, or a list with one
+            per scheduler. One whose ``step`` takes a metric advances at each evaluation of ``fit``.
         parallel: The ``[parallel]`` table of run.toml. What it leaves open is planned.
         rule: The ``[rule]`` table.
         train: The ``[train]`` table, without the optimizer's keys. It holds ``clip_norm``, for example.
@@ -63,7 +62,7 @@ class Trainer:
         resume: A run folder or checkpoint to continue from. ``"auto"``: the latest checkpoint in
             ``run_dir``, if there is one.
         callbacks: Functions of each step's ``Event``, or objects with any of the methods ``on_step``,
-            ``on_eval``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
+            ``on_eval``, ``on_epoch``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
         backend: ``"gloo"`` or ``"mpi"``, under a launcher. Default: the launcher's.
         verbose: Whether to print progress.
     """
@@ -75,7 +74,9 @@ class Trainer:
         *,
         loss: Loss | None = None,
         weights: str | os.PathLike[str] | None = None,
-        lr_scheduler: Schedulers = None,
+        live: bool = False,
+        lr_scheduler: Any = None,
+        lr_interval: str | Sequence[str] = "step",
         parallel: Table | None = None,
         rule: Table | None = None,
         train: Table | None = None,
@@ -87,32 +88,30 @@ class Trainer:
         verbose: bool = True,
     ) -> None:
         if not isinstance(model, torch.nn.Module):
-            raise _invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
+            raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
         if type(processes) is not int or processes < 1:
-            raise _invalid(f"processes must be a whole number from 1, not {processes!r}")
+            raise invalid(f"processes must be a whole number from 1, not {processes!r}")
         process, launched = _native.find_world(backend)
         if launched > 1 and processes not in (1, launched):
-            raise _invalid(f"processes={processes}, but the launcher started {launched}; leave out processes")
+            raise invalid(f"processes={processes}, but the launcher started {launched}; leave out processes")
         if launched == 1 and backend not in ("", "gloo"):
-            raise _invalid(f"the backend {backend} needs a launcher; local processes use gloo")
-        self._launched, self._leads = launched > 1, process == 0
-        self._processes = max(launched, processes)
-        self._model, self._loss = model, loss
-        self._optimizer = OptimizerReader(model, optimizer, lr_scheduler)
-        self._config = Config(parallel, rule, train, self._processes)
-        self._weights = open_weights(model, weights)
-        if self._weights.in_files and "init_weights" in self._config.train:
-            raise _invalid('weights= supplies the initial weights; leave out train["init_weights"]')
-        self._options = (os.fspath(run_dir or ""), os.fspath(resume or ""), backend)
-        self._listener = Listener(list(callbacks), verbose and process == 0)
-        self._engine = Engine(1 if self._launched else processes, self._listener)
-        self._finalizer = weakref.finalize(self, self._engine.close_quietly)
-        self._graphs: Graphs | None = None
-        self._settings: dict[str, Any] = {}
-        self._plan: Plan | None = None
-        self._steps: int | None = None  # None until the workers hold the weights
-        self._saved_steps = 0
-        self._taken_steps = 0  # when the user last took the weights
+            raise invalid(f"the backend {backend} needs a launcher; local processes use gloo")
+        reader = OptimizerReader(model, optimizer)
+        updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
+        config = Config(parallel, rule, train, max(launched, processes))
+        source = open_weights(model, weights)
+        if source.in_files and "init_weights" in config.train:
+            raise invalid('weights= supplies the initial weights; leave out train["init_weights"]')
+        if source.in_files and (reason := "live=True" if live else reader.why_not_native()):
+            raise invalid(f"{reason} needs the weights in the model, but it is on the meta device")
+        listener = Listener(list(callbacks), verbose and process == 0)
+        folders = (os.fspath(run_dir or ""), os.fspath(resume or ""))
+        engine = Engine(max(launched, processes), launched > 1, listener, *folders, backend)
+        self._run = Run(model, loss, source, updates, config, engine, listener, live, process == 0)
+        self._finalizer = weakref.finalize(self, self._run.drop)
+        self._lock = threading.RLock()
+        self._fit: Fit | None = None
+        self._last_fit: Fit | None = None
 
     def __enter__(self) -> "Trainer":
         return self
@@ -123,38 +122,46 @@ class Trainer:
         if error is None:
             self.close()
             return
-        if self._launched:  # the other processes may not be here
-            self._engine.abort(f"another process failed with {type(error).__name__}: {error}")
+        engine = self._run.engine
+        if engine.launched and error is not engine.shared_error:  # the other processes may not be here
+            engine.abort(f"another process failed with {type(error).__name__}: {error}")
         with contextlib.suppress(Error):
-            if isinstance(error, KeyboardInterrupt) and self._steps and self._engine.running:
-                self._save_if_changed()
+            if isinstance(error, KeyboardInterrupt):
+                self._run.save_if_changed()
         with contextlib.suppress(Error):
             self.close()
 
     @property
     def run_dir(self) -> Path | None:
         """The run folder once it exists, in process 0."""
-        return self._listener.run_dir
+        return self._run.listener.run_dir
+
+    @property
+    def global_step(self) -> int:
+        """The steps made so far, including those before ``resume``."""
+        return self._run.position.step
+
+    @property
+    def epoch(self) -> int:
+        """The epochs that ``fit`` has finished, including those before ``resume``."""
+        return self._run.position.epoch
+
+    @property
+    def best(self) -> Event | None:
+        """The ``eval`` event of ``fit`` with the best value of ``monitor``, in process 0."""
+        best = self._run.state.monitor.best
+        return None if best is None else Event(best)
 
     def plan(self, batch: Any) -> Plan:
         """Converts, profiles and plans for batches like this one, without training."""
-        self._start(batch)
-        assert self._plan is not None
-        return self._plan
+        with self._calling("plan") as run:
+            run.start(batch)
+            return run.plan
 
     def step(self, batch: Any) -> float:
         """One optimizer step on the global batch; returns its loss. Needs a schedule with a flush."""
-        tensors = self._start(batch).training_tensors(batch)
-        if not _native.has_flush(self.plan(batch).schedule):
-            raise Error(
-                f"step() needs a schedule with a flush, and {self.plan(batch).schedule} has none; "
-                "call fit(), or use 1f1b",
-                code="unsupported",
-                key="parallel.schedule",
-            )
-        self._optimizer.check_unchanged()
-        with self._training() as step:
-            return float(self._engine.call("step", tensors, self._optimizer.take(step)))
+        with self._calling("step", in_callbacks=False) as run:
+            return run.step(batch)
 
     def fit(
         self,
@@ -165,6 +172,11 @@ class Trainer:
         batch_size: int | None = None,
         collate_fn: Collate | None = None,
         data_id: str = "",
+        metrics: Mapping[str, Any] | None = None,
+        monitor: str = "loss",
+        mode: str | None = None,
+        patience: int | None = None,
+        keep_best: bool = False,
     ) -> Event:
         """Trains, shows progress and writes the run folder.
 
@@ -175,139 +187,100 @@ class Trainer:
             train_data: A ``DataLoader``, a ``Dataset``, which is shuffled in every epoch, or an
                 ``IterableDataset``. A list or a generator holds batches unless ``batch_size`` is given.
             test_data: Evaluated after every epoch.
-            epochs: Further epochs; with ``resume``, the total. Default: ``train["epochs"]``, or 1.
+            epochs: Further epochs. With ``resume``, the calls count from the run's start, and skip what the
+                checkpoint has done. Default: ``train["epochs"]``, or 1.
             batch_size: The global batch size. Default: ``train["batch"]``, or 128.
             collate_fn: Makes a batch of a list of samples.
             data_id: Names the training data, by a version or a hash. A resumed run compares it.
+            metrics: As in ``evaluate``. They are added to each ``eval`` event.
+            monitor: The metric for ``best``, ``patience``, ``keep_best`` and plateau schedulers.
+            mode: Whether its ``"min"`` or ``"max"`` is best. Required for a metric of your own.
+            patience: Stops after this many evaluations in a row without a new best value.
+            keep_best: Keeps the best checkpoint, and its ``model.safetensors``, in ``run_dir/best``.
 
         Returns:
             The ``done`` event: ``run_dir``, ``steps``, ``samples``, ``train_s`` and ``accuracy``.
         """
-        epochs = self._config.train.get("epochs", 1) if epochs is None else epochs
-        if type(epochs) is not int or epochs < 1:
-            raise _invalid(f"epochs must be a whole number from 1, not {epochs!r}")
-        if not isinstance(data_id, str):
-            raise _invalid(f"data_id must be a string, not {data_id!r}")
-        train = self._batches(train_data, batch_size, collate_fn, training=True)
-        example = train.peek()
-        with train.explaining_errors():
-            graphs = self._start(example)
-        self._optimizer.check_unchanged()
-        test = None
-        if test_data is not None:
-            size, collate = _test_batching(train_data, test_data, batch_size, collate_fn)
-            test = self._evaluation_stream(self._batches(test_data, size, collate))
-        self._listener.say(f"\n{self._plan}")
-        with self._training() as first:
-
-            def prepare(batch: Any, number: int) -> tuple[list[Tensor], list[Settings]]:
-                return graphs.training_tensors(batch), self._optimizer.take(first + number)
-
-            last = self._config.train.get("max_steps")
-            stream = Stream(train, prepare, self._listener, None if last is None else last - first, data_id)
-            self._listener.fitting = True
+        with self._calling("fit", in_callbacks=False) as run:
+            epochs = run.config.train.get("epochs", 1) if epochs is None else epochs
+            options = FitOptions(epochs, data_id, Metrics(metrics), monitor, mode, patience, keep_best)
+            train, test = self._batches(train_data, batch_size, collate_fn, training=True), None
+            if not run.started:
+                example = train.peek()
+                with train.explaining_errors():
+                    run.start(example)
+            if test_data is not None:
+                test = self._batches(test_data, *test_batching(train_data, test_data, batch_size, collate_fn))
+            fit = self._fit = Fit(run, train, test, options)
             try:
-                done = parse_event(self._engine.call("fit", stream, test, epochs))
+                return fit.run(self._last_fit)
             finally:
-                self._listener.fitting = False
-                self._saved_steps = self._count_steps()
-        if done.interrupted:
-            raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
-        if self.run_dir is not None:
-            graphs.write(self.run_dir, example)
-        return done
+                self._fit, self._last_fit = None, fit if fit.has_read else self._last_fit
+
+    def stop(self) -> None:
+        """From a callback: ends ``fit`` after the current step. It saves a checkpoint and returns."""
+        with self._calling("stop"):
+            if self._fit is None:
+                raise invalid("stop() ends a running fit(); call it from a callback")
+            self._fit.stop()
 
     def evaluate(
-        self, data: Any, *, batch_size: int | None = None, collate_fn: Collate | None = None
+        self,
+        data: Any,
+        *,
+        batch_size: int | None = None,
+        collate_fn: Collate | None = None,
+        metrics: Mapping[str, Any] | None = None,
     ) -> dict[str, float]:
-        """``{"loss": ...}``, with ``"accuracy"`` for a classification loss. Every sample counts once."""
-        stream = self._evaluation_stream(self._batches(data, batch_size, collate_fn))
-        self._count_steps()
-        event = parse_event(self._engine.call("evaluate", stream))
-        return {"loss": event.loss} | ({"accuracy": event.accuracy} if event.predictions else {})
+        """``{"loss": ...}``, with ``"accuracy"`` for a classification loss. Every sample counts once.
+
+        ``metrics`` adds values by name. Each is a ``function(outputs, targets)`` of the whole data, or has
+        the methods ``reset``, ``update(output, target)`` and ``compute``, as in torchmetrics.
+        """
+        with self._calling("evaluate") as run:
+            return Evaluation(run, self._batches(data, batch_size, collate_fn), Metrics(metrics)).run()
 
     def predict(self, inputs: Any) -> Any:
         """The model's output in evaluation mode, in the model's own structure."""
-        self._check_open()
-        if self._graphs is None:
-            raise _invalid("predict() needs a plan; call plan(batch), step() or fit() first")
-        conversion, tensors = self._graphs.for_prediction(inputs)
-        self._count_steps()
-        return conversion.unflatten(self._engine.call("predict", tensors))
+        with self._calling("predict") as run:
+            if not run.started:
+                raise invalid("predict() needs a plan; call plan(batch), step() or fit() first")
+            return run.predict(inputs)
 
     def verify(self, batch: Any) -> Verification:
         """Compares one step of this configuration with the eager module. The weights stay unchanged."""
-        if "local" in self._config.train:
-            raise Error(
-                "verify() compares with backpropagation, whose gradients are not those of local learning; "
-                "verify the model without this key",
-                code="unsupported",
-                key="train.local",
-            )
-        graphs = self._start(batch)
-        verifier = Verifier(
-            self._model,
-            self._loss,
-            self._optimizer,
-            graphs.training,
-            self._engine,
-            self._settings,
-            self._processes,
-        )
-        result = verifier.run(
-            batch, graphs.training_tensors(batch), self.plan(batch).to_dict(), self._count_steps()
-        )
-        self._listener.say(str(result))
-        return result
+        with self._calling("verify", in_callbacks=False) as run:
+            return verify(run, batch)
 
     def state_dict(self) -> dict[str, Any]:
         """A copy of the current weights, which the module loads with ``strict=True``.
 
         Every process gets the whole model, even if the module is on the meta device.
         """
-        if self._weights.in_files:
-            self._check_open()
-        if self._graphs is None or not self._finalizer.alive:
-            return self._copy_of_module()
-        state = self._model.state_dict()
-        self._taken_steps = self._count_steps()
-        state.update({key: t.to(state[key].dtype) for key, t in self._engine.call("state_dict").items()})
-        return state
-
-    def _copy_of_module(self) -> dict[str, Any]:
-        values = self._weights.read_all(self._model) if isinstance(self._weights, FileWeights) else {}
-        with substituted(self._model, values):
-            state = self._model.state_dict()
-        state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
-        return state
+        if self._run.closed and not self._run.weights.in_files:
+            return copy_of_module(self._run.model, self._run.weights)
+        with self._calling("state_dict") as run:
+            return current_state(run) if run.started else copy_of_module(run.model, run.weights)
 
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:
         """Writes the current weights as safetensors shards with an index, a few tensors at a time.
 
-        A model from Transformers also gets its ``config.json``, so ``from_pretrained`` loads the folder.
-        Under a launcher every process calls this, and process 0 writes.
+        A model from Transformers also gets its configurations, and one from peft its adapters, so their
+        ``from_pretrained`` loads the folder. Under a launcher every process calls this, and process 0 writes.
         """
-        self._check_open()
-        if self._graphs is None:
-            raise _invalid("there is nothing to export before the first batch")
-        if type(max_shard_bytes) is not int or max_shard_bytes < 1:
-            raise _invalid(f"max_shard_bytes must be a whole number from 1, not {max_shard_bytes!r}")
-        steps = self._count_steps()
-        self._engine.call("export_weights", f"{Path(folder).absolute()}/", max_shard_bytes)
-        self._taken_steps = steps
-        if self._leads and is_pretrained(self._model):
-            config: Any = copy.deepcopy(self._model.config)
-            config.architectures = [type(self._model).__name__]
-            config.dtype = self._graphs.training.manifest["dtype"]
-            config.save_pretrained(folder)
+        with self._calling("export_weights") as run:
+            if not run.started:
+                raise invalid("there is nothing to export before the first batch")
+            if type(max_shard_bytes) is not int or max_shard_bytes < 1:
+                raise invalid(f"max_shard_bytes must be a whole number from 1, not {max_shard_bytes!r}")
+            export(run, Path(folder).absolute(), max_shard_bytes)
 
     def save_checkpoint(self) -> Path | None:
-        """Saves weights and optimizer state in the run folder, for ``resume``. Returns ``run_dir``."""
-        self._check_open()
-        if self._graphs is None:
-            raise _invalid("there is nothing to save before the first batch")
-        self._saved_steps = self._count_steps()
-        self._engine.call("save_checkpoint")
+        """Saves the run's state in the run folder, for ``resume``. Returns ``run_dir``."""
+        with self._calling("save_checkpoint") as run:
+            if not run.started:
+                raise invalid("there is nothing to save before the first batch")
+            run.save()
         return self.run_dir
 
     def close(self) -> None:
@@ -315,96 +288,29 @@ class Trainer:
 
         A model on the meta device and its optimizer stay as they are.
         """
-        try:
-            if self._engine.running and self._steps is not None:
-                if not self._weights.in_files:
-                    self._model.load_state_dict(self.state_dict())
-                    self._optimizer.write_state(self._engine.call("optimizer_state"), self._steps)
-                if self._options[0] and self._steps:
-                    self._save_if_changed()
-                if self._weights.in_files and self._steps not in (self._saved_steps, self._taken_steps):
-                    warnings.warn(_DISCARDED, stacklevel=2)
-            elif self._steps and self._finalizer.alive and not self._weights.in_files:
-                warnings.warn("the run failed, so the model keeps its initial weights", stacklevel=2)
-        finally:
+        with self._calling("close", in_callbacks=False) as run:
             self._finalizer.detach()
-            self._engine.close()
-
-    def _save_if_changed(self) -> None:
-        if self._steps != self._saved_steps:
-            self.save_checkpoint()
-
-    def _check_open(self) -> None:
-        if not self._finalizer.alive or (self._graphs is not None and not self._engine.running):
-            raise _invalid("the trainer is closed, or an earlier call failed")
-
-    def _start(self, batch: Any) -> Graphs:
-        self._check_open()
-        if self._graphs is None:
-            trained = [name for group in self._optimizer.parameters for name in group]
-            self._listener.say(f"converting {type(self._model).__name__}")
-            balanced = self._config.parallel.get("assignment") == "balanced"
-            graphs = Graphs(self._model, self._loss, batch, trained, self._weights, self._engine, balanced)
-            example = graphs.training_tensors(batch)
-            keys = self._optimizer.train_keys(graphs.trained)
-            self._settings = self._config.complete(graphs.training, len(example[0]), keys)
-            self._engine.start(
-                self._settings, graphs.training, example, self._optimizer.read_state(), self._options
-            )
-            self._graphs = graphs
-            self._listener.on_checkpoint = graphs.write
-        if self._plan is None:
-            document, step_s, slow_step_s, drawing = self._engine.call("plan")
-            self._plan = Plan(document, step_s, drawing, self._listener.summary, slow_step_s)
-        return self._graphs
-
-    def _count_steps(self) -> int:
-        """The updates so far. The first call gives the workers their weights, or those of ``resume``."""
-        if self._engine.running:
-            first = self._steps is None
-            self._steps = int(self._engine.call("steps_done"))
-            if first:
-                self._saved_steps = self._steps
-                self._optimizer.catch_up(self._steps)
-        return self._steps or 0
+            self._last_fit = None
+            run.close()
 
     @contextlib.contextmanager
-    def _training(self) -> Iterator[int]:
+    def _calling(self, method: str, in_callbacks: bool = True) -> Iterator[Run]:
+        run = self._run
+        if not self._lock.acquire(blocking=False):
+            raise invalid(f"{method}() was called while another thread uses the trainer; use a callback")
         try:
-            yield self._count_steps() if self._steps is None else self._steps
+            if run.engine.in_call and not in_callbacks:
+                raise invalid(f"{method}() cannot be called from a callback; stop() ends fit() from there")
+            if method != "close" and (run.closed or (run.started and not run.engine.running)):
+                raise invalid("the trainer is closed, or an earlier call failed")
+            with torch.inference_mode(False):
+                yield run
         finally:
-            self._optimizer.forget_before(self._count_steps())
+            self._lock.release()
 
     def _batches(
         self, data: Any, size: int | None, collate_fn: Collate | None, training: bool = False
     ) -> Batches:
-        default = self._settings.get("train", self._config.train).get("batch")
-        if not training:
-            return Batches(data, size, collate_fn, default, None)
-        train = self._config.train
-        return Batches(data, size, collate_fn, default, train.get("seed", 1), train.get("drop_last", False))
-
-    def _evaluation_stream(self, batches: Batches) -> Stream:
-        example = batches.peek()
-        with batches.explaining_errors():
-            conversion = self._start(example).for_evaluation(example)
-
-        def prepare(batch: Any, number: int) -> tuple[list[Tensor], list[Settings]]:
-            return Graphs.checked_tensors(conversion, batch), []
-
-        return Stream(batches, prepare, self._listener)
-
-
-def _test_batching(
-    train: Any, test: Any, size: int | None, collate_fn: Collate | None
-) -> tuple[int | None, Collate | None]:
-    """A test set is batched like the training data, unless it holds batches already."""
-    if isinstance(test, DataLoader):
-        return None, None
-    if isinstance(train, DataLoader) and train.batch_size and not isinstance(test, list | tuple | Iterator):
-        return train.batch_size, train.collate_fn
-    return size, collate_fn
-
-
-def _invalid(message: str) -> Error:
-    return Error(message, code="invalid-argument")
+        train = self._run.settings.get("train", self._run.config.train)
+        order = (self._run.seed(), train.get("drop_last", False)) if training else (None, False)
+        return Batches(data, size, collate_fn, train.get("batch"), *order)

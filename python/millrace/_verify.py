@@ -17,7 +17,9 @@ from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
 from ._convert.weights import FileWeights
 from ._engine import Engine
-from ._optimizer import OptimizerReader
+from ._errors import Error
+from ._run import Run
+from ._updates import Updates
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-9}
 # In units of the dtype's epsilon. Each of Muon's five iterations multiplies the rounding errors in the null
@@ -75,21 +77,39 @@ class WithoutBfloat16(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
+def verify(run: Run, batch: Any) -> Verification:
+    if "local" in run.config.train:
+        raise Error(
+            "verify() compares with backpropagation, whose gradients are not those of local learning; "
+            "verify the model without this key",
+            code="unsupported",
+            key="train.local",
+        )
+    run.start(batch)
+    with run.workers(follows=False):
+        graphs = run.graphs
+        verifier = Verifier(run.model, run.loss, run.updates, graphs.training, run.engine, run.settings)
+        run.link.advanced |= run.link.is_live  # the trial step gives the workers new memory
+        tensors = graphs.training_tensors(batch)
+        result = verifier.run(graphs.columns.adapt(batch), tensors, run.plan.to_dict(), run.position.step)
+    run.listener.say(str(result))
+    return result
+
+
 @dataclass
 class Verifier:
     model: torch.nn.Module
     loss: Any
-    optimizer: OptimizerReader
+    updates: Updates
     training: Conversion
     engine: Engine
     config: Mapping[str, Any]
-    processes: int
 
     def run(self, batch: Any, tensors: list[Tensor], plan: Mapping[str, Any], step: int) -> Verification:
         state = self.engine.call("state_dict")
         optimizer_state = self.engine.call("optimizer_state")
         loss, gradients, updated, lr_scale, part_sizes = self.engine.call(
-            "try_step", tensors, self.optimizer.current(step)
+            "try_step", tensors, self.updates.groups(step)
         )
         seed = self.config["train"].get("seed", 1)
         with self._module_with(state) as current:
@@ -112,15 +132,17 @@ class Verifier:
                 self._compare(result, "gradient", gradients, expected, slack)
                 if result.equal:
                     break
+        self._describe(result, plan, len(part_sizes))
+        if self.updates.optimizer.why_not_native():
+            return result
         after = self._updated_by_pytorch(before, gradients, optimizer_state, step, lr_scale)
         # Each side rounds the new weight, which may be far larger than its change.
         rounding = {name: 2 * torch.finfo(value.dtype).eps * value.abs() for name, value in after.items()}
         changes = [{name: side[name] - before[name] for name in before} for side in (updated, after)]
         for name, change in changes[1].items():
-            if isinstance(self.optimizer.owners[name], torch.optim.Muon) and change.numel():
+            if isinstance(self.updates.optimizer.owners[name], torch.optim.Muon) and change.numel():
                 rounding[name] += MUON_ROUNDING * torch.finfo(change.dtype).eps * change.abs().max()
         self._compare(result, "update", changes[0], changes[1], rounding)
-        self._describe(result, plan, len(part_sizes))
         return result
 
     @contextlib.contextmanager
@@ -179,7 +201,7 @@ class Verifier:
         clip = min(1.0, self.config["train"].get("clip_norm", math.inf) / norm) if norm else 1.0
         for name, weight in weights.items():
             weight.grad = gradients[name] * clip
-        for optimizer in self.optimizer.copies_for(weights, state, step):
+        for optimizer in self.updates.optimizer.copies_for(weights, state, self.updates.groups(step)):
             optimizer.param_groups[0]["lr"] *= lr_scale
             with WithoutBfloat16():
                 optimizer.step()
@@ -187,7 +209,11 @@ class Verifier:
 
     def _encodes(self, plan: Mapping[str, Any]) -> bool:
         replicated = any(len(stage["ranks"]) > 1 for stage in plan["stages"])
-        return self.config["parallel"].get("codec", "none") != "none" and self.processes > 1 and replicated
+        return (
+            self.config["parallel"].get("codec", "none") != "none"
+            and self.engine.processes > 1
+            and replicated
+        )
 
     def _codec_error(
         self, current: Conversion, tensors: list[Tensor], part_sizes: list[int], seed: int, step: int
@@ -211,7 +237,7 @@ class Verifier:
                 for name, term in terms.items():
                     magnitude[name] = term.abs() + magnitude.get(name, 0)
         error = {name: torch.zeros_like(value) for name, value in magnitude.items()}
-        for _ in range(self.processes):
+        for _ in range(self.engine.processes):
             largest = max(float((value + error[name]).max()) for name, value in magnitude.items())
             for name, value in magnitude.items():
                 error[name] += relative * (value + error[name]) + of_largest * largest + absolute
@@ -220,12 +246,19 @@ class Verifier:
     def _describe(self, result: Verification, plan: Mapping[str, Any], num_parts: int) -> None:
         manifest, parallel = self.training.manifest, self.config["parallel"]
         layout = "-".join(str(len(stage["ranks"])) for stage in plan["stages"])
-        classes = sorted({f"torch.optim.{type(each).__name__}" for each in self.optimizer.optimizers})
+        native = [] if self.updates.optimizer.why_not_native() else self.updates.optimizer.optimizers
+        classes = sorted({f"torch.optim.{type(each).__name__}" for each in native})
+        if not native:
+            result.not_covered.append("the update, which the optimizer's own step() makes")
         result.covered += [
-            f"one step in {manifest['dtype']}: the loss and all gradients against the eager module, "
-            f"and the update against {' and '.join(classes)}",
+            f"one step in {manifest['dtype']}: the loss and all gradients against the eager module"
+            + (f", and the update against {' and '.join(classes)}" if native else ""),
             f"schedule {plan['schedule']}, replicas per stage {layout}, "
-            + (f"{self.processes} processes" if self.processes > 1 else "threads of one process"),
+            + (
+                f"{self.engine.processes} processes"
+                if self.engine.processes > 1
+                else "threads of one process"
+            ),
         ]
         if self._encodes(plan):
             result.covered.append(f"codec {parallel['codec']}: differences within its error bound")

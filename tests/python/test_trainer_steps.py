@@ -334,8 +334,8 @@ def test_verify_leaves_the_run_unchanged_and_finds_a_changed_module():
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"optimizer": torch.optim.Adagrad}, "Adagrad is not supported"),
-        ({"optimizer": lambda parameters: Adam(parameters, amsgrad=True)}, "amsgrad"),
+        ({"optimizer": list}, "expected an optimizer"),
+        ({"lr_scheduler": 3}, "lr_scheduler"),
         ({"optimizer": lambda _: SGD(mlp().parameters())}, "not in the model"),
         ({"parallel": {"worker": 2}}, "parallel.worker.*workers"),
         ({"parallel": {"workers": "two"}}, "parallel.workers"),

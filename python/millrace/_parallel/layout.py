@@ -74,7 +74,7 @@ class Layout:
         sharing = distributed.local_processes()
         cores = max(1, len(os.sched_getaffinity(0)) // sharing)
         is_open = processes == 1 and not self._parallel.keys() & {"stages", "replicas"}
-        self._workers = self._parallel.get("workers", cores if is_open else config._least_workers())
+        self._workers = self._parallel.get("workers", cores if is_open else config.least_workers())
         self._is_given = processes > 1 or bool(self._parallel.keys() & _LAYOUT_KEYS)
         self._cores, self._has_processes = cores, sharing > 1 or processes > 1
         self._plans: dict[Any, dict[str | None, CallPlan]] = {}
@@ -107,7 +107,7 @@ class Layout:
             parallel.setdefault(
                 "threads", max(1, self._cores // parallel.setdefault("workers", self._workers))
             )
-        config = Config(parallel, None, self._train, 1).complete(graphs, samples, {})
+        config = Config(parallel, None, self._train, 1).complete(manifest, samples, {})
         table = config["parallel"]
         table |= _FIXED | {"schedule": parallel.get("schedule", order or "gpipe")}
         if recompute and not manifest["whole_batch"]:  # where the planner keeps Trainer from recomputing

@@ -1,0 +1,64 @@
+"""An evaluation: the loss from the workers, and the user's metrics from their predictions."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ._convert import Conversion
+from ._convert.batch import without_targets
+from ._data import Batches, Stream
+from ._events import Event, parse_event
+from ._metrics import Metrics
+from ._run import Run
+
+
+class Evaluation:
+    def __init__(self, run: Run, batches: Batches, metrics: Metrics) -> None:
+        self._run, self._batches, self._metrics = run, batches, metrics
+        if metrics.names:
+            batches.make_repeatable()
+        self._example = batches.peek()
+        batches.forget_peek(was_read_before=run.position.epoch > 0)
+        self._conversion: Conversion | None = None
+        self._values: dict[str, Any] | None = None
+        self.stream = Stream(batches, self._prepare, run.listener)
+
+    def convert(self) -> None:
+        with self._batches.explaining_errors():
+            self._run.start(self._example)
+            with self._run.workers():
+                self._conversion = self._run.graphs.for_evaluation(self._example)
+
+    @property
+    def is_displaced(self) -> bool:
+        """Whether the workers have other graphs by now, as after a callback's own evaluation."""
+        return self._run.graphs.evaluation is not self._conversion
+
+    def add_metrics(self, event: Event) -> None:
+        """Reads the data a second time, with the same random numbers."""
+        self._values = {}
+        if self._metrics.names:
+            self._batches.position.rewind(keep_workers=True)
+            self._values = self._metrics.compute(self._predictions())
+        event.update(self._values)
+
+    def run(self) -> dict[str, Any]:
+        self.convert()
+        with self._run.workers(), self._run.handling(eval=self.add_metrics):
+            event = parse_event(self._run.engine.call("evaluate", self.stream))
+            if self._values is None and self._run.leads:  # within on_eval there is no further event
+                self.add_metrics(event)
+        accuracy = {"accuracy": event.accuracy} if event.predictions else {}
+        return {"loss": event.loss} | accuracy | (self._values or {})
+
+    def _prepare(self, batch: Any) -> list[Any]:
+        assert self._conversion is not None
+        return self._run.graphs.checked_tensors(self._conversion, batch)
+
+    def _predictions(self) -> Iterator[tuple[Any, Any]]:
+        for batch in map(self._run.graphs.columns.adapt, self._batches.epoch(0, 0)):
+            inputs = without_targets(batch, self._run.loss)
+            if self._run.loss is not None:
+                target = batch[1]
+            else:
+                target = batch.get("labels", batch) if isinstance(batch, Mapping) else batch
+            yield self._run.predict(inputs if self._run.graphs.columns.suffice(inputs) else batch), target

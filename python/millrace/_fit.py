@@ -1,0 +1,244 @@
+"""One call of ``Trainer.fit``."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from ._data import Batches, Stream
+from ._errors import Error, invalid, warn
+from ._evaluation import Evaluation
+from ._events import Event, parse_event
+from ._metrics import Metrics
+from ._optimizer import Settings
+from ._run import Run
+from ._run_state import Progress
+
+_MODES = {"loss": "min", "accuracy": "max"}
+
+
+@dataclass
+class FitOptions:
+    epochs: int
+    data_id: str
+    metrics: Metrics
+    monitor: str
+    mode: str | None
+    patience: int | None
+    keep_best: bool
+
+    def __post_init__(self) -> None:
+        for name, value in (("epochs", self.epochs), ("patience", self.patience)):
+            if value is not None and (type(value) is not int or value < 1):
+                raise invalid(f"{name} must be a whole number from 1, not {value!r}")
+        if not isinstance(self.data_id, str):
+            raise invalid(f"data_id must be a string, not {self.data_id!r}")
+        if self.monitor not in (known := [*_MODES, *self.metrics.names]):
+            raise invalid(f"monitor must be one of {', '.join(known)}, not {self.monitor!r}")
+        self.mode = self.mode or _MODES.get(self.monitor)
+        if self.mode not in ("min", "max"):
+            raise invalid(f'monitor="{self.monitor}" needs mode="min" or mode="max"')
+
+
+class Fit:
+    """A change to the model during the call stops the workers, which go on after its conversion."""
+
+    def __init__(self, run: Run, train: Batches, test: Batches | None, options: FitOptions) -> None:
+        self._run, self._train, self._options = run, train, options
+        needs = {
+            "metrics": options.metrics.names,
+            "patience": options.patience,
+            "keep_best": options.keep_best,
+        }
+        needs |= {f"the lr_scheduler {name}": True for name in run.updates.schedulers.names("evaluation")}
+        for name, given in needs.items():
+            if given and test is None:
+                raise invalid(f"{name} needs test_data")
+        self._test = None if test is None else Evaluation(run, test, options.metrics)
+        self._stream = Stream(train, lambda batch: run.graphs.training_tensors(batch), run.listener)
+        self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
+        self._next_step = self._last_epoch = 0
+        self._pauses = self._stopped = self._converts_again = self._only_evaluates = False
+        self._totals = {"steps": 0, "samples": 0, "train_s": 0.0}  # before the last conversion
+        self._left_at = ""  # the position in the data, if the call has ended within an epoch
+        self._length = train.length()
+        self._untrained: list[list[Tensor]] = []  # batches that were read ahead
+        self._has_failed = False  # on the first of those
+
+    def run(self, previous: "Fit | None") -> Event:
+        run = self._run
+        with run.workers():
+            at = run.position
+            self._last_epoch = run.state.begin_fit(self._options.epochs, at)
+        if self._last_epoch <= at.epoch:
+            warn(
+                f"fit() has nothing to train: its calls ask for {self._last_epoch} epochs in total, and the "
+                f"checkpoint already has {at.epoch}"
+            )
+        elif previous is not None and previous._left_at and at.step_in_epoch:
+            self._continue_epoch(previous, at.step_in_epoch)
+        try:
+            if self._lacks_evaluation(at):
+                self._train_until_change(at.epoch)
+                self._last_epoch = at.epoch if self._stopped else self._last_epoch
+            if self._test is not None and self._last_epoch > at.epoch:
+                run.state.monitor.follow(self._options.monitor, str(self._options.mode))
+            while (done := self._train_until_change(self._last_epoch)) is None:
+                self._stream.continue_with(list(run.batches.values()))
+        finally:
+            end = run.position
+            if end.step_in_epoch and self._stream.has_begun:
+                self._left_at = self._train.position.state(end.epoch, end.step_in_epoch)
+            self._untrained = list(run.batches.values())
+            self._stream.release()
+        if done.interrupted:
+            raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
+        run.state.end_fit(self._last_epoch, end)
+        if run.listener.run_dir is not None:
+            with run.workers(follows=False):
+                run.graphs.write(run.listener.run_dir, with_prediction=True)
+        return done
+
+    @property
+    def has_read(self) -> bool:
+        return self._stream.has_begun
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._run.engine.native.request_stop()
+
+    def _continue_epoch(self, previous: "Fit", steps: int) -> None:
+        if isinstance(self._train.data, Iterator) and self._train.data is previous._train.data:
+            self._train.position.start_after(steps)
+            self._stream.prepend(previous._untrained[previous._has_failed :])
+        elif (self._train.length(), self._options.data_id) == (previous._length, previous._options.data_id):
+            self._train.position.restore(previous._left_at)
+        else:
+            self._train.position.start_after(steps)
+
+    def _lacks_evaluation(self, at: Progress) -> bool:
+        """Whether the run was interrupted between an epoch's checkpoint and its evaluation."""
+        monitor, every = self._run.state.monitor, self._run.config.train.get("eval_every_epochs", 1)
+        is_due = every > 0 and at.epoch % every == 0 and at.step_in_epoch == 0 and at.epoch < self._last_epoch
+        is_known = not self._run.engine.launched  # there, only process 0 follows the evaluations
+        return self._test is not None and is_due and is_known and monitor.is_active and monitor.step < at.step
+
+    def _train_until_change(self, last_epoch: int) -> Event | None:
+        self._only_evaluates = last_epoch < self._last_epoch
+        run, native = self._run, self._run.engine.native
+        handlers = {"eval": self._after_evaluation, "epoch": self._after_epoch, "done": self._add_totals}
+        with run.workers(trains=True), run.handling(**handlers):
+            if self._test is not None:
+                self._test.convert()
+            run.listener.say(f"\n{run.plan}")
+            at = run.position
+            run.updates.schedulers.advance_to("epoch", at.epoch)
+            native.set_pausing(
+                run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step"))
+            )
+            self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
+            native.set_groups(run.updates.groups(at.step) if self._pauses else [])
+            run.batches = {}
+            last = run.config.train.get("max_steps")
+            self._stream.limit = None if last is None else last - at.step
+            test = None if self._test is None else self._test.stream
+            with run.listener.fitting(self._around_callbacks, self._after_event):
+                try:
+                    done = parse_event(run.engine.call("fit", self._stream, test, last_epoch, True))
+                except Error:
+                    self._has_failed = True
+                    raise
+                finally:
+                    run.saved_steps = run.position.step
+            run.updates.after_step(run.position.step)  # only process 0 has had the events
+            run.updates.schedulers.advance_to("epoch", run.position.epoch)
+        self._add_totals(done)
+        self._totals = {key: done[key] for key in self._totals}
+        return None if self._goes_on(done) else done
+
+    def _goes_on(self, done: Event) -> bool:
+        return self._only_evaluates or (self._converts_again and not self._stopped and not done.interrupted)
+
+    def _groups_for(self, tensors: list[Tensor]) -> list[Settings]:
+        step, self._next_step = self._next_step, self._next_step + 1
+        self._run.batches[step] = tensors
+        return self._run.updates.groups(step) if self._pauses else self._run.updates.read_ahead(step)
+
+    @contextlib.contextmanager
+    def _around_callbacks(self, kind: str) -> Iterator[None]:
+        run = self._run
+        lags = kind == "step" and not self._pauses
+        before = run.updates.optimizer.settings() if lags else None
+        # Reading the weights would end an exchange rule's round at every step.
+        if run.live and (lags or (kind == "step" and run.plan._rule != "bsp")):
+            run.warn_once(
+                "under this schedule or rule, the model is stale in step callbacks, and changes to its "
+                "weights there are overwritten; use on_epoch or on_eval"
+            )
+            yield
+        else:
+            with run.link.user():
+                yield
+        if lags and before != run.updates.optimizer.settings():
+            run.warn_once(
+                "under this schedule or rule, a step callback's settings take effect a few steps late; "
+                "use lr_scheduler"
+            )
+
+    def _after_event(self, kind: str) -> None:
+        run = self._run
+        if kind == "done" or not run.engine.running:
+            return
+        if not self._converts_again and (change := run.change()) and run.position.epoch < self._last_epoch:
+            if run.engine.launched:
+                raise invalid(
+                    f"{change} changed in a callback, which runs only in process 0; change it in every "
+                    "process, between calls of fit()"
+                )
+            self._converts_again = True
+            run.engine.native.request_stop()
+        if self._converts_again:
+            return
+        run.follow_optimizer()
+        self._pauses = run.engine.native.pauses()
+        if self._pauses:
+            run.engine.native.set_groups(run.updates.groups(run.position.step))
+        if self._test is not None and self._test.is_displaced:
+            self._test.convert()
+
+    def _after_evaluation(self, event: Event) -> None:
+        run, options = self._run, self._options
+        assert self._test is not None
+        self._test.add_metrics(event)
+        run.listener.remark = "".join(f", {name} {event[name]!s:.8}" for name in options.metrics.names)
+        monitor = run.state.monitor
+        if event.step <= monitor.step or not monitor.is_active or monitor.key != options.monitor:
+            return
+        if (
+            options.monitor == "accuracy"
+            and not event.predictions
+            and "accuracy" not in options.metrics.names
+        ):
+            raise invalid('monitor="accuracy" needs a classification loss; pass a metric of your own')
+        is_best = monitor.observe(event)
+        run.updates.schedulers.advance_to("epoch", event.epoch)
+        run.updates.schedulers.observe(event[options.monitor], event.epoch)
+        if is_best and options.keep_best:
+            folder = f"{run.listener.run_dir}/best"
+            run.engine.call("save_checkpoint", folder)
+            run.engine.call("export_weights", f"{folder}/model.safetensors", 0)
+        if options.patience is not None and monitor.since_best >= options.patience:
+            run.listener.remark += (
+                f"\nstopping early: no better {options.monitor} for patience={options.patience}"
+            )
+            run.state.note_stop(event.epoch)
+            self.stop()
+
+    def _after_epoch(self, event: Event) -> None:
+        self._run.updates.schedulers.advance_to("epoch", event.epoch)
+
+    def _add_totals(self, done: Event) -> bool:
+        """Returns whether the callbacks must not see this event."""
+        done.update({key: done[key] + earlier for key, earlier in self._totals.items()})
+        return self._goes_on(done)

@@ -1,0 +1,116 @@
+"""What a checkpoint holds of Python's side of a run, and how calls of ``fit`` count epochs."""
+
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from . import _native
+from ._errors import Error
+from ._metrics import Monitor
+from ._serialization import decode, encode, equal, pack, unpack
+from ._updates import Updates
+
+
+class Progress(NamedTuple):
+    step: int = 0
+    epoch: int = 0
+    step_in_epoch: int = 0
+
+
+def read_checkpoint(run_dir: str, resume: str) -> tuple[Progress, int] | None:
+    """The progress and the seed of the checkpoint to resume. The workers report one that is damaged."""
+    try:
+        path = (
+            _native.find_checkpoint(run_dir if resume == "auto" and run_dir else resume) if resume else None
+        )
+        if path is None:
+            return None
+        manifest = json.loads(Path(path, "manifest.json").read_text(encoding="utf-8"))
+        return Progress(*(int(manifest[key]) for key in Progress._fields)), int(manifest["seed"])
+    except (Error, OSError, ValueError, LookupError, TypeError):
+        return None
+
+
+class RunState:
+    """A restarted script repeats its calls of ``fit``. Those that the checkpoint covers train nothing."""
+
+    def __init__(self, updates: Updates) -> None:
+        self._updates = updates
+        self.monitor = Monitor()
+        self._fitted = 0  # the epoch at which the last call ended
+        self._calls = 0
+        self._unfinished: tuple[int, int] | None = None  # the epochs and last epoch of a call that raised
+        self._stopped: dict[tuple[int, int], int] = {}  # by call and last epoch: where it ended early
+        self._after_fit: dict[str, Any] | None = None  # the settings, unless training has gone on since
+        self._resumed: dict[str, Any] | None = None  # until a call reaches the checkpoint
+        self._saved_settings: dict[str, Any] | None = None
+
+    def text(self) -> str:
+        self._saved_settings = self._updates.settings()
+        state = {
+            "settings": self._saved_settings,
+            "after_fit": self._after_fit,
+            "optimizers": self._updates.python_state({}),
+            "monitor": pack(dataclasses.asdict(self.monitor)),
+            "stopped": self._stopped,
+        }
+        return encode(state)
+
+    def tensors(self) -> dict[str, Tensor]:
+        tensors: dict[str, Tensor] = {}
+        self._updates.python_state(tensors)
+        return tensors
+
+    def has_unsaved_settings(self) -> bool:
+        return self._saved_settings is not None and not equal(self._saved_settings, self._updates.settings())
+
+    def load(self, text: str, at: Progress) -> tuple[list[str], list[dict[str, Any]] | None]:
+        """Returns the settings that differ from the checkpoint's, and the state of Python's optimizers."""
+        self._updates.settings()  # records the initial ones
+        if not text:
+            self._updates.schedulers.catch_up(at.step, at.epoch)
+            return [], None
+        state = decode(text, "state of the optimizer")
+        try:
+            self.monitor, self._stopped = Monitor(**unpack(state["monitor"])), dict(state["stopped"])
+            self._after_fit = state["after_fit"]
+            differences = self._updates.load_settings(state["settings"], at.step, at.epoch)
+            self._resumed = None if differences else state["settings"]
+            return differences, state["optimizers"]
+        except (LookupError, TypeError) as error:
+            raise Error("the checkpoint's state of the optimizer is damaged", code="bad-file") from error
+
+    def begin_fit(self, epochs: int, at: Progress) -> int:
+        """Returns the epoch at which this call ends."""
+        if self._unfinished is None:
+            self._calls += 1
+            last = self._stopped.get((self._calls, self._fitted + epochs), self._fitted + epochs)
+        else:
+            repeats = self._unfinished[0] == epochs and self._unfinished[1] > at.epoch
+            last = self._unfinished[1] if repeats else at.epoch + epochs
+        self._unfinished = (epochs, last)
+        # Between repeated calls, the script may have stepped a scheduler a second time.
+        if self._resumed is not None and last == at.epoch and at.step_in_epoch == 0:
+            self._updates.load_settings(self._after_fit or self._resumed, at.step, at.epoch)
+            self._resumed = None
+        elif self._resumed is not None and last > at.epoch and self._calls > 1:
+            self._updates.load_settings(self._resumed, at.step, at.epoch)
+        return last
+
+    def note_step(self) -> None:
+        self._after_fit = self._resumed = None
+
+    def note_stop(self, epoch: int) -> None:
+        """Early stopping has ended this call, so repeating the call must not continue it."""
+        assert self._unfinished is not None
+        self._stopped[self._calls, self._unfinished[1]] = epoch
+        self.monitor.since_best = 0
+
+    def end_fit(self, last: int, at: Progress) -> None:
+        self._fitted, self._unfinished = min(last, at.epoch), None
+        if last >= at.epoch:
+            self.monitor.is_active = False
+            self._after_fit = self._updates.settings()

@@ -1,0 +1,207 @@
+"""What a script sees of its model during training, and what it may change."""
+
+import copy
+import gc
+import pickle
+import signal
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from trainer_scripts import (
+    BATCHES,
+    CHANGES,
+    REPLICAS,
+    STAGES,
+    add_step_hook,
+    assert_callbacks_use_the_trainer,
+    assert_failures_lose_nothing,
+    assert_script_matches,
+    callback,
+    freeze_and_unfreeze,
+    trainer_of,
+    write_weights,
+)
+from training import assert_same_weights, flat, mlp, sgd, train_eagerly
+
+import millrace
+
+
+def trained(batches):
+    model = mlp()
+    train_eagerly(model, sgd(model), F.cross_entropy, batches)
+    return model
+
+
+def with_batch_norm():
+    model = mlp()
+    model.insert(2, nn.BatchNorm1d(8).double())
+    return model
+
+
+@pytest.mark.parametrize(("loop", "options"), [("step", STAGES), ("fit", REPLICAS)], ids=["step", "fit"])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_between_steps_takes_effect(change, loop, options):
+    assert_script_matches(change, loop, **options)
+
+
+def test_changes_reach_other_processes():
+    def change(*arguments):
+        return [each(*arguments) for each in (write_weights, freeze_and_unfreeze, add_step_hook)]
+
+    assert_script_matches(change, "fit", **STAGES, processes=2)
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_modes_groups_and_momentum_may_change(live):
+    def change(model, optimizer, step):
+        model[2].train(step < 3)
+        optimizer.param_groups[0].update(momentum=0.9, nesterov=step >= 5)
+        if step == 3:
+            optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.3})
+
+    with pytest.warns(UserWarning, match="the mode of model.2 changed"):
+        assert_script_matches(
+            change,
+            "fit",
+            with_batch_norm,
+            lambda model: torch.optim.SGD(model[1:].parameters(), 0.1),
+            live=live,
+        )
+
+
+def test_swapping_in_averaged_weights_keeps_the_trained_ones():
+    model, other, x = mlp(), trained(BATCHES), BATCHES[0][0]
+    with trainer_of(model, live=True, **STAGES) as trainer:
+        trainer.step(BATCHES[0])
+        kept = [parameter.data for parameter in model.parameters()]
+        for parameter, average in zip(model.parameters(), other.parameters(), strict=True):
+            parameter.data = average.data
+        torch.testing.assert_close(trainer.predict(x), other(x).detach())
+        for parameter, value in zip(model.parameters(), kept, strict=True):
+            parameter.data = value
+        assert trainer.verify(BATCHES[1])
+        trainer.step(BATCHES[1])
+        assert_same_weights(model, trained(BATCHES[:2]))
+
+
+def test_a_gradient_hook_is_rejected_by_name_and_nothing_is_lost():
+    model = mlp()
+    with trainer_of(model) as trainer:
+        trainer.step(BATCHES[0])
+        with (
+            model[2].bias.register_hook(torch.neg),
+            pytest.raises(millrace.Error, match=r"hooks of model\.2"),
+        ):
+            trainer.step(BATCHES[1])
+        trainer.step(BATCHES[1])
+    assert_same_weights(model, trained(BATCHES[:2]))
+
+
+def test_surprising_modes_are_reported():
+    model = with_batch_norm()
+    with trainer_of(nn.Sequential(model.eval())) as trainer, pytest.warns(match=r"model\.0\.2 is in eval"):
+        trainer.plan(BATCHES[0])
+    with trainer_of(model.train()) as trainer:
+        trainer.step(BATCHES[0])
+        model.eval()
+        with pytest.warns(match="goes on in training mode"):
+            trainer.step(BATCHES[0])
+
+
+def test_batch_norm_sees_the_whole_batch_unless_a_layout_divides_it():
+    assert_script_matches(lambda *_: None, "step", with_batch_norm, sgd, parallel=None)
+    with trainer_of(with_batch_norm(), **REPLICAS) as trainer, pytest.warns(match="statistics of each part"):
+        trainer.plan(BATCHES[0])
+
+
+@pytest.mark.parametrize(
+    "use",
+    [lambda model: model(BATCHES[0][0]), lambda model: model[2].state_dict(), copy.deepcopy, pickle.dumps],
+)
+def test_using_a_stale_model_warns(use, capsys):
+    model = mlp()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        with trainer_of(model) as trainer:
+            trainer.fit(BATCHES, BATCHES)
+            model.load_state_dict(trainer.state_dict())
+            use(model)
+            trainer.step(BATCHES[0])
+            with pytest.warns(match="stale weights"):
+                use(model)
+        use(model)
+    assert capsys.readouterr().out.count("when the trainer closes") == 1
+    assert b"millrace" not in pickle.dumps(model)
+
+
+def test_without_live_loaded_weights_count_and_other_writes_warn():
+    model = mlp()
+    with trainer_of(model) as trainer:
+        trainer.step(BATCHES[0])
+        model.load_state_dict(mlp().state_dict())
+    assert_same_weights(model, mlp(), 0)
+    with pytest.warns(match=r"model\.0\.bias changed.*overwrites"), trainer_of(model) as trainer:
+        trainer.fit(BATCHES)
+        model[0].bias.data.zero_()
+    assert_same_weights(model, trained(BATCHES))
+
+
+def test_a_dropped_trainer_writes_its_weights_back():
+    model = mlp()
+    trainer_of(model).fit(BATCHES)
+    gc.collect()
+    assert_same_weights(model, trained(BATCHES))
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_callbacks_use_the_trainer(live):
+    assert_callbacks_use_the_trainer(live=live, **STAGES)
+
+
+def test_failures_lose_nothing():
+    assert_failures_lose_nothing(live=True, **STAGES)
+
+
+def test_what_a_callback_cannot_do_raises_at_once():
+    def on_step(event):
+        for call in (lambda: trainer.step(BATCHES[0]), lambda: trainer.fit(BATCHES), trainer.close):
+            with pytest.raises(millrace.Error, match="from a callback"):
+                call()
+        with ThreadPoolExecutor() as pool, pytest.raises(millrace.Error, match="another thread"):
+            pool.submit(trainer.state_dict).result(60)
+
+    with trainer_of(mlp(), callbacks=[on_step]) as trainer:
+        assert trainer.fit(BATCHES).steps == len(BATCHES)
+
+
+def test_one_ctrl_c_ends_a_callback_that_hangs(monkeypatch):
+    def hang(event):
+        signal.raise_signal(signal.SIGINT)
+        waits.append(threading.Event().wait(60))
+
+    monkeypatch.setattr("millrace._events._HANG_S", 0.01)
+    model, waits = mlp(), []
+    with pytest.raises(KeyboardInterrupt), trainer_of(model, callbacks=[hang]) as trainer:
+        trainer.fit(BATCHES)
+    assert not waits
+    assert_same_weights(model, trained(BATCHES[:1]))
+
+
+@pytest.mark.parametrize(
+    "parallel",
+    [{"stages": 2, "schedule": "pipedream"}, {"replicas": 2, "shard": "zero-3", "microbatches": 1}],
+)
+def test_live_changes_no_result_where_weights_are_copied(parallel):
+    def run(live):
+        model, seen = mlp(), []
+        callbacks = [callback(on_epoch=lambda event: seen.append(flat(model)))] * live
+        with trainer_of(model, live=live, parallel=parallel, callbacks=callbacks) as trainer:
+            trainer.fit(BATCHES, epochs=2)
+        return seen[-1] if live else flat(model)
+
+    assert torch.equal(run(True), run(False))
