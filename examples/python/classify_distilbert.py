@@ -34,8 +34,9 @@ pad = DataCollatorWithPadding(tokenizer)
 torch.manual_seed(0)
 model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=len(LICENCES))
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5)
+settings = {"clip_norm": 1.0, "max_steps": args.steps}
 
-with millrace.Trainer(model, optimizer, train={"clip_norm": 1.0, "max_steps": args.steps}) as trainer:
+with millrace.Trainer(model, optimizer, live=True, train=settings) as trainer:
     done = trainer.fit(train_set, test_set, epochs=args.epochs, batch_size=args.batch, collate_fn=pad)
     sentence = "You may copy and distribute the Document in any medium, with its Invariant Sections."
     logits = trainer.predict(tokenizer([sentence], return_tensors="pt")).logits

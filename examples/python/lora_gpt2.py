@@ -35,10 +35,10 @@ model.print_trainable_parameters()  # the others get no gradient and no optimize
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 settings = {"batch": args.batch, "clip_norm": 1.0, "max_steps": args.steps}
 
-with millrace.Trainer(model, optimizer, train=settings) as trainer:
+with millrace.Trainer(model, optimizer, live=True, train=settings) as trainer:
     before = trainer.evaluate(test_set, batch_size=args.batch)
     trainer.fit(train_set, epochs=args.epochs, batch_size=args.batch)
     after = trainer.evaluate(test_set, batch_size=args.batch)
 print(f"test loss: {before['loss']:.3f} -> {after['loss']:.3f}")
 
-model.save_pretrained(str(args.output))  # leaving the block wrote the trained weights back
+model.save_pretrained(str(args.output))

@@ -38,8 +38,9 @@ head = [p for name, p in model.named_parameters() if name.startswith("fc.")]
 body = [p for name, p in model.named_parameters() if not name.startswith("fc.")]
 optimizer = torch.optim.AdamW([{"params": body, "lr": 2e-3}, {"params": head, "lr": 1e-2}])
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=len(train_loader))
+loss = torch.nn.CrossEntropyLoss()
 
-with millrace.Trainer(model, optimizer, loss=torch.nn.CrossEntropyLoss(), lr_scheduler=scheduler) as trainer:
+with millrace.Trainer(model, optimizer, live=True, loss=loss, lr_scheduler=scheduler) as trainer:
     done = trainer.fit(train_loader, test_set)
 print(f"test accuracy: {done.accuracy:.1%}")
 

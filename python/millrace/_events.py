@@ -178,7 +178,8 @@ class Listener:
     @contextlib.contextmanager
     def native_call(self) -> Iterator[None]:
         """Raises the kept exception at the end. A second signal interrupts user code at once."""
-        ended, watchers = threading.Event(), []
+        ended = threading.Event()
+        watchers: list[threading.Thread] = []
 
         def stop(error: BaseException) -> None:
             if self._pending is not None and self._keeping:

@@ -95,8 +95,8 @@ class Fit:
         if done.interrupted:
             raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
         run.state.end_fit(self._last_epoch, end)
-        if run.listener.run_dir is not None:
-            with run.workers(follows=False):
+        with run.workers(follows=False):
+            if run.listener.run_dir is not None:
                 run.graphs.write(run.listener.run_dir, with_prediction=True)
         return done
 
@@ -190,12 +190,8 @@ class Fit:
         run = self._run
         if kind == "done" or not run.engine.running:
             return
-        if not self._converts_again and (change := run.change()) and run.position.epoch < self._last_epoch:
-            if run.engine.launched:
-                raise invalid(
-                    f"{change} changed in a callback, which runs only in process 0; change it in every "
-                    "process, between calls of fit()"
-                )
+        run.reject_changes_of_one_process()
+        if not self._converts_again and run.change() and run.position.epoch < self._last_epoch:
             self._converts_again = True
             run.engine.native.request_stop()
         if self._converts_again:

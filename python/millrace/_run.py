@@ -152,6 +152,8 @@ class Run:
             self.batches = {step: self.graphs.training_tensors(batch)}
             loss = float(self.engine.call("step", self.batches[step], self.updates.groups(step)))
             self.updates.after_step(step + 1)  # only process 0 has had the event
+            if self.listener.has_callbacks("step"):
+                self.reject_changes_of_one_process()
         return loss
 
     def predict(self, inputs: Any) -> Any:
@@ -162,7 +164,8 @@ class Run:
     def save(self) -> None:
         with self.workers():
             self.engine.call("save_checkpoint")
-        self.saved_steps = self.position.step
+        if not (self.engine.launched and self.engine.in_call):  # all must agree on whether closing saves
+            self.saved_steps = self.position.step
 
     def save_if_changed(self) -> None:
         if self._active and self.engine.running and self.position.step:
@@ -186,6 +189,16 @@ class Run:
             or self.updates.optimizer.change()
             or self.link.changed_constant
         )
+
+    def reject_changes_of_one_process(self) -> None:
+        """After callbacks. Under a launcher, the other processes would not convert their models again."""
+        if self.engine.launched:
+            option = None if self.updates.in_python else self.updates.optimizer.why_not_native()
+            if change := self.change() or option:
+                raise invalid(
+                    f"{change} changed in a callback, which runs only in process 0; change it in every "
+                    "process, between calls of the trainer"
+                )
 
     def follow_optimizer(self) -> None:
         if not self.updates.in_python and (reason := self.updates.optimizer.why_not_native()):

@@ -37,4 +37,4 @@ def _checksum(tensor: Tensor) -> int:
     content = tensor.detach().contiguous().view(-1).view(torch.uint8)
     words = content.view(torch.int32) if tensor.element_size() >= 4 else content
     weights = torch.arange(1, min(len(words), _BLOCK) + 1).square_()
-    return hash(tuple(int((block * weights[: len(block)]).sum()) for block in words.split(_BLOCK)))
+    return hash(tuple(int((block * weights[: len(block)]).sum()) for block in torch.split(words, _BLOCK)))

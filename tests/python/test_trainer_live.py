@@ -74,6 +74,20 @@ def test_modes_groups_and_momentum_may_change(live):
         )
 
 
+@pytest.mark.parametrize("kind", ["on_step", "on_checkpoint", "on_eval", "on_epoch"])
+def test_a_change_at_the_end_of_an_epoch_loses_no_event(kind):
+    model, expected, events = mlp(), mlp(), []
+    train_eagerly(expected, optimizer := sgd(expected), F.cross_entropy, BATCHES)
+    expected[0].requires_grad_(False)
+    train_eagerly(expected, optimizer, F.cross_entropy, BATCHES)
+    freeze = callback(**{kind: lambda event: model[0].requires_grad_(event.step < 6)})
+    record = callback(on_eval=events.append, on_epoch=events.append, on_done=events.append)
+    with trainer_of(model, callbacks=[freeze, record]) as trainer:
+        trainer.fit(BATCHES, BATCHES, epochs=2)
+    assert [event.get("epoch") for event in events] == [1, 1, 2, 2, None] and events[-1].steps == 12
+    assert_same_weights(model, expected)
+
+
 def test_swapping_in_averaged_weights_keeps_the_trained_ones():
     model, other, x = mlp(), trained(BATCHES), BATCHES[0][0]
     with trainer_of(model, live=True, **STAGES) as trainer:
