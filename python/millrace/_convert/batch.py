@@ -8,8 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .._errors import invalid
 from .._node_data import reject_graphs
-from .rejection import invalid, unsupported
+from .rejection import unsupported
 
 Loss = Callable[[Any, Any], Tensor]
 

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .._errors import Error
+from .._errors import Error, invalid
 from . import eager, sizes
 from .cuts import Layer
 from .eager import Result
 from .graph import Json, Value, needed, replay
-from .rejection import invalid, unsupported
+from .rejection import unsupported
 from .shares import Program
 from .task import Task
 from .trace import Trace

@@ -11,12 +11,13 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from .. import _native
+from .._errors import invalid
 from . import cache, cuts, dimensions, eager, manifest, shares, sizes, state
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
 from .guards import Guards
-from .rejection import invalid, module_name
+from .rejection import module_name
 from .task import Task
 from .trace import Trace, TraceError
 from .weights import Weights

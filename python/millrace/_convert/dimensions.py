@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor
 from torch._dispatch.python import enable_python_dispatcher
 
-from .._errors import Error
+from .._errors import Error, invalid
 from . import sizes
 from .graph import Size, map_leaves, size_argument
-from .rejection import invalid, unsupported
+from .rejection import unsupported
 from .sizes import Expr
 from .trace import Trace, Traceable, TraceError
 

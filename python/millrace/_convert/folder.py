@@ -10,11 +10,10 @@ from typing import Any
 
 import torch
 
-from .._errors import Error
+from .._errors import Error, invalid
 from . import weight_file
 from .batch import Loss, without_targets
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
-from .rejection import invalid
 from .weights import open_weights
 
 _MANIFESTS = ("model.json", "evaluate.json", "predict.json")

@@ -22,10 +22,6 @@ def unsupported(path: str, reason: str, advice: str, line: str = "") -> Error:
     return Error(f"cannot convert {place}: {reason}; {advice}", code="unsupported")
 
 
-def invalid(message: str) -> Error:
-    return Error(message, code="invalid-argument")
-
-
 def source_line(frames: Iterable[tuple[FrameType, int]] | None = None) -> str:
     """The innermost line of the model's own code, by default in the current call stack."""
     for frame, number in traceback.walk_stack(None) if frames is None else frames:

@@ -15,9 +15,9 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
 from .. import _native
+from .._errors import invalid
 from .._mapped import InFile, read
 from . import meta_buffers, state, weight_names
-from .rejection import invalid
 
 _SUMMARY_ELEMENTS = 8191  # a prime, so that the rows and columns of a matrix spread over all sums
 _trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)

@@ -5,7 +5,7 @@ from typing import TypeVar
 import torch
 
 from .._config import Table
-from .._convert.rejection import invalid
+from .._errors import invalid
 from .attachment import Attachment, attachment_of
 from .layout import Layout
 from .report import Explanation

@@ -11,7 +11,7 @@ from .._convert import sizes
 from .._convert.calls import reference, results
 from .._convert.calls.tracing import graph_inputs
 from .._convert.graph import Value
-from .._errors import Error
+from .._errors import Error, invalid
 from .._native import Phase
 from . import nodes
 from .deferred import Tail
@@ -70,7 +70,7 @@ class Call:
         variant.expects_backward = False
         values = graphs.join(found, self._parts, self._symbols)
         if any(values[value] for value in trace.structure.violations):
-            raise Error("an assertion on its values fails", code="invalid-argument")
+            raise invalid("an assertion on its values fails")
         for name, value in trace.updates.items():
             variant.conversion.store(name, values[value])
         for holder, name, setting in trace.structure.settings:

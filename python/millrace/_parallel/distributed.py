@@ -21,7 +21,7 @@ from torch.nn import Module
 from torch.utils import _pytree as pytree
 
 from .._convert import state
-from .._errors import Error
+from .._errors import invalid
 
 dist: Any = torch.distributed
 
@@ -73,9 +73,7 @@ class Reducer:
         self._is_queued = self._has_gradients = False
         tensors = [*model.parameters(), *model.buffers()]
         if any(map(torch.nn.parameter.is_lazy, tensors)):
-            raise Error(
-                "lazy parameters cannot be broadcast; call the model once first", code="invalid-argument"
-            )
+            raise invalid("lazy parameters cannot be broadcast; call the model once first")
         self._check_equal(tensors, "parameters or buffers")
         self._broadcast(tensors)
         self._hook_parameters()
@@ -156,7 +154,7 @@ class Reducer:
         bounds = torch.tensor([digest, -digest], device="cpu")
         self._group.allreduce([bounds], dist.ReduceOp.MAX).wait()
         if bounds[0] != -bounds[1]:
-            raise Error(f"the processes have models with different {what}", code="invalid-argument")
+            raise invalid(f"the processes have models with different {what}")
 
     def _broadcast(self, tensors: Iterable[Tensor]) -> None:
         _in_buckets(tensors, lambda flat: self._group.broadcast([flat]))

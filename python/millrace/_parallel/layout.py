@@ -13,7 +13,7 @@ from .. import _native
 from .._config import Config, Table
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
-from .._errors import Error
+from .._errors import Error, invalid
 from . import distributed
 
 _DIVIDING_KEYS = {"replicas", "microbatches", "microbatch_size"}
@@ -46,20 +46,16 @@ class CallPlan:
 class Layout:
     def __init__(self, parallel: Table | None, train: Table | None, processes: int) -> None:
         if type(processes) is not int or processes < 1:
-            raise Error(
-                f"processes must be a whole number from 1, not {processes!r}", code="invalid-argument"
-            )
+            raise invalid(f"processes must be a whole number from 1, not {processes!r}")
         if processes > 1 and distributed.world_size() > 1:
-            raise Error(
-                "the launcher has started the processes; leave out processes", code="invalid-argument"
-            )
+            raise invalid("the launcher has started the processes; leave out processes")
         fallback = "warn"
         if isinstance(train, Mapping):
             train = dict(train)
             fallback = train.pop("fallback", fallback)
         if fallback not in ("warn", "error"):
             message = f'expected "warn" or "error", found {fallback!r}'
-            raise Error(message, code="invalid-argument", key="train.fallback")
+            raise invalid(message, key="train.fallback")
         config = Config(parallel, None, train, processes)
         self.processes, self.forbids_fallback = processes, fallback == "error"
         self._parallel = {key: value for key, value in config.parallel.items() if _FIXED.get(key) != value}

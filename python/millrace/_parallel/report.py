@@ -1,6 +1,5 @@
 """Tells the user where calls run: once when it happens, and in ``explain``."""
 
-import warnings
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -8,7 +7,7 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from .._convert.calls.graphs import CallGraphs
-from .._errors import Error
+from .._errors import Error, warn
 from .layout import CallPlan
 
 
@@ -97,7 +96,7 @@ class Report:
             )
         if note and (note := f"{self._title(path)}: {note}") not in self._notes:
             self._notes.append(note)
-            warnings.warn(f"millrace: {note}", stacklevel=1)
+            warn(f"millrace: {note}")
 
     def count_native(
         self, path: str, inputs: Sequence[Tensor], trains: bool, flops: int, plan: CallPlan
@@ -123,10 +122,9 @@ class Report:
     def fallback(self, path: str, reason: str, seconds: float) -> None:
         if reason not in self._fallbacks[path]:
             self._fallbacks[path].append(reason)
-            warnings.warn(
+            warn(
                 f"millrace: {self._title(path)} runs in Python for such calls, without pipeline or replicas "
-                f"(this one cost {seconds:.2g} s): {reason}",
-                stacklevel=1,
+                f"(this one cost {seconds:.2g} s): {reason}"
             )
 
     def explanation(self) -> Explanation:

@@ -8,11 +8,10 @@ import torch
 from torch import Tensor
 
 from ... import _native
-from ..._errors import Error
+from ..._errors import Error, invalid
 from .. import check, dimensions, eager, shares, state
 from ..check import Compared, Mismatch
 from ..graph import Value
-from ..rejection import invalid
 from ..trace import Trace
 from . import reference, results
 from .graphs import CallGraphs
