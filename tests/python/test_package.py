@@ -97,10 +97,12 @@ def test_bad_input_raises_with_its_fields(processes):
     assert (raised.value.code, raised.value.file) == ("bad-file", str(Path("-missing.toml").absolute()))
 
 
-@pytest.mark.parametrize("processes", [None, 2])
-@pytest.mark.parametrize(
-    ("number", "status"), [(signal.SIGINT, 42), (signal.SIGTERM, 143), (signal.SIGHUP, 143)]
-)
+SIGNALS = [(None, signal.SIGINT, 42), (2, signal.SIGTERM, 143), (None, signal.SIGHUP, 143)]
+if os.environ.get("MILLRACE_FULL") == "1":
+    SIGNALS += [(2, signal.SIGINT, 42), (None, signal.SIGTERM, 143), (2, signal.SIGHUP, 143)]
+
+
+@pytest.mark.parametrize(("processes", "number", "status"), SIGNALS)
 def test_a_signal_saves_and_raises(processes, number, status):
     code = f"""
 import signal, millrace

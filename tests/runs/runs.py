@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 MILLRACE = os.environ["MILLRACE"]
+FULL = os.environ.get("MILLRACE_FULL") == "1"
 TINY = """
 [model]
 name = "mlp"

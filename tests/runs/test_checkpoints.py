@@ -6,9 +6,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from runs import TWO_STAGES, events, finish, latest, saved_steps, start, start_hosts, train, weights
+from runs import FULL, TWO_STAGES, events, finish, latest, saved_steps, start, start_hosts, train, weights
 from safetensors.numpy import load_file, save_file
 
+LAYOUTS = ["parallel.shard=zero-3", "parallel.shard=zero-1", "parallel.rule=decentralized"]
 DIVERGING = ["train.epochs=8", "train.lr_schedule=step", "train.lr_milestones=[2]", "train.lr_decay=1e30"]
 
 # Makes fsync of a checkpoint's tensors slow, or that of the checkpoints' folder fail.
@@ -113,9 +114,7 @@ def test_a_file_that_the_safetensors_library_rewrote_loads():
     assert finish(start("eval", "run", "--json")) == before
 
 
-@pytest.mark.parametrize(
-    "layout", ["parallel.shard=zero-1", "parallel.shard=zero-3", "parallel.rule=decentralized"]
-)
+@pytest.mark.parametrize("layout", LAYOUTS if FULL else LAYOUTS[:1])
 def test_hosts_without_a_shared_folder_resume_to_the_same_bits(layout):
     settings = ["parallel.workers=2", "parallel.plan=data-parallel", layout, "train.dtype=float64"]
     train(*settings, "train.epochs=2", "--run-dir", "whole")

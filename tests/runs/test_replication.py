@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from runs import events, finish, latest, start, start_hosts, train, train_command, wait_until
+from runs import FULL, events, finish, latest, start, start_hosts, train, train_command, wait_until
 from safetensors.numpy import load_file
 
 CHAIN, GLOBAL, STEPS = 10, 40, 240
@@ -132,9 +132,7 @@ def test_a_divergence_is_not_mistaken_for_a_lost_process(hosts):
     assert not events("run", "recovery")
 
 
-@pytest.mark.skipif(
-    os.environ.get("MILLRACE_FULL") != "1", reason="needs mpirun, which ./check --full installs"
-)
+@pytest.mark.skipif(not FULL, reason="needs mpirun, which ./check --full installs")
 def test_mpi_is_rejected():
     as_root = {"OMPI_ALLOW_RUN_AS_ROOT": 1, "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": 1}
     assert "cannot regroup" in train(*BOTH, "--processes", "2", "--backend", "mpi", status=2, **as_root)

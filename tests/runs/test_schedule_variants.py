@@ -4,20 +4,18 @@ import json
 from pathlib import Path
 
 import pytest
-from runs import train, weights
+from runs import FULL, train, weights
 
 PIPELINE = ["parallel.workers=2", "parallel.plan=equal-layers"]
+VARIANTS = [
+    "schedule=dualpipe-v microbatches=4",
+    "schedule=pipedream-2bw policy=stash microbatches=2",
+    "schedule=zb-interleaved microbatches=4",
+    "schedule=pipedream policy=vertical_aggregate aggregate_every=3 stages=2",
+]
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [
-        "schedule=dualpipe-v microbatches=4",
-        "schedule=zb-interleaved microbatches=4",
-        "schedule=pipedream-2bw policy=stash microbatches=2",
-        "schedule=pipedream policy=vertical_aggregate aggregate_every=3 stages=2",
-    ],
-)
+@pytest.mark.parametrize("settings", VARIANTS if FULL else VARIANTS[:2])
 def test_processes_resume_what_threads_began(settings):
     words = [*PIPELINE, *(f"parallel.{setting}" for setting in settings.split())]
     train(*words, "train.epochs=2", "--run-dir", "whole")

@@ -1,9 +1,10 @@
 """`millrace verify` on ZeRO combined with pipelines, tensor parallelism, tied weights and clipping."""
 
+from itertools import product
 from pathlib import Path
 
 import pytest
-from runs import finish, start
+from runs import FULL, finish, start
 
 # Each block has about 1 MiB of float64 weights, so a stage has several ZeRO units.
 TIED_GPT = """
@@ -34,8 +35,10 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.parametrize("processes", [1, 2])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("layout", "processes"),
+    list(product(LAYOUTS, [1, 2])) if FULL else [("three-axes-zero-1", 1), ("zero-3", 2)],
+)
 def test_tied_gpt_equals_the_reference(layout, processes):
     text = Path(__file__).parents[1] / "verify" / "text.txt"
     Path("run.toml").write_text(TIED_GPT.format(path=text) + LAYOUTS[layout])
