@@ -110,6 +110,22 @@ def test_optimizers_of_one_class_act_as_groups():
     assert_same_weights(model, expected)
 
 
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda model: [Muon([model[2].weight]), SGD([model[2].bias])],
+        lambda model: muon_and_adamw(model, ns_steps=3),
+        lambda model: muon_and_adamw(model, adjust_lr_fn="spectral_unclamped"),
+    ],
+    ids=["with SGD", "ns_steps", "adjust_lr_fn"],
+)
+def test_other_settings_use_pytorchs_own_step(make):
+    expected, model = network(), network()
+    step_eagerly(expected, make(expected), BATCHES, mode=contextlib.nullcontext)
+    step_natively(model, make(model), BATCHES, parallel=TWO_STAGES)
+    assert_same_weights(model, expected)
+
+
 def test_sharding_is_rejected():
     model = network()
     with pytest.raises(millrace.Error, match="part of each matrix") as raised:
@@ -121,10 +137,7 @@ def test_sharding_is_rejected():
     ("make", "message"),
     [
         (lambda model: [], "at least one"),
-        (lambda model: [Muon([model[2].weight]), SGD([model[2].bias])], "muon and sgd cannot be combined"),
         (lambda model: [Muon([model[2].weight]), AdamW(model.parameters())], r"2\.weight is in two"),
-        (lambda model: muon_and_adamw(model, ns_steps=3), "ns_steps=3"),
-        (lambda model: muon_and_adamw(model, adjust_lr_fn="spectral_unclamped"), "adjust_lr_fn"),
     ],
 )
 def test_bad_optimizers_are_rejected(make, message):
