@@ -1,7 +1,7 @@
 """Hands the state of a converted model back and forth between the user's code and the workers."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import torch
 from torch import Tensor
@@ -26,6 +26,7 @@ class ModelLink:
         self._weights: dict[str, Tensor] = {}
         self._sources: dict[str, Tensor] = {}
         self._frozen = Writes({})
+        self._modified: set[str] = set()  # trained or written during this run
         self._with_user = True
         self.advanced = False  # the workers have changed the state since the user had it
         self.changed_constant: str | None = None  # whose old value a graph may hold
@@ -42,9 +43,20 @@ class ModelLink:
         }
         self._weights = {name: tensors[name] for name, kind in kinds.items() if kind != "constant"}
         self._frozen = Writes({name: tensors[name] for name, kind in kinds.items() if kind == "constant"})
+        self._modified.update(self._weights)
         self._sources, self.changed_constant = training.tensors, None
         if not training.weights.in_files:
             self._state = PrivateState(self._engine, self._updates.optimizer, self._model, self._weights)
+
+    def modified_frozen(self) -> dict[str, Tensor]:
+        """The workers' checkpoints omit frozen tensors, but a restarted script does not have these."""
+        return {name: tensor for name, tensor in self._frozen.tensors.items() if name in self._modified}
+
+    def restore_frozen(self, values: Mapping[str, Tensor]) -> None:
+        for name, tensor in self._frozen.tensors.items():
+            if name in values and values[name].shape == tensor.shape:
+                tensor.detach().copy_(values[name])
+                self._modified.add(name)
 
     def make_live(self) -> None:
         """While the workers have the state."""
@@ -117,6 +129,7 @@ class ModelLink:
         for name in self._frozen.take(
             {name for name, t in tensors.items() if reads_all or t.numel() <= _SMALL}
         ):
+            self._modified.add(name)
             if tensors[name].shape == self._sources[name].shape:
                 changed[name] = tensors[name].detach()
             if tensors[name].numel() == 1 or not tensors[name].is_floating_point():

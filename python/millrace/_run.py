@@ -44,7 +44,7 @@ class Run:
 
     def __post_init__(self) -> None:
         self.link = ModelLink(self.model, self.engine, self.updates)
-        self.state = RunState(self.updates)
+        self.state = RunState(self.updates, self.link)
         self.settings: dict[str, Any] = {}  # the complete configuration
         self.batches: dict[int, list[Tensor]] = {}  # not yet trained on, by step
         self.closed = False
@@ -266,7 +266,7 @@ class Run:
         self.link.advanced = self.saved_steps > 0 or "init_weights" in self.config.train
         text, tensors = self.engine.native.take_user_state()
         try:
-            differences, optimizers = self.state.load(text, self.position)
+            differences, optimizers = self.state.load(text, tensors, self.position)
             if self.saved_steps:
                 self.updates.check_classes(optimizers)
         except Error as error:

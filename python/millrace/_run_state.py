@@ -10,7 +10,8 @@ from torch import Tensor
 from . import _native
 from ._errors import Error
 from ._metrics import Monitor
-from ._serialization import decode, encode, equal, pack, unpack
+from ._model_link import ModelLink
+from ._serialization import Packer, decode, encode, equal, pack, unpack
 from ._updates import Updates
 
 
@@ -37,8 +38,8 @@ def read_checkpoint(run_dir: str, resume: str) -> tuple[Progress, int] | None:
 class RunState:
     """A restarted script repeats its calls of ``fit``. Those that the checkpoint covers train nothing."""
 
-    def __init__(self, updates: Updates) -> None:
-        self._updates = updates
+    def __init__(self, updates: Updates, link: ModelLink) -> None:
+        self._updates, self._link = updates, link
         self.monitor = Monitor()
         self._fitted = 0  # the epoch at which the last call ended
         self._calls = 0
@@ -53,21 +54,24 @@ class RunState:
         state = {
             "settings": self._saved_settings,
             "after_fit": self._after_fit,
-            "optimizers": self._updates.python_state({}),
             "monitor": pack(dataclasses.asdict(self.monitor)),
             "stopped": self._stopped,
         }
-        return encode(state)
+        return encode(state | self._large_state({}))
 
     def tensors(self) -> dict[str, Tensor]:
         tensors: dict[str, Tensor] = {}
-        self._updates.python_state(tensors)
+        self._large_state(tensors)
         return tensors
+
+    def _large_state(self, tensors: dict[str, Tensor]) -> dict[str, Any]:
+        frozen = Packer(tensors).pack(self._link.modified_frozen())
+        return {"frozen": frozen, "optimizers": self._updates.python_state(tensors)}
 
     def has_unsaved_settings(self) -> bool:
         return self._saved_settings is not None and not equal(self._saved_settings, self._updates.settings())
 
-    def load(self, text: str, at: Progress) -> tuple[list[str], list[dict[str, Any]] | None]:
+    def load(self, text: str, tensors: dict[str, Tensor], at: Progress) -> tuple[list[str], list[dict[str, Any]] | None]:
         """Returns the settings that differ from the checkpoint's, and the state of Python's optimizers."""
         self._updates.settings()  # records the initial ones
         if not text:
@@ -77,6 +81,7 @@ class RunState:
         try:
             self.monitor, self._stopped = Monitor(**unpack(state["monitor"])), dict(state["stopped"])
             self._after_fit = state["after_fit"]
+            self._link.restore_frozen(unpack(state["frozen"], None, tensors))
             differences = self._updates.load_settings(state["settings"], at.step, at.epoch)
             self._resumed = None if differences else state["settings"]
             return differences, state["optimizers"]

@@ -88,6 +88,19 @@ def test_a_change_at_the_end_of_an_epoch_loses_no_event(kind):
     assert_same_weights(model, expected)
 
 
+def test_a_checkpoint_keeps_layers_that_were_frozen_during_the_run():
+    model, resumed = with_batch_norm(), with_batch_norm()
+    with trainer_of(model, run_dir="run") as trainer:
+        trainer.step(BATCHES[0])
+        for each in (model, resumed):
+            each[:3].requires_grad_(False).eval()
+        trainer.step(BATCHES[1])
+    with trainer_of(resumed, resume="run") as trainer:
+        trainer.plan(BATCHES[0])
+        torch.testing.assert_close(trainer.predict(BATCHES[0][0]), model(BATCHES[0][0]).detach())
+    assert_same_weights(resumed, model, 0)
+
+
 def test_swapping_in_averaged_weights_keeps_the_trained_ones():
     model, other, x = mlp(), trained(BATCHES), BATCHES[0][0]
     with trainer_of(model, live=True, **STAGES) as trainer:
