@@ -92,7 +92,7 @@ class Listener:
         # By kind of event. They run before the callbacks, which miss an event for which one returns True.
         self.handlers: dict[str, Callable[[Event], bool | None]] = {}
         self.around_callbacks: Callable[[str], AbstractContextManager[Any]] = contextlib.nullcontext
-        self.on_update: Callable[[dict[str, Any]], None] = lambda gradients: None
+        self.on_update: Callable[[dict[str, Any], float], None] = lambda gradients, loss: None
         self.user_text: Callable[[], str] = str
         self.user_tensors: Callable[[], dict[str, Any]] = dict
 
@@ -139,7 +139,7 @@ class Listener:
 
     def update(self, gradients: dict[str, Any], loss: float) -> dict[str, Any] | None:
         with self.keeping_errors():
-            self.on_update(gradients)
+            self.on_update(gradients, loss)
             return {}
         return None
 

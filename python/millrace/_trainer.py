@@ -15,19 +15,19 @@ from . import _native
 from ._config import Config, Table
 from ._convert.batch import Loss
 from ._convert.weights import open_weights
-from ._data import Batches, Collate, test_batching
-from ._engine import Engine
 from ._errors import Error, invalid
-from ._evaluation import Evaluation
 from ._events import Event, Listener
-from ._export import copy_of_module, current_state, export
-from ._fit import Fit, FitOptions
-from ._metrics import Metrics
 from ._optimizer import OptimizerReader, Optimizers
 from ._plan import Plan
-from ._run import Run
-from ._schedulers import Schedulers
-from ._updates import Updates
+from ._training.data import Batches, Collate, test_batching
+from ._training.engine import Engine
+from ._training.evaluation import Evaluation
+from ._training.export import copy_of_module, current_state, export
+from ._training.fit import Fit, FitOptions
+from ._training.metrics import Metrics
+from ._training.run import Run
+from ._training.schedulers import Schedulers
+from ._training.updates import Updates
 from ._verify import Verification, verify
 
 
@@ -237,7 +237,9 @@ class Trainer:
         ``metrics`` adds values by name. Each is a ``function(outputs, targets)`` of the whole data, or has
         the methods ``reset``, ``update(output, target)`` and ``compute``, as in torchmetrics.
         """
-        with self._calling("evaluate") as run:
+        # Batches are read ahead of a step callback, so its draws would make their order depend on timing.
+        in_epoch = self._fit is not None and self._run.position.step_in_epoch > 0
+        with self._calling("evaluate") as run, torch.random.fork_rng(devices=[], enabled=in_epoch):
             return Evaluation(run, self._batches(data, batch_size, collate_fn), Metrics(metrics)).run()
 
     def predict(self, inputs: Any) -> Any:
@@ -260,6 +262,8 @@ class Trainer:
         if self._run.closed and not self._run.weights.in_files:
             return copy_of_module(self._run.model, self._run.weights)
         with self._calling("state_dict") as run:
+            if not run.started and not run.live:
+                run.load_checkpoint_weights()
             return current_state(run) if run.started else copy_of_module(run.model, run.weights)
 
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:

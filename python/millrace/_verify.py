@@ -16,10 +16,10 @@ from ._convert import Conversion, eager_step
 from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
 from ._convert.weights import FileWeights
-from ._engine import Engine
 from ._errors import Error
-from ._run import Run
-from ._updates import Updates
+from ._training.engine import Engine
+from ._training.run import Run
+from ._training.updates import Updates
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-9}
 # In units of the dtype's epsilon. Each of Muon's five iterations multiplies the rounding errors in the null

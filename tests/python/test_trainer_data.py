@@ -20,7 +20,7 @@ from trainer_scripts import (
 from training import assert_same_weights, assert_steps_match, flat, mlp, points, sgd, train_eagerly
 
 import millrace
-from millrace._serialization import decode, encode
+from millrace._training.serialization import decode, encode
 
 DATA = TensorDataset(*points(24))
 

@@ -92,13 +92,58 @@ def test_a_checkpoint_keeps_layers_that_were_frozen_during_the_run():
     model, resumed = with_batch_norm(), with_batch_norm()
     with trainer_of(model, run_dir="run") as trainer:
         trainer.step(BATCHES[0])
-        for each in (model, resumed):
-            each[:3].requires_grad_(False).eval()
+        model[:3].requires_grad_(False).eval()
         trainer.step(BATCHES[1])
     with trainer_of(resumed, resume="run") as trainer:
         trainer.plan(BATCHES[0])
         torch.testing.assert_close(trainer.predict(BATCHES[0][0]), model(BATCHES[0][0]).detach())
     assert_same_weights(resumed, model, 0)
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_a_finished_run_gives_a_restarted_script_its_edited_weights(live):
+    model, restarted = mlp(), mlp()
+    halve = callback(on_epoch=lambda event: model[0].weight.data.mul_(0.5))
+    with trainer_of(model, live=True, callbacks=[halve]) as trainer:
+        trainer.fit(BATCHES)
+    trainer_of(restarted, live=live, resume=trainer.run_dir).close()
+    assert_same_weights(restarted, model, 0)
+
+
+def test_a_restarted_script_repeats_its_stops_freezes_and_edits():
+    def run(calls, **options):
+        model, callbacks = mlp(), [lambda event: event.step == 8 and trainer.stop()]
+        with trainer_of(model, live=True, callbacks=callbacks, **options) as trainer:
+            for call in range(calls):
+                model[0].requires_grad_(call == 0)
+                model[2].weight.data.mul_(0.5)
+                trainer.fit(BATCHES, epochs=1 if call else 5)
+        return model
+
+    run(3, run_dir="run")
+    assert_same_weights(run(4, resume="run"), run(4))
+
+
+def test_a_state_dict_from_before_the_first_batch_stays_current():
+    held = (model := mlp()).state_dict()
+    with trainer_of(model, live=True) as trainer:
+        trainer.fit(BATCHES)
+        torch.testing.assert_close(held, trained(BATCHES).state_dict())
+
+
+def test_frozen_weights_may_move_to_other_memory():
+    def make():
+        return mlp().append(nn.Linear(3, 2000).double().requires_grad_(False))
+
+    def change(model, optimizer, step):
+        weight = model[5].weight
+        if step == 1:
+            optimizer.kept, weight.data = weight.data, weight.data * 2
+        if step == 4:
+            weight.data = optimizer.kept
+        weight.data.mul_(0.9)
+
+    assert_script_matches(change, "step", make)
 
 
 def test_swapping_in_averaged_weights_keeps_the_trained_ones():

@@ -45,7 +45,7 @@ class Weights:
 
     def source(self, name: str, tensor: Tensor) -> Tensor:
         """What the native model keeps for an attached tensor."""
-        # Unlike detach(), `data` hides Millrace's own writes from CapturedValues.
+        # Unlike detach(), `data` hides Millrace's own writes from the tensor's version counter.
         return tensor.data
 
     def summary(self, gradient: Tensor) -> Tensor:

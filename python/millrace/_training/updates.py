@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ._errors import invalid, warn
-from ._optimizer import OptimizerReader, Settings
-from ._schedulers import Schedulers
-from ._serialization import Packer, equal, pack, unpack
+from .._errors import invalid, warn
+from .._optimizer import OptimizerReader, Settings
+from .schedulers import Schedulers
+from .serialization import Packer, equal, pack, unpack
 
 Recompute = Callable[[], tuple[float, dict[str, Tensor]]]
 
@@ -40,11 +40,18 @@ class Updates:
         self._read_ahead = {later: groups for later, groups in self._read_ahead.items() if later >= steps}
         self.schedulers.advance_to("step", steps)
 
-    def step_in_python(self, gradients: Mapping[str, Tensor], recompute: Recompute) -> None:
+    def has_unknown_scheduler(self) -> bool:
+        has_one = any("initial_lr" in group for _, group in self.optimizer.groups())
+        return has_one and not self.schedulers.all
+
+    def step_in_python(self, gradients: Mapping[str, Tensor], loss: float, recompute: Recompute) -> None:
+        # LBFGS first asks for what the step has computed. Another pass would update batch norm twice.
+        known = [(loss, gradients)] * isinstance(self.optimizer.optimizers[0], torch.optim.LBFGS)
+
         def closure() -> Tensor:
-            loss, again = recompute()
+            value, again = known.pop() if known else recompute()
             self._set_gradients(again)
-            return torch.tensor(loss, dtype=torch.float64)
+            return torch.tensor(value, dtype=torch.float64)
 
         self._set_gradients(gradients)
         for optimizer in self.optimizer.optimizers:
@@ -92,7 +99,7 @@ class Updates:
         for index, (_, group) in enumerate(self.optimizer.groups()):
             values = unpack(saved["groups"][index], group)
             group.update({key: value for key, value in values.items() if (index, key) not in changed})
-        return list(dict.fromkeys(changed.values()))
+        return list(dict.fromkeys([*changed.values(), *self.schedulers.apply_new_functions()]))
 
     def python_state(self, tensors: dict[str, Tensor]) -> list[dict[str, Any]] | None:
         """The state of optimizers that step in Python. Its tensors are added to ``tensors``."""

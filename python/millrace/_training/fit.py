@@ -6,14 +6,14 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from ._data import Batches, Stream
-from ._errors import Error, invalid, warn
-from ._evaluation import Evaluation
-from ._events import Event, parse_event
-from ._metrics import Metrics
-from ._optimizer import Settings
-from ._run import Run
-from ._run_state import Progress
+from .._errors import Error, invalid, warn
+from .._events import Event, parse_event
+from .._optimizer import Settings
+from .checkpoint import Progress
+from .data import Batches, Stream
+from .evaluation import Evaluation
+from .metrics import Metrics
+from .run import Run
 
 _MODES = {"loss": "min", "accuracy": "max"}
 
@@ -55,6 +55,7 @@ class Fit:
         for name, given in needs.items():
             if given and test is None:
                 raise invalid(f"{name} needs test_data")
+        run.updates.schedulers.check_mode(options.mode)
         self._test = None if test is None else Evaluation(run, test, options.metrics)
         self._stream = Stream(train, lambda batch: run.graphs.training_tensors(batch), run.listener)
         self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
@@ -69,13 +70,20 @@ class Fit:
     def run(self, previous: "Fit | None") -> Event:
         run = self._run
         with run.workers():
-            at = run.position
+            at, repeats = run.position, run.state.is_repeating
             self._last_epoch = run.state.begin_fit(self._options.epochs, at)
+        is_behind = (self._last_epoch, 0) < (at.epoch, at.step_in_epoch)
+        if repeats and not is_behind and run.live:
+            run.load_checkpoint_weights()  # the script may have repeated its edits too
         if self._last_epoch <= at.epoch:
             warn(
                 f"fit() has nothing to train: its calls ask for {self._last_epoch} epochs in total, and the "
-                f"checkpoint already has {at.epoch}"
+                f"checkpoint already has {at.epoch}; repeat all calls, or loop `while trainer.epoch < N`"
             )
+            if repeats and is_behind:  # the workers would save what the script has changed so far
+                run.state.end_fit(self._last_epoch, at, False)
+                folder = str(run.listener.run_dir or "")
+                return Event(self._totals, event="done", run_dir=folder, accuracy=0.0, interrupted=False)
         elif previous is not None and previous._left_at and at.step_in_epoch:
             self._continue_epoch(previous, at.step_in_epoch)
         try:
@@ -83,7 +91,9 @@ class Fit:
                 self._train_until_change(at.epoch)
                 self._last_epoch = at.epoch if self._stopped else self._last_epoch
             if self._test is not None and self._last_epoch > at.epoch:
-                run.state.monitor.follow(self._options.monitor, str(self._options.mode))
+                run.state.monitor.follow(
+                    self._options.monitor, str(self._options.mode), self._options.keep_best
+                )
             while (done := self._train_until_change(self._last_epoch)) is None:
                 self._stream.continue_with(list(run.batches.values()))
         finally:
@@ -94,7 +104,7 @@ class Fit:
             self._stream.release()
         if done.interrupted:
             raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
-        run.state.end_fit(self._last_epoch, end)
+        run.state.end_fit(self._last_epoch, end, self._stopped)
         with run.workers(follows=False):
             if run.listener.run_dir is not None:
                 run.graphs.write(run.listener.run_dir, with_prediction=True)
@@ -112,7 +122,13 @@ class Fit:
         if isinstance(self._train.data, Iterator) and self._train.data is previous._train.data:
             self._train.position.start_after(steps)
             self._stream.prepend(previous._untrained[previous._has_failed :])
+        elif previous._stopped and self._train.data is not previous._train.data:
+            self._train.position.start_after(steps)
         elif (self._train.length(), self._options.data_id) == (previous._length, previous._options.data_id):
+            if self._train.data is not previous._train.data:
+                warn(
+                    f"fit() finishes the interrupted epoch, and skips the first {steps} batches of this data"
+                )
             self._train.position.restore(previous._left_at)
         else:
             self._train.position.start_after(steps)
@@ -200,6 +216,7 @@ class Fit:
         self._pauses = run.engine.native.pauses()
         if self._pauses:
             run.engine.native.set_groups(run.updates.groups(run.position.step))
+        run.follow_frozen()
         if self._test is not None and self._test.is_displaced:
             self._test.convert()
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from ._serialization import Packer, equal, has_state, pack, unpack
+from .serialization import Packer, equal, has_state, pack, unpack
 
 _MAX_OBJECTS = 4096
 _MAX_ITEMS = 64  # a longer list or dict holds samples

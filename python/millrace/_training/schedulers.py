@@ -6,9 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ._errors import invalid
-from ._optimizer import as_list
-from ._serialization import has_state, pack, unpack
+from torch.optim.lr_scheduler import LambdaLR
+
+from .._errors import invalid
+from .._optimizer import as_list
+from .serialization import has_state, pack, unpack
 
 _INTERVALS = ("step", "epoch", "manual")
 
@@ -22,15 +24,15 @@ class _Call:
 
 class Schedulers:
     def __init__(self, schedulers: Any, intervals: str | Sequence[str], optimizers: Sequence[Any]) -> None:
-        self._all = as_list(schedulers)
-        listed = [intervals] * len(self._all) if isinstance(intervals, str) else as_list(intervals)
-        if len(listed) != len(self._all) or any(each not in _INTERVALS for each in listed):
+        self.all = as_list(schedulers)
+        listed = [intervals] * len(self.all) if isinstance(intervals, str) else as_list(intervals)
+        if len(listed) != len(self.all) or any(each not in _INTERVALS for each in listed):
             raise invalid(
                 f"lr_interval must be one of {', '.join(_INTERVALS)}, or a list with one per scheduler; "
                 f"found {intervals!r}"
             )
         self._calls: list[_Call] = []
-        for scheduler, interval in zip(self._all, listed, strict=True):
+        for scheduler, interval in zip(self.all, listed, strict=True):
             groups = getattr(getattr(scheduler, "optimizer", optimizers[0]), "param_groups", None)
             if not hasattr(scheduler, "step") or all(groups is not each.param_groups for each in optimizers):
                 raise invalid("lr_scheduler must be a scheduler of this optimizer")
@@ -40,6 +42,11 @@ class Schedulers:
     def names(self, *intervals: str) -> list[str]:
         """The classes of those that advance at these intervals."""
         return [type(call.scheduler).__name__ for call in self._calls if call.interval in intervals]
+
+    def check_mode(self, mode: str | None) -> None:
+        for call in self._calls:
+            if call.interval == "evaluation" and (own := getattr(call.scheduler, "mode", mode)) != mode:
+                raise invalid(f'lr_scheduler has mode="{own}"; give fit() a monitor with that mode')
 
     def advance_to(self, interval: str, count: int) -> None:
         while self._counts[interval] < count:
@@ -60,20 +67,29 @@ class Schedulers:
 
     def state(self) -> dict[str, Any]:
         return {
-            "classes": [type(each).__name__ for each in self._all],
-            "states": [
-                pack(each if has_state(each) else getattr(each, "__dict__", {})) for each in self._all
-            ],
+            "classes": [type(each).__name__ for each in self.all],
+            "states": [pack(each if has_state(each) else getattr(each, "__dict__", {})) for each in self.all],
             "counts": dict(self._counts),
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
         self._counts = dict(state["counts"])
-        for scheduler, saved in zip(self._all, state["states"], strict=True):
+        for scheduler, saved in zip(self.all, state["states"], strict=True):
             if has_state(scheduler):
                 unpack(saved, scheduler)
             elif saved:
                 vars(scheduler).update(unpack(saved, vars(scheduler)))
+
+    def apply_new_functions(self) -> list[str]:
+        """A LambdaLR's state omits its functions, which the script may have changed. Returns what differs."""
+        changes = []
+        for each in (each for each in self.all if type(each) is LambdaLR):
+            for index, group in enumerate(each.optimizer.param_groups[: len(each.base_lrs)]):
+                rate = each.base_lrs[index] * each.lr_lambdas[index](each.last_epoch)
+                if group["lr"] == each.get_last_lr()[index] != rate:
+                    changes.append(f"lr = {rate} (was {group['lr']})")
+                    group["lr"] = rate
+        return changes
 
 
 def _calls_of(scheduler: Any, interval: str) -> list[_Call]:

@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ._engine import Engine
-from ._errors import warn
-from ._optimizer import OptimizerReader
-from ._writes import Writes
+from .._errors import warn
+from .._optimizer import OptimizerReader
+from .engine import Engine
+from .writes import Writes
 
 
 class _Hook:
@@ -105,6 +105,7 @@ class PrivateState:
         self._stale, self._overwritten = set(), set()
 
     def _find_changes(self, thorough: bool) -> dict[str, Tensor]:
+        self._overwritten |= self._writes.touched() & self._stale
         written = set(self._writes.take(self._weights if thorough else self._weights.keys() - self._stale))
         loaded, self._loaded = self._loaded, set()
         self._overwritten |= written & self._stale

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
-from ._columns import collate
-from ._errors import Error, invalid
-from ._events import Listener
-from ._node_data import reject_graphs
-from ._optimizer import Settings
-from ._position import Position
+from .._errors import Error, invalid
+from .._events import Listener
+from .._node_data import reject_graphs
+from .._optimizer import Settings
+from .columns import collate
+from .position import Position
 
 Collate = Callable[[list[Any]], Any]
 DEFAULT_BATCH = 128

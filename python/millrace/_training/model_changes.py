@@ -5,8 +5,8 @@ from torch.nn.modules import module as torch_module
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd
 
-from ._convert import Conversion
-from ._errors import warn
+from .._convert import Conversion
+from .._errors import warn
 
 
 class ModelChanges:
@@ -25,6 +25,7 @@ class ModelChanges:
         # A model whose top module is in eval() trains in training mode.
         self._modes = {path: each.training or not model.training for path, each in self._modules.items()}
         self._reports_eval = model.training
+        self.flags = read_flags(model)
         self._global_hooks = _global_hooks()
 
     def replaced(self) -> str | None:
@@ -61,6 +62,22 @@ class ModelChanges:
 def changed_value(conversion: Conversion) -> str | None:
     """The name of something that the conversion has read, other than a mode, and that has changed."""
     return next((name for name in conversion.guards.changes() if not name.endswith(".training")), None)
+
+
+def read_flags(model: torch.nn.Module) -> dict[str, bool]:
+    """What decides which tensors the workers train: ``requires_grad`` and the submodules' modes."""
+    flags = {name: each.training or not model.training for name, each in model.named_modules()}
+    return flags | {name: parameter.requires_grad for name, parameter in model.named_parameters()}
+
+
+def set_flags(model: torch.nn.Module, flags: dict[str, bool]) -> None:
+    modules = {name: module for name, module in model.named_modules() if name in flags}
+    if modules and not model.training:
+        model.train()
+    for name, module in modules.items():
+        module.training = flags[name]
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad = flags.get(name, parameter.requires_grad)
 
 
 def describe_modes(model: torch.nn.Module) -> str | None:

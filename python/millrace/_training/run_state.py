@@ -1,38 +1,16 @@
 """What a checkpoint holds of Python's side of a run, and how calls of ``fit`` count epochs."""
 
 import dataclasses
-import json
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch import Tensor
 
-from . import _native
-from ._errors import Error
-from ._metrics import Monitor
-from ._model_link import ModelLink
-from ._serialization import Packer, decode, encode, equal, pack, unpack
-from ._updates import Updates
-
-
-class Progress(NamedTuple):
-    step: int = 0
-    epoch: int = 0
-    step_in_epoch: int = 0
-
-
-def read_checkpoint(run_dir: str, resume: str) -> tuple[Progress, int] | None:
-    """The progress and the seed of the checkpoint to resume. The workers report one that is damaged."""
-    try:
-        path = (
-            _native.find_checkpoint(run_dir if resume == "auto" and run_dir else resume) if resume else None
-        )
-        if path is None:
-            return None
-        manifest = json.loads(Path(path, "manifest.json").read_text(encoding="utf-8"))
-        return Progress(*(int(manifest[key]) for key in Progress._fields)), int(manifest["seed"])
-    except (Error, OSError, ValueError, LookupError, TypeError):
-        return None
+from .._errors import Error
+from .checkpoint import Progress
+from .metrics import Monitor
+from .model_link import ModelLink
+from .serialization import Packer, decode, encode, equal, pack, unpack
+from .updates import Updates
 
 
 class RunState:
@@ -43,6 +21,8 @@ class RunState:
         self.monitor = Monitor()
         self._fitted = 0  # the epoch at which the last call ended
         self._calls = 0
+        self.flags: dict[str, bool] = {}  # modes and requires_grad that have changed during the run
+        self._last_stop: dict[tuple[int, int], int] = {}  # by stop(); it is final once another call follows
         self._unfinished: tuple[int, int] | None = None  # the epochs and last epoch of a call that raised
         self._stopped: dict[tuple[int, int], int] = {}  # by call and last epoch: where it ended early
         self._after_fit: dict[str, Any] | None = None  # the settings, unless training has gone on since
@@ -56,6 +36,7 @@ class RunState:
             "after_fit": self._after_fit,
             "monitor": pack(dataclasses.asdict(self.monitor)),
             "stopped": self._stopped,
+            "flags": self.flags,
         }
         return encode(state | self._large_state({}))
 
@@ -71,7 +52,9 @@ class RunState:
     def has_unsaved_settings(self) -> bool:
         return self._saved_settings is not None and not equal(self._saved_settings, self._updates.settings())
 
-    def load(self, text: str, tensors: dict[str, Tensor], at: Progress) -> tuple[list[str], list[dict[str, Any]] | None]:
+    def load(
+        self, text: str, tensors: dict[str, Tensor], at: Progress
+    ) -> tuple[list[str], list[dict[str, Any]] | None]:
         """Returns the settings that differ from the checkpoint's, and the state of Python's optimizers."""
         self._updates.settings()  # records the initial ones
         if not text:
@@ -88,8 +71,14 @@ class RunState:
         except (LookupError, TypeError) as error:
             raise Error("the checkpoint's state of the optimizer is damaged", code="bad-file") from error
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the script has repeated a call, and has not yet reached the checkpoint."""
+        return self._calls > 0 and self._resumed is not None
+
     def begin_fit(self, epochs: int, at: Progress) -> int:
         """Returns the epoch at which this call ends."""
+        self._stopped |= self._last_stop
         if self._unfinished is None:
             self._calls += 1
             last = self._stopped.get((self._calls, self._fitted + epochs), self._fitted + epochs)
@@ -114,7 +103,8 @@ class RunState:
         self._stopped[self._calls, self._unfinished[1]] = epoch
         self.monitor.since_best = 0
 
-    def end_fit(self, last: int, at: Progress) -> None:
+    def end_fit(self, last: int, at: Progress, stopped: bool) -> None:
+        self._last_stop = {(self._calls, last): at.epoch} if stopped else {}
         self._fitted, self._unfinished = min(last, at.epoch), None
         if last >= at.epoch:
             self.monitor.is_active = False

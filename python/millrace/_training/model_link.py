@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
-from ._convert import Conversion
-from ._convert.state import named_tensors
-from ._engine import Engine
-from ._live_state import LiveState
-from ._private_state import PrivateState
-from ._updates import Updates
-from ._writes import Writes
+from .._convert import Conversion
+from .._convert.state import named_tensors
+from .engine import Engine
+from .live_state import LiveState
+from .private_state import PrivateState
+from .updates import Updates
+from .writes import Writes
 
 _SMALL = 1 << 12  # elements of a frozen tensor that is cheap to read at every step
 
@@ -26,6 +26,12 @@ class ModelLink:
         self._weights: dict[str, Tensor] = {}
         self._sources: dict[str, Tensor] = {}
         self._frozen = Writes({})
+        self._saved: Writes | None = None  # shared weights, from a checkpoint until the next step
+        self._edited = False  # since that checkpoint
+        self.has_moved_frozen = False  # so that earlier conversions hold other memory
+        self._former: dict[str, Tensor] = {}
+        self._set_aside: list[tuple[Tensor, Tensor]] = []
+        self._addresses: list[int] = []  # of the frozen tensors, at the last push
         self._modified: set[str] = set()  # trained or written during this run
         self._with_user = True
         self.advanced = False  # the workers have changed the state since the user had it
@@ -34,6 +40,14 @@ class ModelLink:
     @property
     def is_live(self) -> bool:
         return isinstance(self._state, LiveState)
+
+    def find_held_memory(self) -> None:
+        """Before the conversion: the tensors of which the user has views, as in a state dict."""
+        for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers()):
+            if tensor.is_cpu and tensor.layout == torch.strided and not torch.nn.parameter.is_lazy(tensor):
+                storage = tensor.untyped_storage()  # which counts too
+                if torch._C._storage_Use_Count(storage._cdata) > 2:
+                    self._former[name] = tensor.data
 
     def attach(self, training: Conversion) -> None:
         """The model has the values that the workers start from."""
@@ -58,11 +72,18 @@ class ModelLink:
                 tensor.detach().copy_(values[name])
                 self._modified.add(name)
 
+    def watch_edits(self, is_saved: bool) -> None:
+        shared = self._state.shared_weights if is_saved and isinstance(self._state, LiveState) else {}
+        self._saved, self._edited = Writes(shared) if is_saved else None, False
+
+    def has_unsaved_weights(self) -> bool:
+        return self._saved is not None and (self._edited or bool(self._saved.take(self._saved.tensors)))
+
     def make_live(self) -> None:
         """While the workers have the state."""
         if isinstance(self._state, PrivateState):
             self._state.has_conflict()  # warns
-            self._state = LiveState(self._engine, self._updates, self._weights, self._sources)
+            self._state = LiveState(self._engine, self._updates, self._weights, self._former)
         self.advanced = True
         with self.user():
             pass
@@ -103,6 +124,7 @@ class ModelLink:
         return True
 
     def detach(self) -> None:
+        self._return_frozen_memory()
         if isinstance(self._state, PrivateState):
             self._state.remove_hooks()
         elif self._state is not None:
@@ -110,6 +132,7 @@ class ModelLink:
         self._state, self._frozen = None, Writes({})
 
     def _pull(self) -> None:
+        self._return_frozen_memory()
         self._with_user = True
         if self._state is not None:
             self._state.pull(self.advanced and self._engine.running)
@@ -117,9 +140,30 @@ class ModelLink:
 
     def _push(self) -> None:
         self._with_user = False
+        self._borrow_frozen_memory()
         changed = self._changed_frozen() | ({} if self._state is None else self._state.push())
+        if self._saved is not None and self._engine.in_call:  # after a load, fit saves this step again
+            changed |= {
+                name: self._saved.tensors[name].clone() for name in self._saved.take(self._saved.tensors)
+            }
+        self._edited |= bool(changed)
         if self._engine.running and (changed or (self._engine.launched and not self._engine.in_call)):
             self._engine.call("load_state", changed)
+
+    def _borrow_frozen_memory(self) -> None:
+        """After ``p.data = x`` the workers still read the old memory, which the user may want back."""
+        for name, tensor in self._frozen.tensors.items() if self._state is not None else ():
+            source = self._sources[name]
+            if source.data_ptr() != tensor.data_ptr() and source.shape == tensor.shape:
+                self._set_aside.append((source, source.clone()))
+                source.copy_(tensor.detach())
+        before, self._addresses = self._addresses, [each.data_ptr() for each in self._frozen.tensors.values()]
+        self.has_moved_frozen |= bool(before) and before != self._addresses
+
+    def _return_frozen_memory(self) -> None:
+        while self._set_aside:
+            source, values = self._set_aside.pop()
+            source.copy_(values)
 
     def _changed_frozen(self) -> dict[str, Tensor]:
         """Workers in this process read frozen tensors in place, so they see every write."""

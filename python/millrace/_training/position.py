@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ._columns import NumberLists
-from ._data_sources import Generators, Samplers, parts_of, resumable_stream
-from ._errors import warn
-from ._serialization import Packer, decode, encode, equal, pack, unpack
+from .._errors import warn
+from .columns import NumberLists
+from .data_sources import Generators, Samplers, parts_of, resumable_stream
+from .serialization import Packer, decode, encode, equal, pack, unpack
 
 _MAX_PREFETCH = 1024  # batches that the trainer may have read beyond the last trained one
 _DIGEST_ELEMENTS = 64

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from . import _native
-from ._convert.state import substituted
-from ._convert.weight_names import is_pretrained
-from ._convert.weights import FileWeights, Weights
-from ._run import Run
+from .. import _native
+from .._convert.state import substituted
+from .._convert.weight_names import is_pretrained
+from .._convert.weights import FileWeights, Weights
+from .run import Run
 
 
 def current_state(run: Run) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ._errors import Error
+from .._errors import Error
 
 _TAG = "millrace:type"
 _SCALARS = (type(None), bool, int, float, complex, str, torch.dtype, torch.device, torch.Size, bytes)

@@ -3,12 +3,12 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from ._convert import Conversion
-from ._convert.batch import without_targets
-from ._data import Batches, Stream
-from ._events import Event, parse_event
-from ._metrics import Metrics
-from ._run import Run
+from .._convert import Conversion
+from .._convert.batch import without_targets
+from .._events import Event, parse_event
+from .data import Batches, Stream
+from .metrics import Metrics
+from .run import Run
 
 
 class Evaluation:

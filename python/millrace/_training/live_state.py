@@ -5,25 +5,32 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from ._engine import Engine
-from ._updates import Updates
+from .engine import Engine
+from .updates import Updates
+from .writes import Writes
 
 
 class LiveState:
     """A tensor shares the workers' memory where they offer an alias, and is copied otherwise.
 
     ``pull`` and ``push`` alternate. ``weights`` are the model's trained parameters and buffers, and
-    ``sources`` their tensors in the conversion.
+    ``former`` their memory from before training, where the user still refers to it.
     """
 
     def __init__(
-        self, engine: Engine, updates: Updates, weights: Mapping[str, Tensor], sources: Mapping[str, Tensor]
+        self, engine: Engine, updates: Updates, weights: Mapping[str, Tensor], former: Mapping[str, Tensor]
     ) -> None:
-        self._engine, self._updates, self._weights, self._sources = engine, updates, weights, sources
+        self._engine, self._updates, self._weights = engine, updates, weights
+        self._former = {n: old for n, old in former.items() if n in weights and weights[n].shape == old.shape}
         self._aliases: dict[str, Tensor] = {}
         self._copies: dict[str, Tensor] = {}  # the workers' values of the others
         # After `p.data = x`, the user may still hold the alias. It gets these values back at each pull.
         self._set_aside: dict[str, Tensor] = {}
+        self._former_writes = Writes({})
+
+    @property
+    def shared_weights(self) -> dict[str, Tensor]:
+        return {name: alias for name, alias in self._aliases.items() if name in self._weights}
 
     def pull(self, advanced: bool) -> None:
         """``advanced``: the workers may have changed their state."""
@@ -47,13 +54,17 @@ class LiveState:
             else:
                 tensor.data.copy_(value)
         self._copies |= found
-        if not in_python:
-            optimizer.count_steps(self._engine.native.position()[0])
+        for name in self._former.keys() & self._aliases.keys():
+            self._former[name].copy_(self._weights[name].data)
+        self._former_writes = Writes(self._former)
 
     def push(self) -> dict[str, Tensor]:
         """Writes the user's changes into aliases, and returns the others."""
+        for name in self._former_writes.take(self._former):
+            if name in self._aliases:
+                self._weights[name].data.copy_(self._former[name])
         if self._updates.in_python:  # the optimizer's state is then its own
-            self._aliases = {name: alias for name, alias in self._aliases.items() if name in self._weights}
+            self._aliases = self.shared_weights
             self._copies = {name: copy for name, copy in self._copies.items() if name in self._weights}
         for name, alias in self._aliases.items():
             tensor = self._tensor(name)
@@ -76,7 +87,6 @@ class LiveState:
                 continue
             if name in self._weights:
                 self._weights[name].data = alias
-                self._sources[name].set_(alias)  # type: ignore[call-overload]  # frees the initial weights
             else:
                 self._updates.optimizer.set_state(name, alias.detach())
             self._copies.pop(name, None)

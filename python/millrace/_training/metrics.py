@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
-from ._errors import invalid
-from ._events import Event
+from .._errors import invalid
+from .._events import Event
 
 _IGNORED_TARGET = -100
 _RESERVED = {"event", "loss", "step", "epoch", "samples", "predictions", "correct"}
@@ -58,14 +58,16 @@ class Monitor:
     key: str = "loss"
     mode: str = "min"
     best: dict[str, Any] | None = None
+    keeps: bool = False  # the best checkpoint
     since_best: int = 0  # evaluations
     step: int = 0  # of the last one
     is_active: bool = False  # a call of fit with test data has not ended
 
-    def follow(self, key: str, mode: str) -> None:
+    def follow(self, key: str, mode: str, keeps: bool) -> None:
         self.is_active = True
-        if (key, mode) != (self.key, self.mode):
+        if (key, mode) != (self.key, self.mode) or (keeps and not self.keeps):
             self.key, self.mode, self.best, self.since_best = key, mode, None, 0
+        self.keeps = keeps
 
     def observe(self, event: Event) -> bool:
         """Whether this evaluation is the best so far."""

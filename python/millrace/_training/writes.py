@@ -17,6 +17,10 @@ class Writes:
     def accept(self, names: Iterable[str]) -> None:
         self._seen |= {name: (_version(self.tensors[name]), _checksum(self.tensors[name])) for name in names}
 
+    def touched(self) -> set[str]:
+        """Those with a write that PyTorch has counted, even of the same values."""
+        return {name for name, (old, _) in self._seen.items() if old[0] != _version(self.tensors[name])[0]}
+
     def take(self, read: Collection[str] = ()) -> list[str]:
         """Those changed since the last time. A write through ``.data`` is found only among ``read``."""
         before = {

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ._columns import Columns
-from ._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
-from ._convert.batch import Loss, without_targets
-from ._convert.padding import PaddingCheck
-from ._convert.weights import Weights
-from ._engine import Engine
-from ._errors import Error
-from ._model_changes import ModelChanges, changed_value
+from .._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
+from .._convert.batch import Loss, without_targets
+from .._convert.padding import PaddingCheck
+from .._convert.weights import Weights
+from .._errors import Error
+from .columns import Columns
+from .engine import Engine
+from .model_changes import ModelChanges, changed_value
 
 
 class Graphs:

@@ -7,13 +7,13 @@ from typing import Any
 
 from torch import Tensor
 
-from . import _native
-from ._convert import Conversion
-from ._data import Stream
-from ._errors import Error
-from ._events import Listener
-from ._follower import NoStream
-from ._processes import LocalProcesses
+from .. import _native
+from .._convert import Conversion
+from .._errors import Error
+from .._events import Listener
+from .._processes import LocalProcesses
+from .data import Stream
+from .follower import NoStream
 
 
 class Engine:
@@ -25,7 +25,9 @@ class Engine:
         self.processes, self.launched, self.run_dir, self.resume = processes, launched, run_dir, resume
         self._listener, self._backend = listener, backend
         starts_others = processes > 1 and not launched
-        self._others = LocalProcesses(processes, "millrace._follower:follow") if starts_others else None
+        self._others = (
+            LocalProcesses(processes, "millrace._training.follower:follow") if starts_others else None
+        )
         self._native: _native.Trainer | None = None
         self._tensors: dict[str, Tensor] = {}
         self.shared_error: Error | None = None  # the last one that all processes have raised

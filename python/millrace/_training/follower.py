@@ -5,11 +5,11 @@ from multiprocessing.connection import Connection
 
 from torch import Tensor
 
-from . import _native
-from ._errors import Error
-from ._events import Listener
-from ._mapped import resolve
-from ._processes import messages
+from .. import _native
+from .._errors import Error
+from .._events import Listener
+from .._mapped import resolve
+from .._processes import messages
 
 
 class NoStream:

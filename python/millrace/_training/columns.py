@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from ._errors import Error, invalid
+from .._errors import Error, invalid
 
 _T = TypeVar("_T")
 

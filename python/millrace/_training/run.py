@@ -9,19 +9,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from . import _native
-from ._config import Config, check_replacement, describe_batch_norm
-from ._convert.batch import Loss
-from ._convert.weights import Weights
-from ._engine import Engine
-from ._errors import Error, invalid, warn
-from ._events import Event, Listener
-from ._graphs import Graphs
-from ._model_changes import describe_modes
-from ._model_link import ModelLink
-from ._plan import Plan
-from ._run_state import Progress, RunState, read_checkpoint
-from ._updates import Updates
+from .. import _native
+from .._config import Config, check_replacement, describe_batch_norm
+from .._convert.batch import Loss
+from .._convert.weights import Weights
+from .._errors import Error, invalid, warn
+from .._events import Event, Listener
+from .._plan import Plan
+from .checkpoint import Progress, find_checkpoint
+from .engine import Engine
+from .graphs import Graphs
+from .model_changes import describe_modes, set_flags
+from .model_link import ModelLink
+from .run_state import RunState
+from .updates import Updates
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
 _DISCARDED = (
@@ -49,8 +50,8 @@ class Run:
         self.batches: dict[int, list[Tensor]] = {}  # not yet trained on, by step
         self.closed = False
         self.saved_steps = self.taken_steps = 0  # at the last checkpoint, and when the user took the weights
-        self._checkpoint = read_checkpoint(self.engine.run_dir, self.engine.resume)
-        self._position = self._checkpoint[0] if self._checkpoint else Progress()
+        self._checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)
+        self._position = self._checkpoint.progress if self._checkpoint else Progress()
         self._graphs: Graphs | None = None
         self._plan: Plan | None = None
         self._active = False  # the workers hold the weights
@@ -60,6 +61,8 @@ class Run:
         self.listener.on_update = self._update
         self.listener.around_callbacks = lambda kind: self.link.user()
         self.listener.handlers = {"step": self.after_step, "checkpoint": self._after_checkpoint}
+        if self.live:
+            self.load_checkpoint_weights()
 
     @property
     def started(self) -> bool:
@@ -83,9 +86,13 @@ class Run:
             self._position = Progress(*self.engine.native.position())
         return self._position
 
+    def load_checkpoint_weights(self) -> None:
+        if self._checkpoint is not None and not self.weights.in_files:
+            self._checkpoint.load_weights(self.model)
+
     def seed(self) -> int:
         if "seed" not in self.config.train:
-            saved = self._checkpoint[1] if self._checkpoint else None
+            saved = self._checkpoint.seed if self._checkpoint else None
             if note := self.config.choose_seed(saved, self.engine.launched):
                 self.listener.say(note)
         return int(self.config.train["seed"])
@@ -98,6 +105,10 @@ class Run:
         self.listener.say(f"converting {type(self.model).__name__}")
         if note := describe_modes(self.model):
             warn(note)
+        if self._checkpoint is not None:
+            self.state.flags = self._checkpoint.flags
+            set_flags(self.model, self.state.flags)
+        self.link.find_held_memory()
         graphs = self._convert(batch)
         self.updates.optimizer.adopt(graphs.trained)
         self.engine.start(*self._describe(graphs))
@@ -115,8 +126,7 @@ class Run:
                 self.updates.load_python_state(*python_state)
             if follows and not self.engine.in_call:
                 self._follow(self.change() if trains else self.graphs.changes.replaced())
-            if self.link.changed_constant:
-                self.graphs.forget_forward_graphs()
+            self.follow_frozen()
             if trains:
                 self.follow_optimizer()
             try:
@@ -149,6 +159,8 @@ class Run:
             )
         with self.workers(trains=True):
             step = self.position.step
+            if self._checkpoint is not None and step == self._checkpoint.progress.step:
+                self.listener.say(f"your loop must continue its data and random generators after step {step}")
             self.batches = {step: self.graphs.training_tensors(batch)}
             loss = float(self.engine.call("step", self.batches[step], self.updates.groups(step)))
             self.updates.after_step(step + 1)  # only process 0 has had the event
@@ -169,8 +181,8 @@ class Run:
 
     def save_if_changed(self) -> None:
         if self._active and self.engine.running and self.position.step:
-            has_new_settings = not self.engine.launched and self.state.has_unsaved_settings()
-            if self.position.step != self.saved_steps or has_new_settings:
+            is_edited = self.state.has_unsaved_settings() or self.link.has_unsaved_weights()
+            if self.position.step != self.saved_steps or (is_edited and not self.engine.launched):
                 with self.link.workers():
                     self.engine.call("save_checkpoint")
                 self.saved_steps = self.position.step
@@ -180,6 +192,7 @@ class Run:
         self._position = self._position._replace(step=event.step)
         self.batches.pop(event.step - 1, None)
         self.state.note_step()
+        self.link.watch_edits(False)
         self.updates.after_step(event.step)
 
     def change(self) -> str | None:
@@ -199,6 +212,11 @@ class Run:
                     f"{change} changed in a callback, which runs only in process 0; change it in every "
                     "process, between calls of the trainer"
                 )
+
+    def follow_frozen(self) -> None:
+        if self.link.changed_constant or self.link.has_moved_frozen:
+            self.link.has_moved_frozen = False
+            self.graphs.forget_forward_graphs()
 
     def follow_optimizer(self) -> None:
         if not self.updates.in_python and (reason := self.updates.optimizer.why_not_native()):
@@ -224,6 +242,8 @@ class Run:
             elif self._active and steps and not self.weights.in_files:
                 kept = "the weights that it last received" if self.live else "its initial weights"
                 warn(f"the run failed, so the model keeps {kept}")
+            elif not (self.live or dropped) and (self.engine.running or not self.started):
+                self.load_checkpoint_weights()  # the run had nothing left to do
         finally:
             self.closed = True
             self.link.detach()
@@ -273,6 +293,11 @@ class Run:
             self._active = False
             self.engine.abort(error.message)
             raise
+        if text and not differences and self.updates.has_unknown_scheduler():
+            warn(
+                "the checkpoint restored the learning rate but not your scheduler; unless the script repeats "
+                'its steps, pass it as lr_scheduler, with lr_interval="manual"'
+            )
         if differences:
             self.listener.say(f"the script's settings replace the checkpoint's: {', '.join(differences)}")
         if not (self.live or self.weights.in_files or optimizers or self.updates.optimizer.why_not_native()):
@@ -302,6 +327,7 @@ class Run:
             self.link.changed_constant = None
             self.graphs.forget_forward_graphs()
             return
+        self.state.flags.update(graphs.changes.flags.items() - self.graphs.changes.flags.items())
         self.link.detach()
         self.updates.optimizer.adopt(graphs.trained)
         self.config.continue_from(self.settings)
@@ -325,14 +351,15 @@ class Run:
         self.updates.in_python = True
         self.listener.say(f"{said}, so the update runs in Python and the model stays current")
 
-    def _update(self, gradients: Mapping[str, Tensor]) -> None:
+    def _update(self, gradients: Mapping[str, Tensor], loss: float) -> None:
         def recompute() -> Any:
             with self.link.workers():
                 return self.engine.call("compute_gradients", self.batches[min(self.batches)])
 
         with self.link.user():
-            self.updates.step_in_python(gradients, recompute)
+            self.updates.step_in_python(gradients, loss, recompute)
 
     def _after_checkpoint(self, event: Event) -> None:
+        self.link.watch_edits(True)
         if self.listener.run_dir is not None:
             self.graphs.write(self.listener.run_dir)

@@ -1,0 +1,1 @@
+"""The parts of ``millrace.Trainer``; see docs/python.md."""
