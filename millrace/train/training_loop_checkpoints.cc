@@ -98,7 +98,7 @@ void TrainingLoop::check_stream(BatchStream& stream) {
   if (!difference.empty() && position_.step_in_epoch > 0) {
     run_.identity.values["stream.id"] = saved_id;
     run_.identity.values["stream.batches"] = saved_length;
-    resumed_identity_ = saved;
+    resumed_identity_ = std::move(saved);
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format("the checkpoint is in the middle of an epoch of data with {}; resume with "

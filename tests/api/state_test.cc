@@ -133,7 +133,7 @@ TEST_F(TrainerState, ACheckpointHoldsWhatTheCallbacksOfItsStepChanged) {
                                return StateDict{{"mine", at::arange(3)}};
                              });
       trainer.add_epoch_callback([&](int64_t, int64_t) {
-        state.text += "x";
+        state.text += 'x';
         trainer.set_learning_rate(0.01 / static_cast<double>(state.text.size()));
       });
       for (int call = 0; call < calls; ++call) {
