@@ -1,5 +1,8 @@
 """Runs a script with and without the line that parallelizes its models."""
 
+import subprocess
+import sys
+
 import torch
 from torch import nn
 
@@ -76,3 +79,12 @@ def descend(model, loss):
             if parameter.grad is not None:
                 parameter -= 0.05 * parameter.grad
     return loss
+
+
+def under_torchrun(script):
+    """What two processes print."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
+    command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", script]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=400)
+    assert result.returncode == 0, result.stderr
+    return result.stdout

@@ -13,7 +13,7 @@ import torch
 import transformers
 import trl
 from architectures import ARCHITECTURES, VOCABULARY, text
-from parallelizing import LAYOUTS, assert_ran_on, assert_same_script, mlp
+from parallelizing import LAYOUTS, STAGES, assert_ran_on, assert_same_script, descend, mlp, under_torchrun
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
@@ -106,11 +106,11 @@ class Classifier(lightning.LightningModule):
         return torch.optim.NAdam(self.parameters(), 0.01)
 
 
-def lightning_trainer(wrap):
+def lightning_trainer(wrap, **options):
     model = wrap(Classifier())
     loader = DataLoader(TensorDataset(torch.randn(62, 4), torch.arange(62) % 3), 8, shuffle=True)
     trainer = lightning.Trainer(
-        max_steps=STEPS, gradient_clip_val=0.5, logger=False, enable_progress_bar=False
+        max_steps=STEPS, gradient_clip_val=0.5, logger=False, enable_progress_bar=False, **options
     )
     trainer.fit(model, loader, loader)
     yield model.losses
@@ -147,3 +147,24 @@ def test_library(script, layout):
 
 def test_accelerate_saves_every_tensor_from_shared_memory():
     assert_same_script(accelerate_loop, tolerance=1e-4, processes=2)
+
+
+def test_trls_head_on_a_vocabulary_of_several_tiles():
+    def script(wrap):
+        model = ARCHITECTURES["gpt2"]().model
+        model.resize_token_embeddings(50257, mean_resizing=False)
+        trl.trainer.utils.add_fused_lm_head(wrap(model), outputs=("log_probs", "entropy", "is_top1"))
+        for seed in range(2):
+            yield descend(model, -model(**text(4, 7 + seed, seed), fused_lm_head=True).log_probs.mean())
+
+    assert_ran_on(assert_same_script(script, tolerance=1e-4)[0], STAGES)
+
+
+def test_inside_the_libraries_own_ddp_wrappers():
+    assert under_torchrun(__file__).count("equal in every process") == 2
+
+
+if __name__ == "__main__":
+    for script in (sft_trainer, lambda wrap: lightning_trainer(wrap, strategy="ddp", devices=2)):
+        assert_ran_on(assert_same_script(script, tolerance=1e-4)[0], STAGES)
+    print("equal in every process")

@@ -5,15 +5,23 @@ import copy
 import os
 import pickle
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from parallelizing import STAGES, STRICT, Net, assert_same_script, descend, mlp, randn, state_of
+from parallelizing import (
+    STAGES,
+    STRICT,
+    Net,
+    assert_same_script,
+    descend,
+    mlp,
+    randn,
+    state_of,
+    under_torchrun,
+)
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
@@ -56,10 +64,7 @@ def test_local_processes_survive_bad_batches_and_a_lost_process():
 
 
 def test_torchrun():
-    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
-    command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", __file__]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=400)
-    assert result.returncode == 0 and result.stdout.count("equal to DDP") == 2, result.stderr
+    assert under_torchrun(__file__).count("equal to DDP") == 2
 
 
 def chosen_head(self, x, head):

@@ -1,9 +1,11 @@
 """Intercepts the calls of a module, through the attribute that ``Module.compile`` uses."""
 
 import contextlib
+import dis
 import functools
 import sys
 import threading
+import types
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -106,6 +108,8 @@ class _Interceptor:
         thread, reducer = self.attachment.thread, self.attachment.reducer
         if state.this_thread.is_converting or vars(module) is not self._attributes:
             return module._call_impl(*args, **kwargs)
+        if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
+            return module._call_impl(*args, **kwargs)
         # Activation checkpointing repeats a call during the backward pass, and it must run as it did before.
         self._ran_inside = thread.is_inside or (self._ran_inside and distributed.is_in_backward())
         if self._ran_inside:
@@ -116,6 +120,13 @@ class _Interceptor:
         if reducer is not None:
             reducer.after_forward(output)
         return output
+
+
+@functools.lru_cache(maxsize=64)
+def _replaces_itself(code: types.CodeType | None) -> bool:
+    """Such a ``forward`` is not the model: Lightning sends its whole step through a DDP wrapper that way."""
+    steps = dis.get_instructions(code) if code else ()
+    return any((step.opname, step.argval) == ("STORE_ATTR", "forward") for step in steps)
 
 
 def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any, kwargs: Any) -> Any:
