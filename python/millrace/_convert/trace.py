@@ -40,6 +40,7 @@ class Traceable(abc.ABC):
     example: list[Tensor]
     trained: set[str] = field(default_factory=set)
     weights: Weights = field(default_factory=Weights)
+    earlier_shapes: Sequence[Sequence[int]] = ()  # of ``example``, in an earlier conversion of this structure
 
     @property
     @abc.abstractmethod
