@@ -24,6 +24,7 @@ from .weights import Weights
 # Relative to the largest element of a tensor or, for gradients, of the layer's gradients.
 _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9}
 _SHORT_LENGTH = 12
+_SMALL_IMAGE = 65  # strides would reduce a smaller one to a pixel or two
 
 
 class Mismatch(Exception):
@@ -141,6 +142,10 @@ def trials(
         [{s: example[s] // divisor for s in lengths} for divisor in (4, 2)],
         [{s: example[s] for s in lengths}],
     ]
+    planes = (node.args[0].shape[2:] for node in trace.nodes if node.name == "convolution")
+    if any(sum(bool(sizes.symbols(size)) for size in plane) > 1 for plane in planes):
+        steps = [*range(_SMALL_IMAGE - longest, 0), 33, 32, 64, 1, 2, 4, 8, 16]
+        families[0] = [{s: example[s] + step for s in lengths} for step in steps]
     for family in families:
         options = ({"B": count, **option} for count in counts for option in family)
         other = (option for option in options if all(option[s] > 1 for s in lengths) and option["B"] > 0)

@@ -3,7 +3,7 @@
 import contextlib
 import json
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -56,8 +56,12 @@ def convert_training(
     loss: Loss | None,
     trained: Collection[str] | None = None,
     weights: Weights | None = None,
+    earlier_shapes: Sequence[Sequence[int]] = (),
 ) -> Conversion:
-    """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient."""
+    """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient.
+
+    ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
+    """
     with _task(model, batch, loss, "train", weights or Weights()) as task:
         names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
         every = dict(model.named_parameters(remove_duplicate=False))
@@ -65,30 +69,41 @@ def convert_training(
             raise invalid(f"the model has no parameter '{name}'")
         held = every if trained is None else trained
         task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-        conversion = _convert(task, None)
+        conversion = _convert(replace(task, earlier_shapes=earlier_shapes), None)
     conversion.guards.freeze()
     return conversion
 
 
 def convert_evaluation(
-    model: torch.nn.Module, batch: Any, loss: Loss | None, training: Conversion
+    model: torch.nn.Module,
+    batch: Any,
+    loss: Loss | None,
+    training: Conversion,
+    earlier_shapes: Sequence[Sequence[int]] = (),
 ) -> Conversion:
-    return _convert_like(training, model, batch, loss, "evaluate")
+    return _convert_like(training, model, batch, loss, "evaluate", earlier_shapes)
 
 
-def convert_prediction(model: torch.nn.Module, inputs: Any, training: Conversion) -> Conversion:
-    return _convert_like(training, model, inputs, None, "predict")
+def convert_prediction(
+    model: torch.nn.Module, inputs: Any, training: Conversion, earlier_shapes: Sequence[Sequence[int]] = ()
+) -> Conversion:
+    return _convert_like(training, model, inputs, None, "predict", earlier_shapes)
 
 
 def _convert_like(
-    training: Conversion, model: torch.nn.Module, batch: Any, loss: Loss | None, purpose: str
+    training: Conversion,
+    model: torch.nn.Module,
+    batch: Any,
+    loss: Loss | None,
+    purpose: str,
+    earlier_shapes: Sequence[Sequence[int]],
 ) -> Conversion:
     with _task(model, batch, loss, purpose, training.weights) as task:
         # Python may not read what training changes.
         task.trained = {
             entry["name"] for entry in training.manifest["tensors"] if entry["kind"] != "constant"
         }
-        conversion = _convert(task, training)
+        conversion = _convert(replace(task, earlier_shapes=earlier_shapes), training)
     conversion.guards.freeze()
     return conversion
 

@@ -13,6 +13,7 @@ from . import sizes
 from .graph import Size, map_leaves, size_argument
 from .rejection import unsupported
 from .sizes import Expr
+from .task import Task
 from .trace import Trace, Traceable, TraceError
 
 Shapes = list[tuple[Expr, ...]]
@@ -25,14 +26,36 @@ def example_sizes(example: Sequence[Tensor], shapes: Shapes) -> dict[str, int]:
     return {symbol: size for symbol, size in itertools.chain(*pairs) if isinstance(symbol, str)}
 
 
-def _candidates(task: Traceable, dynamic: bool) -> Shapes:
-    """Sequences get symbols; images, and the features of floating-point inputs, do not."""
+def _has_images(task: Traceable) -> bool:
+    """In a call, a mask or position bias also has four dimensions. It shares a length with a sequence."""
+    lengths = set()
+    if not isinstance(task, Task) and task.main_input.dim() < 4:
+        lengths = {t.shape[1] for t in task.example if t.dim() == 2 + t.is_floating_point()} - {1}
+    return any(
+        t.dim() > 3 and t.is_floating_point() and lengths.isdisjoint(t.shape[1:]) for t in task.example
+    )
+
+
+def _changed_dims(task: Traceable) -> list[set[int]]:
+    """Per input, those that differ from the earlier conversion's. Height and width count together."""
+    if list(map(len, task.earlier_shapes)) != [tensor.dim() for tensor in task.example]:
+        return []
+    result = []
+    for tensor, earlier in zip(task.example, task.earlier_shapes, strict=True):
+        changed = {dim for dim, size in enumerate(earlier) if size != tensor.shape[dim]}
+        plane = {tensor.dim() - 2, tensor.dim() - 1}
+        result.append(changed | plane if tensor.dim() > 2 and changed & plane else changed)
+    return result
+
+
+def _candidates(task: Traceable, dynamic: bool, changed: Sequence[set[int]] = ()) -> Shapes:
+    """Sequences get symbols. Images, and the features of floating-point inputs, do so once ``changed``."""
     first = task.example[0]
     if first.dim() == 0 or len(first) == 0:
         raise invalid(f"dimension 0 of '{task.names[0]}' must hold at least one sample")
     config = getattr(task.model, "config", None)
     per_token = _PER_TOKEN | (set() if getattr(config, "is_encoder_decoder", True) else {"labels"})
-    has_images = any(tensor.dim() > 3 and tensor.is_floating_point() for tensor in task.example)
+    has_images = _has_images(task)
     features = {
         size
         for name, tensor in task.model.named_parameters()
@@ -41,15 +64,19 @@ def _candidates(task: Traceable, dynamic: bool) -> Shapes:
     }
     names: dict[Any, str] = {}
     shapes = []
-    for name, tensor, is_batched in zip(task.names, task.example, task.batched, strict=True):
+    for index, (name, tensor) in enumerate(zip(task.names, task.example, strict=True)):
         shape: list[Expr] = list(tensor.shape)
-        if is_batched:
+        if task.batched[index]:
             shape[0] = "B"
         is_image = has_images and tensor.dim() > 2
         for dim, size in enumerate(shape):
             is_feature = tensor is task.main_input and tensor.is_floating_point() and dim == tensor.dim() - 1
-            if dynamic and size not in ("B", 0, 1) and not is_image and not (is_feature and size in features):
+            is_usually_fixed = is_image or (is_feature and size in features)
+            has_changed = bool(changed) and dim in changed[index]
+            if dynamic and size not in ("B", 0, 1) and (has_changed or not is_usually_fixed):
                 group = ("tokens" if name in per_token else name, dim, size)
+                if is_image:  # a target or mask that has changed along with its image
+                    group = (f"image {task.earlier_shapes[index][dim]}", dim - len(shape), size)
                 shape[dim] = names.setdefault(group, f"S{len(names)}")
         shapes.append(tuple(shape))
     return shapes
@@ -72,12 +99,22 @@ def _attempt(task: Traceable, shapes: Shapes, hints: Mapping[str, int]) -> tuple
             continue
         equal = [other for other in hints if other != symbol and hints[other] == hints[symbol]]
         groups = (group for count in range(len(equal)) for group in itertools.combinations(equal, count + 1))
-        tied = next((group for group in itertools.islice(groups, 256) if varies([symbol, *group])), None)
+        tried = [*itertools.islice(groups, 256), _equated(result, symbol), equal]
+        tied = next((group for group in tried if varies([symbol, *group])), None)
         if tied:
             found.update(dict.fromkeys(tied, symbol))
         elif not any(_vary_together(result, symbol, other) for other in hints if other != symbol):
             found[symbol] = hints[symbol]
     return result, found
+
+
+def _equated(result: Trace, symbol: str) -> list[str]:
+    """The other symbols that a chain of guards sets equal to this one."""
+    pairs = [{*guard[1:]} for guard in result.guards if isinstance(guard, tuple) and guard[0] == "eq"]
+    group = {symbol}
+    for _ in result.hints:
+        group = group.union(*(pair for pair in pairs if pair & group and pair <= result.hints.keys()))
+    return sorted(group - {symbol})
 
 
 def _vary_together(result: Trace, symbol: str, other: str) -> bool:
@@ -98,12 +135,18 @@ def _distinct(hints: Mapping[str, int], symbols: list[str]) -> dict[str, int]:
     return result
 
 
+def _identifies_run(task: Traceable) -> bool:
+    """Checkpoints hold a hash of Trainer's first conversion, so the sizes that it fixes must stay fixed."""
+    return isinstance(task, Task) and not task.earlier_shapes
+
+
 def _trace_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
     example = example_sizes(task.example, shapes)
     hints = example | {"B": max(example["B"], 2)}
     result, found = _attempt(task, shapes, hints)
-    # A size may have been fixed only because it happened to equal another one.
-    if found.keys() - result.fixed.keys():
+    # A size may have been fixed only because it happened to equal another one, or to fill its last chunk.
+    read = {s for s in result.fixed if _identifies_run(task) or ("eq", s, hints[s]) in result.guards}
+    if found.keys() - read:
         with contextlib.suppress(TraceError, Error):
             other, fewer = _attempt(task, shapes, _distinct(hints, list(found)))
             if len(fewer) < len(found) and sizes.holds(other.guards, hints):
@@ -113,14 +156,32 @@ def _trace_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]
 
 def trace_dynamic(task: Traceable, dynamic: bool) -> Trace:
     """A trace in the symbols ``B``, ``T``, ``T2``, ...; without ``dynamic``, in ``B`` alone."""
-    shapes = _candidates(task, dynamic)
-    result, found = _trace_open(task, shapes)
-    if result.fixed_by_operator:
-        # Some composite operators keep their sizes symbolic only in their Python form.
+    shapes, widened = _candidates(task, dynamic), _candidates(task, dynamic, _changed_dims(task))
+    if widened != shapes:
+        with contextlib.suppress(TraceError, Error):
+            return _trace_shapes(task, widened)
+    return _trace_shapes(task, shapes)
+
+
+def _trace_most_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
+    """Some composite operators take symbolic sizes, or keep them symbolic, only in their Python form."""
+    try:
+        result, found = _trace_open(task, shapes)
+    except TraceError as error:
+        if _identifies_run(task) or "SymInt" not in str(error):
+            raise
+        with enable_python_dispatcher():
+            return _trace_open(task, shapes)
+    if result.fixed_by_operator and found:
         with contextlib.suppress(TraceError), enable_python_dispatcher():
             other, fewer = _trace_open(task, shapes)
             if len(fewer) < len(found):
                 result, found = other, fewer
+    return result, found
+
+
+def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
+    result, found = _trace_most_open(task, shapes)
     if "B" in found:
         lines = [line for guard, line in result.guards.items() if line and "B" in sizes.symbols(guard)]
         reason = f"it works only for batches of {found['B']} samples"
