@@ -40,6 +40,10 @@ class Guards:
         """Returns whether it was read."""
         return self._places.pop((id(holder), name), None) is not None
 
+    def discard_all(self, holder: Mapping[str, Any]) -> list[str]:
+        """Returns the names that were read."""
+        return [self._places.pop(key)[2] for key in list(self._places) if key[0] == id(holder)]
+
     def freeze(self) -> None:
         """Accepts the present values."""
         self._tests = []

@@ -45,9 +45,19 @@ class Watcher:
     """
 
     def __init__(
-        self, guards: Guards, roots: Mapping[str, Any], check: Callable[[str, Any], None] = lambda *_: None
+        self,
+        guards: Guards,
+        roots: Mapping[str, Any],
+        check: Callable[[str, Any], None] = lambda *_: None,
+        follows_packages: bool = False,
+        outer: "Watcher | None" = None,
     ) -> None:
-        """``check`` sees each object before the model does."""
+        """``check`` sees each object before the model does.
+
+        ``follows_packages`` also watches the variables of installed packages. A block needs that, because
+        the code around it may pass values through them. An ``outer`` watcher undoes the patches of both.
+        """
+        self._follows_packages, self._outer = follows_packages, outer
         self.assigned: dict[tuple[int, str], None] = {}
         self._guards, self._roots = guards, roots
         self._watched: dict[int, tuple[str, Any]] = {}
@@ -88,6 +98,15 @@ class Watcher:
         """Its name, if it was there before and has been read."""
         return self._watched.get(id(thing), (None,))[0]
 
+    def undo_variables(self) -> list[str]:
+        """Restores global, closure and class variables. Names those that had changed."""
+        changed = []
+        for label, holder, name, value in reversed(self._variables):
+            if holder.get(name, MISSING) is not value:
+                changed.append(label)
+                holder[name] = value
+        return changed
+
     def undo_changes(self) -> tuple[list[str], list[Setting]]:
         """Restores what is watched, apart from modules' attributes. Names the changes that are no setting."""
         changed, settings = [], []
@@ -100,10 +119,7 @@ class Watcher:
                     changed.append(f"{label}.{name}")
             holder.clear()
             holder.update(before)
-        for label, holder, name, value in reversed(self._variables):
-            if holder.get(name, MISSING) is not value:
-                changed.append(label)
-                holder[name] = value
+        changed += self.undo_variables()
         for label, container, items in self._contents:
             if is_array(container):
                 if container.tobytes() != items[0].tobytes():
@@ -119,10 +135,11 @@ class Watcher:
         return changed, settings
 
     def _replace(self, kind: type, name: str, method: Any) -> None:
+        patches = (self._outer or self)._patches
         if name in vars(kind):
-            self._patches.callback(type.__setattr__, kind, name, vars(kind)[name])
+            patches.callback(type.__setattr__, kind, name, vars(kind)[name])
         else:
-            self._patches.callback(type.__delattr__, kind, name)
+            patches.callback(type.__delattr__, kind, name)
         type.__setattr__(kind, name, method)
 
     def _intercept(self, kind: type) -> None:
@@ -240,7 +257,7 @@ class Watcher:
 
     def _watch_function(self, function: types.FunctionType) -> None:
         self._watch("", getattr(function, "__wrapped__", None))
-        if _is_library(function.__globals__):
+        if _is_library(function.__globals__, self._follows_packages):
             return
         code, scope = function.__code__, function.__globals__
         instructions = list(_instructions(code))
@@ -261,10 +278,10 @@ class Watcher:
                     self._read_variable(f"{label}.{name}", holder, name)
 
 
-def _is_library(scope: Mapping[str, Any]) -> bool:
+def _is_library(scope: Mapping[str, Any], follows_packages: bool = False) -> bool:
     package, _, rest = str(scope.get("__name__")).partition(".")
     is_installed = "-packages/" in str(scope.get("__file__")) and bool(rest)
-    return is_installed or package in _LIBRARIES
+    return (is_installed and not follows_packages) or package in _LIBRARIES
 
 
 def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import dis
+import enum
 import functools
 import sys
 import threading
@@ -14,7 +15,7 @@ import torch
 from torch.nn import Module
 
 from .._convert import state
-from . import distributed
+from . import distributed, python_call
 from .dispatch import Dispatcher
 from .layout import Layout
 from .report import Report
@@ -25,13 +26,14 @@ _ATTRIBUTE = "_compiled_call_impl"
 
 
 class _Thread(threading.local):
-    is_inside = False  # a call of the model, whose submodules then run as they are
+    is_inside = False  # a call of the model
 
 
 class Attachment:
     """All that ``parallelize`` adds. It refers to modules weakly, so dropping the model ends the workers.
 
     Direct submodules are intercepted too, for loops that call those, as a ``training_step`` often does.
+    The others are once a call has to run in Python around them.
     """
 
     def __init__(self, model: Module, layout: Layout, verbose: bool) -> None:
@@ -43,12 +45,19 @@ class Attachment:
         )
         self._workers = Workers(layout, model)
         self._close = weakref.finalize(model, _end, self._workers, weakref.ref(self))
-        runtime = Runtime(layout, self._workers, self.report)
+        self.runtime = Runtime(layout, self._workers, self.report)
         self.interceptors = [
-            _Interceptor(self, module, Dispatcher(runtime, path))
+            _Interceptor(self, module, path, is_entry=True)
             for path, module in [("", model), *_called_parts(model, "")]
             if not path or vars(module).get(_ATTRIBUTE) is None
         ]
+
+    def reach_blocks(self) -> None:
+        if (model := self.model()) is not None:
+            for path, module in model.named_modules():
+                is_taken = isinstance(vars(module).get(_ATTRIBUTE), _Interceptor)
+                if not is_taken and type(module).forward is not Module.forward:
+                    self.interceptors.append(_Interceptor(self, module, path, is_entry=False))
 
     def remove(self) -> None:
         if (model := self.model()) is not None:
@@ -61,6 +70,7 @@ class Attachment:
 def _end(workers: Workers, reference: "weakref.ref[Attachment]") -> None:
     workers.close()
     if attachment := reference():
+        attachment.runtime.chains.clear()
         while attachment.interceptors:
             attachment.interceptors.pop().remove()
 
@@ -79,20 +89,26 @@ def _called_parts(module: Module, prefix: str) -> Iterator[tuple[str, Module]]:
             yield prefix + name, child
 
 
+class _Role(enum.Enum):
+    ENTRY = "called by the script"
+    BLOCK = "called by a module that runs in Python around its blocks"
+    PLAIN = "run as it is"
+
+
 class _Interceptor:
-    def __init__(self, attachment: Attachment, module: Module, dispatcher: Dispatcher) -> None:
-        self.attachment = attachment
-        self._module, self._dispatcher = weakref.ref(module), dispatcher
+    def __init__(self, attachment: Attachment, module: Module, path: str, is_entry: bool) -> None:
+        self.attachment, self._module = attachment, weakref.ref(module)
+        self._dispatcher = Dispatcher(attachment.runtime, path, attachment.reach_blocks)
         self._attributes = vars(module)
         self._replaced = self._attributes.get(_ATTRIBUTE)
-        self._ran_inside = False
+        self._role = self._own_role = _Role.ENTRY if is_entry else _Role.PLAIN
         self._attributes[_ATTRIBUTE] = self
 
     def __reduce__(self) -> Any:
         return type(None), ()  # for a module whose own __getstate__ keeps this attribute
 
     def remove(self) -> None:
-        self._dispatcher.forget()
+        self._dispatcher.conversions.forget()
         if self._attributes.get(_ATTRIBUTE) is self:
             del self._attributes[_ATTRIBUTE]
             if self._replaced is not None:
@@ -110,16 +126,41 @@ class _Interceptor:
             return module._call_impl(*args, **kwargs)
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
             return module._call_impl(*args, **kwargs)
+        around, runtime = python_call.this_thread.call, self.attachment.runtime
+        if thread.is_inside:
+            if around is None or around.runtime is not runtime or not around.takes_blocks:
+                self._role = _Role.PLAIN
+                return module._call_impl(*args, **kwargs)
+            self._role = _Role.BLOCK
+            return self._call_block(around, module, args, kwargs)
         # Activation checkpointing repeats a call during the backward pass, and it must run as it did before.
-        self._ran_inside = thread.is_inside or (self._ran_inside and distributed.is_in_backward())
-        if self._ran_inside:
+        if not distributed.is_in_backward():
+            self._role = self._own_role
+        if self._role is _Role.PLAIN:
             return module._call_impl(*args, **kwargs)
-        forward = functools.partial(self._dispatcher.call, module)
-        with state.patched(thread, "is_inside", True):
-            output = _call_with_hooks(module, forward, args, kwargs)
+        with state.patched(thread, "is_inside", True), contextlib.ExitStack() as stack:
+            if around is not None:  # another parallelized model calls this one
+                stack.enter_context(around.suspended())
+                around.flush()
+            if self._role is _Role.BLOCK:
+                with python_call.PythonCall(runtime, None, measures=False) as repeated:
+                    return self._call_block(repeated, module, args, kwargs)
+            output = _call_with_hooks(module, functools.partial(self._dispatcher.call, module), args, kwargs)
         if reducer is not None:
             reducer.after_forward(output)
         return output
+
+    def _call_block(self, around: python_call.PythonCall, module: Any, args: Any, kwargs: Any) -> Any:
+        # PyTorch passes the arguments and results of a module with such hooks through an autograd.Function.
+        flush = around.flush if module._backward_hooks or module._backward_pre_hooks else lambda: None
+
+        def forward(args: Any, kwargs: Any) -> Any:
+            output = self._dispatcher.call_block(around, module, args, kwargs)
+            flush()
+            return output
+
+        flush()
+        return _call_with_hooks(module, forward, args, kwargs)
 
 
 @functools.lru_cache(maxsize=64)

@@ -1,20 +1,19 @@
 """One call of a converted module: its passes on the workers, and their repetition where needed."""
 
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from .._convert import sizes
-from .._convert.calls import reference, results
-from .._convert.calls.tracing import graph_inputs
+from .._convert.calls import reference
 from .._convert.graph import Value
-from .._errors import Error, invalid
+from .._errors import Error
 from .._native import Phase
 from . import nodes
 from .deferred import Tail
+from .layout import CallPlan
 from .variant import Program, Variant
 from .workers import Pending
 
@@ -24,14 +23,18 @@ Values = dict[Value, Tensor]
 class Call:
     """Keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results."""
 
-    def __init__(self, variant: Variant, arguments: list[Tensor], symbols: dict[str, int]) -> None:
-        self.variant = variant
-        self._arguments, self._symbols = arguments, symbols
-        conversion = variant.conversion
-        self._trace = trace = conversion.trace
-        self._seed = int(torch.randint(1 << 62, (), device="cpu")) if trace.draws else 0
-        inputs = graph_inputs(arguments, conversion.batch_dims)
-        self._own = {name: conversion.tensor(name) for name in trace.sources}
+    plan: CallPlan
+
+    def __init__(
+        self,
+        variant: Variant,
+        inputs: list[Tensor],
+        tensors: dict[str, Tensor],
+        symbols: dict[str, int],
+        seed: int,
+    ) -> None:
+        self.variant, self._own, self._symbols, self._seed = variant, tensors, symbols, seed
+        self._trace = trace = variant.computation.trace
         given = reference.given_values(trace, inputs, self._own, self._seed)
         self.leaves = {value: given[value] for value in variant.leaves}
         # The script may refill its batch before the backward pass.
@@ -52,14 +55,14 @@ class Call:
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
         self._sums: dict[str, str] = {}  # of the constant tensors, while a repetition is likely
         self._unreachable: set[Value] = set()  # outputs whose node is gone
-        self._native_flops = sizes.evaluate(conversion.flops, symbols)
+        self._native_flops = sizes.evaluate(variant.computation.flops, symbols)
 
-    def run(self) -> Any:
-        """What the module returns. A failure leaves the module unchanged."""
-        variant, trace = self.variant, self._trace
+    def run(self, finish: Callable[[Values], Values]) -> Values:
+        """The outputs and the buffers' new values. They pass through ``finish`` before they get a history."""
+        variant = self.variant
         tails = variant.tails(self._symbols)
         program, pending = self._start(self._seeded, tails)
-        graphs = program.graphs
+        graphs, self.plan = program.graphs, program.plan
         if variant.is_loss(self._seeded) and variant.expects_backward:
             ones = {value: torch.ones((), dtype=value.dtype, device="cpu") for value in self._seeded}
             found, *gradients = pending.run(Phase.BOTH, graphs.split(ones, self._parts, self._symbols))
@@ -69,23 +72,14 @@ class Call:
             self._saved = (program, pending)
         variant.expects_backward = False
         values = graphs.join(found, self._parts, self._symbols)
-        if any(values[value] for value in trace.structure.violations):
-            raise invalid("an assertion on its values fails")
-        for name, value in trace.updates.items():
-            variant.conversion.store(name, values[value])
-        for holder, name, setting in trace.structure.settings:
-            holder[name] = setting
         if variant.is_guessing:
             self._sums = self._checksums()
         for value, tail in tails.items():
             values[value] = tail.defer(values[tail.start], self._tensors, self._symbols)
-        trains = variant.conversion.records_gradients
-        variant.runtime.report.count_native(
-            variant.path, self._arguments, trains, self._native_flops, program.plan
-        )
+        values = finish(values)
         if variant.differentiable:
             values |= nodes.connect(self, values)
-        return self._result(values)
+        return values
 
     def _start(self, seeded: frozenset[Value], tails: Mapping[Value, Tail]) -> tuple[Program, Pending]:
         program = self.variant.program(seeded, tails, self._inputs, self._tensors)
@@ -98,22 +92,6 @@ class Call:
             raise Error("its repetition would normalize other microbatches", code="unsupported")
         self._parts = parts + [0] * (count - used)
         return program, Pending(program.loaded, self._tensors, self._inputs, self._parts, self._seed)
-
-    def _result(self, values: Values) -> Any:
-        conversion, trace, arguments = self.variant.conversion, self._trace, self._arguments
-        readers: dict[str, Any] = {
-            "output": lambda index: values[trace.outputs[index]],
-            "input": arguments.__getitem__,
-            "number": lambda index: sizes.evaluate(trace.numbers[index], self._symbols),
-            "tensor": conversion.tensor,
-            "object": lambda thing: thing,
-        }
-        leaves = [readers[kind](key) for kind, key in conversion.structure.leaves]
-        output, assigned = results.put_together(conversion.structure.template, leaves)
-        for (holder, name), value in zip(conversion.assigned, assigned, strict=True):
-            holder[name] = value
-        self._arguments = []
-        return output
 
     def backward(self, seeds: Values, keeps_graph: bool) -> Values:
         """The gradients of the leaves that ``seeds``, the gradients of some outputs, reach."""
@@ -168,7 +146,7 @@ class Call:
         return program.graphs.gradients(*gradients)
 
     def _checksums(self) -> dict[str, str]:
-        constants = self._tensors.keys() - self.variant.conversion.trained
+        constants = self._tensors.keys() - self.variant.computation.trained
         return {name: str(self._tensors[name].sum().item()) for name in constants}
 
     def _check(self, seeds: Values, repeats: bool) -> None:
@@ -196,17 +174,17 @@ class Call:
         is_released = self.variant.runtime.workers.is_closed
         if not is_released:
             report.check_fallback(path, reason)
-        creates_graph = torch.is_grad_enabled()
+        creates_graph, parts = torch.is_grad_enabled(), self._parts or [self._symbols["B"]]
         with torch.enable_grad(), torch.autocast("cpu", enabled=False):
             given = reference.given_values(self._trace, self._inputs, self._tensors, self._seed)
             ends = {value: nodes.Substitute.apply(leaf, given[value]) for value, leaf in self.leaves.items()}
             ends |= zip(
                 stops,
-                reference.evaluate(self._trace, stops, given | ends, self._symbols, self._parts),
+                reference.evaluate(self._trace, stops, given | ends, self._symbols, parts),
                 strict=True,
             )
             ends = {value: tensor.view_as(tensor) for value, tensor in ends.items()}
-            outputs = reference.evaluate(self._trace, list(seeds), given | ends, self._symbols, self._parts)
+            outputs = reference.evaluate(self._trace, list(seeds), given | ends, self._symbols, parts)
             found = torch.autograd.grad(
                 outputs,
                 list(ends.values()),

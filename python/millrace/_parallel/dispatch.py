@@ -1,8 +1,7 @@
-"""Decides for each call of a module whether it runs on an earlier conversion, a new one, or in Python."""
+"""Decides where each call of a module runs: on the workers, in Python around its blocks, or in Python."""
 
 import time
-from collections import deque
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -11,133 +10,151 @@ from torch.nn import Module
 from torch.utils import _pytree as pytree
 
 from .._convert import state
-from .._convert.calls import arguments
-from .._convert.calls.conversion import Rejected, convert_call, reject_module
-from .._convert.guards import Guards
+from .._convert.calls.conversion import ONE_SAMPLE
 from .._errors import Error
-from .call import Call
-from .variant import Runtime, Variant
+from . import distributed, timing
+from .conversions import Conversions, InPython
+from .invocation import Invocation
+from .placeholders import Placeholder
+from .python_call import PythonCall
+from .report import FASTER_IN_PYTHON, elements
+from .variant import Runtime, is_fatal
 
-_MAX_VARIANTS = 32
-# After so many conversions for one cause, each of which served only a few calls, converting pauses.
-_MAX_SHORT_LIVED, _FEW_CALLS, _FIRST_PAUSE = 6, 4, 32
-_FATAL = ("peer-lost", "timeout", "out-of-memory")
-
-
-@dataclass
-class _Rejection:
-    form: Any
-    guards: Guards
-    reason: str
-
-
-class _InPython(Exception):
-    """With the reason. ``rejection`` is remembered once PyTorch has shown that the batch is not at fault."""
-
-    def __init__(self, reason: str, rejection: _Rejection | None = None) -> None:
-        super().__init__(reason)
-        self.rejection = rejection
+_RETIMED_GROWTH = 4  # of the input
 
 
 class Dispatcher:
-    def __init__(self, runtime: Runtime, path: str) -> None:
-        self._runtime, self._path = runtime, path
-        self._variants: deque[Variant] = deque()  # the most recently used first
-        self._rejections: deque[_Rejection] = deque(maxlen=_MAX_VARIANTS)
-        self._calls = 0
-        self._history: dict[str, deque[int]] = {}  # the calls that converted, by cause
-        self._pauses: dict[str, tuple[int, int]] = {}  # the call that ends each, and its length
+    """``reach_blocks`` makes sure that the calls of all submodules are intercepted."""
+
+    def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
+        self._runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
+        self.conversions = Conversions(runtime, path)
+        self._slower: dict[bool, int] = {}  # the input's size when Python was faster, by gradient mode
+        self._last: InPython | None = None  # of a block
 
     def call(self, module: Module, args: Any, kwargs: Any) -> Any:
-        try:
-            if reason := self._runtime.workers.why_unavailable() or _why_not_here():
-                raise _InPython(reason)
-            with self._runtime.workers.lock:
-                self._calls += 1
-                return self._call_natively(module, args, kwargs)
-        except _InPython as fallback:
-            reason, rejection = str(fallback), fallback.rejection
-        except Error as error:
-            if error.key is not None or error.code in _FATAL:
-                raise
-            reason, rejection = error.message, None
-        report, start = self._runtime.report, time.perf_counter()
+        """A call by the script."""
+        report, trains = self._runtime.report, torch.is_grad_enabled()
+
+        def natively() -> Any:
+            invocation = self._find(module, args, kwargs, None)
+            output, call = invocation.run()
+            report.count_native(self._path, invocation.given, trains, invocation.flops, call.plan)
+            return output
+
+        output, fallback = self._attempt(module, natively)
+        if fallback is None:
+            return output
         if report.forbids_fallback:  # a bad batch still raises what PyTorch raises
-            with state.isolated(module, torch.is_grad_enabled()):
+            with state.isolated(module, trains):
                 state.copy_buffers(module)
                 module.forward(*args, **kwargs)
-            report.check_fallback(self._path, reason)
-        output = module.forward(*args, **kwargs)
-        if rejection is not None:
-            self._rejections.appendleft(rejection)
-        tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        report.count_python(self._path, tensors, torch.is_grad_enabled())
-        report.fallback(self._path, reason, time.perf_counter() - start)
+            report.check_fallback(self._path, str(fallback))
+        start, tensors = time.perf_counter(), _tensors(args, kwargs)
+        if fallback.opens:
+            self._reach_blocks()
+            with PythonCall(self._runtime, trains, report.measures(self._path, trains)) as around:
+                output = module.forward(*args, **kwargs)
+            report.count_around_blocks(self._path, tensors, trains, around.python_flops)
+        else:
+            output = module.forward(*args, **kwargs)
+            report.count_python(self._path, tensors, trains)
+        self._remember(fallback)
+        has_blocks = fallback.opens and around.has_blocks
+        report.fallback(self._path, str(fallback), time.perf_counter() - start, has_blocks)
         return output
 
-    def _call_natively(self, module: Module, args: Any, kwargs: Any) -> Any:
-        form = (
-            type(module),
-            torch.is_grad_enabled(),
-            torch.get_default_dtype(),
-            arguments.flatten((args, kwargs), []),
-        )
-        causes = []
-        for rejection in self._rejections:
-            if rejection.form == form:
-                causes.append(next(rejection.guards.changes(), ""))
-                if not causes[-1]:
-                    raise _InPython(rejection.reason)
-        for variant in self._variants:
-            if variant.form == form:
-                found = variant.match(args, kwargs)
-                if not isinstance(found, str):
-                    self._variants.remove(variant)
-                    break
-                causes.append(found)
-        else:
-            variant = self._convert(
-                module, args, kwargs, form, causes[0] if causes else "an argument or the gradient mode"
-            )
-            found = variant.match(args, kwargs)
-            if isinstance(found, str):
-                raise _InPython(f"its conversion does not hold for {found}")
-        self._variants.appendleft(variant)
-        self.forget(keeping=_MAX_VARIANTS)
-        return Call(variant, *found).run()
+    def call_block(self, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
+        """A call by a module that runs in Python. Activation checkpointing must see it repeat its choice."""
+        with around.suspended():
+            output, fallback = None, self._last
+            if fallback is None or not distributed.is_in_backward():
+                output, fallback = self._attempt(module, lambda: self._block(around, module, args, kwargs))
+            self._last = fallback
+            if fallback is None:
+                return output
+            is_heavy = _has_matrices(module)
+            # While blocks wait, PyTorch's encoder would not take its path for padded batches.
+            if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not fallback.opens):
+                around.flush()
+        with state.patched(around, "takes_blocks", fallback.opens):
+            output = module.forward(*args, **kwargs)
+        self._remember(fallback)
+        if is_heavy and str(fallback):
+            self._runtime.report.note_fallback(self._path, str(fallback))
+        return output
 
-    def forget(self, keeping: int = 0) -> None:
-        while len(self._variants) > keeping:
-            self._variants.pop().conversion.forget_module()
-
-    def _convert(self, module: Module, args: Any, kwargs: Any, form: Any, cause: str) -> Variant:
-        reject_module(module)
-        if not self._runtime.report.forbids_fallback and self._is_paused(cause):
-            for rejection in self._rejections:
-                if rejection.form == form:
-                    raise _InPython(rejection.reason)
-            raise _InPython(
-                f"{cause} changes with almost every call, and each change needs a conversion; "
-                "pass a changing number as a tensor, and keep sizes of images fixed"
-            )
-        self._runtime.report.converting(self._path, cause)
+    def _attempt(self, module: Module, natively: Callable[[], Any]) -> tuple[Any, InPython | None]:
         try:
-            return Variant(self._runtime, self._path, form, convert_call(module, args, kwargs))
-        except Rejected as rejected:
-            raise _InPython(str(rejected), _Rejection(form, rejected.guards, str(rejected))) from None
+            if reason := self._runtime.workers.why_unavailable() or _why_not_here():
+                raise InPython(reason)
+            with self._runtime.workers.lock:
+                return natively(), None
+        except InPython as fallback:
+            reason, opens, rejection = str(fallback), fallback.opens, fallback.rejection
+        except Error as error:
+            if is_fatal(error):
+                raise
+            if error.code == "unsupported" and self.conversions.keep_sizes_fixed():
+                return self._attempt(module, natively)
+            reason, opens, rejection = error.message, error.code == "unsupported", None
+        return None, InPython(reason, opens and _has_blocks(module), rejection)  # without the frames
 
-    def _is_paused(self, cause: str) -> bool:
-        """Pauses double while the cause persists, so that conversions take a shrinking share of the time."""
-        end, length = self._pauses.get(cause, (0, 0))
-        if self._calls < end:
-            return True
-        history = self._history.setdefault(cause, deque(maxlen=_MAX_SHORT_LIVED))
-        history.append(self._calls)
-        is_frequent = len(history) == history.maxlen and self._calls - history[0] < _FEW_CALLS * len(history)
-        if is_frequent or (length and self._calls < end + _FEW_CALLS):
-            length = 2 * length or _FIRST_PAUSE
-            self._pauses[cause] = (self._calls + length, length)
-        return False
+    def _remember(self, fallback: InPython) -> None:
+        if fallback.rejection is not None:
+            self.conversions.rejections.appendleft(fallback.rejection)
+            fallback.rejection = None
+
+    def _block(self, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
+        if not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled():
+            raise InPython("an autograd.Function calls it; for checkpoints, set use_reentrant=False")
+        follows = any(isinstance(tensor, Placeholder) for tensor in _tensors(args, kwargs))
+        follows = follows and not around.surroundings().checkpoints
+        if not follows and not _has_matrices(module):
+            raise InPython("")
+        invocation = self._find(module, args, kwargs, around)
+        if invocation.flops:
+            return around.run(invocation)
+        # An activation, a norm or a lookup is not worth a call, but must not end a chain.
+        if follows and (outputs := around.chain.add(invocation, starts=False)) is not None:
+            return around.result(invocation, outputs)
+        raise InPython("")
+
+    def _find(self, module: Module, args: Any, kwargs: Any, around: PythonCall | None) -> Invocation:
+        """A conversion that the layout can use, and that is not slower than Python if that is allowed."""
+        layout, trains = self._runtime.layout, torch.is_grad_enabled()
+        size = elements(_tensors(args, kwargs))
+        if size < _RETIMED_GROWTH * self._slower.get(trains, 0):
+            raise InPython(FASTER_IN_PYTHON)
+        flush = around.flush if around else lambda: None
+        invocation = self.conversions.find(module, args, kwargs, around and around.surroundings(), flush)
+        variant = invocation.variant
+        if layout.forbids_fallback or (around and not invocation.flops):
+            return invocation
+        if variant.whole_batch is None:
+            flush()
+            variant.check_division(invocation.inputs(), invocation.tensors(), invocation.symbols)
+        if layout.divides and variant.whole_batch not in ("", ONE_SAMPLE) and _has_blocks(module):
+            raise InPython(f"as a whole, it cannot divide the batch: {variant.whole_batch}", opens=True)
+        if layout.is_open and not variant.is_faster:
+            flush()
+            variant.is_faster = timing.workers_are_faster(module, invocation)
+            if not variant.is_faster:
+                self._slower[trains] = size
+                raise InPython(FASTER_IN_PYTHON)
+        return invocation
+
+
+def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
+    return [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+
+
+def _has_matrices(module: Module) -> bool:
+    return any(torch.nn.parameter.is_lazy(each) or each.dim() > 1 for each in module.parameters())
+
+
+def _has_blocks(module: Module) -> bool:
+    return any(map(_has_matrices, module.children()))
 
 
 def _why_not_here() -> str:

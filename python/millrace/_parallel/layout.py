@@ -73,7 +73,15 @@ class Layout:
         self._workers = self._parallel.get("workers", cores if is_open else config.least_workers())
         self._is_given = processes > 1 or bool(self._parallel.keys() & _LAYOUT_KEYS)
         self._cores, self._has_processes = cores, sharing > 1 or processes > 1
+        self.is_open = processes == 1 and self._parallel.keys() <= {"timeout_s"}  # Python may be chosen
+        self.divides = self._is_given and self._has_parts()
         self._plans: dict[Any, dict[str | None, CallPlan]] = {}
+
+    def _has_parts(self) -> bool:
+        microbatches = self._parallel.get("microbatches", 2 if "microbatch_size" in self._parallel else None)
+        if microbatches is None:
+            return bool(self._workers > 1)
+        return bool(microbatches > 1 or self._workers > self._parallel.get("stages", 1))
 
     @property
     def runner_config(self) -> str:
@@ -90,7 +98,8 @@ class Layout:
     ) -> CallPlan:
         """``order`` is the schedule that suits the calls, or None if they have no backward pass."""
         manifest, samples = graphs.manifest, len(inputs[0])
-        layers = tuple(layer["name"] for layer in manifest["layers"])
+        weights = [each["shape"] for each in manifest["tensors"] if not _is_constant(each["name"])]
+        layers = json.dumps([[layer["name"] for layer in manifest["layers"]], sorted(weights)])
         plans = self._plans.setdefault(
             (layers, bool(manifest["whole_batch"]), graphs.mixes_samples, checkpoints), {}
         )
@@ -148,6 +157,10 @@ class Layout:
         elif size := parallel.pop("microbatch_size", None):
             parallel["microbatches"] = math.ceil(samples / (size * replicas))
         return parallel, note
+
+
+def _is_constant(name: str) -> bool:
+    return name.split(".")[-2:-1] == ["constant"]
 
 
 def _needs_trainer(key: str, what: str) -> Error:

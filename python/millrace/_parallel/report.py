@@ -1,5 +1,6 @@
 """Tells the user where calls run: once when it happens, and in ``explain``."""
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -9,6 +10,9 @@ from torch import Tensor
 from .._convert.calls.graphs import CallGraphs
 from .._errors import Error, warn
 from .layout import CallPlan
+
+FASTER_IN_PYTHON = "that is faster on this machine; give a layout to use the workers"
+_MAX_ROWS = 8  # of one kind
 
 
 @dataclass(frozen=True, repr=False)
@@ -42,7 +46,10 @@ class Explanation:
 
 @dataclass
 class _Work:
-    """The FLOPs of a call in Python are estimated from its input elements and those of converted calls."""
+    """The FLOPs of a call in Python are estimated from its input elements and those of converted calls.
+
+    Around blocks they are counted in some calls, and estimated from the last count in the others.
+    """
 
     calls: int = 0
     plans: Counter[CallPlan] = field(default_factory=Counter)
@@ -50,27 +57,41 @@ class _Work:
     native_elements: Counter[str] = field(default_factory=Counter)
     python_elements: Counter[str] = field(default_factory=Counter)
     repeated_flops: int = 0
+    blocks: Counter[str] = field(default_factory=Counter)  # FLOPs, by the chain's description
+    paths: dict[CallPlan, Sequence[str]] = field(default_factory=dict)  # of the blocks that last used a plan
+    around_calls: Counter[str] = field(default_factory=Counter)
+    around_rates: dict[str, float] = field(default_factory=dict)
+    around_elements: int = 0
+    around_flops: float = 0
+
+    def total(self) -> float:
+        rates = {path: flops / self.native_elements[path] for path, flops in self.flops.items()}
+        mixed = self.blocks.total() + self.around_flops
+        usual = max([*rates.values(), mixed / (self.around_elements or 1)])
+        python = sum(rates.get(path, usual) * count for path, count in self.python_elements.items())
+        return self.flops.total() + mixed + python
 
     def native_share(self) -> float:
-        converted = self.flops.total()
-        if not converted:
-            return 0.0
-        rates = {path: flops / self.native_elements[path] for path, flops in self.flops.items()}
-        python = sum(
-            rates.get(path, max(rates.values())) * count for path, count in self.python_elements.items()
-        )
-        return (converted - self.repeated_flops) / (converted + python)
+        return max(0, self.flops.total() + self.blocks.total() - self.repeated_flops) / (self.total() or 1)
+
+    def main_plan(self) -> CallPlan | None:
+        """Of the layout that did the most work."""
+        layouts = Counter[tuple[int, int, int]]()
+        for plan, flops in self.plans.items():
+            layouts[_layout(plan)] += flops
+        return max(self.plans, key=lambda plan: (layouts[_layout(plan)], self.plans[plan]), default=None)
 
 
 class Report:
     def __init__(self, name: str, forbids_fallback: bool, verbose: bool) -> None:
         self.forbids_fallback = forbids_fallback
+        self.warns = True  # of fallbacks
         self._name, self._verbose = name, verbose
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
         self._said: set[str] = set()
         self._notes: list[str] = []
-        self._causes: list[str] = []  # of the conversions
+        self._conversions, self._again = Counter[str](), Counter[str]()  # by submodule, and by cause
 
     def _title(self, path: str) -> str:
         return f"{self._name}.{path}" if path else self._name
@@ -81,14 +102,13 @@ class Report:
             self._said.add(line)
             print(line, flush=True)
 
-    def converting(self, path: str, cause: str) -> None:
-        self._say_once(path, "converting")
-        self._causes.append(cause)
+    def converting(self, path: str, cause: str, is_block: bool) -> None:
+        self._say_once(*(("", "converting its blocks") if is_block else (path, "converting")))
+        self._again.update([cause] if path in self._conversions else [])
+        self._conversions[path] += 1
 
-    def planned(self, path: str, graphs: CallGraphs, plan: CallPlan, trains: bool) -> None:
-        if trains or not self._work[True].calls:
-            self._say_once(path, _summary(plan))
-        note = plan.note
+    def planned(self, path: str, graphs: CallGraphs, plan: CallPlan, is_block: bool) -> None:
+        path, note = ("", "") if is_block else (path, plan.note)
         if graphs.mixes_samples and plan.replicas * plan.fields["microbatches"] > 1:
             note = (
                 "this layout divides the batch, so batch norm uses each part's statistics and the results "
@@ -102,14 +122,40 @@ class Report:
         self, path: str, inputs: Sequence[Tensor], trains: bool, flops: int, plan: CallPlan
     ) -> None:
         work = self._work[trains]
+        if trains or not self._work[True].calls:
+            self._say_once(path, _summary(plan))
         work.calls += 1
         work.plans[plan] += flops or 1
         work.flops[path] += flops or 1
-        work.native_elements[path] += _elements(inputs)
+        work.native_elements[path] += elements(inputs)
 
     def count_python(self, path: str, inputs: Sequence[Tensor], trains: bool) -> None:
         self._work[trains].calls += 1
-        self._work[trains].python_elements[path] += _elements(inputs)
+        self._work[trains].python_elements[path] += elements(inputs)
+
+    def count_blocks(self, paths: Sequence[str], trains: bool | None, flops: int, plan: CallPlan) -> None:
+        if trains is not None:
+            work = self._work[trains]
+            work.plans[plan] += flops
+            work.paths[plan] = paths
+            names = list(dict.fromkeys(map(_pattern, paths)))
+            work.blocks[f"{_span(names)}: {_summary(plan)}"] += flops
+
+    def measures(self, path: str, trains: bool) -> bool:
+        """Whether to count the FLOPs of the next call around blocks, which slows its operators."""
+        calls = self._work[trains].around_calls[path]
+        return calls.bit_count() <= 1 or calls % 64 == 0
+
+    def count_around_blocks(
+        self, path: str, inputs: Sequence[Tensor], trains: bool, flops: int | None
+    ) -> None:
+        work, size = self._work[trains], elements(inputs)
+        if flops is not None:
+            work.around_rates[path] = flops / size
+        work.calls += 1
+        work.around_calls[path] += 1
+        work.around_elements += size
+        work.around_flops += work.around_rates[path] * size
 
     def count_repeated(self, flops: int) -> None:
         self._work[True].repeated_flops += flops
@@ -119,32 +165,53 @@ class Report:
             message = f"{self._title(path)} would run in Python: {reason}"
             raise Error(message, code="unsupported", key="train.fallback")
 
-    def fallback(self, path: str, reason: str, seconds: float) -> None:
-        if reason not in self._fallbacks[path]:
-            self._fallbacks[path].append(reason)
-            warn(
-                f"millrace: {self._title(path)} runs in Python for such calls, without pipeline or replicas "
-                f"(this one cost {seconds:.2g} s): {reason}"
+    def note_fallback(self, path: str, reason: str) -> bool:
+        """Returns whether it is new."""
+        is_new = reason not in self._fallbacks[path]
+        self._fallbacks[path] += [reason] if is_new else []
+        return is_new
+
+    def fallback(self, path: str, reason: str, seconds: float, has_blocks: bool = False) -> None:
+        if not self.note_fallback(path, reason) or not self.warns:
+            return
+        if reason == FASTER_IN_PYTHON:
+            self._say_once(path, f"runs in Python: {reason}")
+            return
+        cost = f"without pipeline or replicas (this one cost {seconds:.2g} s)"
+        if has_blocks:
+            work = self._described
+            cost = (
+                f"around blocks on Millrace's workers ({work.native_share():.0%} of the FLOPs so far; "
+                "millrace.explain lists them)"
             )
+        warn(f"millrace: {self._title(path)} runs in Python for such calls, {cost}: {reason}")
+
+    def main_plan(self) -> CallPlan | None:
+        return self._described.main_plan()
+
+    @property
+    def _described(self) -> _Work:
+        return self._work[self._work[True].calls > 0]
 
     def explanation(self) -> Explanation:
-        work = self._work[self._work[True].calls > 0]
+        work = self._described
         share, layout = work.native_share(), (0, 0, 0)
         rows = [("model", self._name)]
-        for plan, _ in work.plans.most_common(1):
-            stages = plan.fields["stages"]
-            layout = (len(stages), plan.replicas, plan.fields["microbatches"])
+        if (plan := work.main_plan()) is not None:
+            stages, layout = plan.fields["stages"], _layout(plan)
             rows.append(("plan", _summary(plan)))
             for index, stage in enumerate(stages):
-                layers = " .. ".join(dict.fromkeys([stage["layers"][0], stage["layers"][-1]]))
+                layers = _span([_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]])
                 rows.append((f"stage {index}", f"{layers} on worker {', '.join(map(str, stage['ranks']))}"))
         rows.append(("calls", f"{work.calls}, with {share:.0%} of their forward FLOPs on Millrace's workers"))
-        rows += [
-            ("in Python", f"{self._title(path)}: {why}")
-            for path, each in self._fallbacks.items()
+        for blocks, flops in work.blocks.most_common(_MAX_ROWS):
+            rows.append(("on workers", f"{blocks} ({flops / work.total():.0%})"))
+        rows += dict.fromkeys(
+            ("in Python", f"{self._title(_pattern(path))}: {why}")
+            for path, each in sorted(self._fallbacks.items())
             for why in each
-        ]
-        if again := Counter(self._causes[1:]).most_common(3):
+        )
+        if again := self._again.most_common(3):
             rows.append(
                 ("converted", "again for " + ", ".join(f"{cause} ({count}x)" for cause, count in again))
             )
@@ -153,15 +220,35 @@ class Report:
         return Explanation(
             *layout,
             work.calls,
-            len(self._causes),
+            self._conversions.total(),
             share,
             fallbacks,
             "\n".join(f"{a:<11}{b}" for a, b in rows),
         )
 
 
-def _elements(inputs: Sequence[Tensor]) -> int:
+def elements(inputs: Sequence[Tensor]) -> int:
     return max([1, *(tensor.numel() for tensor in inputs if isinstance(tensor.numel(), int))])
+
+
+def _layout(plan: CallPlan) -> tuple[int, int, int]:
+    return len(plan.fields["stages"]), plan.replicas, plan.fields["microbatches"]
+
+
+def _pattern(path: str) -> str:
+    """The same for all blocks of a list."""
+    return re.sub(r"(?<=\.)\d+(?=\.|$)", "*", path)
+
+
+def _span(names: Sequence[str]) -> str:
+    return " .. ".join(dict.fromkeys([names[0], names[-1]]))
+
+
+def _layer_name(name: str, paths: Sequence[str]) -> str:
+    """The layers of a chain are named after their block's position in it."""
+    if len(paths) == 1:
+        return f"{paths[0]}.{name}"
+    return re.sub(r"^\d+", lambda found: "".join(paths[int(found[0]) :][:1]) or found[0], name)
 
 
 def _summary(plan: CallPlan) -> str:

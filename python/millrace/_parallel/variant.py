@@ -1,13 +1,12 @@
 """A conversion in use: its programs, and what earlier calls showed about the script."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor
 
-from .._convert.calls import arguments
-from .._convert.calls.conversion import CallConversion
+from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import CallGraphs
 from .._convert.graph import Value, dependents, needed
 from .._convert.shares import carries_gradient
@@ -23,6 +22,12 @@ class Runtime:
     layout: Layout
     workers: Workers
     report: Report
+    chains: dict[Any, "Variant"] = field(default_factory=dict)  # the most recently used last
+
+
+def is_fatal(error: Error) -> bool:
+    """Whether running the call in Python would hide it."""
+    return error.key is not None or error.code in ("peer-lost", "timeout", "out-of-memory")
 
 
 @dataclass
@@ -39,10 +44,13 @@ class Variant:
     inputs and tensors that may get a gradient, and ``upstream`` the outputs that each output depends on.
     """
 
-    def __init__(self, runtime: Runtime, path: str, form: Any, conversion: CallConversion) -> None:
-        self.runtime, self.path, self.form, self.conversion = runtime, path, form, conversion
-        trace = conversion.trace
-        sources = [*trace.differentiated, *(trace.sources[name] for name in conversion.trained)]
+    def __init__(self, runtime: Runtime, path: str, computation: Computation, is_block: bool) -> None:
+        self.runtime, self.path, self.computation, self.is_block = runtime, path, computation, is_block
+        self.whole_batch = computation.whole_batch or None  # "" once ``check_division`` has found no reason
+        self.is_faster = False  # than Python, as timed
+        self.ends_chain = self.runs_at_once = False
+        trace = computation.trace
+        sources = [*trace.differentiated, *(trace.sources[name] for name in computation.trained)]
         self._bits = {value: 1 << index for index, value in enumerate(sources)}
         self._of_sources = (1 << len(sources)) - 1
         reach = dict(self._bits)  # the bits of the values that a value's gradient flows through
@@ -50,7 +58,7 @@ class Variant:
             if inherited := _union(reach.get(value, 0) for value in node.inputs):
                 for value in node.results:
                     reach[value] = inherited | self._bits.setdefault(value, 1 << len(self._bits))
-        flags = zip(trace.outputs, conversion.structure.differentiable, strict=True)
+        flags = zip(trace.outputs, computation.differentiable, strict=True)
         self._reach = {value: reach[value] for value, flag in flags if flag and value in reach}
         self.differentiable = list(self._reach)
         self.leaves = self.reached(sources, self.differentiable)
@@ -72,7 +80,7 @@ class Variant:
 
     def reads(self, source: Value, outputs: Collection[Value], repeats: bool) -> bool:
         """Whether the outputs' backward pass may read ``source``, or their forward pass if it ``repeats``."""
-        nodes = needed(self.conversion.trace.nodes, outputs)
+        nodes = needed(self.computation.trace.nodes, outputs)
         views = dependents(nodes, [source], lambda node: node.op.is_view)
         results = [value for node in nodes if not views.isdisjoint(node.inputs) for value in node.results]
         return bool(results if repeats else self.reached(self._bits.keys() & results, outputs))
@@ -81,26 +89,45 @@ class Variant:
         ours, theirs = (_union(self._reach[value] for value in values) for values in (outputs, others))
         return bool(ours & theirs & ~self._of_sources)
 
-    def match(self, args: Any, kwargs: Any) -> tuple[list[Tensor], dict[str, int]] | str:
-        """The call's tensors and sizes, or the name of what keeps this conversion from holding."""
-        conversion, tensors = self.conversion, list[Tensor]()
-        carried = tuple(holder.get(name) for holder, name in conversion.carried)
-        if arguments.flatten((args, kwargs, carried), tensors) != conversion.form:
-            return "a tensor in an attribute"
-        if (symbols := conversion.symbols(tensors)) is None:
-            return "the size of an input"
-        return conversion.change() or (tensors, symbols)
-
     def is_loss(self, seeded: frozenset[Value]) -> bool:
         """Whether the gradients can be computed in advance and scaled later."""
         is_number = all(value.shape == () and value.dtype.is_floating_point for value in seeded)
-        return len(seeded) == 1 and is_number and self.conversion.is_linear
+        return len(seeded) == 1 and is_number and self.computation.is_linear
 
     def tails(self, symbols: Mapping[str, int]) -> dict[Value, Tail]:
         """The outputs to compute only if they are read."""
         if not self.is_loss(self.seeded):
             return {}
         return {value: tail for value, tail in self._tails.items() if tail.pays_off(symbols)}
+
+    def check_division(
+        self, inputs: Sequence[Tensor], tensors: dict[str, Tensor], symbols: Mapping[str, int]
+    ) -> None:
+        detached = {name: tensor.detach() for name, tensor in tensors.items()}
+        graphs = self._checked(self.seeded, self.tails(symbols), [each.detach() for each in inputs], detached)
+        self.whole_batch = graphs.manifest["whole_batch"]
+
+    def _checked(
+        self,
+        seeded: frozenset[Value],
+        tails: Mapping[Value, Tail],
+        inputs: Sequence[Tensor],
+        tensors: dict[str, Tensor],
+    ) -> CallGraphs:
+        computation, key = self.computation, (seeded, *tails)
+        if key not in self._graphs:
+            outputs = [tails[v].start if v in tails else v for v in computation.trace.outputs]
+            outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
+            try:
+                self._graphs[key] = computation.graphs(outputs, seeded, inputs, tensors)
+            except Error as error:
+                if error.code != "unsupported":
+                    raise
+                self._graphs[key] = Error(error.message, code=error.code)
+        graphs = self._graphs[key]
+        if isinstance(graphs, Error):
+            raise Error(graphs.message, code=graphs.code)
+        return graphs
 
     def program(
         self,
@@ -109,26 +136,15 @@ class Variant:
         inputs: Sequence[Tensor],
         tensors: dict[str, Tensor],
     ) -> Program:
-        conversion, runtime, key = self.conversion, self.runtime, (seeded, *tails)
-        if key not in self._graphs:
-            outputs = [tails[v].start if v in tails else v for v in conversion.trace.outputs]
-            outputs = list(dict.fromkeys([*outputs, *conversion.trace.updates.values()]))
-            try:
-                self._graphs[key] = conversion.graphs(outputs, seeded, inputs, tensors)
-            except Error as error:
-                if error.code != "unsupported":
-                    raise
-                self._graphs[key] = Error(error.message, code=error.code)
-        graphs = self._graphs[key]
-        if isinstance(graphs, Error):
-            raise Error(graphs.message, code=graphs.code)
+        computation, runtime, key = self.computation, self.runtime, (seeded, *tails)
+        graphs = self._checked(seeded, tails, inputs, tensors)
         program = self._programs.get(key)
         if program is None or not program.plan.suits(len(inputs[0])) or not program.loaded.is_usable:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
-            plan = runtime.layout.plan(graphs, order, conversion.structure.checkpoints, inputs, tensors)
+            plan = runtime.layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
             loaded = runtime.workers.load(graphs.native, tensors, plan.document)
             program = self._programs[key] = Program(graphs, plan, loaded)
-            runtime.report.planned(self.path, graphs, plan, trains=bool(seeded))
+            runtime.report.planned(self.path, graphs, plan, self.is_block)
         return program
 
 

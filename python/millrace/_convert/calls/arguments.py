@@ -3,9 +3,10 @@
 import dataclasses
 import enum
 import numbers
+import sys
 from collections import UserDict
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -15,7 +16,7 @@ from ..rejection import unsupported
 Form = tuple[Any, ...]
 """A type, followed by a constant, by a tensor's properties, or by keys and the forms of their values."""
 
-_CONSTANTS = (
+CONSTANTS = (
     type(None),
     numbers.Number,
     str,
@@ -26,6 +27,38 @@ _CONSTANTS = (
     torch.device,
     torch.Size,
 )
+
+
+class StandIn(Tensor):
+    """A tensor that becomes a plain one before anything reads its values."""
+
+
+class BatchDim(NamedTuple):
+    """Where a tensor has its samples, each with so many consecutive ``rows``. Graphs have them first."""
+
+    dim: int
+    rows: int = 1
+
+    def to_graph(self, tensor: Tensor) -> Tensor:
+        tensor = tensor.movedim(self.dim, 0) if self.dim else tensor
+        return torch.unflatten(tensor, 0, (-1, self.rows)) if self.rows > 1 else tensor
+
+    def from_graph(self, tensor: Tensor) -> Tensor:
+        tensor = tensor.flatten(0, 1) if self.rows > 1 else tensor
+        return tensor.movedim(0, self.dim).contiguous() if self.dim else tensor
+
+    def shape_in_graph(self, shape: Sequence[int]) -> list[int] | None:
+        samples, rest = divmod(shape[self.dim], self.rows)
+        rows = [self.rows] if self.rows > 1 else []
+        return None if rest else [samples, *rows, *shape[: self.dim], *shape[self.dim + 1 :]]
+
+
+def graph_inputs(tensors: Sequence[Tensor], batch_dims: Sequence[BatchDim | None]) -> list[Tensor]:
+    """Views with the samples in dimension 0, after a tensor that only tells their number."""
+    pairs = list(zip(tensors, batch_dims, strict=True))
+    samples = next((tensor.shape[at.dim] // at.rows for tensor, at in pairs if at), 1)
+    counter = torch.zeros(samples, dtype=torch.int64, device="cpu")
+    return [counter, *(at.to_graph(tensor) if at else tensor for tensor, at in pairs)]
 
 
 class _Texts:
@@ -44,38 +77,59 @@ def _is_texts(part: Any) -> bool:
     return type(part) in (list, tuple) and all(isinstance(item, str) for item in part)
 
 
-def flatten(part: Any, tensors: list[Tensor]) -> Form:
-    """Appends to ``tensors``. Raises for an object that the model could use or change unnoticed."""
+def is_object(part: Any) -> bool:
+    """Whether all of its state is in its ``__dict__``."""
+    if callable(part) or isinstance(part, Tensor) or not hasattr(part, "__dict__"):
+        return False
+    return all(
+        not vars(base).get("__slots__")
+        and base.__basicsize__ <= _Texts.__basicsize__
+        and (base.__module__ in ("abc", "typing") or base.__module__ not in sys.stdlib_module_names)
+        for base in type(part).__mro__[:-1]
+    )
+
+
+def _number(part: Any, known: list[Any]) -> int:
+    index = next((index for index, other in enumerate(known) if other is part), len(known))
+    known[index : index + 1] = [part]
+    return index
+
+
+def flatten(part: Any, tensors: list[Tensor], objects: list[Any] | None = None) -> Form:
+    """Appends to ``tensors`` and ``objects``. Raises for what the model could use or change unnoticed."""
     kind = type(part)
     if isinstance(part, Tensor):
         if not is_plain(part) or part.numel() == 0:
             raise unsupported(
                 "", "an argument is empty, or is no dense tensor on the CPU", "pass such tensors"
             )
-        index = next((index for index, other in enumerate(tensors) if other is part), len(tensors))
-        tensors[index : index + 1] = [part]
+        index = _number(part, tensors)
         # Code treats a size of 1 specially, as squeeze() and broadcasting do.
         return Tensor, index, part.dtype, part.requires_grad, tuple(size == 1 for size in part.shape)
-    if isinstance(part, _CONSTANTS) or part is _TEXTS:
+    if isinstance(part, CONSTANTS) or part is _TEXTS:
         return kind, part
     if kind in (tuple, list) or (isinstance(part, tuple) and hasattr(part, "_fields")):
-        return kind, None, tuple(flatten(item, tensors) for item in part)
+        return kind, None, tuple(flatten(item, tensors, objects) for item in part)
     if isinstance(part, dict | UserDict) and not hasattr(part, "default_factory"):
         counts = {item.shape[:1] for item in part.values() if isinstance(item, Tensor) and not item.is_nested}
         items = [_TEXTS if _is_texts(item) and (len(item),) in counts else item for item in part.values()]
-        return kind, tuple(part), tuple(flatten(item, tensors) for item in items)
+        return kind, tuple(part), tuple(flatten(item, tensors, objects) for item in items)
     if dataclasses.is_dataclass(kind) and hasattr(part, "__dict__"):
-        return kind, tuple(vars(part)), tuple(flatten(item, tensors) for item in vars(part).values())
+        return kind, tuple(vars(part)), tuple(flatten(item, tensors, objects) for item in vars(part).values())
+    if objects is not None and is_object(part):
+        return object, _number(part, objects), kind
     raise unsupported("", f"an argument is a {kind.__name__}", "pass tensors, in tuples, lists or dicts")
 
 
-def unflatten(form: Form, tensors: Sequence[Tensor]) -> Any:
+def unflatten(form: Form, tensors: Sequence[Tensor], objects: Sequence[Any]) -> Any:
+    if form[0] is object:
+        return objects[form[1]]
     if form[0] is Tensor:
         return tensors[form[1]]
     if len(form) == 2:
         return form[1]
     kind, keys, forms = form
-    items = [unflatten(item, tensors) for item in forms]
+    items = [unflatten(item, tensors, objects) for item in forms]
     if keys is None:
         return kind(*items) if hasattr(kind, "_fields") else kind(items)
     named = dict(zip(keys, items, strict=True))
@@ -88,7 +142,7 @@ def unflatten(form: Form, tensors: Sequence[Tensor]) -> Any:
 
 def is_plain(tensor: Tensor) -> bool:
     is_dense = tensor.is_cpu and tensor.layout == torch.strided and not tensor.is_nested
-    return is_dense and type(tensor) in (Tensor, torch.nn.Parameter)
+    return is_dense and (type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
 
 
 def identities(part: Any, of_tensor: Callable[[Tensor], Any]) -> Any:

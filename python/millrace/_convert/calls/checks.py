@@ -13,9 +13,9 @@ from .. import check, dimensions, eager, shares, state
 from ..check import Compared, Mismatch
 from ..graph import Value
 from ..trace import Trace
-from . import reference, results
+from . import reference
 from .graphs import CallGraphs
-from .tracing import CallTask
+from .tracing import CallTask, run_eagerly
 
 Values = dict[Value, Tensor]
 
@@ -107,30 +107,21 @@ def check_trace(task: CallTask, trace: Trace) -> None:
     pairs = zip(expected.inputs, trace.inputs, strict=True)
     inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
-    objects = {id(leaf.key) for leaf in structure.leaves if leaf.kind == "object"}
-    with state.isolated(model, task.training), _without_hooks(trace.tensors.values()):
+    with state.isolated(model, task.training), without_hooks(trace.tensors.values()):
         state.copy_buffers(model)
         try:
-            (args, kwargs, _), _ = task.place(inputs)
+            arguments, _ = task.place(inputs)
             with eager.Draws([node.named["batch_dim"] for node in trace.draws], given[trace.key]):
-                output = model.forward(*args, **kwargs)
-            assigned = [vars(model.get_submodule(path))[name] for path, name in structure.assigned]
-            _, parts = results.take_apart((output, assigned), lambda part: id(part) in objects)
-            leaves = [leaf for leaf in structure.leaves if leaf.kind not in ("number", "object")]
-            found = zip(leaves, [part for part in parts if isinstance(part, Tensor)], strict=True)
-            actual = {value: model.get_buffer(name) for name, value in updates.items()}
-            actual |= {trace.outputs[leaf.key]: part for leaf, part in found if leaf.kind == "output"}
+                actual = run_eagerly(model, arguments, task.objects, trace)
+            actual = {value: model.get_buffer(name) for name, value in updates.items()} | actual
             actual = expected.with_gradients(actual, given)
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
-        finally:
-            for holder, name, _ in structure.settings:
-                holder[name] = None
     expected.compare(actual, lambda name: "gradients")
 
 
 @contextlib.contextmanager
-def _without_hooks(tensors: Collection[Tensor]) -> Iterator[None]:
+def without_hooks(tensors: Collection[Tensor]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for hooks in filter(None, (tensor._backward_hooks for tensor in tensors)):
             stack.callback(hooks.update, dict(hooks))

@@ -2,7 +2,7 @@
 
 import contextlib
 import itertools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,15 +12,16 @@ from torch import Tensor
 from ..._errors import Error
 from .. import cache, dimensions, manifest, sizes, state
 from ..check import Mismatch
-from ..custom_functions import nonlinear_gradient
-from ..graph import Value, flops, torch_name
+from ..graph import torch_name
 from ..guards import Guards, effective_hooks
 from ..rejection import unsupported
 from ..trace import Trace, TraceError
 from ..watcher import package_of
 from . import arguments, checks
-from .graphs import CallGraphs, build, divide
-from .tracing import Attribute, CallTask, Structure, graph_inputs
+from .arguments import BatchDim, graph_inputs
+from .computation import Computation, converting
+from .graphs import divide
+from .tracing import Attribute, CallTask, Structure, Surroundings
 
 ONE_SAMPLE = "it has one sample"
 
@@ -44,14 +45,11 @@ class CallConversion:
         self.trace, self.form, self.batch_dims = trace, task.form, task.batch_dims
         self.structure: Structure = trace.structure
         self.records_gradients = task.training
-        self.trained = [name for name in trace.sources if name in task.trained]
-        self.is_linear = nonlinear_gradient(trace.nodes) is None
-        self.flops = sizes.total(map(flops, trace.nodes))
         self.carried, self.assigned = (
             [(vars(model.get_submodule(path)), name) for path, name in attributes]
             for attributes in (task.carried, self.structure.assigned)
         )
-        self._whole_batch = whole_batch
+        self.shapes = [tensor.shape for tensor in task.tensors]
         self._places: dict[str, tuple[dict[str, Any], str]] = {}
         for path, module in model.named_modules():
             for holder in (module._parameters, module._buffers):
@@ -62,13 +60,17 @@ class CallConversion:
         self._decided = {name: self.tensor(name).clone() for name in self.structure.decided}
         dtypes = [t.dtype for t in (*model.parameters(), *task.tensors) if t.is_floating_point()]
         dtype = torch.float64 if dtypes[:1] == [torch.float64] else torch.float32
-        self._header = manifest.header(type(model).__name__, torch_name(dtype), "train", task.names, trace)
-        self._key = cache.key(
-            task, trace, [task.training, task.batch_dims, [v.name for v in trace.differentiated]]
+        header = manifest.header(type(model).__name__, torch_name(dtype), "train", task.names, trace)
+        flags = self.structure.differentiable
+        key = cache.key(
+            task, trace, [task.training, task.batch_dims, flags, [v.name for v in trace.differentiated]]
         )
-        if cache.load(self._key) is None:
+        if cache.load(key) is None:
             checks.check_trace(task, trace)
-            cache.store(self._key, {})
+            cache.store(key, {})
+        trained = [name for name in trace.sources if name in task.trained]
+        checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
+        self.computation = Computation(trace, key, header, trained, flags, checkpoints, whole_batch)
         trace.tensors = {}
         trace.watched.freeze()
 
@@ -95,75 +97,26 @@ class CallConversion:
         )
         return next(itertools.chain(self.trace.watched.changes(), values), None)
 
+    def is_open_for(self, shapes: Sequence[torch.Size]) -> bool:
+        """Whether the sizes in which these differ from the example's are symbols."""
+        for value, shape, at in zip(self.trace.inputs[1:], shapes, self.batch_dims, strict=False):
+            pairs = zip(value.shape, (at.shape_in_graph(shape) or ()) if at else shape, strict=False)
+            if any(isinstance(own, int) and own != size for own, size in pairs):
+                return False
+        return True
+
     def symbols(self, tensors: Sequence[Tensor]) -> dict[str, int] | None:
         """The sizes of a call of this form, if the trace holds for them."""
         found: dict[str, int] = {}
         for value, tensor, dim in zip(self.trace.inputs[1:], tensors, self.batch_dims, strict=True):
-            shape = list(tensor.shape)
-            if dim:
-                shape.insert(0, shape.pop(dim))
+            shape = list(tensor.shape) if dim is None else dim.shape_in_graph(tensor.shape)
+            if shape is None:
+                return None
             for expected, size in zip(value.shape, shape, strict=True):
                 if size != (found.setdefault(expected, size) if isinstance(expected, str) else expected):
                     return None
         found.setdefault("B", 1)
         return found if sizes.holds(self.trace.guards, found) else None
-
-    def graphs(
-        self,
-        outputs: list[Value],
-        seeded: Collection[Value],
-        example: Sequence[Tensor],
-        tensors: Mapping[str, Tensor],
-    ) -> CallGraphs:
-        """Needs only the trace, so it also works after the module has changed."""
-        trace = self.trace
-        numbers = {
-            value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
-        }
-        key = cache.digest([self._key, [(numbers[value], value in seeded) for value in outputs]])
-        if stored := cache.load(key):
-            result = CallGraphs(trace, outputs, **stored)
-        else:
-            with _converting(), state.quiet():
-                result = self._checked_graphs(outputs, seeded, example, tensors, self._whole_batch)
-            cache.store(key, {"manifest": result.manifest, "joins": result.joins})
-        result.manifest["example"] = dimensions.example_sizes(
-            example, [value.shape for value in trace.inputs]
-        )
-        return result
-
-    def _checked_graphs(
-        self,
-        outputs: list[Value],
-        seeded: Collection[Value],
-        example: Sequence[Tensor],
-        tensors: Mapping[str, Tensor],
-        whole_batch: str,
-    ) -> CallGraphs:
-        try:
-            result = build(self.trace, self._header, self.trained, outputs, seeded, whole_batch)
-            checks.check_graphs(result, example, tensors, self.trained, seeded)
-            return result
-        except TraceError as error:
-            raise error.rejection from error.__cause__
-        except Mismatch as error:
-            if result.manifest["whole_batch"]:
-                raise error.rejection from error.__cause__
-            reason = f"the model depends on other samples: when the batch is divided, {error}"
-        return self._checked_graphs(outputs, seeded, example, tensors, reason)
-
-
-@contextlib.contextmanager
-def _converting() -> Iterator[None]:
-    """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
-    autograd: Any = torch._C._autograd
-    with contextlib.ExitStack() as stack:
-        while hooks := autograd._top_saved_tensors_default_hooks(True):
-            autograd._pop_saved_tensors_default_hooks()
-            stack.callback(autograd._push_saved_tensors_default_hooks, *hooks)
-        stack.enter_context(torch.inference_mode(False))
-        stack.enter_context(torch.autograd.set_detect_anomaly(False))
-        yield
 
 
 def reject_module(model: torch.nn.Module) -> None:
@@ -184,10 +137,15 @@ def reject_module(model: torch.nn.Module) -> None:
             raise unsupported(path, "its gradient is sparse", "set sparse=False")
 
 
-def convert_call(model: torch.nn.Module, args: Any, kwargs: Any) -> CallConversion:
-    """In the present modes of the module and of autograd. Raises ``Rejected``."""
-    search = _Search(model, args, kwargs)
-    with _converting():
+def convert_call(
+    model: torch.nn.Module, args: Any, kwargs: Any, around: Surroundings | None, earlier: Sequence[torch.Size]
+) -> CallConversion:
+    """In the present modes of the module and of autograd. Raises ``Rejected``.
+
+    ``earlier`` are the shapes of an earlier conversion's tensors. Sizes that differ from them stay open.
+    """
+    search = _Search(model, (args, kwargs), around, earlier)
+    with converting():
         try:
             return search.run(list(_tensor_attributes(model)))
         except Error as error:
@@ -205,19 +163,23 @@ def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
                     yield path, name
 
 
-def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[int | None]]:
+def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[BatchDim | None]]:
     """Batch dimensions, the likely ones first: dimension 0 of the first input, or 1 if it is time-major."""
     first = next((tensor.shape for tensor in tensors if tensor.numel() > 1), None)
     if first is None or first[0] == 1:
         return
     others = list(dict.fromkeys(tensor.shape for tensor in tensors if tensor.shape != first))
     for main in (0, 1) if len(first) in (2, 3) and first[1] > 1 else (0,):
-        options = [
-            [*(d for d, size in enumerate(shape[:3]) if size == first[main]), None] for shape in others
-        ]
+        options = [_options(shape, first[main]) for shape in others]
         for dims in itertools.islice(itertools.product(*options), _MAX_GUESSES):
-            chosen = {first: main, **dict(zip(others, dims, strict=True))}
+            chosen = {first: BatchDim(main), **dict(zip(others, dims, strict=True))}
             yield [chosen[tensor.shape] for tensor in tensors]
+
+
+def _options(shape: torch.Size, samples: int) -> list[BatchDim | None]:
+    found: list[BatchDim | None] = [BatchDim(dim) for dim, size in enumerate(shape[:3]) if size == samples]
+    has_heads = len(shape) > 2 and shape[0] > samples and shape[0] % samples == 0
+    return [*([BatchDim(0, shape[0] // samples)] if has_heads and not found else found), None]
 
 
 def _without_chunks(task: CallTask, trace: Trace, dynamic: bool) -> Trace:
@@ -248,20 +210,24 @@ def _without_chunks(task: CallTask, trace: Trace, dynamic: bool) -> Trace:
 class _Search:
     """Prefers a trace whose batch can be divided, then one with open sizes, then any."""
 
-    def __init__(self, model: torch.nn.Module, args: Any, kwargs: Any) -> None:
+    def __init__(
+        self, model: torch.nn.Module, given: Any, around: Surroundings | None, earlier: Sequence[torch.Size]
+    ) -> None:
         self.watched = Guards()
-        self._model, self._given = model, (args, kwargs)
+        self._model, self._given, self._around = model, given, around
+        self._earlier = [torch.empty(shape, device="meta") for shape in earlier]
         self._records_gradients = torch.is_grad_enabled()
         self._failures: list[Error] = []
 
     def run(self, carried: list[Attribute]) -> CallConversion:
-        model, tensors = self._model, list[Tensor]()
+        model, tensors, objects = self._model, list[Tensor](), list[Any]()
         values = tuple(vars(model.get_submodule(path))[name] for path, name in carried)
-        form = arguments.flatten((*self._given, values), tensors)
+        form = arguments.flatten((*self._given, values), tensors, objects)
+        has_earlier = [t.dim() for t in self._earlier] == [t.dim() for t in tensors]
         named = (*model.named_parameters(), *model.named_buffers())
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
         undivided = None
-        without_samples: list[int | None] = [None] * len(tensors)
+        without_samples: list[BatchDim | None] = [None] * len(tensors)
         for dims in [*_guesses(tensors), without_samples]:
             has_samples = any(dim is not None for dim in dims)
             if undivided and not has_samples:
@@ -273,6 +239,9 @@ class _Search:
                 form=form,
                 carried=carried,
                 tensors=tensors,
+                objects=objects,
+                around=self._around,
+                earlier_shapes=[t.shape for t in graph_inputs(self._earlier, dims)] if has_earlier else (),
                 batch_dims=dims,
                 records_gradients=self._records_gradients,
             )

@@ -4,37 +4,47 @@ Tensors that the module keeps in plain attributes, such as a recurrent state, ar
 assigns to attributes is a further result.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
 
-from .. import state
+from .. import sizes, state
 from ..graph import Value, aten
 from ..guards import CONTAINERS, Guards
 from ..rejection import unsupported
 from ..sizes import Expr
 from ..trace import Trace, Traceable, Tracer
 from ..watcher import Setting, Watcher
-from . import arguments, effects, results
+from . import arguments, effects, objects, results
+
+_ARGUMENT = "an argument"
 
 Attribute = tuple[str, str]
 """A submodule's path, and a name."""
 
 
 class Leaf(NamedTuple):
-    """Of a result. ``kind`` is ``output``, ``input`` or ``number`` with an index, ``tensor`` with a name,
-    or ``object`` with the object."""
+    """Of a result. ``kind`` is ``output``, ``input``, ``argument`` or ``number`` with an index, ``tensor``
+    with a name, or ``object`` with the object."""
 
     kind: str
     key: Any
 
 
+class Surroundings(NamedTuple):
+    """Of a block: the values that its callers gave context variables, and whether they checkpoint it."""
+
+    context: list[Any]
+    checkpoints: bool
+
+
 @dataclass
 class Structure:
-    """``template`` holds the returned object and the values of the ``assigned`` attributes."""
+    """``template`` holds the returned object, and the new values of ``assigned`` and of ``use.places``."""
 
     template: bytes
     leaves: list[Leaf]
@@ -46,6 +56,8 @@ class Structure:
     violations: list[Value]  # outputs that count the elements for which an assertion fails
     checkpoints: bool
     chunk_sizes: set[int]
+    use: objects.ObjectUse
+    orders: dict[Value, list[int]]  # of the dimensions in memory, for outputs that are not contiguous
     rebound: set[str] = field(default_factory=set)  # buffers that are assigned, not written into
 
 
@@ -59,7 +71,9 @@ class CallTask(Traceable):
     form: arguments.Form
     carried: list[Attribute]
     tensors: list[Tensor]
-    batch_dims: Sequence[int | None]
+    objects: list[Any]
+    around: Surroundings | None
+    batch_dims: Sequence[arguments.BatchDim | None]
     records_gradients: bool
     watched: Guards = field(default_factory=Guards)  # by the latest trace, even if it failed
 
@@ -73,11 +87,11 @@ class CallTask(Traceable):
 
     @property
     def names(self) -> list[str]:
-        args, kwargs, carried = arguments.unflatten(self.form, self.tensors)
+        args, kwargs, carried = arguments.unflatten(self.form, self.tensors, self.objects)
         parts = [*(("input", arg) for arg in args), *kwargs.items(), *(("attribute", c) for c in carried)]
         names, tensors = ["(samples)"], list[Tensor]()
         for name, part in parts:
-            arguments.flatten(part, tensors)
+            arguments.flatten(part, tensors, [])
             while len(names) <= len(tensors):
                 names.append(f"{name}.{len(names)}" if name in names else name)
         return names
@@ -93,8 +107,8 @@ class CallTask(Traceable):
     def place(self, inputs: Sequence[Tensor]) -> tuple[Any, list[Tensor]]:
         """Sets the carried attributes. Returns them with the arguments, and the tensors of both."""
         pairs = zip(inputs[1:], self.batch_dims, strict=True)
-        tensors = [tensor.movedim(0, dim).contiguous() if dim else tensor for tensor, dim in pairs]
-        given = arguments.unflatten(self.form, tensors)
+        tensors = [dim.from_graph(tensor) if dim else tensor for tensor, dim in pairs]
+        given = arguments.unflatten(self.form, tensors, self.objects)
         for (path, name), value in zip(self.carried, given[2], strict=True):
             vars(self.model.get_submodule(path))[name] = value
         return given, tensors
@@ -124,17 +138,49 @@ class CallTask(Traceable):
         return trace
 
 
-def graph_inputs(tensors: Sequence[Tensor], batch_dims: Sequence[int | None]) -> list[Tensor]:
-    """Views with the samples in dimension 0, after a tensor that only tells their number."""
-    pairs = list(zip(tensors, batch_dims, strict=True))
-    samples = next((tensor.shape[dim] for tensor, dim in pairs if dim is not None), 1)
-    counter = torch.zeros(samples, dtype=torch.int64, device="cpu")
-    return [counter, *(tensor.movedim(dim, 0) if dim else tensor for tensor, dim in pairs)]
+def run_eagerly(
+    model: torch.nn.Module, given: Any, roots: Sequence[Any], trace: Trace
+) -> dict[Value, Tensor]:
+    """The trace's outputs as the ``isolated`` module computes them. ``roots`` are its object arguments."""
+    structure: Structure = trace.structure
+    reachable, things = objects.Reachable(roots), structure.use.match(roots) or []
+    try:
+        output = model.forward(*given[0], **given[1])
+    finally:
+        changes = reachable.restore()
+        for holder, name, _ in structure.settings:
+            holder[name] = None
+    assigned = [vars(model.get_submodule(path))[name] for path, name in structure.assigned]
+    known = {id(leaf.key) for leaf in structure.leaves if leaf.kind == "object"} | {*map(id, things)}
+    result = (output, assigned, structure.use.written(things, changes))
+    _, parts = results.take_apart(result, lambda part: id(part) in known)
+    leaves = [leaf for leaf in structure.leaves if leaf.kind in ("output", "input", "tensor")]
+    found = zip(leaves, [part for part in parts if isinstance(part, Tensor)], strict=True)
+    return {trace.outputs[leaf.key]: part for leaf, part in found if leaf.kind == "output"}
+
+
+def _is_view_of_given(value: Value) -> bool:
+    """The caller may write through such a result."""
+    while value.node and value.node.op.is_view:
+        value = value.node.args[0]
+    return value.node is None and value.dtype.is_floating_point
+
+
+def _memory_order(tensor: Tensor, size: Callable[[Any], int]) -> list[int]:
+    """Empty for a contiguous or expanded tensor."""
+    strides = list(map(size, tensor.stride()))
+    order = sorted(range(tensor.dim()), key=lambda dim: -strides[dim])
+    longer = [dim for dim in order if size(tensor.shape[dim]) > 1]
+    return [] if longer == sorted(longer) or 0 in strides else order
 
 
 class _CallTracer(Tracer):
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, task: CallTask, *args: Any) -> None:
+        super().__init__(task, *args)
+        self._objects = objects.Reachable(task.objects)
+        self._context = objects.Reachable(task.around.context if task.around else ())
+        self._orders: dict[Value, list[int]] = {}
+        self._borrowed: list[Tensor] = []  # numbers in object arguments
         self.numbers: list[Expr] = []
         self._violations: list[Value] = []
 
@@ -154,6 +200,12 @@ class _CallTracer(Tracer):
         if tensor.requires_grad and self.task.training:
             reason = "it reads a tensor that needs a gradient, and is neither an argument nor its own"
             raise self.recorder.reject(reason, "pass that tensor as an argument")
+        if id(tensor) in self._context.tensors:
+            raise self.recorder.reject("it reads a tensor in a context variable", "pass it as an argument")
+        if id(tensor) in self._objects.tensors:
+            self._borrowed.append(tensor)
+            with _disable_current_modes():
+                tensor = tensor.clone()
         return f"constant.{len(self.sources)}", tensor
 
     def computed(self, value: Value) -> Value:
@@ -168,8 +220,8 @@ class _CallTracer(Tracer):
             given, tensors = task.place(fakes)
 
         labels = [
-            "an argument",
-            "an argument",
+            _ARGUMENT,
+            _ARGUMENT,
             *(f"model.{p}.{name}".replace("..", ".") for p, name in task.carried),
         ]
 
@@ -180,27 +232,47 @@ class _CallTracer(Tracer):
             ]
 
         before = describe()
-        watcher = Watcher(self.watched, {"model": model}, effects.check_reachable)
+        of_objects = Watcher(self.watched, {_ARGUMENT: tuple(task.objects)}, effects.check_reachable)
+        watcher = Watcher(
+            self.watched, {"model": model}, effects.check_reachable, bool(task.around), of_objects
+        )
         try:
             with (
                 effects.forbidden(model, recorder),
                 state.without_checkpoints() as checkpoints,
+                of_objects,
                 self.recording(watcher),
             ):
                 output = model.forward(*given[0], **given[1])
             after = describe()
         finally:
             changed, settings = watcher.undo_changes()
+            changes = self._objects.restore()
+            changed += ["a context variable's value" for _ in self._context.restore()]
+            changed += of_objects.undo_variables()
+            reads = {id(each): self.watched.discard_all(vars(each)) for each in self._objects.objects()}
             modules = dict(model.named_modules())
             carried = [(p, name) for p, name in task.carried if self.watched.discard(vars(modules[p]), name)]
         changed += [label for label, old, new in zip(labels, before, after, strict=True) if old != new]
+        changed += [_ARGUMENT for tensor in self._borrowed if recorder.value(tensor).node]
         assigned = self._assigned(watcher, changed)
-        result = (output, [vars(modules[path])[name] for path, name in assigned])
+        use, things = objects.find_use(task.objects, reads, changes)
+        known = {id(thing): Leaf("argument", index) for index, thing in enumerate(things)}
+        result = (
+            output,
+            [vars(modules[path])[name] for path, name in assigned],
+            use.written(things, changes),
+        )
         template, parts = results.take_apart(
-            result, lambda part: watcher.label_of(part) is not None and not isinstance(part, CONTAINERS)
+            result,
+            lambda part: (
+                id(part) in known or (watcher.label_of(part) is not None and not isinstance(part, CONTAINERS))
+            ),
         )
         self.reject_lost_gradients([part for part in parts if isinstance(part, Tensor)])
-        outputs, leaves = self._leaves(parts, tensors)
+        outputs, leaves = self._leaves(parts, tensors, known)
+        if task.around and any(_is_view_of_given(value) for value in outputs):
+            raise unsupported("", "it returns a view of an argument or a weight", "return a copy")
         outputs |= dict.fromkeys(self._violations, False)
         flags = list(outputs.values())
         return list(outputs), Structure(
@@ -214,6 +286,8 @@ class _CallTracer(Tracer):
             self._violations,
             checkpoints.is_set(),
             recorder.symbols.chunk_sizes,
+            use,
+            self._orders,
         )
 
     def _assigned(self, watcher: Watcher, changed: list[str]) -> list[Attribute]:
@@ -237,10 +311,15 @@ class _CallTracer(Tracer):
                 assigned.append((path, name))
         return assigned
 
-    def _leaves(self, parts: list[Any], tensors: list[Tensor]) -> tuple[dict[Value, bool], list[Leaf]]:
+    def _example_size(self, size: Any) -> int:
+        return int(sizes.evaluate(self.recorder.symbols.expr(size), self.hints))
+
+    def _leaves(
+        self, parts: list[Any], tensors: list[Tensor], known: dict[int, Leaf]
+    ) -> tuple[dict[Value, bool], list[Leaf]]:
         """Also returns the outputs, and whether each needs a gradient."""
         model = self.task.model
-        known = {
+        known = known | {
             id(t): Leaf("tensor", name) for name, t in (*model.named_parameters(), *model.named_buffers())
         }
         known |= {id(tensor): Leaf("input", index) for index, tensor in enumerate(tensors)}
@@ -253,6 +332,8 @@ class _CallTracer(Tracer):
                     raise unsupported("", "it turns on the gradient of a result", "do that outside the model")
                 value = self.computed(self.recorder.value(part))
                 outputs.setdefault(value, part.requires_grad and self.task.training)
+                if order := _memory_order(part, self._example_size):
+                    self._orders[value] = order
                 known[id(part)] = Leaf("output", list(outputs).index(value))
             elif isinstance(part, results.SYMBOLIC):
                 known[id(part)] = Leaf("number", len(self.numbers))

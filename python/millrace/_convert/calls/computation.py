@@ -1,0 +1,91 @@
+"""A trace as a pure function of its inputs and tensors, from which checked graphs are built."""
+
+import contextlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .. import cache, dimensions, sizes, state
+from ..check import Mismatch
+from ..custom_functions import nonlinear_gradient
+from ..graph import Json, Value, flops
+from ..trace import Trace, TraceError
+from . import checks
+from .graphs import CallGraphs, build
+
+
+@dataclass(eq=False)
+class Computation:
+    """Blocks that differ only in their weights have the same ``key``."""
+
+    trace: Trace
+    key: str
+    header: Json
+    trained: list[str]
+    differentiable: list[bool]  # per output
+    checkpoints: bool
+    whole_batch: str  # the reason not to divide the batch
+
+    def __post_init__(self) -> None:
+        self.is_linear = nonlinear_gradient(self.trace.nodes) is None
+        self.flops = sizes.total(map(flops, self.trace.nodes))
+
+    def graphs(
+        self,
+        outputs: list[Value],
+        seeded: Collection[Value],
+        example: Sequence[Tensor],
+        tensors: Mapping[str, Tensor],
+    ) -> CallGraphs:
+        """Needs only the trace, so it also works after the module has changed."""
+        trace = self.trace
+        numbers = {
+            value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
+        }
+        key = cache.digest([self.key, [(numbers[value], value in seeded) for value in outputs]])
+        if stored := cache.load(key):
+            result = CallGraphs(trace, outputs, **stored)
+        else:
+            with converting(), state.quiet():
+                result = self._checked_graphs(outputs, seeded, example, tensors, self.whole_batch)
+            cache.store(key, {"manifest": result.manifest, "joins": result.joins})
+        result.manifest["example"] = dimensions.example_sizes(
+            example, [value.shape for value in trace.inputs]
+        )
+        return result
+
+    def _checked_graphs(
+        self,
+        outputs: list[Value],
+        seeded: Collection[Value],
+        example: Sequence[Tensor],
+        tensors: Mapping[str, Tensor],
+        whole_batch: str,
+    ) -> CallGraphs:
+        try:
+            result = build(self.trace, self.header, self.trained, outputs, seeded, whole_batch)
+            checks.check_graphs(result, example, tensors, self.trained, seeded)
+            return result
+        except TraceError as error:
+            raise error.rejection from error.__cause__
+        except Mismatch as error:
+            if result.manifest["whole_batch"]:
+                raise error.rejection from error.__cause__
+            reason = f"the model depends on other samples: when the batch is divided, {error}"
+        return self._checked_graphs(outputs, seeded, example, tensors, reason)
+
+
+@contextlib.contextmanager
+def converting() -> Iterator[None]:
+    """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
+    autograd: Any = torch._C._autograd
+    with contextlib.ExitStack() as stack:
+        while hooks := autograd._top_saved_tensors_default_hooks(True):
+            autograd._pop_saved_tensors_default_hooks()
+            stack.callback(autograd._push_saved_tensors_default_hooks, *hooks)
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.autograd.set_detect_anomaly(False))
+        yield

@@ -1,0 +1,240 @@
+"""Blocks that have been called but have not run yet. They run together, as one pipeline."""
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
+
+from .._convert.calls import reference
+from .._convert.calls.arguments import BatchDim
+from .._convert.calls.chains import Output, Source, Wiring, tensor_name
+from .._convert.calls.graphs import shape_at
+from .._convert.graph import Value
+from .._errors import Error
+from .call import Call, Values
+from .conversions import MAX_VARIANTS
+from .invocation import Invocation, in_order
+from .placeholders import Detour, DetourNode, Placeholder
+from .variant import Runtime, Variant, is_fatal
+
+_internal: Any = torch._C
+
+
+@dataclass
+class _Block:
+    variant: Variant
+    tensors: dict[str, Tensor]
+    symbols: dict[str, int]
+    seed: int
+    flops: int
+
+
+def _memory(tensor: Tensor) -> int:
+    return int(_internal._storage_id(tensor)) if _internal._has_storage(tensor) else 0
+
+
+def _autograd_mode() -> tuple[bool, bool]:
+    return torch.is_grad_enabled(), torch.is_inference_mode_enabled()
+
+
+class Chain:
+    """``trains`` says which calls of the report its work counts towards; None: it repeats earlier work."""
+
+    def __init__(self, runtime: Runtime, trains: bool | None) -> None:
+        self._runtime, self._trains = runtime, trains
+        self._clear()
+
+    def _clear(self) -> None:
+        self.is_waiting = False
+        self._wiring, self._blocks = Wiring(), list[_Block]()
+        self._inputs: list[Tensor] = []
+        self._given: dict[tuple[int, BatchDim | None], tuple[int, Tensor]] = {}
+        self._placeholders: dict[Output, weakref.ref[Placeholder]] = {}
+        self._read, self._written = set[int](), set[int]()
+        self._detour: tuple[Detour, Tensor | None] = (Detour(), None)
+
+    def _awaits(self, tensor: Tensor) -> bool:
+        reference = self._placeholders.get(tensor.place) if isinstance(tensor, Placeholder) else None
+        return reference is not None and reference() is tensor
+
+    def writes(self, tensor: Tensor) -> bool:
+        return self._awaits(tensor) or _memory(tensor) in self._written
+
+    def reads(self, tensor: Tensor) -> bool:
+        return _memory(tensor) in self._read
+
+    def add(self, invocation: Invocation, starts: bool) -> list[Placeholder] | None:
+        """The block's outputs, or None if it cannot join. Only one that ``starts`` can be the first."""
+        conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
+        structure = conversion.structure
+        if structure.violations or structure.rebound or variant.whole_batch or variant.runs_at_once:
+            return None
+        if not self.is_waiting:
+            self._mode = _autograd_mode()
+            self._keys = (
+                _internal._dispatch_tls_local_include_set(),
+                _internal._dispatch_tls_local_exclude_set(),
+            )
+        outside = [tensor for tensor in invocation.given if not self._awaits(tensor)] + list(tensors.values())
+        if (
+            not (starts or self.is_waiting)
+            or self._mode != _autograd_mode()
+            or any(map(self.writes, outside))
+        ):
+            return None
+        given = dict(self._given)
+        sources: list[Source] = [
+            tensor.place  # type: ignore[attr-defined]
+            if self._awaits(tensor)
+            else given.setdefault((id(tensor), at), (len(given), tensor))[0]
+            for tensor, at in zip(invocation.given, conversion.batch_dims, strict=True)
+        ]
+        if not self._wiring.add(variant.computation, sources, conversion.batch_dims, invocation.symbols):
+            return None
+        leaves = {f"tensor.{tensor_name(len(self._blocks), name)}": each for name, each in tensors.items()}
+        for (_, at), (index, tensor) in list(given.items())[len(self._given) :]:
+            self._inputs.append(at.to_graph(tensor) if at else tensor)
+            leaves[f"input.{index + 1}"] = self._inputs[-1]
+        self._given, self.is_waiting = given, True
+        self._read.update(map(_memory, outside))
+        self._written.update(_memory(tensors[name]) for name in conversion.trace.updates)
+        outputs = self._new_placeholders(invocation, leaves)
+        self._blocks.append(
+            _Block(variant, tensors, invocation.symbols, invocation.draw_seed(), invocation.flops)
+        )
+        return outputs
+
+    def _new_placeholders(self, invocation: Invocation, leaves: dict[str, Tensor]) -> list[Placeholder]:
+        outputs: dict[Value, Placeholder] = {}
+        for index, value in enumerate(invocation.conversion.trace.outputs):
+            order = invocation.conversion.structure.orders.get(value) or range(len(value.shape))
+            shape, place = shape_at(value, invocation.symbols), Output(len(self._blocks), index)
+            like = torch.empty_permuted(shape, list(order), dtype=value.dtype, device="meta")
+            outputs[value] = Placeholder(like, place, self.run)
+            self._placeholders[place] = weakref.ref(outputs[value])
+        detour, earlier = self._detour
+        arguments = (detour, list(leaves), [outputs[value] for value in invocation.variant.differentiable])
+        self._detour = detour, DetourNode.apply(arguments, earlier, *leaves.values())[0]
+        return list(outputs.values())
+
+    def run(self) -> None:
+        """Computes the placeholders that are still referenced."""
+        if not self.is_waiting:
+            return
+        self.is_waiting = False
+        # The last block comes first, because the first gradient is expected there.
+        places = sorted(self._placeholders, key=lambda place: -place.link)
+        alive = {place: found for place in places if (found := self._placeholders[place]()) is not None}
+        try:
+            if alive or self._written:
+                with self._runtime.workers.lock, self._as_when_called():
+                    self._compute(alive)
+        finally:
+            self._clear()
+
+    @contextlib.contextmanager
+    def _as_when_called(self) -> Iterator[None]:
+        with (
+            torch.inference_mode(self._mode[1]),
+            torch.set_grad_enabled(self._mode[0]),
+            _disable_current_modes(),
+            _internal._ForceDispatchKeyGuard(*self._keys),
+        ):
+            yield
+
+    def _compute(self, alive: dict[Output, Placeholder]) -> None:
+        first, detour = self._blocks[0], weakref.ref(self._detour[0])
+        self._detour = (Detour(), None)
+        if len(self._blocks) > 1:
+            variant, *given = self._joined(list(alive))
+            outputs = variant.computation.trace.outputs
+        else:
+            variant, given = first.variant, [self._with_counter(), first.tensors, first.symbols, first.seed]
+            outputs = [variant.computation.trace.outputs[place.place] for place in alive]
+        updates = {}
+
+        def finish(values: Values) -> Values:
+            for name, value in variant.computation.trace.updates.items():
+                updates[name] = values[value].detach()
+            for value, placeholder in zip(outputs, alive.values(), strict=True):
+                order = None if placeholder.is_contiguous() else list(placeholder.dim_order())
+                values[value] = placeholder.become(in_order(values[value], order))
+            return values
+
+        self._run_call(variant, given, finish)
+        if (escaped := detour()) is not None:
+            repetition = Call(*self._joined(list(self._placeholders)))
+            variants = [block.variant for block in self._blocks]
+            escaped.differentiate = functools.partial(_repeat, repetition, list(self._placeholders), variants)
+        for name, values in updates.items():
+            given[1][name].data.copy_(values)
+
+    def _run_call(self, variant: Variant, given: list[Any], finish: Any) -> None:
+        report, paths = self._runtime.report, [block.variant.path for block in self._blocks]
+        try:
+            if reason := self._runtime.workers.why_unavailable():
+                raise Error(reason, code="unsupported")
+            call = Call(variant, *given)
+            call.run(finish)
+        except Error as error:
+            if is_fatal(error):
+                raise
+            reason = error.message
+        if not reason:
+            report.count_blocks(paths, self._trains, sum(block.flops for block in self._blocks), call.plan)
+            return
+        finish(_in_python(variant, *given))  # a bad batch raises what PyTorch raises
+        report.note_fallback(paths[0], reason)
+        for block in self._blocks:
+            block.variant.runs_at_once = True
+
+    def _with_counter(self) -> list[Tensor]:
+        return [torch.zeros(self._wiring.sizes["B"], dtype=torch.int64, device="cpu"), *self._inputs]
+
+    def _joined(self, outputs: Sequence[Output]) -> tuple[Any, ...]:
+        """The arguments of the whole chain's ``Call``."""
+        chains, key, blocks = self._runtime.chains, self._wiring.key(outputs), self._blocks
+        chains[key] = chains.pop(key, None) or Variant(
+            self._runtime, blocks[0].variant.path, self._wiring.join(outputs), is_block=True
+        )
+        if len(chains) > 4 * MAX_VARIANTS:
+            del chains[next(iter(chains))]
+        drawing = (block for block in blocks if block.variant.computation.trace.draws)
+        seeds = [torch.tensor([block.seed, 0, 0, 0], device="cpu") for block in drawing]
+        tensors = {
+            tensor_name(link, name): tensor
+            for link, block in enumerate(blocks)
+            for name, tensor in block.tensors.items()
+        }
+        return chains[key], self._with_counter() + seeds, tensors, self._wiring.sizes, 0
+
+
+def _in_python(
+    variant: Variant, inputs: list[Tensor], tensors: dict[str, Tensor], symbols: dict[str, int], seed: int
+) -> Values:
+    trace = variant.computation.trace
+    wanted = [*trace.outputs, *trace.updates.values()]
+    tensors = tensors | {name: tensors[name].clone() for name in trace.updates}
+    given = reference.given_values(trace, inputs, tensors, seed)
+    # An enclosing activation checkpoint must not count these among its own saved tensors.
+    with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
+        found = reference.evaluate(trace, wanted, given, symbols, [symbols["B"]])
+    contiguous = (tensor.clone(memory_format=torch.contiguous_format) for tensor in found)
+    return dict(zip(wanted, contiguous, strict=True))
+
+
+def _repeat(
+    call: Call, places: list[Output], blocks: list[Variant], seeds: dict[Output, Tensor]
+) -> dict[str, Tensor]:
+    """Later calls of these blocks return real tensors, and so avoid the repetition."""
+    outputs = dict(zip(places, call.variant.computation.trace.outputs, strict=True))
+    for place in seeds:
+        blocks[place.link].ends_chain = True
+    found = call.backward({outputs[place]: seed for place, seed in seeds.items()}, keeps_graph=True)
+    return {value.name: gradient for value, gradient in found.items()}

@@ -1,0 +1,97 @@
+"""The module's side of a converted call: what it reads from the module, writes to it, and returns."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._convert import sizes
+from .._convert.calls import arguments, results
+from .._convert.calls.conversion import CallConversion
+from .._errors import invalid
+from .call import Call, Values
+from .variant import Variant
+
+OTHER_SIZE = "the size of an input"
+
+
+@dataclass
+class Invocation:
+    """``given`` are the tensors of the arguments, and ``things`` the numbered parts of their ``objects``."""
+
+    conversion: CallConversion
+    variant: Variant
+    given: list[Tensor]
+    objects: list[Any]
+    things: list[Any]
+    symbols: dict[str, int]
+
+    @property
+    def flops(self) -> int:
+        return int(sizes.evaluate(self.conversion.computation.flops, self.symbols))
+
+    def inputs(self) -> list[Tensor]:
+        return arguments.graph_inputs(self.given, self.conversion.batch_dims)
+
+    def tensors(self) -> dict[str, Tensor]:
+        return {name: self.conversion.tensor(name) for name in self.conversion.trace.sources}
+
+    def draw_seed(self) -> int:
+        return int(torch.randint(1 << 62, (), device="cpu")) if self.conversion.trace.draws else 0
+
+    def run(self) -> tuple[Any, Call]:
+        """What the module returns. A failure leaves the module unchanged."""
+        conversion, structure = self.conversion, self.conversion.structure
+
+        def finish(values: Values) -> Values:
+            if any(values[value] for value in structure.violations):
+                raise invalid("an assertion on its values fails")
+            for name, value in conversion.trace.updates.items():
+                conversion.store(name, values[value])
+            return {value: in_order(tensor, structure.orders.get(value)) for value, tensor in values.items()}
+
+        call = Call(self.variant, self.inputs(), self.tensors(), self.symbols, self.draw_seed())
+        values = call.run(finish)
+        return self.result([values[value] for value in conversion.trace.outputs]), call
+
+    def result(self, outputs: Sequence[Tensor]) -> Any:
+        """Also assigns what the module assigns, to its attributes and to those of its arguments."""
+        conversion, structure = self.conversion, self.conversion.structure
+        readers: dict[str, Any] = {
+            "output": outputs.__getitem__,
+            "input": self.given.__getitem__,
+            "argument": self.things.__getitem__,
+            "number": lambda index: sizes.evaluate(conversion.trace.numbers[index], self.symbols),
+            "tensor": conversion.tensor,
+            "object": lambda thing: thing,
+        }
+        leaves = [readers[kind](key) for kind, key in structure.leaves]
+        output, assigned, written = results.put_together(structure.template, leaves)
+        for holder, name, setting in structure.settings:
+            holder[name] = setting
+        for (holder, name), value in zip(conversion.assigned, assigned, strict=True):
+            holder[name] = value
+        structure.use.write(self.things, written)
+        return output
+
+
+def match(conversion: CallConversion, variant: Variant, args: Any, kwargs: Any) -> Invocation | str:
+    """Or the name of what keeps the conversion from holding."""
+    tensors, objects = list[Tensor](), list[Any]()
+    carried = tuple(holder.get(name) for holder, name in conversion.carried)
+    if arguments.flatten((args, kwargs, carried), tensors, objects) != conversion.form:
+        return "a tensor in an attribute"
+    if (symbols := conversion.symbols(tensors)) is None:
+        return OTHER_SIZE
+    if (things := conversion.structure.use.match(objects)) is None:
+        return "an object among the arguments"
+    return conversion.change() or Invocation(conversion, variant, tensors, objects, things, symbols)
+
+
+def in_order(tensor: Tensor, order: list[int] | None) -> Tensor:
+    """With its dimensions in this order in memory. The caller's ``view`` may rely on that."""
+    if not order or type(tensor) is not Tensor:
+        return tensor
+    return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device="cpu").copy_(tensor)

@@ -1,0 +1,85 @@
+"""Results of blocks that have not run yet. Each becomes an ordinary tensor when its chain runs."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+
+from .._convert.calls.arguments import StandIn
+from .._convert.calls.chains import Output
+
+
+class Placeholder(StandIn):
+    """``PythonCall`` runs the chain before a PyTorch function sees one.
+
+    What takes a tensor unnoticed, as ``autograd.Function.apply`` does, keeps the replaced implementation.
+    That still gives the values, and its gradient goes to a ``Detour``.
+    """
+
+    place: Output
+    flush: Callable[[], None]
+    actual: Tensor | None = None
+    __torch_function__: Any = torch._C._disabled_torch_function_impl
+
+    def __new__(cls, like: Tensor, place: Output, flush: Callable[[], None]) -> "Placeholder":
+        tensor = Tensor._make_wrapper_subclass(
+            cls, like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu")
+        )
+        tensor.place, tensor.flush = place, flush
+        return tensor
+
+    def become(self, values: Any) -> Tensor:
+        """Exchanges the two objects' contents."""
+        own = {name: vars(self).pop(name) for name in ("place", "flush")}
+        vars(self).update(vars(values))
+        torch._C._swap_tensor_impl(self, values)
+        self.__class__, values.__class__ = values.__class__, Placeholder
+        values.__dict__ = {"actual": self.detach(), "place": own["place"]}
+        return self
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        args, kwargs = pytree.tree_map_only(cls, _values, (args, kwargs or {}))
+        return func(*args, **kwargs)
+
+
+def _values(tensor: Placeholder) -> Tensor:
+    if tensor.actual is not None:
+        return tensor.actual
+    tensor.flush()
+    if isinstance(tensor, Placeholder):
+        raise RuntimeError("this tensor has no values, because the call that returned it has failed")
+    return tensor
+
+
+class Detour:
+    """Takes gradients that arrive at replaced placeholders to their chain's inputs and weights.
+
+    ``differentiate`` repeats the chain, and returns those by name. Only the placeholders keep this alive.
+    """
+
+    differentiate: Callable[[dict[Output, Tensor]], dict[str, Tensor]]
+
+    def __init__(self) -> None:
+        self.gradients: dict[str, Tensor] = {}
+
+
+class DetourNode(torch.autograd.Function):
+    """One per block. Its first output only orders it after the next block's node."""
+
+    @staticmethod
+    def forward(ctx: Any, arguments: Any, earlier: Tensor | None, *leaves: Tensor) -> Any:
+        ctx.detour, ctx.names, placeholders = arguments
+        ctx.places = [placeholder.place for placeholder in placeholders]
+        ctx.set_materialize_grads(False)
+        return torch.empty(0, device="cpu"), *placeholders
+
+    @staticmethod
+    def backward(ctx: Any, _: None, *gradients: Tensor | None) -> Any:
+        found = ctx.detour.gradients
+        seeds = {place: each for place, each in zip(ctx.places, gradients, strict=True) if each is not None}
+        for name, term in ctx.detour.differentiate(seeds).items() if seeds else ():
+            found[name] = found[name] + term if name in found else term
+        return None, None, *(found.pop(name, None) for name in ctx.names)

@@ -1,0 +1,67 @@
+"""Times a call on the workers and in Python, for a model without a given layout."""
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+import torch
+from torch.nn import Module
+
+from .._convert import cache, state
+from .._convert.calls import arguments, checks, tracing
+from .._convert.calls.computation import converting
+from .call import Call, Values
+from .invocation import Invocation
+
+_MAX_ROUNDS = 4
+_CLEAR_RATIO = 1.25
+_BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
+
+
+def workers_are_faster(module: Module, invocation: Invocation) -> bool:
+    """The answer is cached, because the two sides draw different random numbers and a run must repeat."""
+    variant = invocation.variant
+    if variant.computation.checkpoints:  # Python would be timed without them, and might run out of memory
+        return True
+    machine = [len(os.sched_getaffinity(0)), torch.get_num_threads()]
+    key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])
+    if (stored := cache.load(key)) is None:
+        stored = {"speedup": _speedup(module, invocation)}
+        cache.store(key, stored)
+    return bool(stored["speedup"] >= (_BLOCK_MARGIN if variant.is_block else 1))
+
+
+def _speedup(module: Module, invocation: Invocation) -> float:
+    conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
+
+    def on_workers(own: Invocation) -> Values:
+        return Call(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
+
+    def in_python(own: Invocation) -> Values:
+        given = arguments.unflatten(conversion.form, own.given, own.objects)
+        for (holder, name), value in zip(conversion.carried, given[2], strict=True):
+            holder[name] = value
+        return tracing.run_eagerly(module, given, own.objects, conversion.trace)
+
+    def seconds(forward: Callable[[Invocation], Values]) -> float:
+        with state.isolated(module, conversion.records_gradients):
+            state.copy_buffers(module)
+            given = [
+                tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in invocation.given
+            ]
+            leaves = [t for t in (*given, *tensors.values()) if t.requires_grad and t.is_leaf]
+            start = time.perf_counter()
+            outputs = forward(replace(invocation, given=given))
+            if leaves and (roots := [outputs[value] for value in variant.seeded]):
+                torch.autograd.grad(roots, leaves, list(map(torch.ones_like, roots)), allow_unused=True)
+            return time.perf_counter() - start
+
+    ours, theirs = [], []
+    with converting(), checks.without_hooks(tensors.values()), state.patched(variant, "is_guessing", False):
+        for done in range(_MAX_ROUNDS):  # the first plans, and allocates memory
+            theirs.append(seconds(in_python))
+            ours.append(seconds(on_workers))
+            if done and not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
+                break
+    return min(theirs) / min(ours)

@@ -1,0 +1,320 @@
+"""Models that run in Python around converted blocks."""
+
+import contextvars
+import copy
+import gc
+import random
+import weakref
+
+import pytest
+import torch
+from parallelizing import REPLICAS, assert_same_script, descend, randn
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import millrace
+from millrace._parallel import chain, timing
+
+pytestmark = pytest.mark.filterwarnings("ignore:millrace")
+PIPELINE = {"stages": 2, "microbatches": 2}
+
+
+class Block(nn.Module):
+    def __init__(self, index, middle):
+        super().__init__()
+        self.index, self.up, self.middle, self.down = index, nn.Linear(4, 6), middle(), nn.Linear(6, 4)
+
+    def forward(self, x):
+        return x + self.down(self.middle(self.up(x)))
+
+
+class Stack(nn.Module):
+    """Reads a value, so that it does not convert, and then calls `function`."""
+
+    def __init__(self, function, block=Block, middle=nn.Tanh):
+        super().__init__()
+        self.blocks = nn.ModuleList(block(index, middle) for index in range(3))
+        self.function, self.act = function, nn.Sigmoid()
+        self.double()
+
+    def forward(self, x):
+        assert x.abs().max().item() < 100
+        return self.function(self, x)
+
+
+@pytest.fixture
+def chains(monkeypatch):
+    """The number of blocks in each chain that has run."""
+    lengths, original = [], chain.Chain._compute
+
+    def compute(self, alive):
+        lengths.append(len(self._blocks))
+        original(self, alive)
+
+    monkeypatch.setattr(chain.Chain, "_compute", compute)
+    return lengths
+
+
+def compare(build, parallel=PIPELINE, steps=3, shape=lambda step: (6 - step % 2, 7 + step, 4), **options):
+    def script(wrap):
+        random.seed(0)
+        model = wrap(build())
+        for step in range(steps):
+            x = randn(*shape(step)).requires_grad_()
+            output = model(x)
+            assert type(output) is torch.Tensor
+            yield output
+            descend(model, output.square().mean())
+            yield x.grad
+        with torch.inference_mode():
+            yield from (model.eval()(x.detach()) for _ in range(2 if steps > 3 else 0))
+
+    return assert_same_script(script, parallel, train=None, **options)[0]
+
+
+def loop(model, x):
+    for block in model.blocks:
+        x = block(x)
+    return x
+
+
+def test_a_loop_over_blocks_is_one_pipeline(chains):
+    with pytest.warns(UserWarning, match="around blocks") as caught:
+        ran = compare(lambda: Stack(loop))
+    assert len(caught) == 1 and chains[-2:] == [3, 3]
+    assert (ran.stages, ran.microbatches, ran.native_share, ran.conversions) == (2, 2, 1, 4)
+    assert list(ran.fallbacks) == [""] and "item" in ran.fallbacks[""] and "blocks.*" in str(ran)
+
+
+def test_layer_drop_needs_no_conversion_per_choice(chains):
+    def dropping(model, x):
+        for block in model.blocks:
+            x = block(x) if torch.rand([]) < 0.7 or not model.training else x
+        return x
+
+    assert compare(lambda: Stack(dropping), REPLICAS, steps=10).conversions == 8
+    assert {2, 3} <= set(chains)
+
+
+def test_the_share_counts_the_products_in_python():
+    ran = compare(lambda: Stack(lambda model, x: loop(model, x) @ torch.ones(4, 36).double() / 9), steps=4)
+    assert ran.native_share == pytest.approx(0.5)
+
+
+def reads_earlier_outputs(model, x):
+    states = [x]
+    for block in model.blocks:
+        states.append(block(states[-1]))
+    return states[1] * states[3] - states[2].mean(0)
+
+
+def overwrites_an_input(model, x):
+    with torch.no_grad():
+        own = x.clone()
+        first = model.blocks[0](own)
+        own[0].zero_()
+    return model.blocks[1](x) * first
+
+
+def overwrites_a_weight(model, x):
+    with torch.no_grad():
+        first = model.blocks[0](x)
+        model.blocks[0].up.weight.data.mul_(0.5)
+        second = model.blocks[0](x)
+    return model.blocks[1](x) * (first - second)
+
+
+class Reversed(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, copies):
+        return x * 1 if copies else x
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return -2 * gradient, None
+
+
+def used_twice(model, x):
+    x = loop(model, x)
+    return Reversed.apply(x, True) * x
+
+
+def first_used_without_gradients(model, x):
+    x = loop(model, x)
+    with torch.no_grad(), torch.autocast("cpu"), torch.device("cpu"):
+        scale = x.std()
+    return x / scale
+
+
+def checkpointed(reentrant):
+    def function(model, x):
+        for block in model.blocks:
+            x = checkpoint(lambda x, block=block: block(block(x).sin()), x, use_reentrant=reentrant)
+        return x
+
+    return function
+
+
+IDIOMS = {
+    "earlier outputs": reads_earlier_outputs,
+    "overwritten input": overwrites_an_input,
+    "overwritten weight": overwrites_a_weight,
+    "overwritten output": lambda model, x: loop(model, x).mul_(2),
+    "shared block": lambda model, x: model.blocks[0](model.blocks[0](model.blocks[0](x))),
+    "two batches": lambda model, x: torch.cat([loop(model, part) for part in (x[:2], x[2:])]),
+    "unused result": lambda model, x: (model.blocks[0](x), model.blocks[1](x))[0],
+    "custom function": used_twice,
+    "custom identity": lambda model, x: Reversed.apply(loop(model, x), False),
+    "other modes": first_used_without_gradients,
+    "checkpoints": checkpointed(False),
+}
+
+
+@pytest.mark.parametrize("name", IDIOMS)
+def test_code_between_blocks_sees_what_pytorch_gives_it(name):
+    assert compare(lambda: Stack(IDIOMS[name])).native_share == 1
+
+
+def test_reentrant_checkpoints_run_in_python():
+    assert "use_reentrant" in compare(lambda: Stack(checkpointed(True))).fallbacks["blocks.0"]
+
+
+def test_an_activation_module_does_not_end_a_chain(chains):
+    compare(lambda: Stack(lambda model, x: model.blocks[1](model.act(model.blocks[0](x)))))
+    assert chains[-1] == 3
+
+
+def test_blocks_draw_alike_alone_in_a_chain_and_under_checkpoints():
+    def plain(model, x):
+        for block in model.blocks:
+            x = block(block(x).sin())
+        return x
+
+    model, x, found = Stack(plain, middle=nn.Dropout), randn(6, 7, 4), []
+    millrace.parallelize(model, parallel=PIPELINE)
+    for function, seed in ((plain, 0), (plain, 0), (checkpointed(False), 0), (plain, 1)):
+        model.function = function
+        torch.manual_seed(seed)
+        found.append(torch.autograd.grad(model(x).square().sum(), model.blocks[0].up.weight)[0])
+    torch.testing.assert_close(found[1:3], found[:1] * 2)
+    assert not torch.allclose(found[3], found[0])
+
+
+def test_batch_norm_of_a_block_that_is_called_twice():
+    def twice(model, x):
+        return loop(model, loop(model, x)) + model.blocks[2].middle.running_mean.sum()
+
+    compare(lambda: Stack(twice, middle=lambda: nn.BatchNorm1d(6)), {"stages": 2}, shape=lambda _: (8, 4))
+
+
+class Entry:
+    keys = None
+
+
+class Cache:
+    def __init__(self, scale):
+        self.entries, self.lengths, self.scale = [Entry() for _ in range(3)], [], scale
+
+
+class Caching(Block):
+    def forward(self, x, cache):
+        keys, entry = self.up(x) * cache.scale, cache.entries[self.index]
+        entry.keys = keys if entry.keys is None else keys + entry.keys
+        cache.lengths.append(self.index)
+        return self.down(entry.keys.tanh())
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+def test_a_cache_among_the_arguments_is_read_and_filled(passes, chains):
+    def function(model, x):
+        cache = Cache(scale=1 + (x.shape[1] > 8))
+        for block in list(model.blocks) * passes:
+            x = block(x, cache)
+        assert cache.lengths == [0, 1, 2] * passes
+        return x * cache.entries[1].keys[..., :4]
+
+    ran = compare(lambda: Stack(function, Caching))
+    assert max(chains) >= 3 and ("blocks.0" in ran.fallbacks) == (passes == 2)
+
+
+def test_an_argument_with_a_row_per_sample_and_head(chains):
+    class Biased(Block):
+        def forward(self, x, bias):
+            heads = self.up(x).unflatten(2, (2, 3)).transpose(1, 2).flatten(0, 1) * bias
+            return self.down(heads.view(x.shape[0], 2, -1, 3).transpose(1, 2).flatten(2))
+
+    def function(model, x):
+        bias = x[..., :2].transpose(1, 2).reshape(-1, x.shape[1], 1)
+        return model.blocks[1](model.blocks[0](x, bias), bias)
+
+    assert list(compare(lambda: Stack(function, Biased)).fallbacks) == [""] and chains[-1] == 2
+
+
+def test_a_transposed_result_can_be_viewed():
+    class Transposing(Block):
+        def forward(self, x):
+            return super().forward(x).transpose(1, 2)
+
+    compare(lambda: Stack(lambda model, x: model.blocks[0](x).transpose(1, 2).view(-1, 4), Transposing))
+
+
+PENALTIES = contextvars.ContextVar("penalties")
+
+
+def test_blocks_that_collect_results_in_a_context_variable():
+    class Collecting(Block):
+        def forward(self, x):
+            PENALTIES.get().append(self.up(x).mean())
+            return super().forward(x)
+
+    def function(model, x):
+        token = PENALTIES.set(found := [])
+        x = loop(model, x)
+        PENALTIES.reset(token)
+        return x * sum(found)
+
+    assert compare(lambda: Stack(function, Collecting)).native_share == 1
+
+
+def test_a_batch_wide_loss_inside_the_model_leaves_its_blocks_divided():
+    class Contrastive(Stack):
+        def forward(self, x):
+            x = loop(self, x).mean(1)
+            return (x @ x.T).log_softmax(0)
+
+    ran = compare(lambda: Contrastive(None))
+    assert (ran.stages, ran.microbatches) == (2, 2) and "cannot divide" in ran.fallbacks[""]
+
+
+def test_a_bad_batch_in_a_waiting_block_raises_and_the_next_call_works():
+    class Looking(Block):
+        def forward(self, x):
+            return super().forward(self.up.weight[x[..., 0].abs().long()])
+
+    model = Stack(lambda model, x: model.blocks[0](x), Looking)
+    plain, x = copy.deepcopy(model), torch.rand(6, 7, 4).double()
+    millrace.parallelize(model, parallel=PIPELINE)(x)
+    with pytest.raises(IndexError):
+        model(x + 50)
+    torch.testing.assert_close(model(x), plain(x))
+    assert not torch._C._len_torch_function_stack() and not torch._C._len_torch_dispatch_stack()
+
+
+def test_a_dropped_model_is_freed():
+    model = millrace.parallelize(Stack(loop), parallel=PIPELINE)
+    for _ in range(2):
+        model(randn(6, 7, 4)).sum().backward()
+    references = [weakref.ref(model), weakref.ref(model.blocks[0].up.weight)]
+    del model
+    gc.collect(), gc.collect()
+    assert [reference() for reference in references] == [None, None]
+
+
+@pytest.mark.parametrize("speedup", [0.5, 2])
+def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path):
+    timed, original = [], timing._speedup
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
+    monkeypatch.setattr(timing, "_speedup", lambda *args: timed.append(original(*args)) or speedup)
+    ran = compare(lambda: Stack(loop, middle=lambda: nn.BatchNorm1d(6)), None, shape=lambda _: (8, 4))
+    assert len(timed) == 1 and ran.native_share == (speedup > 1)
+    assert ("faster" in ran.fallbacks.get("blocks.2", "")) == (speedup < 1)
