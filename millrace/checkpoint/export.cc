@@ -27,7 +27,11 @@ StateDict placeholder_state(const Model& model) {
   const at::ScalarType dtype = model.dtype();
   for (const LayerPtr& layer : model.layers) {
     for (const ParameterSpec& parameter : layer->parameters()) {
-      state[layer->tensor_name(parameter.name)] = at::empty({}, dtype).expand(parameter.shape);
+      const std::string name = layer->tensor_name(parameter.name);
+      const bool is_converted =
+          model.converted != nullptr && model.converted->tensors.contains(name);
+      state[name] = at::empty({}, is_converted ? model.converted->tensors.at(name).dtype : dtype)
+                        .expand(parameter.shape);
     }
     for (const BufferSpec& buffer : layer->buffers()) {
       state[layer->tensor_name(buffer.name)] =
@@ -168,8 +172,9 @@ void WeightsExporter::write(const at::Tensor& tensor) {
   append_constants();
   const std::string& source = items_.at(next_).source;
   while (next_ < items_.size() && items_[next_].source == source) {
-    append(tensor);
+    append(tensor.to(dtype_of(items_[next_].entry)));  // rounds a master
   }
+  release_pages(tensor);
 }
 
 ExportedFiles WeightsExporter::commit() {

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
+from ._convert.half import master_dtype
 from ._errors import invalid
 
 Settings = dict[str, float]
@@ -193,13 +194,10 @@ class OptimizerReader:
 
     def read_state(self) -> dict[str, Tensor]:
         """The state of optimizers that have already made steps."""
-        state = {}
+        state, dtype = {}, master_dtype(self._trained.values())
         for state_name in self.state_names():
             if (value := self.get_state(state_name)) is not None:
-                name, _, kept = state_name.rpartition("/")
-                state[state_name] = value.to(
-                    torch.float64 if kept == "updates" else self._trained[name].dtype
-                )
+                state[state_name] = value.to(torch.float64 if state_name.endswith("/updates") else dtype)
         return state
 
     def _keys(self, name: str) -> dict[str, str]:

@@ -1,9 +1,10 @@
 """Compares one step of the configured run with the eager module and PyTorch's optimizer."""
 
 import contextlib
+import functools
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -12,7 +13,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from . import _native
-from ._convert import Conversion, eager_step
+from ._convert import Conversion, eager_step, half
 from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
 from ._convert.weights import FileWeights
@@ -114,21 +115,28 @@ class Verifier:
         seed = self.config["train"].get("seed", 1)
         with self._module_with(state) as current:
             slack = self._codec_error(current, tensors, part_sizes, seed, step) if self._encodes(plan) else {}
-            before = {name: current.tensors[name].clone() for name in gradients}
+            keys = {entry["name"]: entry["state_names"] for entry in self.training.manifest["tensors"]}
+            before = {
+                name: state[keys[name][0]] if keys[name] else current.tensors[name].clone()
+                for name in gradients
+            }
+            eager = functools.partial(
+                eager_step,
+                self.model,
+                batch,
+                self.loss,
+                self.training,
+                seed=seed,
+                step=step,
+                part_sizes=part_sizes,
+            )
+            loss_slack = self._allow_rounding(eager, slack)
             # A run's softmax rounds like PyTorch's, unless it is part of a fused cross-entropy.
             for softmax in (contextlib.nullcontext(), ExactSoftmax()):
-                with softmax:
-                    expected_loss, expected = eager_step(
-                        self.model,
-                        batch,
-                        self.loss,
-                        self.training,
-                        seed=seed,
-                        step=step,
-                        part_sizes=part_sizes,
-                    )
+                with softmax, half.FastProducts():
+                    expected_loss, expected = eager()
                 result = Verification(TOLERANCES[self.training.manifest["dtype"]])
-                result._note("the loss", abs(loss - expected_loss), abs(expected_loss))
+                result._note("the loss", max(abs(loss - expected_loss) - loss_slack, 0), abs(expected_loss))
                 self._compare(result, "gradient", gradients, expected, slack)
                 if result.equal:
                     break
@@ -144,6 +152,25 @@ class Verifier:
                 rounding[name] += MUON_ROUNDING * torch.finfo(change.dtype).eps * change.abs().max()
         self._compare(result, "update", changes[0], changes[1], rounding)
         return result
+
+    @property
+    def _half(self) -> torch.dtype | None:
+        return half.coarsest(parameter.dtype for parameter in self.model.parameters())
+
+    def _allow_rounding(
+        self, eager: Callable[..., tuple[float, dict[str, Tensor]]], slack: dict[str, Tensor]
+    ) -> float:
+        """Adds to ``slack`` what other roundings to 16 bits do to the gradients. Returns that of the loss."""
+        if self._half is None:
+            return 0.0
+        with half.FastProducts():
+            (loss, gradients), (other_loss, others) = eager(jitter=1), eager(jitter=-1)
+        eps = torch.finfo(self._half).eps
+        for name, gradient in gradients.items():
+            if gradient.numel():
+                noise = (gradient.float() - others[name]).abs().max().nan_to_num(0, 0)
+                slack[name] = slack.get(name, 0) + 2 * noise + 2 * eps * gradient.abs().max()
+        return 2 * abs(loss - other_loss) + 2 * eps * abs(loss)
 
     @contextlib.contextmanager
     def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[Conversion]:
@@ -260,6 +287,8 @@ class Verifier:
                 else "threads of one process"
             ),
         ]
+        if self._half is not None:
+            result.not_covered.append(f"differences within the measured rounding error of {self._half}")
         if self._encodes(plan):
             result.covered.append(f"codec {parallel['codec']}: differences within its error bound")
         if (boundary_codec := parallel.get("boundary_codec", "none")) != "none":

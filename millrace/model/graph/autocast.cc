@@ -133,7 +133,8 @@ class AutocastPass {
       add(node);
     }
     for (std::size_t i = 0; i < std::min(results.size(), graph.outputs.size()); ++i) {
-      if (const at::ScalarType dtype = results[i].dtype; dtype == at::kFloat || dtype == low_) {
+      if (const at::ScalarType dtype = results[i].dtype;
+          at::isFloatingType(dtype) && dtype != at::kDouble) {
         graph.outputs[i] = cast(graph.outputs[i], dtype);
       }
     }

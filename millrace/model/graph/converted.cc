@@ -34,6 +34,11 @@ bool can_supply(const at::Tensor& value, TensorKind kind, at::ScalarType dtype) 
                                           value.is_floating_point() && at::isFloatingType(dtype));
 }
 
+bool can_be_master(at::ScalarType master, at::ScalarType dtype) {
+  return dtype == master ||
+         (at::isFloatingType(dtype) && c10::elementSize(dtype) < c10::elementSize(master));
+}
+
 std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const StateDict& values) {
   std::map<std::string, ConvertedTensor> tensors;
   for (Reader& reader : manifest.objects("tensors")) {
@@ -48,8 +53,9 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
                          fmt::format("the weights have no tensor {} of {} {}", in_quotes(name),
                                      dtype_name(dtype), internal::shape_text(shape)));
     }
-    if (kind == TensorKind::kParameter && dtype != read_dtype(manifest)) {
-      throw reader.error("dtype", "all trained parameters must have the model's dtype");
+    if (kind == TensorKind::kParameter && !can_be_master(read_dtype(manifest), dtype)) {
+      throw reader.error("dtype",
+                         "a trained parameter must have the model's dtype or a narrower one");
     }
     tensors[name] = {kind, found->second, reader.texts("state_names"), dtype};
     reader.finish();
@@ -181,7 +187,9 @@ Model read_converted(const Document& manifest, const StateDict& tensors,
   TensorSpecs previous;
   for (Reader& layer : reader.objects("layers")) {
     const int before = static_cast<int>(model.layers.size()) - 1;
-    model.append(internal::read_converted_layer(layer, *parts, previous, sources, owners),
+    model.append(internal::read_converted_layer(
+                     layer, *parts, previous,
+                     {sources, *model.parameter_dtype, differentiated != nullptr}, owners),
                  before < 0 ? std::vector{kModelInput} : std::vector{before, kModelInput});
     previous = model.layers.back()->outputs({});
   }

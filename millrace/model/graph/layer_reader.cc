@@ -42,12 +42,13 @@ TensorSpec output_spec(Reader& reader, const BatchSignature& signature) {
 struct ConvertedLayerReader {
   Reader& reader;
   const ConvertedParts& parts;
-  const std::vector<std::size_t>& differentiated;
+  const LayerUse& use;
   std::map<std::string, std::string>& owners;
   GraphScope scope{parts.signature.symbols()};
   LayerDefinition layer{};
   LayerGraphs graphs{};
   std::vector<std::size_t> listed_as{};  // per weight: its place in the manifest's list
+  std::map<std::size_t, std::string> narrow_weights{};  // narrower than the model, by index
 
   LayerPtr read(std::size_t num_previous) {
     layer.name = reader.text("name");
@@ -110,6 +111,9 @@ struct ConvertedLayerReader {
                           [&](std::size_t p) { return !owners.contains(names[p]); });
     for (const std::size_t p : listed_as) {
       const at::Tensor tensor = parts.tensor(names[p], TensorKind::kParameter);
+      if (parts.tensors.at(names[p]).dtype != use.dtype) {
+        narrow_weights[graphs.weights.size()] = names[p];
+      }
       graphs.weights.push_back(scope.add("tensor." + names[p]));
       const auto [owner, own] = owners.emplace(names[p], layer.name);
       if (own) {
@@ -163,9 +167,47 @@ struct ConvertedLayerReader {
     return graph;
   }
 
+  // The graph first rounds the masters that it reads. Each pass does, so that no copy is saved.
+  // Calls pass the weights as they are stored, which `to` leaves alone; their profiler does not.
+  Graph read_graph_on_masters(const char* key, std::size_t num_outputs) {
+    for (const auto& [w, name] : narrow_weights) {
+      scope.values.at("tensor." + name) = scope.add(fmt::format("{}.tensor.{}", key, name));
+    }
+    Graph graph = read_graph_at(key, num_outputs);
+    for (const auto& [w, name] : narrow_weights) {
+      const GraphValue rounded =
+          std::exchange(scope.values.at("tensor." + name), graphs.weights[w]);
+      const auto first = std::ranges::find_if(graph.nodes, [rounded](const GraphNode& node) {
+        return std::ranges::count(reads_of(node), rounded) > 0;
+      });
+      if (first != graph.nodes.end() || std::ranges::count(graph.outputs, rounded) > 0) {
+        const int dtype = static_cast<int>(parts.tensors.at(name).dtype);
+        graph.nodes.insert(first, make_node(use.in_calls ? "aten::to.dtype" : "aten::_to_copy",
+                                            {graphs.weights[w], dtype}, {rounded}));
+      }
+    }
+    return graph;
+  }
+
+  // Keeps accumulating_graph() from multiplying narrow operands into a master's gradient sum.
+  void separate_narrow_gradients() {
+    Graph& graph = graphs.weight_gradient;
+    for (const auto& [w, name] : narrow_weights) {
+      GraphValue& gradient = graph.outputs[w];
+      const auto producer =
+          std::ranges::find(graph.nodes, GraphValues{gradient}, &GraphNode::outputs);
+      if (gradient.defined() && producer != graph.nodes.end() &&
+          producer->op != "aten::embedding_dense_backward") {
+        const GraphValue separate = scope.add("weight_gradient.tensor." + name);
+        graph.nodes.insert(producer + 1, make_node("aten::alias", {gradient}, {separate}));
+        gradient = separate;
+      }
+    }
+  }
+
   void read_forward(std::size_t num_outputs) {
     const std::size_t updates = parts.purpose == ModelPurpose::kTrain ? graphs.buffers.size() : 0;
-    graphs.forward = read_graph_at("forward", num_outputs + updates);
+    graphs.forward = read_graph_on_masters("forward", num_outputs + updates);
     GraphValues& outputs = graphs.forward.outputs;
     graphs.buffer_updates.assign(outputs.end() - static_cast<std::ptrdiff_t>(updates),
                                  outputs.end());
@@ -176,13 +218,14 @@ struct ConvertedLayerReader {
     for (std::size_t i = 0; i < num_outputs; ++i) {
       graphs.gradients.push_back(scope.add(fmt::format("gradient.{}", i)));
     }
-    graphs.input_gradient = read_graph_at("input_gradient", num_previous + differentiated.size());
+    graphs.input_gradient =
+        read_graph_on_masters("input_gradient", num_previous + use.differentiated.size());
     GraphValues& gradients = graphs.input_gradient.outputs;
     const GraphValues given = gradients;
     gradients.resize(num_previous);
     gradients.resize(graphs.inputs.size());
-    for (std::size_t k = 0; k < differentiated.size(); ++k) {
-      gradients.at(num_previous + differentiated[k]) = given[num_previous + k];
+    for (std::size_t k = 0; k < use.differentiated.size(); ++k) {
+      gradients.at(num_previous + use.differentiated[k]) = given[num_previous + k];
     }
     graphs.weight_gradient = read_graph_at("weight_gradient", graphs.weights.size());
     const GraphValues listed = graphs.weight_gradient.outputs;
@@ -193,16 +236,16 @@ struct ConvertedLayerReader {
       }
       graphs.weight_gradient.outputs[w] = listed[listed_as[w]];
     }
+    separate_narrow_gradients();
   }
 };
 
 }  // namespace
 
 LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
-                              const TensorSpecs& previous,
-                              const std::vector<std::size_t>& differentiated,
+                              const TensorSpecs& previous, const LayerUse& use,
                               std::map<std::string, std::string>& owners) {
-  return ConvertedLayerReader{reader, parts, differentiated, owners}.read(previous.size());
+  return ConvertedLayerReader{reader, parts, use, owners}.read(previous.size());
 }
 
 }  // namespace millrace::internal

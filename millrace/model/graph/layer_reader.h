@@ -8,11 +8,16 @@
 
 namespace millrace::internal {
 
+struct LayerUse {
+  std::vector<std::size_t> differentiated;  // the model's inputs that get gradients
+  at::ScalarType dtype;                     // in which workers keep the trained parameters
+  bool in_calls;                            // see called_model.h
+};
+
 // `previous`: the outputs of the layer before. `owners` has the first layer that lists each
 // parameter or buffer, and gains this layer's.
 LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
-                              const TensorSpecs& previous,
-                              const std::vector<std::size_t>& differentiated,
+                              const TensorSpecs& previous, const LayerUse& use,
                               std::map<std::string, std::string>& owners);
 
 }  // namespace millrace::internal

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from .._errors import Error, invalid
-from . import eager, sizes
+from . import eager, half, sizes
 from .cuts import Layer
 from .eager import Result
 from .graph import Json, Value, needed, replay
@@ -22,7 +22,9 @@ from .trace import Trace
 from .weights import Weights
 
 # Relative to the largest element of a tensor or, for gradients, of the layer's gradients.
-_TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9}
+_TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9} | {
+    dtype: 2 * torch.finfo(dtype).eps for dtype in half.DTYPES
+}
 _SHORT_LENGTH = 12
 _SMALL_IMAGE = 65  # strides would reduce a smaller one to a pixel or two
 
@@ -63,7 +65,7 @@ def _distance(left: Tensor, right: Tensor) -> float:
         left, right = left.double(), right.double()
     largest = 0.0
     for ours, theirs in zip(_pieces(left), _pieces(right), strict=True):
-        difference = (ours - theirs).abs_()
+        difference = (half.widened(ours) - theirs).abs_()
         if difference.max().isnan():
             difference[(ours == theirs) | (ours.isnan() & theirs.isnan())] = 0
             difference.nan_to_num_(math.inf, math.inf)
@@ -161,7 +163,9 @@ def unequal_parts(count: int, mixes_samples: bool, divides: bool) -> list[int]:
 def tolerance(trace: Trace, dtype: torch.dtype) -> float:
     casts = [node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64]
     rounds = any(node.results[0].dtype == torch.float32 for node in casts)
-    return _TOLERANCE[torch.float32 if rounds else dtype]
+    weights = [value.dtype for name, value in trace.sources.items() if name in trace.weights]
+    rounds |= any(each.is_floating_point and each != torch.float64 for each in weights)
+    return _TOLERANCE[torch.float32 if rounds and dtype == torch.float64 else dtype]
 
 
 def add_microbatch(native: Any, manifest: Json, weights: Weights, microbatch: Any, result: Result) -> None:
@@ -206,7 +210,7 @@ class Checker:
         for wanted in self._trials:
             inputs, parts = self._batch(wanted), self._parts(wanted["B"])
             try:
-                expected = self._eager(inputs, parts, 0)
+                expected = self._reference(inputs, parts, 0)
             except Exception as error:
                 failure = error
                 continue
@@ -227,7 +231,7 @@ class Checker:
         wanted = {**self._trials[0], symbol: 1}
         inputs, parts = self._batch(wanted), [wanted["B"]]
         try:
-            self._check_whole(inputs, parts, self._eager(inputs, parts, 0))
+            self._check_whole(inputs, parts, self._reference(inputs, parts, 0))
         except Exception:
             return False
         return True
@@ -241,7 +245,10 @@ class Checker:
             count, self._mixes_samples, self._task.training and not self._manifest["whole_batch"]
         )
 
-    def _eager(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+    def _replaying(self) -> contextlib.AbstractContextManager[Any]:
+        return self._task.weights.loading()
+
+    def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
         return eager.run(self._task, inputs, self._batch_dims, parts, jitter=jitter)
 
     def _buffers(self) -> dict[str, Tensor]:
@@ -256,18 +263,23 @@ class Checker:
             raise Mismatch(path, f"its graphs fail ({error})") from error
 
     def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
-        layers = self._manifest["layers"]
         actual = Result([], buffers=self._buffers())
         for first, count in zip(itertools.accumulate([0, *parts]), parts, strict=False):
             with self._running(""):
                 microbatch = self._native.microbatch(inputs, first, count)
                 add_microbatch(self._native, self._manifest, self._task.weights, microbatch, actual)
+        if len(parts) > 1:  # batch normalization counts microbatches, and the reference counts batches
+            actual.buffers = {name: each for name, each in actual.buffers.items() if each.is_floating_point()}
+        self._compare(actual, expected, lambda sign: self._reference(inputs, parts, sign), self._tolerance)
+
+    def _compare(
+        self, actual: Result, expected: Result, repeat: Callable[[int], Result], allowed: float
+    ) -> None:
+        layers = self._manifest["layers"]
         for name in expected.gradients.keys() ^ actual.gradients.keys():
             raise Mismatch(name.rpartition(".")[0], f"only one side has a gradient for '{name}'")
         groups = {name: layer["name"] for layer in layers for name in layer["parameters"]}
-        # Batch normalization counts microbatches, and the reference counts batches.
-        counted = [name for name, buffer in actual.buffers.items() if not buffer.is_floating_point()]
-        buffers = [name for name in actual.buffers if len(parts) == 1 or name not in counted]
+        buffers = [name for name in actual.buffers if name in expected.buffers]
         count = len(expected.outputs)
 
         def listed(result: Result) -> list[Compared]:
@@ -278,15 +290,15 @@ class Checker:
                 entries.append(
                     Compared(path, f"the gradient of '{name}'", groups[name], result.gradients[name])
                 )
-            for name in buffers if self._task.training else ():
+            for name in buffers:
                 entries.append(Compared(name.rpartition(".")[0], f"'{name}'", name, result.buffers[name]))
             return entries
 
         compare(
             [entry.tensor for entry in listed(actual)],
             listed(expected),
-            lambda jitter: listed(self._eager(inputs, parts, jitter)),
-            self._tolerance,
+            lambda jitter: listed(repeat(jitter)),
+            allowed,
         )
 
     def _check_layers(
@@ -302,7 +314,7 @@ class Checker:
         whole = wanted | {"N": wanted["B"]}
         given = {value: trace.tensors[name].detach() for name, value in trace.sources.items()}
         given |= dict(zip(trace.inputs, inputs, strict=True))
-        with self._task.weights.loading():
+        with self._replaying():
             replay(needed(program.nodes, program.statistics), given, lambda expr: sizes.evaluate(expr, whole))
         given |= {value: given[value][:count] for value in trace.inputs if value.shape[:1] == ("B",)}
         given[trace.key] = torch.tensor([0, 0, 0, count])
@@ -336,7 +348,7 @@ class Checker:
             leaves = {value: given[value].detach().requires_grad_() for value in gradients}
             values = given | leaves
             disturbed = eager.Jitter(jitter) if jitter else contextlib.nullcontext()
-            with torch.enable_grad(), self._task.weights.loading(), disturbed:
+            with torch.enable_grad(), self._replaying(), disturbed:
                 replay(layer.nodes, values, lambda expr: sizes.evaluate(expr, symbols))
                 pairs = [(values[value], seed) for value, seed in zip(layer.outputs, seeds, strict=True)]
                 roots = [(root, seed) for root, seed in pairs if seed is not None and root.requires_grad]
@@ -344,7 +356,8 @@ class Checker:
                 if leaves:
                     tensors, cotangents = zip(*roots, strict=True)
                     found = torch.autograd.grad(tensors, list(leaves.values()), cotangents)
-            results = [values[value].detach() for value in (*layer.outputs, *layer.updates.values())]
+                computed = (*layer.outputs, *layer.updates.values())
+                results = [values[value].detach().clone() for value in computed]
             entries = [Compared(layer.name, "an output", str(i), result) for i, result in enumerate(results)]
             return entries + [Compared(layer.name, "a gradient", "gradients", gradient) for gradient in found]
 

@@ -12,11 +12,12 @@ from torch.utils import _pytree as pytree
 
 from .. import _native
 from .._errors import invalid
-from . import cache, cuts, dimensions, eager, manifest, shares, sizes, state
+from . import cache, cuts, dimensions, eager, half, lazy, manifest, shares, sizes, state
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
 from .guards import Guards
+from .half_check import HalfChecker
 from .rejection import module_name
 from .task import Task
 from .trace import Trace, TraceError
@@ -57,10 +58,12 @@ def convert_training(
     trained: Collection[str] | None = None,
     weights: Weights | None = None,
     earlier_shapes: Sequence[Sequence[int]] = (),
+    like: Conversion | None = None,
 ) -> Conversion:
     """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient.
 
     ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
+    With ``like``, the model is cut into the same layers.
     """
     with _task(model, batch, loss, "train", weights or Weights()) as task:
         names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
@@ -69,7 +72,7 @@ def convert_training(
             raise invalid(f"the model has no parameter '{name}'")
         held = every if trained is None else trained
         task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-        conversion = _convert(replace(task, earlier_shapes=earlier_shapes), None)
+        conversion = _convert(replace(task, earlier_shapes=earlier_shapes), like)
     conversion.guards.freeze()
     return conversion
 
@@ -117,11 +120,12 @@ def eager_step(
     seed: int,
     step: int,
     part_sizes: Sequence[int],
+    jitter: int = 0,
 ) -> tuple[float, dict[str, Tensor]]:
     """PyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
 
     Batch normalization in training mode normalizes each part separately. The module must hold its
-    weights, and stays unchanged.
+    weights, and stays unchanged. ``jitter`` is the sign of an ``eager.Jitter``.
     """
     inputs = conversion.flatten(batch)
     task = Task(
@@ -132,7 +136,7 @@ def eager_step(
         example=inputs,
         trained=_parameters(conversion),
     )
-    result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step)
+    result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step, jitter)
     return float(result.outputs[0]), result.gradients
 
 
@@ -147,14 +151,17 @@ def _task(
     if not isinstance(model, torch.nn.Module):
         raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
     with weights.attached(model):
+        signature = Signature(state.uncompiled(model), batch, has_target=loss is not None)
+        example = signature.flatten(batch)
+        with _reporting_bad_batch():
+            lazy.initialize(model, signature.call, (model, example), {})
         state.reject_unsupported_state(model, purpose == "train")
-        signature = Signature(model, batch, has_target=loss is not None)
         yield Task(
             model=model,
             loss=loss,
             purpose=purpose,
             signature=signature,
-            example=signature.flatten(batch),
+            example=example,
             weights=weights,
         )
 
@@ -169,16 +176,18 @@ def _convert(task: Task, training: Conversion | None) -> Conversion:
         try:
             return _attempt(task, training, dynamic=False)
         except TraceError as error:
-            _reject_batch(task)
+            with _reporting_bad_batch():
+                eager.run(task, task.example, [], [len(task.example[0])])
             raise error.rejection from error.__cause__
         except Mismatch as error:
             raise error.rejection from error.__cause__
 
 
-def _reject_batch(task: Task) -> None:
-    """Raises if PyTorch itself cannot run the example."""
+@contextlib.contextmanager
+def _reporting_bad_batch() -> Iterator[None]:
+    """Inside, PyTorch itself runs the example."""
     try:
-        eager.run(task, task.example, [], [len(task.example[0])])
+        yield
     except Exception as error:
         raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
 
@@ -206,14 +215,18 @@ def _build(
     task: Task, trace: Trace, example: dict[str, int], tensors: dict[str, Tensor], training: Conversion | None
 ) -> Json:
     def checked(program: shares.Program) -> Json:
-        if training is None:
-            layers = cuts.cut(trace, program)
+        like = training.manifest["layers"] if training else []
+        layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
+        if task.training:
             entries = manifest.training_layers(task, trace, program, layers)
         else:
-            layers = cuts.cut_like(trace, program, training.manifest["layers"])
-            entries = manifest.forward_layers(program, layers, training.manifest["layers"])
+            entries = manifest.forward_layers(program, layers, like)
         result = manifest.assemble(task, trace, program, entries, trace.tensors)
-        checker = Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
+        checker = (
+            HalfChecker(task, trace, example, result)
+            if half.weight_dtype(trace)
+            else Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
+        )
         checker.check(program, layers)
         result["guards"] = manifest.guards(trace.guards, _needless_guards(trace, checker))
         return dict(json.loads(json.dumps(result)))

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import torch
 
-from . import sizes
+from . import half, sizes, state
 from .backward import Differentiator
 from .custom_functions import nonlinear_gradient
 from .cuts import Layer
@@ -104,12 +104,12 @@ def guards(conditions: Mapping[Expr, str], skipped: Collection[Expr] = ()) -> li
 
 
 def state_names(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> dict[str, list[str]]:
-    """Each tensor's keys in the state dict."""
+    """Each tensor's keys in the state dict of the model without ``torch.compile``."""
     names = defaultdict(list)
     first = {id(tensor): name for name, tensor in tensors.items()}
     for key, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, torch.Tensor):
-            names[first.get(id(tensor), key)].append(key)
+            names[first.get(id(tensor), key)].append(state.uncompiled_name(key))
     return names
 
 
@@ -153,6 +153,8 @@ def graphs(
 def assemble(
     task: Task, trace: Trace, program: Program, layers: list[Json], tensors: Mapping[str, torch.Tensor]
 ) -> Json:
-    dtype = next(tensors[name].dtype for layer in layers for name in layer["parameters"])
-    result = header(type(task.model).__name__, torch_name(dtype), task.purpose, task.names, trace)
+    dtype = half.master_dtype(tensors[name] for layer in layers for name in layer["parameters"])
+    result = header(
+        type(state.uncompiled(task.model)).__name__, torch_name(dtype), task.purpose, task.names, trace
+    )
     return result | graphs(program, layers, tensors, state_names(task.model, tensors))

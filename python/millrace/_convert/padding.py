@@ -10,6 +10,7 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error
+from . import half
 from .check import add_microbatch
 from .conversion import Conversion
 from .eager import Result
@@ -38,8 +39,13 @@ class PaddingCheck:
         padded = self._padded_samples(inputs)
         if not padded:
             return
-        manifest = _without_randomness(self._training.manifest)
-        native = _native.Model(json.dumps(manifest), self._training.tensors)
+        manifest, tensors = _without_randomness(self._training.manifest), dict(self._training.tensors)
+        if half.coarsest(getattr(torch, entry["dtype"]) for entry in manifest["tensors"]):
+            manifest = half.float32_manifest(manifest)
+            for name in (name for layer in manifest["layers"] for name in layer["parameters"]):
+                if not (self._training.weights.in_files and tensors[name].dim() > 1):  # else it is mapped
+                    tensors[name] = half.widened(tensors[name])
+        native = _native.Model(json.dumps(manifest), tensors)
         differences = []
         for length, sample in padded:
             expected = self._run(native, native.microbatch(inputs, sample, 1))

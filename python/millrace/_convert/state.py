@@ -53,6 +53,11 @@ class Snapshot:
                 if value is not old and not (isinstance(value, int | float | str) and _equal(value, old)):
                     yield path, name, value
 
+    def accept(self, module: torch.nn.Module) -> None:
+        """``restore`` will return this submodule to its present state."""
+        now = (module, dict(vars(module)), _contents(module))
+        self._modules = [(entry[0], *now) if entry[1] is module else entry for entry in self._modules]
+
     def grown(self) -> bool:
         return any(len(now) != len(old) for *_, contents in self._modules for now, old in contents)
 
@@ -172,6 +177,22 @@ def without_checkpoints() -> Iterator[threading.Event]:
         yield used
 
 
+def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
+    """Without the wrapper that ``torch.compile`` returns."""
+    inner = module._modules.get("_orig_mod")
+    return module if inner is None else uncompiled(inner)
+
+
+def uncompiled_name(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+
+
+def without_compilation() -> contextlib.AbstractContextManager[Any]:
+    """Inside, compiled modules and functions run their Python code."""
+    is_in_use = "torch._dynamo" in sys.modules
+    return torch.compiler.set_stance("force_eager") if is_in_use else contextlib.nullcontext()
+
+
 class _Thread(threading.local):
     is_converting = False
 
@@ -189,6 +210,7 @@ def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
         stack.enter_context(torch.set_grad_enabled(gradients))
         stack.callback(Snapshot(model).restore)
         stack.enter_context(without_checkpoints())
+        stack.enter_context(without_compilation())
         # Both shortcuts inspect a mask's values to choose between equivalent kernels.
         stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
         stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))
@@ -217,11 +239,12 @@ def copy_buffers(model: torch.nn.Module) -> None:
 
 
 def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
-    dtypes = set()
     for name, tensor in (*model.named_parameters(), *model.named_buffers()):
         path, _, leaf = name.rpartition(".")
         if torch.nn.parameter.is_lazy(tensor):
-            raise unsupported(path, f"'{leaf}' is not initialized", "call the model once first")
+            raise unsupported(
+                path, f"'{leaf}' is not initialized by the forward pass", "call that module once first"
+            )
         if tensor.is_meta:
             raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
         if tensor.device.type != "cpu":
@@ -230,15 +253,13 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
             raise unsupported(
                 path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"
             )
-        if isinstance(tensor, torch.nn.Parameter) and (tensor.is_floating_point() or tensor.is_complex()):
-            dtypes.add(tensor.dtype)
-            if tensor.dtype not in (torch.float32, torch.float64) or len(dtypes) > 1:
-                reason = f"'{leaf}' is {tensor.dtype}, but parameters must all be float32 or all be float64"
-                raise unsupported(path, reason, "call model.float() first")
+        is_float8 = tensor.is_floating_point() and tensor.element_size() < 2
+        if isinstance(tensor, torch.nn.Parameter) and (is_float8 or tensor.is_complex()):
+            raise unsupported(path, f"'{leaf}' is {tensor.dtype}", "use real parameters of 16, 32 or 64 bits")
         if training and (tensor._backward_hooks or tensor._post_accumulate_grad_hooks):
             raise unsupported(path, f"'{leaf}' has a gradient hook, which would not run", "remove the hook")
     for path, module in model.named_modules():
-        if isinstance(module, torch.jit.ScriptModule) or hasattr(module, "_orig_mod"):
-            raise unsupported(path, "it is compiled", "pass the module without torch.compile or TorchScript")
+        if isinstance(module, torch.jit.ScriptModule):
+            raise unsupported(path, "it is TorchScript", "pass the original module")
         if training and any((*module._get_backward_hooks(), module._get_backward_pre_hooks())):
             raise unsupported(path, "it has a backward hook, which would not run", "remove the hook")

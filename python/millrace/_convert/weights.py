@@ -17,7 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from .. import _native
 from .._errors import invalid
 from .._mapped import InFile, read
-from . import meta_buffers, state, weight_names
+from . import half, meta_buffers, state, weight_names
 
 _SUMMARY_ELEMENTS = 8191  # a prime, so that the rows and columns of a matrix spread over all sums
 _trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
@@ -39,6 +39,10 @@ class Weights:
     def load(self, tensor: Tensor) -> Tensor:
         """The values of an attached tensor, or of a view of one."""
         return tensor
+
+    def widened(self, tensor: Tensor) -> Tensor:
+        """An attached tensor with the same values, in float32 if this one has 16 bits."""
+        return tensor.detach().to(half.widened(tensor.dtype))
 
     def release(self) -> None:
         """Frees what has been loaded."""
@@ -109,6 +113,13 @@ class FileWeights(Weights):
         with _disable_current_modes():
             whole = _native.as_operand(stored, placeholder).view(tensor.dtype)
             return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
+    def widened(self, tensor: Tensor) -> Tensor:
+        if not self.is_placeholder(tensor):
+            return super().widened(tensor)
+        wide = _untouched_like(torch.empty(tensor.shape, dtype=half.widened(tensor.dtype), device="meta"))
+        self._placeholders[wide.data_ptr()] = (wide, self._placeholders[tensor.data_ptr()][1])
+        return wide
 
     def release(self) -> None:
         _native.release_mapped_memory()

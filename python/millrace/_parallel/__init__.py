@@ -1,10 +1,11 @@
 """``millrace.parallelize``: a module whose calls run on Millrace's workers, in the user's own loop."""
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 
 from .._config import Table
+from .._convert.state import uncompiled
 from .._errors import invalid
 from .attachment import Attachment, attachment_of
 from .layout import Layout
@@ -13,6 +14,16 @@ from .report import Explanation
 __all__ = ["Explanation", "explain", "parallelize", "release"]
 
 Model = TypeVar("Model", bound=torch.nn.Module)
+
+
+class _Uncompiled:
+    """Replaces the ``forward`` of ``torch.compile``'s wrapper, which would inline the module's call."""
+
+    def __init__(self, module: torch.nn.Module, compiled: Any) -> None:
+        self._module, self.__wrapped__ = module, compiled
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._module(*args, **kwargs)
 
 
 def parallelize(
@@ -39,12 +50,14 @@ def parallelize(
     """
     _check_module(model)
     layout = Layout(parallel, train, processes)
-    if hasattr(model, "_orig_mod") or isinstance(model, torch.nn.parallel.DistributedDataParallel):
-        raise invalid("pass the module itself, without torch.compile or DistributedDataParallel around it")
+    if isinstance(uncompiled(model), torch.nn.parallel.DistributedDataParallel):
+        raise invalid("pass the module itself, without DistributedDataParallel around it")
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
-    Attachment(model, layout, verbose)
+    Attachment(uncompiled(model), layout, verbose)
+    if model is not uncompiled(model):
+        vars(model)["forward"] = _Uncompiled(uncompiled(model), model.forward)
     return model
 
 
@@ -61,6 +74,9 @@ def release(model: torch.nn.Module) -> None:
     _check_module(model)
     for attachment in filter(None, map(attachment_of, model.modules())):
         attachment.remove()
+    for attributes in map(vars, model.modules()):
+        if isinstance(attributes.get("forward"), _Uncompiled):
+            attributes["forward"] = attributes["forward"].__wrapped__
 
 
 def _check_module(model: object) -> None:

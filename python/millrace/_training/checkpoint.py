@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
 from .. import _native
 from .._errors import Error, warn
@@ -35,7 +36,7 @@ class Checkpoint:
 
     def load_weights(self, model: torch.nn.Module) -> None:
         """Warns instead if they do not fit."""
-        own = dict(model.named_parameters()) | dict(model.named_buffers())
+        own: dict[str, Any] = dict(model.named_parameters()) | dict(model.named_buffers())
         try:
             stored = _native.map_weights(str(self._folder / "tensors.safetensors"))
             values = {name: stored[name] for name in self._sums}
@@ -43,13 +44,17 @@ class Checkpoint:
             file = self._folder / "user.safetensors"
             tensors = _native.map_weights(str(file)) if file.exists() else {}
             values |= unpack(self._state.get("frozen", {}), None, tensors)
-            fits = is_intact and all(own[name].shape == value.shape for name, value in values.items())
+            fits = is_intact and all(
+                is_lazy(own[name]) or own[name].shape == value.shape for name, value in values.items()
+            )
         except (Error, LookupError):
             fits = False
         if not fits:
             warn(f"the model has not received the weights of {self._folder}, which are damaged or do not fit")
             return
         for name, value in values.items():
+            if is_lazy(own[name]):
+                own[name].materialize(value.shape)
             own[name].detach().copy_(value)
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from .._convert.state import uncompiled
 from .._errors import Error, invalid
 
 _T = TypeVar("_T")
@@ -46,7 +47,7 @@ class Columns:
     """Makes tensors of number lists and hides text, unless the model converts only without that."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        parameters = signature(model.forward).parameters
+        parameters = signature(uncompiled(model).forward).parameters
         takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in parameters.values())
         self._keywords = None if takes_any else set(parameters)
         named = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from .. import _native
-from .._convert.state import substituted
+from .._convert.state import substituted, uncompiled, uncompiled_name
 from .._convert.weight_names import is_pretrained
 from .._convert.weights import FileWeights, Weights
 from .run import Run
@@ -18,7 +18,9 @@ from .run import Run
 def current_state(run: Run) -> dict[str, Any]:
     with run.workers():
         state = run.model.state_dict()
-        state.update({key: t.to(state[key].dtype) for key, t in run.engine.call("state_dict").items()})
+        keys = {uncompiled_name(key): key for key in state}
+        for name, tensor in run.engine.call("state_dict").items():
+            state[keys[name]] = tensor.to(state[keys[name]].dtype)
     run.taken_steps = run.position.step
     return state
 
@@ -35,16 +37,17 @@ def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
         run.engine.call("export_weights", f"{folder}/", max_shard_bytes)
         run.taken_steps = run.position.step
         if run.leads:
-            _add_library_files(run.model, run.graphs.training.manifest, folder)
+            add_library_files(run.model, run.graphs.training.manifest, folder)
 
 
-def _add_library_files(model: Any, manifest: Mapping[str, Any], folder: Path) -> None:
+def add_library_files(module: torch.nn.Module, manifest: Mapping[str, Any], folder: Path) -> None:
+    model: Any = uncompiled(module)
     if getattr(model, "peft_config", None) and hasattr(model, "save_pretrained"):
         model.save_pretrained(str(folder), state_dict=_exported_state(manifest, folder))
     elif is_pretrained(model):
         config = copy.deepcopy(model.config)
         config.architectures = [type(model).__name__]
-        config.dtype = manifest["dtype"]
+        config.dtype = model.dtype
         config.save_pretrained(folder)
     if hasattr(getattr(model, "generation_config", None), "to_json_file"):
         # Its save_pretrained rejects settings that loading only warns about.

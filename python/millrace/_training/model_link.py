@@ -10,6 +10,7 @@ from .._convert import Conversion
 from .._convert.state import named_tensors
 from .engine import Engine
 from .live_state import LiveState
+from .masters import Masters, convert_state, with_masters
 from .private_state import PrivateState
 from .updates import Updates
 from .writes import Writes
@@ -24,6 +25,10 @@ class ModelLink:
         self._model, self._engine, self._updates = model, engine, updates
         self._state: LiveState | PrivateState | None = None  # None for a model on the meta device
         self._weights: dict[str, Tensor] = {}
+        self._trained: dict[str, Tensor] = {}
+        self._had_masters: dict[str, Tensor] = {}  # in any conversion
+        self._masters = Masters({})  # when live; otherwise only the workers have them
+        self._carried: dict[str, Tensor] = {}  # masters, from `write_back` to the next conversion's workers
         self._sources: dict[str, Tensor] = {}
         self._frozen = Writes({})
         self._saved: Writes | None = None  # shared weights, from a checkpoint until the next step
@@ -58,6 +63,15 @@ class ModelLink:
         self._weights = {name: tensors[name] for name, kind in kinds.items() if kind != "constant"}
         self._frozen = Writes({name: tensors[name] for name, kind in kinds.items() if kind == "constant"})
         self._modified.update(self._weights)
+        self._trained = {name: tensors[name] for name, kind in kinds.items() if kind == "parameter"}
+        self._had_masters.update(with_masters(self._trained))
+        if self._carried:
+            masters = Masters(self._trained)
+            for name, master in masters.values.items():
+                if name in self._carried and self._carried[name].shape == master.shape:
+                    master.copy_(self._carried[name])
+            masters.follow_edits()
+            self._engine.call("load_state", masters.values)
         self._sources, self.changed_constant = training.tensors, None
         if not training.weights.in_files:
             self._state = PrivateState(self._engine, self._updates.optimizer, self._model, self._weights)
@@ -77,13 +91,17 @@ class ModelLink:
         self._saved, self._edited = Writes(shared) if is_saved else None, False
 
     def has_unsaved_weights(self) -> bool:
+        if self._with_user:
+            self._masters.follow_edits()
         return self._saved is not None and (self._edited or bool(self._saved.take(self._saved.tensors)))
 
     def make_live(self) -> None:
         """While the workers have the state."""
         if isinstance(self._state, PrivateState):
             self._state.has_conflict()  # warns
-            self._state = LiveState(self._engine, self._updates, self._weights, self._former)
+            self._masters = Masters(self._trained)
+            former = {name: old for name, old in self._former.items() if name not in self._masters.values}
+            self._state = LiveState(self._engine, self._updates, self._weights | self._masters.values, former)
         self.advanced = True
         with self.user():
             pass
@@ -110,6 +128,12 @@ class ModelLink:
         finally:
             self._push()
 
+    @contextlib.contextmanager
+    def optimizer(self) -> Iterator[None]:
+        """Like ``user``, for an optimizer that steps in Python: parameters of 16 bits are their masters."""
+        with self.user(), self._masters.in_place(self._updates.optimizer.optimizers):
+            yield
+
     def write_back(self, keep_changes: bool = False) -> bool:
         """Makes model and optimizer current. With ``keep_changes``, fails if the user has changed them."""
         with self.workers():
@@ -120,8 +144,17 @@ class ModelLink:
                 self.advanced = False
             elif self._state is not None:
                 self._state.pull(advanced=True)
+                self._masters.round_into_model()
                 self._state.push()
+            if self._state is not None and (names := list(with_masters(self._trained))):
+                self._carried = self._engine.call("read_state", names)
         return True
+
+    def close(self) -> None:
+        """The optimizer can then step on the model's own weights."""
+        self.detach()
+        for weight in self._had_masters.values():
+            convert_state(self._updates.optimizer.optimizers, weight)
 
     def detach(self) -> None:
         self._return_frozen_memory()
@@ -129,18 +162,20 @@ class ModelLink:
             self._state.remove_hooks()
         elif self._state is not None:
             self._state.pull(advanced=False)
-        self._state, self._frozen = None, Writes({})
+        self._state, self._frozen, self._masters = None, Writes({}), Masters({})
 
     def _pull(self) -> None:
         self._return_frozen_memory()
         self._with_user = True
         if self._state is not None:
             self._state.pull(self.advanced and self._engine.running)
-        self.advanced = False
+        self._masters.round_into_model()
+        self.advanced, self._carried = False, {}
 
     def _push(self) -> None:
         self._with_user = False
         self._borrow_frozen_memory()
+        self._masters.follow_edits()
         changed = self._changed_frozen() | ({} if self._state is None else self._state.push())
         if self._saved is not None and self._engine.in_call:  # after a load, fit saves this step again
             changed |= {

@@ -123,7 +123,8 @@ class Run:
                 self.link.make_live()
             if python_state is not None:
                 self._step_in_python("the checkpoint's optimizer")
-                self.updates.load_python_state(*python_state)
+                with self.link.optimizer():
+                    self.updates.load_python_state(*python_state)
             if follows and not self.engine.in_call:
                 self._follow(self.change() if trains else self.graphs.changes.replaced())
             self.follow_frozen()
@@ -246,7 +247,7 @@ class Run:
                 self.load_checkpoint_weights()  # the run had nothing left to do
         finally:
             self.closed = True
-            self.link.detach()
+            self.link.close()
             self.engine.close()
 
     def drop(self) -> None:
@@ -356,7 +357,7 @@ class Run:
             with self.link.workers():
                 return self.engine.call("compute_gradients", self.batches[min(self.batches)])
 
-        with self.link.user():
+        with self.link.optimizer():
             self.updates.step_in_python(gradients, loss, recompute)
 
     def _after_checkpoint(self, event: Event) -> None:

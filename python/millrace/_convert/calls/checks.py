@@ -3,13 +3,14 @@
 import contextlib
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from ... import _native
 from ..._errors import Error, invalid
-from .. import check, dimensions, eager, shares, state
+from .. import check, dimensions, eager, half, shares, state
 from ..check import Compared, Mismatch
 from ..graph import Value
 from ..trace import Trace
@@ -32,7 +33,10 @@ class _Reference:
         outputs: list[Value],
         seeded: Collection[Value],
         divides: bool,
+        in_float32: bool = False,
     ) -> None:
+        """With ``in_float32``, the example and the trained tensors have been widened from 16 bits."""
+        self._in_float32 = in_float32
         self._trace, self._outputs = trace, outputs
         self._seeded = [value for value in outputs if value in seeded]
         self.tensors = {name: tensors[name].detach().contiguous() for name in trace.sources}
@@ -56,7 +60,10 @@ class _Reference:
 
     def seeds(self, outputs: Values) -> Values:
         generator = torch.Generator().manual_seed(0)
-        return {v: torch.randn(outputs[v].shape, dtype=v.dtype, generator=generator) for v in self._seeded}
+        return {
+            v: torch.randn(outputs[v].shape, dtype=outputs[v].dtype, generator=generator)
+            for v in self._seeded
+        }
 
     def with_gradients(self, outputs: Values, given: Values) -> Values:
         seeds = {value: seed for value, seed in self.seeds(outputs).items() if outputs[value].requires_grad}
@@ -74,8 +81,10 @@ class _Reference:
     def _run(self, jitter: int) -> Values:
         given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
-        with torch.enable_grad(), eager.Jitter(jitter) if jitter else contextlib.nullcontext():
+        precision = half.InFloat32() if self._in_float32 else _fast_products(self._trace)
+        with torch.enable_grad(), precision, eager.Jitter(jitter) if jitter else contextlib.nullcontext():
             found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
+            found = list(map(half.widened, found)) if self._in_float32 else found
             return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)
 
     def compare(self, actual: Values, group_of: Callable[[str], str]) -> None:
@@ -92,9 +101,15 @@ class _Reference:
             return entries
 
         dtypes = {value.dtype for value in (*self._outputs, *self.leaves)}
-        tolerance = check.tolerance(self._trace, torch.float32 if torch.float32 in dtypes else torch.float64)
+        dtype = torch.float32 if torch.float32 in dtypes else torch.float64
+        narrow = None if self._in_float32 else half.weight_dtype(self._trace)
+        tolerance = check.tolerance(self._trace, narrow or dtype)
         tensors = [entry.tensor for entry in listed(actual)]
         check.compare(tensors, listed(self.expected), lambda sign: listed(self._run(sign)), tolerance)
+
+
+def _fast_products(trace: Trace) -> contextlib.AbstractContextManager[object]:
+    return half.FastProducts() if half.weight_dtype(trace) else contextlib.nullcontext()
 
 
 def check_trace(task: CallTask, trace: Trace) -> None:
@@ -107,7 +122,7 @@ def check_trace(task: CallTask, trace: Trace) -> None:
     pairs = zip(expected.inputs, trace.inputs, strict=True)
     inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
-    with state.isolated(model, task.training), without_hooks(trace.tensors.values()):
+    with state.isolated(model, task.training), without_hooks(trace.tensors.values()), _fast_products(trace):
         state.copy_buffers(model)
         try:
             arguments, _ = task.place(inputs)
@@ -150,7 +165,14 @@ def check_graphs(
         list(map(_varied, example)),
         {name: _varied(tensor) for name, tensor in tensors.items()},
     )
-    expected = _Reference(graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides)
+    if in_float32 := half.weight_dtype(graphs.trace) is not None:
+        graphs = replace(graphs, manifest=half.float32_manifest(graphs.manifest))
+        dtypes = {entry["name"]: getattr(torch, entry["dtype"]) for entry in graphs.manifest["tensors"]}
+        tensors = {name: tensors[name].detach().to(dtype) for name, dtype in dtypes.items()}
+        example = list(map(half.widened, example))
+    expected = _Reference(
+        graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides, in_float32
+    )
     parts, symbols = expected.parts, expected.symbols
     try:
         runner = _native.Runner(json.dumps({"parallel": {"workers": 1}}), None)

@@ -1,0 +1,157 @@
+"""Models with weights in bfloat16 or float16: their means, and their graphs in float32 for the checks.
+
+Rounding to 16 bits would hide a wrong graph. So only the trace is compared with the module in 16 bits, where
+both call the same operators. The graphs are compared with the trace in float32, at its tolerance.
+"""
+
+import itertools
+import json
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from . import sizes
+from .graph import Json, Node, Value, aten, bind, map_leaves, torch_name
+
+if TYPE_CHECKING:
+    from .trace import Trace
+
+DTYPES = (torch.bfloat16, torch.float16)  # the coarser first
+
+_NAMES = tuple(map(torch_name, DTYPES))
+_PRODUCTS = (aten.mm.default, aten.addmm.default, aten.bmm.default, aten.baddbmm.default)
+_MEAN = 1
+
+
+def coarsest(dtypes: Iterable[torch.dtype]) -> torch.dtype | None:
+    """None if none has 16 bits."""
+    return next(filter(set(dtypes).__contains__, DTYPES), None)
+
+
+def weight_dtype(trace: "Trace") -> torch.dtype | None:
+    """The ``coarsest`` of the weights that the trace reads or, if there are none, of its inputs."""
+    weights = [value for name, value in trace.sources.items() if name in trace.weights]
+    return coarsest(value.dtype for value in weights or trace.inputs)
+
+
+def master_dtype(trained: Iterable[Tensor]) -> torch.dtype:
+    """In which the workers keep these parameters and their optimizer state."""
+    return torch.float64 if any(tensor.dtype == torch.float64 for tensor in trained) else torch.float32
+
+
+def widened(item: Any) -> Any:
+    """A tensor or dtype of 16 bits as float32; anything else as it is."""
+    if isinstance(item, Tensor):
+        return item.float() if item.dtype in DTYPES else item
+    return torch.float32 if isinstance(item, torch.dtype) and item in DTYPES else item
+
+
+class InFloat32(TorchDispatchMode):
+    """No operator reads or makes 16 bits. A weight is widened for each use, so no copy of it is kept."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not getattr(func, "is_view", True):
+            args, kwargs = pytree.tree_map(widened, (args, kwargs))
+        return func(*args, **(kwargs or {}))
+
+
+class FastProducts(TorchDispatchMode):
+    """Multiplies 16-bit matrices in float32 and rounds the result, as PyTorch's slower kernels do."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in _PRODUCTS and all(operand.dtype == args[0].dtype for operand in args):
+            return func(*map(widened, args), **(kwargs or {})).to(args[0].dtype)
+        return func(*args, **(kwargs or {}))
+
+
+def with_float32_means(nodes: Sequence[Node]) -> list[Node]:
+    """A mean over the batch becomes a sum and a count, which would overflow or be rounded in 16 bits."""
+    result: list[Node] = []
+
+    def cast(node: Node, source: Value, target: Value) -> None:
+        op = aten._to_copy.default
+        result.append(
+            replace(node, op=op, args=bind(op, [source], {"dtype": target.dtype}), outputs=[target])
+        )
+
+    for node in nodes:
+        if not (node.results[0].dtype in DTYPES and _is_mean_over_batch(node)):
+            result.append(node)
+            continue
+        narrow = [value for value in dict.fromkeys(node.inputs) if value.dtype in DTYPES]
+        wide = {value: Value(widened(value.dtype), value.shape) for value in (*narrow, *node.results)}
+        for value in narrow:
+            cast(node, value, wide[value])
+        args = map_leaves(node.arguments(wide), widened)
+        result.append(replace(node, args=args, outputs=[each and wide[each] for each in node.outputs]))
+        for value in node.results:
+            cast(node, wide[value], value)
+    return result
+
+
+def _is_mean_over_batch(node: Node) -> bool:
+    has_samples = any(sizes.has_batch(value.shape) for value in node.inputs)
+    if not has_samples or sizes.has_batch(node.results[0].shape):
+        return False
+    return node.name == "mean" or node.named.get("reduction") == _MEAN
+
+
+def float32_manifest(manifest: Json) -> Json:
+    """The same graphs as under ``InFloat32``. Constants keep their dtype; other tensors must be widened."""
+
+    def widen(entry: Json) -> Json:
+        is_narrow = entry.get("dtype") in _NAMES and entry.get("kind") != "constant"
+        return entry | {"dtype": "float32"} if is_narrow else entry
+
+    result: Json = json.loads(json.dumps(manifest), object_hook=widen)
+    constants = [f"tensor.{entry['name']}" for entry in result["tensors"] if entry["dtype"] in _NAMES]
+    _widen_uses([result["statistics"]], constants)
+    for layer in result["layers"]:
+        keys = ("forward", "input_gradient", "weight_gradient")
+        _widen_uses([layer[key] for key in keys if key in layer], constants)
+    return result
+
+
+def _widen_uses(graphs: Sequence[Json], constants: Collection[str]) -> None:
+    """Casts the constants, and views of them, before each other operator. The graphs share their names."""
+    narrow, numbers, nodes = set(constants), itertools.count(), list[Json]()
+
+    def cast(name: str) -> str:
+        args = bind(aten._to_copy.default, [{"value": name}], {"dtype": {"dtype": "float32"}})
+        nodes.append({"op": "aten::_to_copy", "args": args, "outputs": [wide := f"wide{next(numbers)}"]})
+        return wide
+
+    def is_narrow(leaf: Any) -> bool:
+        return isinstance(leaf, dict) and leaf.get("value") in narrow
+
+    for graph in graphs:
+        for node in graph["nodes"]:
+            if any(map(is_narrow, node["args"][:1])) and _is_view(node["op"]):
+                narrow.update(filter(None, node["outputs"]))
+            else:
+                node["args"] = map_leaves(
+                    node["args"], lambda leaf: {"value": cast(leaf["value"])} if is_narrow(leaf) else leaf
+                )
+            nodes.append(node)
+        graph["outputs"] = [cast(name) if name in narrow else name for name in graph["outputs"]]
+        graph["nodes"], nodes = nodes, []
+
+
+def _is_view(op: str) -> bool:
+    name, _, overload = op.removeprefix("aten::").partition(".")
+    return op.startswith("aten::") and getattr(getattr(aten, name), overload or "default").is_view

@@ -1,0 +1,72 @@
+"""Initializes lazy modules with the values that their first call in PyTorch would give them."""
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.modules.lazy import LazyModuleMixin
+from torch.nn.parameter import is_lazy
+from torch.utils import _pytree as pytree
+
+from . import state
+
+
+class _AllInitialized(BaseException):
+    """Ends the forward pass, even through the model's own ``except Exception``."""
+
+
+def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> None:
+    """Runs ``forward`` up to its last lazy module, and undoes its other changes to the model.
+
+    PyTorch's generator advances, because the initial values are drawn from it.
+    """
+    waiting = {module for module in model.modules() if _is_waiting(module)}
+    if not waiting:
+        return
+    before = state.Snapshot(model)
+    buffers = {id(each): (each, each.clone()) for each in model.buffers() if not is_lazy(each)}
+    hooks: dict[torch.nn.Module, Any] = {}
+
+    def accept(module: torch.nn.Module, args: Any) -> None:
+        if _is_waiting(module):  # its own forward initializes it
+            return
+        hooks.pop(module).remove()
+        before.accept(module)
+        buffers.update({id(each): (each, each.clone()) for each in module.buffers(recurse=False)})
+        if not hooks:
+            raise _AllInitialized
+
+    args, kwargs = pytree.tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may write into them
+    hooks.update({module: module.register_forward_pre_hook(accept) for module in waiting})
+    generators = state.Generators(model)
+    try:
+        with (
+            contextlib.suppress(_AllInitialized),
+            state.patched(state.this_thread, "is_converting", True),
+            state.without_compilation(),
+        ):
+            forward(*args, **kwargs)
+    finally:
+        for module, hook in hooks.items():
+            hook.remove()
+            before.accept(module)
+        before.restore()
+        generators.rewind()
+        for buffer, values in buffers.values():
+            buffer.data.copy_(values.detach())
+
+
+def initialize_for_call(model: torch.nn.Module, args: Any, kwargs: Any) -> None:
+    """Does nothing if a submodule has a hook of the user's, which would see two calls."""
+    for module in list(model.modules())[1:]:
+        if module._forward_hooks or len(module._forward_pre_hooks) > ("_initialize_hook" in vars(module)):
+            return
+    initialize(model, model.forward, args, kwargs)
+
+
+def _is_waiting(module: torch.nn.Module) -> bool:
+    """After ``load_state_dict`` the tensors exist, but the first call still changes the module's class."""
+    has_hook = isinstance(module, LazyModuleMixin) and "_initialize_hook" in vars(module)
+    return has_hook or any(map(is_lazy, (*module._parameters.values(), *module._buffers.values())))
