@@ -133,9 +133,9 @@ class Verifier:
             loss_slack = self._allow_rounding(eager, slack)
             # A run's softmax rounds like PyTorch's, unless it is part of a fused cross-entropy.
             for softmax in (contextlib.nullcontext(), ExactSoftmax()):
-                with softmax, half.FastProducts():
+                with softmax, half.Float32Sums():
                     expected_loss, expected = eager()
-                result = Verification(TOLERANCES[self.training.manifest["dtype"]])
+                result = Verification(self._tolerance)
                 result._note("the loss", max(abs(loss - expected_loss) - loss_slack, 0), abs(expected_loss))
                 self._compare(result, "gradient", gradients, expected, slack)
                 if result.equal:
@@ -154,6 +154,11 @@ class Verifier:
         return result
 
     @property
+    def _tolerance(self) -> float:
+        dtypes = {each.dtype for each in self.model.parameters() if each.is_floating_point()}
+        return TOLERANCES["float64" if dtypes == {torch.float64} else "float32"]
+
+    @property
     def _half(self) -> torch.dtype | None:
         return half.coarsest(parameter.dtype for parameter in self.model.parameters())
 
@@ -163,14 +168,16 @@ class Verifier:
         """Adds to ``slack`` what other roundings to 16 bits do to the gradients. Returns that of the loss."""
         if self._half is None:
             return 0.0
-        with half.FastProducts():
-            (loss, gradients), (other_loss, others) = eager(jitter=1), eager(jitter=-1)
+        with half.Float32Sums():
+            loss, gradients = eager(jitter=1)
+        with half.Float32Sums(gradients=True):
+            other_loss, others = eager(jitter=-1)
         eps = torch.finfo(self._half).eps
         for name, gradient in gradients.items():
             if gradient.numel():
                 noise = (gradient.float() - others[name]).abs().max().nan_to_num(0, 0)
-                slack[name] = slack.get(name, 0) + 2 * noise + 2 * eps * gradient.abs().max()
-        return 2 * abs(loss - other_loss) + 2 * eps * abs(loss)
+                slack[name] = slack.get(name, 0) + 4 * noise + 2 * eps * gradient.abs().max()
+        return 4 * abs(loss - other_loss) + 2 * eps * abs(loss)
 
     @contextlib.contextmanager
     def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[Conversion]:

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 DTYPES = (torch.bfloat16, torch.float16)  # the coarser first
 
 _NAMES = tuple(map(torch_name, DTYPES))
-_PRODUCTS = (aten.mm.default, aten.addmm.default, aten.bmm.default, aten.baddbmm.default)
+_SUMS = {"mm", "addmm", "bmm", "baddbmm", "nll_loss_forward", "nll_loss2d_forward"}
+_GRADIENT_SUMS = {"convolution_backward", "embedding_dense_backward", "native_layer_norm_backward"}
 _MEAN = 1
 
 
@@ -65,17 +66,25 @@ class InFloat32(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-class FastProducts(TorchDispatchMode):
-    """Multiplies 16-bit matrices in float32 and rounds the result, as PyTorch's slower kernels do."""
+class Float32Sums(TorchDispatchMode):
+    """Computes matrix products and the cross-entropy's mean in float32 and rounds them, as the workers do.
+
+    PyTorch's 16-bit kernels are slow for the first and sum the second in 16 bits. They do that for some
+    weight gradients too, also on the workers; ``gradients`` includes those, to measure their error.
+    """
 
     supports_higher_order_operators = True
 
-    def __init__(self) -> None:
+    def __init__(self, gradients: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
+        self._names = _SUMS | _GRADIENT_SUMS if gradients else _SUMS
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func in _PRODUCTS and all(operand.dtype == args[0].dtype for operand in args):
-            return func(*map(widened, args), **(kwargs or {})).to(args[0].dtype)
+        if getattr(func, "_opname", None) in self._names and not func._schema.is_mutable:
+            dtypes = {arg.dtype for arg in args if isinstance(arg, Tensor) and arg.is_floating_point()}
+            if len(dtypes) == 1 and (dtype := coarsest(dtypes)):
+                results = func(*map(widened, args), **(kwargs or {}))
+                return pytree.tree_map_only(Tensor, lambda result: result.to(dtype), results)
         return func(*args, **(kwargs or {}))
 
 

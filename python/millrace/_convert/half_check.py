@@ -51,7 +51,7 @@ class HalfChecker(Checker):
             return eager.run(self._task, stored, self._batch_dims, whole, jitter=jitter)
 
         try:
-            with half.FastProducts():
+            with half.Float32Sums():
                 self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
         except RuntimeError as error:
             raise invalid(f"the model fails on the batch with RuntimeError: {error}") from error

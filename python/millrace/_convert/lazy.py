@@ -69,4 +69,4 @@ def initialize_for_call(model: torch.nn.Module, args: Any, kwargs: Any) -> None:
 def _is_waiting(module: torch.nn.Module) -> bool:
     """After ``load_state_dict`` the tensors exist, but the first call still changes the module's class."""
     has_hook = isinstance(module, LazyModuleMixin) and "_initialize_hook" in vars(module)
-    return has_hook or any(map(is_lazy, (*module._parameters.values(), *module._buffers.values())))
+    return has_hook or any(map(is_lazy, (*module.parameters(recurse=False), *module.buffers(recurse=False))))

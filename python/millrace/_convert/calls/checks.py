@@ -81,7 +81,7 @@ class _Reference:
     def _run(self, jitter: int) -> Values:
         given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
-        precision = half.InFloat32() if self._in_float32 else _fast_products(self._trace)
+        precision = half.InFloat32() if self._in_float32 else _float32_sums(self._trace)
         with torch.enable_grad(), precision, eager.Jitter(jitter) if jitter else contextlib.nullcontext():
             found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
             found = list(map(half.widened, found)) if self._in_float32 else found
@@ -108,8 +108,8 @@ class _Reference:
         check.compare(tensors, listed(self.expected), lambda sign: listed(self._run(sign)), tolerance)
 
 
-def _fast_products(trace: Trace) -> contextlib.AbstractContextManager[object]:
-    return half.FastProducts() if half.weight_dtype(trace) else contextlib.nullcontext()
+def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
+    return half.Float32Sums() if half.weight_dtype(trace) else contextlib.nullcontext()
 
 
 def check_trace(task: CallTask, trace: Trace) -> None:
@@ -122,7 +122,7 @@ def check_trace(task: CallTask, trace: Trace) -> None:
     pairs = zip(expected.inputs, trace.inputs, strict=True)
     inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
-    with state.isolated(model, task.training), without_hooks(trace.tensors.values()), _fast_products(trace):
+    with state.isolated(model, task.training), without_hooks(trace.tensors.values()), _float32_sums(trace):
         state.copy_buffers(model)
         try:
             arguments, _ = task.place(inputs)
