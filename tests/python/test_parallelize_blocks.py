@@ -8,7 +8,7 @@ import weakref
 
 import pytest
 import torch
-from parallelizing import REPLICAS, assert_same_script, descend, randn
+from parallelizing import REPLICAS, Net, assert_same_script, descend, randn
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -318,3 +318,14 @@ def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path):
     ran = compare(lambda: Stack(loop, middle=lambda: nn.BatchNorm1d(6)), None, shape=lambda _: (8, 4))
     assert len(timed) == 1 and ran.native_share == (speedup > 1)
     assert ("faster" in ran.fallbacks.get("blocks.2", "")) == (speedup < 1)
+
+
+@pytest.mark.parametrize("is_bad", [lambda x: not x.isfinite().all(), lambda x: x.isinf().any()])
+def test_a_branch_for_overflows_converts_and_is_still_taken(is_bad):
+    def script(wrap):
+        model = wrap(Net(lambda net, x: net.b(net.a(x.clamp(-1, 1) if is_bad(x) else x))))
+        for scale in (1, torch.inf, 1):
+            yield descend(model, model(randn(6, 4) * scale).sum())
+
+    (ran,) = assert_same_script(script, PIPELINE, train=None)
+    assert ran.conversions == 1 and ran.native_share == pytest.approx(2 / 3)

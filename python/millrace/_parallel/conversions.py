@@ -14,6 +14,7 @@ from .._convert.calls.tracing import Surroundings
 from .._convert.guards import Guards
 from .._errors import Error
 from .invocation import OTHER_SIZE, Invocation, match
+from .report import without_numbers
 from .variant import Runtime, Variant
 
 MAX_VARIANTS = 32
@@ -85,7 +86,7 @@ class Conversions:
         first = next((shapes for other, shapes in self._first_shapes if other == form), [])
         earlier = first if OTHER_SIZE in causes and self._opens_sizes else []
         try:
-            conversion = convert_call(module, args, kwargs, around, earlier)
+            conversion = convert_call(module, args, kwargs, around, earlier, self.must_divide(module))
         except Rejected as rejected:
             raise InPython(str(rejected), True, Rejection(form, rejected.guards, str(rejected))) from None
         if OTHER_SIZE in self._history and OTHER_SIZE in causes and not conversion.is_open_for(first):
@@ -99,6 +100,11 @@ class Conversions:
         self._converted.insert(0, _Converted(form, conversion, variant, bool(earlier)))
         self.forget(keeping=MAX_VARIANTS)
         return found
+
+    def must_divide(self, module: Module) -> bool:
+        """Whether Python around divided blocks is better than a conversion that cannot divide the batch."""
+        layout = self._runtime.layout
+        return layout.divides and not layout.forbids_fallback and has_blocks(module)
 
     def keep_sizes_fixed(self) -> bool:
         """After the latest conversion's graphs have failed. Returns whether open sizes may be the cause."""
@@ -123,10 +129,10 @@ class Conversions:
             if rejection.form == form or (rejection.form.mode == form.mode and not has_converted):
                 if change := next(rejection.guards.changes(), ""):
                     causes.append(change)
-                elif rejection.form == form or rejection.reason in reasons:
+                elif rejection.form == form or without_numbers(rejection.reason) in reasons:
                     raise InPython(rejection.reason, opens=True)
                 else:
-                    reasons.add(rejection.reason)
+                    reasons.add(without_numbers(rejection.reason))
         return causes
 
     def _check_worthwhile(self, module: Module, form: _Form, cause: str) -> None:
@@ -156,6 +162,14 @@ class Conversions:
             length = 2 * length or _FIRST_PAUSE
             self._pauses[cause] = (self._calls + length, length)
         return False
+
+
+def has_matrices(module: Module) -> bool:
+    return any(torch.nn.parameter.is_lazy(each) or each.dim() > 1 for each in module.parameters())
+
+
+def has_blocks(module: Module) -> bool:
+    return any(map(has_matrices, module.children()))
 
 
 def _form_of(module: Module, args: Any, kwargs: Any, around: Surroundings | None) -> _Form:

@@ -10,10 +10,10 @@ from torch.nn import Module
 from torch.utils import _pytree as pytree
 
 from .._convert import state
-from .._convert.calls.conversion import ONE_SAMPLE
+from .._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
 from .._errors import Error
 from . import distributed, timing
-from .conversions import Conversions, InPython
+from .conversions import Conversions, InPython, has_blocks, has_matrices
 from .invocation import Invocation
 from .placeholders import Placeholder
 from .python_call import PythonCall
@@ -60,8 +60,8 @@ class Dispatcher:
             output = module.forward(*args, **kwargs)
             report.count_python(self._path, tensors, trains)
         self._remember(fallback)
-        has_blocks = fallback.opens and around.has_blocks
-        report.fallback(self._path, str(fallback), time.perf_counter() - start, has_blocks)
+        ran_blocks = fallback.opens and around.has_blocks
+        report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks)
         return output
 
     def call_block(self, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
@@ -73,7 +73,7 @@ class Dispatcher:
             self._last = fallback
             if fallback is None:
                 return output
-            is_heavy = _has_matrices(module)
+            is_heavy = has_matrices(module)
             # While blocks wait, PyTorch's encoder would not take its path for padded batches.
             if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not fallback.opens):
                 around.flush()
@@ -98,7 +98,7 @@ class Dispatcher:
             if error.code == "unsupported" and self.conversions.keep_sizes_fixed():
                 return self._attempt(module, natively)
             reason, opens, rejection = error.message, error.code == "unsupported", None
-        return None, InPython(reason, opens and _has_blocks(module), rejection)  # without the frames
+        return None, InPython(reason, opens and has_blocks(module), rejection)  # without the frames
 
     def _remember(self, fallback: InPython) -> None:
         if fallback.rejection is not None:
@@ -110,7 +110,7 @@ class Dispatcher:
             raise InPython("an autograd.Function calls it; for checkpoints, set use_reentrant=False")
         follows = any(isinstance(tensor, Placeholder) for tensor in _tensors(args, kwargs))
         follows = follows and not around.surroundings().checkpoints
-        if not follows and not _has_matrices(module):
+        if not follows and not has_matrices(module):
             raise InPython("")
         invocation = self._find(module, args, kwargs, around)
         if invocation.flops:
@@ -134,8 +134,8 @@ class Dispatcher:
         if variant.whole_batch is None:
             flush()
             variant.check_division(invocation.inputs(), invocation.tensors(), invocation.symbols)
-        if layout.divides and variant.whole_batch not in ("", ONE_SAMPLE) and _has_blocks(module):
-            raise InPython(f"as a whole, it cannot divide the batch: {variant.whole_batch}", opens=True)
+        if variant.whole_batch not in ("", ONE_SAMPLE) and self.conversions.must_divide(module):
+            raise InPython(f"{UNDIVIDED}: {variant.whole_batch}", opens=True)
         if layout.is_open and not variant.is_faster:
             flush()
             variant.is_faster = timing.workers_are_faster(module, invocation)
@@ -147,14 +147,6 @@ class Dispatcher:
 
 def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
     return [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-
-
-def _has_matrices(module: Module) -> bool:
-    return any(torch.nn.parameter.is_lazy(each) or each.dim() > 1 for each in module.parameters())
-
-
-def _has_blocks(module: Module) -> bool:
-    return any(map(_has_matrices, module.children()))
 
 
 def _why_not_here() -> str:

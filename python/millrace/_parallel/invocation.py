@@ -47,7 +47,7 @@ class Invocation:
 
         def finish(values: Values) -> Values:
             if any(values[value] for value in structure.violations):
-                raise invalid("an assertion on its values fails")
+                raise invalid("a check of its values fails")
             for name, value in conversion.trace.updates.items():
                 conversion.store(name, values[value])
             return {value: in_order(tensor, structure.orders.get(value)) for value, tensor in values.items()}

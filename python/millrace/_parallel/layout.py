@@ -74,7 +74,7 @@ class Layout:
         self._is_given = processes > 1 or bool(self._parallel.keys() & _LAYOUT_KEYS)
         self._cores, self._has_processes = cores, sharing > 1 or processes > 1
         self.is_open = processes == 1 and self._parallel.keys() <= {"timeout_s"}  # Python may be chosen
-        self.divides = self._is_given and self._has_parts()
+        self.divides = self._has_parts()
         self._plans: dict[Any, dict[str | None, CallPlan]] = {}
 
     def _has_parts(self) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from .._convert.calls.graphs import CallGraphs
+from .._convert.rejection import module_name
 from .._errors import Error, warn
 from .layout import CallPlan
 
@@ -167,7 +168,8 @@ class Report:
 
     def note_fallback(self, path: str, reason: str) -> bool:
         """Returns whether it is new."""
-        is_new = reason not in self._fallbacks[path]
+        reason = reason.replace(module_name(""), "its forward") if path else reason
+        is_new = without_numbers(reason) not in map(without_numbers, self._fallbacks[path])
         self._fallbacks[path] += [reason] if is_new else []
         return is_new
 
@@ -207,7 +209,7 @@ class Report:
         for blocks, flops in work.blocks.most_common(_MAX_ROWS):
             rows.append(("on workers", f"{blocks} ({flops / work.total():.0%})"))
         rows += dict.fromkeys(
-            ("in Python", f"{self._title(_pattern(path))}: {why}")
+            ("in Python", f"{self._title(_pattern(path))}: {why.rpartition('; ')[0] or why}")
             for path, each in sorted(self._fallbacks.items())
             for why in each
         )
@@ -231,6 +233,11 @@ def elements(inputs: Sequence[Tensor]) -> int:
     return max([1, *(tensor.numel() for tensor in inputs if isinstance(tensor.numel(), int))])
 
 
+def without_numbers(reason: str) -> str:
+    """Reasons that differ only in a size or a block's index are the same."""
+    return re.sub(r"\d+", "", reason)
+
+
 def _layout(plan: CallPlan) -> tuple[int, int, int]:
     return len(plan.fields["stages"]), plan.replicas, plan.fields["microbatches"]
 
@@ -247,7 +254,7 @@ def _span(names: Sequence[str]) -> str:
 def _layer_name(name: str, paths: Sequence[str]) -> str:
     """The layers of a chain are named after their block's position in it."""
     if len(paths) == 1:
-        return f"{paths[0]}.{name}"
+        return paths[0] if name == "model" else f"{paths[0]}.{name}"
     return re.sub(r"^\d+", lambda found: "".join(paths[int(found[0]) :][:1]) or found[0], name)
 
 

@@ -24,6 +24,7 @@ from .graphs import divide
 from .tracing import Attribute, CallTask, Structure, Surroundings
 
 ONE_SAMPLE = "it has one sample"
+UNDIVIDED = "as a whole, it cannot divide the batch"
 
 _MAX_GUESSES = 4  # of the batch dimensions, for each candidate of the batch size
 _HOOKING_LIBRARIES = ("peft", "torch", "transformers")  # their forward hooks only compute
@@ -138,13 +139,19 @@ def reject_module(model: torch.nn.Module) -> None:
 
 
 def convert_call(
-    model: torch.nn.Module, args: Any, kwargs: Any, around: Surroundings | None, earlier: Sequence[torch.Size]
+    model: torch.nn.Module,
+    args: Any,
+    kwargs: Any,
+    around: Surroundings | None,
+    earlier: Sequence[torch.Size],
+    must_divide: bool,
 ) -> CallConversion:
     """In the present modes of the module and of autograd. Raises ``Rejected``.
 
     ``earlier`` are the shapes of an earlier conversion's tensors. Sizes that differ from them stay open.
+    ``must_divide`` rejects a trace whose samples depend on each other.
     """
-    search = _Search(model, (args, kwargs), around, earlier)
+    search = _Search(model, (args, kwargs), around, earlier, must_divide)
     with converting():
         try:
             return search.run(list(_tensor_attributes(model)))
@@ -211,8 +218,14 @@ class _Search:
     """Prefers a trace whose batch can be divided, then one with open sizes, then any."""
 
     def __init__(
-        self, model: torch.nn.Module, given: Any, around: Surroundings | None, earlier: Sequence[torch.Size]
+        self,
+        model: torch.nn.Module,
+        given: Any,
+        around: Surroundings | None,
+        earlier: Sequence[torch.Size],
+        must_divide: bool,
     ) -> None:
+        self._must_divide = must_divide
         self.watched = Guards()
         self._model, self._given, self._around = model, given, around
         self._earlier = [torch.empty(shape, device="meta") for shape in earlier]
@@ -226,11 +239,13 @@ class _Search:
         has_earlier = [t.dim() for t in self._earlier] == [t.dim() for t in tensors]
         named = (*model.named_parameters(), *model.named_buffers())
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
-        undivided = None
+        undivided, dependence = None, ""
         without_samples: list[BatchDim | None] = [None] * len(tensors)
         for dims in [*_guesses(tensors), without_samples]:
             has_samples = any(dim is not None for dim in dims)
-            if undivided and not has_samples:
+            if not has_samples and (
+                undivided or (self._must_divide and (dependence or self._no_samples(tensors) != ONE_SAMPLE))
+            ):
                 break
             task = CallTask(
                 model=model,
@@ -251,7 +266,8 @@ class _Search:
                 reason = divide(trace, trace.outputs, "" if has_samples else self._no_samples(tensors))[
                     0
                 ].whole_batch
-                if reason and undivided:
+                if reason and (undivided or (self._must_divide and has_samples)):
+                    dependence = dependence or reason
                     break
                 try:
                     conversion = CallConversion(task, trace, reason)
@@ -262,8 +278,10 @@ class _Search:
                     return conversion
                 undivided = conversion
                 break
+        if undivided is None and dependence:
+            raise Error(f"{UNDIVIDED}: {dependence}", code="unsupported")
         if undivided is None:
-            raise self._failures[-1]
+            raise self._failures[0 if self._must_divide else -1]
         return undivided
 
     def _no_samples(self, tensors: list[Tensor]) -> str:

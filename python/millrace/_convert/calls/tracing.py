@@ -4,6 +4,7 @@ Tensors that the module keeps in plain attributes, such as a recurrent state, ar
 assigns to attributes is a further result.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -13,7 +14,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .. import sizes, state
-from ..graph import Value, aten
+from ..graph import Node, Value, aten
 from ..guards import CONTAINERS, Guards
 from ..rejection import unsupported
 from ..sizes import Expr
@@ -159,6 +160,15 @@ def run_eagerly(
     return {trace.outputs[leaf.key]: part for leaf, part in found if leaf.kind == "output"}
 
 
+def _tests_finiteness(node: Node) -> bool:
+    """``isnan(x).any()``, ``isinf(x).any()``, or ``isfinite(x).all()``, which is a product of two tests."""
+    test = node.args[0].node if node.name in ("any", "all") else None
+    if test is None or node.name == "any":
+        return test is not None and test.name in ("isnan", "isinf")
+    factors = [value.node for value in test.inputs if value.node]
+    return test.name == "mul" and any(each.name == "ne" and each.args[1] == math.inf for each in factors)
+
+
 def _is_view_of_given(value: Value) -> bool:
     """The caller may write through such a result."""
     while value.node and value.node.op.is_view:
@@ -194,6 +204,16 @@ class _CallTracer(Tracer):
             elif func is torch.nn.functional.one_hot and args:
                 classes = kwargs.get("num_classes", args[-1])
                 self._violations.append(self.recorder.value(((args[0] < 0) | (args[0] >= classes)).sum()))
+
+    def _decide(self, value: Value) -> Tensor | None:
+        """Assumes that a test for NaN or infinity finds none. A call in which it does runs in Python."""
+        node, emit = value.node, self.recorder.emit
+        if not node or value.shape or not _tests_finiteness(node):
+            return super()._decide(value)
+        flags = node.args[0]
+        flags = emit(aten.logical_not.default, flags, flags) if node.name == "all" else flags
+        self._violations.append(emit(aten.sum.default, Value(torch.int64, ()), flags))
+        return torch.tensor(node.name == "all")
 
     def constant(self, tensor: Tensor) -> tuple[str, Tensor]:
         """Each call reads the tensor itself, so equal ones stay apart."""
