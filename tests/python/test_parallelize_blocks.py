@@ -96,6 +96,17 @@ def test_layer_drop_needs_no_conversion_per_choice(chains):
     assert {2, 3} <= set(chains)
 
 
+def test_blocks_run_alone_when_most_calls_would_need_a_new_chain(chains, monkeypatch):
+    def growing(model, x):
+        for _ in range(x.shape[1] - 5):
+            x = model.blocks[0](x)
+        return x
+
+    monkeypatch.setattr("millrace._parallel.variant._RECENT_CALLS", 4)
+    compare(lambda: Stack(growing))
+    assert chains == [2, 3, 1, 1, 1, 1]
+
+
 def test_the_share_counts_the_products_in_python():
     ran = compare(lambda: Stack(lambda model, x: loop(model, x) @ torch.ones(4, 36).double() / 9), steps=4)
     assert ran.native_share == pytest.approx(0.5)

@@ -111,7 +111,7 @@ def test_guards_follow_what_the_model_reads(monkeypatch):
         model.b = nn.Linear(6, 3).double()
         yield model(randn(8, 4))
         with monkeypatch.context() as patch:
-            patch.delattr("millrace._parallel.dispatch.convert_call")
+            patch.delattr("millrace._parallel.conversions.convert_call")
             model.unread += 1
             table.data.mul_(2)
             model.load_state_dict({k: v.clone() for k, v in model.state_dict().items()}, assign=True)
@@ -154,9 +154,9 @@ def test_what_does_not_convert_runs_in_python_and_is_reported_once(reason, capsy
             yield x
         yield capsys.readouterr().out.count("called")
 
-    with pytest.warns(UserWarning, match=rf"in Python.*cost .* s.*{reason}") as caught:
+    with pytest.warns(UserWarning, match=rf"in Python.*% of the FLOPs.*{reason}") as caught:
         (explanation,) = assert_same_script(script, train=None)
-    assert len(caught) == 1 and explanation.native_share == 0
+    assert len(caught) == 1 and explanation.native_share == 1
     assert reason in explanation.fallbacks[""] and reason in str(explanation)
     with pytest.raises(millrace.Error, match=f"train.fallback.*{reason}"):
         assert_same_script(script)

@@ -70,7 +70,7 @@ class Attachment:
 def _end(workers: Workers, reference: "weakref.ref[Attachment]") -> None:
     workers.close()
     if attachment := reference():
-        attachment.runtime.chains.clear()
+        attachment.runtime.chains.variants.clear()
         while attachment.interceptors:
             attachment.interceptors.pop().remove()
 

@@ -18,7 +18,6 @@ from .._convert.calls.graphs import shape_at
 from .._convert.graph import Value
 from .._errors import Error
 from .call import Call, Values
-from .conversions import MAX_VARIANTS
 from .invocation import Invocation, in_order
 from .placeholders import Detour, DetourNode, Placeholder
 from .variant import Runtime, Variant, is_fatal
@@ -199,12 +198,11 @@ class Chain:
 
     def _joined(self, outputs: Sequence[Output]) -> tuple[Any, ...]:
         """The arguments of the whole chain's ``Call``."""
-        chains, key, blocks = self._runtime.chains, self._wiring.key(outputs), self._blocks
-        chains[key] = chains.pop(key, None) or Variant(
-            self._runtime, blocks[0].variant.path, self._wiring.join(outputs), is_block=True
+        runtime, wiring, blocks = self._runtime, self._wiring, self._blocks
+        variant = runtime.chains.find(
+            wiring.key(outputs),
+            lambda: Variant(runtime, blocks[0].variant.path, wiring.join(outputs), is_block=True),
         )
-        if len(chains) > 4 * MAX_VARIANTS:
-            del chains[next(iter(chains))]
         drawing = (block for block in blocks if block.variant.computation.trace.draws)
         seeds = [torch.tensor([block.seed, 0, 0, 0], device="cpu") for block in drawing]
         tensors = {
@@ -212,7 +210,7 @@ class Chain:
             for link, block in enumerate(blocks)
             for name, tensor in block.tensors.items()
         }
-        return chains[key], self._with_counter() + seeds, tensors, self._wiring.sizes, 0
+        return variant, self._with_counter() + seeds, tensors, self._wiring.sizes, 0
 
 
 def _in_python(

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import Module
 
+from .._convert import lazy
 from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
 from .._convert.calls.tracing import Surroundings
@@ -70,6 +71,8 @@ class Conversions:
         self, module: Module, args: Any, kwargs: Any, around: Surroundings | None, prepare: Callable[[], None]
     ) -> Invocation:
         """Calls ``prepare`` before it converts. Raises ``InPython``."""
+        if not self._calls and around is None:
+            lazy.initialize_for_call(module, args, kwargs)
         self._calls += 1
         form, causes = _form_of(module, args, kwargs, around), list[str]()
         for entry in self._converted:

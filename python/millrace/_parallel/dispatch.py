@@ -53,6 +53,7 @@ class Dispatcher:
         start, tensors = time.perf_counter(), _tensors(args, kwargs)
         if fallback.opens:
             self._reach_blocks()
+            self._runtime.chains.start_call()
             with PythonCall(self._runtime, trains, report.measures(self._path, trains)) as around:
                 output = module.forward(*args, **kwargs)
             report.count_around_blocks(self._path, tensors, trains, around.python_flops)
@@ -127,7 +128,9 @@ class Dispatcher:
         if size < _RETIMED_GROWTH * self._slower.get(trains, 0):
             raise InPython(FASTER_IN_PYTHON)
         flush = around.flush if around else lambda: None
-        invocation = self.conversions.find(module, args, kwargs, around and around.surroundings(), flush)
+        invocation = self.conversions.find(
+            module, args, kwargs, around.surroundings() if around else None, flush
+        )
         variant = invocation.variant
         if layout.forbids_fallback or (around and not invocation.flops):
             return invocation

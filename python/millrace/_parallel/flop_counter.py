@@ -9,9 +9,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from .._convert.graph import Node, Value, bind, flops, leaves
 
 
-class FlopCounter(TorchDispatchMode):
+class FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     supports_higher_order_operators = True
-    flops = 0
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.flops = 0
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:

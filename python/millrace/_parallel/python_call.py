@@ -114,7 +114,7 @@ class PythonCall:
         return output
 
     def result(self, invocation: Invocation, outputs: Any) -> Any:
-        if invocation.variant.ends_chain:
+        if invocation.variant.ends_chain or not self.runtime.chains.are_formed:
             self.flush()
         return invocation.result(outputs)
 

@@ -1,6 +1,7 @@
 """A conversion in use: its programs, and what earlier calls showed about the script."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,13 +17,38 @@ from .layout import CallPlan, Layout
 from .report import Report
 from .workers import Loaded, Workers
 
+_MAX_CHAINS, _RECENT_CALLS = 128, 32
+
+
+class Chains:
+    """The recently used chains of blocks.
+
+    Dropping unlike blocks at random gives a new chain in most calls. Then blocks stop forming chains.
+    """
+
+    def __init__(self) -> None:
+        self.are_formed = True
+        self.variants: dict[Any, Variant] = {}  # the most recently used last
+        self._had_new = deque([False], maxlen=_RECENT_CALLS)
+
+    def start_call(self) -> None:
+        self.are_formed &= 2 * sum(self._had_new) < _RECENT_CALLS
+        self._had_new.append(False)
+
+    def find(self, key: Any, build: Callable[[], "Variant"]) -> "Variant":
+        self._had_new[-1] |= key not in self.variants
+        self.variants[key] = self.variants.pop(key) if key in self.variants else build()
+        if len(self.variants) > _MAX_CHAINS:
+            del self.variants[next(iter(self.variants))]
+        return self.variants[key]
+
 
 @dataclass
 class Runtime:
     layout: Layout
     workers: Workers
     report: Report
-    chains: dict[Any, "Variant"] = field(default_factory=dict)  # the most recently used last
+    chains: Chains = field(default_factory=Chains)
 
 
 def is_fatal(error: Error) -> bool:
