@@ -101,20 +101,23 @@ class Config:
     def _default_workers(self, samples: int, manifest: Table) -> int:
         if self._processes > 1 or self.parallel.keys() & {"stages", "replicas"}:
             return self.least_workers()
-        if self._has_no_layout() and _dividing_matters(manifest):
+        if self._has_no_layout() and manifest["whole_batch"]:
             return 1  # with all cores as its threads; stages would only take turns
         cores = max(1, len(os.sched_getaffinity(0)) // int(self.parallel.get("threads", 1)))
-        return min(cores, samples, _MAX_DEFAULT_WORKERS)
+        workers = min(cores, samples, _MAX_DEFAULT_WORKERS)
+        if self._has_no_layout() and _has_batch_norm(manifest) and samples < 2 * workers:
+            return 1  # a replica needs two samples, so some would be idle
+        return workers
 
     def _has_no_layout(self) -> bool:
         return self._processes == 1 and self.parallel.keys() <= {"threads", "pin_threads", "timeout_s"}
 
     def _leave_to_planner(self, parallel: dict[str, Any], manifest: Table) -> None:
         """Lets the simulator choose the layout, and the microbatches if they do not change the result."""
-        dividing_matters = _dividing_matters(manifest)
+        dividing_matters = bool(manifest["whole_batch"]) or _has_batch_norm(manifest)
         decided = parallel.keys() & {"plan", "microbatches", "microbatch_size", "replan", "deal", "chunks"}
         if self._has_no_layout() and dividing_matters and parallel["workers"] > 1:
-            parallel["replicas"] = 1
+            parallel["replicas" if manifest["whole_batch"] else "stages"] = 1
         # Planner auto profiles parts of the batch, which such a model may not accept.
         if (self._has_no_layout() and not manifest["whole_batch"]) or (
             not decided and not dividing_matters and _native.has_flush(parallel.get("schedule", "1f1b"))
@@ -128,12 +131,19 @@ class Config:
                 parallel.setdefault("microbatches", 1)
 
 
+def normalizes_parts(plan: Table) -> bool:
+    """Whether batch norm sees parts of the batch. Replicas with one microbatch each see all of it."""
+    replicas = {len(stage["ranks"]) // plan.get("split_parts", 1) for stage in plan["stages"]}
+    is_whole = replicas == {1} or (len(replicas) == 1 and plan.get("rule", "bsp") == "bsp")
+    return plan["microbatches"] > 1 or (_native.has_flush(plan["schedule"]) and not is_whole)
+
+
 def describe_batch_norm(training: Conversion, plan: Plan) -> str | None:
     """Says if the plan divides the batch of a batch norm."""
-    if _divides(plan) and any(layer["mixes_samples"] for layer in training.manifest["layers"]):
+    if _has_batch_norm(training.manifest) and normalizes_parts(plan.to_dict()):
         return (
-            "this layout divides the batch, so batch norm uses the statistics of each part; one replica with "
-            "one microbatch matches PyTorch"
+            "this layout divides the batch, so batch norm uses the statistics of each part; one microbatch "
+            "per replica in every stage, under rule bsp, matches PyTorch"
         )
     return None
 
@@ -150,8 +160,8 @@ def _divides(plan: Plan) -> bool:
     return _native.has_flush(plan.schedule) and (plan.microbatches > 1 or has_replicas)
 
 
-def _dividing_matters(manifest: Table) -> bool:
-    return bool(manifest["whole_batch"]) or any(layer["mixes_samples"] for layer in manifest["layers"])
+def _has_batch_norm(manifest: Table) -> bool:
+    return any(layer["mixes_samples"] for layer in manifest["layers"])
 
 
 def _listed(value: Any) -> list[Any]:

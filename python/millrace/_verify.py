@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from . import _native
+from ._config import normalizes_parts
 from ._convert import Conversion, eager_step, half
 from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
@@ -113,6 +114,7 @@ class Verifier:
             "try_step", tensors, self.updates.groups(step)
         )
         seed = self.config["train"].get("seed", 1)
+        normalized = part_sizes if normalizes_parts({**plan, "rule": "bsp"}) else [sum(part_sizes)]
         with self._module_with(state) as current:
             slack = self._codec_error(current, tensors, part_sizes, seed, step) if self._encodes(plan) else {}
             keys = {entry["name"]: entry["state_names"] for entry in self.training.manifest["tensors"]}
@@ -128,7 +130,7 @@ class Verifier:
                 self.training,
                 seed=seed,
                 step=step,
-                part_sizes=part_sizes,
+                part_sizes=normalized,
             )
             loss_slack = self._allow_rounding(eager, slack)
             # A run's softmax rounds like PyTorch's, unless it is part of a fused cross-entropy.
@@ -302,7 +304,8 @@ class Verifier:
             result.not_covered.append(f"boundary_codec {boundary_codec}: this step sent uncompressed tensors")
         if parallel.get("assignment") == "balanced":
             result.not_covered.append("assignment balanced: this step kept the order and the padding")
-        if num_parts > 1 and any(layer["mixes_samples"] for layer in manifest["layers"]):
+        is_divided = num_parts > 1 and normalizes_parts({**plan, "rule": "bsp"})
+        if is_divided and any(layer["mixes_samples"] for layer in manifest["layers"]):
             result.not_covered.append(
                 f"batch norm over the whole batch: both sides normalize each of its {num_parts} parts"
             )

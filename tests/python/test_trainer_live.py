@@ -187,7 +187,11 @@ def test_surprising_modes_are_reported():
 
 def test_batch_norm_sees_the_whole_batch_unless_a_layout_divides_it():
     assert_script_matches(lambda *_: None, "step", with_batch_norm, sgd, parallel=None)
-    with trainer_of(with_batch_norm(), **REPLICAS) as trainer, pytest.warns(match="statistics of each part"):
+    layout = {"stages": 2, "microbatches": 2}
+    with (
+        trainer_of(with_batch_norm(), parallel=layout) as trainer,
+        pytest.warns(match="statistics of each part"),
+    ):
         trainer.plan(BATCHES[0])
 
 

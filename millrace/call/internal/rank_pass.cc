@@ -12,7 +12,16 @@ RankPass::RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& grad
       communicator_(communicator),
       pool_(pool),
       stages_(call.program->stages_of(communicator.rank())),
-      recompute_(call.program->plan().recompute) {}
+      recompute_(call.program->plan().recompute) {
+  const CallProgram& program = *call.program;
+  const bool synchronizes =
+      synchronizes_batch_norm(program.model(), program.schedule(), program.plan().rule);
+  for (const auto& [index, own] : stages_) {
+    batch_norm_.try_emplace(
+        index, communicator,
+        synchronizes ? program.schedule().stage_ranks[index] : std::vector<int>(), index);
+  }
+}
 
 void RankPass::run() {
   unless_failed([this] {
@@ -21,6 +30,9 @@ void RankPass::run() {
     }
   });
   interpret(call_.program->schedule(), communicator_.rank(), 1, *this);
+  for (auto& [index, group] : batch_norm_) {
+    group.drain();
+  }
 }
 
 void RankPass::prepare_stage(int index, const CallStage& own) {
@@ -66,9 +78,11 @@ void RankPass::unless_failed(const std::function<void()>& work) {
 void RankPass::for_microbatches(const Action& action,
                                 const std::function<void(int64_t, CallSlot&)>& work) {
   for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
-    if (call_.microbatches[m].samples > 0) {
-      unless_failed([&] { work(m, call_.slots.at({action.stage, m})); });
-    }
+    batch_norm_.at(action.stage).run([&] {
+      if (call_.microbatches[m].samples > 0) {
+        unless_failed([&] { work(m, call_.slots.at({action.stage, m})); });
+      }
+    });
   }
 }
 

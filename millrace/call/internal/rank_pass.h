@@ -13,6 +13,7 @@
 
 #include "millrace/call/call.h"
 #include "millrace/call/gradient_pool.h"
+#include "millrace/runtime/batch_norm_group.h"
 #include "millrace/schedule/interpret.h"
 
 namespace millrace::internal {
@@ -61,6 +62,7 @@ class RankPass final : public ActionHandler {
   Recompute recompute_;
   std::map<int, WeightViews> weights_;  // by stage
   std::map<int, WeightViews> sums_;
+  std::map<int, BatchNormGroup> batch_norm_;
   std::vector<std::pair<std::string, at::Tensor>> named_sums_;
   bool stopped_ = false;  // by a failure here or on another rank
   std::exception_ptr failure_;

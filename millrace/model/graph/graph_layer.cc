@@ -14,6 +14,7 @@
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/layout_copies.h"
 #include "millrace/model/graph/rematerialization.h"
+#include "millrace/model/graph/sync_batch_norm.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/mapped_tensor.h"
 
@@ -321,8 +322,12 @@ const GraphLayer::Program& GraphLayer::program_for(const LayerContext& context,
   const std::lock_guard lock(mutex_);
   std::unique_ptr<const Program>& program = programs_[key];
   if (program == nullptr) {
-    program = std::make_unique<Program>(definition_.graphs(num_inputs), name(),
-                                        definition_.parameters.size(), key.second);
+    LayerGraphs graphs = definition_.graphs(num_inputs);
+    if (definition_.mixes_samples) {
+      use_sync_batch_norm(graphs);
+    }
+    program = std::make_unique<Program>(std::move(graphs), name(), definition_.parameters.size(),
+                                        key.second);
   }
   latest_ = program.get();
   return *program;

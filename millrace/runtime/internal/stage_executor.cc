@@ -12,7 +12,8 @@
 namespace millrace::internal {
 
 StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStrategy& update,
-                             Neighbours neighbours, std::function<void()> before_backward)
+                             Neighbours neighbours, BatchNormGroup batch_norm,
+                             std::function<void()> before_backward)
     : held_(held),
       context_(context),
       update_(update),
@@ -20,6 +21,7 @@ StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStr
       backward_follows_(context.flushes() &&
                         backward_follows_forward(context.actions(), held.index)),
       neighbours_(neighbours),
+      batch_norm_(std::move(batch_norm)),
       before_backward_(std::move(before_backward)),
       slots_(flight_window(context.actions())),
       scratch_buffers_(recompute_ == Recompute::kNothing ? Tensors() : held.stage.new_buffers()) {}
@@ -43,7 +45,7 @@ void StageExecutor::run_pass(Slot& slot, PassParameters& parameters, const Compu
   ResumablePass pass(parameters);
   if (slot.samples > 0) {
     try {
-      compute(pass);
+      batch_norm_.run([&] { compute(pass); });
       return;
     } catch (...) {
       context_.fail(context_.step_of(slot.microbatch));
@@ -51,6 +53,8 @@ void StageExecutor::run_pass(Slot& slot, PassParameters& parameters, const Compu
     context_.abandon(slot.microbatch);
     slot.samples = 0;
     pass.rewind();
+  } else {
+    batch_norm_.skip();
   }
   skip(pass);
 }
@@ -117,7 +121,15 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
   before_backward_();
   ResumablePass pass(parameters_of(Pass::kWeightGradient, action.version));
   try {
-    held_.stage.backward_weight(stashes, pass, update_.gradient_hook(action.last));
+    const auto compute = [&] {
+      held_.stage.backward_weight(stashes, pass, update_.gradient_hook(action.last));
+    };
+    if (stashes.empty()) {
+      batch_norm_.skip();  // before ZeRO's collectives, which wait for the other replicas
+      compute();
+    } else {
+      batch_norm_.run(compute);
+    }
   } catch (...) {
     context_.fail(context_.step_of(action.last));
     pass.rewind();
@@ -235,7 +247,9 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
     slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
     slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators,
                               backward_follows_ && recompute_ != Recompute::kStage, sums);
-    held_.buffer_samples += slot.samples;
+    if (!batch_norm_.is_shared() || held_.replica == 0) {  // whose microbatch is never empty
+      held_.buffer_samples += slot.samples;
+    }
     if (samples == 1 && held_.stage.model().converted != nullptr) {
       check_single_sample(held_);
     }
@@ -248,6 +262,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
     held_.stage.skip(Pass::kForward, parameters);
     sums = {.loss = std::nan(""), .samples = samples};
   });
+  update_idle_buffers(slot.microbatch);
   if (recompute_ == Recompute::kStage && held_.stage.has_backward()) {
     slot.stash = Stash{};
     for (std::size_t i = 0; i < slot.inputs.size(); ++i) {
@@ -263,6 +278,15 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   if (held_.stage.is_last() && sums.samples > 0 && held_.part == 0) {
     const int64_t step = context_.step_of(context_.feed_index(held_.index, slot.microbatch));
     context_.segment().board->report(step, held_.replica, sums);
+  }
+}
+
+// A small batch leaves the last replicas without samples. They get the running statistics here.
+void StageExecutor::update_idle_buffers(int64_t microbatch) {
+  const int64_t parts = context_.segment().schedule->lowered.microbatches_per_step;
+  const int64_t last = (context_.step_of(microbatch) + 1) * parts - 1;
+  if (batch_norm_.is_shared() && context_.samples(held_.index, last) == 0) {
+    held_.average_buffers();
   }
 }
 

@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/runtime/batch_norm_group.h"
 #include "millrace/runtime/internal/segment_context.h"
 #include "millrace/runtime/internal/slots.h"
 #include "millrace/runtime/internal/update_strategy.h"
@@ -20,7 +21,8 @@ class StageExecutor {
   // All references must outlive the executor. `before_backward` is called when the stashes are at
   // their largest: after recomputation, before the gradients are computed.
   StageExecutor(HeldStage& held, SegmentContext& context, UpdateStrategy& update,
-                Neighbours neighbours, std::function<void()> before_backward);
+                Neighbours neighbours, BatchNormGroup batch_norm,
+                std::function<void()> before_backward);
 
   // If `consumer`, a stage of the same rank, takes outputs of this one, passes them and their
   // gradients directly instead of by message.
@@ -36,6 +38,8 @@ class StageExecutor {
   Transfer send_halo(const Action& action);
   Transfer receive_halo(const Action& action);
 
+  void end_segment() { batch_norm_.drain(); }
+
   // Adds the size of every stashed tensor, keyed by storage so that shared ones count once.
   void count_stash(std::unordered_map<const void*, int64_t>& bytes_by_storage) const;
 
@@ -47,6 +51,7 @@ class StageExecutor {
   void drop_if_abandoned(Slot& slot) const;
   void note_loss(int64_t microbatch, const LossSums& sums);
   void forward_microbatch(Slot& slot, int64_t version);
+  void update_idle_buffers(int64_t microbatch);
   Tensors run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,
                      at::TensorList accumulators, bool backward_follows, LossSums& sums);
   PassParameters& parameters_of(Pass pass, int64_t version);
@@ -68,6 +73,7 @@ class StageExecutor {
   const Recompute recompute_;
   const bool backward_follows_;  // see LayerContext
   Neighbours neighbours_;
+  BatchNormGroup batch_norm_;
   std::function<void()> before_backward_;
   SlotRing slots_;
   std::vector<StageExecutor*> consumers_;  // on this rank

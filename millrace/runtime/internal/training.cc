@@ -20,6 +20,8 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
       context_(worker.setup_, segment, worker.communicator_->rank(), worker.stages_),
       by_index_(static_cast<std::size_t>(segment.schedule->lowered.num_stages)) {
   const std::vector<int> layerwise = layerwise_stages(segment.schedule->lowered);
+  const bool synchronizes =
+      synchronizes_batch_norm(*worker.setup_.model, segment.schedule->lowered, worker.setup_.rule);
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
     if (held->sharded != nullptr) {
       held->sharded->begin_segment(std::ranges::binary_search(layerwise, held->index) &&
@@ -30,10 +32,14 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
       held->peers->take_transfer();  // of an evaluation, which is not part of the next pass
     }
     auto update = internal::make_update_strategy(*held, context_);
+    BatchNormGroup batch_norm(
+        *worker.communicator_,
+        synchronizes ? worker.setup_.stage_replicas.at(held->index) : std::vector<int>(),
+        held->index);
     internal::StageExecutor executor(*held, context_, *update,
                                      Neighbours(held->stage, held->borders, *worker.communicator_,
                                                 &worker.recorder_, &worker.setup_.link_codecs),
-                                     [this] { measure_stash(); });
+                                     std::move(batch_norm), [this] { measure_stash(); });
     stages_.push_back(
         std::make_unique<LocalStage>(LocalStage{*held, std::move(update), std::move(executor)}));
     by_index_[static_cast<std::size_t>(held->index)] = stages_.back().get();
@@ -53,6 +59,7 @@ void Worker::Training::begin() {
 
 void Worker::Training::finish() {
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
+    stage->executor.end_segment();
     stage->update->end_segment();
   }
   worker_.loss_scale_ = context_.loss_scale();

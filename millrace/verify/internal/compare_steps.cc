@@ -67,7 +67,8 @@ StepReference whole_model_reference(const VerifiedRun& run, std::string text,
 
 StepReference whole_batch_reference(const VerifiedRun& run) {
   const auto oracle = std::make_shared<WholeBatchOracle>(
-      run.job.model(), run.job.config.train, run.schedule.num_microbatches, rates_of(run));
+      run.job.model(), run.job.config.train,
+      run.shares_batch_statistics() ? 1 : run.schedule.num_microbatches, rates_of(run));
   return whole_model_reference(run,
                                "one process, whole batches, started from equal weights each step",
                                [&run, oracle](int64_t step, const Tensors& weights) {

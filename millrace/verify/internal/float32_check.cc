@@ -6,10 +6,14 @@
 #include <cmath>
 #include <limits>
 #include <map>
+#include <numeric>
 #include <string>
 
+#include "millrace/comm/inproc/inproc.h"
 #include "millrace/optim/clip.h"
+#include "millrace/runtime/batch_norm_group.h"
 #include "millrace/runtime/feed.h"
+#include "millrace/runtime/team.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
 namespace millrace::internal {
@@ -31,6 +35,21 @@ void add_tied(const VerifiedRun& run, const std::vector<RunUpdate>& updates, con
       views[i].copy_(views.front());
     }
   }
+}
+
+// Runs microbatches that share their batch norm statistics, on one thread each.
+void run_in_lockstep(const VerifiedRun& run, int count, const std::function<void(int)>& pass) {
+  InprocWorld world(count, run.job.config.parallel.timeout_s);
+  std::vector<int> ranks(count);
+  std::iota(ranks.begin(), ranks.end(), 0);
+  Team team;
+  team.set_threads(run.job.plan.threads, {});
+  team.run(
+      ranks, [&world](const Error& cause) { world.abort(cause); },
+      [&](int rank) {
+        const auto communicator = world.communicator(rank);
+        BatchNormGroup(*communicator, ranks, 0).run([&] { pass(rank); });
+      });
 }
 
 }  // namespace
@@ -118,19 +137,20 @@ StepFacts flush_step_by_stages(const VerifiedRun& run, int64_t step,
     std::vector<std::size_t> replica_of;  // by microbatch
   };
   const Model& model = run.job.model();
+  const bool in_lockstep = run.shares_batch_statistics();
   std::vector<StageInStep> states;
   for (int s = 0; s < run.job.plan.num_stages(); ++s) {
     const Stage& stage = run.stage(s);
     StageInStep& state = states.emplace_back();
     state.stage = &stage;
     state.weights = stage.views(stage.new_flat());
-    // Only a codec's error bound needs each replica's own sum.
-    const bool encodes = run.codec_error(s).encodings > 0;
-    for (int replica = 0; replica < (encodes ? run.num_replicas(s) : 1); ++replica) {
+    // Only threads and a codec's error bound need each replica's own sum.
+    const bool separate = in_lockstep || run.codec_error(s).encodings > 0;
+    for (int replica = 0; replica < (separate ? run.num_replicas(s) : 1); ++replica) {
       state.sums.push_back(stage.new_flat());
     }
     state.replica_of.resize(static_cast<std::size_t>(run.schedule.num_microbatches));
-    if (encodes) {
+    if (separate) {
       state.replica_of = replica_of_microbatch(model, run.shard_plan, run.schedule, s);
     }
   }
@@ -140,29 +160,39 @@ StepFacts flush_step_by_stages(const VerifiedRun& run, int64_t step,
   }
 
   const Batch whole = run.batch(step);
-  LossSums loss;
-  int64_t place = 0;
-  const std::vector<int64_t> sizes =
+  std::vector<int64_t> sizes =
       microbatch_sizes(model, run.step_size(step), run.schedule.num_microbatches);
-  for (std::size_t m = 0; m < sizes.size() && sizes[m] > 0; ++m) {
+  std::erase(sizes, 0);
+  std::vector<LossSums> losses(sizes.size());
+  const auto run_microbatch = [&](int m) {
+    const int64_t place = std::reduce(sizes.begin(), sizes.begin() + m);
     MicrobatchPass pass(microbatch_of(model, whole, place, sizes[m]));
     for (std::size_t s = 0; s < states.size(); ++s) {
+      const Tensors own = in_lockstep && m > 0 ? states[s].stage->new_buffers() : buffers[s];
       const LayerContext context{.training = true,
                                  .seed = run.job.config.train.seed,
                                  .step = run.first_step + step,
                                  .first_place = place,
-                                 .buffers = buffers[s]};
-      pass.forward(*states[s].stage, context, states[s].weights, loss);
+                                 .buffers = own};
+      pass.forward(*states[s].stage, context, states[s].weights, losses[m]);
     }
     for (auto state = states.rbegin(); state != states.rend(); ++state) {
       const at::Tensor& sum = state->sums.at(state->replica_of[m]);
       pass.backward(*state->stage, state->weights, state->stage->views(sum));
     }
-    place += sizes[m];
+  };
+  if (in_lockstep) {
+    run_in_lockstep(run, static_cast<int>(sizes.size()), run_microbatch);
+  } else {
+    for (int m = 0; m < std::ssize(sizes); ++m) {
+      run_microbatch(m);
+    }
   }
 
   StepFacts facts;
-  facts.loss_sum = loss.loss;
+  for (const LossSums& loss : losses) {
+    facts.loss_sum += loss.loss;
+  }
   const auto samples = static_cast<double>(run.step_size(step));
   for (std::size_t s = 0; s < states.size(); ++s) {
     StageFacts& own = facts.stages[static_cast<int>(s)];

@@ -6,6 +6,8 @@
 
 #include "millrace/core/lr_schedule.h"
 #include "millrace/runtime/balanced_feed.h"
+#include "millrace/runtime/batch_norm_group.h"
+#include "millrace/schedule/lower.h"
 #include "millrace/schedule/split.h"
 
 namespace millrace::internal {
@@ -47,6 +49,11 @@ VerifiedRun::VerifiedRun(const ResolvedRun& resolved, const Schedule& its_schedu
 
 std::vector<std::string> VerifiedRun::exchange(const std::string& own) const {
   return world == nullptr ? std::vector<std::string>{own} : world->exchange(own, kPatienceS);
+}
+
+bool VerifiedRun::shares_batch_statistics() const {
+  return job.model().converted != nullptr &&
+         synchronizes_batch_norm(job.model(), lower(schedule, job.plan, 1), job.plan.rule);
 }
 
 int VerifiedRun::num_replicas(int stage) const {

@@ -36,6 +36,7 @@ class VerifiedRun {
   double tolerance() const { return is_float64() ? kFloat64Tolerance : kFloat32Tolerance; }
   // Whether replicas exchange anything but sums of gradients.
   bool needs_rule_oracle() const { return job.plan.rule != "bsp" && job.plan.max_replicas() > 1; }
+  bool shares_batch_statistics() const;  // see synchronizes_batch_norm()
 
   // A stage without tensor parallelism.
   const Stage& stage(int index) const { return stages_.at(static_cast<std::size_t>(index)); }

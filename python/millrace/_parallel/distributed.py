@@ -21,7 +21,7 @@ from torch.nn import Module
 from torch.utils import _pytree as pytree
 
 from .._convert import state
-from .._errors import invalid
+from .._errors import invalid, warn
 
 dist: Any = torch.distributed
 
@@ -53,6 +53,11 @@ def join(model: Module) -> "Reducer | None":
     """Makes a group of its own, so the script may make the default group before, after or never."""
     if not world_size():
         return None
+    if world_size() > 1 and any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()):
+        warn(
+            "millrace: on the CPU, SyncBatchNorm cannot span the processes of a launcher; run the script "
+            "once with processes=N, whose replicas share their batch norm statistics"
+        )
     if dist.is_initialized():
         store = dist.distributed_c10d._get_default_store()
     else:

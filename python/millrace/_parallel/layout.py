@@ -10,14 +10,14 @@ from typing import Any
 from torch import Tensor
 
 from .. import _native
-from .._config import Config, Table
+from .._config import Config, Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._errors import Error, invalid
 from . import distributed
 
-_DIVIDING_KEYS = {"replicas", "microbatches", "microbatch_size"}
-_LAYOUT_KEYS = {"workers", "stages", "schedule", "chunks", "plan", *_DIVIDING_KEYS}
+_MICROBATCH_KEYS = {"microbatches", "microbatch_size"}
+_LAYOUT_KEYS = {"workers", "stages", "schedule", "chunks", "plan", "replicas", *_MICROBATCH_KEYS}
 _KEYS = {"threads", "recompute", "memory_bytes", "cluster", "timeout_s", *_LAYOUT_KEYS}
 _FIXED = {"rule": "bsp", "shard": "none", "split": "none"}
 _REPLANNED_GROWTH = 4  # of the batch
@@ -38,6 +38,10 @@ class CallPlan:
     @property
     def replicas(self) -> int:
         return max(len(stage["ranks"]) for stage in self.fields["stages"])
+
+    @property
+    def normalizes_parts(self) -> bool:
+        return normalizes_parts(self.fields)
 
     def suits(self, samples: int) -> bool:
         return samples < _REPLANNED_GROWTH * self.samples
@@ -141,9 +145,19 @@ class Layout:
         stages = parallel.get("stages", len(replicas) if isinstance(replicas, list) else 1)
         replicas = max(replicas) if isinstance(replicas, list) else replicas
         reason = manifest["whole_batch"]
-        if graphs.mixes_samples and not reason and not parallel.keys() & _DIVIDING_KEYS:
-            reason = "batch normalization takes its statistics from all of it; set microbatches to divide it"
         layers = len(manifest["layers"])
+        if graphs.mixes_samples and not reason and not parallel.keys() & _MICROBATCH_KEYS:
+            # Replicas share the statistics of batch normalization; microbatches cannot.
+            if self.is_open and not self._has_processes:
+                return parallel, note
+            if "replicas" not in parallel:
+                workers = self._workers if self._is_given else self._cores // parallel.get("threads", 1)
+                replicas = min(workers // stages, samples // 2)
+                parallel = {key: value for key, value in parallel.items() if key not in _LAYOUT_KEYS}
+                parallel |= {"stages": stages, "replicas": replicas}
+            if replicas > 1 and layers >= stages:
+                return parallel | {"microbatches": 1}, note
+            reason = "batch normalization takes its statistics from all of it; set replicas to divide it"
         if reason or layers < stages:
             if self._is_given and self._workers > 1 and reason != ONE_SAMPLE:
                 note = (

@@ -1,0 +1,93 @@
+#include "millrace/runtime/batch_norm_group.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "millrace/model/graph/sync_batch_norm.h"
+
+namespace millrace {
+namespace {
+
+constexpr uint8_t kBatchNormMessage = 122;
+
+}  // namespace
+
+bool synchronizes_batch_norm(const Model& model, const LoweredSchedule& schedule,
+                             const std::string& rule) {
+  const auto runs_one_microbatch = [&schedule](const ActionList& actions) {
+    std::set<int64_t> parts;
+    for (const Action& action : actions) {
+      if (action.kind == ActionKind::kForward) {
+        parts.insert(action.first % schedule.microbatches_per_step);
+        parts.insert(action.last % schedule.microbatches_per_step);
+      }
+    }
+    return parts.size() <= 1;
+  };
+  return model.converted != nullptr && model.mixes_samples() && rule == "bsp" && schedule.flush &&
+         schedule.microbatches_per_step > 1 &&
+         std::ranges::all_of(schedule.ranks, runs_one_microbatch);
+}
+
+BatchNormGroup::BatchNormGroup(Communicator& communicator, std::vector<int> ranks, int stage)
+    : communicator_(&communicator),
+      ranks_(std::move(ranks)),
+      tag_{.kind = kBatchNormMessage, .stage = stage} {}
+
+void BatchNormGroup::run(const std::function<void()>& pass) {
+  if (!is_shared()) {
+    pass();
+    return;
+  }
+  drain();
+  computing_.insert(ranks_.begin(), ranks_.end());
+  computing_.erase(communicator_->rank());
+  const SyncBatchNormGuard guard([this](const at::Tensor& own) {
+    send_to_others(own);
+    return receive_round(own);
+  });
+  try {
+    pass();
+  } catch (...) {
+    send_to_others({});
+    throw;
+  }
+  send_to_others({});
+}
+
+void BatchNormGroup::skip() {
+  run([] {});
+}
+
+void BatchNormGroup::drain() {
+  while (!computing_.empty()) {
+    receive_round({});
+  }
+}
+
+// Messages with one sender and tag arrive in order.
+void BatchNormGroup::send_to_others(const at::Tensor& tensor) {
+  for (const int rank : ranks_) {
+    if (rank != communicator_->rank()) {
+      communicator_->send(rank, tag_, tensor);
+    }
+  }
+}
+
+Tensors BatchNormGroup::receive_round(const at::Tensor& own) {
+  Tensors all;
+  for (const int rank : ranks_) {
+    if (rank == communicator_->rank()) {
+      all.push_back(own);
+    } else if (computing_.contains(rank)) {
+      if (at::Tensor next = communicator_->receive(rank, tag_, nullptr, nullptr); next.defined()) {
+        all.push_back(next.cpu());
+      } else {
+        computing_.erase(rank);
+      }
+    }
+  }
+  return all;
+}
+
+}  // namespace millrace
