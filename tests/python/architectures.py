@@ -25,18 +25,22 @@ class Case:
 ARCHITECTURES: dict[str, Callable[[], Case]] = {}
 
 
+def seeded(build):
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        case = build()
+        case.model.train()
+        for module in case.model.modules():
+            if isinstance(module, nn.BatchNorm2d):
+                module.eval()
+                module.running_mean.normal_(std=0.1)
+                module.running_var.uniform_(0.8, 1.2)
+    return case
+
+
 def architecture(build):
     def make():
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)
-            case = build()
-            case.model.train()
-            for module in case.model.modules():
-                if isinstance(module, nn.BatchNorm2d):
-                    module.eval()
-                    module.running_mean.normal_(std=0.1)
-                    module.running_var.uniform_(0.8, 1.2)
-        return case
+        return seeded(build)
 
     ARCHITECTURES[build.__name__] = make
     return make
