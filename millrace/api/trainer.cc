@@ -232,21 +232,21 @@ double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& g
                             schedule))
         .at_key("parallel.schedule");
   }
-  const StepInput input{training_batch(batch, impl_->run().model()), groups};
+  const StepInput input{training_batch(batch, impl_->trained_model()), groups};
   return impl_->guarded([&] { return impl_->step(input); });
 }
 
 TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
   const auto lock = impl_->lock_outside_callbacks("try_step");
   plan();
-  const StepInput input{training_batch(batch, impl_->run().model()), groups};
+  const StepInput input{training_batch(batch, impl_->trained_model()), groups};
   return impl_->guarded([&] { return impl_->loop().try_step(input); });
 }
 
 StepGradients Trainer::compute_gradients(const Batch& batch) {
   const auto lock = impl_->lock();
   plan();
-  const Batch checked = training_batch(batch, impl_->run().model());
+  const Batch checked = training_batch(batch, impl_->trained_model());
   auto [loss, gradients] =
       impl_->collective({"compute_gradients", {}, internal::numbered(tensors_of(checked))},
                         [&] { return impl_->loop().compute_gradients(checked); });
@@ -285,7 +285,6 @@ EvalEvent Trainer::evaluate(BatchStream& stream) {
   const auto lock = impl_->lock();
   plan();
   refuse_graph_model(impl_->run().model(), "a stream");
-  model_for(impl_->run().model(), ModelPurpose::kEvaluate);  // throws if it has no such graphs
   return unless_interrupted(
       impl_->collective({"evaluate"}, [&] { return impl_->loop().evaluate(stream); }));
 }
@@ -355,6 +354,24 @@ void Trainer::set_graphs(const std::string& manifest, const StateDict& tensors) 
     });
     impl_->collective(call, [] {});
   }
+}
+
+void Trainer::set_training_graphs(const std::string& manifest, const StateDict& tensors) {
+  ForwardedCall call{"set_training_graphs", {manifest}, tensors};
+  std::erase_if(call.tensors, [&own = impl_->converted().tensors](const auto& entry) {
+    return own.contains(entry.first);
+  });
+  impl_->collective(call, [&] { impl_->loop().set_training_graphs(manifest, call.tensors); });
+}
+
+void Trainer::set_external_model(ExternalModel model) {
+  const auto lock = impl_->lock_outside_callbacks("set_external_model");
+  if (!model.step || !model.state || !impl_->streamed()) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        "set_external_model() needs both functions, and a trainer that was given an example batch");
+  }
+  impl_->control().external = std::move(model);
 }
 
 void Trainer::set_user_state(std::function<std::string()> text,

@@ -26,6 +26,7 @@
 #include "millrace/launch/stop_signal.h"
 #include "millrace/model/model.h"
 #include "millrace/report/progress.h"
+#include "millrace/train/external_model.h"
 #include "millrace/train/trial_step.h"
 
 namespace millrace {
@@ -176,6 +177,13 @@ class Trainer {
                      const StateDict& optimizer_state = {});
   // Gives a converted model its graphs for evaluation or prediction (docs/model-folder.md).
   void set_graphs(const std::string& manifest, const StateDict& tensors);
+  // Later steps run these graphs, on the same weights and plan. Their layers must have the names,
+  // parameters and buffers of the model's. Not from a callback of fit(), which has read ahead.
+  void set_training_graphs(const std::string& manifest, const StateDict& tensors);
+  // The caller makes the steps; the trainer's own model is a placeholder without weights, and
+  // load_state() only marks the caller's as changed. Call it before planning, in a single process,
+  // or before replace_model() in process 0, while the others call close().
+  void set_external_model(ExternalModel model);
 
   // Process 0 calls these for every checkpoint, and `text` again after the callbacks of that step.
   void set_user_state(std::function<std::string()> text, std::function<StateDict()> tensors = {});

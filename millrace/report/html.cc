@@ -171,8 +171,16 @@ std::string measured_step_text(const Trace& measured) {
   return has_too_few_steps(measured) ? kTooFewSteps : format_seconds(measured.step_s);
 }
 
+// The plan of such a run is that of a placeholder.
+bool trained_in_python(const RunReport& report) {
+  return !report.explanation.empty() && !has_events(report.measured);
+}
+
 // Two rows for each stage: predicted above measured.
 std::string stages(const RunReport& report) {
+  if (trained_in_python(report)) {
+    return "<p class=\"absent\">Stages are not timed when Python calls the model.</p>\n";
+  }
   const Trace* predicted = report.predicted ? &*report.predicted : nullptr;
   const Trace* measured = report.measured ? &*report.measured : nullptr;
   const std::vector<StageRow> rows = internal::stage_rows(report.plan, predicted, measured);
@@ -273,6 +281,11 @@ std::string plan_words(const Plan& plan) {
   return text;
 }
 
+std::string plan_section(const RunReport& report) {
+  return (trained_in_python(report) ? "" : plan_words(report.plan)) +
+         (report.explanation.empty() ? "" : cell("pre", report.explanation) + "\n");
+}
+
 std::string notes(const RunReport& report) {
   std::string text;
   for (const std::string& note : report.notes) {
@@ -307,7 +320,7 @@ std::string report_html(const RunReport& report) {
        {"evaluations", evaluations(report)},
        {"timeline", timeline(report)},
        {"stages", stages(report)},
-       {"plan", plan_words(report.plan)},
+       {"plan", plan_section(report)},
        {"config", config(report)},
        {"data", internal::page_data(report, kMostTimelineEvents)},
        {"plot_licence", std::string(internal::kPlotLicence)},

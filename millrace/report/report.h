@@ -62,6 +62,7 @@ struct RunReport {
   StepCounts step_counts{};
   // For each of `steps`, the mean loss of the steps that it stands for; empty if none is left out.
   std::vector<double> mean_losses{};
+  std::string explanation{};  // what ran in Python, and why; empty if nothing did
 };
 
 // One HTML file with its script and style inside; it loads nothing. Loss curve, accuracy, timeline

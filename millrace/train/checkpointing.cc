@@ -97,10 +97,16 @@ std::vector<StatePiece> pieces_in_order(Session& session, const std::vector<std:
 
 std::string save_session(Session& session, const Model& model, const TrainConfig& config,
                          const std::string& dir, CheckpointManifest manifest,
-                         const StateDict& user_tensors) {
+                         const StateDict& user_tensors, const StateDict& external) {
   const TransientMemory transient;
   World& world = session.world();
   std::vector<StatePiece> pieces = session.state_pieces();
+  for (const auto& each : external) {
+    pieces.push_back({entry_of({each.first, model.layers.front()->name(), each.second}),
+                      std::ssize(pieces),
+                      {},
+                      [&each] { return each.second.contiguous(); }});
+  }
   const ReplicaState replicas = session.replica_state();
   for (const NamedTensor& each : replicas.tensors) {
     pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});

@@ -237,6 +237,11 @@ void Membership::leave() {
   at(JobPhase::kDone);
 }
 
+void Membership::continue_alone() {
+  leave();
+  world_.reset();
+}
+
 void Membership::abandon_world(const Error& error) {
   if (world_ != nullptr) {
     world_->abort(error);

@@ -62,6 +62,8 @@ class Membership {
   // All is done: waits for the others to say so, too, for as long as they live. Throws kTimeout
   // if one of them stopped answering.
   void leave();
+  // The same, and world() is null afterwards.
+  void continue_alone();
   // Ends the others' waits, where a signal that all of them got ends the run before training.
   void interrupt(const Error& error);
   // Tells the others and the launcher. True when the launcher prints the error, so that this

@@ -11,6 +11,7 @@
 #include "millrace/core/events.h"
 #include "millrace/model/model.h"
 #include "millrace/runtime/step_overrides.h"
+#include "millrace/train/external_model.h"
 
 namespace millrace {
 
@@ -34,6 +35,8 @@ struct RunControl {
   Handlers<int64_t, int64_t> on_epoch{};
   std::function<std::string()> user_text{};
   std::function<StateDict()> user_tensors{};
+  ExternalModel external{};
+  bool has_external_model() const { return external.step != nullptr; }
 
   // Makes process 0's call in another process.
   std::function<void(const ForwardedCall&)> serve{};

@@ -99,10 +99,10 @@ Session::Session(const SessionSetup& setup)
   const std::vector<std::vector<int>> stages = stage_layers(setup.plan, *setup.model);
   links_ = stage_links(setup.plan, setup.model->edges());
   validate(schedule_, plan_of_part(setup.plan, 0), links_);  // holds of each part alike
-  std::vector<int> stage_of_layer(setup.model->layers.size());
+  stage_of_layer_.resize(setup.model->layers.size());
   for (std::size_t s = 0; s < stages.size(); ++s) {
     for (const int layer : stages[s]) {
-      stage_of_layer[static_cast<std::size_t>(layer)] = static_cast<int>(s);
+      stage_of_layer_[static_cast<std::size_t>(layer)] = static_cast<int>(s);
     }
   }
   team_.set_threads(setup.plan.threads,
@@ -147,7 +147,7 @@ Session::Session(const SessionSetup& setup)
       }
       worker.stages.push_back(std::move(held));
     }
-    worker.stage_of_layer = stage_of_layer;
+    worker.stage_of_layer = stage_of_layer_;
     for (PlanStage& stage : plan_of_part(setup_.plan, worker.stages.front().part).stages) {
       std::ranges::sort(stage.ranks);
       worker.stage_replicas.push_back(std::move(stage.ranks));
@@ -193,6 +193,31 @@ Session::Session(const SessionSetup& setup)
 }
 
 Session::~Session() = default;
+
+void Session::use_model(const Model& model) {
+  const auto same_slot = [](const ParameterSlot& one, const ParameterSlot& other) {
+    return one.name == other.name && one.shape == other.shape && one.in_whole == other.in_whole;
+  };
+  const std::vector<HeldStage*> held = held_stages();
+  std::vector<Stage> stages;
+  bool fits = model.layer_names() == setup_.model->layer_names();
+  for (std::size_t s = 0; fits && s < held.size(); ++s) {
+    const Stage& before = held[s]->stage;
+    const Stage& after = stages.emplace_back(before.with_model(model));
+    fits = std::ranges::equal(before.slots(), after.slots(), same_slot) &&
+           std::ranges::equal(before.buffer_slots(), after.buffer_slots(), {}, &BufferSlot::name,
+                              &BufferSlot::name);
+  }
+  if (all_reduce_or(!fits)) {
+    throw RecoverableError(Error(ErrorCode::kUnsupported,
+                                 "the graphs for this batch need another layout of the weights"));
+  }
+  for (std::size_t s = 0; s < held.size(); ++s) {
+    held[s]->stage = std::move(stages[s]);
+    held[s]->borders = StageBorders(model, held[s]->stage, stage_of_layer_);
+  }
+  trained_ = &model;
+}
 
 void Session::run(const std::function<void(int)>& work) {
   team_.run(

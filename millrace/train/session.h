@@ -124,6 +124,9 @@ class Session {
   // The same for the next steps of a stream, at most `num_steps`. Advances the feed past them.
   int64_t train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
                 const LrSchedule& lr, const Callback& callback, UpdateObserver* observer = nullptr);
+  // Collective, between segments: streams now train this model, which must outlive its use. Throws
+  // RecoverableError unless its stages have the parameters and buffers of the setup's model.
+  void use_model(const Model& model);
   void set_options(const SegmentOptions& options) { options_ = options; }
   // Whether every step is complete before the next begins: with a flush, and without a parameter
   // server, an asynchronous rule or dynamic load balancing.
@@ -265,6 +268,8 @@ class Session {
   bool is_here(int rank) const;
 
   SessionSetup setup_;
+  const Model* trained_ = setup_.model;
+  std::vector<int> stage_of_layer_;
   Schedule schedule_;  // made once: a schedule's file may change while a run lasts
   std::vector<StageLink> links_;
   std::unique_ptr<Emulation> emulation_;  // null: real devices

@@ -286,9 +286,8 @@ int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t nu
   const auto train_on = [&](const Feed& parts) {
     return train_steps(parts, &feed, position, num_steps, lr, callback, observer);
   };
-  const int64_t steps = setup_.balances_samples
-                            ? train_on(PaddedFeed(feed, num_parts(), *setup_.model))
-                            : train_on(feed);
+  const int64_t steps =
+      setup_.balances_samples ? train_on(PaddedFeed(feed, num_parts(), *trained_)) : train_on(feed);
   feed.advance(steps);
   return steps;
 }

@@ -15,6 +15,7 @@
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/between_processes.h"
+#include "millrace/train/pausing_stream.h"
 #include "millrace/train/replan.h"
 
 namespace millrace {
@@ -95,7 +96,12 @@ void TrainingLoop::replace_run(const std::function<ResolvedRun()>& prepare) {
   const RunPosition position = position_;
   RunIdentity before = run_.identity;
   session_.reset();
+  variants_.clear();
   run_ = prepare();
+  if (control_.has_external_model()) {
+    world_ = nullptr;
+    next_replan_.reset();
+  }
   std::erase_if(before.values, [](const auto& entry) {
     return !entry.first.starts_with("stream.") && !entry.first.starts_with("run.");
   });
@@ -287,19 +293,39 @@ std::optional<EvalEvent> TrainingLoop::evaluate_graph(const Dataset& dataset) {
   return report_evaluation(eval_event(sums[0], sums[1], position_.epoch, position_.step));
 }
 
-std::optional<EvalEvent> TrainingLoop::evaluate(BatchStream& stream) {
-  callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
+LossSums TrainingLoop::evaluate_until_pause(BatchStream& stream, bool begins) {
   SharedEpoch shared(stream, world_, SharedEpoch::Use::kEvaluation, [this](const StepInput& input) {
     check_streamed_batch(input.batch, model_for(run_.model(), ModelPurpose::kEvaluate));
   });
-  shared.begin(0, 0);
+  if (begins) {
+    shared.begin(0, 0);
+  }
+  const ConvertedParts* converted = run_.model().converted.get();
   LossSums sums;
-  read_epoch(shared, session_->world(),
-             [&] { sums = session_->evaluate(shared, [this] { return is_interrupted(); }); });
+  read_epoch(shared, session_->world(), [&] {
+    if (converted != nullptr && converted->evaluation == nullptr) {
+      shared.next();  // fails its check, unless the stream pauses
+    } else {
+      sums = session_->evaluate(shared, [this] { return is_interrupted(); });
+    }
+  });
+  return sums;
+}
+
+std::optional<EvalEvent> TrainingLoop::evaluate(BatchStream& stream) {
+  callback_.on_heartbeat(RunPhase::kEvaluating, position_.step);
+  LossSums sums = evaluate_until_pause(stream, true);
+  while (!is_interrupted() && proceeds(stream)) {
+    sums += evaluate_until_pause(stream, false);
+  }
   if (is_interrupted()) {  // which may be why the stream ended
     return std::nullopt;
   }
-  if (sums.samples == 0) {
+  if (const auto* pausing = dynamic_cast<const PausingStream*>(&stream);
+      pausing != nullptr && session_->world().leads()) {
+    sums += pausing->own_sums();
+  }
+  if (!session_->all_reduce_or(sums.samples > 0)) {
     throw RecoverableError(Error(ErrorCode::kInvalidArgument, "the data to evaluate has no batch"));
   }
   return report_evaluation(eval_event(sums, position_.epoch, position_.step));
@@ -348,6 +374,9 @@ void TrainingLoop::start_session(SessionSetup setup) {
   setup.recovers = control_.recovers;
   source_.reset();  // it may hold the partitions of the previous session
   session_ = std::make_unique<Session>(setup);
+  if (!variants_.empty()) {
+    session_->use_model(model());
+  }
   can_pause_ = session_->can_pause();
   if (!streamed()) {
     source_ = session_->source(*run_.data().train);
@@ -398,13 +427,15 @@ void TrainingLoop::train_source_segment() {
   });
 }
 
-// Trains to the end of the epoch, or until the run ends or is stopped.
-void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& run_dir) {
+// Trains until the stream pauses or ends, or the run does. Returns whether a batch is left.
+bool TrainingLoop::train_until_pause(BatchStream& stream, const std::string& run_dir, bool begins) {
   SharedEpoch shared(stream, world_, SharedEpoch::Use::kTraining, [this](const StepInput& input) {
-    check_streamed_batch(input.batch, run_.model());
+    check_streamed_batch(input.batch, model());
     check_settings(input.groups);
   });
-  shared.begin(position_.epoch, position_.step_in_epoch);
+  if (begins) {
+    shared.begin(position_.epoch, position_.step_in_epoch);
+  }
   const int64_t length = position_.steps_per_epoch = shared.length();
   const int64_t max_steps =
       run_.config.train.max_steps.value_or(std::numeric_limits<int64_t>::max());
@@ -412,7 +443,7 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& ru
     total_steps_ = std::min(max_steps, position_.step + (last_epoch_ - position_.epoch) * length -
                                            position_.step_in_epoch);
   }
-  StreamFeed feed(shared, run_.model());
+  StreamFeed feed(shared, model());
   bool has_more = feed.load(1) > 0;
   read_epoch(shared, session_->world(), [&] {
     while (has_more && !agree_to_stop() && !reached_last_step()) {
@@ -422,12 +453,28 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& ru
       run_segment([&](const RunPosition& start, const Callback& callback) {
         return session_->train(feed, start, steps, lr_schedule(), callback);
       });
+      if (control_.has_external_model()) {
+        feed.advance(1);
+      }
       has_more = feed.load(1) > 0;
       if (has_more && checkpoint_is_due()) {
         save_unless_saved(run_dir);
       }
     }
   });
+  return has_more;
+}
+
+// Trains to the end of the epoch, or until the run ends or is stopped.
+void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& run_dir) {
+  bool has_more = train_until_pause(stream, run_dir, true);
+  while (!has_more && !agree_to_stop() && !reached_last_step() && proceeds(stream)) {
+    if (position_.step > fit_begin_step_ && checkpoint_is_due()) {
+      save_unless_saved(run_dir);
+    }
+    has_more = train_until_pause(stream, run_dir, false);
+  }
+  const int64_t length = position_.steps_per_epoch;
   // A stream may end early because the run does.
   if (agree_to_stop() || has_more || (reached_last_step() && position_.step_in_epoch != length)) {
     return;

@@ -67,10 +67,16 @@ class TrainingLoop {
   Session& session() { return *session_; }
   int64_t steps_done() const { return position_.step; }
   const RunPosition& position() const { return position_; }
-  bool pauses() const { return control_.update || (control_.pauses && can_pause_); }
+  bool pauses() const {
+    return control_.update || control_.has_external_model() || (control_.pauses && can_pause_);
+  }
   bool is_computing() const { return session_ != nullptr && session_->is_computing(); }
   // Continues at the same position with the run that `prepare` returns, and its initial state.
   void replace_run(const std::function<ResolvedRun()>& prepare);
+  // Collective, between segments; see Trainer.
+  void set_training_graphs(const std::string& manifest, const StateDict& tensors);
+  // The run's model, with those graphs.
+  const Model& model() const { return variants_.empty() ? run_.model() : *variants_.back().model; }
 
   // Collective. Process 0 runs `callbacks`, and the others make the calls that it forwards.
   void run_callbacks(const std::function<void()>& callbacks);
@@ -111,6 +117,11 @@ class TrainingLoop {
   void seal_checkpoints() { unsealed_.clear(); }
 
  private:
+  struct Variant {
+    std::string manifest;
+    std::shared_ptr<const Model> model;  // its address must not change while a session uses it
+  };
+
   bool streamed() const { return run_.workload->streamed; }
   void advance(int64_t steps);
   bool reached_last_step() const;
@@ -122,6 +133,7 @@ class TrainingLoop {
   StepEvent run_unreported(const TrainSteps& train, const SegmentOptions& options);
   StepEvent run_step(const StepInput& input, bool keeps_gradients, UpdateObserver* observer);
   StepEvent with_update(const std::function<StepEvent()>& run);
+  StepEvent run_external_step();
   void run_segment(const TrainSteps& train);
   void throw_failure();
   void finish_callbacks();
@@ -141,6 +153,10 @@ class TrainingLoop {
   std::optional<EvalEvent> evaluate_graph(const Dataset& dataset);
   void train_source_segment();
   void train_stream_epoch(BatchStream& stream, const std::string& run_dir);
+  bool train_until_pause(BatchStream& stream, const std::string& run_dir, bool begins);
+  LossSums evaluate_until_pause(BatchStream& stream, bool begins);
+  // Collective: whether the stream has only paused (train/pausing_stream.h).
+  bool proceeds(BatchStream& stream);
   void check_stream(BatchStream& stream);
   bool save_time_has_come() const;
   // Collective: whether checkpoint_every_steps or checkpoint_every_s asks for a checkpoint now.
@@ -168,6 +184,7 @@ class TrainingLoop {
   RecoveryHooks hooks_;
   RunControl default_control_;
   RunControl& control_;
+  std::vector<Variant> variants_;  // the most recently used last
   std::unique_ptr<Session> session_;
   std::unique_ptr<BatchSource> source_;  // of the session; null for streams
   double time_scale_;                    // real seconds per emulated second; 1 without emulation

@@ -24,7 +24,7 @@ std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/chec
 std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
   const CheckpointManifest& manifest = point.manifest;
   std::vector<std::string> notes;
-  const bool fits = load_session(*session_, point);
+  const bool fits = control_.has_external_model() || load_session(*session_, point);
   if (session_->keeps_stale_rows() && (!fits || manifest.replica_tensors.empty())) {
     notes.emplace_back(
         "the checkpoint has no embedding stores of this graph method and layout: stale embeddings "
@@ -194,7 +194,9 @@ void TrainingLoop::save(const std::string& run_dir, bool is_extra) {
   callback_.on_heartbeat(RunPhase::kSaving, position_.step);
   CheckpointManifest recorded;
   StateDict user_tensors;
+  StateDict external;
   in_process_0(session_->world(), [&] {
+    external = control_.has_external_model() ? control_.external.state() : StateDict();
     record_caller_state(recorded);
     user_tensors = control_.user_tensors ? control_.user_tensors() : StateDict();
   });
@@ -215,7 +217,7 @@ void TrainingLoop::save(const std::string& run_dir, bool is_extra) {
     manifest.loss_scale = session_->loss_scale();
   }
   const std::string path = save_session(*session_, run_.model(), config, checkpoints_of(run_dir),
-                                        std::move(manifest), user_tensors);
+                                        std::move(manifest), user_tensors, external);
   if (!is_extra) {
     saved_at_ = position_;
     saved_in_ = path;

@@ -39,7 +39,8 @@ void TrainingLoop::check_custom_update() const {
 }
 
 void TrainingLoop::load(const StateDict& values) {
-  if (load_state(*session_, run_.model(), run_.config.train, values)) {
+  if (control_.has_external_model() ||
+      load_state(*session_, run_.model(), run_.config.train, values)) {
     saved_at_.reset();
     seal_checkpoints();
   }
@@ -98,7 +99,7 @@ StepEvent TrainingLoop::run_step(const StepInput& input, bool keeps_gradients,
   }
   const LrSchedule lr = lr_schedule();
   BatchList batches({StepInput{input.batch}});
-  StreamFeed feed(batches, run_.model());
+  StreamFeed feed(batches, model());
   feed.load(1);
   return run_unreported(
       [&](const RunPosition& start, const Callback& callback) {
@@ -144,7 +145,8 @@ StepEvent TrainingLoop::with_update(const std::function<StepEvent()>& run) {
 
 double TrainingLoop::step(const StepInput& input) {
   user_state_ = {};
-  const StepEvent event = control_.update
+  const StepEvent event = control_.has_external_model() ? run_external_step()
+                          : control_.update
                               ? with_update([&] { return run_step(input, true, nullptr); })
                               : run_step(input, false, nullptr);
   if (streamed()) {
@@ -165,8 +167,8 @@ std::pair<double, StateDict> TrainingLoop::compute_gradients(const Batch& batch)
 
 void TrainingLoop::run_segment(const TrainSteps& train) {
   seal_checkpoints();
-  if (control_.update) {
-    const StepEvent event = with_update([&] {
+  if (control_.update || control_.has_external_model()) {
+    const StepEvent event = control_.has_external_model() ? run_external_step() : with_update([&] {
       return run_unreported(train, {.overrides = &control_.overrides, .keeps_gradients = true});
     });
     advance(1);

@@ -91,7 +91,7 @@ TrialStep TrainingLoop::try_step(const StepInput& input) {
     names.insert(name);
   }
   trial.weights = by_name(session_->state_everywhere(names));
-  trial.part_sizes = microbatch_sizes(run_.model(), input.batch.samples(), session_->num_parts());
+  trial.part_sizes = microbatch_sizes(model(), input.batch.samples(), session_->num_parts());
   std::erase(trial.part_sizes, 0);
 
   restore();

@@ -11,7 +11,8 @@ from ._train import train
 
 if TYPE_CHECKING:
     from ._convert import convert
-    from ._parallel import Explanation, explain, parallelize, release
+    from ._explain import explain
+    from ._parallel import Explanation, parallelize, release
     from ._trainer import Trainer
     from ._verify import Verification
 
@@ -38,7 +39,8 @@ cmake_prefix_path: str = str(_installation.PREFIX)
 
 # These import torch, which the `millrace` command must not wait for.
 _MODULE_OF = {"Trainer": "._trainer", "Verification": "._verify", "convert": "._convert"}
-_MODULE_OF |= dict.fromkeys(["Explanation", "explain", "parallelize", "release"], "._parallel")
+_MODULE_OF |= dict.fromkeys(["Explanation", "parallelize", "release"], "._parallel")
+_MODULE_OF["explain"] = "._explain"
 
 if not TYPE_CHECKING:
 

@@ -64,7 +64,7 @@ class _Progress:
 
 
 class Listener:
-    """The native trainer calls ``event``, ``update`` and ``stop_requested``.
+    """The native trainer calls ``event``, ``update``, ``external_step`` and ``stop_requested``.
 
     No exception may pass through them, because it would end the workers in the middle of a step. It is
     kept instead, and raised once the run has stopped and saved.
@@ -93,8 +93,14 @@ class Listener:
         self.handlers: dict[str, Callable[[Event], bool | None]] = {}
         self.around_callbacks: Callable[[str], AbstractContextManager[Any]] = contextlib.nullcontext
         self.on_update: Callable[[dict[str, Any], float], None] = lambda gradients, loss: None
+        self.on_external_step: Callable[[float], Any] = lambda lr_scale: None
+        self.external_state: Callable[[], dict[str, Any]] = dict
         self.user_text: Callable[[], str] = str
         self.user_tensors: Callable[[], dict[str, Any]] = dict
+
+    @property
+    def verbose(self) -> bool:
+        return self._progress is not None
 
     def say(self, text: str) -> None:
         if self._progress is not None:
@@ -141,6 +147,11 @@ class Listener:
         with self.keeping_errors():
             self.on_update(gradients, loss)
             return {}
+        return None
+
+    def external_step(self, lr_scale: float) -> Any:
+        with self.keeping_errors():
+            return self.on_external_step(lr_scale)
         return None
 
     def _show(self, kind: str, event: Event, text: str) -> None:

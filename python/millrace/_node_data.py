@@ -41,20 +41,21 @@ def store_graph(graph: object, folder: Path) -> Path:
 
 def reject_graphs(batch: object) -> None:
     """Conversion would cut a graph along dimension 0, as if its rows were independent samples."""
-    if _holds_graph(batch):
+    if holds_graph(batch):
         raise Error(
-            "a torch.nn.Module cannot be trained on a graph; use a builtin model (gcn, graphsage, gat or "
-            'gcnii), as in millrace.train({"model": {"name": "gcn"}}, graph=data)',
+            "the rows of a graph are not independent samples; to divide a graph among workers, use a builtin "
+            "model (gcn, graphsage, gat or gcnii), as in "
+            'millrace.train({"model": {"name": "gcn"}}, graph=data)',
             code="unsupported",
         )
 
 
-def _holds_graph(part: object) -> bool:
+def holds_graph(part: object) -> bool:
     edges = _member(part, "edge_index")
     if isinstance(edges, Tensor) and edges.dim() == 2 and len(edges) == 2:
         return True
     items = part.values() if isinstance(part, Mapping) else part if isinstance(part, tuple | list) else ()
-    return any(map(_holds_graph, items))
+    return any(map(holds_graph, items))
 
 
 def _member(graph: object, name: str) -> Any:

@@ -23,22 +23,25 @@ from ._training.data import Batches, Collate, test_batching
 from ._training.engine import Engine
 from ._training.evaluation import Evaluation
 from ._training.export import copy_of_module, current_state, export
+from ._training.fallback import split_fallback
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
 from ._training.run import Run
 from ._training.schedulers import Schedulers
 from ._training.updates import Updates
 from ._verify import Verification, verify
+from ._verify_attached import verify_attached
 
 
 class Trainer:
     """Trains an unmodified PyTorch model across threads, processes and machines.
 
     A batch is ``(inputs, target)``, where ``inputs`` is a tensor, a tuple of tensors or a dict of keyword
-    arguments. With ``loss=None`` it is the dict alone. Dimension 0 is the batch. Batch size and sequence
-    length may change from one batch to the next.
+    arguments. With ``loss=None`` it is the dict alone. Dimension 0 is the batch. Sizes and structure
+    may change from one batch to the next.
 
-    The first batch converts, profiles and plans the model. Failures raise ``millrace.Error``.
+    The first batch converts, profiles and plans the model. One that does not convert whole runs in Python,
+    around the submodules that do; ``millrace.explain`` shows which. Failures raise ``millrace.Error``.
 
     Args:
         model: The module. A model wholly in ``eval()`` trains in training mode; submodules in ``eval()``
@@ -56,6 +59,7 @@ class Trainer:
         parallel: The ``[parallel]`` table of run.toml. What it leaves open is planned.
         rule: The ``[rule]`` table.
         train: The ``[train]`` table, without the optimizer's keys. It holds ``clip_norm``, for example.
+            ``{"fallback": "error"}`` raises instead of running the model in Python.
         processes: Local processes, this one included. Under torchrun, mpirun or Slurm the script joins that
             world instead, and every process makes the same calls.
         run_dir: The folder for metrics, checkpoints and the report. Default: ``runs/NAME``.
@@ -98,6 +102,7 @@ class Trainer:
             raise invalid(f"the backend {backend} needs a launcher; local processes use gloo")
         reader = OptimizerReader(model, optimizer)
         updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
+        train, forbids_fallback = split_fallback(train)
         config = Config(parallel, rule, train, max(launched, processes))
         source = open_weights(model, weights)
         if source.in_files and "init_weights" in config.train:
@@ -107,7 +112,9 @@ class Trainer:
         listener = Listener(list(callbacks), verbose and process == 0)
         folders = (os.fspath(run_dir or ""), os.fspath(resume or ""))
         engine = Engine(max(launched, processes), launched > 1, listener, *folders, backend)
-        self._run = Run(model, loss, source, updates, config, engine, listener, live, process == 0)
+        self._run = Run(
+            model, loss, source, updates, config, engine, listener, live, process == 0, forbids_fallback
+        )
         self._finalizer = weakref.finalize(self, self._run.drop)
         self._lock = threading.RLock()
         self._fit: Fit | None = None
@@ -155,8 +162,7 @@ class Trainer:
     def plan(self, batch: Any) -> Plan:
         """Converts, profiles and plans for batches like this one, without training."""
         with self._calling("plan") as run:
-            run.start(batch)
-            return run.plan
+            return run.plan_for(batch)
 
     def step(self, batch: Any) -> float:
         """One optimizer step on the global batch; returns its loss. Needs a schedule with a flush."""
@@ -252,7 +258,12 @@ class Trainer:
     def verify(self, batch: Any) -> Verification:
         """Compares one step of this configuration with the eager module. The weights stay unchanged."""
         with self._calling("verify", in_callbacks=False) as run:
-            return verify(run, batch)
+            result = verify(run, batch)
+            if result is None:
+                assert run.attached is not None
+                result = verify_attached(run.attached, run.eager, batch, run.position.step)
+            run.listener.say(str(result))
+            return result
 
     def state_dict(self) -> dict[str, Any]:
         """A copy of the current weights, which the module loads with ``strict=True``.
@@ -264,6 +275,9 @@ class Trainer:
         with self._calling("state_dict") as run:
             if not run.started and not run.live:
                 run.load_checkpoint_weights()
+            if run.attached is not None:
+                with run.workers():
+                    return copy_of_module(run.model, run.weights)
             return current_state(run) if run.started else copy_of_module(run.model, run.weights)
 
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:

@@ -79,7 +79,8 @@ class WithoutBfloat16(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def verify(run: Run, batch: Any) -> Verification:
+def verify(run: Run, batch: Any) -> Verification | None:
+    """None if Python calls the model."""
     if "local" in run.config.train:
         raise Error(
             "verify() compares with backpropagation, whose gradients are not those of local learning; "
@@ -89,13 +90,14 @@ def verify(run: Run, batch: Any) -> Verification:
         )
     run.start(batch)
     with run.workers(follows=False):
-        graphs = run.graphs
-        verifier = Verifier(run.model, run.loss, run.updates, graphs.training, run.engine, run.settings)
+        tensors = run.training_tensors(batch)
+        if run.attached is not None:
+            return None
+        verifier = Verifier(
+            run.model, run.loss, run.updates, run.graphs.current("train"), run.engine, run.settings
+        )
         run.link.advanced |= run.link.is_live  # the trial step gives the workers new memory
-        tensors = graphs.training_tensors(batch)
-        result = verifier.run(graphs.columns.adapt(batch), tensors, run.plan.to_dict(), run.position.step)
-    run.listener.say(str(result))
-    return result
+        return verifier.run(run.columns.adapt(batch), tensors, run.plan.to_dict(), run.position.step)
 
 
 @dataclass

@@ -3,6 +3,7 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/checkpoint/export.h"
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
@@ -100,6 +101,14 @@ Microbatch trimmed_sample_of(const Model& model, const Tensors& inputs, int64_t 
   return {signature.trimmed(all_samples_of(model, inputs), samples, length).inputs(), sample};
 }
 
+void export_initial_weights(const Model& model, const std::string& path, int64_t max_shard_bytes) {
+  WeightsExporter exporter(model, path, max_shard_bytes);
+  for (const std::string& name : export_order(model)) {
+    exporter.write(model.converted->tensors.at(name).value);
+  }
+  exporter.commit();
+}
+
 }  // namespace
 
 void bind_model(py::module_& module) {
@@ -126,6 +135,7 @@ void bind_model(py::module_& module) {
             return Microbatch{microbatch_of(model, batch_of(inputs), first, count).inputs(), first};
           },
           py::arg("inputs"), py::arg("first"), py::arg("count"), WithoutGil())
+      .def("export_weights", &export_initial_weights, WithoutGil())
       .def("unpadded_lengths", &unpadded_lengths_of, py::arg("inputs"), WithoutGil())
       .def("trimmed_sample", &trimmed_sample_of, py::arg("inputs"), py::arg("sample"),
            py::arg("length"), WithoutGil())

@@ -17,6 +17,7 @@
 #include "millrace/report/report.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/train/pausing_stream.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 
@@ -38,7 +39,7 @@ std::vector<OptimizerSettings> group_settings(const GroupValues& groups) {
 }
 
 // Calls the methods of a Python object, which outlives it; see _native.pyi.
-class PythonStream final : public BatchStream {
+class PythonStream final : public PausingStream {
  public:
   explicit PythonStream(py::handle source) : source_(source) {}
 
@@ -67,6 +68,19 @@ class PythonStream final : public BatchStream {
   void restore(const std::string& state) override {
     const py::gil_scoped_acquire gil;
     source_.attr("restore")(state);
+  }
+  bool proceed() override {
+    const py::gil_scoped_acquire gil;
+    return source_.attr("proceed")().cast<bool>();
+  }
+  LossSums own_sums() const override {
+    const py::gil_scoped_acquire gil;
+    const py::object sums = source_.attr("own_sums");
+    return {.loss = sums.attr("loss").cast<double>(),
+            .correct = sums.attr("correct").cast<int64_t>(),
+            .samples = sums.attr("samples").cast<int64_t>(),
+            .predictions = sums.attr("predictions").cast<int64_t>(),
+            .weight = sums.attr("weight").cast<double>()};
   }
 
  private:
@@ -159,6 +173,21 @@ void use_own_update(BoundTrainer& self, bool own) {
   });
 }
 
+void use_external_model(BoundTrainer& self) {
+  const auto step = [listener = self.listener](double lr_scale) {
+    const py::gil_scoped_acquire gil;
+    const py::object result = listener.attr("external_step")(lr_scale);
+    if (result.is_none()) {
+      throw Error(ErrorCode::kInterrupted, "the step failed in Python");
+    }
+    StepEvent event;
+    std::tie(event.loss, event.samples, event.lr, event.gradient_norm, event.skipped) =
+        result.cast<std::tuple<double, int64_t, double, std::optional<double>, bool>>();
+    return event;
+  };
+  self.set_external_model({step, python_getter<StateDict>(self.listener, "external_state")});
+}
+
 void replace_model(BoundTrainer& self, const std::string& config, const std::string& manifest,
                    const StateDict& tensors, const Tensors& example,
                    const StateDict& optimizer_state) {
@@ -203,6 +232,8 @@ void bind_trainer(py::module_& module) {
   py::class_<BoundTrainer>(module, "Trainer")
       .def(py::init(&make_trainer), py::keep_alive<1, kListener>())
       .def("set_graphs", &Trainer::set_graphs, without_gil)
+      .def("set_training_graphs", &Trainer::set_training_graphs, without_gil)
+      .def("use_external_model", &use_external_model, without_gil)
       .def("replace_model", &replace_model, without_gil)
       .def("use_own_update", &use_own_update, without_gil)
       .def("plan", &describe_plan, without_gil)

@@ -136,7 +136,9 @@ def test_a_module_with_a_graph_is_rejected():
     with pytest.raises(millrace.Error, match="builtin model"):
         millrace.train(model, graph=data)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with millrace.Trainer(model, optimizer, loss=torch.nn.CrossEntropyLoss(), verbose=False) as trainer:
+    with millrace.Trainer(
+        model, optimizer, loss=torch.nn.CrossEntropyLoss(), train={"fallback": "error"}
+    ) as trainer:
         batches = [data, graph, ((data.x, data.edge_index), data.y)]
         calls = [(trainer.step, batch) for batch in batches] + [(trainer.fit, data), (trainer.fit, [data])]
         for method, argument in calls:

@@ -146,8 +146,10 @@ class Tally(nn.Module):
         return -self.seen(tokens).sum() * (len(text[0]) if self.reads_text else 1)
 
 
-def count(model, data):
-    with trainer_of(model, torch.optim.SGD(model.parameters(), 1.0), loss=None) as trainer:
+def count(model, data, fallback="warn"):
+    with trainer_of(
+        model, torch.optim.SGD(model.parameters(), 1.0), loss=None, train={"fallback": fallback}
+    ) as trainer:
         trainer.fit(data, data, batch_size=4)
     return model.seen.weight.flatten().tolist()
 
@@ -156,7 +158,7 @@ def test_token_lists_become_tensors_and_unread_text_is_ignored():
     rows = [{"tokens": [0, 3, i % 2], "text": "a" * i, "source": str(i) if i else None} for i in range(6)]
     assert count(Tally(), rows) == [9, 3, 0, 6]
     with pytest.raises(millrace.Error, match="cannot read text"):
-        count(Tally(reads_text=True), rows)
+        count(Tally(reads_text=True), rows, fallback="error")
     with pytest.raises(millrace.Error, match=r"'tokens'.*collate_fn"):
         count(Tally(), [{"tokens": [1] * i} for i in range(1, 5)])
     with pytest.raises(millrace.Error, match="with_format"):

@@ -163,7 +163,7 @@ def test_swapping_in_averaged_weights_keeps_the_trained_ones():
 
 def test_a_gradient_hook_is_rejected_by_name_and_nothing_is_lost():
     model = mlp()
-    with trainer_of(model) as trainer:
+    with trainer_of(model, train={"fallback": "error"}) as trainer:
         trainer.step(BATCHES[0])
         with (
             model[2].bias.register_hook(torch.neg),

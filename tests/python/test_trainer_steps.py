@@ -194,7 +194,7 @@ def test_model_that_needs_the_whole_batch_trains_undivided_or_is_rejected():
 
     assert_steps_match(make(), F.cross_entropy, POINTS, parallel={"workers": 2})
     with pytest.raises(millrace.Error, match=r"whole batch.*'2'.*microbatches = 1"):
-        assert_steps_match(make(), F.cross_entropy, POINTS, parallel=TWO_STAGES)
+        assert_steps_match(make(), F.cross_entropy, POINTS, parallel=TWO_STAGES, train={"fallback": "error"})
 
 
 def test_batch_norm_updates_its_buffers():
@@ -287,12 +287,12 @@ def test_a_value_that_changes_after_conversion_is_reported_once(name, monkeypatc
         trainer.step(POINTS[0])
 
 
-def test_another_image_size_is_rejected_with_a_remedy():
+def test_an_image_size_that_the_model_cannot_take_is_rejected():
     model = nn.Sequential(nn.Conv2d(1, 3, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten())
     with millrace.Trainer(model, sgd(model), loss=F.cross_entropy, parallel={"workers": 1}) as trainer:
         trainer.step((torch.ones(2, 1, 6, 6), torch.arange(2)))
-        with pytest.raises(millrace.Error, match=r"size 6 in dimension 3.*\[2, 1, 6, 7\].*pad or resize"):
-            trainer.step((torch.ones(2, 1, 6, 7), torch.arange(2)))
+        with pytest.raises(millrace.Error, match=r"size 6 in dimension 3.*\[2, 1, 6, 2\].*Kernel size"):
+            trainer.step((torch.ones(2, 1, 6, 2), torch.arange(2)))
 
 
 def test_evaluate_predict_state_dict_and_plan():

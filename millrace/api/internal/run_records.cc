@@ -72,7 +72,8 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   write_prediction(dir, run.predicted.trace);
 }
 
-void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback) {
+void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback,
+                bool has_external_model) {
   const DoneEvent& done = result.done;
   // The checkpoint is complete, so what fails from here on does not fail the run.
   const auto attempt = [&callback](const char* what, const auto& write) {
@@ -87,13 +88,19 @@ void finish_run(const ResolvedRun& run, const TrainResult& result, const Callbac
     attempt("trace",
             [&] { write_file_atomically(trace_file, to_json(to_value(result.measured)) + "\n"); });
   }
+  if (has_external_model) {  // it describes the placeholder
+    std::error_code ignored;
+    fs::remove(done.run_dir + "/" + kPredictionFile, ignored);
+  }
   callback.on_done(done);
   std::string page;  // reads the line that on_done logged
   attempt("report",
           [&] { page = fmt::format("; open {} in a browser", write_report(done.run_dir)); });
 
-  std::string text = stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
-                     prediction_advice(run, result.measured);
+  std::string text = has_external_model
+                         ? ""
+                         : stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
+                               prediction_advice(run, result.measured);
   if (done.interrupted && run.workload->streamed) {
     text += fmt::format("interrupted: drained and saved; continue with resume={}",
                         in_quotes(done.run_dir));

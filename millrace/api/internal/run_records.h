@@ -14,7 +14,8 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run);
 
 // Writes the trace and the report, and passes the end of the run to `callback`. A failure to
 // write either is only a note.
-void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback);
+void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback,
+                bool has_external_model);
 
 // Passes the measured and predicted times of steps `first` to `last` to `callback`.
 void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t first, int64_t last,

@@ -91,8 +91,13 @@ int64_t model_memory_of(const RunSetup& setup, const std::optional<ResumePoint>&
 
 void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
   const Workload& workload = *setup.workload;
+  CheckpointManifest compared = point.manifest;
+  if (setup.has_external_model) {  // its owner compares them
+    compared.tensors.clear();
+    compared.optimizer = setup.config.train.optimizer;
+  }
   const std::vector<IdentityDifference> changes =
-      check_resume(point.manifest, workload.model, setup.config.train,
+      check_resume(compared, workload.model, setup.config.train,
                    workload.streamed ? std::nullopt : std::optional(workload.data.train->size()),
                    point.path, identity);
   if (point.manifest.version == 1) {

@@ -20,6 +20,7 @@ struct RunSetup {
   PrepareOptions options;
   const RunDirectory* directory = nullptr;  // in process 0
   std::string resume;                       // as the user gave it
+  bool has_external_model = false;
 };
 
 struct PreparedRun {

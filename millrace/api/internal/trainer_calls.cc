@@ -31,6 +31,8 @@ void Trainer::Impl::serve(const ForwardedCall& call) {
                                           : [](const StepGradients&) { return StateDict(); });
   } else if (method == "set_graphs") {
     set_graphs(call.words.front(), call.tensors);
+  } else if (method == "set_training_graphs") {
+    loop().set_training_graphs(call.words.front(), call.tensors);
   } else if (method == "save_checkpoint") {
     save(call.words.front());
   } else {

@@ -16,6 +16,8 @@
 namespace millrace {
 namespace {
 
+constexpr double kPlaceholderProfileS = 0.001;
+
 JobPhase job_phase(RunPhase phase) {
   if (phase == RunPhase::kTraining) {
     return JobPhase::kTraining;
@@ -211,7 +213,8 @@ DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
 
 void Trainer::Impl::finish(const TrainResult& result) {
   try {
-    loop().run_callbacks([&] { internal::finish_run(run(), result, callback_); });
+    loop().run_callbacks(
+        [&] { internal::finish_run(run(), result, callback_, control_.has_external_model()); });
   } catch (const Error& error) {
     // The work is done, and such a run does not end for a lost process.
     if (!config_.parallel.replicates() ||
@@ -223,14 +226,17 @@ void Trainer::Impl::finish(const TrainResult& result) {
 
 void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> workload,
                                   const StateDict& optimizer_state) {
-  if (!streamed() ||
-      (membership_.world() != nullptr && config.parallel.workers != config_.parallel.workers)) {
+  if (!streamed() || (membership_.world() != nullptr && !control_.has_external_model() &&
+                      config.parallel.workers != config_.parallel.workers)) {
     throw RecoverableError(Error(ErrorCode::kInvalidArgument,
                                  "replace_model() needs a trainer that was given an example batch, "
                                  "and the same number of workers"));
   }
   config.train.init_weights.clear();
   loop().replace_run([&] {
+    if (control_.has_external_model()) {
+      membership_.continue_alone();
+    }
     config_ = std::move(config);
     workload_ = std::move(workload);
     prepared_ = internal::set_up_run({.config = config_,
@@ -297,7 +303,7 @@ void Trainer::Impl::join() {
 PrepareOptions Trainer::Impl::prepare_options() {
   return {.cache_dir = default_cache_dir(),
           .fresh = options_.fresh,
-          .profile_s = options_.profile_s,
+          .profile_s = control_.has_external_model() ? kPlaceholderProfileS : options_.profile_s,
           .callback = callback_,
           .world = membership_.joined(),
           .profile_file = options_.profile};
@@ -322,7 +328,8 @@ void Trainer::Impl::prepare_run() {
                             .optimizer_state = options_.optimizer_state,
                             .options = prepare_options(),
                             .directory = directory_ ? &*directory_ : nullptr,
-                            .resume = options_.resume});
+                            .resume = options_.resume,
+                            .has_external_model = control_.has_external_model()});
   resume_ = std::move(prepared.resume);
   start_notes_ = std::move(prepared.notes);
   callback_.on_summary(describe(prepared_.emplace(std::move(prepared.run))));

@@ -74,6 +74,7 @@ class Trainer::Impl {
 
   const ResolvedRun& run();
   TrainingLoop& loop();
+  const Model& trained_model() { return loop_ ? loop_->model() : run().model(); }
   double step(const StepInput& input);
   DoneEvent fit(const EpochStreams* streams);
   void replace_model(RunConfig config, std::shared_ptr<Workload> workload,

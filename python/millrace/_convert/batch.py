@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import PackedSequence
 
 from .._errors import invalid
 from .._node_data import reject_graphs
@@ -30,7 +31,7 @@ class Signature:
         self._order = [getattr(model, "main_input_name", ""), *inspect.signature(model.forward).parameters]
         self.names: list[str] = []
         reject_graphs(batch)
-        inputs, target = self._split(batch)
+        inputs, target = split_batch(batch, self._has_target)
         if isinstance(inputs, tuple | list):
             reject_graphs(dict(zip(self._order[1:], inputs, strict=False)))
         self._inputs = self._describe(inputs, "" if isinstance(inputs, Mapping) else "input")
@@ -43,39 +44,16 @@ class Signature:
 
     def flatten(self, batch: Any) -> list[Tensor]:
         found: dict[str, Tensor] = {}
-        inputs, target = self._split(batch)
+        inputs, target = split_batch(batch, self._has_target)
         _collect(self._inputs, inputs, "the inputs", found)
         _collect(self._target, target, "the target", found)
         return [found[name] for name in self.names]
 
     def call(self, model: torch.nn.Module, tensors: Sequence[Tensor]) -> Any:
-        inputs = self._fill(self._inputs, tensors)
-        if isinstance(inputs, dict):
-            return model(**inputs)
-        return model(*inputs) if isinstance(inputs, tuple | list) else model(inputs)
+        return call_model(model, self._fill(self._inputs, tensors))
 
     def loss(self, output: Any, loss: Loss | None, tensors: Sequence[Tensor]) -> Tensor:
-        if loss is not None:
-            output = loss(output, self._fill(self._target, tensors))
-        elif hasattr(output, "loss"):
-            output = output.loss
-        elif isinstance(output, Mapping):
-            output = output.get("loss")
-        elif isinstance(output, tuple | list) and output:
-            output = output[0]
-        is_scalar = isinstance(output, Tensor) and all(str(size) == "1" for size in output.shape)
-        if is_scalar and output.is_floating_point():
-            return output.reshape(())  # type: ignore[no-any-return]
-        if loss is not None:
-            raise unsupported("loss", "it does not return one floating-point number", "reduce it to a mean")
-        raise unsupported("", "it returns no scalar loss", "put the labels into the batch, or pass loss=")
-
-    def _split(self, batch: Any) -> tuple[Any, Any]:
-        if not self._has_target:
-            return batch, None
-        if not isinstance(batch, tuple | list) or len(batch) != 2:
-            raise invalid(f"with a loss function, a batch is (inputs, target); this is {_kind(batch)}")
-        return batch[0], batch[1]
+        return loss_of(output, loss, self._fill(self._target, tensors))
 
     def _describe(self, part: Any, name: str) -> Any:
         if isinstance(part, Tensor):
@@ -101,6 +79,63 @@ class Signature:
         if isinstance(part, tuple | list):
             return _like(part, [self._fill(item, tensors) for item in part])
         return tensors[self.names.index(part.name)] if isinstance(part, _Place) else part
+
+
+def split_batch(batch: Any, has_target: bool) -> tuple[Any, Any]:
+    """The inputs and the target."""
+    if not has_target:
+        return batch, None
+    if not isinstance(batch, tuple | list) or len(batch) != 2:
+        raise invalid(f"with a loss function, a batch is (inputs, target); this is {_kind(batch)}")
+    return batch[0], batch[1]
+
+
+def call_model(model: torch.nn.Module, inputs: Any) -> Any:
+    if isinstance(inputs, dict):
+        return model(**inputs)
+    is_sequence = isinstance(inputs, tuple | list) and not isinstance(inputs, PackedSequence)
+    return model(*inputs) if is_sequence else model(inputs)
+
+
+def loss_of(output: Any, loss: Loss | None, target: Any) -> Tensor:
+    if loss is not None:
+        output = loss(output, target)
+    elif hasattr(output, "loss"):
+        output = output.loss
+    elif isinstance(output, Mapping):
+        output = output.get("loss")
+    elif isinstance(output, tuple | list) and output:
+        output = output[0]
+    is_scalar = isinstance(output, Tensor) and all(str(size) == "1" for size in output.shape)
+    if is_scalar and output.is_floating_point():
+        return output.reshape(())  # type: ignore[no-any-return]
+    if loss is not None:
+        raise unsupported("loss", "it does not return one floating-point number", "reduce it to a mean")
+    raise unsupported("", "it returns no scalar loss", "put the labels into the batch, or pass loss=")
+
+
+def count_samples(inputs: Any, target: Any) -> int:
+    """The rows of a target tensor; else those of the first input, its items or its graphs."""
+    arguments = inputs.values() if isinstance(inputs, Mapping) else inputs
+    for part in [target] * isinstance(target, Tensor) + (
+        list(arguments) if isinstance(inputs, Mapping | tuple | list) else [inputs]
+    ):
+        if isinstance(part, Tensor):
+            count = part.size(0) if part.dim() else 0
+        else:
+            count = len(part) if isinstance(part, tuple | list) else getattr(part, "num_graphs", 1)
+        if count:
+            return count
+    return 0
+
+
+def copy_batch(part: Any) -> Any:
+    """With its own tensors, because a data set may refill these while earlier batches are in use."""
+    if isinstance(part, Tensor):
+        return part.detach().clone().requires_grad_(part.requires_grad)
+    if isinstance(part, Mapping):
+        return {key: copy_batch(item) for key, item in part.items()}
+    return _like(part, list(map(copy_batch, part))) if isinstance(part, tuple | list) else part
 
 
 def without_targets(batch: Any, loss: Loss | None) -> Any:
@@ -137,7 +172,4 @@ def _collect(expected: Any, part: Any, place: str, found: dict[str, Tensor]) -> 
         for index, item in enumerate(expected):
             _collect(item, part[index], f"{place}[{index}]", found)
     elif type(part) is not type(expected) or isinstance(part, dict | tuple | list) or part != expected:
-        raise invalid(
-            f"{place}: expected {_kind(expected)}, as in the first batch, but got {_kind(part)}; "
-            "only the tensors may change between batches"
-        )
+        raise invalid(f"{place}: expected {_kind(expected)}, as in earlier batches, but got {_kind(part)}")

@@ -27,26 +27,35 @@ class Checkpoint:
         manifest = json.loads((folder / "manifest.json").read_text(encoding="utf-8"))
         self.progress = Progress(*(int(manifest[key]) for key in Progress._fields))
         self.seed = int(manifest["seed"])
-        self._sums = {
-            each["name"]: each.get("crc32") for each in manifest["tensors"] if "/" not in each["name"]
-        }
+        self.batch, self.optimizer = int(manifest["batch"]), str(manifest["optimizer"])
+        self._sums = {each["name"]: each.get("crc32") for each in manifest["tensors"]}
         text = manifest.get("identity", {}).get("values", {}).get("run.user_text")
         self._state = dict(decode(text, "state of the optimizer")) if text else {}
         self.flags: dict[str, bool] = dict(self._state.get("flags", {}))  # that changed during the run
+        self.fallback = str(self._state.get("fallback", ""))  # why Python called the model
+
+    def read(self, with_optimizer: bool) -> dict[str, Tensor]:
+        """The weights, and perhaps the state of Millrace's optimizer, as read-only mappings."""
+        file = self._folder / "tensors.safetensors"
+        stored = _native.map_weights(str(file))
+        names = [name for name in self._sums if with_optimizer or name.rpartition("/")[0] not in self._sums]
+        for name in names:
+            if name not in stored or self._sums[name] not in (None, _crc32(stored[name])):
+                raise Error(
+                    f"the tensor {name} is damaged; use another checkpoint", code="bad-file", file=str(file)
+                )
+        file = self._folder / "user.safetensors"
+        tensors = _native.map_weights(str(file)) if file.exists() else {}
+        return {name: stored[name] for name in names} | dict(
+            unpack(self._state.get("frozen", {}), None, tensors)
+        )
 
     def load_weights(self, model: torch.nn.Module) -> None:
         """Warns instead if they do not fit."""
         own: dict[str, Any] = dict(model.named_parameters()) | dict(model.named_buffers())
         try:
-            stored = _native.map_weights(str(self._folder / "tensors.safetensors"))
-            values = {name: stored[name] for name in self._sums}
-            is_intact = all(_crc32(values[name]) == expected for name, expected in self._sums.items())
-            file = self._folder / "user.safetensors"
-            tensors = _native.map_weights(str(file)) if file.exists() else {}
-            values |= unpack(self._state.get("frozen", {}), None, tensors)
-            fits = is_intact and all(
-                is_lazy(own[name]) or own[name].shape == value.shape for name, value in values.items()
-            )
+            values = self.read(with_optimizer=False)
+            fits = all(is_lazy(own[name]) or own[name].shape == value.shape for name, value in values.items())
         except (Error, LookupError):
             fits = False
         if not fits:

@@ -46,7 +46,8 @@ def collate(samples: Sequence[Any], nested: bool = False) -> Any:
 class Columns:
     """Makes tensors of number lists and hides text, unless the model converts only without that."""
 
-    def __init__(self, model: torch.nn.Module) -> None:
+    def __init__(self, model: torch.nn.Module, hides_text: bool = True) -> None:
+        self._hides_text = hides_text
         parameters = signature(uncompiled(model).forward).parameters
         takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in parameters.values())
         self._keywords = None if takes_any else set(parameters)
@@ -92,7 +93,7 @@ class Columns:
         if isinstance(part, NumberLists):
             self._has_adapted = True
             return self._tensor(part.rows, name) if self._adapts else default_collate(list(part.rows))
-        if self._adapts and _is_text(part):
+        if self._adapts and self._hides_text and _is_text(part):
             self._has_adapted = True
             return _Unread("text")
         if isinstance(part, Mapping):

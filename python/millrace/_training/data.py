@@ -9,11 +9,13 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
+from .._convert.batch import copy_batch
 from .._errors import Error, invalid
 from .._events import Listener
-from .._node_data import reject_graphs
+from .._node_data import holds_graph
 from .._optimizer import Settings
 from .columns import collate
+from .eager_model import LossSums
 from .position import Position
 
 Collate = Callable[[list[Any]], Any]
@@ -38,8 +40,12 @@ class Batches:
     ) -> None:
         if batch_size is not None and (type(batch_size) is not int or batch_size < 1):
             raise invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
-        if not isinstance(data, list | tuple | Dataset):  # conversion examines their first batch
-            reject_graphs(data)
+        if not isinstance(data, list | tuple | Dataset) and holds_graph(data):
+            raise Error(
+                "a graph is one batch; pass a list of batches, or train a builtin model with "
+                "millrace.train(config, graph=data)",
+                code="unsupported",
+            )
         if isinstance(data, Tensor | Mapping | str) or not (isinstance(data, Iterable) or _is_indexed(data)):
             raise invalid(
                 f"expected a Dataset, an IterableDataset or a DataLoader, found a {type(data).__name__}; "
@@ -164,28 +170,37 @@ def _check_loader(loader: DataLoader[Any], batch_size: int | None, collate_fn: C
 class Stream:
     """What the native trainer reads. An exception ends the epoch, and ``listener`` keeps it.
 
-    ``prepare`` gives a batch's tensors, and ``groups_for`` the optimizer's settings for them.
+    ``prepare`` gives a batch's tensors, and ``groups_for`` the optimizer's settings for it. If the workers'
+    graphs do not accept the batch, ``prepare`` returns None. The stream then pauses, and ``on_pause`` gets
+    the batch once the workers are idle. It returns whether they should still read it.
     """
 
-    def __init__(self, batches: Batches, prepare: Callable[[Any], list[Tensor]], listener: Listener) -> None:
+    def __init__(
+        self,
+        batches: Batches,
+        prepare: Callable[[Any], list[Tensor] | None],
+        on_pause: Callable[[Any], bool],
+        listener: Listener,
+    ) -> None:
         batches.position.on_note = listener.say
-        self._batches, self._prepare, self._listener = batches, prepare, listener
+        self._batches, self._prepare, self._on_pause, self._listener = batches, prepare, on_pause, listener
+        self.own_sums = LossSums()  # of the batches that `on_pause` has evaluated
         self.data_id = ""
         self.limit: int | None = None  # of the batches still to read
-        self.groups_for: Callable[[list[Tensor]], list[Settings]] = lambda tensors: []
-        self._iterator: Iterator[list[Tensor]] = iter(())
-        self._first: list[list[Tensor]] = []
+        self.groups_for: Callable[[Any], list[Settings]] = lambda batch: []
+        self._iterator: Iterator[Any] = iter(())
+        self.waiting: list[Any] = []  # batches that come before those of the iterator
         self._epoch: int | None = None
-        self._continues = self._expects_batch = False
+        self._is_paused = self._continues = self._expects_batch = False
 
     @property
     def has_begun(self) -> bool:
         return self._epoch is not None
 
-    def prepend(self, batches: list[list[Tensor]]) -> None:
-        self._first = batches + self._first
+    def prepend(self, batches: list[Any]) -> None:
+        self.waiting = batches + self.waiting
 
-    def continue_with(self, untrained: list[list[Tensor]]) -> None:
+    def continue_with(self, untrained: list[Any]) -> None:
         """The next ``begin`` of the same epoch goes on where training stopped."""
         self.prepend(untrained)
         self._continues = True
@@ -213,19 +228,35 @@ class Stream:
 
     def begin(self, epoch: int, skipped: int) -> None:
         continues, self._continues = self._continues and epoch == self._epoch, False
+        if self._is_paused and not continues:  # an interrupted evaluation
+            self.waiting = []
+        self._is_paused, self.own_sums = False, LossSums()
         if not continues:
             self._iterator, self._epoch, self._expects_batch = iter(()), epoch, skipped == 0
             with self._listener.keeping_errors(may_hang=True):
-                self._iterator = map(self._prepare, self._batches.epoch(epoch, skipped))
+                self._iterator = map(copy_batch, self._batches.epoch(epoch, skipped))
+
+    def proceed(self) -> bool:
+        """After ``next`` has returned None: whether the epoch goes on."""
+        is_paused, self._is_paused = self._is_paused, False
+        with self._listener.keeping_errors():
+            if is_paused and self._on_pause(batch := self.waiting.pop(0)):
+                self.prepend([batch])
+            return is_paused
+        return False
 
     def next(self) -> tuple[list[Tensor], list[Settings]] | None:
         if self.limit is not None and self.limit <= 0:
             return None
         with self._listener.keeping_errors(may_hang=True):
-            if (tensors := self._first.pop(0) if self._first else next(self._iterator, None)) is not None:
-                self.limit = None if self.limit is None else self.limit - 1
+            for batch in [self.waiting.pop(0)] if self.waiting else self._iterator:
                 self._expects_batch = False
-                return tensors, self.groups_for(tensors)
+                if (tensors := self._prepare(batch)) is None:
+                    self._is_paused = True
+                    self.prepend([batch])
+                    return None
+                self.limit = None if self.limit is None else self.limit - 1
+                return tensors, self.groups_for(batch)
             if self._expects_batch:
                 raise invalid(
                     "the data has no batch for this epoch; a generator can be read only once, so pass an "

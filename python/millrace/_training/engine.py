@@ -9,6 +9,7 @@ from torch import Tensor
 
 from .. import _native
 from .._convert import Conversion
+from .._convert.graph import Json
 from .._errors import Error
 from .._events import Listener
 from .._processes import LocalProcesses
@@ -74,11 +75,32 @@ class Engine:
         self.call("replace_model", json.dumps(config), manifest, self._tensors, example, state)
         self.call("steps_done")
 
-    def set_graphs(self, conversion: Conversion) -> None:
-        manifest = json.dumps(conversion.manifest)
+    def start_external(self, config: Mapping[str, Any], placeholder: Json, example: list[Tensor]) -> None:
+        """Starts or continues the run in this process alone, with steps that the listener makes."""
+        self._tensors = {}
+        arguments = (json.dumps(config), json.dumps(placeholder), self._tensors, example, self._tensors)
+        self._send("close", ())
+        others, self._others, self.processes = self._others, None, 1
+        try:
+            if self.running:
+                self.native.use_external_model()
+                self.call("replace_model", *arguments)
+            else:
+                self._native = _native.Trainer(
+                    *arguments, self.run_dir, self.resume, "", None, self._listener
+                )
+                self.native.use_external_model()
+        finally:
+            if others is not None:
+                others.stop()
+
+    def set_graphs(self, conversion: Conversion, manifest: str) -> None:
+        added = {name: tensor for name, tensor in conversion.tensors.items() if name not in self._tensors}
+        if conversion.manifest["purpose"] == "train":
+            self.call("set_training_graphs", manifest, added)
+            return
         self.native.set_graphs(manifest, conversion.tensors)
         if self._others is not None and not self.in_call:
-            added = {name: tensor for name, tensor in conversion.tensors.items() if name not in self._tensors}
             self._others.send("set_graphs", manifest, conversion.weights.portable(added))
 
     def call(self, method: str, *arguments: Any) -> Any:

@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from .._convert import Conversion
 from .._convert.batch import without_targets
 from .._events import Event, parse_event
 from .data import Batches, Stream
@@ -18,20 +17,14 @@ class Evaluation:
             batches.make_repeatable()
         self._example = batches.peek()
         batches.forget_peek(was_read_before=run.position.epoch > 0)
-        self._conversion: Conversion | None = None
         self._values: dict[str, Any] | None = None
-        self.stream = Stream(batches, self._prepare, run.listener)
+        self.stream = Stream(batches, self._prepare, self._on_pause, run.listener)
 
     def convert(self) -> None:
         with self._batches.explaining_errors():
             self._run.start(self._example)
             with self._run.workers():
-                self._conversion = self._run.graphs.for_evaluation(self._example)
-
-    @property
-    def is_displaced(self) -> bool:
-        """Whether the workers have other graphs by now, as after a callback's own evaluation."""
-        return self._run.graphs.evaluation is not self._conversion
+                self._run.select("evaluate", self._example)
 
     def add_metrics(self, event: Event) -> None:
         """Reads the data a second time, with the same random numbers."""
@@ -50,15 +43,21 @@ class Evaluation:
         accuracy = {"accuracy": event.accuracy} if event.predictions else {}
         return {"loss": event.loss} | accuracy | (self._values or {})
 
-    def _prepare(self, batch: Any) -> list[Any]:
-        assert self._conversion is not None
-        return self._run.graphs.checked_tensors(self._conversion, batch)
+    def _prepare(self, batch: Any) -> list[Any] | None:
+        return self._run.tensors("evaluate", batch)
+
+    def _on_pause(self, batch: Any) -> bool:
+        if self._run.select("evaluate", batch):
+            return True
+        with self._run.current_model():
+            self._run.eager.evaluate(batch, self.stream.own_sums)
+        return False
 
     def _predictions(self) -> Iterator[tuple[Any, Any]]:
-        for batch in map(self._run.graphs.columns.adapt, self._batches.epoch(0, 0)):
+        for batch in map(self._run.columns.adapt, self._batches.epoch(0, 0)):
             inputs = without_targets(batch, self._run.loss)
             if self._run.loss is not None:
                 target = batch[1]
             else:
                 target = batch.get("labels", batch) if isinstance(batch, Mapping) else batch
-            yield self._run.predict(inputs if self._run.graphs.columns.suffice(inputs) else batch), target
+            yield self._run.predict(inputs if self._run.columns.suffice(inputs) else batch), target

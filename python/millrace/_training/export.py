@@ -34,13 +34,13 @@ def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Any]:
 
 def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
     with run.workers():
-        run.engine.call("export_weights", f"{folder}/", max_shard_bytes)
+        manifest = run.export(f"{folder}/", max_shard_bytes)
         run.taken_steps = run.position.step
         if run.leads:
-            add_library_files(run.model, run.graphs.training.manifest, folder)
+            _add_library_files(run.model, manifest, folder)
 
 
-def add_library_files(module: torch.nn.Module, manifest: Mapping[str, Any], folder: Path) -> None:
+def _add_library_files(module: torch.nn.Module, manifest: Mapping[str, Any], folder: Path) -> None:
     model: Any = uncompiled(module)
     if getattr(model, "peft_config", None) and hasattr(model, "save_pretrained"):
         model.save_pretrained(str(folder), state_dict=_exported_state(manifest, folder))

@@ -3,8 +3,7 @@
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-
-from torch import Tensor
+from typing import Any
 
 from .._errors import Error, invalid, warn
 from .._events import Event, parse_event
@@ -57,14 +56,14 @@ class Fit:
                 raise invalid(f"{name} needs test_data")
         run.updates.schedulers.check_mode(options.mode)
         self._test = None if test is None else Evaluation(run, test, options.metrics)
-        self._stream = Stream(train, lambda batch: run.graphs.training_tensors(batch), run.listener)
+        self._stream = Stream(train, lambda batch: run.tensors("train", batch), self._on_pause, run.listener)
         self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
         self._next_step = self._last_epoch = 0
         self._pauses = self._stopped = self._converts_again = self._only_evaluates = False
         self._totals = {"steps": 0, "samples": 0, "train_s": 0.0}  # before the last conversion
         self._left_at = ""  # the position in the data, if the call has ended within an epoch
         self._length = train.length()
-        self._untrained: list[list[Tensor]] = []  # batches that were read ahead
+        self._untrained: list[Any] = []  # batches that were read ahead
         self._has_failed = False  # on the first of those
 
     def run(self, previous: "Fit | None") -> Event:
@@ -100,13 +99,15 @@ class Fit:
             end = run.position
             if end.step_in_epoch and self._stream.has_begun:
                 self._left_at = self._train.position.state(end.epoch, end.step_in_epoch)
-            self._untrained = list(run.batches.values())
+            self._untrained = [*run.batches.values(), *self._stream.waiting]
+            if run.engine.launched:  # only process 0 has seen the batches, and all must choose alike
+                run.graphs.forget_variants()
             self._stream.release()
         if done.interrupted:
             raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
         run.state.end_fit(self._last_epoch, end, self._stopped)
         with run.workers(follows=False):
-            if run.listener.run_dir is not None:
+            if run.listener.run_dir is not None and run.attached is None:
                 run.graphs.write(run.listener.run_dir, with_prediction=True)
         return done
 
@@ -143,18 +144,19 @@ class Fit:
     def _train_until_change(self, last_epoch: int) -> Event | None:
         self._only_evaluates = last_epoch < self._last_epoch
         run, native = self._run, self._run.engine.native
-        handlers = {"eval": self._after_evaluation, "epoch": self._after_epoch, "done": self._add_totals}
+        handlers = {"eval": self._after_evaluation, "epoch": self._after_epoch, "done": self._after_run}
         with run.workers(trains=True), run.handling(**handlers):
             if self._test is not None:
                 self._test.convert()
-            run.listener.say(f"\n{run.plan}")
+            if run.attached is None:
+                run.listener.say(f"\n{run.plan}")
             at = run.position
             run.updates.schedulers.advance_to("epoch", at.epoch)
             native.set_pausing(
                 run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step"))
             )
             self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
-            native.set_groups(run.updates.groups(at.step) if self._pauses else [])
+            native.set_groups(run.groups(at.step) if self._pauses else [])
             run.batches = {}
             last = run.config.train.get("max_steps")
             self._stream.limit = None if last is None else last - at.step
@@ -176,10 +178,16 @@ class Fit:
     def _goes_on(self, done: Event) -> bool:
         return self._only_evaluates or (self._converts_again and not self._stopped and not done.interrupted)
 
-    def _groups_for(self, tensors: list[Tensor]) -> list[Settings]:
+    def _on_pause(self, batch: Any) -> bool:
+        if not self._run.select("train", batch):
+            self._converts_again = True
+            self._run.engine.native.request_stop()
+        return True
+
+    def _groups_for(self, batch: Any) -> list[Settings]:
         step, self._next_step = self._next_step, self._next_step + 1
-        self._run.batches[step] = tensors
-        return self._run.updates.groups(step) if self._pauses else self._run.updates.read_ahead(step)
+        self._run.batches[step] = batch
+        return self._run.groups(step) if self._pauses else self._run.updates.read_ahead(step)
 
     @contextlib.contextmanager
     def _around_callbacks(self, kind: str) -> Iterator[None]:
@@ -215,10 +223,10 @@ class Fit:
         run.follow_optimizer()
         self._pauses = run.engine.native.pauses()
         if self._pauses:
-            run.engine.native.set_groups(run.updates.groups(run.position.step))
+            run.engine.native.set_groups(run.groups(run.position.step))
         run.follow_frozen()
-        if self._test is not None and self._test.is_displaced:
-            self._test.convert()
+        if self._test is not None and run.attached is None and run.listener.has_callbacks(kind):
+            run.graphs.drop_changed("evaluate")
 
     def _after_evaluation(self, event: Event) -> None:
         run, options = self._run, self._options
@@ -240,7 +248,7 @@ class Fit:
         if is_best and options.keep_best:
             folder = f"{run.listener.run_dir}/best"
             run.engine.call("save_checkpoint", folder)
-            run.engine.call("export_weights", f"{folder}/model.safetensors", 0)
+            run.export(f"{folder}/model.safetensors", 0)
         if options.patience is not None and monitor.since_best >= options.patience:
             run.listener.remark += (
                 f"\nstopping early: no better {options.monitor} for patience={options.patience}"
@@ -250,6 +258,10 @@ class Fit:
 
     def _after_epoch(self, event: Event) -> None:
         self._run.updates.schedulers.advance_to("epoch", event.epoch)
+
+    def _after_run(self, done: Event) -> bool:
+        self._run.write_explanation()
+        return self._add_totals(done)
 
     def _add_totals(self, done: Event) -> bool:
         """Returns whether the callbacks must not see this event."""

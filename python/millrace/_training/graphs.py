@@ -1,48 +1,79 @@
-"""A trainer's conversions. Those for evaluation and prediction are made when they are first needed."""
+"""The conversions of a model that converts whole: one per purpose and kind of batch, made when needed."""
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from .._config import check_replacement
 from .._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
-from .._convert.batch import Loss, without_targets
-from .._convert.padding import PaddingCheck
+from .._convert.batch import copy_batch, without_targets
+from .._convert.graph import Json
+from .._convert.rejection import unsupported
 from .._convert.weights import Weights
-from .._errors import Error
+from .._errors import Error, warn
+from .._plan import Plan
 from .columns import Columns
+from .eager_model import EagerModel
 from .engine import Engine
+from .fallback import Fallback
 from .model_changes import ModelChanges, changed_value
+from .variants import Shapes, Variant, Variants
 
 
 class Graphs:
+    """A purpose is ``train``, ``evaluate`` or ``predict``.
+
+    ``training`` is the first conversion. It decides the layers and their weights, and thus the plan.
+    """
+
     def __init__(
         self,
-        model: torch.nn.Module,
-        loss: Loss | None,
+        eager: EagerModel,
         batch: Any,
         trained: Collection[str],
         weights: Weights,
         engine: Engine,
+        fallback: Fallback,
         trims_padding: bool,
     ) -> None:
-        self._model, self._loss, self._engine = model, loss, engine
+        model, loss = eager.model, eager.loss
+        self._eager, self._engine, self._fallback = eager, engine, fallback
+        self._optimized, self._trims_padding = trained, trims_padding
         self.example, self.columns = batch, Columns(model)
         self.training = self.columns.convert(
             batch, lambda b: convert_training(model, b, loss, trained, weights)
         )
         self.changes = ModelChanges(model)
-        self._padding = PaddingCheck(self.training) if trims_padding else None
         self.trained = {name for layer in self.training.manifest["layers"] for name in layer["parameters"]}
-        self._current: dict[str, Conversion] = {}  # by purpose
+        self._variants = {purpose: Variants() for purpose in ("train", "evaluate", "predict")}
+        self._first = self._variants["train"].current = Variant(self.training, self.columns.adapt(batch))
+        self._variants["train"].keep(self._first)
+        self._variants["train"].count(self._first)
         self._written: tuple[str, ...] | None = None
+        eager.note_modes()
+        fallback.conversions += 1
 
-    @property
-    def evaluation(self) -> Conversion | None:
-        return self._current.get("evaluate")
+    def current(self, purpose: str) -> Conversion:
+        variant = self._variants[purpose].current
+        assert variant is not None
+        return variant.conversion
+
+    def example_tensors(self) -> list[Tensor]:
+        tensors = self._first.tensors(copy_batch(self.columns.adapt(self.example)))
+        if self._trims_padding:
+            self._first.padding.check(tensors)
+        return tensors
+
+    def change(self) -> str | None:
+        """What has changed in the model since it was converted for training."""
+        current = self._variants["train"].current or self._first
+        return self.changes.of_training(self.training) or (
+            None if current is self._first else changed_value(current.conversion)
+        )
 
     def absorb(self, other: "Graphs") -> bool:
         """Takes the guards of a later conversion, if that computes the same."""
@@ -58,70 +89,112 @@ class Graphs:
         own.guards, self.changes = new.guards, other.changes
         return True
 
+    def drop_changed(self, purpose: str) -> None:
+        """The next batch selects its graphs again if the model has changed."""
+        variants = self._variants[purpose]
+        if variants.current is not None and changed_value(variants.current.conversion):
+            variants.current = None
+
     def forget_forward_graphs(self) -> None:
-        self._current.clear()
+        self._variants["evaluate"].clear()
+        self._variants["predict"].clear()
 
-    def checked_tensors(self, conversion: Conversion, batch: Any) -> list[Tensor]:
-        tensors = conversion.flatten(self.columns.adapt(batch))
-        if any(tensor.device.type != "cpu" or tensor.layout != torch.strided for tensor in tensors):
-            raise Error("a batch must hold dense tensors on the CPU", code="invalid-argument")
-        _reject_other_fixed_sizes(conversion, tensors)
-        conversion.native.check(tensors)
-        # A data set may refill its tensors while earlier batches are in use.
-        return [tensor.detach().clone() for tensor in tensors]
+    def forget_variants(self) -> None:
+        """Keeps only the first conversion."""
+        for variants in self._variants.values():
+            variants.clear()
+        self._variants["train"].keep(self._first)
 
-    def training_tensors(self, batch: Any) -> list[Tensor]:
-        tensors = self.checked_tensors(self.training, batch)
-        if self._padding is not None:
-            self._padding.check(tensors)
+    def tensors(self, purpose: str, batch: Any) -> list[Tensor] | None:
+        """The batch's tensors, if the graphs that the workers have accept it."""
+        variants, batch = self._variants[purpose], self.columns.adapt(batch)
+        if variants.current is None:
+            return None
+        try:
+            tensors = variants.current.tensors(batch)
+        except Error:
+            return None
+        if purpose == "train" and self._trims_padding:
+            variants.current.padding.check(tensors)
+        variants.batches += 1
         return tensors
 
-    def for_evaluation(self, batch: Any) -> Conversion:
-        return self._fitting(
-            "evaluate", batch, lambda b: convert_evaluation(self._model, b, self._loss, self.training)
-        )
+    def select(self, purpose: str, batch: Any, plan: Plan) -> bool:
+        """Gives the workers graphs that accept the batch. Returns False if it has to run in Python."""
+        variants = self._variants[purpose]
+        found = variants.find(self.columns.adapt(batch))
+        variant = found if isinstance(found, Variant) else self._add(purpose, batch, found, plan)
+        if variant is None:
+            variants.current = None
+            return False
+        # Under a launcher, a callback in process 0 may have set others.
+        if variant is not variants.current or (self._engine.launched and not self._engine.in_call):
+            self._engine.set_graphs(variant.conversion, variant.manifest_text)
+            variants.current = variant
+        return True
 
-    def for_prediction(self, inputs: Any) -> tuple[Conversion, list[Tensor]]:
-        conversion = self._fitting(
-            "predict", inputs, lambda b: convert_prediction(self._model, b, self.training)
-        )
-        return conversion, self.checked_tensors(conversion, inputs)
+    def _add(self, purpose: str, batch: Any, objection: Error | None, plan: Plan) -> Variant | None:
+        variants, fallback, adapted = self._variants[purpose], self._fallback, self.columns.adapt(batch)
+        if purpose in fallback.reasons:
+            return None
+        if objection is not None:
+            fallback.check_batch(purpose, batch, objection)
+            if variants.converts_too_often() and fallback.is_possible(purpose):
+                fallback.record(purpose, f"nearly every batch needs another conversion ({objection})")
+                return None
+        with fallback.on_failure(purpose, batch):
+            earlier = variants.earlier_shapes(adapted)
+            variant = Variant(self._convert(purpose, adapted, earlier, plan), adapted)
+            variant.tensors(adapted)
+            fallback.conversions += 1
+            variants.keep(variant)
+            if objection is not None:
+                variants.count(variant, earlier)
+            return variant
+        return None
 
-    def _fitting(self, purpose: str, batch: Any, convert: Callable[[Any], Conversion]) -> Conversion:
-        """The last conversion for this purpose, unless the model or the batch's structure has changed."""
-        if purpose in self._current and not changed_value(self._current[purpose]):
-            with contextlib.suppress(Error):
-                self.checked_tensors(self._current[purpose], batch)
-                if self._engine.launched and not self._engine.in_call:  # a callback may have set others
-                    self._engine.set_graphs(self._current[purpose])
-                return self._current[purpose]
-        conversion = convert(self.columns.adapt(batch))
-        self._engine.set_graphs(conversion)
-        self._current[purpose] = conversion
-        return conversion
+    def _convert(self, purpose: str, batch: Any, earlier: Shapes, plan: Plan) -> Conversion:
+        model, loss, first = self._eager.model, self._eager.loss, self.training
+        if purpose == "evaluate":
+            return convert_evaluation(model, batch, loss, first, earlier)
+        if purpose == "predict":
+            return convert_prediction(model, batch, first, earlier)
+        for like in (None, first):  # its own cuts send the least between stages
+            with self._eager.training_modes():
+                new = convert_training(model, batch, loss, self._optimized, first.weights, earlier, like=like)
+            if _weights_by_layer(new.manifest) == _weights_by_layer(first.manifest):
+                check_replacement(new, plan)
+                _order_like(first.manifest, new.manifest)
+                return new
+        reason = "this batch trains other parameters or updates other buffers than the first one"
+        raise unsupported("", reason, "use the same submodules for every batch")
 
     def write(self, run_dir: Path, with_prediction: bool = False) -> None:
         """Writes the model folder, for ``millrace export`` and ``millrace predict``."""
-        found = dict(self._current)
+        found = {each: self.current(each) for each in ("evaluate", "predict") if self._variants[each].current}
         is_written = {*found, "predict"} <= set(self._written or ())
         if with_prediction and "predict" not in found and not is_written:
             with contextlib.suppress(Error):  # `millrace predict` then says that it is missing
-                inputs = without_targets(self.columns.adapt(self.example), self._loss)
-                found["predict"] = convert_prediction(self._model, inputs, self.training)
+                inputs = without_targets(self.columns.adapt(self.example), self._eager.loss)
+                found["predict"] = convert_prediction(self._eager.model, inputs, self.training)
         if self._written is None or not found.keys() <= set(self._written):
-            write_folder(run_dir / "model", self.training, found.get("evaluate"), found.get("predict"))
+            try:
+                write_folder(run_dir / "model", self.training, found.get("evaluate"), found.get("predict"))
+            except Error as error:
+                if error.code != "unsupported":
+                    raise
+                if self._written is None:
+                    warn(f"`millrace export` and `millrace predict` cannot use this run: {error.message}")
             self._written = tuple(found)
 
 
-def _reject_other_fixed_sizes(conversion: Conversion, tensors: list[Tensor]) -> None:
-    for entry, tensor in zip(conversion.manifest["inputs"], tensors, strict=True):
-        if len(entry["shape"]) != tensor.dim():
-            continue
-        for dim, (size, found) in enumerate(zip(entry["shape"], tensor.shape, strict=True)):
-            if isinstance(size, int) and size != found:
-                raise Error(
-                    f"input `{entry['name']}`: expected size {size} in dimension {dim}, as in the first "
-                    f"batch, found {list(tensor.shape)}; conversion fixes image and feature sizes, sizes of "
-                    "1, and lengths that the model loops over, so pad or resize all batches to one size",
-                    code="invalid-argument",
-                )
+def _weights_by_layer(manifest: Json) -> list[Any]:
+    return [(layer["name"], set(layer["parameters"]), layer["buffers"]) for layer in manifest["layers"]]
+
+
+def _order_like(first: Json, manifest: Json) -> None:
+    """The order of a layer's parameters decides their places in the workers' flat buffers."""
+    for original, layer in zip(first["layers"], manifest["layers"], strict=True):
+        gradients = dict(zip(layer["parameters"], layer["weight_gradient"]["outputs"], strict=True))
+        layer["parameters"] = list(original["parameters"])
+        layer["weight_gradient"]["outputs"] = [gradients[name] for name in original["parameters"]]

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -11,16 +12,25 @@ from torch import Tensor
 
 from .. import _native
 from .._config import Config, check_replacement, describe_batch_norm
-from .._convert.batch import Loss
+from .._convert.batch import Loss, copy_batch
+from .._convert.graph import Json
+from .._convert.state import substituted
 from .._convert.weights import Weights
 from .._errors import Error, invalid, warn
 from .._events import Event, Listener
+from .._parallel.report import Explanation
 from .._plan import Plan
+from .attached_model import AttachedModel, StepResult
 from .checkpoint import Progress, find_checkpoint
+from .columns import Columns
+from .eager_model import EagerModel
 from .engine import Engine
+from .explanation import explain_run
+from .fallback import Fallback
 from .graphs import Graphs
-from .model_changes import describe_modes, set_flags
+from .model_changes import describe_modes, read_flags, set_flags
 from .model_link import ModelLink
+from .placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
 from .run_state import RunState
 from .updates import Updates
 
@@ -29,10 +39,17 @@ _DISCARDED = (
     "the last steps are lost, because a model on the meta device gets no weights back; "
     "call export_weights() or save_checkpoint() before closing, or pass run_dir"
 )
+_runs: "weakref.WeakValueDictionary[int, Run]" = weakref.WeakValueDictionary()  # by the id of the model
+
+
+def run_of(model: object) -> "Run | None":
+    return _runs.get(id(model))
 
 
 @dataclass(eq=False)
 class Run:
+    """Once started it has ``graphs``, or ``attached`` from the first batch that does not convert whole."""
+
     model: torch.nn.Module
     loss: Loss | None
     weights: Weights
@@ -42,16 +59,25 @@ class Run:
     listener: Listener
     live: bool
     leads: bool
+    forbids_fallback: bool
 
     def __post_init__(self) -> None:
+        _runs[id(self.model)] = self
+        self.eager = EagerModel(self.model, self.loss)
+        self.fallback = Fallback(
+            self.eager, self.config, self.engine.processes, self.engine.launched, self.forbids_fallback
+        )
+        self.attached: AttachedModel | None = None
         self.link = ModelLink(self.model, self.engine, self.updates)
         self.state = RunState(self.updates, self.link)
         self.settings: dict[str, Any] = {}  # the complete configuration
-        self.batches: dict[int, list[Tensor]] = {}  # not yet trained on, by step
+        self.batches: dict[int, Any] = {}  # not yet trained on, by step
         self.closed = False
         self.saved_steps = self.taken_steps = 0  # at the last checkpoint, and when the user took the weights
         self._checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)
         self._position = self._checkpoint.progress if self._checkpoint else Progress()
+        self._first_step = self._position.step
+        self._flags: dict[str, bool] = {}  # of an attached model, at the last checkpoint
         self._graphs: Graphs | None = None
         self._plan: Plan | None = None
         self._active = False  # the workers hold the weights
@@ -66,7 +92,11 @@ class Run:
 
     @property
     def started(self) -> bool:
-        return self._graphs is not None
+        return self._graphs is not None or self.attached is not None
+
+    @property
+    def columns(self) -> Columns:
+        return (self._graphs or self.eager).columns
 
     @property
     def graphs(self) -> Graphs:
@@ -109,23 +139,86 @@ class Run:
             self.state.flags = self._checkpoint.flags
             set_flags(self.model, self.state.flags)
         self.link.find_held_memory()
-        graphs = self._convert(batch)
-        self.updates.optimizer.adopt(graphs.trained)
-        self.engine.start(*self._describe(graphs))
-        self._use(graphs)
+        if self._checkpoint is not None and self._checkpoint.fallback:
+            self.fallback.accept("train", Error(self._checkpoint.fallback, code="unsupported"))
+            self.eager.initialize(batch)
+        elif graphs := self._convert(batch):
+            self.updates.optimizer.adopt(graphs.trained)
+            self.engine.start(*self._describe(graphs))
+            self._use(graphs)
+            return
+        self._attach(self._checkpoint.batch if self._checkpoint else self.eager.samples(batch))
+
+    def plan_for(self, batch: Any) -> Plan:
+        self.start(batch)
+        if self.attached is None:
+            return self.plan
+        step_s = self.attached.measure(batch, self.position.step)
+        main = self.attached.report.main_plan()
+        return Plan(main.document if main else self.plan._document, step_s, "", str(self.explanation()))
+
+    def explanation(self) -> Explanation:
+        steps = self.position.step - self._first_step
+        return explain_run(type(self.model).__name__, self._plan, steps, self.fallback, self.attached)
+
+    def write_explanation(self) -> None:
+        """For the report."""
+        if self.fallback.reasons and self.listener.run_dir is not None:
+            try:
+                (self.listener.run_dir / "explanation.txt").write_text(f"{self.explanation()}\n", "utf-8")
+            except OSError as error:
+                self.warn_once(f"the report will not show what ran in Python: {error}")
+
+    def select(self, purpose: str, batch: Any) -> bool:
+        """Gives the idle workers graphs for the batch. Returns False if Python has to call the model."""
+        return self.attached is None and self.graphs.select(purpose, batch, self.plan)
+
+    def tensors(self, purpose: str, batch: Any) -> list[Tensor] | None:
+        """What the native trainer gets of the batch; None if it needs ``select``."""
+        if self.attached is not None:
+            return placeholder_batch() if purpose == "train" else None
+        return self.graphs.tensors(purpose, batch)
+
+    def training_tensors(self, batch: Any) -> list[Tensor]:
+        """Outside ``fit``: converts or attaches the model as the batch requires."""
+        if self.engine.launched or (tensors := self.tensors("train", batch)) is None:
+            if not self.select("train", batch):
+                self._continue_attached()
+            tensors = self.tensors("train", batch)
+        assert tensors is not None
+        return tensors
+
+    def groups(self, step: int) -> list[dict[str, float]]:
+        """The settings of the workers' optimizer."""
+        return self.updates.groups(step) if self.attached is None else []
+
+    def current_model(self) -> contextlib.AbstractContextManager[None]:
+        """Inside, the module has the workers' weights."""
+        if self.attached is not None:
+            return contextlib.nullcontext()
+        own = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
+        values = self.engine.call("read_state", list(own))
+        return substituted(self.model, {name: value.to(own[name].dtype) for name, value in values.items()})
+
+    def export(self, path: str, max_shard_bytes: int) -> Json:
+        """Returns a manifest of the tensors."""
+        if self.attached is not None:
+            return self.attached.weights.export(path, max_shard_bytes)
+        self.engine.call("export_weights", path, max_shard_bytes)
+        return self.graphs.training.manifest
 
     @contextlib.contextmanager
     def workers(self, trains: bool = False, follows: bool = True) -> Iterator[None]:
         """Inside, the workers have the current state, and with ``follows`` the current model."""
         python_state = None if self._active else self._activate()
         with self.link.workers():
-            if self.live and not self.link.is_live:
+            if self.live and not self.link.is_live and self.attached is None:
                 self.link.make_live()
             if python_state is not None:
                 self._step_in_python("the checkpoint's optimizer")
                 with self.link.optimizer():
                     self.updates.load_python_state(*python_state)
-            if follows and not self.engine.in_call:
+            if follows and not self.engine.in_call and self.attached is None:
                 self._follow(self.change() if trains else self.graphs.changes.replaced())
             self.follow_frozen()
             if trains:
@@ -162,8 +255,9 @@ class Run:
             step = self.position.step
             if self._checkpoint is not None and step == self._checkpoint.progress.step:
                 self.listener.say(f"your loop must continue its data and random generators after step {step}")
-            self.batches = {step: self.graphs.training_tensors(batch)}
-            loss = float(self.engine.call("step", self.batches[step], self.updates.groups(step)))
+            self.batches = {step: copy_batch(batch)}
+            tensors = self.training_tensors(self.batches[step])
+            loss = float(self.engine.call("step", tensors, self.groups(step)))
             self.updates.after_step(step + 1)  # only process 0 has had the event
             if self.listener.has_callbacks("step"):
                 self.reject_changes_of_one_process()
@@ -171,8 +265,12 @@ class Run:
 
     def predict(self, inputs: Any) -> Any:
         with self.workers():
-            conversion, tensors = self.graphs.for_prediction(inputs)
-            return conversion.unflatten(self.engine.call("predict", tensors))
+            inputs = copy_batch(inputs)
+            if self.select("predict", inputs):
+                outputs = self.engine.call("predict", self.tensors("predict", inputs))
+                return self.graphs.current("predict").unflatten(outputs)
+            with self.current_model():
+                return self.eager.predict(inputs)
 
     def save(self) -> None:
         with self.workers():
@@ -183,6 +281,7 @@ class Run:
     def save_if_changed(self) -> None:
         if self._active and self.engine.running and self.position.step:
             is_edited = self.state.has_unsaved_settings() or self.link.has_unsaved_weights()
+            is_edited |= self.attached is not None and self.attached.weights.take_edits()
             if self.position.step != self.saved_steps or (is_edited and not self.engine.launched):
                 with self.link.workers():
                     self.engine.call("save_checkpoint")
@@ -198,8 +297,11 @@ class Run:
 
     def change(self) -> str | None:
         """What requires another conversion before the next step."""
+        if self.attached is not None:
+            return None
         return (
-            self.graphs.changes.of_training(self.graphs.training)
+            self.fallback.reasons.get("train")
+            or self.graphs.change()
             or self.updates.optimizer.change()
             or self.link.changed_constant
         )
@@ -215,7 +317,10 @@ class Run:
                 )
 
     def follow_frozen(self) -> None:
-        if self.link.changed_constant or self.link.has_moved_frozen:
+        if self.attached is not None:
+            if self.engine.in_call and self.attached.weights.take_edits():
+                self.engine.call("load_state", {})  # fit then saves this step again
+        elif self.link.changed_constant or self.link.has_moved_frozen:
             self.link.has_moved_frozen = False
             self.graphs.forget_forward_graphs()
 
@@ -248,6 +353,8 @@ class Run:
         finally:
             self.closed = True
             self.link.close()
+            if self.attached is not None:
+                self.attached.close()
             self.engine.close()
 
     def drop(self) -> None:
@@ -256,14 +363,69 @@ class Run:
             with contextlib.suppress(Error):
                 self.close(dropped=True)
 
-    def _convert(self, batch: Any) -> Graphs:
+    def _convert(self, batch: Any) -> Graphs | None:
+        """None if Python has to call the model."""
         trained = [name for group in self.updates.optimizer.find_parameters() for name in group]
         balanced = self.config.parallel.get("assignment") == "balanced"
-        return Graphs(self.model, self.loss, batch, trained, self.weights, self.engine, balanced)
+        with self.fallback.on_failure("train", batch):
+            graphs = Graphs(self.eager, batch, trained, self.weights, self.engine, self.fallback, balanced)
+            if self.started:
+                check_replacement(graphs.training, self.plan)
+            self.fallback.check_division(graphs.training.manifest["whole_batch"])
+            return graphs
+        return None
+
+    def _attach(self, samples: int) -> AttachedModel:
+        """From here on the native trainer runs only the loop, and Python makes the steps."""
+        listener, train = self.listener, self.config.train
+        self.attached = AttachedModel(
+            self.eager, self.updates, self.fallback.layout(), train, listener.verbose
+        )
+        self._graphs = self._plan = None
+        self.updates.in_python = True
+        self.state.fallback, self._flags = self.fallback.reasons["train"], read_flags(self.model)
+        listener.on_external_step, listener.external_state = self._step_attached, self._attached_state
+        listener.summary = "the optimizer steps in Python, so the model stays current"
+        self.settings = placeholder_settings(self.model, train, samples, self.updates.optimizer.train_keys())
+        with self.handling(note=lambda event: event.text.startswith(("profiling", "measuring"))):
+            self.engine.start_external(
+                self.settings, placeholder_manifest(self.model, {}), placeholder_batch()
+            )
+            _ = self.plan
+        if self._active:
+            self.live = True
+        return self.attached
+
+    def _continue_attached(self) -> None:
+        """Takes the weights and the optimizer's state from the workers."""
+        self.link.write_back()
+        optimizer = self.updates.optimizer
+        names = [
+            each["name"] for each in self.graphs.training.manifest["tensors"] if each["kind"] != "constant"
+        ]
+        values = self.engine.call("read_state", names) | self.link.modified_frozen()
+        if not self.updates.in_python:
+            optimizer.count_steps(self.position.step)
+        self.link.detach()
+        self.link.watch_edits(False)
+        self.state.flags.update(read_flags(self.model).items() - self.graphs.changes.flags.items())
+        self._attach(self.settings["train"]["batch"]).weights.continue_from(values)
+
+    def _step_attached(self, lr_scale: float) -> StepResult:
+        assert self.attached is not None
+        step = min(self.batches)
+        return self.attached.step(self.batches[step], step, lr_scale)
+
+    def _attached_state(self) -> dict[str, Tensor]:
+        assert self.attached is not None
+        with self.eager.training_modes():
+            before, self._flags = self._flags, read_flags(self.model)
+        self.state.flags.update(self._flags.items() - before.items())
+        return self.attached.weights.for_checkpoint()
 
     def _describe(self, graphs: Graphs) -> tuple[Any, ...]:
         """The arguments that the workers start with."""
-        example, optimizer = graphs.training_tensors(graphs.example), self.updates.optimizer
+        example, optimizer = graphs.example_tensors(), self.updates.optimizer
         self.settings = self.config.complete(
             graphs.training.manifest, len(example[0]), optimizer.train_keys()
         )
@@ -290,6 +452,12 @@ class Run:
             differences, optimizers = self.state.load(text, tensors, self.position)
             if self.saved_steps:
                 self.updates.check_classes(optimizers)
+            if self.attached is not None:
+                if self._checkpoint is not None:
+                    self.attached.resume(self._checkpoint, optimizers, tensors)
+                elif self.saved_steps:
+                    raise Error("the checkpoint's manifest is damaged", code="bad-file")
+                self.live, optimizers = True, None
         except Error as error:
             self._active = False
             self.engine.abort(error.message)
@@ -309,14 +477,19 @@ class Run:
         """Converts the model again. A failure to do so leaves the run as it was."""
         if change is None:
             return
+        if "train" in self.fallback.reasons:
+            self._continue_attached()
+            return
         said = f"{change} changed after the model was converted"
         self.link.write_back()
         try:
             graphs = self._convert(self.graphs.example)
-            check_replacement(graphs.training, self.plan)
         except Error as error:
             error.message = f"{said}: {error.message}"
             raise
+        if graphs is None:
+            self._continue_attached()
+            return
         is_same = not self.updates.optimizer.change() and self.graphs.absorb(graphs)
         if self.weights.in_files and not is_same:
             raise invalid(
@@ -326,7 +499,7 @@ class Run:
             self.warn_once(f"{said}, so it is converted again; pass a value that changes often in the batch")
         if is_same:
             self.link.changed_constant = None
-            self.graphs.forget_forward_graphs()
+            self.graphs.forget_variants()
             return
         self.state.flags.update(graphs.changes.flags.items() - self.graphs.changes.flags.items())
         self.link.detach()
@@ -355,7 +528,9 @@ class Run:
     def _update(self, gradients: Mapping[str, Tensor], loss: float) -> None:
         def recompute() -> Any:
             with self.link.workers():
-                return self.engine.call("compute_gradients", self.batches[min(self.batches)])
+                return self.engine.call(
+                    "compute_gradients", self.tensors("train", self.batches[min(self.batches)])
+                )
 
         with self.link.optimizer():
             self.updates.step_in_python(gradients, loss, recompute)
@@ -363,4 +538,5 @@ class Run:
     def _after_checkpoint(self, event: Event) -> None:
         self.link.watch_edits(True)
         if self.listener.run_dir is not None:
-            self.graphs.write(self.listener.run_dir)
+            (self.graphs if self.attached is None else self.attached.weights).write(self.listener.run_dir)
+            self.write_explanation()

@@ -22,6 +22,7 @@ class RunState:
         self._fitted = 0  # the epoch at which the last call ended
         self._calls = 0
         self.flags: dict[str, bool] = {}  # modes and requires_grad that have changed during the run
+        self.fallback = ""  # why Python calls the model
         self._last_stop: dict[tuple[int, int], int] = {}  # by stop(); it is final once another call follows
         self._unfinished: tuple[int, int] | None = None  # the epochs and last epoch of a call that raised
         self._stopped: dict[tuple[int, int], int] = {}  # by call and last epoch: where it ended early
@@ -37,6 +38,7 @@ class RunState:
             "monitor": pack(dataclasses.asdict(self.monitor)),
             "stopped": self._stopped,
             "flags": self.flags,
+            "fallback": self.fallback,
         }
         return encode(state | self._large_state({}))
 

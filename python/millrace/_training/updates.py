@@ -1,7 +1,8 @@
 """Who makes a step's update, Millrace or the optimizer's own ``step``, and with which settings."""
 
+import contextlib
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -45,15 +46,32 @@ class Updates:
         return has_one and not self.schedulers.all
 
     def step_in_python(self, gradients: Mapping[str, Tensor], loss: float, recompute: Recompute) -> None:
-        # LBFGS first asks for what the step has computed. Another pass would update batch norm twice.
-        known = [(loss, gradients)] * isinstance(self.optimizer.optimizers[0], torch.optim.LBFGS)
-
-        def closure() -> Tensor:
-            value, again = known.pop() if known else recompute()
-            self._set_gradients(again)
-            return torch.tensor(value, dtype=torch.float64)
+        def again() -> float:
+            value, found = recompute()
+            self._set_gradients(found)
+            return value
 
         self._set_gradients(gradients)
+        self.step_optimizers(loss, again)
+
+    @contextlib.contextmanager
+    def scaled_rates(self, scale: float) -> Iterator[float]:
+        """Yields the first group's learning rate."""
+        groups = [group for _, group in self.optimizer.groups() if group.get("lr") is not None]
+        with contextlib.ExitStack() as stack:
+            for group in groups if scale != 1 else ():
+                stack.callback(group.update, lr=group["lr"])
+                group["lr"] = group["lr"] * scale
+            yield float(groups[0]["lr"]) if groups else 0.0
+
+    def step_optimizers(self, loss: float, recompute: Callable[[], float]) -> None:
+        """The parameters have their gradients. ``recompute`` sets them again, and returns the loss."""
+        # LBFGS first asks for what the step has computed. Another pass would update batch norm twice.
+        known = [loss] * isinstance(self.optimizer.optimizers[0], torch.optim.LBFGS)
+
+        def closure() -> Tensor:
+            return torch.tensor(known.pop() if known else recompute(), dtype=torch.float64)
+
         for optimizer in self.optimizer.optimizers:
             optimizer.step(*[closure] * _needs_closure(optimizer))  # type: ignore[arg-type]
 

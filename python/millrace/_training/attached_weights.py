@@ -1,0 +1,113 @@
+"""The weights of a model that Python calls. Checkpoints and exports read them in the module."""
+
+import json
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .. import _native
+from .._convert import write_folder
+from .._convert.graph import Json
+from .._convert.state import named_tensors
+from .._errors import invalid
+from .._optimizer import OptimizerReader
+from .masters import Masters, convert_state
+from .placeholder import placeholder_manifest
+from .writes import Writes
+
+
+class AttachedWeights:
+    def __init__(self, model: torch.nn.Module, optimizer: OptimizerReader) -> None:
+        self._model, self._optimizer = model, optimizer
+        self._masters = Masters({})
+        self._changing: set[str] = set()  # trained or written during this run
+        self._adopt()
+        self._unchanged = Writes({n: t for n, t in self._tensors().items() if n not in self._changing})
+        self._saved: Writes | None = None  # from a checkpoint until the next step
+        self._folder: Json | None = None  # the manifest that was last written
+
+    def follow_optimizer(self) -> None:
+        """Before each step."""
+        self._saved = None
+        if self._optimizer.change():
+            self._adopt()
+
+    def for_optimizer(self) -> AbstractContextManager[None]:
+        """Inside, trained parameters of 16 bits are their float32 masters."""
+        return self._masters.in_place(self._optimizer.optimizers)
+
+    def release(self) -> None:
+        """The optimizer can then step on the model's own weights."""
+        for name in self._masters.values:
+            convert_state(self._optimizer.optimizers, self._optimizer.named_parameters()[name])
+
+    def load(self, values: Mapping[str, Tensor]) -> None:
+        """Takes weights, and the state of Millrace's optimizers, by their names in checkpoints."""
+        own, buffers = self._tensors(), dict(self._model.named_buffers())
+        weights = {name: value for name, value in values.items() if name.rpartition("/")[0] not in values}
+        for name, value in weights.items():
+            if name not in buffers and (name not in own or own[name].shape != value.shape):
+                found = list(own[name].shape) if name in own else "nothing"
+                raise invalid(
+                    f"the checkpoint was made with {name} = {list(value.shape)}, this run has {found}"
+                )
+        for name, value in weights.items():
+            tensor = own[name]  # a buffer may have grown
+            tensor.data = tensor.data.copy_(value) if tensor.shape == value.shape else value.clone()
+        self.continue_from(weights)
+        for name in values.keys() - weights.keys():
+            self._optimizer.set_state(name, values[name].clone())
+
+    def continue_from(self, values: Mapping[str, Tensor]) -> None:
+        """The run has already changed these tensors. The model holds them, perhaps rounded."""
+        self._changing.update(values)
+        for name, master in self._masters.values.items():
+            if name in values and values[name].shape == master.shape:
+                master.copy_(values[name])
+
+    def for_checkpoint(self) -> dict[str, Tensor]:
+        """All that a restarted script does not have."""
+        tensors, unchanged = self._tensors(), self._unchanged.tensors
+        self._changing.update(self._unchanged.take(unchanged))
+        self._changing.update(name for name, tensor in tensors.items() if unchanged.get(name) is not tensor)
+        self._saved = Writes({name: tensor for name, tensor in tensors.items() if name in self._changing})
+        self._masters.follow_edits()
+        return {name: self._masters.values.get(name, each) for name, each in self._saved.tensors.items()}
+
+    def take_edits(self) -> bool:
+        """Whether the user has changed them since the checkpoint of this step."""
+        return self._saved is not None and bool(self._saved.take(self._saved.tensors))
+
+    def export(self, path: str, max_shard_bytes: int) -> Json:
+        """Returns a manifest of the tensors."""
+        tensors = self._tensors()
+        manifest = placeholder_manifest(self._model, tensors)
+        _native.Model(json.dumps(manifest), tensors).export_weights(path, max_shard_bytes)
+        return manifest
+
+    def write(self, run_dir: Path) -> None:
+        """After a checkpoint: writes a model folder with which ``millrace export`` reads it."""
+        tensors = self._tensors() | self._masters.values
+        manifest = placeholder_manifest(self._model, tensors, sorted(self._changing & tensors.keys()))
+        if manifest != self._folder:
+            folder: Any = SimpleNamespace(manifest=manifest, tensors={n: t.data for n, t in tensors.items()})
+            write_folder(run_dir / "model", folder)
+            self._folder = manifest
+
+    def _adopt(self) -> None:
+        self._optimizer.adopt({name for group in self._optimizer.find_parameters() for name in group})
+        before, self._masters = self._masters, Masters(self._optimizer.named_parameters())
+        self.continue_from(before.values)
+        self._changing.update(self._optimizer.named_parameters())
+
+    def _tensors(self) -> dict[str, Tensor]:
+        return {
+            name: tensor
+            for name, tensor in named_tensors(self._model).items()
+            if not torch.nn.parameter.is_lazy(tensor) and tensor.layout == torch.strided
+        }

@@ -1,0 +1,110 @@
+"""A bounded cache of the conversions that a trainer has made for one purpose."""
+
+import contextlib
+import functools
+import json
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._convert import Conversion
+from .._convert.padding import PaddingCheck
+from .._errors import Error, invalid
+from .model_changes import changed_value
+
+Shapes = Sequence[Sequence[int]]
+
+_MAX_VARIANTS = 16
+# Converting no longer pays after so many conversions within so many batches.
+_MAX_CONVERSIONS, _WINDOW = 8, 64
+_MAX_FIXED, _FIXED_WINDOW = 2, 8  # the same for conversions that could not leave a changed size open
+
+
+class Variant:
+    """A conversion, and the shapes of the batch that it was made for."""
+
+    def __init__(self, conversion: Conversion, batch: Any) -> None:
+        self.conversion = conversion
+        self.shapes: Shapes = [tuple(tensor.shape) for tensor in conversion.flatten(batch)]
+        self.padding = PaddingCheck(conversion)
+
+    @functools.cached_property
+    def manifest_text(self) -> str:
+        return json.dumps(self.conversion.manifest)
+
+    def tensors(self, batch: Any) -> list[Tensor]:
+        """Raises if a guard on the batch's structure, dtypes or sizes fails."""
+        tensors = self.conversion.flatten(batch)
+        if any(tensor.device.type != "cpu" or tensor.layout != torch.strided for tensor in tensors):
+            raise invalid("a batch must hold dense tensors on the CPU")
+        for name, dim, size, shape in self.other_fixed_sizes([tensor.shape for tensor in tensors]):
+            raise invalid(
+                f"input `{name}`: expected size {size} in dimension {dim}, as in earlier batches, "
+                f"found {shape}"
+            )
+        self.conversion.native.check(tensors)
+        return tensors
+
+    def other_fixed_sizes(self, shapes: Shapes) -> list[tuple[str, int, int, list[int]]]:
+        """The input, dimension and value of each fixed size that ``shapes`` lack, and their shape."""
+        return [
+            (entry["name"], dim, size, list(shape))
+            for entry, shape in zip(self.conversion.manifest["inputs"], shapes, strict=False)
+            if len(entry["shape"]) == len(shape)
+            for dim, size in enumerate(entry["shape"])
+            if isinstance(size, int) and size != shape[dim]
+        ]
+
+
+class Variants:
+    def __init__(self) -> None:
+        self.current: Variant | None = None  # the one that the workers have
+        self.batches = 0
+        self._cached: deque[Variant] = deque(maxlen=_MAX_VARIANTS)  # the most recently used first
+        self._converted_at: deque[int] = deque(maxlen=_MAX_CONVERSIONS)
+        self._fixed_at: deque[int] = deque(maxlen=_MAX_FIXED)
+
+    def clear(self) -> None:
+        self.current = None
+        self._cached.clear()
+
+    def find(self, batch: Any) -> Variant | Error | None:
+        """A variant that accepts the batch, or else the objection of the most recent one."""
+        objection = None
+        for variant in list(self._cached):
+            try:
+                variant.tensors(batch)
+            except Error as error:
+                objection = objection or error
+                continue
+            self._cached.remove(variant)
+            if not changed_value(variant.conversion):
+                self._cached.appendleft(variant)
+                return variant
+        return objection
+
+    def earlier_shapes(self, batch: Any) -> Shapes:
+        """Of the least recently used variant with the batch's structure."""
+        for variant in reversed(self._cached):
+            with contextlib.suppress(Error):
+                variant.conversion.flatten(batch)
+                return variant.shapes
+        return ()
+
+    def keep(self, variant: Variant) -> None:
+        self._cached.appendleft(variant)
+
+    def count(self, variant: Variant, earlier: Shapes = ()) -> None:
+        """Notes a conversion for a new kind of batch."""
+        self._converted_at.append(self.batches)
+        if any(size > 1 for _, _, size, _ in variant.other_fixed_sizes(earlier)):
+            self._fixed_at.append(self.batches)
+
+    def converts_too_often(self) -> bool:
+        return any(
+            len(history) == history.maxlen and self.batches - history[0] < window
+            for history, window in ((self._converted_at, _WINDOW), (self._fixed_at, _FIXED_WINDOW))
+        )

@@ -1,0 +1,72 @@
+"""Compares one step of a model that Python calls with the same step in PyTorch alone."""
+
+import contextlib
+import traceback
+from collections import defaultdict
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from ._convert import state
+from ._training.attached_model import AttachedModel
+from ._training.eager_model import EagerModel
+from ._verify import TOLERANCES, Verification
+
+_HALF_ROUNDING = 16  # the tolerance of 16-bit weights, in units of their epsilon
+_LEAST_SCALE = 1e-2  # of the model's largest gradient; a module's own may be rounding errors alone
+
+
+class _Draws(TorchDispatchMode):
+    """Finds the modules that draw dropout masks, and whether there are other draws."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.dropping: set[torch.nn.Module] = set()
+        self.has_others = False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = getattr(func, "_opname", "")
+        if name.startswith(("bernoulli", "native_dropout")):
+            callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+            self.dropping.update([each for each in callers if isinstance(each, torch.nn.Module)][:1])
+        elif "attention" not in name and torch.Tag.nondeterministic_seeded in getattr(func, "tags", ()):
+            self.has_others = True
+        return func(*args, **(kwargs or {}))
+
+
+def verify_attached(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
+    with contextlib.ExitStack() as stack:
+        with state.patched(state.this_thread, "is_converting", True):
+            with _Draws() as draws:
+                expected_loss, expected = attached.try_step(batch, step)
+            if draws.dropping:
+                stack.enter_context(eager.in_evaluation_mode(draws.dropping))
+                expected_loss, expected = attached.try_step(batch, step)
+        loss, gradients = attached.try_step(batch, step)
+    dtypes = {each.dtype for each in eager.model.parameters() if each.is_floating_point()}
+    coarsest = max(map(torch.finfo, dtypes or {torch.float32}), key=lambda info: info.eps)
+    result = Verification(TOLERANCES.get(coarsest.dtype, _HALF_ROUNDING * coarsest.eps))
+    result._note("the loss", abs(loss - expected_loss), abs(expected_loss))
+    largest = {name: float(each.abs().max()) for name, each in expected.items() if each.numel()}
+    scales = defaultdict[str, float](lambda: _LEAST_SCALE * max(largest.values(), default=0.0))
+    for name, value in largest.items():
+        scales[name.rpartition(".")[0]] = max(value, scales[name.rpartition(".")[0]])
+    for name in expected | gradients:
+        if (difference := torch.as_tensor(gradients.get(name, 0) - expected.get(name, 0))).numel():
+            result._note(
+                f"the gradient of {name}", float(difference.abs().max()), scales[name.rpartition(".")[0]]
+            )
+    ran = attached.report.explanation()
+    result.covered += [
+        f"one step in {coarsest.dtype}: the loss and all gradients against the eager module",
+        f"Python around converted submodules: {ran.native_share:.0%} of the forward FLOPs on the workers",
+    ]
+    result.not_covered += ["the update, which the optimizer's own step() makes", "buffer updates"]
+    if draws.dropping:
+        result.not_covered.append("dropout: the modules that apply it were in eval() on both sides")
+    if draws.has_others:
+        result.not_covered.append("other draws inside converted submodules, which would show as a difference")
+    return result
