@@ -196,7 +196,8 @@ def test_batch_norm_sees_the_whole_batch_unless_the_layout_divides_it():
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
         assert_same_script(batch_norm_script, None)
-    model, x = millrace.parallelize(mlp(nn.BatchNorm1d(6)), parallel=REPLICAS, train=STRICT), randn(8, 4)
+    layout = {"stages": 2, "microbatches": 2}
+    model, x = millrace.parallelize(mlp(nn.BatchNorm1d(6)), parallel=layout, train=STRICT), randn(8, 4)
     with pytest.warns(UserWarning, match="batch norm uses each part's statistics") as caught:
         found = [model(x), model(x[:3])]
     assert len(caught) == 1 and model[1].num_batches_tracked == 2

@@ -1,7 +1,11 @@
 """Replicas with one microbatch each normalize as PyTorch does on the whole batch."""
 
 import copy
+import json
 import os
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -172,3 +176,33 @@ def test_sync_batch_norm_says_that_it_does_not_span_a_launcher(tmp_path):
         "millrace.parallelize(torch.nn.SyncBatchNorm(2))"
     )
     assert "SyncBatchNorm cannot span the processes" in under_torchrun("script.py")
+
+
+def image_classifier(dtype):
+    torch.manual_seed(0)
+    layers = [nn.Conv2d(1, 4, 3, bias=False), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten(), nn.Linear(144, 10)]
+    return nn.Sequential(*layers).to(dtype), (torch.randn(7, 1, 8, 8).to(dtype), torch.arange(7))
+
+
+@only_full
+@pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_other_dtypes_and_memory_formats(dtype, memory_format):
+    def classify(wrap):
+        model, (pixels, labels) = image_classifier(dtype)
+        yield descend(model, F.cross_entropy(wrap(model.to(memory_format=memory_format))(pixels), labels))
+
+    assert_same_script(classify, REPLICAS, tolerance=8 * torch.finfo(dtype).eps)
+
+
+@only_full
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+def test_a_model_folder_verifies(dtype, tmp_path):
+    millrace.convert(*image_classifier(dtype), "folder", loss=F.cross_entropy)
+    (tmp_path / "run.toml").write_text(
+        '[model]\npath = "folder"\n[data]\nname = "synthetic"\nheight = 8\nwidth = 8\nsamples = 37\n'
+        "[train]\nbatch = 16\n[parallel]\nworkers = 3\nreplicas = 3\n"
+    )
+    command = [Path(sys.executable).with_name("millrace"), "verify", "run.toml", "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert json.loads(done.stdout)["equal"], done.stdout

@@ -50,6 +50,7 @@ class Call:
         }
         self._seeded = variant.seeded
         self._parts: list[int] = []
+        self._normalized: list[int] = []  # the parts that have their own batch norm statistics
         self._saved: tuple[Program, Pending] | None = None  # until the backward pass
         self._unscaled: Values | None = None  # the gradients of the model's own loss
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
@@ -86,11 +87,13 @@ class Call:
         count, samples = program.loaded.native.num_microbatches(), self._symbols["B"]
         used = 1 if program.graphs.manifest["whole_batch"] else count
         if program.graphs.mixes_samples:  # batch normalization needs two, and the same ones when repeated
-            used = min(used, sum(map(bool, self._parts)) or max(1, samples // 2))
+            earlier = len(self._normalized) if program.plan.normalizes_parts else 0
+            used = min(used, earlier or max(1, samples // 2))
         parts = [samples // used + (index < samples % used) for index in range(used)]
-        if program.graphs.mixes_samples and self._parts and parts != list(filter(None, self._parts)):
+        normalized = parts if program.plan.normalizes_parts else [samples]
+        if program.graphs.mixes_samples and self._normalized not in ([], normalized):
             raise Error("its repetition would normalize other microbatches", code="unsupported")
-        self._parts = parts + [0] * (count - used)
+        self._parts, self._normalized = parts + [0] * (count - used), normalized
         return program, Pending(program.loaded, self._tensors, self._inputs, self._parts, self._seed)
 
     def backward(self, seeds: Values, keeps_graph: bool) -> Values:
@@ -174,7 +177,7 @@ class Call:
         is_released = self.variant.runtime.workers.is_closed
         if not is_released:
             report.check_fallback(path, reason)
-        creates_graph, parts = torch.is_grad_enabled(), self._parts or [self._symbols["B"]]
+        creates_graph, parts = torch.is_grad_enabled(), self._normalized or [self._symbols["B"]]
         with torch.enable_grad(), torch.autocast("cpu", enabled=False):
             given = reference.given_values(self._trace, self._inputs, self._tensors, self._seed)
             ends = {value: nodes.Substitute.apply(leaf, given[value]) for value, leaf in self.leaves.items()}

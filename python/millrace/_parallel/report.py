@@ -110,10 +110,10 @@ class Report:
 
     def planned(self, path: str, graphs: CallGraphs, plan: CallPlan, is_block: bool) -> None:
         path, note = ("", "") if is_block else (path, plan.note)
-        if graphs.mixes_samples and plan.replicas * plan.fields["microbatches"] > 1:
+        if graphs.mixes_samples and plan.normalizes_parts:
             note = (
                 "this layout divides the batch, so batch norm uses each part's statistics and the results "
-                "differ from PyTorch's; leave out replicas and microbatches to keep them"
+                "differ from PyTorch's; equal replicas with one microbatch each keep them"
             )
         if note and (note := f"{self._title(path)}: {note}") not in self._notes:
             self._notes.append(note)

@@ -130,7 +130,11 @@ def reject_module(model: torch.nn.Module) -> None:
             raise unsupported(
                 path, "it has a hook, which must run in Python", "remove it when it is not needed"
             )
-        if isinstance(module, torch.nn.SyncBatchNorm) and module.training:
+        if (
+            isinstance(module, torch.nn.SyncBatchNorm)
+            and module.training
+            and torch.distributed.is_initialized()
+        ):
             raise unsupported(
                 path, "it communicates with other processes", "use ordinary batch normalization"
             )
