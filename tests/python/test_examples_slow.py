@@ -1,8 +1,10 @@
 """Runs the examples that download a pretrained model, for a few steps each."""
 
+import json
 import re
 import subprocess
 import sys
+import wave
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,13 @@ import timm
 import torch
 from example_versions import each_version
 from peft import PeftModel
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from PIL import Image
+from transformers import (
+    AutoModelForCausalLM,
+    AutoModelForObjectDetection,
+    AutoModelForSpeechSeq2Seq,
+    AutoTokenizer,
+)
 
 ROOT = Path(__file__).parents[2]
 GPL = Path("/usr/share/common-licenses/GPL-3")
@@ -84,3 +92,39 @@ def test_classify_distilbert(example):
     output = run(example, "--steps=3", "--batch=4", "--length=48")
     assert 0 < accuracy_in(output) <= 1
     assert re.search(r"^(Apache|GFDL|GPL|MPL)\S+: You may", output, re.M)
+
+
+@each_version("detect_detr.py")
+def test_detect_detr(example):
+    coco = {"categories": [{"id": 7, "name": "square"}], "images": [], "annotations": []}
+    for index in range(4):
+        image = Image.new("RGB", (80 + 10 * index, 64))
+        for left in range(0, 25 * index, 25):
+            image.paste("red", (left, 10, left + 20, 30))
+            box = {"image_id": index, "category_id": 7, "bbox": [left, 10, 20, 20], "area": 400}
+            coco["annotations"].append(box)
+        image.save(f"{index}.png")
+        coco["images"].append({"id": index, "file_name": f"{index}.png"})
+    Path("annotations.json").write_text(json.dumps(coco))
+    output = run(example, ".", "--steps=3", "--size=96")
+    assert len(re.findall(r"loss \d", output)) == 3
+    tuned = AutoModelForObjectDetection.from_pretrained("detector")
+    initial = AutoModelForObjectDetection.from_pretrained("facebook/detr-resnet-50")
+    assert tuned.config.id2label == {0: "square"}
+    change = tuned.model.input_projection.weight - initial.model.input_projection.weight
+    assert 1e-5 < change.abs().max() < 1e-4  # three steps of 2e-5
+
+
+@each_version("transcribe_whisper.py")
+def test_transcribe_whisper(example):
+    for index in range(5):
+        with wave.open(f"{index}.wav", "wb") as file:
+            file.setparams((1, 2, 16000, 0, "NONE", ""))
+            file.writeframes((8000 * torch.sin(torch.arange(4000 * (index + 1)) / 6)).short().numpy())
+        Path(f"{index}.txt").write_text(f"A {'long ' * index}tone.")
+    output = run(example, ".", "--steps=2", "--batch=2")
+    before, after = map(float, re.search(r"test loss: (\S+) -> (\S+)", output).groups())
+    assert after < before
+    tuned = AutoModelForSpeechSeq2Seq.from_pretrained("transcriber")
+    initial = AutoModelForSpeechSeq2Seq.from_pretrained("openai/whisper-tiny")
+    assert not torch.equal(tuned.proj_out.weight, initial.proj_out.weight)
