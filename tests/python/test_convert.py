@@ -354,10 +354,10 @@ REJECTED = {
         r"'middle' \(test_convert.py.*if h.sum.*where",
     ),
     "tolist": (lambda: Net(lambda self, h: h * h.tolist()[0][0]), "'middle'.*reads a tensor's value"),
-    "selection": (lambda: Net(lambda self, h: h * h[h > 0].mean()), "'middle'.*depends on the data"),
+    "selection": (lambda: Net(lambda self, h: h if len(h[h > 0]) else -h), "'middle'.*depends on the data"),
     "numpy": (lambda: Net(lambda self, h: h * h.detach().numpy().max()), "'middle'.*NumPy"),
     "loop over samples": (lambda: Net(lambda self, h: torch.stack(list(h))), "stack.*only for batches of 4"),
-    "randint": (lambda: Net(lambda self, h: h * torch.randint(3, (8,))), "'middle'.*no randint"),
+    "poisson": (lambda: Net(lambda self, h: h * torch.poisson(h.exp())), "'middle'.*no poisson"),
     "python random": (lambda: Net(lambda self, h: h * (random.random() < 2)), "Python's random"),
     "numpy random": (lambda: Net(lambda self, h: h * (np.random.rand() < 2)), "NumPy's random"),
     "own generator": (
@@ -374,9 +374,8 @@ REJECTED = {
         "'middle.inner'.*num_batches_tracked",
     ),
     "packed": (lambda: Net(packing, inner=nn.GRU(8, 8)), "'middle'.*depend"),
-    "half": (lambda: Net().bfloat16(), r"'first'.*model.float\(\)"),
+    "float8": (lambda: Net().to(torch.float8_e4m3fn), "'first'.*float8"),
     "meta": (lambda: Net().to("meta"), "'first'.*is on meta"),
-    "lazy": (lambda: around(nn.LazyLinear(8)), "'middle.inner'.*not initialized"),
     "all frozen": (lambda: Net().requires_grad_(False), "no trainable parameter"),
 }
 

@@ -2,9 +2,13 @@
 #include "millrace/model/cpu/matmul.h"
 
 #include <ATen/Context.h>
+#include <ATen/ops/_grouped_mm.h>
 #include <ATen/ops/addmm.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/mm.h>
+
+#include <algorithm>
+#include <vector>
 
 #include "millrace/base/heap.h"
 #include "millrace/kernels/matmul.h"
@@ -146,6 +150,44 @@ Tensors cpu_bmm(const KernelCall& call) {
   return {std::move(out)};
 }
 
+// 0, then the end of each group of a grouped product. Empty if `ends` does not divide `rows` so.
+std::vector<int64_t> group_bounds(const at::Tensor& ends, int64_t groups, int64_t rows) {
+  if (!ends.defined() || !ends.is_cpu() || ends.scalar_type() != at::kInt || ends.dim() != 1 ||
+      ends.size(0) != groups || !ends.is_contiguous()) {
+    return {};
+  }
+  std::vector<int64_t> bounds(static_cast<std::size_t>(groups) + 1);
+  std::copy_n(ends.const_data_ptr<int32_t>(), groups, bounds.begin() + 1);
+  return std::ranges::is_sorted(bounds) && bounds.back() <= rows ? bounds : std::vector<int64_t>();
+}
+
+// Groups of rows, each times its own matrix.
+bool accepts_grouped_mm(const KernelCall& call) {
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  return is_cpu_float(right, 3) && can_multiply(call.context, left, right.select(0, 0), 2) &&
+         call.arguments[3].isNone() && call.arguments[4].isNone() &&
+         right.size(2) % 4 == 0 &&  // libtorch pads other rows, and its backward pass needs that
+         !group_bounds(tensor_or_undefined(call.arguments[2]), right.size(0), left.size(0)).empty();
+}
+
+Tensors cpu_grouped_mm(const KernelCall& call) {
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  const std::vector<int64_t> bounds = group_bounds(call.tensor(2), right.size(0), left.size(0));
+  at::Tensor out = new_matrix(left.size(0), right.size(2), left);
+  for (std::size_t g = 0; g + 1 < bounds.size(); ++g) {
+    if (bounds[g] < bounds[g + 1]) {
+      run_product(call.context, product_of_tensors(left.slice(0, bounds[g], bounds[g + 1]),
+                                                   right.select(0, static_cast<int64_t>(g)),
+                                                   out.slice(0, bounds[g], bounds[g + 1])));
+    }
+  }
+  out.slice(0, bounds.back()).zero_();
+  return {std::move(out)};
+}
+
+const CpuKernel kCpuGroupedMm("aten::_grouped_mm", &accepts_grouped_mm, &cpu_grouped_mm);
 const CpuKernel kCpuMm("aten::mm", &accepts_mm, &cpu_mm);
 const CpuKernel kCpuAddmm("aten::addmm", &accepts_addmm, &cpu_addmm);
 const CpuKernel kCpuAddmmInPlace("aten::addmm_", &accepts_addmm_in_place, &cpu_addmm_in_place);
@@ -170,6 +212,25 @@ void add_matrix_product(const LayerContext& context, const at::Tensor& sum, cons
     run_product(context, product);
   } else {
     sum.addmm_(left, right);
+  }
+}
+
+void add_grouped_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                         const at::Tensor& right, const at::Tensor& ends) {
+  const bool fits = is_cpu_float(sum, 3) && is_cpu_float(left, 2) && is_cpu_float(right, 2) &&
+                    sum.stride(2) == 1 && sum.size(1) == left.size(0) &&
+                    sum.size(2) == right.size(1) && left.size(1) == right.size(0);
+  const std::vector<int64_t> bounds =
+      fits ? group_bounds(ends, sum.size(0), left.size(1)) : std::vector<int64_t>();
+  if (bounds.empty()) {
+    sum.add_(at::_grouped_mm(left, right, ends));
+  }
+  for (std::size_t g = 0; g + 1 < bounds.size(); ++g) {
+    if (bounds[g] < bounds[g + 1]) {
+      add_matrix_product(context, sum.select(0, static_cast<int64_t>(g)),
+                         left.slice(1, bounds[g], bounds[g + 1]),
+                         right.slice(0, bounds[g], bounds[g + 1]));
+    }
   }
 }
 

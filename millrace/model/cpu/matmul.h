@@ -15,6 +15,10 @@ at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
                         const at::Tensor& right);
 
+// sum += aten::_grouped_mm(left, right, ends), without a temporary if both factors are matrices.
+void add_grouped_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                         const at::Tensor& right, const at::Tensor& ends);
+
 // Uninitialized, in the dtype of `like`, for a caller that writes all of it.
 at::Tensor new_matrix(int64_t rows, int64_t columns, const at::Tensor& like);
 

@@ -6,7 +6,10 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/model/cpu/matmul.h"
 #include "millrace/model/cpu/tensors.h"
+#include "millrace/model/cpu/widening.h"
+#include "millrace/model/graph/node_arguments.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/native.h"
 
@@ -74,12 +77,20 @@ Tensors accumulate_convolution_kernel(const KernelCall& call) {
       internal::is_cpu_float(sum) && sum.is_contiguous() && sum.is_same_size(inner.tensor(2))) {
     return backward.run_cpu_kernel(inner);
   }
-  backward.dispatch(stack);
+  if (!internal::run_widened(backward, {call.context, call.layer, stack, call.outputs})) {
+    backward.dispatch(stack);
+  }
   if (const at::Tensor gradient = internal::tensor_or_undefined(stack[1]); gradient.defined()) {
     sum.add_(gradient);
   }
   return {internal::tensor_or_undefined(stack[0]), at::Tensor(),
           internal::tensor_or_undefined(stack[2])};
+}
+
+Tensors accumulate_groups_kernel(const KernelCall& call) {
+  internal::add_grouped_product(call.context, call.tensor(0), call.tensor(1), call.tensor(2),
+                                call.tensor(3));
+  return {};
 }
 
 Tensors scale_gradient_kernel(const KernelCall& call) {
@@ -97,12 +108,21 @@ const InternalOperator kAccumulateConvolutionOperator(
     "bool transposed, SymInt[] output_padding, SymInt groups, bool[3] output_mask) "
     "-> (Tensor, Tensor, Tensor)",
     &accumulate_convolution_kernel);
+const InternalOperator kAccumulateGroupsOperator(
+    "millrace::accumulate_groups_(Tensor(a!) sum, Tensor left, Tensor right, Tensor ends) -> ()",
+    &accumulate_groups_kernel);
 const InternalOperator kScaleGradientOperator(
     "millrace::scale(Tensor self, Tensor factor) -> Tensor", &scale_gradient_kernel);
 
 bool is_constant_false(const GraphArgument& argument) {
   const auto* constant = argument.as<c10::IValue>();
   return constant != nullptr && constant->isBool() && !constant->toBool();
+}
+
+// Whether a node of aten::_grouped_mm has offsets, and neither a bias nor a dtype.
+bool has_only_offsets(const GraphNode& node) {
+  return !internal::is_none(node.arguments[2]) && internal::is_none(node.arguments[3]) &&
+         internal::is_none(node.arguments[4]);
 }
 
 class AccumulationPass {
@@ -156,6 +176,14 @@ class AccumulationPass {
     return node->arguments;
   }
 
+  // Like sole_producer(), for a transpose of the last two dimensions.
+  const GraphNode* matrix_transpose(const GraphArgument& gradient) {
+    const GraphNode* node = sole_producer(gradient, "aten::transpose.int");
+    const bool matches = node != nullptr && internal::equals_integer(node->arguments[1], -2) &&
+                         internal::equals_integer(node->arguments[2], -1);
+    return matches ? node : nullptr;
+  }
+
   // Moves the transposes and slices that produce `gradient` to the side of the sum.
   void move_views(GraphValue& sum, GraphArgument& gradient, const GraphBuilder& emit) {
     while (true) {
@@ -170,6 +198,9 @@ class AccumulationPass {
         const GraphList& given = replace(slice);
         gradient = given[0];
         sum = emit("aten::slice.Tensor", {sum, given[2], given[3], given[4], given[5]});
+      } else if (const GraphNode* outer = matrix_transpose(gradient);
+                 outer != nullptr && matrix_transpose(outer->arguments[0]) != nullptr) {
+        gradient = replace(matrix_transpose(replace(outer)[0]))[0];
       } else {
         return;
       }
@@ -199,6 +230,10 @@ class AccumulationPass {
     } else if (const GraphNode* scaled = sole_producer(gradient, "millrace::scale")) {
       const GraphList& given = replace(scaled);
       emit("aten::addcmul_", {sum, given[0], given[1]});
+    } else if (const GraphNode* grouped = sole_producer(gradient, "aten::_grouped_mm");
+               grouped != nullptr && has_only_offsets(*grouped)) {
+      const GraphList& given = replace(grouped);
+      emit.call("millrace::accumulate_groups_", {sum, given[0], given[1], given[2]}, 0);
     } else if (lookup != nullptr && is_constant_false(lookup->arguments[4])) {  // no scaling
       const GraphList& given = replace(lookup);
       emit.call("millrace::accumulate_rows_", {sum, given[0], given[1], given[3]}, 0);

@@ -5,12 +5,14 @@
 
 #include <algorithm>
 #include <map>
+#include <new>
 #include <optional>
 #include <stdexcept>
 #include <utility>
 
 #include "millrace/base/text.h"
 #include "millrace/model/cpu/pointwise_chain.h"
+#include "millrace/model/cpu/widening.h"
 #include "millrace/model/graph/arguments.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/native.h"
@@ -125,7 +127,7 @@ struct CompiledGraph::Step {
                    std::make_move_iterator(results.end()));
     } else if (shortcut != nullptr && shortcut(stack)) {
       stack.resize(1);
-    } else {
+    } else if (!internal::run_widened(op, own)) {
       op.dispatch(stack);
     }
   }
@@ -258,7 +260,11 @@ Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
       fail(step, error.msg());
     } catch (const c10::Error& error) {
       fail(step, error.msg());
-    } catch (const std::runtime_error& error) {  // a size that does not fit its argument's type
+    } catch (const Error&) {
+      throw;
+    } catch (const std::bad_alloc&) {
+      throw;
+    } catch (const std::exception& error) {  // a size out of range, or an operator in Python
       fail(step, error.what());
     }
     stack.clear();

@@ -14,6 +14,9 @@
 namespace millrace::internal {
 namespace {
 
+// The name of a manifest that the converter hands over in memory. That of a file ends in ".json".
+constexpr const char* kManifestInMemory = "the converted model";
+
 // The text of {"KEY": "text"}; empty for anything else.
 std::string tagged_text(const Value& value, const char* key) {
   const Value* found = value.object.size() == 1 ? value.find(key) : nullptr;
@@ -54,6 +57,18 @@ std::optional<c10::IValue> enumerator(const Value& value) {
   return format == formats.end() ? std::nullopt : std::optional(c10::IValue(format->second));
 }
 
+// {"size_of": [NAME, BEGIN, END]}
+std::optional<Dimensions> read_size_of(const Value& value, const GraphScope& scope) {
+  const Value* found = value.find("size_of");
+  if (found == nullptr || found->array.size() != 3 ||
+      found->array[1].kind != Value::Kind::kInteger ||
+      found->array[2].kind != Value::Kind::kInteger) {
+    return std::nullopt;
+  }
+  const std::vector<Value>& parts = found->array;
+  return product_of(scope.find(parts[0].string), parts[1].integer, parts[2].integer);
+}
+
 GraphArgument read_argument(const Value& value, const GraphScope& scope) {
   if (value.kind == Value::Kind::kNull) {
     return {};
@@ -83,6 +98,9 @@ GraphArgument read_argument(const Value& value, const GraphScope& scope) {
   if (const Value* size = value.find("size")) {
     return SizeExpression(*size, scope.symbols);
   }
+  if (const std::optional<Dimensions> size = read_size_of(value, scope)) {
+    return *size;
+  }
   throw Error(ErrorCode::kBadFile,
               fmt::format("expected an argument, found {:.80}", to_json(value, -1)));
 }
@@ -93,8 +111,9 @@ bool is_tensor_result(const c10::Argument& result) {
   return (list ? type->containedType(0) : type)->kind() == c10::TypeKind::TensorType;
 }
 
-// Why a model folder may not call the operator; empty if it may.
-std::string why_forbidden(const GraphOperator& op) {
+// Why a model may not call the operator; empty if it may. An extension's operator can run any code,
+// so no file may name one.
+std::string why_forbidden(const GraphOperator& op, bool in_memory) {
   if (op.kernel != nullptr) {
     return "is internal";
   }
@@ -103,8 +122,8 @@ std::string why_forbidden(const GraphOperator& op) {
   const bool computes = schema.returns().empty()
                             ? name.starts_with("aten::_assert")
                             : std::ranges::any_of(schema.returns(), is_tensor_result);
-  if (!(name.starts_with("aten::") || name.starts_with("millrace::")) || !computes ||
-      name == "aten::from_file") {
+  const bool builtin = name.starts_with("aten::") || name.starts_with("millrace::");
+  if (!(builtin || in_memory) || !computes || name == "aten::from_file") {
     return "is not a tensor operator";
   }
   if (schema.is_mutable()) {
@@ -146,7 +165,8 @@ GraphValues read_outputs(Reader& reader, const Resolve& value_of) {
 GraphNode read_node(Reader& reader, GraphScope& scope) {
   const std::string name = reader.text("op");
   const GraphOperator op = parse_at(reader, "op", [&] { return find_graph_operator(name); });
-  if (const std::string reason = why_forbidden(op); !reason.empty()) {
+  const bool in_memory = reader.file() == kManifestInMemory;
+  if (const std::string reason = why_forbidden(op, in_memory); !reason.empty()) {
     throw reader.error("op", fmt::format("{} {}, so a model may not call it", name, reason));
   }
   GraphNode node = parse_at(reader, "args", [&] {

@@ -16,11 +16,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor
 from torch.autograd.function import FunctionCtx
 
 from . import state
 from .graph import Node, Size, Value, aten, dependents, leaves, needed, replay, to_json
 from .recorder import Recorder
+from .rejection import unsupported
 
 # Operators that are linear in one argument, and in all their tensor arguments together.
 _PRODUCTS = {"bmm", "convolution", "dot", "mm", "mul", "mv"}
@@ -38,6 +40,7 @@ class CustomGradient:
         "millrace::custom_gradient(Tensor[] results, Tensor[] inputs, Tensor[] saved, SymInt[] sizes) "
         "-> Tensor[]"
     )
+    namespace = "millrace"
     is_view = False
 
     def __init__(self, function: str) -> None:
@@ -47,6 +50,7 @@ class CustomGradient:
         self.sizes: list[Any] = []
         self.seeds: list[Value | None] = []  # per result; None where it is not differentiable
         self.gradients: list[Value | None] = []  # per input
+        self._scales = False
 
     def name(self) -> str:
         names = {value: str(index) for index, value in enumerate([*self.reads, *self.seeds]) if value}
@@ -58,6 +62,21 @@ class CustomGradient:
         if not any(self.seeds):
             return results
         return _Replayed.apply(self, results, saved, sizes, *inputs)
+
+    def check_scaling(self, values: dict[Value, Any], size: Callable[[Any], Any]) -> None:
+        """A trace cannot see into an extension's operator, so the first real backward pass is repeated."""
+        node = next((node for node in self.nodes if node.is_extension), None)
+        seeds = {seed: values[seed] for seed in self.seeds if seed}
+        if self._scales or node is None or any(isinstance(seed, FakeTensor) for seed in seeds.values()):
+            return
+        for factor in (-(2.0**12), 2.0**-8):
+            scaled = values | {seed: factor * tensor for seed, tensor in seeds.items()}
+            replay(self.nodes, scaled, size)
+            for gradient in filter(None, self.gradients):
+                if (scaled[gradient] / factor - values[gradient]).norm() > 1e-3 * values[gradient].norm():
+                    reason = f"the backward pass through {node.name} is not linear in the gradient"
+                    raise unsupported(node.path, reason, "write it with PyTorch's tensor operators")
+        self._scales = True
 
     @property
     def is_linear(self) -> bool:
@@ -80,6 +99,8 @@ def _is_linear(node: Node, linear: set[Value], varying: set[Value]) -> bool:
     terms = [value for value in node.inputs if value in linear]
     if not terms or any(value in varying and value not in linear for value in node.inputs):
         return False
+    if node.is_extension:
+        return True  # CustomGradient.check_scaling tests it
     if node.name == "addmm":
         return len(terms) == 2 and terms[0] is node.args[0]
     if node.name in _SUMS:
@@ -110,6 +131,7 @@ class _Replayed(torch.autograd.Function):
         op = ctx.op
         values = dict(zip([*op.reads, *op.seeds], [*ctx.saved_tensors, *seeds], strict=True))
         replay(op.nodes, values, ctx.sizes.__getitem__)
+        op.check_scaling(values, ctx.sizes.__getitem__)
         return None, None, None, None, *(gradient and values[gradient] for gradient in op.gradients)
 
 
@@ -139,9 +161,15 @@ class CustomFunctions:
         with contextlib.ExitStack() as stack:
             for kind in dict.fromkeys(_subclasses(torch.autograd.Function)):
                 for name, wrap in (("forward", self._forward), ("setup_context", self._setup_context)):
-                    if name in vars(kind) and not kind.__module__.startswith(("torch.", "millrace.")):
+                    if name in vars(kind) and _is_traced(kind):
                         stack.callback(setattr, kind, name, vars(kind)[name])
-                        setattr(kind, name, staticmethod(wrap(kind.__name__, getattr(kind, name))))
+                        setattr(
+                            kind,
+                            name,
+                            staticmethod(
+                                wrap(kind.__name__.removeprefix("GeneratedBackwardFor_"), getattr(kind, name))
+                            ),
+                        )
             yield
             for application in self._applications:
                 self._trace_backward(application)
@@ -246,13 +274,20 @@ class CustomFunctions:
                 op.nodes.append(node.copy(copies))
         op.gradients = [copies.get(gradient, gradient) for gradient in op.gradients]
         known = {*marker.results, *marker.args[1], *op.seeds, *(v for node in op.nodes for v in node.results)}
-        arguments = list(leaves([[node.args for node in op.nodes], op.gradients]))
+        arguments = list(leaves([[[node.args, node.inputs] for node in op.nodes], op.gradients]))
         saved = list(
             dict.fromkeys(leaf for leaf in arguments if isinstance(leaf, Value) and leaf not in known)
         )
         sizes = list(dict.fromkeys(leaf for leaf in arguments if isinstance(leaf, Size)))
         marker.args[2:] = saved, sizes
         op.reads, op.sizes = [*marker.results, *marker.args[1], *saved], [size.expr for size in sizes]
+
+
+def _is_traced(kind: type) -> bool:
+    """``torch.library.register_autograd`` makes a class for each operator."""
+    if kind.__name__.startswith("GeneratedBackwardFor_"):
+        return not kind.__name__.startswith("GeneratedBackwardFor_millrace_rnn")
+    return not kind.__module__.startswith(("torch.", "millrace."))
 
 
 def _subclasses(kind: Any) -> Iterator[type]:

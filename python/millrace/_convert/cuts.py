@@ -35,10 +35,15 @@ class _Unit:
     is_block: bool = False
 
 
+def _is_product(node: Node) -> bool:
+    """Grouped products do not count: that would change the layers of runs that have checkpoints."""
+    return bool(flops(node)) and node.name != "_grouped_mm"
+
+
 def _cost(nodes: Sequence[Node]) -> float:
     """At nominal sizes, so that the cuts do not depend on the example."""
     nominal: dict[str, int] = defaultdict(lambda: 128)
-    return sum(abs(sizes.evaluate(flops(node), nominal)) for node in nodes)
+    return sum(abs(sizes.evaluate(flops(node), nominal)) for node in nodes if _is_product(node))
 
 
 class _Cutter:
@@ -114,8 +119,13 @@ class _Cutter:
         return dict(sorted(starts.items()))
 
     def _allowed(self) -> set[int]:
-        """All uses of a changing buffer stay in one layer."""
+        """All uses of a changing buffer stay in one layer, as do those of a size that depends on data."""
         allowed = set(range(len(self.placed)))
+        places = {value: index for index, node in enumerate(self.placed) for value in node.results}
+        for index, node in enumerate(self.placed):
+            for value in node.inputs:
+                if value in places and sizes.depends_on_data(value.shape):
+                    allowed -= set(range(places[value] + 1, index + 1))
         for name, new in self.program.updates.items():
             old = self.trace.sources[name]
             uses = [index for index, node in enumerate(self.placed) if old in node.inputs or node is new.node]
@@ -176,6 +186,9 @@ class _Cutter:
             nodes = needed(self.nodes, wanted, lambda value: value in self.given or is_earlier(value))
             read = {*wanted, *(value for node in nodes for value in node.inputs)}
             previous = sorted(filter(is_earlier, read), key=order.__getitem__)
+            if any(sizes.depends_on_data(value.shape) for value in previous):
+                reason = "in evaluation mode, the size of its input depends on the data"
+                raise unsupported(names[index], reason, "select the elements as in training")
             reads = {name: value for name, value in self.trace.sources.items() if value in read}
             if not outputs:
                 outputs = [Value(torch.bool, ())]
@@ -200,7 +213,9 @@ def _is_numbered(call: Call) -> bool:
 
 def _repeats_blocks(nodes: Sequence[Node], depth: int) -> bool:
     """Whether the outermost numbered calls below ``depth`` include two alike with several products."""
-    products = Counter(next(filter(_is_numbered, node.scope[depth:]), None) for node in nodes if flops(node))
+    products = Counter(
+        next(filter(_is_numbered, node.scope[depth:]), None) for node in nodes if _is_product(node)
+    )
     kinds = Counter(call.kind for call, count in products.items() if call and count > 1)
     return max(kinds.values(), default=0) > 1
 

@@ -80,7 +80,8 @@ class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
         result = super().__torch_dispatch__(func, types, args, kwargs)
         if getattr(func, "_opname", None) in _PRODUCTS and result.is_floating_point():
             noise = torch.randn(result.shape, dtype=result.dtype, generator=self._generator)
-            scale = 4 * self._sign * torch.finfo(result.dtype).eps
+            units = 4 if result.element_size() > 2 else 1 / 4  # 16-bit products are summed in float32
+            scale = units * self._sign * torch.finfo(result.dtype).eps
             result.addcmul_(noise, result.abs() + result.abs().mean(), value=scale)
         return result
 
@@ -100,7 +101,7 @@ class _NormalizeParts(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def _gradients(task: Task, loss: Tensor) -> dict[str, Tensor]:
+def gradients(task: Task, loss: Tensor) -> dict[str, Tensor]:
     """Summarizes each gradient as soon as it is complete, so that autograd does not collect them all."""
     trained = {name: tensor for name, tensor in task.model.named_parameters() if name in task.trained}
     summaries = {}
@@ -142,6 +143,6 @@ def run(
         parts = [part for part in pytree.tree_leaves(output) if isinstance(part, Tensor)]
         result = Result([task.weights.load(part.detach()) for part in parts])
         if task.training:
-            result.gradients = _gradients(task, output)
+            result.gradients = gradients(task, output)
             result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
     return result

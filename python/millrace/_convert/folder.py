@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from .._errors import Error, invalid
-from . import weight_file
+from . import extensions, weight_file
 from .batch import Loss, without_targets
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
 from .weights import open_weights
@@ -90,6 +90,8 @@ def write_folder(
     conversions = {
         name: c for name, c in zip(_MANIFESTS, (training, evaluation, prediction), strict=True) if c
     }
+    for conversion in conversions.values():
+        extensions.reject_in_folder(conversion.manifest)
     tensors = {
         entry["name"]: (conversion.tensors[entry["name"]], getattr(torch, entry["dtype"]))
         for conversion in reversed(conversions.values())

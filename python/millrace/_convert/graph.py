@@ -39,6 +39,19 @@ class Value:
     name: str = ""
 
 
+@dataclass(frozen=True)
+class SizeOf:
+    """An argument that depends on data: the product of ``value.shape[begin:end]`` when the graph runs."""
+
+    value: Value
+    begin: int
+    end: int
+
+    @property
+    def shape(self) -> tuple[Expr, ...]:
+        return self.value.shape[self.begin : self.end]
+
+
 @dataclass(eq=False)
 class Node:
     """``args`` follow the operator's schema. Nodes of one PyTorch function call share ``function``."""
@@ -55,7 +68,11 @@ class Node:
 
     @property
     def name(self) -> str:
-        return str(self.op._opname)
+        return operator_name(self.op)
+
+    @property
+    def is_extension(self) -> bool:
+        return is_extension(self.op)
 
     @property
     def path(self) -> str:
@@ -63,7 +80,8 @@ class Node:
 
     @property
     def inputs(self) -> list[Value]:
-        return [leaf for leaf in leaves(self.args) if isinstance(leaf, Value)]
+        read = (leaf.value if isinstance(leaf, SizeOf) else leaf for leaf in leaves(self.args))
+        return [leaf for leaf in read if isinstance(leaf, Value)]
 
     @property
     def results(self) -> list[Value]:
@@ -78,13 +96,28 @@ class Node:
 
     def arguments(self, values: Mapping[Value, Value]) -> Any:
         """``args``, with the inputs that ``values`` maps replaced."""
-        return map_leaves(self.args, lambda leaf: values.get(leaf, leaf) if isinstance(leaf, Value) else leaf)
+
+        def mapped(leaf: Any) -> Any:
+            if isinstance(leaf, SizeOf):
+                return replace(leaf, value=mapped(leaf.value))
+            return values.get(leaf, leaf) if isinstance(leaf, Value) else leaf
+
+        return map_leaves(self.args, mapped)
 
     def copy(self, values: dict[Value, Value]) -> "Node":
         """Reads its inputs through ``values``, and enters its outputs there."""
         args = self.arguments(values)
         values.update((output, replace(output)) for output in self.results)
         return replace(self, args=args, outputs=[output and values[output] for output in self.outputs])
+
+
+def is_extension(op: Any) -> bool:
+    return op.namespace not in ("aten", "millrace")
+
+
+def operator_name(op: Any) -> str:
+    """An extension's includes its namespace, so that no rule mistakes it for one of PyTorch's."""
+    return str(op._schema.name if is_extension(op) else op._opname)
 
 
 def leaves(tree: Any) -> Iterator[Any]:
@@ -148,6 +181,8 @@ def replay(nodes: Iterable[Node], values: dict[Value, Any], size: Callable[[Expr
     """Calls the operators under autograd, and adds their results to ``values``."""
 
     def resolve(leaf: Any) -> Any:
+        if isinstance(leaf, SizeOf):
+            return math.prod(values[leaf.value].shape[leaf.begin : leaf.end])
         return (
             values[leaf] if isinstance(leaf, Value) else size(leaf.expr) if isinstance(leaf, Size) else leaf
         )
@@ -172,6 +207,8 @@ def flops(node: Node) -> Expr:
     args, shape = node.args, node.results[0].shape
     if node.name in ("mm", "bmm", "mv", "addmm", "baddbmm", "addmv"):
         return sizes.product([2, *shape, args["add" in node.name].shape[-1]])
+    if node.name == "_grouped_mm":
+        return sizes.product([2, *args[0].shape, shape[-1]])
     if node.name == "convolution":
         positions = args[0].shape if node.named["transposed"] else shape
         return sizes.product([2, *positions, *args[1].shape[1:]])
@@ -191,6 +228,8 @@ def _encode(leaf: Any, names: Mapping[Value, str]) -> Any:
         return {"value": names.get(leaf, leaf.name)}
     if isinstance(leaf, Size):
         return {"size": leaf.expr}
+    if isinstance(leaf, SizeOf):
+        return {"size_of": [names[leaf.value], leaf.begin, leaf.end]}
     if isinstance(leaf, float) and not math.isfinite(leaf):
         return {"float": str(leaf)}
     if isinstance(leaf, torch.dtype | torch.device | torch.layout | torch.memory_format):

@@ -12,14 +12,16 @@ from torch._subclasses import fake_tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
 from .._errors import Error
-from . import randomness
-from .graph import Call, Node, Value, aten, bind, invoke, leaves, map_leaves, shape_argument, size_argument
+from . import extensions, randomness, sizes
+from .data_sizes import DataSizes
+from .graph import Call, Node, Value, aten, bind, invoke, is_extension, leaves, map_leaves, operator_name
 from .operators import millrace
 from .rejection import source_line, unsupported
-from .symbolic import Symbols
+from .symbolic import KEEP_ALL_ELEMENTS, Symbols
 
 # A view's validity depends on strides, and a squeeze's result on sizes that were not 1 when traced.
 _RESHAPES = {"view", "_unsafe_view", "_reshape_alias", "squeeze"}
+_INDEX_PUTS = {aten.index_put.default, aten.index_put_.default, aten._index_put_impl_.default}
 _ALIASES = {"alias", "detach", "lift_fresh"}
 # These read only a tensor's shape, and become ``full`` with this number or their own argument.
 _FILLS = {
@@ -52,7 +54,9 @@ def _is_same_layout(tensor: Tensor, shape: Sequence[Any], strides: Sequence[Any]
 def _is_whole_view(op: Any, args: Sequence[Any], result: Value | None) -> bool:
     """Such a view changes nothing, but a slice's backward pass would copy the gradient."""
     return (
-        op._opname in ("expand", "reshape", "slice") and result is not None and result.shape == args[0].shape
+        operator_name(op) in ("expand", "reshape", "slice")
+        and result is not None
+        and result.shape == args[0].shape
     )
 
 
@@ -83,6 +87,7 @@ class Recorder(TorchDispatchMode):
         self._adopt = adopt
         self._decide = decide
         self._slots: dict[int, _Slot] = {}
+        self._data_sizes = DataSizes(self.emit)
         self._key = self.given(self.key)
 
     @property
@@ -137,12 +142,14 @@ class Recorder(TorchDispatchMode):
             return args[0].fake_device if func is torch.ops.prim.device.default else func(*args)
         if func.namespace == "profiler":
             return func(*args, **(kwargs or {}))
-        if func.namespace not in ("aten", "millrace"):
-            raise self.reject(f"{func.name()} is not one of PyTorch's own operators", "use those instead")
+        if is_extension(func) and (reason := extensions.why_unsupported(func)):
+            raise self.reject(f"{func.name()} {reason}", "use PyTorch's tensor operators")
         if randomness.is_random(func):
             if not randomness.is_supported(func):
                 advice = "derive the numbers from torch.rand, or draw them in the data set"
                 raise self.reject(f"Millrace's generator has no {func._opname}", advice)
+            if (kwargs or {}).get("generator") is not None and randomness.is_discrete(func):
+                raise self.reject(f"{func._opname} has a generator of its own", "leave that argument out")
             with self:
                 return randomness.draw(func, args, kwargs or {}, self._uniform)
         args = bind(func, args, kwargs or {})
@@ -152,7 +159,31 @@ class Recorder(TorchDispatchMode):
             return self.read(args[0]).item()
         if func in (aten.native_batch_norm.default, aten._native_batch_norm_legit.default):
             return self._batch_norm(*args)
+        if func is aten._pack_padded_sequence.default:
+            raise self.reject("the sizes of a packed sequence depend on the data", KEEP_ALL_ELEMENTS)
+        if func is aten.masked_select.default:
+            with self:
+                source, mask = (aten.unsqueeze(each, 0) for each in torch._refs.broadcast_tensors(*args))
+                return aten.index(source, [mask])
+        if func is aten.index.Tensor or (
+            func in _INDEX_PUTS and sizes.depends_on_data(self.value(args[2]).shape)
+        ):
+            args[1] = self._without_masks(*args[:2])
+        if any(formal.is_out for formal in func._schema.arguments):
+            return self._write_out(func, args)
         return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
+
+    def _without_masks(self, base: Tensor, indices: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Replaces each mask by the coordinates of the elements that it selects."""
+        result: list[Tensor | None] = []
+        for index in indices:
+            if index is None or index.dtype not in (torch.bool, torch.uint8):
+                result.append(index)
+                continue
+            for dim, size in enumerate(index.shape, len(result)):
+                torch._check(size == base.shape[dim])
+            result += self._record(aten.unbind.int, [self._record(aten.nonzero.default, [index]), 1])
+        return result
 
     def _uniform(self, shape: Any) -> Any:
         values = millrace.uniform(list(shape), -1, len(self.draws), self._key)
@@ -191,6 +222,7 @@ class Recorder(TorchDispatchMode):
         if written and written.name == "slice_scatter" and written.args[2:] == node.args[1:]:
             return [written.args[1]]  # so that a scratch buffer drops out of the graph
         self.nodes.append(node)
+        self._data_sizes.add(node)
         return node.results
 
     def _run(self, op: Any, args: list[Any]) -> Any:
@@ -200,11 +232,17 @@ class Recorder(TorchDispatchMode):
             x, weight, transposed, groups = fakes[0], fakes[1], fakes[6], fakes[8]
             torch._check(x.shape[1] == (weight.shape[0] if transposed else weight.shape[1] * groups))
             guards = self.symbols.suppress_guards()
+        if torch.Tag.dynamic_output_shape in op.tags:
+            self.symbols.mode.epoch += 1  # a fake tensor remembers its count, even after a recorded write
         try:
             with self.symbols.mode, enable_python_dispatcher(), guards:
                 return invoke(aten.alias.default if op is aten.lift_fresh.default else op, fakes)
         except fake_tensor.UnsupportedOperatorException:
-            if not op._opname.endswith("_backward") or op._schema.arguments[1].name != "self":
+            if (
+                is_extension(op)
+                or not op._opname.endswith("_backward")
+                or op._schema.arguments[1].name != "self"
+            ):
                 raise
             with self.symbols.mode:  # a gradient has the shape of its input
                 return torch.empty_like(fakes[1])
@@ -212,33 +250,59 @@ class Recorder(TorchDispatchMode):
             raise self._reads_data() from None
         except fake_tensor.DynamicOutputShapeException:
             reason = f"the size of {op._opname}'s result depends on the data"
-            advice = "keep all elements, and use a mask, torch.where or ignore_index"
-            raise self.reject(reason, advice) from None
+            raise self.reject(reason, KEEP_ALL_ELEMENTS) from None
 
     def _argument(self, leaf: Any) -> Any:
         if isinstance(leaf, Tensor):
             return self.value(leaf)
-        return leaf if isinstance(leaf, str) else size_argument(self.symbols.expr(leaf))
+        return leaf if isinstance(leaf, str) else self._data_sizes.argument(self.symbols.any_expr(leaf))
+
+    def _shape_argument(self, shape: Sequence[sizes.Expr]) -> list[Any]:
+        return list(map(self._data_sizes.argument, shape))
 
     def _describe(self, fake: Tensor) -> Value:
-        return Value(fake.dtype, tuple(map(self.symbols.expr, fake.shape)))
+        return Value(fake.dtype, tuple(map(self.symbols.any_expr, fake.shape)))
+
+    def _name_counts(self, op: Any, args: list[Any], results: list[Any]) -> None:
+        """Names the new sizes that depend on data. An argument's number of elements is their estimate."""
+        shapes = [self.value(leaf).shape for leaf in leaves(args) if isinstance(leaf, Tensor)]
+        estimate = sizes.product(max(shapes, key=sizes.has_batch, default=()))
+        for result in results:
+            if result is not None:
+                self.symbols.name_counts(result.shape, estimate)
+        if self._adopt is None:  # a backward pass, whose sizes agree by construction
+            return
+        if self.symbols.assumes_count:
+            reason = f"{op._opname} needs a certain value of a size that depends on the data"
+            raise self.reject(reason, KEEP_ALL_ELEMENTS)
+        if operator_name(op).startswith("squeeze") and shapes[0]:
+            dims = leaves(args[1:]) if args[1:] else range(len(shapes[0]))
+            if sizes.depends_on_data(shapes[0][dim] for dim in dims):
+                raise self.reject("the rank of squeeze's result depends on the data", "name the dimension")
 
     def _record(self, op: Any, args: list[Any]) -> Any:
+        if op is aten.nonzero.default and (earlier := self._data_sizes.selection(self.value(args[0]))):
+            return self.given(earlier)
         result = self._run(op, args)
         fakes = list(leaves(result))
         if not any(isinstance(fake, Tensor) for fake in fakes):
             return result
+        if self.symbols.pending_fresh_unbacked_symbols:
+            self._name_counts(op, args, fakes)
         outputs = [None if fake is None else self._describe(fake) for fake in fakes]
         recorded = map_leaves(args, self._argument)
         parent = self._slot(args[0]) if op.is_view else None
-        if op._opname in _RESHAPES and op is not aten.view.dtype:
-            op, recorded = aten.reshape.default, [recorded[0], shape_argument(self._describe(result).shape)]
+        if operator_name(op) in _RESHAPES and op is not aten.view.dtype:
+            op, recorded = (
+                aten.reshape.default,
+                [recorded[0], self._shape_argument(self._describe(result).shape)],
+            )
         if _is_whole_view(op, recorded, outputs[0]):
             op, recorded = aten.alias.default, recorded[:1]
-        if op._opname in _FILLS and not (op._opname == "fill" and isinstance(args[1], Tensor)):
+        if operator_name(op) in _FILLS and not (op._opname == "fill" and isinstance(args[1], Tensor)):
             fill = _FILLS[op._opname]
             number = recorded[2 if op._opname == "new_full" else 1] if fill is None else fill
-            shape = shape_argument(self._describe(result).shape)
+            shape = self._shape_argument(self._describe(result).shape)
             op, recorded = (
                 aten.full.default,
                 bind(aten.full.default, [shape, number], {"dtype": result.dtype}),
@@ -265,24 +329,23 @@ class Recorder(TorchDispatchMode):
         *results, new_mean, new_variance = self._record(
             aten._native_batch_norm_legit_functional.default, list(args)
         )
-        self._write(self._slot(mean), self.value(new_mean))
-        self._write(self._slot(variance), self.value(new_variance))
+        for buffer, new in ((mean, new_mean), (variance, new_variance)):
+            self.value(new).dtype = buffer.dtype  # unlike the kernel, its fake form widens 16 bits
+            self._write(self._slot(buffer), self.value(new))
         return tuple(results)
 
     def _mutate(self, op: Any, args: list[Any]) -> Any:
         target = args[0]
         if op._opname == "as_strided_" and _is_same_layout(target, *args[1:3]):
             return target  # pooling marks its result as channels-last
+        if op is aten.resize_.default and self._resize(target, args[1]):
+            return target
         if op._opname == "copy_":
             op, args = aten.expand.default, [args[1], list(target.shape), False]
             if args[0].dim() > target.dim():
                 args[0] = self._record(aten.view.default, [args[0], list(target.shape)])
             source = self._record(op, args)
             new = source if source.is_contiguous() else self._record(aten.clone.default, [source, None])
-        elif op._schema.arguments[-1].is_out:
-            target, new = args[-1], self._record(self._functional(op), args[:-1])
-            if self._describe(new).shape != self._describe(target).shape:
-                raise self.reject(f"{op.name()} resizes its out= argument", "use the returned tensor instead")
         else:
             new = self._record(self._functional(op), args)
         if torch.Tag.inplace_view in op.tags:
@@ -291,6 +354,36 @@ class Recorder(TorchDispatchMode):
             self._run(op, args)
             self._slots[id(target)] = _Slot(**{**vars(taken), "tensor": target, "fake": slot.fake})
             return target
+        return self._store(target, new)
+
+    def _resize(self, target: Tensor, shape: Sequence[Any]) -> bool:
+        """Only a tensor that the pass has made without elements: no view or caller can see the change."""
+        slot = base = self._slot(target)
+        while base.parent:
+            base = base.parent
+        if base.fake is not base.tensor or not base.value.node or 0 not in base.value.shape:
+            return False
+        zeros = aten.zeros.default
+        new = self._record(zeros, bind(zeros, [list(shape)], {"dtype": target.dtype}))
+        self._run(aten.resize_.default, [target, list(shape), None])
+        slot.value, slot.parent = self.value(new), None
+        return True
+
+    def _write_out(self, op: Any, args: list[Any]) -> Any:
+        count = sum(formal.is_out for formal in op._schema.arguments)
+        targets, functional = list(leaves(args[-count:])), self._functional(op)
+        results = self._record(functional, bind(functional, args[:-count], {"dtype": targets[0].dtype}))
+        for target, new in zip(targets, leaves(results), strict=True):
+            fits = self._describe(new).shape == self._describe(target).shape
+            if not fits and not self._resize(target, new.shape):
+                reason = f"{op.name()} resizes an out= argument that is not new and empty"
+                raise self.reject(reason, "use the returned tensor instead")
+            self._store(target, new)
+        if not op._schema.returns:
+            return None
+        return targets[0] if count == 1 else tuple(targets)
+
+    def _store(self, target: Tensor, new: Tensor) -> Tensor:
         if new.dtype != target.dtype:
             new = self._record(
                 aten._to_copy.default, bind(aten._to_copy.default, [new], {"dtype": target.dtype})
@@ -302,11 +395,15 @@ class Recorder(TorchDispatchMode):
         def signature(overload: Any) -> list[str]:
             return [str(formal.type) for formal in overload._schema.arguments if not formal.is_out]
 
-        single = sum(formal.is_write for formal in op._schema.arguments) == 1
-        packet = getattr(aten, op._opname.removesuffix("_"), None) if single else None
+        written = [formal for formal in op._schema.arguments if formal.is_write]
+        returns_all = len(written) == 1 or all(formal.is_out for formal in written)
+        packet = getattr(aten, op._opname.removesuffix("_"), None) if returns_all else None
         for name in packet.overloads() if packet else ():
             overload = getattr(packet, name)
-            if not overload._schema.is_mutable and signature(overload) == signature(op):
+            # A factory takes its dtype, layout, device and pinning from its out= argument.
+            is_factory = [formal.name for formal in overload._schema.arguments[-1:]] == ["pin_memory"]
+            own = signature(overload)[:-4] if is_factory else signature(overload)
+            if not overload._schema.is_mutable and own == signature(op):
                 return overload
         raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
 
@@ -334,7 +431,7 @@ class Recorder(TorchDispatchMode):
         if name in _ALIASES:
             return part
         if name in ("reshape", "unsqueeze"):
-            return self.emit(aten.reshape.default, base, part, shape_argument(base.shape))
+            return self.emit(aten.reshape.default, base, part, self._shape_argument(base.shape))
         if name in ("t", "transpose"):
             return self.emit(slot.view.op, base, part, *rest)
         if name == "permute":
@@ -344,7 +441,10 @@ class Recorder(TorchDispatchMode):
             name, rest = "select", [rest[0], slot.index]
         elif name in ("split", "split_with_sizes"):
             widths = [piece.shape[rest[1]] for piece in slot.view.results[: slot.index + 1]]
-            name, rest = "slice", [rest[1], *shape_argument([("add", 0, *widths[:-1]), ("add", *widths)])]
+            name, rest = (
+                "slice",
+                [rest[1], *self._shape_argument([("add", 0, *widths[:-1]), ("add", *widths)])],
+            )
         if name not in ("slice", "select", "diagonal"):
             raise self.reject(f"it writes into a view made by {name}", "compute a new tensor instead")
         return self.emit(getattr(aten, f"{name}_scatter").default, base, base, part, *rest)

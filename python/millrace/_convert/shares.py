@@ -13,8 +13,10 @@ import torch
 
 from . import sizes
 from .custom_functions import nonlinear_gradient
-from .graph import Node, Size, Value, aten, bind, needed, size_argument
-from .rejection import module_name
+from .graph import Node, Size, SizeOf, Value, aten, bind, needed, size_argument
+from .order import Indivisible as Indivisible
+from .order import SampleOrder
+from .routing import Routing, is_pointwise
 from .sizes import Expr
 from .trace import Trace
 
@@ -60,6 +62,7 @@ _ALONG_DIM = {
     "logcumsumexp",
     "roll",
     "sort",
+    "topk",
 }
 _INDEXED_ALONG_DIM = {
     "gather",
@@ -74,11 +77,6 @@ _INDEXED_ALONG_DIM = {
 }
 
 
-class Indivisible(Exception):
-    def __init__(self, node: Node, what: str) -> None:
-        super().__init__(f"{module_name(node.path)} {what} ({node.name})")
-
-
 @dataclass
 class Program:
     """The graph to cut into layers. It reads ``statistics`` instead of computing them."""
@@ -88,6 +86,7 @@ class Program:
     updates: dict[str, Value] = field(default_factory=dict)
     statistics: list[Value] = field(default_factory=list)
     whole_batch: str = ""
+    repeats: dict[Value, Expr] = field(default_factory=dict)  # see SampleOrder.repeats; by traced output
 
 
 def carries_gradient(node: Node) -> bool:
@@ -118,7 +117,9 @@ class _Rewriter:
         self._weighted = {trace.key, *changing, *trace.differentiated}
         self._derived: set[Value] = set()  # computed from statistics
         self._reductions: dict[Node, Node] = {}  # as the model wrote them
-        self.positions: dict[Value, Node] = {}  # computed from arange(B), and that node
+        self.order = SampleOrder(trace)
+        self.routing = Routing(trace.nodes, self.order)
+        self._masks: dict[Expr, Value] = {}  # by the number of elements that they select
         self._origin = Node(aten.alias.default, [None], [])
 
     def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
@@ -137,40 +138,78 @@ class _Rewriter:
 
     def add(self, original: Node) -> None:
         node = self._origin = original.copy(self.values)
+        if node.name == "div" and isinstance(node.args[1], SizeOf) and node.args[0] in self.partial:
+            node.op = aten.div.Tensor if node.op is aten.div.Scalar else node.op
+            node.args[1] = self._whole_count(node.args[1].shape, node.results[0].dtype)
+            self._combine(node)
+            return
+        if node.name == "nonzero":
+            self._masks[node.results[0].shape[0]] = node.args[0]
         per_sample = [value for value in node.inputs if sizes.has_batch(value.shape)]
         for value in node.results:
-            if sizes.has_batch(value.shape) and sizes.batch_dim(value.shape) is None:
+            if sizes.has_batch(value.shape) and sizes.batch_dim(map(sizes.estimate, value.shape)) is None:
                 raise Indivisible(node, "pairs or selects samples of the batch")
         if node.name != "arange":
             for index, formal in enumerate(node.op._schema.arguments):
                 if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
                     node.args[index] = _whole(node.args[index].expr)
-        self._follow_positions(node)
+        if node.name.startswith("_native_batch_norm_legit") and node.named.get("training"):
+            # Replicas share their statistics exactly if dimension 0 is larger than 1.
+            rows, _, *plane = node.args[0].shape
+            if sizes.has_batch(plane) or not (rows == 1 or sizes.batch_dim([rows]) == 0):
+                raise Indivisible(node, "normalizes over rows that are not the samples of the batch")
+        is_routed = self.routing.add(original)
+        if not is_routed:
+            self._follow_positions(original, is_weighted=not self._weighted.isdisjoint(node.inputs))
         if not self.partial.isdisjoint(node.inputs):
             self._combine(node)
+        elif self.routing.is_histogram(original):
+            self._append(node)
         elif per_sample and not sizes.has_batch(node.results[0].shape):
             self._reduce(node, original)
-        elif per_sample and _mixes(node):
+        elif per_sample and node.is_extension and not is_pointwise(node):
+            raise Indivisible(node, "calls an operator that is not known to keep samples apart")
+        elif per_sample and not is_routed and _mixes(node):
             raise Indivisible(node, "combines different samples")
         else:
             self._append(node)
+        if not is_routed:
+            self.order.add(original)
 
-    def _follow_positions(self, node: Node) -> None:
+    def _whole_count(self, shape: Iterable[Expr], dtype: torch.dtype) -> Any:
+        """The number of elements of that shape in the whole batch."""
+        size = sizes.product(shape)
+        if not sizes.depends_on_data([size]):
+            return _whole(size)
+        factors = list(size[1:] if size[0] == "mul" else [size])
+        counts = [factor for factor in factors if sizes.depends_on_data([factor])]
+        mask = self._masks.get(counts[0])
+        if len(counts) > 1 or mask is None or mask in self._weighted:
+            raise Indivisible(self._origin, "takes a mean over elements that the model selects")
+        factors.remove(counts[0])
+        selected = self.emit(aten.ne.Scalar, torch.bool, mask.shape, mask, 0)
+        dtype = torch.promote_types(dtype, torch.float32)
+        count = self.emit(aten.sum.default, dtype, (), selected, dtype=dtype)
+        count = self.emit(aten.mul.Tensor, dtype, (), count, _whole(sizes.product(factors)))
+        self._statistic([count])
+        return count
+
+    def _follow_positions(self, node: Node, is_weighted: bool) -> None:
         """``arange(B)`` restarts in every part, so it must serve as the index of samples, and only it may.
 
         The numerical check cannot replace this rule: its few samples may hide the dependence.
         """
         has_samples = any(sizes.has_batch(value.shape) for value in node.results)
-        if not has_samples and self._weighted.isdisjoint(node.inputs):
+        if not has_samples and not is_weighted:
             return  # a statistic sees the whole batch
-        indices = _sample_indices(node)
-        if any(index not in self.positions for index in indices):
+        indices, positions = _sample_indices(node), self.order.positions
+        if any(index not in positions for index in indices):
             raise Indivisible(node, "selects samples of the batch by an index")
-        sources = [self.positions[v] for v in node.inputs if v in self.positions and v not in indices]
+        sources = [positions[v] for v in node.inputs if v in positions and v not in indices]
         if sources and not has_samples:
             raise Indivisible(sources[0], "depends on a sample's position in the batch")
         if sources or node.name == "arange":
-            self.positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
+            positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
 
     def _append(self, node: Node) -> None:
         self.nodes.append(node)
@@ -194,7 +233,7 @@ class _Rewriter:
         if node.name == "mean":
             shape = node.args[0].shape
             dims = node.named.get("dim") or range(len(shape))
-            count = _whole(sizes.product(shape[dim] for dim in dims))
+            count = self._whole_count((shape[dim] for dim in dims), result.dtype)
             node.op = aten.sum.dim_IntList if "dim" in node.named else aten.sum.default
         elif node.name in _NLL | _ELEMENTWISE_LOSSES | _ROW_LOSSES:
             node.set("reduction", _SUM)
@@ -202,7 +241,7 @@ class _Rewriter:
                 count = self._valid_targets(node)
             elif reduction == _MEAN:
                 shape = node.args[0].shape
-                count = _whole(sizes.product(shape[:1] if node.name in _ROW_LOSSES else shape))
+                count = self._whole_count(shape[:1] if node.name in _ROW_LOSSES else shape, result.dtype)
         elif node.name not in ("sum", "nansum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
             raise Indivisible(node, "reduces over the batch, and not by a sum or a mean")
         self._append(node)
@@ -268,6 +307,14 @@ def _mixes(node: Node) -> bool:
         return sizes.has_batch(node.args[1].shape[-2:])
     if node.name in ("mm", "bmm", "addmm", "baddbmm"):
         return sizes.has_batch(node.args["add" in node.name].shape[-1:])
+    if node.name == "masked_scatter":  # a sample's values start where those of the one before it end
+        return True
+    if node.name == "_grouped_mm":
+        return node.named["offs"] is not None or sizes.has_batch(node.args[0].shape[-1:])
+    if node.name == "searchsorted":
+        return sizes.has_batch(node.args[0].shape[-1:])
+    if node.name == "index_put":
+        return _fills_mask_in_order(node)
     if node.name in ("tril", "triu"):
         return sizes.has_batch(node.args[0].shape[-2:])
     if "embedding" in node.name:
@@ -277,6 +324,16 @@ def _mixes(node: Node) -> bool:
         dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
         return sizes.has_batch(shape[dim] for dim in dims)
     return False
+
+
+def _fills_mask_in_order(node: Node) -> bool:
+    """``x[mask] = values`` with a row for each selected element, which acts as ``masked_scatter`` does."""
+    base, indices, values = node.args[:3]
+    given = [index for index in indices if index is not None]
+    if not any(index.dtype in (torch.bool, torch.uint8) and sizes.has_batch(index.shape) for index in given):
+        return False
+    trailing = len(base.shape) - indices.index(given[0]) - len(given[0].shape)
+    return len(given) > 1 or (len(values.shape) > trailing and values.shape[-trailing - 1] != 1)
 
 
 def _sample_indices(node: Node) -> list[Value]:
@@ -342,9 +399,12 @@ def for_outputs(trace: Trace, outputs: list[Value]) -> tuple[Program, list[bool]
     for node in trace.nodes:
         rewriter.add(node)
     own = [rewriter.values[value] for value in outputs]
-    for value in rewriter.positions.keys() & own:
-        raise Indivisible(rewriter.positions[value], "depends on a sample's position in the batch")
+    for value in outputs:
+        rewriter.order.require_order(value)
+        if routed := rewriter.routing.values.get(value):
+            raise Indivisible(routed.route, "combines different samples")
     program = Program(needed(rewriter.nodes, [*own, *rewriter.statistics]), own, {}, rewriter.statistics)
+    program.repeats = {v: rewriter.order.repeats(v) for v in outputs if sizes.has_batch(v.shape)}
     return program, [value in rewriter.partial for value in own]
 
 

@@ -1,4 +1,7 @@
-"""Size expressions: a number, a symbol, or a tuple of an operation and its operands."""
+"""Size expressions: a number, a symbol, or a tuple of an operation and its operands.
+
+``("count", number, estimate)`` is a size that depends on data. It occurs in shapes, but never in a manifest.
+"""
 
 import functools
 import math
@@ -29,6 +32,7 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     "trunc": math.trunc,
     "float": float,
     "not": operator.not_,
+    "count": lambda number, estimate: estimate,
 }
 
 _INFIX = {
@@ -76,7 +80,7 @@ def substitute(expr: Expr, replacements: Mapping[str, Expr]) -> Expr:
     if not isinstance(expr, tuple):
         return expr
     result = (expr[0], *(substitute(operand, replacements) for operand in expr[1:]))
-    if not symbols(result):
+    if not symbols(result) and not depends_on_data([result]):
         return evaluate(result, {})
     return product(result[1:]) if result[0] == "mul" else result
 
@@ -94,8 +98,23 @@ def product(factors: Iterable[Expr]) -> Expr:
 
 
 def total(terms: Iterable[Expr]) -> Expr:
-    parts = [product([count, term]) for term, count in Counter(terms).items() if term != 0]
+    parts = [product([count, term]) for term, count in Counter(map(estimate, terms)).items() if term != 0]
     return ("add", *parts) if len(parts) > 1 else parts[0] if parts else 0
+
+
+def is_count(expr: Expr) -> bool:
+    return isinstance(expr, tuple) and expr[0] == "count"
+
+
+def depends_on_data(shape: Iterable[Expr]) -> bool:
+    return any(isinstance(size, tuple) and (is_count(size) or depends_on_data(size[1:])) for size in shape)
+
+
+def estimate(expr: Expr) -> Expr:
+    """With an estimate in place of each size that depends on data."""
+    if not depends_on_data([expr]):
+        return expr
+    return estimate(expr[2]) if is_count(expr) else (expr[0], *map(estimate, expr[1:]))
 
 
 def has_batch(shape: Iterable[Expr]) -> bool:
@@ -105,7 +124,7 @@ def has_batch(shape: Iterable[Expr]) -> bool:
 def batch_dim(shape: Iterable[Expr]) -> int | None:
     """The only dimension that depends on ``B``, if its size is a multiple of ``B``."""
     found = [(dim, size) for dim, size in enumerate(shape) if "B" in symbols(size)]
-    if len(found) != 1:
+    if len(found) != 1 or depends_on_data([found[0][1]]):
         return None
     dim, size = found[0]
     others = dict.fromkeys(symbols(size), 960)

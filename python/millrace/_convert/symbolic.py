@@ -7,11 +7,13 @@ from typing import Any
 import torch
 from torch._guards import Source
 from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.fx.experimental.symbolic_shapes import DimDynamic, ShapeEnv
+from torch.fx.experimental.symbolic_shapes import DimDynamic, ShapeEnv, free_unbacked_symbols
 
 from . import sizes
-from .rejection import source_line
+from .rejection import source_line, unsupported
 from .sizes import Expr
+
+KEEP_ALL_ELEMENTS = "keep all elements, and use a mask, torch.where or ignore_index"
 
 _OPERATIONS = {
     "Add": "add",
@@ -75,15 +77,16 @@ class Symbols(ShapeEnv):
     """
 
     def __init__(self, hints: Mapping[str, int]) -> None:
-        super().__init__(duck_shape=False, allow_scalar_outputs=False, allow_dynamic_output_shape_ops=False)
+        super().__init__(duck_shape=False, allow_scalar_outputs=False, allow_dynamic_output_shape_ops=True)
         self.mode = FakeTensorMode(shape_env=self)
         self.in_model_code = False
         self.branches: dict[Expr, str] = {}
         self.fixed: dict[str, str] = {}  # symbols that were read as plain numbers, and where
         self.fixed_by_operator = False
+        self.assumes_count = False
         self.chunk_sizes: set[int] = set()  # the steps of loops over a symbolic size
         self.values: dict[str, Any] = {}
-        self._names: dict[Any, str] = {}
+        self._names: dict[Any, Expr] = {}
         self._convert = functools.cache(self._from_sympy)
         self.size = functools.cache(self._size)
         for name, hint in hints.items():
@@ -94,6 +97,8 @@ class Symbols(ShapeEnv):
     def evaluate_sym_node(self, sym_node: Any, *args: Any, **kwargs: Any) -> Any:
         asked = sym_node.expr
         answer = super().evaluate_sym_node(sym_node, *args, **kwargs)
+        if free_unbacked_symbols(asked):  # the answer holds for all data, or only chooses a layout
+            return answer
         if sym_node.pytype is not bool:
             doubled = {name: 2 * value.node.hint for name, value in self.values.items()}
             if sizes.evaluate(self._convert(asked), doubled) == answer:
@@ -109,7 +114,29 @@ class Symbols(ShapeEnv):
         """What the operators assumed, apart from what only chooses between equivalent ways."""
         return [c for guard in self.guards if not _chooses_layout(c := self._convert(guard.expr))]
 
+    def name_counts(self, shape: Sequence[Any], estimate: Expr) -> None:
+        """Names the sizes that an operator has taken from its data."""
+        for symbol in free_unbacked_symbols(shape):
+            self._names.setdefault(symbol, ("count", len(self._names), estimate))
+
+    def guard_or_defer_runtime_assert(self, condition: Any, *args: Any, **kwargs: Any) -> Any:
+        """Notes when an operator assumes the value of such a size. Eager code might broadcast instead."""
+        if getattr(condition, "is_Equality", False) and free_unbacked_symbols(condition):
+            ratio = condition.lhs / condition.rhs
+            if ratio.free_symbols and not free_unbacked_symbols(ratio):
+                condition = type(condition)(*ratio.as_numer_denom())
+            else:
+                self.assumes_count = True
+        return super().guard_or_defer_runtime_assert(condition, *args, **kwargs)
+
     def expr(self, size: Any) -> Expr:
+        """Of a size that is known before a pass runs."""
+        result = self.any_expr(size)
+        if sizes.depends_on_data([result]):
+            raise unsupported("", "it returns or keeps a size that depends on the data", KEEP_ALL_ELEMENTS)
+        return result
+
+    def any_expr(self, size: Any) -> Expr:
         symbolic = isinstance(size, torch.SymInt | torch.SymFloat | torch.SymBool)
         return self._convert(size.node.expr) if symbolic else size
 
@@ -118,12 +145,14 @@ class Symbols(ShapeEnv):
             return torch.empty([self.size(size) for size in shape], dtype=dtype)
 
     def _size(self, expr: Expr) -> Any:
+        counts = {name[1]: symbol for symbol, name in self._names.items() if sizes.is_count(name)}
         return sizes.evaluate(
             expr,
             self.values,
             min=lambda *operands: functools.reduce(torch.sym_min, operands),
             max=lambda *operands: functools.reduce(torch.sym_max, operands),
             float=torch.sym_float,
+            count=lambda number, _: self.create_symintnode(counts[number], hint=None),
         )
 
     def _from_sympy(self, expr: Any) -> Expr:

@@ -16,18 +16,19 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
+from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 from torch.nn.modules import module as modules
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._errors import Error
-from . import functions, state
+from . import functions, half, sizes, state
 from .custom_functions import CustomFunctions
 from .graph import Call, Node, Size, Value, leaves, needed, replay
 from .guards import Guards
 from .recorder import Recorder
 from .rejection import source_line, unsupported
 from .sizes import Expr
-from .symbolic import Symbols
+from .symbolic import KEEP_ALL_ELEMENTS, Symbols
 from .watcher import Watcher
 from .weights import Weights
 
@@ -161,6 +162,9 @@ class Tracer:
             raise
         except Exception as error:
             line = source_line(reversed(list(traceback.walk_tb(error.__traceback__))))
+            if isinstance(error, GuardOnDataDependentSymNode):
+                reason = "it branches on or loops over a size that depends on the data"
+                raise unsupported(recorder.path, reason, KEEP_ALL_ELEMENTS, line) from error
             reason = f"tracing it raised {type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
             advice = "write this step with PyTorch's tensor operators"
             raise TraceError(unsupported(recorder.path, reason, advice, line)) from error
@@ -232,7 +236,7 @@ class Tracer:
         read = {leaf.name for leaf in arguments if isinstance(leaf, Value) and leaf.node is None}
         names = [name for name, source in self.sources.items() if source.name in read]
         varies = any(isinstance(leaf, Size) for leaf in arguments) or not self.task.trained.isdisjoint(names)
-        if varies or len(names) < len(read):
+        if varies or any(step.is_extension for step in nodes) or len(names) < len(read):
             return None
         advice = "keep the computation in tensors, for example with torch.where"
         for name in names:
@@ -305,7 +309,15 @@ class Tracer:
             raise unsupported(
                 "", "it reads a tensor that an earlier trace left behind", "clear the model's cache"
             )
+        for value in outputs:
+            if value.node and sizes.depends_on_data(value.shape):
+                reason = "the size of a result of the model depends on the data"
+                raise unsupported(value.node.path, reason, KEEP_ALL_ELEMENTS)
         sources = {name: value for name, value in self.sources.items() if value in read or name in updates}
+        if half.coarsest(
+            value.dtype for value in [sources[n] for n in weights & sources.keys()] or self.inputs
+        ):
+            nodes = needed(half.with_float32_means(nodes), [*outputs, *updates.values()])
         return Trace(
             nodes=nodes,
             inputs=self.inputs,

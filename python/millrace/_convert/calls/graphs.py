@@ -13,7 +13,6 @@ from .. import cuts, manifest, shares, sizes
 from ..backward import Differentiator
 from ..graph import Json, Value, dependents, map_leaves, to_json
 from ..trace import Trace
-from .order import SampleOrder
 
 
 @dataclass
@@ -128,7 +127,6 @@ def divide(trace: Trace, outputs: list[Value], whole_batch: str = "") -> tuple[s
         return shares.Program(trace.nodes, outputs, whole_batch=whole_batch), ["first"] * len(outputs)
     try:
         program, partial = shares.for_outputs(trace, outputs)
-        order = SampleOrder(trace)
     except shares.Indivisible as reason:
         return divide(trace, outputs, str(reason))
     normalized = [value for node in filter(shares.mixes_samples, trace.nodes) for value in node.results]
@@ -136,7 +134,7 @@ def divide(trace: Trace, outputs: list[Value], whole_batch: str = "") -> tuple[s
 
     def join(value: Value, is_partial: bool) -> Any:
         if sizes.has_batch(value.shape):
-            return [order.rows(value)]
+            return [program.repeats[value]]
         return "sum" if is_partial else "mean" if value in per_part else "first"
 
     return program, list(map(join, outputs, partial))
