@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from .._convert import extensions
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import CallGraphs
 from .._convert.graph import Value, dependents, needed
@@ -145,7 +146,9 @@ class Variant:
             outputs = [tails[v].start if v in tails else v for v in computation.trace.outputs]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
             try:
-                self._graphs[key] = computation.graphs(outputs, seeded, inputs, tensors)
+                self._graphs[key] = built = computation.graphs(outputs, seeded, inputs, tensors)
+                if self.runtime.layout.processes > 1:
+                    extensions.reject_in_other_processes(built.manifest)
             except Error as error:
                 if error.code != "unsupported":
                     raise
