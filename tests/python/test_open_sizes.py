@@ -2,11 +2,11 @@
 
 import pytest
 import torch
+from parallelizing import assert_same_script
 from torch import nn
 from torch.nn import functional
 
 from millrace._convert import convert_training, eager_step
-from millrace._convert.calls.conversion import convert_call
 from millrace._convert.check import add_microbatch
 from millrace._convert.eager import Result
 
@@ -76,5 +76,8 @@ def test_masks_and_position_biases_are_not_images():
         shapes = [(count, length, 8), (count, 1, length, length), (1, 2, length, length)]
         return tuple(map(torch.randn, shapes))
 
-    conversion = convert_call(Attention(8, 8), arguments(4, 10), {})
-    assert conversion.symbols(arguments(3, 17)) == {"B": 3, "T": 17}
+    def script(wrap):
+        model = wrap(Attention(8, 8))
+        yield from (model(*arguments(*size)) for size in [(4, 10), (3, 17)])
+
+    assert assert_same_script(script, tolerance=1e-5)[0].conversions == 1

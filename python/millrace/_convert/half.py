@@ -114,8 +114,9 @@ def with_float32_means(nodes: Sequence[Node]) -> list[Node]:
 
 
 def _is_mean_over_batch(node: Node) -> bool:
-    has_samples = any(sizes.has_batch(value.shape) for value in node.inputs)
-    if not has_samples or sizes.has_batch(node.results[0].shape):
+    """Also true of a mean over selected samples, whose number is a symbol of its own."""
+    varies = any(sizes.symbols(size) for value in node.inputs for size in value.shape)
+    if not varies or sizes.has_batch(node.results[0].shape):
         return False
     return node.name == "mean" or node.named.get("reduction") == _MEAN
 
