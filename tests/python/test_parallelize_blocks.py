@@ -6,6 +6,7 @@ import gc
 import random
 import weakref
 
+import numpy
 import pytest
 import torch
 from parallelizing import REPLICAS, Net, assert_same_script, descend, randn
@@ -166,7 +167,16 @@ def checkpointed(reentrant):
     return function
 
 
+def refills_an_array(model, x):
+    array = numpy.zeros(x.shape)
+    with torch.no_grad():
+        first = model.blocks[0](torch.from_numpy(array))
+    array += 1
+    return model.blocks[1](x) * first
+
+
 IDIOMS = {
+    "refilled array": refills_an_array,
     "earlier outputs": reads_earlier_outputs,
     "overwritten input": overwrites_an_input,
     "overwritten weight": overwrites_a_weight,
@@ -340,3 +350,84 @@ def test_a_branch_for_overflows_converts_and_is_still_taken(is_bad):
 
     (ran,) = assert_same_script(script, PIPELINE, train=None)
     assert ran.conversions == 1 and ran.native_share == pytest.approx(2 / 3)
+
+
+def test_a_checkpoint_repeats_each_call_where_it_ran():
+    def function(model, x):
+        x = checkpointed(False)(model, x)
+        return x + model.blocks[0](x[:0]).sum()  # an empty batch runs in Python
+
+    compare(lambda: Stack(lambda model, x: checkpoint(function, model, x, use_reentrant=False)))
+    model = millrace.parallelize(Stack(function), parallel=PIPELINE)
+    loss = model(randn(6, 7, 4)).sum()
+    millrace.release(model)
+    with pytest.raises(RuntimeError, match="released"):
+        loss.backward()
+
+
+def test_independent_blocks_have_their_own_backward_passes():
+    def towers(model, x):
+        left, right = x.sin(), x.cos()
+        return model.blocks[0](left), model.blocks[1](right)
+
+    def script(wrap):
+        model = wrap(Stack(towers))
+        for x in randn(2, 6, 7, 4):
+            for output in model(x.requires_grad_()):
+                output.sum().backward()
+            yield x.grad
+
+    assert_same_script(script, PIPELINE, train=None)
+
+
+def test_a_gradient_penalty_through_a_residual_that_is_added_in_place():
+    class Branch(Block):
+        def forward(self, x):
+            return super().forward(x * 2)
+
+    def script(wrap):
+        model = wrap(Stack(lambda model, x: (x := x * 1).add_(model.blocks[0](x)), Branch))
+        x = randn(6, 7, 4).requires_grad_()
+        (slope,) = torch.autograd.grad(model(x).square().sum(), x, create_graph=True)
+        yield descend(model, slope.square().mean())
+
+    assert_same_script(script, PIPELINE, train=None)
+
+
+def tagged(x):
+    x = x * 1
+    x.scale = 3
+    return x
+
+
+BLOCKS_AND_CALLERS = {
+    "aliases": (
+        lambda y, _: (y, y[:, :2]),
+        lambda block, x: (pair := block(x, 0))[0].mul_(2).sum() * pair[1],
+    ),
+    "returned list": (lambda y, own: (y, own), lambda block, x: x * (block(x, own := [1])[1] is own)),
+    "tensor attribute": (lambda y, x: y * getattr(x, "scale", 1), lambda block, x: block(x, tagged(x))),
+    "number in an object": (lambda y, own: y * own.scale, lambda block, x: block(x, Cache(x.detach().sum()))),
+    "mask in an object": (lambda y, own: y * own.scale, lambda block, x: block(x, Cache(x > 0))),
+    "strides": (lambda y, x: x * y.sum(1)[..., None], lambda block, x: block(x, x.mT).mT.view(-1)),
+}
+
+
+@pytest.mark.parametrize("name", BLOCKS_AND_CALLERS)
+def test_what_a_block_shares_with_its_caller(name):
+    inside, caller = BLOCKS_AND_CALLERS[name]
+
+    class Sharing(Block):
+        def forward(self, x, other):
+            return inside(super().forward(x), other)
+
+    compare(lambda: Stack(lambda model, x: caller(model.blocks[0], x), Sharing), steps=2)
+
+
+def test_a_gradient_that_would_miss_a_custom_function_raises_once():
+    model = Stack(lambda model, x: (y := model.blocks[0](x), Reversed.apply(y, True) + y))
+    hidden, output = millrace.parallelize(model, parallel=PIPELINE)(x := randn(6, 7, 4))
+    with pytest.raises(RuntimeError, match="first use"):
+        torch.autograd.grad(output.sum(), hidden)
+    hidden, output = model(x)
+    assert torch.autograd.grad(output.sum(), hidden)[0].eq(-1).all()

@@ -2,7 +2,6 @@
 
 import contextlib
 import dis
-import enum
 import functools
 import sys
 import threading
@@ -18,6 +17,7 @@ from .._convert import state
 from . import distributed, python_call
 from .dispatch import Dispatcher
 from .layout import Layout
+from .recomputation import Choice, Choices, Role, is_in_function
 from .report import Report
 from .variant import Runtime
 from .workers import Workers
@@ -89,19 +89,14 @@ def _called_parts(module: Module, prefix: str) -> Iterator[tuple[str, Module]]:
             yield prefix + name, child
 
 
-class _Role(enum.Enum):
-    ENTRY = "called by the script"
-    BLOCK = "called by a module that runs in Python around its blocks"
-    PLAIN = "run as it is"
-
-
 class _Interceptor:
     def __init__(self, attachment: Attachment, module: Module, path: str, is_entry: bool) -> None:
         self.attachment, self._module = attachment, weakref.ref(module)
         self._dispatcher = Dispatcher(attachment.runtime, path, attachment.reach_blocks)
         self._attributes = vars(module)
         self._replaced = self._attributes.get(_ATTRIBUTE)
-        self._role = self._own_role = _Role.ENTRY if is_entry else _Role.PLAIN
+        self._own_role = self._reentrant_role = Role.ENTRY if is_entry else Role.PLAIN
+        self._choices = Choices()
         self._attributes[_ATTRIBUTE] = self
 
     def __reduce__(self) -> Any:
@@ -109,6 +104,7 @@ class _Interceptor:
 
     def remove(self) -> None:
         self._dispatcher.conversions.forget()
+        self._choices.forbid_repetition()
         if self._attributes.get(_ATTRIBUTE) is self:
             del self._attributes[_ATTRIBUTE]
             if self._replaced is not None:
@@ -127,35 +123,42 @@ class _Interceptor:
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
             return module._call_impl(*args, **kwargs)
         around, runtime = python_call.this_thread.call, self.attachment.runtime
-        if thread.is_inside:
-            if around is None or around.runtime is not runtime or not around.takes_blocks:
-                self._role = _Role.PLAIN
-                return module._call_impl(*args, **kwargs)
-            self._role = _Role.BLOCK
-            return self._call_block(around, module, args, kwargs)
-        # Activation checkpointing repeats a call during the backward pass, and it must run as it did before.
-        if not distributed.is_in_backward():
-            self._role = self._own_role
-        if self._role is _Role.PLAIN:
+        choice = self._choices.next(self._role(around))
+        if choice.role is Role.PLAIN:
             return module._call_impl(*args, **kwargs)
+        if thread.is_inside and around is not None:
+            return self._call_block(choice, around, module, args, kwargs)
         with state.patched(thread, "is_inside", True), contextlib.ExitStack() as stack:
             if around is not None:  # another parallelized model calls this one
                 stack.enter_context(around.suspended())
                 around.flush()
-            if self._role is _Role.BLOCK:
+            if choice.role is Role.BLOCK:
                 with python_call.PythonCall(runtime, None, measures=False) as repeated:
-                    return self._call_block(repeated, module, args, kwargs)
-            output = _call_with_hooks(module, functools.partial(self._dispatcher.call, module), args, kwargs)
+                    return self._call_block(choice, repeated, module, args, kwargs)
+            output = _call_with_hooks(
+                module, functools.partial(self._dispatcher.call, choice, module), args, kwargs
+            )
         if reducer is not None:
             reducer.after_forward(output)
         return output
 
-    def _call_block(self, around: python_call.PythonCall, module: Any, args: Any, kwargs: Any) -> Any:
+    def _role(self, around: python_call.PythonCall | None) -> Role:
+        is_inside = self.attachment.thread.is_inside
+        if is_in_function():  # which may repeat the call during the backward pass
+            self._reentrant_role = Role.PLAIN if is_inside else self._own_role
+        if not is_inside:
+            return self._reentrant_role if distributed.is_in_backward() else self._own_role
+        takes_blocks = around and around.runtime is self.attachment.runtime and around.takes_blocks
+        return Role.BLOCK if takes_blocks else Role.PLAIN
+
+    def _call_block(
+        self, choice: Choice, around: python_call.PythonCall, module: Any, args: Any, kwargs: Any
+    ) -> Any:
         # PyTorch passes the arguments and results of a module with such hooks through an autograd.Function.
         flush = around.flush if module._backward_hooks or module._backward_pre_hooks else lambda: None
 
         def forward(args: Any, kwargs: Any) -> Any:
-            output = self._dispatcher.call_block(around, module, args, kwargs)
+            output = self._dispatcher.call_block(choice, around, module, args, kwargs)
             flush()
             return output
 

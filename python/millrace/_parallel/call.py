@@ -36,9 +36,13 @@ class Call:
         self.variant, self._own, self._symbols, self._seed = variant, tensors, symbols, seed
         self._trace = trace = variant.computation.trace
         given = reference.given_values(trace, inputs, self._own, self._seed)
-        self.leaves = {value: given[value] for value in variant.leaves}
         # The script may refill its batch before the backward pass.
         self._inputs = [tensor.detach().clone(memory_format=torch.contiguous_format) for tensor in inputs]
+        # Writing into an input, as `x += block(x)` does, would also change its history.
+        for value, copy in zip(trace.inputs, self._inputs, strict=True):
+            if value in trace.differentiated and not given[value].is_leaf:
+                given[value] = nodes.Substitute.apply(given[value], copy)
+        self.leaves = {value: given[value] for value in variant.leaves}
         self._tensors = {
             name: (tensor.detach().clone() if name in trace.updates else tensor.detach()).contiguous()
             for name, tensor in self._own.items()

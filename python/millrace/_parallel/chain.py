@@ -12,17 +12,19 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._convert.calls import reference
-from .._convert.calls.arguments import BatchDim
+from .._convert.calls.arguments import BatchDim, memory_order
 from .._convert.calls.chains import Output, Source, Wiring, tensor_name
 from .._convert.calls.graphs import shape_at
 from .._convert.graph import Value
 from .._errors import Error
 from .call import Call, Values
 from .invocation import Invocation, in_order
-from .placeholders import Detour, DetourNode, Placeholder
+from .placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
+from .recomputation import is_in_function
 from .variant import Runtime, Variant, is_fatal
 
 _internal: Any = torch._C
+_MAX_REPEATS = 12  # of one block, so that a loop over time steps needs only short chains
 
 
 @dataclass
@@ -36,6 +38,11 @@ class _Block:
 
 def _memory(tensor: Tensor) -> int:
     return int(_internal._storage_id(tensor)) if _internal._has_storage(tensor) else 0
+
+
+def _is_foreign(tensor: Tensor) -> bool:
+    """Whether NumPy could write into it unnoticed."""
+    return type(tensor) is Tensor and not tensor.untyped_storage().resizable() and not tensor.is_shared()  # type: ignore[no-untyped-call]
 
 
 def _autograd_mode() -> tuple[bool, bool]:
@@ -80,19 +87,18 @@ class Chain:
                 _internal._dispatch_tls_local_include_set(),
                 _internal._dispatch_tls_local_exclude_set(),
             )
-        outside = [tensor for tensor in invocation.given if not self._awaits(tensor)] + list(tensors.values())
-        if (
-            not (starts or self.is_waiting)
-            or self._mode != _autograd_mode()
-            or any(map(self.writes, outside))
-        ):
+        elif not self._continues(invocation):
+            return None
+        own = [tensor.clone() if _is_foreign(tensor) else tensor for tensor in invocation.given]
+        outside = [tensor for tensor in own if not self._awaits(tensor)] + list(tensors.values())
+        if not (starts or self.is_waiting) or any(map(self.writes, outside)):
             return None
         given = dict(self._given)
         sources: list[Source] = [
             tensor.place  # type: ignore[attr-defined]
             if self._awaits(tensor)
             else given.setdefault((id(tensor), at), (len(given), tensor))[0]
-            for tensor, at in zip(invocation.given, conversion.batch_dims, strict=True)
+            for tensor, at in zip(own, conversion.batch_dims, strict=True)
         ]
         if not self._wiring.add(variant.computation, sources, conversion.batch_dims, invocation.symbols):
             return None
@@ -108,6 +114,12 @@ class Chain:
             _Block(variant, tensors, invocation.symbols, invocation.draw_seed(), invocation.flops)
         )
         return outputs
+
+    def _continues(self, invocation: Invocation) -> bool:
+        """A chain is one node of autograd's graph, so independent blocks must not share one."""
+        repeats = sum(block.variant is invocation.variant for block in self._blocks)
+        is_dependent = any(map(self._awaits, invocation.given))
+        return is_dependent and self._mode == _autograd_mode() and repeats < _MAX_REPEATS
 
     def _new_placeholders(self, invocation: Invocation, leaves: dict[str, Tensor]) -> list[Placeholder]:
         outputs: dict[Value, Placeholder] = {}
@@ -134,6 +146,9 @@ class Chain:
             if alive or self._written:
                 with self._runtime.workers.lock, self._as_when_called():
                     self._compute(alive)
+            for place, tensor in alive.items() if is_in_function() else ():
+                self._blocks[place.link].variant.ends_chain = True  # later calls give it a real tensor
+                forbid_own_gradient(tensor)
         finally:
             self._clear()
 
@@ -162,7 +177,7 @@ class Chain:
             for name, value in variant.computation.trace.updates.items():
                 updates[name] = values[value].detach()
             for value, placeholder in zip(outputs, alive.values(), strict=True):
-                order = None if placeholder.is_contiguous() else list(placeholder.dim_order())
+                order = memory_order(placeholder)
                 values[value] = placeholder.become(in_order(values[value], order))
             return values
 

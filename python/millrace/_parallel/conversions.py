@@ -14,6 +14,7 @@ from .._convert.calls.conversion import CallConversion, Rejected, convert_call, 
 from .._convert.calls.tracing import Surroundings
 from .._convert.guards import Guards
 from .._errors import Error
+from .distributed import is_in_backward
 from .invocation import OTHER_SIZE, Invocation, match
 from .report import without_numbers
 from .variant import Runtime, Variant
@@ -23,11 +24,14 @@ MAX_VARIANTS = 32
 _MAX_SHORT_LIVED, _FEW_CALLS, _FIRST_PAUSE = 6, 4, 32
 # Sizes get more: a model may need one for each range of lengths. One that fits a single size counts more.
 _MAX_FOR_SIZES, _WEIGHT_OF_FIXED_SIZE = 9, 4
+# Converting a long loop over tokens takes as long as hundreds of its calls in Python.
+_MANY_OPERATORS, _LONG_PAUSE = 500, 512
 
 
 class _Form(NamedTuple):
     mode: Any
     arguments: arguments.Form
+    orders: list[list[int]]  # of the dimensions in memory, for a block
 
 
 @dataclass
@@ -94,6 +98,8 @@ class Conversions:
             raise InPython(str(rejected), True, Rejection(form, rejected.guards, str(rejected))) from None
         if OTHER_SIZE in self._history and OTHER_SIZE in causes and not conversion.is_open_for(first):
             self._history[OTHER_SIZE].extend([self._calls] * (_WEIGHT_OF_FIXED_SIZE - 1))
+            if len(conversion.trace.nodes) > _MANY_OPERATORS:
+                self._pauses[OTHER_SIZE] = (self._calls + _LONG_PAUSE, _LONG_PAUSE)
         if not first:
             self._first_shapes.append((form, conversion.shapes))
         variant = Variant(self._runtime, self._path, conversion.computation, is_block=around is not None)
@@ -143,7 +149,7 @@ class Conversions:
             reject_module(module)
         except Error as error:
             raise InPython(error.message, opens=all(p.is_cpu for p in module.parameters())) from None
-        if not self._runtime.report.forbids_fallback and self._is_paused(cause):
+        if not (self._runtime.report.forbids_fallback or is_in_backward()) and self._is_paused(cause):
             for rejection in self.rejections:
                 if rejection.form == form or not self._converted:
                     raise InPython(rejection.reason, opens=True)
@@ -179,7 +185,8 @@ def _form_of(module: Module, args: Any, kwargs: Any, around: Surroundings | None
     settings = around and (objects.settings_in(around.context), around.checkpoints)
     mode = (type(module), torch.is_grad_enabled(), torch.get_default_dtype(), settings)
     try:
-        return _Form(mode, arguments.flatten((args, kwargs), [], [] if around else None))
+        form = arguments.flatten((args, kwargs), tensors := list[torch.Tensor](), [] if around else None)
+        return _Form(mode, form, list(map(arguments.memory_order, tensors)) if around else [])
     except Error as error:
         # Without gradients, such a call of the model is a step of generation, which is too small to divide.
         raise InPython(error.message, opens=around is not None or torch.is_grad_enabled()) from None

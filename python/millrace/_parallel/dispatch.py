@@ -17,6 +17,7 @@ from .conversions import Conversions, InPython, has_blocks, has_matrices
 from .invocation import Invocation
 from .placeholders import Placeholder
 from .python_call import PythonCall
+from .recomputation import Choice, cannot_repeat, is_in_function
 from .report import FASTER_IN_PYTHON, elements
 from .variant import Runtime, is_fatal
 
@@ -30,9 +31,8 @@ class Dispatcher:
         self._runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
         self.conversions = Conversions(runtime, path)
         self._slower: dict[bool, int] = {}  # the input's size when Python was faster, by gradient mode
-        self._last: InPython | None = None  # of a block
 
-    def call(self, module: Module, args: Any, kwargs: Any) -> Any:
+    def call(self, choice: Choice, module: Module, args: Any, kwargs: Any) -> Any:
         """A call by the script."""
         report, trains = self._runtime.report, torch.is_grad_enabled()
 
@@ -42,7 +42,7 @@ class Dispatcher:
             report.count_native(self._path, invocation.given, trains, invocation.flops, call.plan)
             return output
 
-        output, fallback = self._attempt(module, natively)
+        output, fallback = self._choose(choice, module, natively)
         if fallback is None:
             return output
         if report.forbids_fallback:  # a bad batch still raises what PyTorch raises
@@ -65,13 +65,12 @@ class Dispatcher:
         report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks)
         return output
 
-    def call_block(self, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
-        """A call by a module that runs in Python. Activation checkpointing must see it repeat its choice."""
+    def call_block(self, choice: Choice, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
+        """A call by a module that runs in Python."""
         with around.suspended():
-            output, fallback = None, self._last
-            if fallback is None or not distributed.is_in_backward():
-                output, fallback = self._attempt(module, lambda: self._block(around, module, args, kwargs))
-            self._last = fallback
+            output, fallback = self._choose(
+                choice, module, lambda: self._block(choice, around, module, args, kwargs)
+            )
             if fallback is None:
                 return output
             is_heavy = has_matrices(module)
@@ -84,6 +83,17 @@ class Dispatcher:
         if is_heavy and str(fallback):
             self._runtime.report.note_fallback(self._path, str(fallback))
         return output
+
+    def _choose(
+        self, choice: Choice, module: Module, natively: Callable[[], Any]
+    ) -> tuple[Any, InPython | None]:
+        if choice.fallback is not None:
+            return None, choice.fallback
+        output, fallback = self._attempt(module, natively)
+        if fallback is not None and choice.is_repeated:
+            raise cannot_repeat(str(fallback))
+        choice.fallback = fallback
+        return output, fallback
 
     def _attempt(self, module: Module, natively: Callable[[], Any]) -> tuple[Any, InPython | None]:
         try:
@@ -106,8 +116,8 @@ class Dispatcher:
             self.conversions.rejections.appendleft(fallback.rejection)
             fallback.rejection = None
 
-    def _block(self, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
-        if not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled():
+    def _block(self, choice: Choice, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
+        if is_in_function() or (distributed.is_in_backward() and not choice.is_repeated):
             raise InPython("an autograd.Function calls it; for checkpoints, set use_reentrant=False")
         follows = any(isinstance(tensor, Placeholder) for tensor in _tensors(args, kwargs))
         follows = follows and not around.surroundings().checkpoints
@@ -125,7 +135,8 @@ class Dispatcher:
         """A conversion that the layout can use, and that is not slower than Python if that is allowed."""
         layout, trains = self._runtime.layout, torch.is_grad_enabled()
         size = elements(_tensors(args, kwargs))
-        if size < _RETIMED_GROWTH * self._slower.get(trains, 0):
+        has_choice = layout.is_open and not is_in_function() and not distributed.is_in_backward()
+        if has_choice and size < _RETIMED_GROWTH * self._slower.get(trains, 0):
             raise InPython(FASTER_IN_PYTHON)
         flush = around.flush if around else lambda: None
         invocation = self.conversions.find(
@@ -139,7 +150,7 @@ class Dispatcher:
             variant.check_division(invocation.inputs(), invocation.tensors(), invocation.symbols)
         if variant.whole_batch not in ("", ONE_SAMPLE) and self.conversions.must_divide(module):
             raise InPython(f"{UNDIVIDED}: {variant.whole_batch}", opens=True)
-        if layout.is_open and not variant.is_faster:
+        if has_choice and not variant.is_faster:
             flush()
             variant.is_faster = timing.workers_are_faster(module, invocation)
             if not variant.is_faster:

@@ -67,22 +67,18 @@ class _CallNode(torch.autograd.Function):
         )
         for value, leaf in leaves.items():
             if value not in found:
-                _skip_hooks_when_unreached(leaf)
+                _skip_when_unreached(leaf._backward_hooks, takes_gradient=True)
+                _skip_when_unreached(leaf._post_accumulate_grad_hooks, takes_gradient=False)
             elif leaf.is_leaf and not leaf.is_contiguous():  # fused optimizers expect equal strides
                 found[value] = torch.empty_like(leaf).copy_(found[value])
         return None, None, *map(found.get, call.variant.leaves)
 
 
-def _skip_hooks_when_unreached(leaf: Tensor) -> None:
+def _skip_when_unreached(hooks: Any, takes_gradient: bool) -> None:
     """Autograd visits all inputs of a node, and calls the hooks of the unused ones with None."""
-    for hooks in filter(None, (leaf._backward_hooks, leaf._post_accumulate_grad_hooks)):
-        hooks.update(
-            {
-                key: _IfReached(hook, hooks is leaf._backward_hooks)
-                for key, hook in hooks.items()
-                if not isinstance(hook, _IfReached)
-            }
-        )
+    for key, hook in list((hooks or {}).items()):
+        if not isinstance(hook, _IfReached):
+            hooks[key] = _IfReached(hook, takes_gradient)
 
 
 class _IfReached:
@@ -93,7 +89,7 @@ class _IfReached:
         return None if (tensor if self._takes_gradient else tensor.grad) is None else self._hook(tensor)
 
 
-def _requested() -> list[Any]:
+def requested_inputs() -> list[Any]:
     """The ``inputs`` of the running ``autograd.grad``, which the engine tells no node."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_code is torch.autograd.grad.__code__:
@@ -122,7 +118,7 @@ class _OutputNode(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor | None) -> Any:
         variant = ctx.call.variant
         earlier = variant.upstream[ctx.value]
-        requested = [] if gradient is None or not earlier else _requested()
+        requested = [] if gradient is None or not earlier else requested_inputs()
         if gradient is None or not any(ctx.observers[value](requested) for value in earlier):
             return None, gradient, *[None] * ctx.count
         reason = "the script asks for the gradient of one of its outputs with respect to another"
@@ -135,8 +131,12 @@ class Substitute(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, values: Tensor) -> Tensor:
+        ctx.set_materialize_grads(False)
+        ctx.hooks = tensor._backward_hooks
         return values.detach()
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> Any:
+    def backward(ctx: Any, gradient: Tensor | None) -> Any:
+        if gradient is None:
+            _skip_when_unreached(ctx.hooks, takes_gradient=True)
         return gradient, None

@@ -1,5 +1,6 @@
 """Results of blocks that have not run yet. Each becomes an ordinary tensor when its chain runs."""
 
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -9,6 +10,7 @@ from torch.utils import _pytree as pytree
 
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.chains import Output
+from .nodes import requested_inputs
 
 
 class Placeholder(StandIn):
@@ -52,6 +54,22 @@ def _values(tensor: Placeholder) -> Tensor:
     if isinstance(tensor, Placeholder):
         raise RuntimeError("this tensor has no values, because the call that returned it has failed")
     return tensor
+
+
+def forbid_own_gradient(tensor: Tensor) -> None:
+    """A part of it takes the detour, and so does not pass the tensor."""
+    reference = weakref.ref(tensor)
+
+    def check(gradients: Any) -> None:
+        own = reference()
+        if own is not None and (own.retains_grad or id(own) in map(id, requested_inputs())):
+            raise RuntimeError(
+                "millrace cannot give the gradient of a block's result whose first use is an "
+                "autograd.Function; pass that function `result.view_as(result)`"
+            )
+
+    if tensor.requires_grad:
+        tensor.register_hook(check)  # type: ignore[no-untyped-call]
 
 
 class Detour:

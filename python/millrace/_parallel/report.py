@@ -202,6 +202,7 @@ class Report:
         if (plan := work.main_plan()) is not None:
             stages, layout = plan.fields["stages"], _layout(plan)
             rows.append(("plan", _summary(plan)))
+            rows += [("note", plan.note)] if plan.note and plan in work.paths else []
             for index, stage in enumerate(stages):
                 layers = _span([_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]])
                 rows.append((f"stage {index}", f"{layers} on worker {', '.join(map(str, stage['ranks']))}"))

@@ -103,6 +103,11 @@ def flatten(part: Any, tensors: list[Tensor], objects: list[Any] | None = None) 
             raise unsupported(
                 "", "an argument is empty, or is no dense tensor on the CPU", "pass such tensors"
             )
+        own = vars(part).keys() - vars(type(part)).get("__annotations__", ())
+        for name in (name for name in own if not name.startswith("_")):
+            raise unsupported(
+                "", f"a tensor among its arguments has the attribute '{name}'", "pass that itself"
+            )
         index = _number(part, tensors)
         # Code treats a size of 1 specially, as squeeze() and broadcasting do.
         return Tensor, index, part.dtype, part.requires_grad, tuple(size == 1 for size in part.shape)
@@ -143,6 +148,14 @@ def unflatten(form: Form, tensors: Sequence[Tensor], objects: Sequence[Any]) -> 
 def is_plain(tensor: Tensor) -> bool:
     is_dense = tensor.is_cpu and tensor.layout == torch.strided and not tensor.is_nested
     return is_dense and (type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
+
+
+def memory_order(tensor: Tensor, size: Callable[[Any], int] = int) -> list[int]:
+    """Of its dimensions; empty if that is the usual one, or if the tensor is expanded."""
+    strides = list(map(size, tensor.stride()))
+    order = sorted(range(tensor.dim()), key=lambda dim: -strides[dim])
+    longer = [dim for dim in order if size(tensor.shape[dim]) > 1]
+    return [] if longer == sorted(longer) or 0 in strides else order
 
 
 def identities(part: Any, of_tensor: Callable[[Tensor], Any]) -> Any:

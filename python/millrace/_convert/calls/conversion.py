@@ -262,6 +262,7 @@ class _Search:
                 around=self._around,
                 earlier_shapes=[t.shape for t in graph_inputs(self._earlier, dims)] if has_earlier else (),
                 batch_dims=dims,
+                orders=list(map(arguments.memory_order, tensors)) if self._around else [],
                 records_gradients=self._records_gradients,
             )
             for trace in self._traces(task):

@@ -52,6 +52,9 @@ class Reachable:
     def objects(self) -> list[Any]:
         return [thing for thing, _ in self._contents.values() if is_object(thing)]
 
+    def is_mutable_part(self, thing: Any) -> bool:
+        return id(thing) in self._contents and not isinstance(thing, tuple | frozenset)
+
     def restore(self) -> dict[int, Any]:
         """Returns the contents that it has replaced, by the id of their owner."""
         replaced = {}

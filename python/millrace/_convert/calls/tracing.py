@@ -5,7 +5,7 @@ assigns to attributes is a further result.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -75,6 +75,7 @@ class CallTask(Traceable):
     objects: list[Any]
     around: Surroundings | None
     batch_dims: Sequence[arguments.BatchDim | None]
+    orders: list[list[int]]  # of the tensors' dimensions in memory; for a block only
     records_gradients: bool
     watched: Guards = field(default_factory=Guards)  # by the latest trace, even if it failed
 
@@ -109,6 +110,9 @@ class CallTask(Traceable):
         """Sets the carried attributes. Returns them with the arguments, and the tensors of both."""
         pairs = zip(inputs[1:], self.batch_dims, strict=True)
         tensors = [dim.from_graph(tensor) if dim else tensor for tensor, dim in pairs]
+        for index, order in enumerate(self.orders):  # they decide the results' own
+            if order:
+                tensors[index] = tensors[index].permute(order).contiguous().movedim(sorted(order), order)
         given = arguments.unflatten(self.form, tensors, self.objects)
         for (path, name), value in zip(self.carried, given[2], strict=True):
             vars(self.model.get_submodule(path))[name] = value
@@ -169,19 +173,14 @@ def _tests_finiteness(node: Node) -> bool:
     return test.name == "mul" and any(each.name == "ne" and each.args[1] == math.inf for each in factors)
 
 
-def _is_view_of_given(value: Value) -> bool:
-    """The caller may write through such a result."""
-    while value.node and value.node.op.is_view:
-        value = value.node.args[0]
-    return value.node is None and value.dtype.is_floating_point
-
-
-def _memory_order(tensor: Tensor, size: Callable[[Any], int]) -> list[int]:
-    """Empty for a contiguous or expanded tensor."""
-    strides = list(map(size, tensor.stride()))
-    order = sorted(range(tensor.dim()), key=lambda dim: -strides[dim])
-    longer = [dim for dim in order if size(tensor.shape[dim]) > 1]
-    return [] if longer == sorted(longer) or 0 in strides else order
+def _has_aliases(outputs: Iterable[Value]) -> bool:
+    """Whether they share memory with each other, an argument or a weight. The caller may write into one."""
+    bases = []
+    for value in (value for value in outputs if value.dtype.is_floating_point):
+        while value.node and value.node.op.is_view:
+            value = value.node.args[0]
+        bases.append(value)
+    return len({base for base in bases if base.node}) < len(bases)
 
 
 class _CallTracer(Tracer):
@@ -283,16 +282,22 @@ class _CallTracer(Tracer):
             [vars(modules[path])[name] for path, name in assigned],
             use.written(things, changes),
         )
-        template, parts = results.take_apart(
-            result,
-            lambda part: (
-                id(part) in known or (watcher.label_of(part) is not None and not isinstance(part, CONTAINERS))
-            ),
-        )
+        copied = objects.Reachable(given[:2] if task.around else ())
+
+        def existed(part: Any) -> bool:
+            if id(part) not in known and copied.is_mutable_part(part):
+                raise unsupported("", "it returns or keeps a list or dict of its arguments", "copy that")
+            return id(part) in known or (
+                watcher.label_of(part) is not None and not isinstance(part, CONTAINERS)
+            )
+
+        template, parts = results.take_apart(result, existed)
         self.reject_lost_gradients([part for part in parts if isinstance(part, Tensor)])
         outputs, leaves = self._leaves(parts, tensors, known)
-        if task.around and any(_is_view_of_given(value) for value in outputs):
-            raise unsupported("", "it returns a view of an argument or a weight", "return a copy")
+        if task.around and _has_aliases(outputs):
+            raise unsupported(
+                "", "it returns a view of an argument, a weight or another result", "return a copy"
+            )
         outputs |= dict.fromkeys(self._violations, False)
         flags = list(outputs.values())
         return list(outputs), Structure(
@@ -312,7 +317,7 @@ class _CallTracer(Tracer):
 
     def _assigned(self, watcher: Watcher, changed: list[str]) -> list[Attribute]:
         """Rejects every other side effect."""
-        for name, tensor in self.tensors.items():
+        for name, tensor in list(self.tensors.items()):
             if name.startswith("constant.") and self.recorder.value(tensor).node:
                 changed += filter(None, [watcher.label_of(tensor)])
         for label in changed:
@@ -352,7 +357,7 @@ class _CallTracer(Tracer):
                     raise unsupported("", "it turns on the gradient of a result", "do that outside the model")
                 value = self.computed(self.recorder.value(part))
                 outputs.setdefault(value, part.requires_grad and self.task.training)
-                if order := _memory_order(part, self._example_size):
+                if order := arguments.memory_order(part, self._example_size):
                     self._orders[value] = order
                 known[id(part)] = Leaf("output", list(outputs).index(value))
             elif isinstance(part, results.SYMBOLIC):
