@@ -1,6 +1,5 @@
 """Compares one step of a model that Python calls with the same step in PyTorch alone."""
 
-import contextlib
 import traceback
 from collections import defaultdict
 from typing import Any
@@ -38,13 +37,14 @@ class _Draws(TorchDispatchMode):
 
 
 def verify_attached(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
-    with contextlib.ExitStack() as stack:
-        with state.patched(state.this_thread, "is_converting", True):
-            with _Draws() as draws:
+    draws, turned_off = _Draws(), set[torch.nn.Module]()
+    with eager.in_evaluation_mode(turned_off):
+        while True:  # without these draws, LayerDrop skips other layers
+            with state.patched(state.this_thread, "is_converting", True), draws:
                 expected_loss, expected = attached.try_step(batch, step)
-            if draws.dropping:
-                stack.enter_context(eager.in_evaluation_mode(draws.dropping))
-                expected_loss, expected = attached.try_step(batch, step)
+            if draws.dropping <= turned_off:
+                break
+            turned_off.update(draws.dropping)
         loss, gradients = attached.try_step(batch, step)
     dtypes = {each.dtype for each in eager.model.parameters() if each.is_floating_point()}
     coarsest = max(map(torch.finfo, dtypes or {torch.float32}), key=lambda info: info.eps)

@@ -137,7 +137,9 @@ def test_fit_evaluates_and_writes_the_run_folder(tmp_path):
     assert "x[0, 0].item()" in (tmp_path / "run/report.html").read_text()
 
 
-@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
+@pytest.mark.parametrize(
+    "dtype", [torch.bfloat16] + [torch.float64] * (os.environ.get("MILLRACE_FULL") == "1")
+)
 def test_an_interrupted_run_resumes_exactly(tmp_path, dtype):
     def run(**options):
         model = Drawing().to(dtype)
@@ -169,6 +171,14 @@ def test_a_checkpoint_of_a_whole_conversion_resumes_in_python(tmp_path):
     with trainer_of(model, loss=batch_wide_loss, resume=tmp_path / "run") as trainer:
         trainer.fit(BATCHES, epochs=2)
     assert_same_weights(model, expected)
+
+
+def test_trials_keep_the_conversions_of_nested_blocks():
+    with trainer_of(nn.Sequential(Branching())) as trainer:
+        assert len(trainer.plan(BATCHES[0]).stages) == 2
+        conversions = millrace.explain(trainer).conversions
+        trainer.step(BATCHES[0])
+        assert millrace.explain(trainer).conversions == conversions
 
 
 def test_verify_leaves_out_dropout_and_changes_nothing():

@@ -88,7 +88,11 @@ def test_fit_follows_eager_pytorch(data, options):
 @pytest.mark.parametrize("data", [Unsized(), DATA], ids=["stream", "indexed"])
 def test_every_sample_is_used_once_per_epoch(data, options):
     """At a learning rate of 0, an epoch's losses add up to that of the data."""
-    if data is DATA and "processes" in options and os.environ.get("MILLRACE_FULL") != "1":
+    if (
+        data is DATA
+        and ("processes" in options or "rule" in options["parallel"])
+        and os.environ.get("MILLRACE_FULL") != "1"
+    ):
         pytest.skip("runs with --full")
     model, events = mlp(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)

@@ -7,6 +7,7 @@ import signal
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+import os
 
 import pytest
 import torch
@@ -46,6 +47,8 @@ def with_batch_norm():
 @pytest.mark.parametrize(("loop", "options"), [("step", STAGES), ("fit", REPLICAS)], ids=["step", "fit"])
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_between_steps_takes_effect(change, loop, options):
+    if list(CHANGES).index(change) % 2 == (loop == "fit") and os.environ.get("MILLRACE_FULL") != "1":
+        pytest.skip("runs with --full")
     assert_script_matches(change, loop, **options)
 
 

@@ -36,7 +36,7 @@ POINTS = [points(8, 0), points(5, 1), points(6, 2)]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS if FULL else ["two-by-two"])
-@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["gpt2", "unet", "lstm"])
+@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["gpt2", "lstm"])
 def test_architecture_follows_eager_pytorch(name, layout):
     case, expected = ARCHITECTURES[name](), ARCHITECTURES[name]().model
     batches = [case.batch(6, 9, 0), case.batch(3, 12, 1), case.batch(5, 7, 2)]

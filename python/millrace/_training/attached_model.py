@@ -21,6 +21,8 @@ from .checkpoint import Checkpoint
 from .eager_model import EagerModel, independent_copy, reporting_failures
 from .updates import Updates
 
+_MAX_WARM_UPS = 4
+
 
 class StepResult(NamedTuple):
     loss: float
@@ -57,7 +59,9 @@ class AttachedModel:
                 f"the checkpoint was made with optimizer = {checkpoint.optimizer}, "
                 f"this run has {optimizer.name}"
             )
-        self.weights.load(checkpoint.read(with_optimizer=optimizers is None))
+        self.weights.load(
+            checkpoint.read(with_optimizer=optimizers is None), is_complete=bool(checkpoint.fallback)
+        )
         if optimizers is not None:
             with self.weights.for_optimizer():
                 self._updates.load_python_state(optimizers, tensors)
@@ -74,6 +78,8 @@ class AttachedModel:
             return again
 
         self.weights.follow_optimizer()
+        if not self.steps:
+            self._warm_up(batch, step)
         samples, policy = self._eager.samples(batch), self._train.get("on_nonfinite", "stop")
         with contextlib.ExitStack() as stack:
             stack.callback(self._model.zero_grad)
@@ -110,8 +116,27 @@ class AttachedModel:
         self.try_step(batch, step)
         return time.perf_counter() - start
 
+    def _warm_up(self, batch: Any, step: int) -> None:
+        """A call that converts leaves more in Python than later ones, and so draws other dropout masks.
+
+        Without this, the first step of a resumed run would differ from that step of the unbroken run.
+        """
+        for _ in range(_MAX_WARM_UPS):
+            before = self.report.explanation().conversions
+            with self._eager.restoring_all(), self._training(step):
+                self._eager.output_on(independent_copy(batch))
+            if self.report.explanation().conversions == before:
+                return
+
     def _backward(self, batch: Any, step: int) -> float:
         self._model.zero_grad()
+        with self._training(step):
+            loss = self._eager.loss_on(batch)
+            loss.backward()  # type: ignore[no-untyped-call]
+        return loss.item()
+
+    @contextlib.contextmanager
+    def _training(self, step: int) -> Iterator[None]:
         with (
             self._eager.training_modes(),
             _without_caches(self._model),
@@ -121,9 +146,7 @@ class AttachedModel:
             torch.autocast("cpu", enabled=False),
             reporting_failures(),
         ):
-            loss = self._eager.loss_on(batch)
-            loss.backward()  # type: ignore[no-untyped-call]
-        return loss.item()
+            yield
 
     def _gradients(self) -> list[Tensor]:
         return [p.grad for p in self._updates.optimizer.named_parameters().values() if p.grad is not None]

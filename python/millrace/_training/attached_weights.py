@@ -46,19 +46,29 @@ class AttachedWeights:
         for name in self._masters.values:
             convert_state(self._optimizer.optimizers, self._optimizer.named_parameters()[name])
 
-    def load(self, values: Mapping[str, Tensor]) -> None:
-        """Takes weights, and the state of Millrace's optimizers, by their names in checkpoints."""
-        own, buffers = self._tensors(), dict(self._model.named_buffers())
+    def load(self, values: Mapping[str, Tensor], is_complete: bool) -> None:
+        """Takes weights, and the state of Millrace's optimizers, by their names in checkpoints.
+
+        A whole conversion's are not complete: it leaves out the parameters that it does not use.
+        """
         weights = {name: value for name, value in values.items() if name.rpartition("/")[0] not in values}
+        own = self._tensors()
+        buffers = {
+            f"{path}.{key}".lstrip("."): (module._buffers, key)
+            for path, module in self._model.named_modules()
+            for key in module._buffers
+        }
+        fitting = {name for name, value in weights.items() if name in own and own[name].shape == value.shape}
+        missing = self._optimizer.named_parameters().keys() - weights.keys() if is_complete else set()
+        for name in sorted(missing | (weights.keys() - fitting - buffers.keys())):
+            saved, found = (list(each[name].shape) if name in each else "nothing" for each in (weights, own))
+            raise invalid(f"the checkpoint was made with {name} = {saved}, this run has {found}")
         for name, value in weights.items():
-            if name not in buffers and (name not in own or own[name].shape != value.shape):
-                found = list(own[name].shape) if name in own else "nothing"
-                raise invalid(
-                    f"the checkpoint was made with {name} = {list(value.shape)}, this run has {found}"
-                )
-        for name, value in weights.items():
-            tensor = own[name]  # a buffer may have grown
-            tensor.data = tensor.data.copy_(value) if tensor.shape == value.shape else value.clone()
+            if name in fitting:
+                own[name].data.copy_(value)
+            else:  # the forward pass has created or resized it
+                holder, key = buffers[name]
+                holder[key] = value.clone()
         self.continue_from(weights)
         for name in values.keys() - weights.keys():
             self._optimizer.set_state(name, values[name].clone())
@@ -74,7 +84,10 @@ class AttachedWeights:
         """All that a restarted script does not have."""
         tensors, unchanged = self._tensors(), self._unchanged.tensors
         self._changing.update(self._unchanged.take(unchanged))
-        self._changing.update(name for name, tensor in tensors.items() if unchanged.get(name) is not tensor)
+        kept = unchanged.keys() | self._model.state_dict().keys()  # a new non-persistent buffer is a cache
+        self._changing.update(
+            name for name in kept & tensors.keys() if unchanged.get(name) is not tensors[name]
+        )
         self._saved = Writes({name: tensor for name, tensor in tensors.items() if name in self._changing})
         self._masters.follow_edits()
         return {name: self._masters.values.get(name, each) for name, each in self._saved.tensors.items()}

@@ -77,7 +77,7 @@ class EagerModel:
         with self.restoring_buffers() as stack:
             for root in self._roots():
                 stack.callback(state.Generators(root).rewind)
-                stack.callback(state.Snapshot(root).restore)
+                stack.callback(_restore_attributes, root, state.Snapshot(root))
                 stack.enter_context(
                     _restoring([h for each in root.modules() for h in (each._parameters, vars(each))])
                 )
@@ -86,13 +86,18 @@ class EagerModel:
     def _roots(self) -> list[torch.nn.Module]:
         return [each for each in (self.model, self.loss) if isinstance(each, torch.nn.Module)]
 
-    def loss_on(self, batch: Any) -> Tensor:
+    def output_on(self, batch: Any) -> tuple[Any, Any]:
+        """With the target."""
         inputs, target = split_batch(self.columns.adapt(batch), self.loss is not None)
         if count_samples(inputs, target) == 0:
             raise invalid("a batch must hold at least one sample")
+        return call_model(state.uncompiled(self.model), inputs), target
+
+    def loss_on(self, batch: Any) -> Tensor:
         with reporting_failures():
-            loss = loss_of(call_model(state.uncompiled(self.model), inputs), self.loss, target)
-            loss.item()  # runs what is pending, and fails on the meta device
+            output, target = self.output_on(batch)
+            loss = loss_of(output, self.loss, target)
+            loss.item()  # fails for a batch on the meta device
         if torch.is_grad_enabled() and not loss.requires_grad:
             reason = "the loss depends on no trainable parameter"
             raise unsupported("", reason, "check requires_grad and the optimizer's parameters")
@@ -160,6 +165,15 @@ def reporting_failures() -> Iterator[None]:
         raise
     except Exception as error:
         raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
+
+
+def _restore_attributes(model: torch.nn.Module, before: state.Snapshot) -> None:
+    """Except the interceptors that an attached model has gained, which hold its conversions."""
+    interceptors = {module: module._compiled_call_impl for module in model.modules()}
+    before.restore()
+    for module, interceptor in interceptors.items():
+        if interceptor is not None:
+            vars(module)["_compiled_call_impl"] = interceptor
 
 
 def _restoring(holders: list[dict[str, Any]]) -> contextlib.ExitStack:

@@ -11,6 +11,7 @@ from torch import Tensor
 from .._config import check_replacement
 from .._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from .._convert.batch import copy_batch, without_targets
+from .._convert.extensions import reject_in_other_processes
 from .._convert.graph import Json
 from .._convert.rejection import unsupported
 from .._convert.weights import Weights
@@ -47,11 +48,15 @@ class Graphs:
         self.training = self.columns.convert(
             batch, lambda b: convert_training(model, b, loss, trained, weights)
         )
+        self._check_operators(self.training)
         self.changes = ModelChanges(model)
         self.trained = {name for layer in self.training.manifest["layers"] for name in layer["parameters"]}
         self._variants = {purpose: Variants() for purpose in ("train", "evaluate", "predict")}
+        # Under a launcher, all processes must choose alike from `_variants`. Process 0 fills these alone.
+        self._own = {purpose: Variants() for purpose in self._variants}
         self._first = self._variants["train"].current = Variant(self.training, self.columns.adapt(batch))
         self._variants["train"].keep(self._first)
+        self._own["train"].keep(self._first)
         self._variants["train"].count(self._first)
         self._written: tuple[str, ...] | None = None
         eager.note_modes()
@@ -96,14 +101,16 @@ class Graphs:
             variants.current = None
 
     def forget_forward_graphs(self) -> None:
-        self._variants["evaluate"].clear()
-        self._variants["predict"].clear()
+        for caches in (self._variants, self._own):
+            caches["evaluate"].clear()
+            caches["predict"].clear()
 
     def forget_variants(self) -> None:
         """Keeps only the first conversion."""
-        for variants in self._variants.values():
-            variants.clear()
-        self._variants["train"].keep(self._first)
+        self.forget_forward_graphs()
+        for caches in (self._variants, self._own):
+            caches["train"].clear()
+            caches["train"].keep(self._first)
 
     def tensors(self, purpose: str, batch: Any) -> list[Tensor] | None:
         """The batch's tensors, if the graphs that the workers have accept it."""
@@ -122,7 +129,7 @@ class Graphs:
     def select(self, purpose: str, batch: Any, plan: Plan) -> bool:
         """Gives the workers graphs that accept the batch. Returns False if it has to run in Python."""
         variants = self._variants[purpose]
-        found = variants.find(self.columns.adapt(batch))
+        found = self._cache(purpose).find(self.columns.adapt(batch))
         variant = found if isinstance(found, Variant) else self._add(purpose, batch, found, plan)
         if variant is None:
             variants.current = None
@@ -133,8 +140,11 @@ class Graphs:
             variants.current = variant
         return True
 
+    def _cache(self, purpose: str) -> Variants:
+        return (self._own if self._engine.launched and self._engine.in_call else self._variants)[purpose]
+
     def _add(self, purpose: str, batch: Any, objection: Error | None, plan: Plan) -> Variant | None:
-        variants, fallback, adapted = self._variants[purpose], self._fallback, self.columns.adapt(batch)
+        variants, fallback, adapted = self._cache(purpose), self._fallback, self.columns.adapt(batch)
         if purpose in fallback.reasons:
             return None
         if objection is not None:
@@ -146,12 +156,17 @@ class Graphs:
             earlier = variants.earlier_shapes(adapted)
             variant = Variant(self._convert(purpose, adapted, earlier, plan), adapted)
             variant.tensors(adapted)
+            self._check_operators(variant.conversion)
             fallback.conversions += 1
             variants.keep(variant)
             if objection is not None:
                 variants.count(variant, earlier)
             return variant
         return None
+
+    def _check_operators(self, conversion: Conversion) -> None:
+        if self._engine.processes > 1 and not self._engine.launched:
+            reject_in_other_processes(conversion.manifest)
 
     def _convert(self, purpose: str, batch: Any, earlier: Shapes, plan: Plan) -> Conversion:
         model, loss, first = self._eager.model, self._eager.loss, self.training

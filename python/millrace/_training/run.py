@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import textwrap
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -164,8 +165,10 @@ class Run:
     def write_explanation(self) -> None:
         """For the report."""
         if self.fallback.reasons and self.listener.run_dir is not None:
+            rows = str(self.explanation()).splitlines()
+            text = "".join(textwrap.fill(row, 120, subsequent_indent=11 * " ") + "\n" for row in rows)
             try:
-                (self.listener.run_dir / "explanation.txt").write_text(f"{self.explanation()}\n", "utf-8")
+                (self.listener.run_dir / "explanation.txt").write_text(text, "utf-8")
             except OSError as error:
                 self.warn_once(f"the report will not show what ran in Python: {error}")
 
@@ -387,7 +390,7 @@ class Run:
         listener.on_external_step, listener.external_state = self._step_attached, self._attached_state
         listener.summary = "the optimizer steps in Python, so the model stays current"
         self.settings = placeholder_settings(self.model, train, samples, self.updates.optimizer.train_keys())
-        with self.handling(note=lambda event: event.text.startswith(("profiling", "measuring"))):
+        with self.handling(note=lambda event: event.text.startswith(("profil", "measuring"))):
             self.engine.start_external(
                 self.settings, placeholder_manifest(self.model, {}), placeholder_batch()
             )

@@ -20,7 +20,7 @@ Shapes = Sequence[Sequence[int]]
 _MAX_VARIANTS = 16
 # Converting no longer pays after so many conversions within so many batches.
 _MAX_CONVERSIONS, _WINDOW = 8, 64
-_MAX_FIXED, _FIXED_WINDOW = 2, 8  # the same for conversions that could not leave a changed size open
+_MAX_FIXED, _FIXED_WINDOW = 1, 4  # the same for conversions that could not leave a changed size open
 
 
 class Variant:
