@@ -14,7 +14,16 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
-from training import TWO_STAGES, assert_same_weights, assert_steps_match, mlp, points, sgd, train_eagerly
+from training import (
+    TWO_STAGES,
+    assert_same_weights,
+    assert_steps_match,
+    mlp,
+    only_with_full,
+    points,
+    sgd,
+    train_eagerly,
+)
 
 import millrace
 
@@ -134,7 +143,7 @@ def test_fit_evaluates_and_writes_the_run_folder(tmp_path):
     for file in (tmp_path / "w.safetensors", next(tmp_path.glob("shards/*.safetensors"))):
         torch.testing.assert_close(load_file(file), dict(expected.state_dict()))
     assert load_file(tmp_path / "run/best/model.safetensors").keys() == expected.state_dict().keys()
-    assert "x[0, 0].item()" in (tmp_path / "run/report.html").read_text()
+    assert "x[0, 0].item()" in " ".join((tmp_path / "run/report.html").read_text().split())
 
 
 @pytest.mark.parametrize(
@@ -156,6 +165,7 @@ def test_an_interrupted_run_resumes_exactly(tmp_path, dtype):
     assert_same_weights(run(resume=tmp_path / "run"), run(), tolerance=0)
 
 
+@only_with_full
 def test_a_checkpoint_of_a_whole_conversion_resumes_in_python(tmp_path):
     model, expected = mlp(), mlp()
     train_eagerly(expected, adamw(expected), batch_wide_loss, 2 * BATCHES)
@@ -173,6 +183,7 @@ def test_a_checkpoint_of_a_whole_conversion_resumes_in_python(tmp_path):
     assert_same_weights(model, expected)
 
 
+@only_with_full
 def test_trials_keep_the_conversions_of_nested_blocks():
     with trainer_of(nn.Sequential(Branching())) as trainer:
         assert len(trainer.plan(BATCHES[0]).stages) == 2
@@ -181,6 +192,7 @@ def test_trials_keep_the_conversions_of_nested_blocks():
         assert millrace.explain(trainer).conversions == conversions
 
 
+@only_with_full
 def test_verify_leaves_out_dropout_and_changes_nothing():
     model = Drawing()
     with trainer_of(model) as trainer:
@@ -224,6 +236,7 @@ def test_a_bad_batch_is_an_error_and_changes_nothing():
     assert_same_weights(model, expected)
 
 
+@only_with_full
 def test_only_evaluation_falls_back_if_only_it_does_not_convert():
     class Postprocessing(Branching):
         def forward(self, x):

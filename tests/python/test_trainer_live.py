@@ -2,12 +2,12 @@
 
 import copy
 import gc
+import os
 import pickle
 import signal
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-import os
 
 import pytest
 import torch

@@ -11,6 +11,7 @@ from training import (
     TiedModel,
     assert_same_weights,
     assert_steps_match,
+    only_with_full,
     token_batch,
     token_loss,
     train_eagerly,
@@ -87,6 +88,7 @@ def test_steps_keep_their_weights_and_plan_across_branches_and_structures():
     assert_same_weights(model, trained(ByLength(), batches))
 
 
+@only_with_full
 def test_image_sizes_may_change():
     torch.manual_seed(0)
     model = nn.Sequential(
@@ -115,11 +117,13 @@ def test_fit_evaluate_and_resume(tmp_path, kind, options):
 
 
 @each_layout
+@only_with_full
 def test_a_model_that_loops_over_tokens_goes_over_to_python(options):
     with pytest.warns(UserWarning, match="nearly every batch needs another conversion"):
         assert_steps_match(LoopsOverTokens(), token_loss, BATCHES[:4], adam, **options)
 
 
+@only_with_full
 def test_a_later_batch_that_does_not_convert_loses_nothing_if_fallback_is_forbidden():
     model = ReadsWhenLong()
     with trainer_of(model, parallel=TWO_STAGES, train=FORBIDDEN) as trainer:

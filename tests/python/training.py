@@ -1,7 +1,9 @@
 """Trains a model with Millrace and with plain PyTorch, for comparison."""
 
 import copy
+import os
 
+import pytest
 import torch
 from torch import nn
 
@@ -11,6 +13,8 @@ TWO_STAGES = {"workers": 2, "stages": 2, "microbatches": 2, "schedule": "1f1b"}
 DATA_PARALLEL = {"workers": 2, "plan": "data-parallel"}
 TWO_BY_TWO = {"workers": 4, "stages": 2, "replicas": 2, "microbatches": 2, "schedule": "zb-h1"}
 LAYOUTS = {"two-stages": TWO_STAGES, "data-parallel": DATA_PARALLEL, "two-by-two": TWO_BY_TWO}
+
+only_with_full = pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs with --full")
 
 
 class TiedModel(nn.Module):
