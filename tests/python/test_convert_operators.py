@@ -2,6 +2,8 @@
 
 import copy
 import json
+import os
+import warnings
 
 import pytest
 import torch
@@ -139,7 +141,12 @@ def test_a_python_operator_runs_on_the_workers(tmp_path):
     torch.optim.SGD(reference.parameters(), lr=0.1).step()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with millrace.Trainer(
-        model, optimizer, loss=F.mse_loss, parallel=PIPELINE, run_dir=tmp_path / "run"
+        model,
+        optimizer,
+        loss=F.mse_loss,
+        parallel=PIPELINE,
+        train={"fallback": "error"},
+        run_dir=tmp_path / "run",
     ) as trainer:
         trainer.step((x, target))
         with pytest.raises(millrace.Error, match="no sine of NaN"):
@@ -147,6 +154,20 @@ def test_a_python_operator_runs_on_the_workers(tmp_path):
         with pytest.warns(match="millrace_test::fill"):
             trainer.save_checkpoint()
     torch.testing.assert_close(model.state_dict(), reference.state_dict())
+
+
+@pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="starts processes")
+@pytest.mark.parametrize("processes", [1, 2])
+def test_only_threads_run_a_registered_operator(processes):
+    reference, x = with_sine(), torch.randn(6, 6)
+    model = millrace.parallelize(copy.deepcopy(reference), parallel=PIPELINE, processes=processes)
+    with warnings.catch_warnings(record=True):
+        warnings.simplefilter("always")
+        for each in (reference, model):
+            each(x).square().mean().backward()
+    assert bool(millrace.explain(model).fallbacks) == (processes > 1)
+    millrace.release(model)
+    torch.testing.assert_close(*([p.grad for p in each.parameters()] for each in (model, reference)))
 
 
 def test_a_model_folder_holds_no_registered_operator(tmp_path):
@@ -169,6 +190,7 @@ def test_a_model_folder_holds_no_registered_operator(tmp_path):
         (lambda self, h: clear(h.detach()) or h, "writes into an argument"),
         (lambda self, h: h + without_fake(h.detach()), "no fake impl"),
         (lambda self, h: h[:, torch.randperm(8, generator=torch.Generator())], "generator of its own"),
+        (lambda self, h: torch.manual_seed(0) and h[:, torch.randperm(8)], "sets PyTorch's generator"),
         (lambda self, h: h + torch.sin(h.detach(), out=torch.empty(3)), "resizes"),
     ],
 )
@@ -178,6 +200,7 @@ def test_rejection(middle, message):
     assert caught.value.code == "unsupported"
 
 
+@pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="imports torchvision")
 def test_operators_of_a_native_extension():
     ops = pytest.importorskip("torchvision.ops")
 

@@ -121,6 +121,7 @@ COUPLED = {
     "neighbours": grouped(change=lambda rows: rows.view(-1, 16).softmax(1).view(-1, 8)),
     "softmax": looped(lambda rows: rows.softmax(0)),
     "centred": looped(lambda rows: rows - rows.mean(0)),
+    "table by position": looped(lambda rows: rows * torch.eye(99).gather(1, rows.argmax(1, keepdim=True))),
     "scaled by the load": looped(lambda rows: rows / len(rows)),
 }
 

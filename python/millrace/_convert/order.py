@@ -23,29 +23,30 @@ class SampleOrder:
     """A value's stride is the distance between two samples in that dimension: ``T`` for a flattened
     ``[B, T]``, and 1 for a flattened ``[T, B]``. A value that is the same for all samples has none.
 
-    A concatenation of different strides has none either. Its rows may be summed, but not returned.
+    A concatenation of different strides has none either. Only a loss may use one, and then
+    the numerical check decides.
     """
 
     def __init__(self, trace: Trace) -> None:
         self._symbols = trace.hints | {"B": _SAMPLES}
         self.strides: dict[Value, Expr] = {value: 1 for value in trace.inputs if sizes.has_batch(value.shape)}
         self.positions: dict[Value, Node] = {}  # computed from arange(B), and that node
-        self._concatenated: dict[Value, Node] = {}
+        self.concatenated: dict[Value, Node] = {}
 
     def add(self, node: Node) -> None:
         """Raises ``Indivisible`` where an operator mixes two orders."""
-        origin = next(filter(None, map(self._concatenated.get, node.inputs)), None)
+        origin = next(filter(None, map(self.concatenated.get, node.inputs)), None)
         for value in node.results:
             if not sizes.has_batch(value.shape):
                 continue
             if origin:
-                self._concatenated[value] = origin
+                self.concatenated[value] = origin
             elif (stride := self._stride(node, value)) is not None:
                 number = self._number(stride)
                 if number and not self._number(per_sample(value)) % number:
                     self.strides[value] = stride
                 elif node.name == "cat" and node.args[1] % len(value.shape) == sample_dim(value):
-                    self._concatenated[value] = node
+                    self.concatenated[value] = node
                 else:
                     raise Indivisible(node, "rearranges the samples of the batch")
 
@@ -56,8 +57,8 @@ class SampleOrder:
         """Raises unless each entry belongs to a known sample, and does not depend on its position."""
         if value in self.positions:
             raise Indivisible(self.positions[value], "depends on a sample's position in the batch")
-        if value in self._concatenated:
-            raise Indivisible(self._concatenated[value], "rearranges the samples of the batch")
+        if value in self.concatenated:
+            raise Indivisible(self.concatenated[value], "rearranges the samples of the batch")
 
     def repeats(self, value: Value) -> Expr:
         """How often the samples start again, in row-major order."""

@@ -42,6 +42,7 @@ _BATCHED = {
 }
 _GATHERS = {"gather", "index", "index_select"}
 _SCATTERS = {"index_add", "index_copy", "index_put", "scatter", "scatter_add"}
+_PAIRED_BY_POSITION = {"gather", "scatter", "scatter_add"}  # their arguments need not have equal shapes
 
 
 @dataclass(frozen=True)
@@ -165,7 +166,7 @@ class Routing:
             and _overwrites(node)
             and node.inputs[1:-1] == [order]
             and node.results[0].shape == node.inputs[-1].shape == order.shape
-            and _range_length(node.inputs[-1]) == order.shape[0]
+            and _is_range(_original(node.inputs[-1]))
         ):
             return False
         self.values[node.results[-1]] = _Inverse(route)
@@ -191,6 +192,8 @@ class Routing:
         if node.inputs.count(index) > 1 or not self._are_rows(others, route):
             return False
         if not self._order.has_stride(base, kind.stride):
+            return False
+        if node.name in _PAIRED_BY_POSITION and not _are_aligned(node.inputs[1:], dim):
             return False
         if node.name in _GATHERS:
             if (length := _range_length(base)) is not None:
@@ -282,6 +285,8 @@ def _keeps_rows(node: Node, length: Expr) -> bool:
         return False
     if node.name in _COPIES | _ELEMENTWISE | {"stack"} or is_pointwise(node):
         return True
+    if node.name in _PAIRED_BY_POSITION and not _are_aligned(node.inputs, dim):
+        return False
     if node.name in _ALONG_DIM:
         dims = list(leaves(node.named.get("dim")))
         return all(each is not None and each % len(source.shape) != dim for each in dims)
@@ -292,6 +297,11 @@ def _keeps_rows(node: Node, length: Expr) -> bool:
         and not node.named.get("scale_grad_by_freq")
         and len(node.named.get("normalized_shape", ())) < len(source.shape)
     )
+
+
+def _are_aligned(values: list[Value], dim: int) -> bool:
+    lengths = {value.shape[dim] for value in values}
+    return len(lengths) == 1 and sizes.has_batch(lengths)
 
 
 def is_pointwise(node: Node) -> bool:
@@ -340,8 +350,14 @@ def _range_length(value: Value) -> Expr | None:
         return None
     if node.name in _COPIES | {"repeat"}:
         return _range_length(node.args[0])
-    is_range = node.name == "arange" and (node.named.get("start", 0), node.named.get("step", 1)) == (0, 1)
-    return value.shape[0] if is_range and sizes.has_batch(value.shape) else None
+    return value.shape[0] if _is_range(value) else None
+
+
+def _is_range(value: Value) -> bool:
+    node = value.node
+    if node is None or node.name != "arange" or not sizes.has_batch(value.shape):
+        return False
+    return (node.named.get("start", 0), node.named.get("step", 1)) == (0, 1)
 
 
 def _is_non_negative(value: Value) -> bool:

@@ -399,7 +399,7 @@ def for_outputs(trace: Trace, outputs: list[Value]) -> tuple[Program, list[bool]
     for node in trace.nodes:
         rewriter.add(node)
     own = [rewriter.values[value] for value in outputs]
-    for value in outputs:
+    for value in [*outputs, *rewriter.order.concatenated]:
         rewriter.order.require_order(value)
         if routed := rewriter.routing.values.get(value):
             raise Indivisible(routed.route, "combines different samples")

@@ -4,6 +4,7 @@ import abc
 import bisect
 import builtins
 import contextlib
+import functools
 import hashlib
 import itertools
 import math
@@ -151,6 +152,7 @@ class Tracer:
         try:
             with (
                 self._scopes(),
+                self._rejecting_seeded_draws(),
                 watcher,
                 recorder,
                 functions.Functions(recorder, self.observe),
@@ -173,6 +175,25 @@ class Tracer:
         for path, name in used:
             reason = f"it draws from {name}, and the draws would be repeated in every step"
             raise unsupported(path, reason, "use torch.rand or torch.randn")
+
+    @contextlib.contextmanager
+    def _rejecting_seeded_draws(self) -> Iterator[None]:
+        """A pass that seeds PyTorch's generator repeats its draws, which Millrace's generator would not."""
+        rejections = []
+
+        def noting(original: Any, *args: Any, **kwargs: Any) -> Any:
+            reason = "it sets PyTorch's generator and draws from it"
+            rejections.append(self.recorder.reject(reason, "keep those numbers in a buffer"))
+            return original(*args, **kwargs)
+
+        with contextlib.ExitStack() as stack:
+            for owner, name in itertools.product((torch, torch.random), ("manual_seed", "set_rng_state")):
+                stack.enter_context(
+                    state.patched(owner, name, functools.partial(noting, getattr(owner, name)))
+                )
+            yield
+        if rejections and self.recorder.draws:
+            raise rejections[0]
 
     def observe(self, func: Any, args: Any, kwargs: Any) -> None:
         if func is Tensor.register_hook and self.task.training:
