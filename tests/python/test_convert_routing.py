@@ -106,6 +106,9 @@ def test_a_mixture_of_experts_is_divided(name):
     assert converted.manifest["whole_batch"] == ""
     assert_trains_like_pytorch(converted, model, numbers(7, 9), F.mse_loss, [1, 4, 2])
     assert_trains_like_pytorch(converted, model, numbers(6, 1), F.mse_loss, [1] * 6)
+    x, target = batch = numbers(3, 4)
+    evaluation = convert_evaluation(model, batch, F.mse_loss, converted)
+    torch.testing.assert_close(infer(evaluation, batch)[0], F.mse_loss(model(x), target))
 
 
 COUPLED = {

@@ -118,14 +118,19 @@ class _Cutter:
             starts[extra] = self.placed[extra].path or self.placed[extra].name
         return dict(sorted(starts.items()))
 
-    def _allowed(self) -> set[int]:
-        """All uses of a changing buffer stay in one layer, as do those of a size that depends on data."""
+    def _between_selections(self) -> set[int]:
+        """The cuts that no value crosses whose size depends on data."""
         allowed = set(range(len(self.placed)))
         places = {value: index for index, node in enumerate(self.placed) for value in node.results}
         for index, node in enumerate(self.placed):
             for value in node.inputs:
                 if value in places and sizes.depends_on_data(value.shape):
                     allowed -= set(range(places[value] + 1, index + 1))
+        return allowed
+
+    def _allowed(self) -> set[int]:
+        """All uses of a changing buffer stay in one layer."""
+        allowed = self._between_selections()
         for name, new in self.program.updates.items():
             old = self.trace.sources[name]
             uses = [index for index, node in enumerate(self.placed) if old in node.inputs or node is new.node]
@@ -156,16 +161,18 @@ class _Cutter:
         owned = {name for layer in training for name in (*layer["parameters"], *layer["buffers"])}
         places: dict[Node | None, int] = {}
         current = 0
-        for node in self.placed:
-            earliest = max([places.get(value.node, 0) for value in node.inputs], default=0)
-            names = set(self.weights([node]))
+        for start, end in itertools.pairwise([*sorted(self._between_selections()), len(self.placed)]):
+            group = self.placed[start:end]
+            earliest = max([places.get(value.node, 0) for node in group for value in node.inputs], default=0)
+            names = set(self.weights(group))
             order = [*range(max(current, earliest), len(reads)), *range(earliest, current)]
             fitting = [index for index in order if names <= reads[index]]
             fitting += [index for index in order if names & owned <= reads[index]]
             if not fitting:
                 reason = "it uses its weights in another order in evaluation mode than in training"
-                raise unsupported(node.path, reason, "call the submodules in one order")
-            current = places[node] = fitting[0]
+                raise unsupported(group[0].path, reason, "call the submodules in one order")
+            current = fitting[0]
+            places.update(dict.fromkeys(group, current))
         return {node: places[node] for node in self.placed}
 
     def layers(self, names: Sequence[str], places: dict[Node, int]) -> list[Layer]:
@@ -186,9 +193,6 @@ class _Cutter:
             nodes = needed(self.nodes, wanted, lambda value: value in self.given or is_earlier(value))
             read = {*wanted, *(value for node in nodes for value in node.inputs)}
             previous = sorted(filter(is_earlier, read), key=order.__getitem__)
-            if any(sizes.depends_on_data(value.shape) for value in previous):
-                reason = "in evaluation mode, the size of its input depends on the data"
-                raise unsupported(names[index], reason, "select the elements as in training")
             reads = {name: value for name, value in self.trace.sources.items() if value in read}
             if not outputs:
                 outputs = [Value(torch.bool, ())]

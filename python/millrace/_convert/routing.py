@@ -103,8 +103,8 @@ class Routing:
             if _starts_route(node):
                 self._start(node)
                 return True
-            counts = [leaf for leaf in leaves(node.args) if isinstance(leaf, SizeOf)]
-            shapes = [value.shape for value in node.results] + [count.shape for count in counts]
+            read = [leaf for leaf in leaves(node.args) if isinstance(leaf, SizeOf)]
+            shapes = [value.shape for value in node.results] + [size.shape for size in read]
             if any(sizes.depends_on_data([n]) and sizes.has_batch([n]) for shape in shapes for n in shape):
                 raise Indivisible(node, "uses a size that depends on the data of the whole batch")
             return False

@@ -119,7 +119,7 @@ class Symbols(ShapeEnv):
         for symbol in free_unbacked_symbols(shape):
             self._names.setdefault(symbol, ("count", len(self._names), estimate))
 
-    def guard_or_defer_runtime_assert(self, condition: Any, *args: Any, **kwargs: Any) -> Any:
+    def guard_or_defer_runtime_assert(self, condition: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
         """Notes when an operator assumes the value of such a size. Eager code might broadcast instead."""
         if getattr(condition, "is_Equality", False) and free_unbacked_symbols(condition):
             ratio = condition.lhs / condition.rhs
