@@ -30,6 +30,7 @@ std::size_t num_rounded_results(const GraphOperator& op) {
       {"aten::addmm", 1},
       {"aten::bmm", 1},
       {"aten::baddbmm", 1},
+      {"aten::_grouped_mm", 1},
       {"aten::convolution", 1},
       {"aten::convolution_backward", 3},
       {"aten::_scaled_dot_product_flash_attention_for_cpu", 1},

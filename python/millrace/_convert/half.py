@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 DTYPES = (torch.bfloat16, torch.float16)  # the coarser first
 
 _NAMES = tuple(map(torch_name, DTYPES))
-_SUMS = {"mm", "addmm", "bmm", "baddbmm", "nll_loss_forward", "nll_loss2d_forward"}
+_SUMS = {"mm", "addmm", "bmm", "baddbmm", "_grouped_mm", "nll_loss_forward", "nll_loss2d_forward"}
 _GRADIENT_SUMS = {"convolution_backward", "embedding_dense_backward", "native_layer_norm_backward"}
 _MEAN = 1
 
