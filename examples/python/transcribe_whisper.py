@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
-from transformers import AutoModelForSpeechSeq2Seq, AutoProcessor
+from transformers import AutoModelForSpeechSeq2Seq, WhisperProcessor
 
 import millrace
 
@@ -25,7 +25,7 @@ args = parser.parse_args()
 recordings: Any = sorted(args.folder.glob("*.wav"))
 if len(recordings) < 2:
     parser.error(f"{args.folder} has fewer than two .wav files")
-processor = AutoProcessor.from_pretrained(MODEL, language=args.language, task="transcribe")
+processor = WhisperProcessor.from_pretrained(MODEL, language=args.language, task="transcribe")
 
 
 def read(path: Path) -> Any:

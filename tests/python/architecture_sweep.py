@@ -136,6 +136,7 @@ def main():
     for name in args.cases or CASES:
         rows[name] = row_from_child(name, args.explain)
         print(rows[name] or f"{name} FAILED\n", end="", flush=True)
+    gc.unfreeze()
     if failed := [name for name, row in rows.items() if row is None]:
         sys.exit(f"failed: {' '.join(failed)}")
     if args.page:

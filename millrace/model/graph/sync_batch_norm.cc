@@ -14,6 +14,7 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/norm_kernels.h"
 
