@@ -5,7 +5,6 @@
 #include <ATen/ops/arange.h>
 #include <gmock/gmock.h>
 
-#include <cstdlib>
 #include <thread>
 
 #include "millrace/api/trainer.h"
@@ -13,6 +12,7 @@
 #include "millrace/launch/job_board.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
+#include "tests/support/full_check.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace::testing {
@@ -25,11 +25,6 @@ struct Layout {
 inline const std::string kPipeline = "workers=2 stages=2 microbatches=2";
 inline const std::string kReplicas = "workers=2 plan=data-parallel";
 
-inline bool runs_all_layouts() {
-  const char* full = std::getenv("MILLRACE_FULL");
-  return full != nullptr && std::string(full) == "1";
-}
-
 // With a flush and rule bsp, and without ZeRO.
 inline std::vector<Layout> plain_layouts() {
   std::vector<Layout> all = {{"workers=1"},
@@ -39,7 +34,7 @@ inline std::vector<Layout> plain_layouts() {
                              {kReplicas + " bucket_bytes=64"},
                              {"workers=2 split=tensor"},
                              {kPipeline, 2}};
-  if (runs_all_layouts()) {
+  if (is_full_check()) {
     all.insert(all.end(), {{kReplicas + " bucket_bytes=64", 2},
                            {"workers=4 stages=2 replicas=2 microbatches=2 bucket_bytes=64", 2},
                            {"workers=2 microbatches=2 schedule=1f1b-interleaved"},
@@ -52,7 +47,7 @@ inline std::vector<Layout> plain_layouts() {
 inline std::vector<Layout> pausing_layouts() {
   std::vector<Layout> all = plain_layouts();
   all.insert(all.end(), {{kReplicas + " shard=zero-1"},
-                         {kReplicas + " shard=zero-3 recompute=stage", runs_all_layouts() ? 2 : 1},
+                         {kReplicas + " shard=zero-3 recompute=stage", is_full_check() ? 2 : 1},
                          {kReplicas + " rule=local-sgd rule.tau=3"},
                          {kReplicas + " rule=pipe-sgd"}});
   return all;

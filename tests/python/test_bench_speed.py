@@ -32,6 +32,8 @@ SMALL_OPTIONS = {
     "lstm-lm": {"layers": 2, "width": 16},
 }
 
+FULL = os.environ.get("MILLRACE_FULL") == "1"
+
 
 def small(name):
     workload = WORKLOADS[name]
@@ -54,7 +56,9 @@ def load_checkpoint(model, folder):
         tensor.data = stored[name]
 
 
-@pytest.mark.parametrize("name", [name for name, workload in WORKLOADS.items() if workload.builtin])
+@pytest.mark.parametrize(
+    "name", [name for name, workload in WORKLOADS.items() if workload.builtin] if FULL else ["lenet"]
+)
 def test_a_twin_computes_what_the_builtin_model_does(name, tmp_path):
     workload = small(name)
     settings = ["--set=train.max_steps=1", "--set=train.momentum=0", "--set=train.dtype=float64"]

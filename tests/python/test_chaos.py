@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 import chaos
+import pytest
 
 
 def test_a_disturbed_pipeline_ends_with_the_bits_of_the_unbroken_run():
@@ -22,6 +23,7 @@ def test_a_disturbed_pipeline_ends_with_the_bits_of_the_unbroken_run():
         assert 0 <= recovery["step"] <= recovery["step"] + recovery["steps_lost"] <= chaos.STEPS
 
 
+@pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs with --full")
 def test_a_single_process_is_restarted_with_the_state_of_its_rule():
     runs = chaos.Chaos(chaos.DECENTRALIZED, processes=1, seed=2)
     assert len(runs.check([("kill", "training")])) == 1

@@ -1,6 +1,7 @@
 """Graph networks through millrace.train."""
 
 import json
+import os
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,6 +14,8 @@ from millrace._node_data import store_graph
 
 NODES = 96
 pytestmark = pytest.mark.usefixtures("isolated")
+
+FULL = os.environ.get("MILLRACE_FULL") == "1"
 
 
 def make_graph():
@@ -39,7 +42,7 @@ def losses(run_dir):
     return [event["loss"] for event in events(run_dir, "step")]
 
 
-@pytest.mark.parametrize("method", ["partition", "pipegcn", "gnnpipe", "bgl"])
+@pytest.mark.parametrize("method", ["partition", "pipegcn", "gnnpipe", "bgl"] if FULL else ["partition"])
 def test_every_method_learns(method):
     sampled = {"batch": 32, "eval_every_epochs": 0, "checkpoint_every_epochs": 0} if method == "bgl" else {}
     done = millrace.train(tables(method, **sampled), graph=make_graph())

@@ -1,5 +1,6 @@
 """Converted models in mixed precision, against PyTorch's autocast."""
 
+import itertools
 import os
 
 import pytest
@@ -25,8 +26,10 @@ def eager_update(name, batch, dtype):
     return loss.item(), flat(case.model) - before
 
 
-@pytest.mark.parametrize("precision", DTYPES)
-@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["gpt2", "unet"])
+@pytest.mark.parametrize(
+    ("name", "precision"),
+    list(itertools.product(ARCHITECTURES, DTYPES)) if FULL else [("gpt2", "fp16"), ("unet", "bf16")],
+)
 def test_is_as_close_to_float32_as_autocast(name, precision):
     case = ARCHITECTURES[name]()
     batch, before = case.batch(4, 7, 0), flat(case.model)

@@ -91,6 +91,7 @@ def test_without_a_complete_replica_the_run_fails_and_says_why(hosts):
     assert "global_replication_steps" in finish(processes[0], 1)
 
 
+@pytest.mark.skipif(not FULL, reason="runs with --full")
 def test_the_launcher_lets_the_survivors_continue():
     launcher = start(*train_command(*JOB, *BOTH, "--processes", "4"))
     wait_for_step(25, launcher)

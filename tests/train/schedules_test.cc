@@ -23,6 +23,7 @@
 #include "millrace/verify/verify.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
+#include "tests/support/full_check.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -88,7 +89,9 @@ TEST(Schedules, AgreeWithTheirOracleForEveryShape) {
     for (int workers = 2; workers <= 4; ++workers) {
       for (int microbatches = 1; microbatches <= 16; ++microbatches) {
         const ScheduleConfig shape{.num_ranks = workers, .num_microbatches = microbatches};
-        if (why_refused(entry, shape)) {
+        const bool is_typical = microbatches == 1 || microbatches == workers ||
+                                microbatches == (workers == 3 ? 7 : 2 * workers);
+        if (why_refused(entry, shape) || !(is_typical || is_full_check())) {
           continue;
         }
         for (const std::string& policy : entry.builtin->policies()) {
@@ -105,7 +108,7 @@ TEST(Schedules, AgreeWithTheirOracleForEveryShape) {
       }
     }
   }
-  EXPECT_GT(num_run, 19 * 10);
+  EXPECT_GT(num_run, 19 * (is_full_check() ? 10 : 5));
 }
 
 TEST(Schedules, EqualCopiesAndOtherChunksAgreeToo) {
@@ -211,7 +214,7 @@ TEST(Schedules, RandomDelaysChangeNoBit) {
     SCOPED_TRACE(entry.name);
     const Plan plan = plan_for(model, entry.name, 4, microbatches);
     const State expected = trained(model, plan);
-    for (uint64_t seed = 1; seed <= 20; ++seed) {
+    for (uint64_t seed = 1; seed <= (is_full_check() ? 20U : 4U); ++seed) {
       SessionSetup setup;
       std::array<std::atomic<uint64_t>, 4> draws{};
       setup.before_action = [&](int rank, const Action&) {

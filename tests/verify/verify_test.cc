@@ -8,6 +8,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/optim/optimizer.h"
+#include "tests/support/full_check.h"
 
 namespace millrace {
 namespace {
@@ -87,7 +88,7 @@ TEST(Verify, ReplicasWithoutAFlushAgreeWithDelayedSgdBitForBit) {
     for (const UpdateRule update : {UpdateRule::kRound, UpdateRule::kStep}) {
       RunConfig config = replicated("pipedream", replicas, 1);
       config.parallel.update = update;
-      for (const int64_t steps : {1, 5, 7, 8}) {
+      for (const int64_t steps : is_full_check() ? std::vector{1, 5, 7, 8} : std::vector{7}) {
         const VerifyResult result =
             verify(config, {.cache_dir = "", .fresh = false, .profile_s = 0.0}, {.steps = steps});
         EXPECT_TRUE(result.equal) << to_string(update) << " " << steps
@@ -243,6 +244,9 @@ TEST(Verify, SkipEdgesAcrossStagesAgree) {
                                      {{13, 30}, {2, 1, 1}},
                                      {{25}, {3, 1}}};
   for (const Shape& shape : shapes) {
+    if (shape.cuts.size() < 2 && !is_full_check()) {
+      continue;  // no tensor passes by a stage
+    }
     RunConfig flush = resnet("1f1b", shape.cuts, shape.replicas, file);
     flush.parallel.microbatches = 2;
     const VerifyResult one = run(flush);
