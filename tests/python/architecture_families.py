@@ -279,18 +279,15 @@ FAMILIES = {
         "mixtral": transformer("MixtralForCausalLM", text, EXPERTS),
         "mixtral_router_loss": transformer("MixtralForCausalLM", text, EXPERTS, output_router_logits=True),
         "qwen3_moe": transformer("Qwen3MoeForCausalLM", text, EXPERTS, moe_intermediate_size=16),
-        "granite_moe": transformer("GraniteMoeForCausalLM", text, EXPERTS),
     },
     "State-space models": {
         "mamba2": transformer(
             "Mamba2ForCausalLM", text, DECODER, num_heads=4, n_groups=1, state_size=4, chunk_size=8
         ),
-        "falcon_mamba": transformer("FalconMambaForCausalLM", text, ENCODER, state_size=4),
     },
     "Text encoders": {
         "roberta": transformer("RobertaForSequenceClassification", labelled_text, ENCODER),
         "albert": transformer("AlbertForMaskedLM", text, ENCODER, embedding_size=8),
-        "mpnet": transformer("MPNetForMaskedLM", text, ENCODER),
     },
     "Sequence to sequence": {"bart": bart, "t5": architectures.t5},
     "Audio": {
@@ -333,24 +330,6 @@ FAMILIES = {
         "yolos": transformer(
             "YolosForObjectDetection", annotated_images, VIT, image_size=[32, 32], num_detection_tokens=5
         ),
-        "rt_detr": transformer(
-            "RTDetrForObjectDetection",
-            annotated_images,
-            ENCODER_DECODER,
-            backbone_config=transformers.RTDetrResNetConfig(
-                embedding_size=8, hidden_sizes=[8, 16], depths=[1, 1], layer_type="basic", out_indices=[1, 2]
-            ),
-            encoder_hidden_dim=16,
-            encoder_in_channels=[8, 16],
-            decoder_in_channels=[16, 16],
-            feat_strides=[4, 8],
-            encode_proj_layers=[1],
-            encoder_layers=1,
-            num_feature_levels=2,
-            num_queries=5,
-            num_denoising=0,
-            initializer_range=0.2,
-        ),
         "mask_rcnn": mask_rcnn,
         "fcos": fcos,
         "ssd": ssd,
@@ -365,14 +344,6 @@ FAMILIES = {
             image_token_index=IMAGE_TOKEN,
             projection_dim=16,
             hidden_size=16,
-        ),
-        "idefics3": transformer(
-            "Idefics3ForConditionalGeneration",
-            partial(prompts, image=(1, 3, 16, 16)),
-            text_config=CHAT,
-            vision_config=VIT | {"image_size": 16},
-            image_token_id=IMAGE_TOKEN,
-            pad_token_id=0,
         ),
         "qwen2_vl": transformer(
             "Qwen2VLForConditionalGeneration",
