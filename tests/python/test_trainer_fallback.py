@@ -249,3 +249,25 @@ def test_only_evaluation_falls_back_if_only_it_does_not_convert():
     assert millrace.explain(trainer).native_share == 1
     torch.testing.assert_close(output, model.eval()(x))
     assert loss == pytest.approx(cross_entropy(output, y).item())
+
+
+def test_lists_of_samples_and_state_that_a_resumed_run_would_lose(tmp_path):
+    class Listing(Branching):
+        def forward(self, x):
+            self.seen += 1
+            return [{"scores": row} for row in super().forward(x)]
+
+    def loss(output, target):
+        return cross_entropy(torch.stack([each["scores"] for each in output]), target)
+
+    model = Listing()
+    model.seen = 0
+    with trainer_of(model, loss=loss, run_dir=tmp_path / "run") as trainer:
+        with pytest.warns(UserWarning, match=r"model\.seen changes"):
+            trainer.fit([(x.abs(), y) for x, y in BATCHES[:1]])
+        assert trainer.evaluate(BATCHES, metrics={"count": lambda found, _: len(found)})["count"] == 27
+    with (
+        pytest.raises(millrace.Error, match="add its groups"),
+        trainer_of(model, lambda m: adamw(m.body), loss=loss, resume=tmp_path / "run") as trainer,
+    ):
+        trainer.step(BATCHES[0])

@@ -19,6 +19,7 @@ from .._parallel.layout import Layout
 from .attached_weights import AttachedWeights
 from .checkpoint import Checkpoint
 from .eager_model import EagerModel, independent_copy, reporting_failures
+from .serialization import equal
 from .updates import Updates
 
 _MAX_WARM_UPS = 4
@@ -44,6 +45,12 @@ class AttachedModel:
         self.report.warns = False
         self.weights = AttachedWeights(eager.model, updates.optimizer)
         self.steps = 0
+        self._unsaved = eager.unsaved_state()
+
+    def unsaved_changes(self) -> list[str]:
+        """What has changed in this run, and is in no checkpoint."""
+        now = self._eager.unsaved_state()
+        return [name for name, old in self._unsaved.items() if not equal(old, now.get(name, old))]
 
     def close(self) -> None:
         self.weights.release()

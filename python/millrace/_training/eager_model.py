@@ -16,6 +16,7 @@ from .._convert.batch import Loss, call_model, copy_batch, count_samples, loss_o
 from .._convert.rejection import unsupported
 from .._errors import Error, invalid
 from .columns import Columns
+from .serialization import pack
 
 
 @dataclass
@@ -82,6 +83,17 @@ class EagerModel:
                     _restoring([h for each in root.modules() for h in (each._parameters, vars(each))])
                 )
             yield
+
+    def unsaved_state(self) -> dict[str, Any]:
+        """Copies of the numbers and tensors that checkpoints omit: attributes, and the loss's buffers."""
+        return {
+            f"{path}.{key}": pack(value)
+            for root in self._roots()
+            for path, module in root.named_modules(prefix="model" if root is self.model else "loss")
+            for key, value in (vars(module) | ({} if root is self.model else module._buffers)).items()
+            if type(value) in (int, float)
+            or (type(value) is Tensor and value.layout == torch.strided and value.is_cpu)
+        }
 
     def _roots(self) -> list[torch.nn.Module]:
         return [each for each in (self.model, self.loss) if isinstance(each, torch.nn.Module)]

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .._convert.batch import without_targets
+from .._errors import Error
 from .._events import Event, parse_event
 from .data import Batches, Stream
 from .metrics import Metrics
@@ -25,6 +26,12 @@ class Evaluation:
             self._run.start(self._example)
             with self._run.workers():
                 self._run.select("evaluate", self._example)
+                if self._run.attached is not None:  # so that fit fails before it has trained an epoch
+                    try:
+                        self._run.eager.try_batch("evaluate", self._example, gradients=False)
+                    except Error as error:
+                        error.message += "; evaluation needs a loss that accepts the model's output in eval()"
+                        raise
 
     def add_metrics(self, event: Event) -> None:
         """Reads the data a second time, with the same random numbers."""
@@ -53,11 +60,12 @@ class Evaluation:
             self._run.eager.evaluate(batch, self.stream.own_sums)
         return False
 
-    def _predictions(self) -> Iterator[tuple[Any, Any]]:
+    def _predictions(self) -> Iterator[tuple[Any, Any, int]]:
         for batch in map(self._run.columns.adapt, self._batches.epoch(0, 0)):
             inputs = without_targets(batch, self._run.loss)
             if self._run.loss is not None:
                 target = batch[1]
             else:
                 target = batch.get("labels", batch) if isinstance(batch, Mapping) else batch
-            yield self._run.predict(inputs if self._run.columns.suffice(inputs) else batch), target
+            output = self._run.predict(inputs if self._run.columns.suffice(inputs) else batch)
+            yield output, target, self._run.eager.samples(batch)

@@ -34,17 +34,18 @@ class Metrics:
     def names(self) -> list[str]:
         return list(self._all)
 
-    def compute(self, batches: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
-        """``batches`` yields outputs and targets."""
-        kept = []
+    def compute(self, batches: Iterable[tuple[Any, Any, int]]) -> dict[str, Any]:
+        """``batches`` yields outputs, targets and their number of samples."""
+        kept, counts = [], []
         for metric in self._streaming.values():
             metric.reset()
-        for output, target in batches:
+        for output, target, samples in batches:
+            counts.append(samples)
             for metric in self._streaming.values():
                 metric.update(output, target)
             if len(self._streaming) < len(self._all):
                 kept.append((output, pytree.tree_map_only(Tensor, torch.clone, target)))
-        whole = pytree.tree_map(lambda *parts: _joined(parts), *kept) if kept else ()
+        whole = _joined_trees(kept, counts) if kept else ()
         return {
             name: _plain(metric.compute() if name in self._streaming else metric(*whole))
             for name, metric in self._all.items()
@@ -79,6 +80,20 @@ class Monitor:
         self.best, self.since_best = (dict(event), 0) if is_best else (self.best, self.since_best + 1)
         self.step = event.step
         return is_best
+
+
+def _joined_trees(trees: Sequence[Any], counts: list[int]) -> Any:
+    """Lists with an item per sample, as a detector returns them, are concatenated."""
+
+    def join(*parts: Any) -> Any:
+        if type(parts[0]) is not list:
+            return _joined(parts)
+        are_columns = all(getattr(item, "shape", ())[:1] == (len(part),) for part in parts for item in part)
+        if list(map(len, parts)) == counts and not are_columns:
+            return [item for part in parts for item in part]
+        return [_joined_trees(items, counts) for items in zip(*parts, strict=True)]
+
+    return pytree.tree_map(join, *trees, is_leaf=lambda part: type(part) is list)
 
 
 def _joined(parts: Sequence[Any]) -> Any:

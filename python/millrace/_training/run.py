@@ -1,6 +1,7 @@
 """A trainer's run: starts the workers, follows the user's changes, and closes."""
 
 import contextlib
+import math
 import os
 import textwrap
 import weakref
@@ -417,13 +418,18 @@ class Run:
     def _step_attached(self, lr_scale: float) -> StepResult:
         assert self.attached is not None
         step = min(self.batches)
-        return self.attached.step(self.batches[step], step, lr_scale)
+        result = self.attached.step(self.batches[step], step, lr_scale)
+        if math.isnan(result.loss) and not result.skipped:
+            self.warn_once("a loss is NaN and training goes on, as for a batch whose targets are all ignored")
+        return result
 
     def _attached_state(self) -> dict[str, Tensor]:
         assert self.attached is not None
         with self.eager.training_modes():
             before, self._flags = self._flags, read_flags(self.model)
         self.state.flags.update(self._flags.items() - before.items())
+        for name in self.attached.unsaved_changes()[:1]:
+            self.warn_once(f"{name} changes, but a resumed run starts it anew; make it a buffer of the model")
         return self.attached.weights.for_checkpoint()
 
     def _describe(self, graphs: Graphs) -> tuple[Any, ...]:

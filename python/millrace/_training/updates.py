@@ -150,6 +150,11 @@ class Updates:
         for optimizer, state in zip(self.optimizer.optimizers, states, strict=True):
             current, groups = optimizer.state_dict(), optimizer.param_groups
             loaded = unpack(state["state"], current, tensors)
+            count = sum(len(group["params"]) for group in groups)
+            if any(type(index) is int and index >= count for index in loaded.get("state", ())):
+                raise invalid(
+                    "the checkpoint's optimizer has more parameters; add its groups before resuming"
+                )
             optimizer.load_state_dict(loaded | {"param_groups": current["param_groups"]})
             if not any(isinstance(each, torch.optim.Optimizer) for each in vars(optimizer).values()):
                 optimizer.param_groups = groups  # the script may hold these dicts
