@@ -15,6 +15,7 @@ import millrace
 from millrace._convert import convert_prediction, convert_training, eager_step
 
 pytestmark = pytest.mark.usefixtures("isolated")
+full_only = pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs in the full check")
 PIPELINE = {"workers": 2, "stages": 2, "microbatches": 2}
 
 
@@ -50,6 +51,7 @@ def test_integer_draws_do_not_depend_on_the_division():
 
 
 @pytest.mark.parametrize("partner", [torch.randperm, lambda n: torch.randint(n, (n,))])
+@full_only
 def test_a_random_partner_needs_the_whole_batch(partner):
     model, batch = Net(lambda self, h: h + h[partner(len(h))]), numbers(7)
     converted = convert_training(model, numbers(4), F.mse_loss)
@@ -58,6 +60,7 @@ def test_a_random_partner_needs_the_whole_batch(partner):
     assert_close(*native_step(converted, batch, [7]), *expected)
 
 
+@full_only
 def test_integer_draws_have_the_distributions_of_pytorch():
     def draws(x):
         count, weights = len(x), x * torch.tensor([0.0, 1, 2, 0, 5, 0])
@@ -89,7 +92,7 @@ def sine(x: Tensor, limit: float) -> Tensor:
     return x.sin()
 
 
-@torch.library.custom_op("millrace_test::sine_backward", mutates_args=())
+@torch.library.custom_op("millrace_test::sine_backward", mutates_args=(), tags=torch.Tag.pointwise)
 def sine_backward(x: Tensor, gradient: Tensor, limit: float) -> Tensor:
     return (gradient * x.cos()).clamp(-limit, limit)
 
@@ -125,6 +128,7 @@ def with_sine():
     return Net(lambda self, h: sine(h, torch.inf))
 
 
+@full_only
 def test_a_registered_operator_is_not_divided_and_its_gradient_is_not_cached():
     model = Net(lambda self, h: centre(h))
     for backward in (lambda ctx, gradient: centre(gradient), lambda ctx, gradient: -gradient):
@@ -156,7 +160,7 @@ def test_a_python_operator_runs_on_the_workers(tmp_path):
     torch.testing.assert_close(model.state_dict(), reference.state_dict())
 
 
-@pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="starts processes")
+@full_only
 @pytest.mark.parametrize("processes", [1, 2])
 def test_only_threads_run_a_registered_operator(processes):
     reference, x = with_sine(), torch.randn(6, 6)
@@ -194,13 +198,14 @@ def test_a_model_folder_holds_no_registered_operator(tmp_path):
         (lambda self, h: h + torch.sin(h.detach(), out=torch.empty(3)), "resizes"),
     ],
 )
+@full_only
 def test_rejection(middle, message):
     with pytest.raises(millrace.Error, match=message) as caught:
         convert_training(Net(middle), numbers(4), F.mse_loss)
     assert caught.value.code == "unsupported"
 
 
-@pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="imports torchvision")
+@full_only
 def test_operators_of_a_native_extension():
     ops = pytest.importorskip("torchvision.ops")
 

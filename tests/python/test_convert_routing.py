@@ -13,6 +13,7 @@ import millrace
 from millrace._convert import convert_evaluation, convert_training, eager_step
 
 pytestmark = pytest.mark.usefixtures("isolated")
+full_only = pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs in the full check")
 EXPERTS = 4
 
 
@@ -99,7 +100,7 @@ INDEPENDENT = {
 }
 
 
-@pytest.mark.parametrize("name", cases(INDEPENDENT, 2))
+@pytest.mark.parametrize("name", cases(INDEPENDENT, 1))
 def test_a_mixture_of_experts_is_divided(name):
     model = mixture(INDEPENDENT[name])
     converted = convert_training(model, numbers(4, 5), F.mse_loss)
@@ -111,11 +112,26 @@ def test_a_mixture_of_experts_is_divided(name):
     torch.testing.assert_close(infer(evaluation, batch)[0], F.mse_loss(model(x), target))
 
 
+class Normalized(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        ctx.save_for_backward(x)
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient * (12 / ctx.saved_tensors[0].norm()).clamp(max=1)
+
+
 COUPLED = {
     "capacity of sorted rows": grouped(change=lambda rows: rows * (torch.arange(len(rows)) < 99)[:, None]),
     "placeholders": placeholders,
     "capacity": looped(limit=lambda mask: mask & (mask.cumsum(0) < 12)),
     "capacity of selected rows": looped(lambda rows: rows * (torch.arange(len(rows)) < 20)[:, None]),
+    "hidden isin": lambda self, tokens, scores: tokens + torch.isin(tokens.long(), scores.long() + 9),
+    "hidden renorm": lambda self, tokens, scores: tokens.renorm(2, 1, 5.0),
+    "hidden index": lambda self, tokens, scores: tokens.view(-1, 2, 4).tril(len(tokens) // 60),
+    "hidden in backward": lambda self, tokens, scores: Normalized.apply(tokens),
     "expert choice": expert_choice,
     "not sorted back": grouped(lambda rows, order: rows),
     "sorted twice": grouped(lambda rows, order: rows[order]),
@@ -129,7 +145,7 @@ COUPLED = {
 }
 
 
-@pytest.mark.parametrize("name", cases(COUPLED, 2))
+@pytest.mark.parametrize("name", cases(COUPLED, 1))
 def test_routing_across_samples_is_found_without_the_numerical_check(name):
     model = mixture(COUPLED[name])
     converted = convert_training(model, numbers(4, 5), F.mse_loss)
@@ -138,6 +154,7 @@ def test_routing_across_samples_is_found_without_the_numerical_check(name):
     assert_trains_like_pytorch(converted, model, numbers(7, 9), F.mse_loss, [7])
 
 
+@full_only
 def test_noise_on_selected_rows_needs_the_whole_batch():
     model, batch = mixture(looped(lambda rows: rows * torch.rand_like(rows))), numbers(5, 7)
     converted = convert_training(model, numbers(4, 5), F.mse_loss)
@@ -184,7 +201,7 @@ SELECTING_LOSSES = {
 }
 
 
-@pytest.mark.parametrize("name", cases(SELECTING_LOSSES, 3))
+@pytest.mark.parametrize("name", cases(SELECTING_LOSSES, 1))
 def test_a_loss_selects_elements(name):
     divides, loss = SELECTING_LOSSES[name]
     model, batch = Net(), classes(7, 9)
@@ -197,6 +214,7 @@ def test_a_loss_selects_elements(name):
     torch.testing.assert_close(infer(evaluation, batch)[0], loss(model(batch[0]), batch[1]))
 
 
+@full_only
 def test_a_mean_of_nothing_is_nan_and_has_zero_gradients():
     converted = convert_training(Net(), classes(4), SELECTING_LOSSES["cross-entropy"][1])
     shares, gradients = native_step(converted, (torch.randn(3, 6), torch.zeros(3).long()), [1, 2])
@@ -214,6 +232,7 @@ def test_a_mean_of_nothing_is_nan_and_has_zero_gradients():
         lambda o, t: o[t.nonzero().squeeze()].mean(0).sum(),
     ],
 )
+@full_only
 def test_assumptions_about_a_selection_are_rejected(loss):
     with pytest.raises(millrace.Error, match=r"the loss.*depends on the data") as caught:
         convert_training(Net(), classes(4), loss)
@@ -227,6 +246,7 @@ def test_a_wrong_sample_order_is_found_although_a_zero_hides_it():
     assert "rearranges the samples" in convert_training(Net(), numbers(3, 5), loss).manifest["whole_batch"]
 
 
+@full_only
 def test_concatenated_terms_of_different_lengths_are_divided():
     def loss(output, target):
         return torch.cat([output.flatten(), output[:, 0]]).square().mean()
@@ -237,7 +257,8 @@ def test_concatenated_terms_of_different_lengths_are_divided():
     assert_trains_like_pytorch(converted, model, numbers(5), loss, [2, 3])
 
 
-@pytest.mark.parametrize("name", cases(INDEPENDENT, 1)[:3])
+@pytest.mark.parametrize("name", list(INDEPENDENT)[:3])
+@full_only
 def test_a_parallelized_mixture_runs_as_a_pipeline(name):
     reference, x = mixture(INDEPENDENT[name]), torch.randn(5, 7, 6)
     layout = {"workers": 2, "stages": 2, "microbatches": 2}

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from . import sizes
-from .custom_functions import nonlinear_gradient
-from .graph import Node, Size, SizeOf, Value, aten, bind, needed, size_argument
+from .custom_functions import CustomGradient, nonlinear_gradient
+from .graph import Node, Size, SizeOf, Value, aten, bind, leaves, needed, size_argument
 from .order import Indivisible as Indivisible
 from .order import SampleOrder
 from .routing import Routing, is_pointwise
@@ -173,6 +173,10 @@ class _Rewriter:
             raise Indivisible(node, "combines different samples")
         else:
             self._append(node)
+        if isinstance(node.op, CustomGradient):
+            _check_backward(node.op.nodes)
+        elif _indexes_by_batch_size(node):
+            raise Indivisible(node, "computes an index from the size of the batch")
         if not is_routed:
             self.order.add(original)
 
@@ -299,6 +303,31 @@ class _Rewriter:
         return self._reduction(earlier[0]) if earlier else self._reductions[value.node]
 
 
+def _indexes_by_batch_size(node: Node) -> bool:
+    """Whether ``B`` occurs in an integer argument that is no size of the result."""
+    has_samples = any(sizes.has_batch(value.shape) for value in node.results)
+    return any(
+        isinstance(leaf, Size) and sizes.has_batch([leaf.expr])
+        for name, argument in node.named.items()
+        if not has_samples or name in ("diagonal", "index", "offset", "shifts")
+        for leaf in leaves(argument)
+    )
+
+
+def _check_backward(nodes: list[Node]) -> None:
+    """A custom backward pass may sum over the batch for a weight, but not for the samples' gradients."""
+    reduced: set[Value] = set()
+    for node in nodes:
+        reads_samples = any(sizes.has_batch(value.shape) for value in node.inputs)
+        reads_reduced = not reduced.isdisjoint(node.inputs)
+        is_opaque = reads_samples and node.is_extension and not is_pointwise(node)
+        keeps_samples = any(sizes.has_batch(value.shape) for value in node.results)
+        if is_opaque or (keeps_samples and (reads_reduced or (reads_samples and _mixes(node)))):
+            raise Indivisible(node, "has a backward pass that may combine different samples")
+        if reads_samples or reads_reduced:
+            reduced.update(value for value in node.results if not sizes.has_batch(value.shape))
+
+
 def _mixes(node: Node) -> bool:
     """Whether the operator works along the batch dimension and keeps it."""
     if node.name == "rnn":
@@ -311,6 +340,14 @@ def _mixes(node: Node) -> bool:
         return True
     if node.name == "_grouped_mm":
         return node.named["offs"] is not None or sizes.has_batch(node.args[0].shape[-1:])
+    if node.name in ("bucketize", "isin"):
+        return isinstance(node.args[1], Value) and sizes.has_batch(node.args[1].shape)
+    if node.name == "renorm":
+        return sizes.batch_dim(node.args[0].shape) != node.named["dim"] % len(node.args[0].shape)
+    if node.name == "convolution":
+        return sizes.has_batch(node.args[0].shape[2:])
+    if "pool2d" in node.name or "pool3d" in node.name:
+        return sizes.has_batch(node.args[0].shape[-2 if "pool2d" in node.name else -3 :])
     if node.name == "searchsorted":
         return sizes.has_batch(node.args[0].shape[-1:])
     if node.name == "index_put":
