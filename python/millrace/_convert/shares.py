@@ -343,7 +343,7 @@ def _mixes(node: Node) -> bool:
     if node.name in ("bucketize", "isin"):
         return isinstance(node.args[1], Value) and sizes.has_batch(node.args[1].shape)
     if node.name == "renorm":
-        return sizes.batch_dim(node.args[0].shape) != node.named["dim"] % len(node.args[0].shape)
+        return bool(sizes.batch_dim(node.args[0].shape) != node.named["dim"] % len(node.args[0].shape))
     if node.name == "convolution":
         return sizes.has_batch(node.args[0].shape[2:])
     if "pool2d" in node.name or "pool3d" in node.name:
