@@ -362,3 +362,34 @@ def test_rejected_options_leave_the_model_alone(options, message):
         millrace.parallelize(model, **options)
     with pytest.raises(millrace.Error, match="not parallelized"):
         millrace.explain(model)
+
+
+SCHEDULE = {"calls": 0, "strength": 1.0}
+
+
+@torch.library.custom_op("call_tests::counted", mutates_args=())
+def counted(x: torch.Tensor) -> torch.Tensor:
+    SCHEDULE["calls"] += 1
+    return x * SCHEDULE["calls"]
+
+
+@torch.library.custom_op("call_tests::reversal", mutates_args=())
+def reversal(x: torch.Tensor) -> torch.Tensor:
+    return x.clone()
+
+
+@pytest.mark.filterwarnings("ignore:millrace")
+@pytest.mark.parametrize("op", [counted, reversal], ids=["kernel", "gradient"])
+def test_a_registered_operator_follows_its_variables(op):
+    op.register_fake(lambda x: torch.empty_like(x))
+    op.register_autograd(lambda ctx, gradient: -SCHEDULE["strength"] * gradient)
+
+    def script(wrap):
+        SCHEDULE.update(calls=0, strength=1.0)
+        model = wrap(Net(lambda net, x: net.b(op(net.a(x)))))
+        for x in randn(2, 5, 4):
+            yield descend(model, model(x).sum())
+            SCHEDULE["strength"] += 1
+
+    (ran,) = assert_same_script(script, {"workers": 1}, train=None)
+    assert bool(ran.fallbacks) == (op is counted)

@@ -3,12 +3,18 @@
 They exist only in the process that registered them, and may run any code.
 """
 
+import contextlib
+from collections.abc import Mapping
 from typing import Any
 
 import torch
+from torch._library.custom_ops import OPDEFS
 
-from .graph import Json
+from . import sizes
+from .graph import Json, Node, replay
+from .guards import Guards
 from .rejection import unsupported
+from .watcher import Watcher
 
 _BUILTIN = ("aten::", "millrace::")
 _COLLECTIVES = ("c10d", "_c10d", "_dtensor", "symm_mem")
@@ -32,6 +38,39 @@ def why_unsupported(op: Any) -> str:
 
 def _element_type(formal: Any) -> str:
     return str(formal.type).rpartition("[")[2].rstrip("]")
+
+
+def gradient_formula(op: Any) -> list[Any]:
+    """The Python functions that a trace turns into the backward pass of a ``custom_op``."""
+    definition = OPDEFS.get(op.name()) if isinstance(op, torch._ops.OpOverload) else None
+    return [definition._backward_fn, definition._setup_context_fn] if definition else []
+
+
+def reject_state(node: Node, symbols: Mapping[str, int]) -> None:
+    """Tries a ``custom_op`` once, and undoes what it changes. The checks would advance its state."""
+    if (definition := OPDEFS.get(node.op.name())) is None:
+        return
+    tensors = []
+
+    def keep(label: str, value: Any) -> None:
+        if type(value) is torch.Tensor:
+            tensors.append((label, value, value.clone()))
+
+    inputs = {
+        value: torch.ones([sizes.evaluate(size, symbols) for size in value.shape], dtype=value.dtype)
+        for value in node.inputs
+    }
+    watcher, generator = Watcher(Guards(), {"": definition._init_fn}, keep), torch.get_rng_state()
+    with watcher, contextlib.suppress(Exception):  # it may not accept these values
+        replay([node], inputs, lambda size: sizes.evaluate(size, symbols))
+    changed = watcher.undo_changes()[0]
+    changed += [] if torch.equal(generator, torch.get_rng_state()) else ["PyTorch's random generator"]
+    for label, tensor, before in tensors:
+        if not torch.equal(tensor, before):
+            changed.append(label)
+            tensor.data.copy_(before)
+    for label in changed:
+        raise unsupported(node.path, f"{node.op.name()} changes {label}", "keep its state in a buffer")
 
 
 def _reject(manifest: Json, limit: str, advice: str) -> None:

@@ -22,7 +22,7 @@ from torch.nn.modules import module as modules
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._errors import Error
-from . import functions, half, sizes, state
+from . import extensions, functions, half, sizes, state
 from .custom_functions import CustomFunctions
 from .graph import Call, Node, Size, Value, leaves, needed, replay
 from .guards import Guards
@@ -149,13 +149,19 @@ class Tracer:
     def recording(self, watcher: Watcher) -> Iterator[None]:
         """The model's code runs inside."""
         recorder, generators = self.recorder, state.Generators(self.task.model)
+
+        def observe(func: Any, args: Any, kwargs: Any) -> None:
+            for function in extensions.gradient_formula(getattr(func, "default", func)):
+                watcher.add(str(func), function)
+            self.observe(func, args, kwargs)
+
         try:
             with (
                 self._scopes(),
                 self._rejecting_seeded_draws(),
                 watcher,
                 recorder,
-                functions.Functions(recorder, self.observe),
+                functions.Functions(recorder, observe),
                 state.patched(recorder.symbols, "in_model_code", True),
                 self._custom.recording(),
             ):
@@ -172,6 +178,8 @@ class Tracer:
             raise TraceError(unsupported(recorder.path, reason, advice, line)) from error
         finally:
             used = generators.rewind()
+        for node in {node.op: node for node in recorder.nodes if node.is_extension}.values():
+            extensions.reject_state(node, self.hints)
         for path, name in used:
             reason = f"it draws from {name}, and the draws would be repeated in every step"
             raise unsupported(path, reason, "use torch.rand or torch.randn")

@@ -94,6 +94,14 @@ class Watcher:
         self._thread = None
         self._patches.close()
 
+    def add(self, label: str, root: Any) -> None:
+        """Watches code that the model reaches through PyTorch's dispatcher."""
+        thread, self._thread = self._thread, None
+        try:
+            self._watch(label, root)
+        finally:
+            self._thread = thread
+
     def label_of(self, thing: Any) -> str | None:
         """Its name, if it was there before and has been read."""
         return self._watched.get(id(thing), (None,))[0]
