@@ -1,5 +1,6 @@
 """Trainer on models that do not convert whole."""
 
+import collections
 import copy
 import os
 import random
@@ -271,3 +272,22 @@ def test_lists_of_samples_and_state_that_a_resumed_run_would_lose(tmp_path):
         trainer_of(model, lambda m: adamw(m.body), loss=loss, resume=tmp_path / "run") as trainer,
     ):
         trainer.step(BATCHES[0])
+
+
+def test_a_model_that_returns_its_losses_only_in_training_mode_is_evaluated():
+    class Fields(collections.UserDict):
+        x = property(lambda self: self["x"])
+
+    class Detecting(Branching):
+        def forward(self, inputs, y):
+            scores = self.dropout(super().forward(inputs.x))
+            return {"classes": cross_entropy(scores, y)} if self.training else list(scores)
+
+    model, (x, y) = Detecting(), BATCHES[0]
+    model.dropout, batch = torch.nn.Dropout(), ((Fields(x=x), y), y)
+    with millrace.Trainer(model, adamw(model), loss=lambda losses, _: sum(losses.values())) as trainer:
+        with pytest.warns(UserWarning, match="training mode"):
+            found = trainer.evaluate([batch], metrics={"rows": lambda outputs, _: len(outputs)})
+        assert model.dropout.training
+    expected = cross_entropy(torch.stack(model.eval()(*batch[0])), y)
+    assert (found["loss"], found["rows"]) == (pytest.approx(expected.item()), len(x))

@@ -1,6 +1,8 @@
 """The structure of a batch, and how the model is called with it."""
 
+import copy
 import inspect
+from collections import UserDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -91,7 +93,7 @@ def split_batch(batch: Any, has_target: bool) -> tuple[Any, Any]:
 
 
 def call_model(model: torch.nn.Module, inputs: Any) -> Any:
-    if isinstance(inputs, dict):
+    if isinstance(inputs, Mapping):
         return model(**inputs)
     is_sequence = isinstance(inputs, tuple | list) and not isinstance(inputs, PackedSequence)
     return model(*inputs) if is_sequence else model(inputs)
@@ -129,12 +131,25 @@ def count_samples(inputs: Any, target: Any) -> int:
     return 0
 
 
+def mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Mapping[Any, Any]:
+    """Keeps the class where it can, because the model may read the items as attributes."""
+    if type(original) is dict or not isinstance(original, dict | UserDict):
+        return items
+    try:
+        result = copy.copy(original)
+        for key, item in items.items():
+            result[key] = item
+    except (TypeError, KeyError, RecursionError):  # it is read-only, or its __getattr__ breaks copying
+        return items
+    return result
+
+
 def copy_batch(part: Any) -> Any:
     """With its own tensors, because a data set may refill these while earlier batches are in use."""
     if isinstance(part, Tensor):
         return part.detach().clone().requires_grad_(part.requires_grad)
     if isinstance(part, Mapping):
-        return {key: copy_batch(item) for key, item in part.items()}
+        return mapping_like(part, {key: copy_batch(item) for key, item in part.items()})
     return _like(part, list(map(copy_batch, part))) if isinstance(part, tuple | list) else part
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from .._convert.batch import mapping_like
 from .._convert.state import uncompiled
 from .._errors import Error, invalid
 
@@ -97,7 +98,8 @@ class Columns:
             self._has_adapted = True
             return _Unread("text")
         if isinstance(part, Mapping):
-            return {key: self._adapt(item, f"the column '{key}'") for key, item in part.items()}
+            items = {key: self._adapt(item, f"the column '{key}'") for key, item in part.items()}
+            return items if self._hides_text else mapping_like(part, items)
         if type(part) in (list, tuple):
             return type(part)(self._adapt(item, name) for item in part)
         return part

@@ -14,9 +14,11 @@ from torch.overrides import TorchFunctionMode
 from .._convert import lazy, state
 from .._convert.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
 from .._convert.rejection import unsupported
-from .._errors import Error, invalid
+from .._errors import Error, invalid, warn
 from .columns import Columns
 from .serialization import pack
+
+_LAYERS_WITH_PARTS = (torch.nn.MultiheadAttention, torch.nn.modules.batchnorm._BatchNorm)
 
 
 @dataclass
@@ -36,6 +38,7 @@ class EagerModel:
         self.columns = Columns(model, hides_text=False)
         self._modes: dict[torch.nn.Module, bool] = {}
         self._not_training: Collection[torch.nn.Module] = ()
+        self._has_loss_in_eval = True
 
     def is_on_cpu(self) -> bool:
         return all(tensor.is_cpu for tensor in (*self.model.parameters(), *self.model.buffers()))
@@ -136,9 +139,32 @@ class EagerModel:
         with state.borrowed(self.model, training=False), reporting_failures():
             return call_model(state.uncompiled(self.model), self.columns.adapt(inputs))
 
+    def prepare_evaluation(self, batch: Any) -> None:
+        """Raises for a bad batch. A detector may return its losses in training mode only."""
+        if not self._has_loss_in_eval:
+            return
+        try:
+            self.try_batch("evaluate", batch, gradients=False)
+        except Error as error:
+            self.try_batch("train", batch, gradients=False)
+            self._has_loss_in_eval = False
+            warn(
+                "the evaluation's loss is computed in training mode, with only the innermost modules, such "
+                f"as dropout and batch norm, in eval(); with all in eval(), {error.message}"
+            )
+
+    @contextlib.contextmanager
+    def _modes_for_loss(self) -> Iterator[None]:
+        with state.borrowed(self.model, training=False), contextlib.ExitStack() as stack:
+            if not self._has_loss_in_eval:
+                stack.enter_context(self.restoring_all())
+                for module in self.model.modules():
+                    module.training = bool(module._modules) and not isinstance(module, _LAYERS_WITH_PARTS)
+            yield
+
     def evaluate(self, batch: Any, sums: LossSums) -> None:
         """Adds a batch. As in a conversion, a cross-entropy counts by its valid targets."""
-        with state.borrowed(self.model, training=False), _Classifications() as found:
+        with self._modes_for_loss(), _Classifications() as found:
             loss = self.loss_on(batch).item()
         samples = self.samples(batch)
         term = found.terms[0] if len(found.terms) == 1 else LossSums(weight=samples)

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .._convert.batch import without_targets
-from .._errors import Error
 from .._events import Event, parse_event
 from .data import Batches, Stream
 from .metrics import Metrics
@@ -27,11 +26,7 @@ class Evaluation:
             with self._run.workers():
                 self._run.select("evaluate", self._example)
                 if self._run.attached is not None:  # so that fit fails before it has trained an epoch
-                    try:
-                        self._run.eager.try_batch("evaluate", self._example, gradients=False)
-                    except Error as error:
-                        error.message += "; evaluation needs a loss that accepts the model's output in eval()"
-                        raise
+                    self._run.eager.prepare_evaluation(self._example)
 
     def add_metrics(self, event: Event) -> None:
         """Reads the data a second time, with the same random numbers."""
