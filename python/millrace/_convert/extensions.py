@@ -42,7 +42,7 @@ def _element_type(formal: Any) -> str:
 
 def gradient_formula(op: Any) -> list[Any]:
     """The Python functions that a trace turns into the backward pass of a ``custom_op``."""
-    definition = OPDEFS.get(op.name()) if isinstance(op, torch._ops.OpOverload) else None
+    definition = OPDEFS.get(op._name) if isinstance(op, torch._ops.OpOverload) else None
     return [definition._backward_fn, definition._setup_context_fn] if definition else []
 
 

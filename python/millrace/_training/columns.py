@@ -88,7 +88,8 @@ class Columns:
     def _accepted(self, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
         if self._keywords is None or not self._adapts:
             return inputs
-        return {key: value for key, value in inputs.items() if key in self._keywords or not _is_text(value)}
+        kept = {key: value for key, value in inputs.items() if key in self._keywords or not _is_text(value)}
+        return inputs if len(kept) == len(inputs) else kept
 
     def _adapt(self, part: Any, name: str) -> Any:
         if isinstance(part, NumberLists):
