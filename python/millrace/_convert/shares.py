@@ -161,6 +161,7 @@ class _Rewriter:
         is_routed = self.routing.add(original)
         if not is_routed:
             self._follow_positions(original, is_weighted=not self._weighted.isdisjoint(node.inputs))
+        indexes_by_batch_size = _indexes_by_batch_size(node)  # before a constant term becomes a share
         if not self.partial.isdisjoint(node.inputs):
             self._combine(node)
         elif self.routing.is_histogram(original):
@@ -175,7 +176,7 @@ class _Rewriter:
             self._append(node)
         if isinstance(node.op, CustomGradient):
             _check_backward(node.op.nodes)
-        elif _indexes_by_batch_size(node):
+        elif indexes_by_batch_size:
             raise Indivisible(node, "computes an index from the size of the batch")
         if not is_routed:
             self.order.add(original)
