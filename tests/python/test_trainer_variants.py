@@ -124,6 +124,15 @@ def test_a_model_that_loops_over_tokens_goes_over_to_python(options):
 
 
 @only_with_full
+def test_a_long_loop_over_tokens_is_not_converted_again_in_python(monkeypatch):
+    monkeypatch.setattr("millrace._parallel.conversions._MANY_OPERATORS", 1)
+    with trainer_of(model := LoopsOverTokens(), parallel=TWO_STAGES) as trainer:
+        trainer.fit(BATCHES)
+    assert millrace.explain(trainer).conversions == 2
+    assert_same_weights(model, trained(LoopsOverTokens(), BATCHES))
+
+
+@only_with_full
 def test_a_later_batch_that_does_not_convert_loses_nothing_if_fallback_is_forbidden():
     model = ReadsWhenLong()
     with trainer_of(model, parallel=TWO_STAGES, train=FORBIDDEN) as trainer:

@@ -52,6 +52,9 @@ class Attachment:
             if not path or vars(module).get(_ATTRIBUTE) is None
         ]
 
+    def note_fixed_size(self, operators: int) -> None:
+        self.interceptors[0].dispatcher.conversions.note_fixed_size(operators)
+
     def reach_blocks(self) -> None:
         if (model := self.model()) is not None:
             for path, module in model.named_modules():
@@ -92,7 +95,7 @@ def _called_parts(module: Module, prefix: str) -> Iterator[tuple[str, Module]]:
 class _Interceptor:
     def __init__(self, attachment: Attachment, module: Module, path: str, is_entry: bool) -> None:
         self.attachment, self._module = attachment, weakref.ref(module)
-        self._dispatcher = Dispatcher(attachment.runtime, path, attachment.reach_blocks)
+        self.dispatcher = Dispatcher(attachment.runtime, path, attachment.reach_blocks)
         self._attributes = vars(module)
         self._replaced = self._attributes.get(_ATTRIBUTE)
         self._own_role = self._reentrant_role = Role.ENTRY if is_entry else Role.PLAIN
@@ -103,7 +106,7 @@ class _Interceptor:
         return type(None), ()  # for a module whose own __getstate__ keeps this attribute
 
     def remove(self) -> None:
-        self._dispatcher.conversions.forget()
+        self.dispatcher.conversions.forget()
         self._choices.forbid_repetition()
         if self._attributes.get(_ATTRIBUTE) is self:
             del self._attributes[_ATTRIBUTE]
@@ -136,7 +139,7 @@ class _Interceptor:
                 with python_call.PythonCall(runtime, None, measures=False) as repeated:
                     return self._call_block(choice, repeated, module, args, kwargs)
             output = _call_with_hooks(
-                module, functools.partial(self._dispatcher.call, choice, module), args, kwargs
+                module, functools.partial(self.dispatcher.call, choice, module), args, kwargs
             )
         if reducer is not None:
             reducer.after_forward(output)
@@ -158,7 +161,7 @@ class _Interceptor:
         flush = around.flush if module._backward_hooks or module._backward_pre_hooks else lambda: None
 
         def forward(args: Any, kwargs: Any) -> Any:
-            output = self._dispatcher.call_block(choice, around, module, args, kwargs)
+            output = self.dispatcher.call_block(choice, around, module, args, kwargs)
             flush()
             return output
 

@@ -86,6 +86,8 @@ class Conversions:
                     self._converted.sort(key=lambda other, entry=entry: other is not entry)  # type: ignore[misc]
                     return found
                 causes.append(found)
+        if OTHER_SIZE in self._pauses and not self._converted:  # Trainer made the earlier conversions
+            causes.append(OTHER_SIZE)
         causes = [*self._check_rejections(form), *causes, "an argument or the gradient mode"]
         self._check_worthwhile(module, form, causes[0])
         prepare()
@@ -98,8 +100,7 @@ class Conversions:
             raise InPython(str(rejected), True, Rejection(form, rejected.guards, str(rejected))) from None
         if OTHER_SIZE in self._history and OTHER_SIZE in causes and not conversion.is_open_for(first):
             self._history[OTHER_SIZE].extend([self._calls] * (_WEIGHT_OF_FIXED_SIZE - 1))
-            if len(conversion.trace.nodes) > _MANY_OPERATORS:
-                self._pauses[OTHER_SIZE] = (self._calls + _LONG_PAUSE, _LONG_PAUSE)
+            self.note_fixed_size(len(conversion.trace.nodes))
         if not first:
             self._first_shapes.append((form, conversion.shapes))
         variant = Variant(self._runtime, self._path, conversion.computation, is_block=around is not None)
@@ -109,6 +110,11 @@ class Conversions:
         self._converted.insert(0, _Converted(form, conversion, variant, bool(earlier)))
         self.forget(keeping=MAX_VARIANTS)
         return found
+
+    def note_fixed_size(self, operators: int) -> None:
+        """A conversion with so many operators could not leave a changing size open."""
+        if operators > _MANY_OPERATORS:
+            self._pauses[OTHER_SIZE] = (self._calls + _LONG_PAUSE, _LONG_PAUSE)
 
     def must_divide(self, module: Module) -> bool:
         """Whether Python around divided blocks is better than a conversion that cannot divide the batch."""

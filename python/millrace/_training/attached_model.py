@@ -40,8 +40,8 @@ class AttachedModel:
         self, eager: EagerModel, updates: Updates, layout: Layout, train: Mapping[str, Any], verbose: bool
     ) -> None:
         self._eager, self._model, self._updates, self._train = eager, eager.model, updates, train
-        self._attachment = Attachment(state.uncompiled(eager.model), layout, verbose)
-        self.report = self._attachment.report
+        self.attachment = Attachment(state.uncompiled(eager.model), layout, verbose)
+        self.report = self.attachment.report
         self.report.warns = False
         self.weights = AttachedWeights(eager.model, updates.optimizer)
         self.steps = 0
@@ -54,7 +54,7 @@ class AttachedModel:
 
     def close(self) -> None:
         self.weights.release()
-        self._attachment.remove()
+        self.attachment.remove()
 
     def resume(
         self, checkpoint: Checkpoint, optimizers: list[dict[str, Any]] | None, tensors: Mapping[str, Tensor]

@@ -58,6 +58,7 @@ class Fallback:
         self._processes, self._launched, self._forbidden = processes, launched, forbidden
         self.reasons: dict[str, str] = {}
         self.conversions = 0  # of the whole model
+        self.fixed_operators = 0  # see Variants; the attached model then does not convert the loop again
 
     def layout(self) -> Layout:
         """For the submodules that convert. Raises for a key that they do not support."""

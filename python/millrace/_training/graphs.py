@@ -151,6 +151,7 @@ class Graphs:
             fallback.check_batch(purpose, batch, objection)
             if variants.converts_too_often() and fallback.is_possible(purpose):
                 fallback.record(purpose, f"nearly every batch needs another conversion ({objection})")
+                fallback.fixed_operators = variants.fixed_operators if purpose == "train" else 0
                 return None
         with fallback.on_failure(purpose, batch):
             earlier = variants.earlier_shapes(adapted)

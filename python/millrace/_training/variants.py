@@ -63,6 +63,7 @@ class Variants:
     def __init__(self) -> None:
         self.current: Variant | None = None  # the one that the workers have
         self.batches = 0
+        self.fixed_operators = 0  # of the last conversion that could not leave a changed size open
         self._cached: deque[Variant] = deque(maxlen=_MAX_VARIANTS)  # the most recently used first
         self._converted_at: deque[int] = deque(maxlen=_MAX_CONVERSIONS)
         self._fixed_at: deque[int] = deque(maxlen=_MAX_FIXED)
@@ -102,6 +103,8 @@ class Variants:
         self._converted_at.append(self.batches)
         if any(size > 1 for _, _, size, _ in variant.other_fixed_sizes(earlier)):
             self._fixed_at.append(self.batches)
+            layers = variant.conversion.manifest["layers"]
+            self.fixed_operators = sum(len(layer["forward"]["nodes"]) for layer in layers)
 
     def converts_too_often(self) -> bool:
         return any(
