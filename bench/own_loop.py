@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from speed.processes import Channel
-from speed.tasks import CONVERTED, NUM_BATCHES, make_task
+from speed.tasks import CONVERTED, make_task
 from speed.timing import Budget, alternate, time_training
 from speed.workloads import WORKLOADS, Workload
 
@@ -29,7 +29,9 @@ LAYOUTS = {
 def train(workload: Workload, layout: str, in_own_loop: bool, channel: Channel) -> None:
     task = make_task(workload)
     model, loss = task.model, task.trainer_loss()
-    batches = itertools.cycle([task.trainer_batch(task.batch(workload.batch)) for _ in range(NUM_BATCHES)])
+    batches = itertools.cycle(
+        [task.trainer_batch(task.batch(workload.batch)) for _ in range(workload.num_batches)]
+    )
     optimizer = task.optimizer(model.parameters(), fused=True)
     parallel = LAYOUTS[layout] | {"schedule": "gpipe" if loss else "1f1b"}
     if not in_own_loop:

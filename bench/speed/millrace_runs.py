@@ -12,7 +12,7 @@ from typing import Any
 
 from .processes import Channel, RunError
 from .results import Run
-from .tasks import NUM_BATCHES, make_task
+from .tasks import make_task
 from .timing import Budget, time_training
 from .workloads import Workload, write_run_config
 
@@ -87,7 +87,9 @@ class MillraceRun:
 
         os.environ["MILLRACE_CACHE"] = str(self.cache)
         task = make_task(self.workload)
-        batches = [task.trainer_batch(task.batch(self.workload.batch)) for _ in range(NUM_BATCHES)]
+        batches = [
+            task.trainer_batch(task.batch(self.workload.batch)) for _ in range(self.workload.num_batches)
+        ]
         optimizer = task.optimizer(task.model.parameters())
         tables = trainer_tables(self.settings)
         channel.send("start")

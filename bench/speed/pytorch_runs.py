@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from .processes import Channel
 from .results import Run
 from .setups import Setup
-from .tasks import NUM_BATCHES, Task, make_task, trained_parameters
+from .tasks import Task, make_task, trained_parameters
 from .timing import Budget, time_training
 from .workloads import Workload
 
@@ -73,7 +73,7 @@ class PyTorchRun:
             dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=self.processes)
         task = make_task(self.workload)
         replicas = self.processes if self.setup.strategy == "ddp" else 1
-        batches = [task.batch(self.workload.batch // replicas) for _ in range(NUM_BATCHES)]
+        batches = [task.batch(self.workload.batch // replicas) for _ in range(self.workload.num_batches)]
         if self.setup.channels_last:
             task.to(memory_format=torch.channels_last)
             batches = [(images.to(memory_format=torch.channels_last), labels) for images, labels in batches]

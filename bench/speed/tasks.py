@@ -11,9 +11,8 @@ from torch.nn import functional as F
 from .twins import TWINS
 from .workloads import ADAMW_LR, BYTE_VALUES, IMAGE_CLASSES, SGD_LR, SGD_MOMENTUM, Workload
 
-Batch = tuple[Tensor, Tensor]
+Batch = tuple[Tensor, ...]  # the inputs, then the target
 IGNORED = -100  # cross_entropy's ignore_index
-NUM_BATCHES = 4  # that a run makes in advance and uses in turn
 
 
 class Task(nn.Module):
@@ -24,7 +23,8 @@ class Task(nn.Module):
         self.workload, self.classes = workload, classes
         self.model: Any = model.train()
 
-    def forward(self, inputs: Tensor, target: Tensor) -> Tensor:
+    def forward(self, *batch: Tensor) -> Tensor:
+        inputs, target = batch
         return self.loss(self.model(inputs), target)
 
     def blocks(self) -> list[nn.Module]:
@@ -42,6 +42,11 @@ class Task(nn.Module):
         if self.workload.has_images:
             return torch.randn(shape), torch.randint(self.classes, [samples])
         return torch.randint(self.classes, shape), torch.randint(self.classes, shape)
+
+    def batches(self) -> list[Batch]:
+        """The same in every process."""
+        torch.manual_seed(1)
+        return [self.batch(self.workload.batch) for _ in range(self.workload.num_batches)]
 
     def trainer_loss(self) -> Callable[[Tensor, Tensor], Tensor] | None:
         """The argument `loss` of millrace.Trainer."""
@@ -65,28 +70,51 @@ class TorchvisionResNet(Task):
         ]
 
 
-class TransformersTask(Task):
-    """A language model that computes its own loss, trained with AdamW."""
-
-    def forward(self, inputs: Tensor, target: Tensor) -> Tensor:
-        loss: Tensor = self.model(input_ids=inputs, labels=target).loss
-        return loss
-
+class AdamWTask(Task):
     def optimizer(self, parameters: Iterable[Tensor], fused: bool | None = None) -> torch.optim.Optimizer:
         return torch.optim.AdamW(parameters, lr=ADAMW_LR, fused=fused)
+
+
+class TorchvisionClassifier(AdamWTask):
+    def __init__(self, workload: Workload) -> None:
+        name, classes = workload.name.replace("-", "_"), 1000
+        model = importlib.import_module(workload.library).get_model(name, num_classes=classes)
+        super().__init__(workload, model, classes)
+
+
+def random_model(workload: Workload, name: str) -> Any:
+    """A model of Transformers, by the name of its class."""
+    kind = getattr(importlib.import_module(workload.library), name)
+    return kind(kind.config_class(**workload.options))
+
+
+class TransformersTask(AdamWTask):
+    """A model that computes its own loss."""
+
+    columns: tuple[str, ...] = ("input_ids", "labels")
+
+    def forward(self, *batch: Tensor) -> Tensor:
+        loss: Tensor = self.model(**self.trainer_batch(batch)).loss
+        return loss
 
     def trainer_loss(self) -> None:
         return None
 
     def trainer_batch(self, batch: Batch) -> Any:
-        return {"input_ids": batch[0], "labels": batch[1]}
+        return dict(zip(self.columns, batch, strict=True))
+
+    def padded(self, column: str, samples: int, padding: int) -> tuple[Tensor, Tensor]:
+        """Tokens of uniformly random lengths, padded on the right to the longest, and their mask."""
+        least, most = self.workload.lengths[column]
+        lengths = torch.randint(least, most + 1, [samples, 1])
+        mask = torch.arange(int(lengths.max())) < lengths
+        return torch.randint(1, self.model.config.vocab_size, mask.shape).where(mask, padding), mask.long()
 
 
 class MaskedBert(TransformersTask):
     def __init__(self, workload: Workload) -> None:
-        library = importlib.import_module(workload.library)
-        config = library.BertConfig(**workload.options, attn_implementation="sdpa")
-        super().__init__(workload, library.BertForMaskedLM(config), config.vocab_size)
+        model = random_model(workload, "BertForMaskedLM")
+        super().__init__(workload, model, model.config.vocab_size)
 
     def blocks(self) -> list[nn.Module]:
         return [self.model.bert.embeddings, *self.model.bert.encoder.layer, self.model.cls]
@@ -127,10 +155,88 @@ class PretrainedGpt2(TransformersTask):
         return ids, ids
 
 
+class Llama(TransformersTask):
+    def __init__(self, workload: Workload) -> None:
+        model = random_model(workload, "LlamaForCausalLM")
+        super().__init__(workload, model, model.config.vocab_size)
+
+    def batch(self, samples: int) -> Batch:
+        ids, _ = super().batch(samples)
+        return ids, ids.clone()
+
+
+class LoraLlama(Llama):
+    """PEFT's default adapters: rank 8, on queries and values. The first half of a sample has no labels."""
+
+    columns = ("input_ids", "attention_mask", "labels")
+
+    def __init__(self, workload: Workload) -> None:
+        super().__init__(workload)
+        peft = importlib.import_module("peft")
+        self.model = peft.get_peft_model(self.model, peft.LoraConfig(task_type="CAUSAL_LM")).train()
+
+    def batch(self, samples: int) -> Batch:
+        ids, mask = self.padded("input_ids", samples, 0)
+        answer = torch.arange(ids.shape[1]) >= mask.sum(1, keepdim=True) // 2
+        return ids, mask, ids.where(answer & mask.bool(), IGNORED)
+
+
+class BertClassifier(TransformersTask):
+    columns = ("input_ids", "attention_mask", "labels")
+
+    def __init__(self, workload: Workload) -> None:
+        model = random_model(workload, "BertForSequenceClassification")
+        super().__init__(workload, model, model.config.num_labels)
+
+    def batch(self, samples: int) -> Batch:
+        return *self.padded("input_ids", samples, 0), torch.randint(self.classes, [samples])
+
+
+class Vit(TransformersTask):
+    columns = ("pixel_values", "labels")
+
+    def __init__(self, workload: Workload) -> None:
+        model = random_model(workload, "ViTForImageClassification")
+        super().__init__(workload, model, model.config.num_labels)
+
+
+class T5(TransformersTask):
+    columns = ("input_ids", "attention_mask", "labels")
+
+    def __init__(self, workload: Workload) -> None:
+        model = random_model(workload, "T5ForConditionalGeneration")
+        super().__init__(workload, model, model.config.vocab_size)
+
+    def batch(self, samples: int) -> Batch:
+        return *self.padded("input_ids", samples, 0), self.padded("labels", samples, IGNORED)[0]
+
+
+class Whisper(TransformersTask):
+    columns = ("input_features", "labels")
+
+    def __init__(self, workload: Workload) -> None:
+        model = random_model(workload, "WhisperForConditionalGeneration")
+        super().__init__(workload, model, model.config.vocab_size)
+
+    def batch(self, samples: int) -> Batch:
+        return torch.randn(samples, *self.workload.shape), self.padded("labels", samples, IGNORED)[0]
+
+
 CONVERTED: dict[str, Callable[[Workload], Task]] = {
     "torchvision-resnet18": TorchvisionResNet,
     "bert": MaskedBert,
     "distilgpt2": PretrainedGpt2,
+    "resnet50": TorchvisionClassifier,
+    "efficientnet-b0": TorchvisionClassifier,
+    "mobilenet-v3-large": TorchvisionClassifier,
+    "convnext-tiny": TorchvisionClassifier,
+    "llama": Llama,
+    "llama-lora": LoraLlama,
+    "llama-lora-full": LoraLlama,
+    "bert-classifier": BertClassifier,
+    "vit": Vit,
+    "t5": T5,
+    "whisper": Whisper,
 }
 
 

@@ -15,9 +15,16 @@ BYTE_VALUES = 256  # the classes of the builtin dataset "text"
 class Workload:
     name: str
     batch: int  # the global batch size
-    shape: list[int]  # of one sample: [channels, height, width] or [tokens]
+    shape: list[int]  # of one sample: [channels, height, width], [mel bins, frames] or [tokens]
     options: dict[str, Any] = field(default_factory=dict)  # the [model] keys, or the constructor's
     library: str = ""  # the Python module that defines a converted model
+    lengths: dict[str, list[int]] = field(default_factory=dict)  # [least, most] of each padded column
+    pipelined: bool = False  # whether a converted model's task has blocks for PyTorch's pipeline
+
+    @property
+    def num_batches(self) -> int:
+        """That a run makes in advance and uses in turn."""
+        return 10 if self.lengths else 4
 
     @property
     def builtin(self) -> bool:
@@ -29,7 +36,30 @@ class Workload:
 
     @property
     def has_convolutions(self) -> bool:
-        return self.has_images and self.name != "mlp"
+        return self.has_images and self.name not in ("mlp", "vit")
+
+
+def _transformers(family: str) -> str:
+    return f"transformers.models.{family}.modeling_{family}"
+
+
+def _encoder(layers: int, width: int, heads: int) -> dict[str, Any]:
+    return {
+        "num_hidden_layers": layers,
+        "hidden_size": width,
+        "num_attention_heads": heads,
+        "intermediate_size": 4 * width,
+    }
+
+
+def _smollm2(layers: int) -> dict[str, Any]:
+    """The shape of SmolLM2-135M, which has 30 layers."""
+    return _encoder(layers, 576, 9) | {
+        "intermediate_size": 1536,
+        "num_key_value_heads": 3,
+        "vocab_size": 49152,
+        "tie_word_embeddings": True,
+    }
 
 
 # A process keeps the libraries that it has imported, so workloads that need fewer come first.
@@ -41,20 +71,45 @@ WORKLOADS = {
         Workload("resnet18", 32, [1, 28, 28], {"width": 64}),
         Workload("gpt", 16, [128], {"layers": 6, "width": 256, "heads": 4, "length": 128, "dropout": 0.1}),
         Workload("lstm-lm", 32, [64], {"layers": 3, "width": 512, "dropout": 0.1}),
-        Workload("torchvision-resnet18", 32, [3, 112, 112], {"num_classes": 1000}, "torchvision.models"),
         Workload(
-            "bert",
-            16,
-            [128],
-            {"num_hidden_layers": 4, "hidden_size": 256, "num_attention_heads": 4, "intermediate_size": 1024},
-            "transformers.models.bert.modeling_bert",
+            "torchvision-resnet18",
+            32,
+            [3, 112, 112],
+            {"num_classes": 1000},
+            "torchvision.models",
+            pipelined=True,
+        ),
+        Workload("resnet50", 8, [3, 160, 160], {}, "torchvision.models"),
+        Workload("efficientnet-b0", 16, [3, 160, 160], {}, "torchvision.models"),
+        Workload("mobilenet-v3-large", 32, [3, 160, 160], {}, "torchvision.models"),
+        Workload("convnext-tiny", 4, [3, 160, 160], {}, "torchvision.models"),
+        Workload("bert", 16, [128], _encoder(4, 256, 4), _transformers("bert"), pipelined=True),
+        Workload(
+            "distilgpt2", 8, [128], {"path": "distilbert/distilgpt2"}, _transformers("gpt2"), pipelined=True
+        ),
+        Workload("llama", 2, [256], _smollm2(4), _transformers("llama")),
+        Workload("llama-lora", 4, [160], _smollm2(10), _transformers("llama"), {"input_ids": [40, 160]}),
+        Workload("llama-lora-full", 4, [160], _smollm2(30), _transformers("llama"), {"input_ids": [40, 160]}),
+        Workload(
+            "bert-classifier", 16, [96], _encoder(6, 384, 12), _transformers("bert"), {"input_ids": [24, 96]}
+        ),
+        # ViT-Tiny/16, T5-small, and Whisper-tiny on five seconds of audio
+        Workload("vit", 8, [3, 224, 224], _encoder(12, 192, 3) | {"num_labels": 1000}, _transformers("vit")),
+        Workload(
+            "t5",
+            4,
+            [96],
+            {"decoder_start_token_id": 0},
+            _transformers("t5"),
+            {"input_ids": [24, 96], "labels": [8, 32]},
         ),
         Workload(
-            "distilgpt2",
-            8,
-            [128],
-            {"path": "distilbert/distilgpt2"},
-            "transformers.models.gpt2.modeling_gpt2",
+            "whisper",
+            4,
+            [80, 500],
+            {"max_source_positions": 250},
+            _transformers("whisper"),
+            {"labels": [8, 32]},
         ),
     ]
 }

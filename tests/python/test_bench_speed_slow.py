@@ -18,7 +18,7 @@ from speed.tasks import make_task  # noqa: E402
 from speed.workloads import WORKLOADS  # noqa: E402
 
 
-@pytest.mark.parametrize("name", [name for name, workload in WORKLOADS.items() if not workload.builtin])
+@pytest.mark.parametrize("name", [name for name, workload in WORKLOADS.items() if workload.pipelined])
 def test_a_converted_models_blocks_give_its_loss(name):
     workload = WORKLOADS[name]
     if name == "distilgpt2":
