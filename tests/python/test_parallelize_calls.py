@@ -30,6 +30,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import millrace
+from millrace._convert.recorder import Recorder
 from millrace._parallel import deferred
 
 SETTINGS = argparse.Namespace(scale=1.0, inner=argparse.Namespace(shifts=[0.0]))
@@ -329,6 +330,26 @@ def test_activations_are_freed_with_their_graph():
         call = weakref.ref(output["b"].grad_fn.call)
         del output
         assert call() is None
+
+
+def test_a_conversion_does_not_disturb_another_thread(monkeypatch):
+    ready, converting = (millrace.parallelize(mlp(), parallel=STAGES, train=STRICT) for _ in range(2))
+    x, found, original = randn(6, 4), [], Recorder.__exit__
+    expected = ready(x)
+
+    def other():
+        print(torch.manual_seed(0))
+        found.append(ready(x))
+
+    def end_recording(*args):
+        monkeypatch.setattr(Recorder, "__exit__", original)
+        (thread := threading.Thread(target=other)).start()
+        thread.join(120)
+        return original(*args)
+
+    monkeypatch.setattr(Recorder, "__exit__", end_recording)
+    converting(x)
+    torch.testing.assert_close(found, [expected])
 
 
 def test_threads_may_call_at_once():

@@ -30,7 +30,8 @@ import millrace
 
 
 def children():
-    return {pid for file in Path("/proc/self/task").glob("*/children") for pid in file.read_text().split()}
+    """Of the main thread only: the entries of other threads vanish as they end."""
+    return set(Path(f"/proc/self/task/{os.getpid()}/children").read_text().split())
 
 
 def test_local_processes_survive_bad_batches_and_a_lost_process():

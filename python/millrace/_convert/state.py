@@ -15,6 +15,7 @@ import torch.utils.checkpoint
 from torch import Tensor
 from torch.nn.modules import transformer
 
+from . import threads
 from .rejection import unsupported
 
 
@@ -159,11 +160,9 @@ def without_checkpoints() -> Iterator[threading.Event]:
     """Calls checkpointed functions directly. The event tells whether there was one."""
     used = threading.Event()
 
-    class Direct:
-        @staticmethod
-        def apply(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
-            used.set()
-            return function(*args)
+    def direct(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
+        used.set()
+        return function(*args)
 
     def no_checkpoint(*args: Any, **kwargs: Any) -> Iterator[None]:
         used.set()
@@ -171,8 +170,13 @@ def without_checkpoints() -> Iterator[threading.Event]:
 
     checkpoint = torch.utils.checkpoint
     with (
-        patched(checkpoint, "CheckpointFunction", Direct),
-        patched(checkpoint, "_checkpoint_without_reentrant_generator_impl", no_checkpoint),
+        patched(
+            checkpoint,
+            "CheckpointFunction",
+            type("Direct", (), {"apply": checkpoint.CheckpointFunction.apply}),
+        ),
+        threads.replaced(checkpoint.CheckpointFunction, "apply", direct),
+        threads.replaced(checkpoint, "_checkpoint_without_reentrant_generator_impl", no_checkpoint),
     ):
         yield used
 
@@ -203,7 +207,7 @@ this_thread = _Thread()
 @contextlib.contextmanager
 def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
     """Restores the model's attributes and PyTorch's generator afterwards. Activation checkpoints are off."""
-    with contextlib.ExitStack() as stack:
+    with threads.one_at_a_time(), contextlib.ExitStack() as stack:
         stack.enter_context(patched(this_thread, "is_converting", True))
         stack.enter_context(torch.random.fork_rng(devices=[]))
         stack.enter_context(torch.inference_mode(False))

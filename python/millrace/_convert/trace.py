@@ -8,7 +8,6 @@ import functools
 import hashlib
 import itertools
 import math
-import threading
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,11 +17,10 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
-from torch.nn.modules import module as modules
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._errors import Error
-from . import extensions, functions, half, sizes, state
+from . import extensions, functions, half, sizes, state, threads
 from .custom_functions import CustomFunctions
 from .graph import Call, Node, Size, Value, leaves, needed, replay
 from .guards import Guards
@@ -197,7 +195,7 @@ class Tracer:
         with contextlib.ExitStack() as stack:
             for owner, name in itertools.product((torch, torch.random), ("manual_seed", "set_rng_state")):
                 stack.enter_context(
-                    state.patched(owner, name, functools.partial(noting, getattr(owner, name)))
+                    threads.replaced(owner, name, functools.partial(noting, getattr(owner, name)))
                 )
             yield
         if rejections and self.recorder.draws:
@@ -214,18 +212,18 @@ class Tracer:
     @contextlib.contextmanager
     def _scopes(self) -> Iterator[None]:
         paths = {id(module): path for path, module in self.task.model.named_modules() if path}
-        numbers, thread = itertools.count(1), threading.get_ident()
+        numbers = itertools.count(1)
 
-        def before(module: torch.nn.Module, args: Any) -> None:
-            if id(module) in paths and threading.get_ident() == thread:
+        def before(module: torch.nn.Module) -> None:
+            if id(module) in paths:
                 call = Call(paths[id(module)], type(module).__name__, next(numbers))
                 self.enter((*self.recorder.scope, call))
 
-        def after(module: torch.nn.Module, args: Any, output: Any) -> None:
-            if id(module) in paths and threading.get_ident() == thread:
+        def after(module: torch.nn.Module) -> None:
+            if id(module) in paths:
                 self.enter(self.recorder.scope[:-1])
 
-        with modules.register_module_forward_pre_hook(before), modules.register_module_forward_hook(after):
+        with threads.around_modules(before, after):
             yield
 
     def adopt(self, tensor: Tensor) -> Value:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from .._convert import state
+from .._convert import state, threads
 from . import distributed, python_call
 from .dispatch import Dispatcher
 from .layout import Layout
@@ -184,7 +184,7 @@ def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any,
         module._backward_pre_hooks,
         module._backward_hooks,
     )
-    if not any(hooks) and not torch.nn.modules.module._has_any_global_hook():  # type: ignore[no-untyped-call]
+    if not any(hooks) and not threads.has_global_hooks():
         return forward(args, kwargs)
     attributes = vars(module)
     with contextlib.ExitStack() as restore:

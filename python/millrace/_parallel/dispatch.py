@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
-from .._convert import state
+from .._convert import state, threads
 from .._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
 from .._errors import Error
 from . import distributed, timing
@@ -168,7 +168,7 @@ def _why_not_here() -> str:
     internal: Any = torch._C
     if torch.is_autocast_enabled("cpu"):
         return "autocast is on"
-    if torch.nn.modules.module._has_any_global_hook():  # type: ignore[no-untyped-call]
+    if threads.has_global_hooks():
         return "a hook is registered for all modules"
     if internal._len_torch_dispatch_stack() or internal._get_tracing_state() or torch.compiler.is_compiling():
         return "PyTorch traces or observes its operators"

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, TransformerEncoder
 
-from .. import state
+from .. import threads
 from ..recorder import Recorder
 from ..rejection import unsupported
 
@@ -37,11 +37,11 @@ def forbidden(model: Module, recorder: Recorder) -> Iterator[None]:
 
     before = _registered(model)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(state.patched(builtins, "print", rejecting("it prints")))
-        stack.enter_context(state.patched(TransformerEncoder, "forward", encode))
+        stack.enter_context(threads.replaced(builtins, "print", rejecting("it prints")))
+        stack.enter_context(threads.replaced(TransformerEncoder, "forward", encode))
         for owner in (torch, torch.random):
             for name in ("manual_seed", "set_rng_state"):
-                stack.enter_context(state.patched(owner, name, rejecting("it sets PyTorch's generator")))
+                stack.enter_context(threads.replaced(owner, name, rejecting("it sets PyTorch's generator")))
         yield
     if _registered(model) != before:
         raise unsupported("", "it adds or removes a parameter, buffer or submodule", "do that beforehand")
