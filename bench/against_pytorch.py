@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Compares Millrace's training speed with that of the fastest PyTorch set-up, in fresh processes.
+"""Compares Millrace's training speed with that of the fastest PyTorch set-up, in paired rounds.
 
-A short screening finds each workload's fastest set-up. It is saved with all raw results, and later
-invocations reuse it. Paired rounds then alternate between Millrace and that set-up. The exit status is 1
-if a comparison is incomplete.
+A short screening finds each workload's two fastest set-ups, all with tcmalloc. It is saved with all raw
+results, and later invocations reuse it. Rounds then alternate between Millrace and those set-ups. Each side
+starts once, and is paused while the others run. The exit status is 1 if a comparison is incomplete.
 """
 
 import argparse
@@ -17,8 +17,9 @@ import sys
 from dataclasses import fields
 from pathlib import Path
 
+from speed.allocator import ForkServer
 from speed.processes import RunError
-from speed.report import render
+from speed.report import SIDES, render
 from speed.results import Results
 from speed.setups import SETUPS
 from speed.workloads import WORKLOADS
@@ -33,14 +34,22 @@ def make_parser() -> argparse.ArgumentParser:
         "--workloads",
         nargs="+",
         choices=WORKLOADS,
-        default=list(WORKLOADS),
         metavar="NAME",
-        help="%(choices)s",
+        help="default: those whose batch --cores divides, of: %(choices)s",
     )
     add("--setups", nargs="+", choices=SETUPS, metavar="NAME", help="use only these of: %(choices)s")
     add("--comparisons", nargs="+", choices=COMPARISONS, default=COMPARISONS, help="default: both")
     add("--rounds", type=int, default=5, help="paired rounds; 0 only screens; default: %(default)s")
-    add("--seconds", type=float, default=3, help="timed per run of a round; default: %(default)s")
+    add("--add-rounds", action="store_true", help="extend saved comparisons, with their sides and settings")
+    add(
+        "--sides",
+        nargs="+",
+        choices=SIDES,
+        default=list(SIDES),
+        help="of a converted model; millrace is Trainer; default: both",
+    )
+    add("--steps", type=int, default=20, help="least timed per run of a round; default: %(default)s")
+    add("--seconds", type=float, default=3, help="least timed per run of a round; default: %(default)s")
     add(
         "--screenings", type=int, default=1, help="runs per set-up, saved ones included; default: %(default)s"
     )
@@ -71,15 +80,21 @@ def make_parser() -> argparse.ArgumentParser:
 def parse_arguments() -> argparse.Namespace:
     parser = make_parser()
     args = parser.parse_args()
-    args.workloads = [name for name in WORKLOADS if name in args.workloads]
+    divisible = [name for name, each in WORKLOADS.items() if each.batch % max(args.cores, 1) == 0]
+    args.workloads = [name for name in WORKLOADS if name in (args.workloads or divisible or WORKLOADS)]
     args.folder = args.folder.absolute()
     args.results = args.results or args.folder / "results.json"
-    if args.rounds < 0 or min(args.screenings, args.seconds, args.screening_seconds, args.timeout) <= 0:
-        parser.error("--rounds must be at least 0; --screenings, --timeout and the seconds must be positive")
+    if (
+        args.rounds < 0
+        or min(args.steps, args.screenings, args.seconds, args.screening_seconds, args.timeout) <= 0
+    ):
+        parser.error(
+            "--rounds must be at least 0; --steps, --screenings, --timeout and the seconds must be positive"
+        )
     if not 2 <= args.cores <= len(os.sched_getaffinity(0)) or args.microbatches < 2:
         parser.error("--cores and --microbatches must be at least 2, and that many cores must be available")
     for workload in map(WORKLOADS.__getitem__, args.workloads):
-        if workload.batch % args.cores or workload.batch % args.microbatches:
+        if workload.batch % args.cores or (workload.has_pipeline and workload.batch % args.microbatches):
             parser.error(f"--cores and --microbatches must divide {workload.name}'s batch, {workload.batch}")
     for setting in args.settings:
         if not re.match(r"(?!train\.batch=)(parallel|rule|train)\.\w+=", setting):
@@ -118,14 +133,14 @@ def measure(args: argparse.Namespace, results: Results) -> bool:
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: args.cores])
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(args.folder / "inductor-cache"))
     os.environ["TORCHINDUCTOR_COMPILE_THREADS"] = "1"  # a pool of compile workers would disturb timed steps
-    # PyTorch reads these settings on import. Every optimizer would import torch._dynamo in its own process.
-    importlib.import_module("torch._dynamo")
+    server = ForkServer()
+    # PyTorch reads these settings on import.
     from speed.benchmark import Options, WorkloadBenchmark, measure_matmul_rate
 
     options = Options(**{field.name: getattr(args, field.name) for field in fields(Options)})
     options.results.parent.mkdir(parents=True, exist_ok=True)
     measure_matmul_rate(options, results)
-    complete = [WorkloadBenchmark(WORKLOADS[name], options, results).run() for name in args.workloads]
+    complete = [WorkloadBenchmark(WORKLOADS[name], options, results).run(server) for name in args.workloads]
     return all(complete)
 
 
@@ -136,7 +151,7 @@ def main() -> None:
     try:
         complete = args.report or measure(args, results)
     except RunError as error:
-        sys.exit(f"cannot measure the rate of matrix products: {error}")
+        sys.exit(f"cannot measure: {error}")
     except KeyboardInterrupt:
         sys.exit(f"interrupted; --report prints the results that {args.results} holds")
     print(render(results, args.workloads))

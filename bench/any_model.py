@@ -110,7 +110,7 @@ def train(name: str, side: str, channel: Channel) -> None:
         millrace.parallelize(model)
     for number, batch in enumerate(itertools.cycle(batches)):
         step(batch)
-        if number > 1:  # with the stopwatch's warm-up, each batch has been seen
+        if number > 1:  # with the warm-up, each batch has been seen
             channel.send("step")
 
 

@@ -12,12 +12,11 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from speed.processes import Channel
-from speed.tasks import CONVERTED, make_task
-from speed.timing import Budget, alternate, time_training
+from speed.millrace_runs import MillraceRun
+from speed.results import Run
+from speed.tasks import CONVERTED
+from speed.timing import WARMUP_STEPS, Length, alternate
 from speed.workloads import WORKLOADS, Workload
-
-import millrace
 
 LAYOUTS = {
     "stages": {"stages": 2, "microbatches": 4},
@@ -26,28 +25,12 @@ LAYOUTS = {
 }
 
 
-def train(workload: Workload, layout: str, in_own_loop: bool, channel: Channel) -> None:
-    task = make_task(workload)
-    model, loss = task.model, task.trainer_loss()
-    batches = itertools.cycle(
-        [task.trainer_batch(task.batch(workload.batch)) for _ in range(workload.num_batches)]
-    )
-    optimizer = task.optimizer(model.parameters(), fused=True)
-    parallel = LAYOUTS[layout] | {"schedule": "gpipe" if loss else "1f1b"}
-    if not in_own_loop:
-        with millrace.Trainer(model, optimizer, loss=loss, parallel=parallel) as trainer:
-            for batch in batches:
-                trainer.step(batch)
-                channel.send("step")
-    if loss is None:
-        model.config.use_cache = True  # as a script has it
-    millrace.parallelize(model, parallel=parallel, train={"fallback": "error"})
-    for batch in batches:
-        optimizer.zero_grad()
-        output = model(batch[0]) if loss else model(**batch)
-        (loss(output, batch[1]) if loss else output.loss).backward()
-        optimizer.step()
-        channel.send("step")
+def measure(workload: Workload, layout: str, seconds: float, folder: Path, in_own_loop: bool) -> Run:
+    has_own_loss = workload.library.startswith("transformers")
+    parallel = LAYOUTS[layout] | {"schedule": "1f1b" if has_own_loss else "gpipe"}
+    settings = ["train.fallback=error", *(f"parallel.{key}={value}" for key, value in parallel.items())]
+    with MillraceRun(workload, 0, settings, "", folder, in_own_loop).start(folder / "log", 600) as run:
+        return run(Length(seconds, cycle=workload.cycle), max(WARMUP_STEPS, workload.cycle))
 
 
 def summary(ratios: list[float]) -> str:
@@ -65,10 +48,8 @@ def main() -> None:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for name, layout in itertools.product(args.workloads, args.layouts):
-            workload, budget = WORKLOADS[name], Budget(args.seconds, timeout_s=600)
-            jobs = {side: partial(train, workload, layout, side == "loop") for side in ("loop", "trainer")}
-            measure = partial(time_training, batch=workload.batch, budget=budget, log=Path(folder, "log"))
-            runs = alternate({side: partial(measure, [job]) for side, job in jobs.items()}, args.pairs)
+            side = partial(measure, WORKLOADS[name], layout, args.seconds, Path(folder))
+            runs = alternate({"loop": partial(side, True), "trainer": partial(side, False)}, args.pairs)
             pairs = list(zip(runs["loop"], runs["trainer"], strict=True))
             speed = summary([ours.samples_per_s / theirs.samples_per_s for ours, theirs in pairs])
             memory = summary([ours.peak_bytes / theirs.peak_bytes for ours, theirs in pairs])

@@ -6,7 +6,10 @@ build_packages=(
   libcli11-dev libtomlplusplus-dev nlohmann-json3-dev libfmt-dev zlib1g-dev libpng-dev libjpeg-dev
   libmetis-dev dataset-fashion-mnist wordnet-base
 )
-check_packages=(libopenmpi-dev libxgboost-dev libgtest-dev libgmock-dev libbenchmark-dev clang-format chromium)
+check_packages=(
+  libopenmpi-dev libxgboost-dev libgtest-dev libgmock-dev libbenchmark-dev clang-format chromium
+  libtcmalloc-minimal4
+)
 # The launchers of ./check --full. Debian starts a service for most of these.
 launcher_packages=(openmpi-bin iproute2 openssh-client openssh-server slurmctld slurmd slurm-client munge)
 

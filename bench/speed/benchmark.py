@@ -1,22 +1,24 @@
 """Decides which runs a workload needs, runs them in turn, and saves each result."""
 
+import contextlib
 import hashlib
-import importlib
 import shutil
 import sys
 import time
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from .allocator import ForkServer
 from .costs import describe_model, matmul_flops_per_s
 from .millrace_runs import MillraceRun
 from .processes import RunError, call
 from .pytorch_runs import PyTorchRun
-from .results import Comparison, ModelCosts, Results, Run, WorkloadResults
+from .results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
 from .setups import SETUPS, Setup
-from .timing import Budget
-from .workloads import Workload, two_stage_settings
+from .timing import WARMUP_STEPS, Length, Measure
+from .workloads import WORKLOADS, Workload, two_stage_settings
 
 STARTED = time.strftime("%Y-%m-%d %H:%M")  # tells this invocation's results from saved ones
 
@@ -25,9 +27,13 @@ STARTED = time.strftime("%Y-%m-%d %H:%M")  # tells this invocation's results fro
 class Options:
     """The flags of against_pytorch.py, which explains them."""
 
+    workloads: list[str]
+    sides: list[str]
     setups: list[str] | None
     comparisons: list[str]
     rounds: int
+    add_rounds: bool
+    steps: int
     seconds: float
     screenings: int
     screening_seconds: float
@@ -49,6 +55,8 @@ def measure_matmul_rate(options: Options, results: Results) -> None:
 
 
 class WorkloadBenchmark:
+    """Starts each side once. The fastest set-ups of the screening stay paused until the rounds."""
+
     def __init__(self, workload: Workload, options: Options, results: Results) -> None:
         self._workload, self._options = workload, options
         self._save = partial(results.save, options.results)
@@ -66,25 +74,34 @@ class WorkloadBenchmark:
         ]
         program = hashlib.sha256(options.program.encode()).hexdigest()[:8]
         self._cache = options.folder / "millrace-cache" / f"{workload.name}-{program}"
+        self._running: dict[str, tuple[Measure, contextlib.ExitStack]] = {}  # by side
 
-    def run(self) -> bool:
+    def run(self, server: ForkServer) -> bool:
         """Whether every requested comparison has all its rounds."""
         try:
+            server.preload(self._modules())
             costs = self._costs()
         except (RunError, ImportError) as error:
-            self._results.error = str(error)
+            self._results.error = without_folders(str(error))
             self._save()
             return False
         if self._options.fresh:
             shutil.rmtree(self._cache, ignore_errors=True)
-        self._screen(costs)
-        kinds = self._options.comparisons if self._options.rounds else []
-        complete = [self._compare(kind, costs) for kind in kinds]
+        try:
+            self._screen(costs)
+            kinds = self._options.comparisons if self._options.rounds else []
+            complete = [self._compare(kind, costs) for kind in kinds]
+        finally:
+            self._stop_except([])
         return all(complete)
 
+    def _modules(self) -> list[str]:
+        """That forked processes share: what optimizers import, and this package's chosen models."""
+        package = self._workload.library.partition(".")[0]
+        libraries = [WORKLOADS[name].library for name in self._options.workloads]
+        return ["torch._dynamo", *(name for name in libraries if package and name.startswith(package))]
+
     def _costs(self) -> ModelCosts:
-        if self._workload.library:
-            importlib.import_module(self._workload.library)  # once, for all forked processes
         if self._results.costs is None:
             describe = partial(describe_model, self._workload, self._options.microbatches)
             self._results.costs = ModelCosts(**call(describe, self._log("costs"), self._options.timeout))
@@ -94,15 +111,18 @@ class WorkloadBenchmark:
 
     def _screen(self, costs: ModelCosts) -> None:
         screening = self._results.screening
+        length = Length(self._options.screening_seconds, cycle=self._workload.cycle)
         for setup in self._setups if self._options.rescreen else []:
             screening.pop(setup.name, None)
         for number in range(self._options.screenings):
             for setup in filter(self._is_worth_screening, self._setups):
                 if len(screening.get(setup.name, [])) <= number:
-                    runner, seconds = self._pytorch(setup, costs), self._options.screening_seconds
-                    run = self._measure(f"screening {setup.name}", runner, seconds)
+                    run = self._measure(
+                        "screening", setup.name, self._pytorch(setup, costs), length, WARMUP_STEPS
+                    )
                     screening.setdefault(setup.name, []).append(run)
                     self._save()
+                    self._stop_except(self._results.fastest_setups([each.name for each in self._setups]))
 
     def _is_worth_screening(self, setup: Setup) -> bool:
         """Compiling takes long, so by default a strategy is compiled only in its faster memory format."""
@@ -115,36 +135,79 @@ class WorkloadBenchmark:
     def _compare(self, kind: str, costs: ModelCosts) -> bool:
         options = self._options
         candidates = [setup.name for setup in self._setups if kind == "best" or setup.strategy == "pipeline"]
-        name = self._results.fastest_setup(candidates)
-        if name is None:
+        if not candidates:
+            return True
+        if not (setups := self._results.fastest_setups(candidates)):
             self._say(f"{kind}: not compared, because no such PyTorch set-up has run successfully")
-            return not candidates
+            return False
+        comparison = self._comparison(kind, setups)
+        runners = self._runners(kind, comparison, costs)
+        self._stop_except(runners.keys() & SETUPS.keys())
+        length = Length(options.seconds, options.steps, self._workload.cycle)
+        warmup_steps = max(WARMUP_STEPS + 1, length.cycle)  # a new shape may need compiling or converting
+        first, failed = len(comparison.pytorch), dict[str, Run]()
+        for number in range(first, first + options.rounds):
+            runs = {
+                side: failed.get(side)
+                or self._measure(f"{kind} {number + 1}", side, runners[side], length, warmup_steps)
+                for side in (reversed(runners) if number % 2 else runners)
+            }
+            for side, run in runs.items():
+                comparison.sides[side].append(run)
+            self._results.comparisons[kind] = comparison
+            self._save()
+            failed = {side: run for side, run in runs.items() if run.error}
+            if len({side in SETUPS for side in runs.keys() - failed.keys()}) < 2:  # no pair is left
+                break
+        return not failed
+
+    def _comparison(self, kind: str, setups: list[str]) -> Comparison:
+        options = self._options
+        if options.add_rounds and kind in self._results.comparisons:
+            return self._results.comparisons[kind]
+        program = Path(options.program).name if self._workload.builtin else "millrace.Trainer"
         settings = [*(["parallel.workers=2"] if kind == "pipeline" else []), *options.settings]
         settings += two_stage_settings(options.microbatches) if kind == "pipeline" else []
-        program = options.program if self._workload.builtin else "millrace.Trainer"
-        comparison = self._results.comparisons[kind] = Comparison(name, program, settings, STARTED)
-        millrace = MillraceRun(self._workload, costs.parameters, settings, options.program, self._cache)
-        sides: list[tuple[str, MillraceRun | PyTorchRun, list[Run]]] = [
-            ("millrace", millrace, comparison.millrace),
-            (name, self._pytorch(SETUPS[name], costs), comparison.pytorch),
-        ]
-        for number in range(options.rounds):
-            for label, runner, runs in reversed(sides) if number % 2 else sides:
-                runs.append(self._measure(f"{kind} {number + 1} {label}", runner, options.seconds))
-            self._save()
-            if comparison.millrace[-1].error or comparison.pytorch[-1].error:
-                return False
-        return True
+        return Comparison(setups[0], program, settings, STARTED, second_setup="".join(setups[1:]))
+
+    def _runners(
+        self, kind: str, comparison: Comparison, costs: ModelCosts
+    ) -> dict[str, MillraceRun | PyTorchRun]:
+        sides = [side for side, runs in comparison.sides.items() if runs]
+        if not sides:
+            has_choice = kind == "best" and not self._workload.builtin
+            ours = self._options.sides if has_choice else ["millrace"]
+            sides = [side for side in comparison.sides if side in SETUPS or side in ours]
+        millrace = partial(
+            MillraceRun, self._workload, costs.parameters, comparison.settings, self._options.program
+        )
+        return {
+            side: self._pytorch(SETUPS[side], costs)
+            if side in SETUPS
+            else millrace(self._cache / side, side == "parallelize")
+            for side in sides
+        }
 
     def _pytorch(self, setup: Setup, costs: ModelCosts) -> PyTorchRun:
         return PyTorchRun(self._workload, setup, self._options.cores, self._options.microbatches, costs.cut)
 
-    def _measure(self, label: str, runner: MillraceRun | PyTorchRun, seconds: float) -> Run:
-        start_s = time.monotonic()
+    def _stop_except(self, kept: Collection[str]) -> None:
+        for side in self._running.keys() - kept:
+            self._running.pop(side)[1].close()
+
+    def _measure(
+        self, phase: str, side: str, runner: MillraceRun | PyTorchRun, length: Length, warmup_steps: int
+    ) -> Run:
+        start_s, label = time.monotonic(), f"{phase} {side}"
+        measure, stack = self._running.pop(side, (None, contextlib.ExitStack()))
         try:
-            run = runner.measure(Budget(seconds, self._options.timeout + seconds), self._log(label))
+            with stack:
+                timeout_s = self._options.timeout + self._options.seconds + length.seconds
+                measure = measure or stack.enter_context(runner.start(self._log(label), timeout_s))
+                run = measure(length, warmup_steps)
+                self._running[side] = (measure, stack.pop_all())
         except RunError as error:
-            run = Run(error=str(error))
+            run = Run(error=without_folders(str(error)))
         outcome = f"failed: {run.error}" if run.error else f"{run.samples_per_s:,.2f} samples/s"
         self._say(f"{label}: {outcome} ({time.monotonic() - start_s:.0f} s)")
         return run

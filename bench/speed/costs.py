@@ -5,6 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import accumulate
+from typing import Any
 
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -17,16 +18,28 @@ MATRIX_SIZE = 2048
 MATMUL_SECONDS = 0.7  # for each library and each way to use the cores
 
 
+def _convolution_gradients(
+    gradient: torch.Size, _: torch.Size, weight: torch.Size, *rest: Any, **__: Any
+) -> int:
+    """The input's and the weight's each cost what the output did, with any number of groups."""
+    wanted: list[bool] = rest[-1]
+    return 2 * gradient.numel() * weight[1:].numel() * sum(wanted[:2])
+
+
 def flops_per_sample(task: Task) -> float:
     """Of the products in a forward and backward pass, with direct convolutions and unmasked attention."""
     samples = 2  # batch norm needs more than one
+    batches = sorted(task.batches(), key=lambda batch: sum(map(torch.numel, batch)))
+    typical = [column[:samples] for column in batches[len(batches) // 2]]
     # The counter does not see into oneDNN's LSTM, and would count what fused attention recomputes.
     with (
         torch.backends.mkldnn.flags(enabled=False, allow_tf32=None),
         sdpa_kernel(SDPBackend.MATH),
-        FlopCounterMode(display=False) as counter,
+        FlopCounterMode(
+            display=False, custom_mapping={torch.ops.aten.convolution_backward: _convolution_gradients}
+        ) as counter,
     ):
-        task(*task.batch(samples)).backward()
+        task(*typical).backward()
     return float(counter.get_total_flops()) / samples
 
 
@@ -57,11 +70,11 @@ def describe_model(workload: Workload, microbatches: int) -> dict[str, float]:
     torch.set_num_threads(1)
     task = make_task(workload)
     flops = flops_per_sample(task)
-    passes = [block_seconds(task, workload.batch // microbatches) for _ in range(2)]
+    passes = [block_seconds(task, workload.batch // microbatches) for _ in range(2) if workload.has_pipeline]
     return {
         "parameters": sum(parameter.numel() for parameter in trained_parameters(task)),
         "flops_per_sample": flops,
-        "cut": balanced_cut([min(times) for times in zip(*passes, strict=True)]),
+        "cut": balanced_cut([min(times) for times in zip(*passes, strict=True)]) if passes else 0,
     }
 
 

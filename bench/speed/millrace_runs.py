@@ -1,21 +1,24 @@
 """Trains a workload with Millrace: a builtin model with the program, another with the Python package."""
 
+import contextlib
 import itertools
 import json
 import os
 import re
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from .processes import Channel, RunError
+from .processes import Channel, Processes, RunError
 from .results import Run
-from .tasks import make_task
-from .timing import Budget, time_training
+from .tasks import Task, make_task, trained_parameters
+from .timing import Length, Measure, Training
 from .workloads import Workload, write_run_config
 
+OUTLASTS_PAUSES = "parallel.timeout_s=3600"
 ENDLESS = [
     "train.epochs=1000000",
     "train.eval_every_epochs=0",
@@ -63,39 +66,73 @@ class MillraceRun:
     settings: list[str]  # TABLE.KEY=VALUE; the last value of a key counts
     program: str
     cache: Path
+    in_own_loop: bool = False  # around millrace.parallelize, instead of millrace.Trainer
 
-    def measure(self, budget: Budget, log: Path) -> Run:
+    @contextlib.contextmanager
+    def start(self, log: Path, timeout_s: float) -> Iterator[Measure]:
         empty_cache = not any(self.cache.rglob("*.json"))
-        with tempfile.TemporaryDirectory() as name:
-            folder = Path(name)
-            job = self._run_program if self.workload.builtin else self._run_trainer
-            run = time_training([partial(job, folder)], self.workload.batch, budget, log)
-            if self.workload.builtin:
-                check_parameters(log.read_text(), self.parameters)
-            layout = describe_layout(json.loads((folder / "run/plan.json").read_text()))
-        return replace(run, layout=layout, empty_cache=empty_cache)
+        in_python = self._run_own_loop if self.in_own_loop else self._run_trainer
+        job = self._run_program if self.workload.builtin else in_python
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            Processes([partial(job, Path(folder))], log, timeout_s) as processes,
+        ):
+            training = Training(processes, self.workload.batch)
+
+            def measure(length: Length, warmup_steps: int) -> Run:
+                run = training.measure(length, warmup_steps)
+                if self.workload.builtin:
+                    check_parameters(log.read_text(), self.parameters)
+                    layout = describe_layout(json.loads(Path(folder, "run/plan.json").read_text()))
+                else:
+                    layout = Path(folder, "layout").read_text()
+                return replace(run, layout=layout, empty_cache=empty_cache)
+
+            yield measure
 
     def _run_program(self, folder: Path, channel: Channel) -> None:
         os.environ["MILLRACE_CACHE"] = str(self.cache)
         config = write_run_config(self.workload, folder)
-        settings = [f"--set={setting}" for setting in ENDLESS + self.settings]
+        settings = [f"--set={setting}" for setting in (*ENDLESS, OUTLASTS_PAUSES, *self.settings)]
         channel.send("start")
         channel.execute([self.program, "train", str(config), "--json", f"--run-dir={folder}/run", *settings])
+
+    def _prepare(self) -> tuple[Task, list[Any], dict[str, Any]]:
+        os.environ["MILLRACE_CACHE"] = str(self.cache)
+        task = make_task(self.workload)
+        return (
+            task,
+            list(map(task.trainer_batch, task.batches())),
+            trainer_tables([OUTLASTS_PAUSES, *self.settings]),
+        )
 
     def _run_trainer(self, folder: Path, channel: Channel) -> None:
         import millrace
 
-        os.environ["MILLRACE_CACHE"] = str(self.cache)
-        task = make_task(self.workload)
-        batches = [
-            task.trainer_batch(task.batch(self.workload.batch)) for _ in range(self.workload.num_batches)
-        ]
-        optimizer = task.optimizer(task.model.parameters())
-        tables = trainer_tables(self.settings)
+        task, batches, tables = self._prepare()
+        optimizer = task.optimizer(trained_parameters(task))
         channel.send("start")
         with millrace.Trainer(task.model, optimizer, loss=task.trainer_loss(), **tables) as trainer:
-            (folder / "run").mkdir()
-            (folder / "run/plan.json").write_text(json.dumps(trainer.plan(batches[0]).to_dict()))
+            (folder / "layout").write_text(describe_layout(trainer.plan(batches[0]).to_dict()))
             for batch in itertools.cycle(batches):
                 trainer.step(batch)
                 channel.send("step")
+
+    def _run_own_loop(self, folder: Path, channel: Channel) -> None:
+        import millrace
+
+        task, batches, tables = self._prepare()
+        optimizer, loss = task.optimizer(trained_parameters(task), fused=True), task.trainer_loss()
+        channel.send("start")
+        model = millrace.parallelize(task.model, **tables)
+        for step, batch in enumerate(itertools.cycle(batches)):
+            optimizer.zero_grad()
+            output = model(batch[0]) if loss else model(**batch)
+            (loss(output, batch[1]) if loss else output.loss).backward()
+            optimizer.step()
+            if step == 0:
+                ran = millrace.explain(model)
+                words = [f"{key} {getattr(ran, key)}" for key in ("stages", "replicas", "microbatches")]
+                words += [f"{ran.native_share:.0%} native"] if ran.fallbacks else []
+                (folder / "layout").write_text(", ".join(words))
+            channel.send("step")

@@ -13,6 +13,7 @@ import select
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -52,13 +53,13 @@ class Channel:
 Job = Callable[[Channel], None]
 
 
-def _run_child(job: Job, reader: int, writer: int, log: Path) -> None:
+def _run_child(job: Job, reader: Connection, writer: Connection, log: Path) -> None:
     os.setpgid(0, 0)  # so that its own children, such as compilers, end with it
-    os.close(reader)
+    reader.close()
     with log.open("a") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    channel = Channel(writer)
+    channel = Channel(writer.fileno())
     try:
         job(channel)
     except Exception as error:
@@ -69,22 +70,22 @@ def _run_child(job: Job, reader: int, writer: int, log: Path) -> None:
 class Processes:
     """One process per job, with their output in `log`. Leaving the `with` block kills them."""
 
-    def __init__(self, jobs: Sequence[Job], log: Path, timeout_s: float) -> None:
+    def __init__(self, jobs: Sequence[Job], log: Path, timeout_s: float, start_method: str = "fork") -> None:
         self._jobs, self._log, self._timeout_s = jobs, log, timeout_s
         self._children: list[Any] = []
+        self._context: Any = multiprocessing.get_context(start_method)
+        self._unread = b""
 
     def __enter__(self) -> "Processes":
         self._log.parent.mkdir(parents=True, exist_ok=True)
         self._log.write_text("")
         self._deadline = time.monotonic() + self._timeout_s
-        self._reader, writer = os.pipe()
+        self._reader, writer = multiprocessing.Pipe(duplex=False)
         for job in self._jobs:
             arguments = (job, self._reader, writer, self._log)
-            self._children.append(
-                multiprocessing.get_context("fork").Process(target=_run_child, args=arguments)
-            )
+            self._children.append(self._context.Process(target=_run_child, args=arguments))
             self._children[-1].start()
-        os.close(writer)
+        writer.close()
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -96,19 +97,35 @@ class Processes:
             child.kill()
         for child in self._children:
             child.join(30)
-        os.close(self._reader)
+        self._reader.close()
+
+    def pause(self) -> None:
+        self._signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Drops the events from before the pause, and renews the deadline."""
+        self._deadline = time.monotonic() + self._timeout_s
+        while self._reader.poll():
+            self._unread += self._read()
+        self._unread = self._unread.rpartition(b"\n")[2]
+        self._signal(signal.SIGCONT)
+
+    def _signal(self, number: int) -> None:
+        for child in self._children:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(child.pid, number)
 
     def events(self) -> Iterator[Event]:
         """Never ends, except with RunError: the caller stops reading when it has what it needs."""
-        pending = b""
         while True:
-            *lines, pending = (pending + self._read()).split(b"\n")
-            for line in lines:
-                event = json.loads(line) if line.startswith(b"{") else {}
-                if error := event.get("error"):
-                    raise self._failure(error_text(error))
-                if "event" in event:
-                    yield event
+            while b"\n" not in self._unread:
+                self._unread += self._read()
+            line, self._unread = self._unread.split(b"\n", 1)
+            event = json.loads(line) if line.startswith(b"{") else {}
+            if error := event.get("error"):
+                raise self._failure(error_text(error))
+            if "event" in event:
+                yield event
 
     def wait(self) -> None:
         """For jobs that end by themselves."""
@@ -121,19 +138,31 @@ class Processes:
 
     def peak_bytes(self) -> list[int]:
         """Each process's peak resident memory."""
-        peaks = []
+        return [self._memory_bytes(child, "status", "VmHWM") for child in self._children]
+
+    def total_peak_bytes(self) -> int:
+        """Counts shared pages, such as those of libraries, only for the first process."""
+        shared = (self._memory_bytes(child, "smaps_rollup", r"Shared_\w+") for child in self._children[1:])
+        return sum(self.peak_bytes()) - sum(shared)
+
+    def reset_peaks(self) -> None:
         for child in self._children:
-            peak = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{child.pid}/status").read_text())
-            if peak is None:
-                raise self._failure("a process ended early")
-            peaks.append(1024 * int(peak[1]))
-        return peaks
+            try:
+                Path(f"/proc/{child.pid}/clear_refs").write_text("5")
+            except OSError as error:
+                raise self._failure(f"cannot reset a process's peak memory: {error.strerror}") from None
+
+    def _memory_bytes(self, child: Any, file: str, key: str) -> int:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if found := re.findall(rf"{key}:\s*(\d+) kB", Path(f"/proc/{child.pid}/{file}").read_text()):
+                return 1024 * sum(map(int, found))
+        raise self._failure("a process ended early")
 
     def _read(self) -> bytes:
         left_s = self._deadline - time.monotonic()
         if left_s <= 0 or not select.select([self._reader], [], [], left_s)[0]:
             raise self._late()
-        if data := os.read(self._reader, 1 << 16):
+        if data := os.read(self._reader.fileno(), 1 << 16):
             return data
         for child in self._children:
             child.join(5)

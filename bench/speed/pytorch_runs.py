@@ -1,9 +1,10 @@
 """Trains a workload with PyTorch: in one process with threads, with DDP, or in a two-stage pipeline."""
 
+import contextlib
 import itertools
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -13,14 +14,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from .processes import Channel
-from .results import Run
+from .allocator import check_tcmalloc
+from .processes import Channel, Processes
 from .setups import Setup
 from .tasks import Task, make_task, trained_parameters
-from .timing import Budget, time_training
+from .timing import Measure, Training
 from .workloads import Workload
 
-Backward = Callable[[Tensor, Tensor], None]  # computes the gradients of a batch
+Backward = Callable[..., None]  # computes the gradients of a batch
 
 
 class ContiguousGradient(torch.autograd.Function):
@@ -61,34 +62,44 @@ class PyTorchRun:
     def processes(self) -> int:
         return {"threads": 1, "ddp": self.cores, "pipeline": 2}[self.setup.strategy]
 
-    def measure(self, budget: Budget, log: Path) -> Run:
+    @contextlib.contextmanager
+    def start(self, log: Path, timeout_s: float) -> Iterator[Measure]:
+        """Needs a running ForkServer."""
         with tempfile.TemporaryDirectory() as folder:
             jobs = [partial(self._train, rank, Path(folder, "store")) for rank in range(self.processes)]
-            return time_training(jobs, self.workload.batch, budget, log)
+            with Processes(jobs, log, timeout_s, "forkserver") as processes:
+                yield Training(processes, self.workload.batch).measure
 
     def _train(self, rank: int, store: Path, channel: Channel) -> None:
+        check_tcmalloc()
         torch.set_num_threads(self.cores // self.processes)
         if self.processes > 1:
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"
             dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=self.processes)
         task = make_task(self.workload)
-        replicas = self.processes if self.setup.strategy == "ddp" else 1
-        batches = [task.batch(self.workload.batch // replicas) for _ in range(self.workload.num_batches)]
+        batches = task.batches()
+        if self.setup.strategy == "ddp":
+            batches = [
+                tuple(column.chunk(self.processes)[rank].clone() for column in batch) for batch in batches
+            ]
         if self.setup.channels_last:
             task.to(memory_format=torch.channels_last)
             batches = [(images.to(memory_format=torch.channels_last), labels) for images, labels in batches]
+        channel.send("start")
         pipelined = self.setup.strategy == "pipeline"
         module, backward = self._pipeline_stage(task, rank) if pipelined else self._whole_model(task)
         optimizer = task.optimizer(trained_parameters(module), fused=True)
-        for inputs, target in itertools.cycle(batches):
+        for batch in itertools.cycle(batches):
             optimizer.zero_grad()
-            backward(inputs, target)
+            backward(*batch)
             optimizer.step()
             if rank == 0:
                 channel.send("step")
 
     def _compiled(self, function: Any) -> Any:
-        return torch.compile(function, dynamic=False) if self.setup.compiled else function
+        return (
+            torch.compile(function, dynamic=bool(self.workload.lengths)) if self.setup.compiled else function
+        )
 
     def _whole_model(self, task: Task) -> tuple[nn.Module, Backward]:
         module: nn.Module = task
@@ -97,7 +108,7 @@ class PyTorchRun:
                 task, gradient_as_bucket_view=True, forward_sync_buffers=False
             )
         loss = self._compiled(module)
-        return module, lambda inputs, target: loss(inputs, target).backward()
+        return module, lambda *batch: loss(*batch).backward()
 
     def _pipeline_stage(self, task: Task, rank: int) -> tuple[nn.Module, Backward]:
         from torch.distributed.pipelining import PipelineStage, Schedule1F1B

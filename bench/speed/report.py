@@ -7,6 +7,7 @@ from .results import Comparison, Results, Run, WorkloadResults
 from .setups import SETUPS
 
 MISSING = "-"
+SIDES = {"millrace": "Millrace", "parallelize": "parallelize"}
 Row = dict[str, str]  # by column
 
 
@@ -32,16 +33,30 @@ def succeeded(runs: list[Run]) -> list[Run]:
 
 
 def speed_row(comparison: Comparison) -> Row:
-    pairs = zip(comparison.millrace, comparison.pytorch, strict=True)
-    ratios = [a.samples_per_s / b.samples_per_s for a, b in pairs if not a.error and not b.error]
+    baseline = comparison.baseline()
     return {
         "Millrace": speed(run.samples_per_s for run in succeeded(comparison.millrace)),
-        "PyTorch": speed(run.samples_per_s for run in succeeded(comparison.pytorch)),
-        "ratio": spread(ratios, ".2f"),
-        "pairs": str(len(ratios)),
-        "PyTorch's set-up": comparison.setup,
-        "Millrace's layout": "; ".join(dict.fromkeys(run.layout for run in succeeded(comparison.millrace))),
+        "PyTorch": speed(run.samples_per_s for run in succeeded(comparison.sides[baseline])),
+        "ratio": spread(comparison.ratios("millrace"), ".2f"),
+        "ratio of parallelize": spread(comparison.ratios("parallelize"), ".2f"),
+        "pairs": str(max(len(comparison.ratios(side)) for side in SIDES)),
+        "PyTorch's set-up": baseline,
     }
+
+
+def layout_row(comparison: Comparison) -> Row:
+    return {
+        label: "; ".join(dict.fromkeys(run.layout for run in succeeded(comparison.sides[side]))) or MISSING
+        for side, label in SIDES.items()
+    }
+
+
+def means(comparisons: list[Comparison]) -> Iterator[str]:
+    for side, label in SIDES.items():
+        if medians := [statistics.median(ratios) for each in comparisons if (ratios := each.ratios(side))]:
+            mean = statistics.geometric_mean(medians)
+            count = f"{len(medians)} of {len(comparisons)} workloads"
+            yield f"{label}: {mean:.2f} ({min(medians):.2f} to {max(medians):.2f}), {count}"
 
 
 def limit_row(workload: WorkloadResults, flops_per_s: float) -> Row:
@@ -51,27 +66,37 @@ def limit_row(workload: WorkloadResults, flops_per_s: float) -> Row:
         "GFLOP per sample": f"{workload.costs.flops_per_sample / 1e9:.3g}",
         "limit": speed([limit]),
         "Millrace's share": spread((run.samples_per_s / limit for run in succeeded(best.millrace)), ".0%"),
-        "PyTorch's share": spread((run.samples_per_s / limit for run in succeeded(best.pytorch)), ".0%"),
+        "PyTorch's share": spread(
+            (run.samples_per_s / limit for run in succeeded(best.sides[best.baseline()])), ".0%"
+        ),
     }
 
 
 def memory_row(workload: WorkloadResults) -> Row:
-    best, ddp = workload.comparisons["best"], workload.ddp_peak_bytes()
-    peaks = [run.peak_bytes for run in succeeded(best.millrace)]
-    return {
-        "Millrace": spread((peak / 1e6 for peak in peaks), ",.0f"),
-        "best PyTorch": spread((run.peak_bytes / 1e6 for run in succeeded(best.pytorch)), ",.0f"),
-        "DDP": f"{ddp / 1e6:,.0f}" if ddp else MISSING,
-        "Millrace / DDP": spread((peak / ddp for peak in peaks), ".2f") if ddp else MISSING,
+    eager, ddp = map(workload.leanest_eager_run, ["threads", "ddp"])
+
+    def cell(runs: list[Run], key: str) -> str:
+        peak, base = max((getattr(run, key) for run in runs), default=0), getattr(eager, key, 0)
+        return f"{peak / 1e6:,.0f}" + (f" ({peak / base:.2f})" if base else "") if peak else MISSING
+
+    row = {
+        "eager": f"{eager.peak_bytes / 1e6:,.0f}" if eager else MISSING,
+        "DDP": cell([ddp] if ddp else [], "peak_bytes"),
     }
+    for side, label in SIDES.items():
+        runs = workload.comparisons["best"].sides[side]
+        row[f"{label}, training"] = cell(runs, "training_peak_bytes")
+        row[f"{label}, overall"] = cell(runs, "peak_bytes")
+    return row
 
 
 def first_loss_row(comparison: Comparison) -> Row:
-    runs = succeeded(comparison.millrace)
-    return {
-        "empty cache": spread((run.first_loss_s for run in runs if run.empty_cache), ".1f"),
-        "warm cache": spread((run.first_loss_s for run in runs if not run.empty_cache), ".1f"),
-    }
+    row = {}
+    for side, label in SIDES.items():
+        runs = [run for run in comparison.sides[side] if run.first_loss_s]
+        row[f"{label}, empty cache"] = spread((run.first_loss_s for run in runs if run.empty_cache), ".1f")
+        row[f"{label}, warm"] = spread((run.first_loss_s for run in runs if not run.empty_cache), ".1f")
+    return row
 
 
 def screening_rows(workloads: dict[str, WorkloadResults]) -> dict[str, Row]:
@@ -89,10 +114,9 @@ def failures(name: str, workload: WorkloadResults) -> Iterator[str]:
         yield f"{name}: {workload.error}"
     groups = {f"screening of {setup}": runs for setup, runs in workload.screening.items()}
     for kind, comparison in workload.comparisons.items():
-        groups[f"{kind}, Millrace"] = comparison.millrace
-        groups[f"{kind}, {comparison.setup}"] = comparison.pytorch
+        groups |= {f"{kind}, {SIDES.get(side, side)}": runs for side, runs in comparison.sides.items()}
     for label, runs in groups.items():
-        yield from (f"{name}, {label}: {run.error}" for run in runs if run.error)
+        yield from dict.fromkeys(f"{name}, {label}: {run.error}" for run in runs if run.error)
 
 
 def sources(workloads: dict[str, WorkloadResults]) -> Iterator[str]:
@@ -130,6 +154,8 @@ def render(results: Results, names: list[str]) -> str:
         f"{results.machine}. Medians, with ranges in parentheses.",
         table("Screening of PyTorch (samples/s; -: not run)", screening_rows(workloads), "set-up"),
         table("Against the best PyTorch (samples/s)", {name: speed_row(each) for name, each in best.items()}),
+        listing("Geometric mean and range of the ratios", means(list(best.values()))),
+        table("Layouts", {name: layout_row(each) for name, each in best.items()}),
         table(
             f"The limit at {rate / 1e9:.0f} GFLOP/s (samples/s)",
             {name: limit_row(each, rate) for name, each in compared.items()},
@@ -138,7 +164,10 @@ def render(results: Results, names: list[str]) -> str:
             "Two-stage 1f1b against torch.distributed.pipelining (samples/s)",
             {name: speed_row(each) for name, each in pipelines.items()},
         ),
-        table("Peak resident memory of all processes (MB)", {n: memory_row(w) for n, w in compared.items()}),
+        table(
+            "Peak resident memory (MB, and over one eager process)",
+            {n: memory_row(w) for n, w in compared.items()},
+        ),
         table("Millrace's time to the first loss (s)", {n: first_loss_row(c) for n, c in best.items()}),
         listing("Millrace's runs", sources(workloads)),
         listing("Failed", (line for name, each in workloads.items() for line in failures(name, each))),

@@ -1,23 +1,28 @@
 """The raw results of against_pytorch.py, and the JSON file that keeps them between invocations."""
 
 import json
+import re
+import statistics
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from .setups import SETUPS
 
+_SIDES = ("millrace", "pytorch", "second", "parallelize")
+
 
 @dataclass(frozen=True)
 class Run:
     samples_per_s: float = 0
     steps: int = 0  # that were timed
-    peak_bytes: int = 0
-    first_loss_s: float = 0
+    peak_bytes: int = 0  # since the processes started
+    first_loss_s: float = 0  # 0 if they had run before
     layout: str = ""  # of a Millrace run
     empty_cache: bool = False  # at the start of a Millrace run
     error: str = ""  # why the run failed
     process_peak_bytes: list[int] = field(default_factory=list)
+    training_peak_bytes: int = 0  # during the timed steps
 
 
 @dataclass(frozen=True)
@@ -29,7 +34,7 @@ class ModelCosts:
 
 @dataclass
 class Comparison:
-    """Paired rounds of Millrace and one PyTorch set-up."""
+    """Paired rounds of Millrace and PyTorch's two fastest set-ups. A side has every round or none."""
 
     setup: str
     program: str
@@ -37,6 +42,27 @@ class Comparison:
     date: str
     millrace: list[Run] = field(default_factory=list)
     pytorch: list[Run] = field(default_factory=list)
+    second_setup: str = ""
+    second: list[Run] = field(default_factory=list)
+    parallelize: list[Run] = field(default_factory=list)
+
+    @property
+    def sides(self) -> dict[str, list[Run]]:
+        """In the order of a round, which puts the likely baseline between Millrace's sides."""
+        sides = {"millrace": self.millrace, self.setup: self.pytorch, "parallelize": self.parallelize}
+        return sides | ({self.second_setup: self.second} if self.second_setup else {})
+
+    def baseline(self) -> str:
+        """The set-up with the higher median in the rounds."""
+
+        def median(runs: list[Run]) -> float:
+            return statistics.median([run.samples_per_s for run in runs if not run.error] or [0])
+
+        return self.second_setup if median(self.second) > median(self.pytorch) else self.setup
+
+    def ratios(self, side: str) -> list[float]:
+        pairs = zip(self.sides[side], self.sides[self.baseline()], strict=False)
+        return [a.samples_per_s / b.samples_per_s for a, b in pairs if not a.error and not b.error]
 
 
 @dataclass
@@ -51,15 +77,14 @@ class WorkloadResults:
         """Of the fastest run, because a disturbance only slows a run. 0 if none succeeded."""
         return max((run.samples_per_s for run in self.screening.get(setup, [])), default=0)
 
-    def fastest_setup(self, names: list[str]) -> str | None:
-        return max(filter(self.screened_speed, names), key=self.screened_speed, default=None)
+    def fastest_setups(self, names: list[str]) -> list[str]:
+        """At most two, the faster first."""
+        return sorted(filter(self.screened_speed, names), key=self.screened_speed, reverse=True)[:2]
 
-    def ddp_peak_bytes(self) -> int | None:
-        """The lowest peak of any DDP run."""
-        runs = [
-            run for name, runs in self.screening.items() if SETUPS[name].strategy == "ddp" for run in runs
-        ]
-        return min((run.peak_bytes for run in runs if not run.error), default=None)
+    def leanest_eager_run(self, strategy: str) -> Run | None:
+        names = [name for name, setup in SETUPS.items() if setup.strategy == strategy and not setup.compiled]
+        runs = [run for name in names for run in self.screening.get(name, []) if not run.error]
+        return min(runs, key=lambda run: run.peak_bytes, default=None)
 
 
 @dataclass
@@ -69,8 +94,9 @@ class Results:
     workloads: dict[str, WorkloadResults] = field(default_factory=dict)
 
     def save(self, path: Path) -> None:
+        """With one line per run."""
         temporary = path.with_name(f".{path.name}")
-        temporary.write_text(json.dumps(asdict(self), indent=1) + "\n")
+        temporary.write_text(_compact(asdict(self)) + "\n")
         temporary.replace(path)
 
     @staticmethod
@@ -78,6 +104,21 @@ class Results:
         fields = json.loads(path.read_text())
         workloads = {name: _workload_from(value) for name, value in fields["workloads"].items()}
         return Results(**fields | {"workloads": workloads})
+
+
+def without_folders(text: str) -> str:
+    """Shortens absolute paths to file names, so that results can be published."""
+    return re.sub(r"(?<![\w/.:])/(?:[^\s/]+/)+", "", text)
+
+
+def _compact(value: Any, indent: str = "\n") -> str:
+    line, inner = json.dumps(value, separators=(",", ":")), indent + " "
+    if isinstance(value, dict) and "[{" in line:
+        items = (f"{inner}{json.dumps(key)}:{_compact(item, inner)}" for key, item in value.items())
+        return "{" + ",".join(items) + "}"
+    if isinstance(value, list) and len(value) > 1 and "[{" in line:
+        return "[" + ",".join(inner + _compact(item, inner) for item in value) + "]"
+    return line
 
 
 def _runs_from(values: list[dict[str, Any]]) -> list[Run]:
@@ -91,7 +132,7 @@ def _workload_from(fields: dict[str, Any]) -> WorkloadResults:
         fields["error"],
         {name: _runs_from(runs) for name, runs in fields["screening"].items()},
         {
-            kind: Comparison(**value | {side: _runs_from(value[side]) for side in ("millrace", "pytorch")})
+            kind: Comparison(**value | {side: _runs_from(value[side]) for side in _SIDES if side in value})
             for kind, value in fields["comparisons"].items()
         },
     )

@@ -17,6 +17,8 @@ class Setup:
         return self.strategy + "+channels-last" * self.channels_last + "+compile" * self.compiled
 
     def applies_to(self, workload: Workload) -> bool:
+        if self.strategy == "pipeline" and not workload.has_pipeline:
+            return False
         return workload.has_convolutions or not self.channels_last
 
 

@@ -22,25 +22,70 @@ class Budget:
     timeout_s: float  # for the whole run, with compilation
 
 
-class Stopwatch:
-    """Takes the end times of steps, and averages whole steps after the warm-up."""
+@dataclass(frozen=True)
+class Length:
+    """The least that is timed. Whole cycles of unequal batches give every system the same work."""
 
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
-        self.warmup: list[float] = []
-        self.timed: list[float] = []
+    seconds: float
+    steps: int = MIN_TIMED_STEPS
+    cycle: int = 1
 
-    def add(self, end_s: float) -> None:
-        warm = len(self.warmup) >= WARMUP_STEPS and self.warmup[-1] - self.warmup[0] >= WARMUP_S
-        (self.timed if warm else self.warmup).append(end_s)
+    def is_reached(self, steps: int, seconds: float) -> bool:
+        return steps >= self.steps and steps % self.cycle == 0 and seconds >= self.seconds
 
-    @property
-    def done(self) -> bool:
-        return len(self.timed) >= MIN_TIMED_STEPS and self.timed[-1] - self.warmup[-1] >= self._seconds
 
-    @property
-    def step_s(self) -> float:
-        return (self.timed[-1] - self.warmup[-1]) / len(self.timed)
+Measure = Callable[[Length, int], Run]  # as Training.measure
+
+
+class Training:
+    """Processes that train without end, and are paused between measurements. One sends the events."""
+
+    def __init__(self, processes: Processes, batch: int) -> None:
+        self._processes, self._batch = processes, batch
+        self._start_s = time.perf_counter()
+        self._steps = self._peak_bytes = 0
+        self._process_peaks: list[int] = []
+
+    def measure(self, length: Length, warmup_steps: int = WARMUP_STEPS) -> Run:
+        """Only the first measurement has the time to the first loss."""
+        processes, is_first = self._processes, self._steps == 0
+        if not is_first:
+            processes.resume()
+        begin_s = first_s = self._await_step()
+        while self._steps < warmup_steps or (is_first and begin_s - first_s < WARMUP_S):
+            begin_s = self._await_step()
+        self._note_peaks()
+        processes.reset_peaks()
+        steps, seconds = 0, 0.0
+        while not length.is_reached(steps, seconds):
+            steps, seconds = steps + 1, self._await_step() - begin_s
+        processes.pause()
+        training_peak_bytes = self._note_peaks()
+        return Run(
+            samples_per_s=float(f"{self._batch * steps / seconds:.5g}"),
+            steps=steps,
+            peak_bytes=self._peak_bytes,
+            process_peak_bytes=self._process_peaks,
+            training_peak_bytes=training_peak_bytes,
+            first_loss_s=round(first_s - self._start_s, 3) if is_first else 0,
+        )
+
+    def _await_step(self) -> float:
+        """When it ended."""
+        for event in self._processes.events():
+            if event["event"] == "step":
+                break
+            if event["event"] == "start":
+                self._start_s = time.perf_counter()
+        self._steps += 1
+        return time.perf_counter()
+
+    def _note_peaks(self) -> int:
+        """Returns the peak since the last reset."""
+        peaks, total = self._processes.peak_bytes(), self._processes.total_peak_bytes()
+        self._process_peaks = list(map(max, peaks, self._process_peaks or peaks))
+        self._peak_bytes = max(self._peak_bytes, total)
+        return total
 
 
 def alternate(measures: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, list[T]]:
@@ -54,21 +99,5 @@ def alternate(measures: Mapping[str, Callable[[], T]], rounds: int) -> dict[str,
 
 def time_training(jobs: Sequence[Job], batch: int, budget: Budget, log: Path) -> Run:
     """Runs jobs that train without end, until the budget is used. One of them sends the `step` events."""
-    stopwatch = Stopwatch(budget.seconds)
-    start_s = time.perf_counter()
     with Processes(jobs, log, budget.timeout_s) as processes:
-        events = processes.events()
-        while not stopwatch.done:
-            kind = next(events)["event"]
-            if kind == "start":
-                start_s = time.perf_counter()
-            elif kind == "step":
-                stopwatch.add(time.perf_counter())
-        peaks = processes.peak_bytes()
-        return Run(
-            samples_per_s=batch / stopwatch.step_s,
-            steps=len(stopwatch.timed),
-            peak_bytes=sum(peaks),
-            process_peak_bytes=peaks,
-            first_loss_s=stopwatch.warmup[0] - start_s,
-        )
+        return Training(processes, batch).measure(Length(budget.seconds))

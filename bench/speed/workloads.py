@@ -27,6 +27,15 @@ class Workload:
         return 10 if self.lengths else 4
 
     @property
+    def cycle(self) -> int:
+        """The number of consecutive steps whose work is always the same."""
+        return self.num_batches if self.lengths else 1
+
+    @property
+    def has_pipeline(self) -> bool:
+        return self.builtin or self.pipelined
+
+    @property
     def builtin(self) -> bool:
         return not self.library
 

@@ -7,6 +7,7 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -14,13 +15,14 @@ from safetensors.torch import load_file, save_file
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
+from speed.allocator import find_tcmalloc
 from speed.costs import balanced_cut
 from speed.millrace_runs import check_parameters, describe_layout, trainer_tables
 from speed.processes import Processes, RunError, call
 from speed.report import render
-from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults
+from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
 from speed.tasks import make_task, trained_parameters
-from speed.timing import Stopwatch
+from speed.timing import Length, Training
 from speed.workloads import WORKLOADS, write_run_config
 
 PROGRAM = os.environ.get("MILLRACE", Path(sys.executable).with_name("millrace"))
@@ -84,18 +86,24 @@ def test_the_cut_makes_the_slower_stage_fastest(seconds, cut):
     assert balanced_cut(seconds) == cut
 
 
-@pytest.mark.parametrize(
-    ("ends", "step_s"),
-    [([60, 70, 74, 80], 5), ([9, 9.25, 9.5, 10, 10.5, 11, 11.5], 0.5)],
-    ids=["steps longer than the budget", "steps shorter than the warm-up"],
-)
-def test_the_stopwatch_times_whole_steps_after_the_warmup(ends, step_s):
-    stopwatch = Stopwatch(seconds=2)
-    for end in ends:
-        assert not stopwatch.done
-        stopwatch.add(end)
-    assert stopwatch.done
-    assert stopwatch.step_s == step_s
+def test_whole_cycles_are_timed_without_the_warmup_and_the_pause(monkeypatch):
+    ends = iter([1, 60, 70, 71, 74, 75, 78, 500, 502, 508])
+    monkeypatch.setattr("speed.timing.time", mock.Mock(perf_counter=ends.__next__))
+    processes = mock.Mock(events=lambda: [{"event": "step"}], peak_bytes=lambda: [1])
+    processes.total_peak_bytes.side_effect = [900, 400, 400, 500]
+    training = Training(processes, batch=8)
+    assert training.measure(Length(2, steps=3, cycle=2)) == Run(4, 4, 900, 59, "", False, "", [1], 400)
+    assert training.measure(Length(3, steps=1)) == Run(2, 2, 900, 0, "", False, "", [1], 500)
+
+
+def test_a_missing_allocator_names_its_package(monkeypatch):
+    monkeypatch.setattr("ctypes.util.find_library", lambda name: None)
+    with pytest.raises(RunError, match="install libtcmalloc-minimal4"):
+        find_tcmalloc()
+
+
+def test_saved_errors_name_no_folder():
+    assert without_folders("3 MB/s in a/b (see /home/me/logs/x.log)") == "3 MB/s in a/b (see x.log)"
 
 
 def test_a_process_returns_its_result_or_the_reason_for_its_failure(tmp_path):
@@ -144,10 +152,11 @@ def results():
 def test_the_report_pairs_rounds_and_names_failures(results):
     lines = [" ".join(line.split()) for line in render(results, ["lenet", "mlp"]).splitlines()]
     for expected in [
-        "| lenet | 240 | 160 | 1.50 (1.00 to 3.00) | 3 | threads | A; B |",
+        "| lenet | 240 | 160 | 1.50 (1.00 to 3.00) | - | 3 | threads |",
+        "| lenet | A; B | - |",
         "| lenet | 0.2 | 500 | 48% (40% to 60%) | 32% (20% to 40%) |",
-        "| lenet | 400 (300 to 500) | 900 (900 to 900) | 800 | 0.50 (0.38 to 0.62) |",
-        "| lenet | 8.0 | 3.0 (2.0 to 4.0) |",
+        "| lenet | 100 | 800 (8.00) | - | 500 (5.00) | - | - |",
+        "| lenet | 8.0 | 3.0 (2.0 to 4.0) | - | - |",
         "| ddp+compile | failed |",
         "- lenet, screening of ddp+compile: no compiler",
         "- lenet, best, threads: out of memory",
@@ -155,9 +164,19 @@ def test_the_report_pairs_rounds_and_names_failures(results):
         assert expected in lines
 
 
+def test_ratios_are_against_the_setup_that_wins_the_rounds(results):
+    best = Comparison("threads", "", [], "", [Run(60)], [Run(5)], "ddp", [Run(10)], [Run(40)])
+    results.workloads["mlp"] = replace(results.workloads["lenet"], comparisons={"best": best})
+    text = " ".join(render(results, ["lenet", "mlp"]).split())
+    assert "| mlp | 60.0 | 10.0 | 6.00 | 4.00 | 1 | ddp |" in text
+    assert (
+        "Millrace: 3.00 (1.50 to 6.00), 2 of 2 workloads - parallelize: 4.00 (4.00 to 4.00), 1 of 2" in text
+    )
+
+
 def test_saved_results_keep_the_fastest_setup(results, tmp_path):
     results.save(tmp_path / "results.json")
     loaded = Results.load(tmp_path / "results.json")
     assert loaded == results
-    assert loaded.workloads["lenet"].fastest_setup(["ddp", "threads", "pipeline"]) == "threads"
-    assert loaded.workloads["lenet"].fastest_setup(["ddp+compile", "pipeline"]) is None
+    assert loaded.workloads["lenet"].fastest_setups(["ddp", "threads", "pipeline"]) == ["threads", "ddp"]
+    assert loaded.workloads["lenet"].fastest_setups(["ddp+compile", "pipeline"]) == []

@@ -47,6 +47,7 @@ def test_a_later_invocation_reuses_the_screening_and_reports_a_failure():
     def run(*arguments):
         short = [
             "--rounds=1",
+            "--steps=3",
             "--seconds=0.1",
             "--screening-seconds=0.1",
             "--workloads=lenet",
@@ -63,8 +64,14 @@ def test_a_later_invocation_reuses_the_screening_and_reports_a_failure():
         "replicas 1-1, microbatches 4"
     )
 
+    best = run("--add-rounds", "--rounds=2", "--comparisons=best")[1]["comparisons"]["best"]
+    for side in ("millrace", "pytorch", "second"):
+        assert best[side][:1] == first["comparisons"]["best"][side]
+        assert [each["steps"] >= 3 for each in best[side]] == [True] * 3
+
     process, second = run("--set=parallel.no_such_key=1", "--comparisons=best")
     assert second["screening"] == first["screening"]
     assert process.returncode == 1
     assert "no_such_key" in second["comparisons"]["best"]["millrace"][0]["error"]
+    assert "/" not in Path("out/results.json").read_text()
     assert "lenet, best, Millrace:" in process.stdout
