@@ -20,53 +20,6 @@ ConvShape with_conv_batch(ConvShape shape, int64_t batch) {
   return shape;
 }
 
-// The place of a part of an attention in the whole.
-struct AttentionPart {
-  int64_t sample = 0;
-  int64_t head = 0;
-  int64_t key_head = 0;
-
-  template <typename Float>
-  Heads<Float> of_queries(Heads<Float> heads) const {
-    heads.data = heads.data == nullptr ? nullptr : heads.row(sample, head, 0);
-    return heads;
-  }
-  template <typename Float>
-  Heads<Float> of_keys(Heads<Float> heads) const {
-    heads.data = heads.row(sample, key_head, 0);
-    return heads;
-  }
-  int64_t first_log_sum(const Attention& whole) const {
-    return (sample * whole.heads + head) * whole.queries;
-  }
-};
-
-// A part is the whole, or one key head of one sample with the heads that read it.
-void for_attention_parts(const Threads& threads, const Attention& whole,
-                         const std::function<void(const Attention&, const AttentionPart&)>& visit) {
-  const int64_t group = whole.heads / whole.key_heads;
-  const Work work{whole.batch * whole.key_heads,
-                  2 * multiply_add_flops(group * whole.queries, whole.keys * whole.width)};
-  for_ranges(threads, work, [&](WorkRange range) {
-    if (range.count == work.items) {
-      visit(whole, {});
-      return;
-    }
-    for (int64_t i = range.first; i < range.end(); ++i) {
-      const int64_t key_head = i % whole.key_heads;
-      const AttentionPart place{i / whole.key_heads, key_head * group, key_head};
-      Attention part = whole;
-      part.batch = part.key_heads = 1;
-      part.heads = group;
-      part.query = place.of_queries(whole.query);
-      part.mask = place.of_queries(whole.mask);
-      part.key = place.of_keys(whole.key);
-      part.value = place.of_keys(whole.value);
-      visit(part, place);
-    }
-  });
-}
-
 }  // namespace
 
 Work product_columns(const ProductSize& size) {
@@ -135,23 +88,6 @@ void parallel_conv_weight_gradient(const Threads& threads,
                   copy.get() + n * image);
     }
     kernel(part, input, copy.get(), sum + channels.first * filter);
-  });
-}
-
-void parallel_attention_forward(const Threads& threads, const Attention& attention,
-                                const Heads<float>& output, float* log_sums) {
-  for_attention_parts(threads, attention, [&](const Attention& part, const AttentionPart& place) {
-    attention_forward(part, place.of_queries(output), log_sums + place.first_log_sum(attention));
-  });
-}
-
-void parallel_attention_backward(const Threads& threads, const Attention& attention,
-                                 const Heads<const float>& output, const float* log_sums,
-                                 const AttentionGradients& gradients) {
-  for_attention_parts(threads, attention, [&](const Attention& part, const AttentionPart& place) {
-    attention_backward(part, place.of_queries(output), log_sums + place.first_log_sum(attention),
-                       {place.of_queries(gradients.output), place.of_queries(gradients.query),
-                        place.of_keys(gradients.key), place.of_keys(gradients.value)});
   });
 }
 

@@ -25,6 +25,14 @@ struct UniformDraws {
   int64_t rows = 0;  // 0: all `count` draws come from `key` itself
   int64_t first_sample = 0;
   int64_t samples = 0;
+
+  // Of an element of the flattened array, whose draw is word `element % count` of that key.
+  RandomKey key_of(int64_t element) const {
+    const int64_t index = element / count;
+    return rows == 0 ? key
+                     : key.with(static_cast<uint64_t>(index / samples))
+                           .with(static_cast<uint64_t>(first_sample + index % samples));
+  }
 };
 
 // Writes `count` elements of the flattened array from element `first` on.

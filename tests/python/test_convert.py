@@ -70,7 +70,7 @@ def test_gpt2_has_a_layer_per_block_and_a_tied_head():
     first, block, _, head = training.manifest["layers"]
     assert "transformer.wte.weight" in set(first["parameters"]) & set(head["parameters"])
     assert [output["shape"] for output in block["outputs"]] == [["B", "T", 16]]
-    assert "aten::_scaled_dot_product_flash_attention_for_cpu" in operators(block["forward"])
+    assert "millrace::attention" in operators(block["forward"])
     assert operators(block["input_gradient"]).count("aten::mm") == 4
     assert operators(block["weight_gradient"]).count("aten::mm") == 4
     assert [entry["name"] for entry in training.manifest["inputs"]] == [

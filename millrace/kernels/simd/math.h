@@ -27,10 +27,15 @@ inline Reduced reduce(Vector x) {
 
 }  // namespace math
 
-// Within 2 units in the last place. Zero below -87, and infinite above 88.3.
-inline Vector exp(Vector x) {
+// For x up to 88.3. Within 2 units in the last place, and zero below -87.
+inline Vector exp_without_overflow(Vector x) {
   const auto [power, rest] = math::reduce(x);
-  const Vector result = x < -87.0F ? Vector{} : power * rest + power;
+  return x < -87.0F ? Vector{} : power * rest + power;
+}
+
+// Infinite above 88.3.
+inline Vector exp(Vector x) {
+  const Vector result = exp_without_overflow(x);
   return x > 88.3F ? broadcast(__builtin_inff()) : result;
 }
 

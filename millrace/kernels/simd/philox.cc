@@ -73,14 +73,6 @@ void philox_batch(uint64_t key, uint64_t first_block, uint32_t* out) {
   }
 }
 
-// Of a row and sample, counted through all rows.
-RandomKey key_of_sample(const UniformDraws& draws, int64_t index) {
-  return draws.rows == 0
-             ? draws.key
-             : draws.key.with(static_cast<uint64_t>(index / draws.samples))
-                   .with(static_cast<uint64_t>(draws.first_sample + index % draws.samples));
-}
-
 }  // namespace
 
 void random_words(const RandomKey& key, int64_t first, int64_t count, uint32_t* out) {
@@ -104,7 +96,7 @@ void fill_uniform(const UniformDraws& draws, int64_t first, int64_t count, float
   for (int64_t done = 0; done < count;) {
     const int64_t word = (first + done) % draws.count;
     const int64_t size = std::min({std::ssize(words), draws.count - word, count - done});
-    random_words(key_of_sample(draws, (first + done) / draws.count), word, size, words.data());
+    random_words(draws.key_of(first + done), word, size, words.data());
     for (int64_t i = 0; i < size; ++i) {
       const auto bits = static_cast<int32_t>(words[i] >> UniformDraws::kDroppedBits);
       out[done + i] = (static_cast<float>(bits) + 0.5F) * 0x1p-23F;

@@ -33,6 +33,8 @@ std::size_t num_rounded_results(const GraphOperator& op) {
       {"aten::_grouped_mm", 1},
       {"aten::convolution", 1},
       {"aten::convolution_backward", 3},
+      {"millrace::attention", 1},
+      {"millrace::attention_backward", 4},
       {"aten::_scaled_dot_product_flash_attention_for_cpu", 1},
       {"aten::_scaled_dot_product_flash_attention_for_cpu_backward", 3}};
   const auto found = counts.find(op.schema().name());

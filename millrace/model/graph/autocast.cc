@@ -10,6 +10,7 @@
 #include <string_view>
 #include <utility>
 
+#include "millrace/model/graph/attention.h"
 #include "millrace/model/graph/node_arguments.h"
 #include "millrace/model/graph/operator_table.h"
 
@@ -59,7 +60,8 @@ bool is_view_operator(const std::string& op) {
 CastPolicy cast_policy(const GraphNode& node) {
 #define MILLRACE_OPERATOR_NAME(name, ...) #name,
   static const std::set<std::string> low = {
-      AT_FORALL_LOWER_PRECISION_FP(MILLRACE_OPERATOR_NAME) "convolution_backward"};
+      AT_FORALL_LOWER_PRECISION_FP(MILLRACE_OPERATOR_NAME) "convolution_backward", "attention",
+      "attention_backward"};
   static const std::set<std::string> float32 = {AT_FORALL_FP32(MILLRACE_OPERATOR_NAME)};
 #undef MILLRACE_OPERATOR_NAME
   static const std::set<std::string> any_dtype = {
@@ -88,6 +90,9 @@ CastPolicy cast_policy(const GraphNode& node) {
 
 // The fused attention kernel takes its mask and its log-sum-exp in float32.
 bool takes_float32(const GraphNode& node, std::size_t argument) {
+  if (node.op.starts_with("millrace::attention")) {
+    return argument == AttentionCall::kMask || argument == AttentionCall::kLogSums;
+  }
   return (is_fused_attention(node.op) && argument > 2) ||
          (is_fused_attention_backward(node.op) && argument > 4);
 }

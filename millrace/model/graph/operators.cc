@@ -18,25 +18,14 @@
 
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/tensor_key.h"
+#include "millrace/model/intra_op.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
 namespace {
 
-at::Tensor keyed_uniform(at::IntArrayRef size, int64_t batch_dim, int64_t site,
-                         const at::Tensor& key) {
-  at::Tensor result = at::empty(size, at::kFloat);
-  kernels::fill_uniform(internal::uniform_draws(size, batch_dim, site, key), 0, result.numel(),
-                        result.data_ptr<float>());
-  return result;
-}
-
-Tensors uniform_on_device(const KernelCall& call) {
-  const at::Device device = call.context.device();
-  const std::vector<int64_t> size = call.arguments[0].toIntVector();
-  at::detail::check_size_nonnegative(size);
-  const kernels::UniformDraws draws =
-      internal::uniform_draws(size, call.integer(1), call.integer(2), call.tensor(3));
+at::Tensor uniform_from_tensor_operators(at::IntArrayRef size, const kernels::UniformDraws& draws,
+                                         at::Device device) {
   internal::TensorKey keys(draws.key, device);
   if (draws.rows > 0) {
     keys = keys.with(internal::counters_from(0, draws.rows, device).view({-1, 1, 1}))
@@ -46,7 +35,17 @@ Tensors uniform_on_device(const KernelCall& call) {
   const int64_t blocks = (draws.count + kernels::kWordsPerBlock - 1) / kernels::kWordsPerBlock;
   const at::Tensor bits = keys.words(internal::counters_from(0, blocks, device), draws.count)
                               .bitwise_right_shift(kernels::UniformDraws::kDroppedBits);
-  return {bits.to(at::kFloat).add_(0.5).mul_(0x1p-23).reshape(size)};
+  return bits.to(at::kFloat).add_(0.5).mul_(0x1p-23).reshape(size);
+}
+
+at::Tensor keyed_uniform(at::IntArrayRef size, int64_t batch_dim, int64_t site,
+                         const at::Tensor& key) {
+  return internal::uniform_on(at::kCPU, size, batch_dim, site, key);
+}
+
+Tensors uniform_on_device(const KernelCall& call) {
+  return {internal::uniform_on(call.context.device(), call.arguments[0].toIntVector(),
+                               call.integer(1), call.integer(2), call.tensor(3))};
 }
 
 const DeviceKernel kUniformOnDevice("millrace::uniform", &uniform_on_device);
@@ -128,6 +127,23 @@ kernels::UniformDraws internal::uniform_draws(at::IntArrayRef size, int64_t batc
   TORCH_CHECK(samples > 0 && size[dim] % samples == 0, "batch_dim is no multiple of the batch");
   const int64_t rows = c10::multiply_integers(size.slice(0, dim));
   return {of_site, elements / rows / samples, rows, parts[2], samples};
+}
+
+at::Tensor internal::uniform_on(at::Device device, at::IntArrayRef size, int64_t batch_dim,
+                                int64_t site, const at::Tensor& key) {
+  at::detail::check_size_nonnegative(size);
+  at::detail::computeStorageNbytesContiguous(size, sizeof(float));  // rejects an overflow
+  const kernels::UniformDraws draws = uniform_draws(size, batch_dim, site, key);
+  if (!device.is_cpu()) {
+    return uniform_from_tensor_operators(size, draws, device);
+  }
+  at::Tensor result = at::empty(size, at::kFloat);
+  float* out = result.data_ptr<float>();
+  kernels::for_ranges(intra_op_threads(), {result.numel(), kernels::kElementFlops},
+                      [&](kernels::WorkRange range) {
+                        kernels::fill_uniform(draws, range.first, range.count, out + range.first);
+                      });
+  return result;
 }
 
 TORCH_LIBRARY(millrace, library) {

@@ -8,6 +8,7 @@
 #include <string>
 #include <utility>
 
+#include "millrace/model/graph/attention.h"
 #include "millrace/model/graph/node_arguments.h"
 
 namespace millrace::internal {
@@ -68,6 +69,8 @@ class ShardingRules {
         {"aten::cat", &ShardingRules::concatenate},
         {"aten::sum.dim_IntList", &ShardingRules::reduce},
         {"aten::mean.dim", &ShardingRules::reduce},
+        {"millrace::attention", &ShardingRules::attention},
+        {"millrace::attention_backward", &ShardingRules::attention},
         {"aten::mm", &ShardingRules::multiply},
         {"aten::addmm", &ShardingRules::multiply},
         {"aten::bmm", &ShardingRules::multiply_batches},
@@ -76,7 +79,7 @@ class ShardingRules {
     if (is_reshape(node_.op)) {
       reshape();
     } else if (is_fused_attention(node_.op) || is_fused_attention_backward(node_.op)) {
-      attend();
+      flash_attention();
     } else if (const std::optional<std::size_t> dim = softmax_dim_argument(node_.op)) {
       require_of_rule(dim_at(*dim, rank()) != sharding_.dim);
       shard_all();
@@ -264,13 +267,32 @@ class ShardingRules {
   }
 
   // Tensors are [batch, heads, positions, width]; several query heads may share one key head.
-  void attend() {
+  Sharding by_heads(std::size_t argument) const {
+    const int64_t heads = fixed_size(value_at(node_, argument), -3);
+    require_of_rule(heads % parts_ == 0);
+    return {-3, heads / parts_};
+  }
+
+  void attention() {
+    using enum AttentionCall::Argument;
+    require_of_rule(equals_integer(node_.arguments.at(kParts), 1));
+    result_.node.arguments[kPart] = part_;
+    result_.node.arguments[kParts] = parts_;
+    const Sharding query = by_heads(kQuery);
+    const Sharding key = by_heads(kKey);
+    const Sharding log_sum{-2, query.chunk};
+    result_.arguments = {query, key, key, query};
+    result_.arguments.resize(node_.arguments.size());
+    result_.outputs = {query, log_sum};
+    if (node_.op == "millrace::attention_backward") {
+      result_.arguments[kGradient] = result_.arguments[kOutput] = query;
+      result_.arguments[kLogSums] = log_sum;
+      result_.outputs = {query, key, key, query};
+    }
+  }
+
+  void flash_attention() {
     const bool backward = is_fused_attention_backward(node_.op);
-    const auto by_heads = [&](std::size_t argument) {
-      const int64_t heads = fixed_size(value_at(node_, argument), -3);
-      require_of_rule(heads % parts_ == 0);
-      return Sharding{-3, heads / parts_};
-    };
     const Sharding query = by_heads(backward ? 1 : 0);
     const Sharding key = by_heads(backward ? 2 : 1);
     const Sharding log_sum{-2, query.chunk};

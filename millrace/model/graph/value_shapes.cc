@@ -56,7 +56,19 @@ class NodeShapes {
     if (is_fused_attention_backward(op)) {
       return {operand(1), operand(2), operand(3)};
     }
+    if (op == "millrace::attention") {
+      return {per_query({operand(2).at(3)}), per_query({})};
+    }
+    if (op == "millrace::attention_backward") {
+      return {operand(0), operand(1), operand(2), per_query({operand(1).at(2)})};
+    }
     return {one()};
+  }
+
+  ValueShape per_query(ValueShape shape) const {
+    const ValueShape& query = operand(0);
+    shape.insert(shape.begin(), {query.at(0), query.at(1), query.at(2)});
+    return shape;
   }
 
   ValueShape one() const {

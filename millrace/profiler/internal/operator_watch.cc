@@ -69,9 +69,12 @@ void OperatorWatch::enter(const at::RecordFunction& function) {
   }
   std::ostringstream call;
   call << function.name() << '(';
-  // Its later arguments tell apart the places that draw, and cost nothing.
-  const bool draws = std::string_view(function.name()) == "millrace::uniform";
-  for (const c10::IValue& input : draws ? function.inputs().slice(0, 1) : function.inputs()) {
+  // Their later arguments tell apart the places that draw, and cost nothing.
+  const std::string_view name = function.name();
+  const std::size_t count = name == "millrace::uniform"               ? 1
+                            : name.starts_with("millrace::attention") ? 9
+                                                                      : function.inputs().size();
+  for (const c10::IValue& input : function.inputs().slice(0, count)) {
     print_argument(input, call);
   }
   calls_ += call.str() + ")";

@@ -48,7 +48,7 @@ class Differentiator:
         ]
         sources = list(dict.fromkeys([*layer.previous, *(value for value in read if value not in results)]))
         weights = [value for value in sources if value in varying and value not in layer.previous]
-        first_site = next((node.named["site"] for node in layer.nodes if node.name == "uniform"), 0)
+        first_site = next((node.site for node in layer.nodes if node.site is not None), 0)
         buffers = [layer.reads[name] for name in layer.updates if name in layer.reads]
         steady = [value in layer.reads.values() and value not in buffers for value in sources]
         form = to_json(
@@ -137,10 +137,10 @@ def _shift_sites(nodes: Sequence[Node], shift: int) -> list[Node]:
     """Shallow copies that share their results with the originals, for writing out."""
     result = list(nodes)
     for index, node in enumerate(nodes):
-        if node.name == "uniform":
+        if node.site is not None:
             result[index] = Node(node.op, list(node.args), [])
             result[index].outputs = node.outputs
-            result[index].set("site", node.named["site"] + shift)
+            result[index].set("site", node.site + shift)
     return result
 
 

@@ -91,6 +91,11 @@ class Node:
     def named(self) -> dict[str, Any]:
         return {formal.name: arg for formal, arg in zip(self.op._schema.arguments, self.args, strict=True)}
 
+    @property
+    def site(self) -> int | None:
+        """The number of its random draws, if it has any."""
+        return self.named.get("site") if self.op.namespace == "millrace" else None
+
     def set(self, name: str, value: Any) -> None:
         self.args[list(self.named).index(name)] = value
 
@@ -212,7 +217,7 @@ def flops(node: Node) -> Expr:
     if node.name == "convolution":
         positions = args[0].shape if node.named["transposed"] else shape
         return sizes.product([2, *positions, *args[1].shape[1:]])
-    if node.name == "_scaled_dot_product_flash_attention_for_cpu":
+    if node.name in ("attention", "_scaled_dot_product_flash_attention_for_cpu"):
         return sizes.product([4, *shape, args[1].shape[-2]])
     if node.name == "rnn":
         return sizes.product([2, *shape[:2], sum(math.prod(weight.shape) for weight in args[3])])

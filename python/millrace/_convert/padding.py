@@ -22,6 +22,7 @@ _TOLERANCE = 1e-3
 _TRIED_SAMPLES = 2
 # So low that dropout keeps every element.
 _CONSTANT_DRAW = 0.01
+_ATTENTION_DROPOUT = 8  # the position of dropout_p
 
 
 class PaddingCheck:
@@ -106,6 +107,8 @@ def _without_randomness(manifest: Json) -> Json:
     """A copy in which every draw is a constant. Real draws depend on the shape, and so on the padding."""
 
     def constant(node: Json) -> Json:
+        if node.get("op", "").startswith("millrace::attention"):
+            node["args"][_ATTENTION_DROPOUT] = 0.0
         if node.get("op") != "millrace::uniform":
             return node
         args = [node["args"][0], _CONSTANT_DRAW, {"dtype": "float32"}, None, None, None]

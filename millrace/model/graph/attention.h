@@ -1,0 +1,71 @@
+// The arguments of the attention operators (docs/model-folder.md). Private to `model`.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+#include <ATen/core/ivalue.h>
+
+#include <array>
+#include <cstdint>
+
+#include "millrace/kernels/attention.h"
+
+namespace millrace::internal {
+
+struct AttentionCall {
+  // Of millrace::attention. Its backward operator has the same, and those from kGradient on.
+  enum Argument : std::size_t {
+    kQuery,
+    kKey,
+    kValue,
+    kMask,
+    kLiveQueries,
+    kIsCausal,
+    kScale,
+    kSoftmax,
+    kDropout,
+    kBatchDim,
+    kSite,
+    kRandomKey,
+    kPart,
+    kParts,
+    kGradient,
+    kOutput,
+    kLogSums,
+    kNeedsScoreGradient,
+  };
+
+  at::Tensor query;  // [B, H, T, D]
+  at::Tensor key;    // [B, K, S, D], where K divides H
+  at::Tensor value;  // [B, K, S, E]
+  at::Tensor mask;
+  at::Tensor live_queries;
+  bool is_causal = false;
+  double scale = 1;
+  kernels::AttentionSoftmax softmax = kernels::AttentionSoftmax::kFlash;
+  double keep = 1;  // 1 - dropout_p
+  int64_t batch_dim = -1;
+  int64_t site = 0;
+  at::Tensor random_key;
+  int64_t part = 0;
+  int64_t parts = 1;
+  at::Tensor gradient;
+  at::Tensor output;
+  at::Tensor log_sums;
+  bool needs_score_gradient = false;
+  std::size_t num_results = 2;
+
+  bool is_backward() const { return num_results > 2; }
+  bool has_boolean_mask() const { return mask.defined() && mask.scalar_type() == at::kBool; }
+  // Whether the shapes and options fit each other. The methods below need that.
+  bool is_valid() const;
+  std::array<int64_t, 4> score_sizes() const;
+  std::array<int64_t, 4> draw_sizes() const;  // with the heads of all parts
+  // Also gives the mask four dimensions, of which the last is not broadcast.
+  void make_rows_contiguous();
+};
+
+// Each reads a forward or a backward operator: Millrace's, or libtorch's fused one for the CPU.
+AttentionCall read_attention(c10::ArrayRef<c10::IValue> arguments);
+AttentionCall read_flash_attention(c10::ArrayRef<c10::IValue> arguments);
+
+}  // namespace millrace::internal
