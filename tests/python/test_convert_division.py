@@ -254,4 +254,5 @@ def test_equal_blocks_draw_different_masks():
     model, batch = Encoder(dropout=0.2), tagged_text(3, 6, 0)
     converted = convert_training(model, batch, token_loss)
     nodes = [node for layer in converted.manifest["layers"] for node in layer["forward"]["nodes"]]
-    assert [node["args"][2] for node in nodes if node["op"] == "millrace::uniform"] == list(range(8))
+    places = {"millrace::uniform": 2, "millrace::attention": 10}
+    assert [node["args"][places[node["op"]]] for node in nodes if node["op"] in places] == list(range(8))

@@ -6,9 +6,9 @@
 
 #include <algorithm>
 #include <array>
-#include <type_traits>
 
 #include "millrace/kernels/parallel.h"
+#include "millrace/model/cpu/heads.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/attention.h"
 #include "millrace/model/graph/operator_table.h"
@@ -17,15 +17,6 @@
 
 namespace millrace::internal {
 namespace {
-
-template <typename Element>
-kernels::Heads<Element> heads_of(const at::Tensor& tensor) {
-  if (!tensor.defined()) {
-    return {};
-  }
-  return {tensor.data_ptr<std::remove_const_t<Element>>(), tensor.stride(0), tensor.stride(1),
-          tensor.stride(2)};
-}
 
 // With the heads of a position side by side, as the linear layers around attention have them.
 // Positions come before samples if they do in `like`, as under nn.MultiheadAttention.

@@ -13,6 +13,7 @@
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/layout_copies.h"
+#include "millrace/model/graph/product_sums.h"
 #include "millrace/model/graph/rematerialization.h"
 #include "millrace/model/graph/sync_batch_norm.h"
 #include "millrace/model/internal/native.h"
@@ -84,6 +85,9 @@ class GraphLayer::Program {
     if (own_kernels) {
       rewrite_for_own_kernels(roles_);
       compile_chunked(layer, num_own);
+    }
+    if (own_kernels && roles_.symbols.defined()) {
+      internal::fuse_product_sums(roles_);
     }
     const Graph accumulating = accumulating_graph(roles_);
     Graph forward = std::move(roles_.forward);

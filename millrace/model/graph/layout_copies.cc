@@ -85,25 +85,6 @@ void stack_selected_parts(LayerGraphs& layer, Graph& graph, ValueSet needed) {
   }
 }
 
-using UseCounts = std::map<GraphValue, int>;
-
-UseCounts count_uses(const LayerGraphs& layer) {
-  UseCounts uses;
-  const auto count = [&uses](const GraphValues& values) {
-    for (const GraphValue value : values) {
-      ++uses[value];
-    }
-  };
-  count(layer.buffer_updates);
-  for (const Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    count(graph->outputs);
-    for (const GraphNode& node : graph->nodes) {
-      count(reads_of(node));
-    }
-  }
-  return uses;
-}
-
 bool is_contiguous_clone(const GraphNode& node) {
   return node.op == "aten::clone" &&
          equals_integer(node.arguments[1], static_cast<int64_t>(c10::MemoryFormat::Contiguous));
@@ -133,6 +114,23 @@ void drop_repeated_clones(Graph& graph, const UseCounts& uses) {
   }
 }
 
+bool reads_storage(const GraphNode& node) {
+  return node.op.starts_with("aten::as_strided") || node.op == "aten::view.dtype" ||
+         node.op == "aten::view_as_complex";
+}
+
+// The kernels often return the layout that a traced clone asks for.
+void copy_only_if_needed(Graph& graph) {
+  if (std::ranges::any_of(graph.nodes, reads_storage)) {
+    return;  // a clone also resets the storage offset
+  }
+  for (GraphNode& node : graph.nodes) {
+    if (is_contiguous_clone(node)) {
+      node = make_node("aten::contiguous", {node.arguments[0]}, node.outputs);
+    }
+  }
+}
+
 }  // namespace
 
 void remove_layout_copies(LayerGraphs& layer) {
@@ -141,6 +139,7 @@ void remove_layout_copies(LayerGraphs& layer) {
   const UseCounts uses = count_uses(layer);
   for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
     drop_repeated_clones(*graph, uses);
+    copy_only_if_needed(*graph);
   }
 }
 

@@ -139,6 +139,23 @@ std::vector<bool> reduced_dims(const GraphNode& node, std::size_t rank) {
   return reduced;
 }
 
+UseCounts count_uses(const LayerGraphs& layer) {
+  UseCounts uses;
+  const auto count = [&uses](const GraphValues& values) {
+    for (const GraphValue value : values) {
+      ++uses[value];
+    }
+  };
+  count(layer.buffer_updates);
+  for (const Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
+    count(graph->outputs);
+    for (const GraphNode& node : graph->nodes) {
+      count(reads_of(node));
+    }
+  }
+  return uses;
+}
+
 Producers::Producers(std::initializer_list<const Graph*> graphs) {
   for (const Graph* graph : graphs) {
     for (const GraphNode& node : graph->nodes) {

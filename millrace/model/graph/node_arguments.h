@@ -43,6 +43,10 @@ std::vector<std::size_t> permutation_of(const GraphNode& node, std::size_t rank)
 // Of aten::sum.dim_IntList and aten::mean.dim: whether each dimension is reduced.
 std::vector<bool> reduced_dims(const GraphNode& node, std::size_t rank);
 
+// How often the layer's graphs read or return each value.
+using UseCounts = std::map<GraphValue, int>;
+UseCounts count_uses(const LayerGraphs& layer);
+
 // The node that defines each value of some graphs. Their nodes must not change while it is in use.
 class Producers {
  public:

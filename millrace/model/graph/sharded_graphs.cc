@@ -185,7 +185,33 @@ class ShardRewriter {
     return on_whole;
   }
 
+  // Key and value are arguments 1 and 2, and their gradients the same results of the backward pass.
+  void add_with_repeated_keys(ShardedNode shard) {
+    const int64_t repeats = std::exchange(shard.key_repeats, 1);
+    GraphNode& node = shard.node;
+    std::map<GraphValue, GraphValue> repeated_gradients;
+    for (const std::size_t i : {1U, 2U}) {
+      node.arguments[i] =
+          emit("aten::repeat_interleave.self_int", {whole(value_at(node, i)), repeats, 1, {}});
+      if (node.outputs.size() > 2 && node.outputs[i].defined()) {
+        const GraphValue repeated = result_.graphs.new_value();
+        repeated_gradients[std::exchange(node.outputs[i], repeated)] = repeated;
+      }
+    }
+    add(std::move(shard));
+    for (const auto& [gradient, repeated] : repeated_gradients) {
+      const GraphValue groups =
+          emit("aten::unflatten.int", {whole(repeated), 1, GraphList{-1, repeats}});
+      graph_->nodes.push_back(
+          make_node("aten::sum.dim_IntList", {groups, GraphList{2}}, {gradient}));
+    }
+  }
+
   void add(ShardedNode shard) {
+    if (shard.key_repeats > 1) {
+      add_with_repeated_keys(std::move(shard));
+      return;
+    }
     GraphNode& node = shard.node;
     int64_t rank = 0;
     for (const GraphValue read : reads_of(node)) {

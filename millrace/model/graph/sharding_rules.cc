@@ -71,6 +71,10 @@ class ShardingRules {
         {"aten::mean.dim", &ShardingRules::reduce},
         {"millrace::attention", &ShardingRules::attention},
         {"millrace::attention_backward", &ShardingRules::attention},
+        {"millrace::rotary", &ShardingRules::within_rows},
+        {"millrace::rms_norm", &ShardingRules::within_rows},
+        {"millrace::rms_norm_backward", &ShardingRules::within_rows},
+        {"millrace::rms_norm_weight_gradient", &ShardingRules::sum_of_rows},
         {"aten::mm", &ShardingRules::multiply},
         {"aten::addmm", &ShardingRules::multiply},
         {"aten::bmm", &ShardingRules::multiply_batches},
@@ -266,6 +270,17 @@ class ShardingRules {
     shard_all();
   }
 
+  void within_rows() {
+    require_of_rule(sharding_.dim != -1);
+    shard_all();
+  }
+
+  void sum_of_rows() {
+    within_rows();
+    result_.outputs = {Placement()};
+    result_.is_partial = true;
+  }
+
   // Tensors are [batch, heads, positions, width]; several query heads may share one key head.
   Sharding by_heads(std::size_t argument) const {
     const int64_t heads = fixed_size(value_at(node_, argument), -3);
@@ -279,7 +294,10 @@ class ShardingRules {
     result_.node.arguments[kPart] = part_;
     result_.node.arguments[kParts] = parts_;
     const Sharding query = by_heads(kQuery);
-    const Sharding key = by_heads(kKey);
+    if (const int64_t heads = fixed_size(value_at(node_, kKey), -3); heads % parts_ != 0) {
+      result_.key_repeats = query.chunk * parts_ / heads;
+    }
+    const Sharding key = result_.key_repeats > 1 ? query : by_heads(kKey);
     const Sharding log_sum{-2, query.chunk};
     result_.arguments = {query, key, key, query};
     result_.arguments.resize(node_.arguments.size());

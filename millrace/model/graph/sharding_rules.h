@@ -29,6 +29,9 @@ struct ShardedNode {
   Placements arguments;  // that the values in each argument need
   Placements outputs;
   bool is_partial = false;  // the ranks' results add up to the whole
+  // Of attention whose key heads do not divide among the ranks. The placements then hold for keys
+  // and values whose heads are repeated so often.
+  int64_t key_repeats = 1;
 };
 
 // For a node that has a value with `sharding` in argument `argument`, on rank `part` of `parts`.

@@ -62,7 +62,15 @@ class NodeShapes {
     if (op == "millrace::attention_backward") {
       return {operand(0), operand(1), operand(2), per_query({operand(1).at(2)})};
     }
-    return {one()};
+    if (op == "millrace::rms_norm") {
+      ValueShape per_row = operand(0);
+      per_row[wrap_dim(-1, per_row.size())] = 1;
+      return {operand(0), per_row};
+    }
+    if (op == "millrace::rms_norm_backward" || op == "millrace::rotary") {
+      return {operand(0)};
+    }
+    return {op == "millrace::rms_norm_weight_gradient" ? operand(1) : one()};
   }
 
   ValueShape per_query(ValueShape shape) const {

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from .._errors import Error
+from . import fusion
 from .cuts import Layer
 from .graph import Call, Json, Node, Value, aten, bind, dependents, needed, replay, shape_argument, to_json
 from .recorder import Recorder
@@ -96,7 +97,7 @@ class Differentiator:
         found = {}
         try:
             with recorder, symbols.suppress_guards(), torch.enable_grad():
-                replay(layer.nodes, fakes, symbols.size)
+                replay(fusion.fused_nodes(layer), fakes, symbols.size)
                 count = len(recorder.nodes)
                 roots = [value for value in seeds if fakes[value].requires_grad]
                 if roots:

@@ -88,7 +88,9 @@ def forward_layers(program: Program, layers: Sequence[Layer], training: Sequence
     entries = []
     for layer, trained in zip(map(fusion.with_attention, layers), training, strict=True):
         entry = _entry(layer, trained["parameters"], trained["buffers"], [False] * len(layer.outputs))
-        entries.append(entry | {"forward": to_json(layer.nodes, layer.outputs, _given(layer, program))})
+        entries.append(
+            entry | {"forward": to_json(fusion.fused_nodes(layer), layer.outputs, _given(layer, program))}
+        )
     return entries
 
 

@@ -59,6 +59,10 @@ class Rewriter:
             yield node.args[0], node.args[1]
             yield node.args[1], node.args[0]
 
+    def base(self, power: Any, exponent: float) -> Value | None:
+        node = self.producer(power, "pow")
+        return node.args[0] if node and node.args[1] == exponent else None
+
     def uncloned(self, value: Value) -> Value:
         while node := self.producer(value, "clone"):
             value = node.args[0]
