@@ -186,9 +186,16 @@ std::vector<std::string> without_layout_copies(LayerGraphs graphs) {
   return operators_of(graphs.input_gradient);
 }
 
+std::vector<std::string> with_all_copies(const LayerGraphs& graphs) {
+  std::vector<std::string> operators = operators_of(graphs.input_gradient);
+  std::ranges::replace(operators, std::string("aten::clone"), std::string("aten::contiguous"));
+  return operators;
+}
+
 TEST(LayoutCopies, SelectionsOfAWholeDimensionBecomeAStack) {
   const std::vector<std::string> operators = without_layout_copies(selection_graphs({-1, 0, 1}));
   EXPECT_THAT(operators, Contains("aten::stack"));
+  EXPECT_EQ(std::ranges::count(operators, std::string("aten::contiguous")), 1);
   for (const char* op : {"aten::select_backward", "aten::add.Tensor", "aten::clone"}) {
     EXPECT_THAT(operators, ::testing::Not(Contains(op)));
   }
@@ -196,7 +203,7 @@ TEST(LayoutCopies, SelectionsOfAWholeDimensionBecomeAStack) {
 
 TEST(LayoutCopies, MissingOrRepeatedIndicesStay) {
   for (const LayerGraphs& graphs : {selection_graphs({2, 0}), selection_graphs({1, 0, 1})}) {
-    EXPECT_EQ(without_layout_copies(graphs), operators_of(graphs.input_gradient));
+    EXPECT_EQ(without_layout_copies(graphs), with_all_copies(graphs));
   }
 }
 
@@ -209,7 +216,7 @@ TEST(LayoutCopies, ACloneStaysForAViewOrASecondReader) {
     const GraphValue flat = op(views ? "aten::view" : "aten::reshape", {copy, GraphList{8}});
     graphs.input_gradient.outputs = {op("aten::clone", {flat, contiguous}),
                                      views ? GraphValue() : copy};
-    EXPECT_EQ(without_layout_copies(graphs), operators_of(graphs.input_gradient));
+    EXPECT_EQ(without_layout_copies(graphs), with_all_copies(graphs));
   }
 }
 
