@@ -44,11 +44,11 @@ struct ProductSize {
 // the result's rounding.
 struct MatmulSchedule {
   int64_t row_block = 2048;
-  int64_t column_block = 128;
+  int64_t column_block = 64;
   int64_t depth_block = 512;
   int64_t tile_rows = 6;     // at most; the registers may hold fewer
   int64_t tile_vectors = 0;  // likewise; 0 is the instruction set's default
-  bool packs_left = false;   // also a left matrix with contiguous rows
+  bool packs_left = false;   // whatever its layout and the product's shape
   bool prefetches = true;    // the right matrix's next block
 };
 

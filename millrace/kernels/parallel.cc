@@ -3,11 +3,31 @@
 #include <algorithm>
 #include <memory>
 
+#include "millrace/kernels/compact.h"
+
 namespace millrace::kernels {
 namespace {
 
 double multiply_add_flops(int64_t a, int64_t b) {
   return 2 * static_cast<double>(a) * static_cast<double>(b);
+}
+
+// `visit` gets a part, and the column of the right matrix at which it starts.
+template <typename Visit>
+void for_product_parts(const Threads& threads, const Matmul& product, const Visit& visit) {
+  const ProductSize& size = product.size;
+  const bool by_rows = size.rows > size.columns;
+  const Work rows{size.rows, multiply_add_flops(size.columns, size.depth)};
+  const Work columns{size.columns, multiply_add_flops(size.rows, size.depth), kCompactAlignment};
+  for_ranges(threads, by_rows ? rows : columns, [&](WorkRange range) {
+    const int64_t row = by_rows ? range.first : 0;
+    const int64_t column = by_rows ? 0 : range.first;
+    Matmul part = product;
+    (by_rows ? part.size.rows : part.size.columns) = range.count;
+    part.left = product.left.from(row, 0);
+    part.output = product.output.from(row, column);
+    visit(part, column);
+  });
 }
 
 Work conv_samples(const ConvShape& shape) {
@@ -28,18 +48,16 @@ Work product_columns(const ProductSize& size) {
 }
 
 void parallel_matmul(const Threads& threads, const Matmul& product, InstructionSet set) {
-  const ProductSize& size = product.size;
-  const bool by_rows = size.rows > size.columns;
-  const Work rows{size.rows, multiply_add_flops(size.columns, size.depth)};
-  for_ranges(threads, by_rows ? rows : product_columns(size), [&](WorkRange range) {
-    const int64_t row = by_rows ? range.first : 0;
-    const int64_t column = by_rows ? 0 : range.first;
-    Matmul part = product;
-    (by_rows ? part.size.rows : part.size.columns) = range.count;
-    part.left = product.left.from(row, 0);
+  for_product_parts(threads, product, [&](Matmul part, int64_t column) {
     part.right = product.right.from(0, column);
-    part.output = product.output.from(row, column);
     matmul.on(set)(part);
+  });
+}
+
+void parallel_compact_matmul(const Threads& threads, const Matmul& product,
+                             const CompactMatrix& right) {
+  for_product_parts(threads, product, [&](const Matmul& part, int64_t column) {
+    compact_matmul(part, right.from(0, column));
   });
 }
 

@@ -46,32 +46,43 @@ struct Panels {
 Panels pack_panels(const MatrixView& matrix, int64_t depth, int64_t columns, float* to,
                    int64_t width = kPanelColumns);
 
-// Memory that a product brings into the L2 cache while it runs: a line per 8 steps of each tile.
+// Memory that a product brings into the L2 cache while it runs: a burst of lines at the start of
+// each tile, and after every kStepsPerBurst steps along the depth.
 class Prefetcher {
  public:
+  static constexpr int64_t kStepsPerBurst = 64;
+
   Prefetcher() = default;
   Prefetcher(const MatrixView& matrix, int64_t rows, int64_t columns);
+  // `runs` ranges of memory.
+  Prefetcher(const uint8_t* first, int64_t run_bytes, int64_t stride_bytes, int64_t runs);
 
-  // False once nothing is left.
-  bool step() {
-    if (runs_ == 0) {
-      return false;
+  // Sizes the bursts so that this many cover the memory.
+  void spread_over(int64_t bursts);
+  bool is_done() const { return runs_ == 0; }
+  void burst() {
+    for (int64_t lines = burst_lines_; lines > 0; --lines) {
+      __builtin_prefetch(run_ + next_, 0, 2);
+      next_ += kLineBytes;
+      if (next_ >= length_) {
+        if (--runs_ == 0) {
+          return;
+        }
+        next_ = 0;
+        run_ += stride_;
+      }
     }
-    __builtin_prefetch(run_ + next_, 0, 2);
-    next_ += kLineFloats;
-    if (next_ >= length_) {
-      next_ = 0;
-      run_ += --runs_ > 0 ? stride_ : 0;
-    }
-    return true;
   }
 
  private:
-  const float* run_ = nullptr;
+  static constexpr int64_t kLineBytes = 64;
+
+  const uint8_t* run_ = nullptr;
   int64_t next_ = 0;
   int64_t length_ = 0;
   int64_t stride_ = 0;
   int64_t runs_ = 0;
+  int64_t burst_lines_ = 8;
 };
 
 // The rows of the next tile. The last two tiles are about equal, since a low tile is slow.

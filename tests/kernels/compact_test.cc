@@ -1,0 +1,120 @@
+#include "millrace/kernels/compact.h"
+
+#include <gtest/gtest.h>
+
+#include <numeric>
+
+#include "tests/kernels/reference.h"
+
+namespace millrace::kernels {
+namespace {
+
+std::vector<uint8_t> quantized_row(InstructionSet set, CompactFormat format,
+                                   const std::vector<float>& values) {
+  std::vector<uint8_t> codes(compact_bytes(format, std::ssize(values)));
+  quantize_row.on(set)(format, values.data(), std::ssize(values), codes.data());
+  return codes;
+}
+
+std::vector<float> decoded_rows(InstructionSet set, const CompactMatrix& matrix, int64_t rows,
+                                int64_t count) {
+  std::vector<float> values(rows * count);
+  decode_rows.on(set)(matrix, rows, count, values.data(), count);
+  return values;
+}
+
+double value_of_16_bits(int bits, int fraction_bits) {
+  const int largest = (1 << (15 - fraction_bits)) - 1;
+  const int exponent = (bits >> fraction_bits) & largest;
+  const double fraction = std::ldexp(bits % (1 << fraction_bits), -fraction_bits);
+  const double sign = bits < 0x8000 ? 1 : -1;
+  if (exponent == largest) {
+    return fraction == 0 ? sign * INFINITY : NAN;
+  }
+  return sign * std::ldexp(fraction + std::min(exponent, 1), std::max(exponent, 1) - largest / 2);
+}
+
+TEST(CompactKernels, EveryValueOf16BitsIsWidenedExactly) {
+  std::vector<uint16_t> all(1 << 16);
+  std::iota(all.begin(), all.end(), 0);
+  for (const InstructionSet set : instruction_sets()) {
+    for (const auto& [format, fraction_bits] :
+         {std::pair(CompactFormat::kBfloat16, 7), std::pair(CompactFormat::kFloat16, 10)}) {
+      const std::vector<float> found =
+          decoded_rows(set, {format, reinterpret_cast<uint8_t*>(all.data())}, 1, std::ssize(all));
+      for (const uint16_t bits : all) {
+        const double expected = value_of_16_bits(bits, fraction_bits);
+        ASSERT_TRUE(std::isnan(expected) ? std::isnan(found[bits]) : found[bits] == expected)
+            << bits;
+      }
+    }
+  }
+}
+
+// The bounds are half the widest gap between levels, with a scale that is rounded to 8 bits.
+TEST(CompactKernels, QuantizationErrorIsBoundedByTheBlocksLargestElement) {
+  for (const auto& [format, bound] :
+       {std::pair(CompactFormat::kInt8, 0.004F), std::pair(CompactFormat::kNf4, 0.155F)}) {
+    std::vector<float> values = Draws(0).floats(5001);
+    std::vector<float> largest(values.size() / kQuantizedBlock + 1);
+    for (int i = 0; i < std::ssize(values); ++i) {
+      const auto block = static_cast<int>(i / kQuantizedBlock);
+      values[i] = block == 3 ? 0 : std::ldexp(values[i], block - 80);
+      largest[block] = std::max(largest[block], std::abs(values[i]));
+    }
+    for (const InstructionSet set : instruction_sets()) {
+      const std::vector<uint8_t> codes = quantized_row(set, format, values);
+      EXPECT_EQ(codes, quantized_row(InstructionSet::kPortable, format, values));
+      const std::vector<float> found = decoded_rows(set, {format, codes.data()}, 1, 5001);
+      for (std::size_t i = 0; i < values.size(); ++i) {
+        ASSERT_LE(std::abs(found[i] - values[i]), bound * largest[i / kQuantizedBlock]) << i;
+      }
+      for (const float bad : {NAN, -INFINITY}) {
+        const std::vector<uint8_t> block = quantized_row(set, format, {1, bad});
+        EXPECT_TRUE(std::isnan(decoded_rows(set, {format, block.data()}, 1, 2)[1]));
+      }
+    }
+  }
+}
+
+TEST(CompactKernels, ProductsHaveTheBitsOfTheDecodedMatrix) {
+  const Threads three{3, [](int64_t parts, const Threads::Part& part) {
+                        for (int64_t index = 0; index < parts; ++index) {
+                          part(index);
+                        }
+                      }};
+  for (uint64_t trial = 0; trial < 48; ++trial) {
+    SCOPED_TRACE(trial);
+    Draws draws(trial);
+    const ProductSize size{draws.between(1, 50), draws.between(1, 200), draws.between(1, 700)};
+    const auto format = static_cast<CompactFormat>(trial % 4);
+    const bool transposed = draws.flag();
+    const int64_t rows = transposed ? size.columns : size.depth;
+    const int64_t count = transposed ? size.depth : size.columns;
+    std::vector<uint8_t> bytes(rows * compact_bytes(format, count));
+    for (std::size_t i = 0; i < bytes.size(); ++i) {  // an odd byte may be an exponent
+      bytes[i] = static_cast<uint8_t>(i % 2 == 0 ? draws.between(0, 255) : draws.between(56, 63));
+    }
+    const CompactMatrix right{format, bytes.data(), compact_bytes(format, count), transposed};
+    const std::vector<float> left = draws.floats(size.rows * size.depth);
+    const std::vector<float> values = decoded_rows(InstructionSet::kPortable, right, rows, count);
+    const MatrixView view{values.data(), count};
+    const auto result_of = [&](const auto& multiply) {
+      std::vector<float> out(size.rows * size.columns);
+      multiply(Matmul{size,
+                      {left.data(), size.depth},
+                      transposed ? view.transposed() : view,
+                      {out.data(), size.columns}});
+      return out;
+    };
+    for (const InstructionSet set : instruction_sets()) {
+      EXPECT_EQ(result_of([&](const Matmul& call) { compact_matmul.on(set)(call, right); }),
+                result_of(matmul.on(set)));
+    }
+    EXPECT_EQ(result_of([&](const Matmul& call) { parallel_compact_matmul(three, call, right); }),
+              result_of(matmul));
+  }
+}
+
+}  // namespace
+}  // namespace millrace::kernels
