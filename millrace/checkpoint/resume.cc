@@ -213,7 +213,8 @@ std::vector<IdentityDifference> check_resume(const CheckpointManifest& checkpoin
   const bool other_data = std::ranges::count(changes, "data.train", &IdentityDifference::key) > 0;
   for (const auto& [key, before, after] : changes) {
     // A key that one side lacks came or went with a release, or with how the run was started.
-    const bool known = before != "unset" && after != "unset";
+    // Only a quantized run has model.quantize.
+    const bool known = (before != "unset" && after != "unset") || key == "model.quantize";
     // The rest of the epoch would repeat some nodes and leave out others.
     const bool reorders_epoch = key == "graph.ordering" && checkpoint.step_in_epoch > 0;
     if (known &&

@@ -19,6 +19,7 @@
 #include <tuple>
 
 #include "millrace/base/error.h"
+#include "millrace/model/cpu/compact_tensor.h"
 
 namespace millrace {
 namespace {
@@ -98,6 +99,15 @@ void copy_mapped_chunk(const at::Tensor& destination, const at::Tensor& source) 
   release_pages(source);
 }
 
+at::Tensor operand_copy(const at::Tensor& mapped, at::ScalarType dtype) {
+  if (internal::is_quantized_dtype(dtype)) {
+    return internal::quantize_matrix(mapped, dtype);
+  }
+  at::Tensor copy = at::empty(mapped.sizes(), dtype);
+  copy_initial(copy, mapped);
+  return copy;
+}
+
 }  // namespace
 
 class MappedFile::Mapping {
@@ -169,13 +179,13 @@ at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {
   std::unique_lock lock(mapped_ranges().mutex);
   MappedRange* range = mapped_ranges().find(tensor);  // lives as long as the tensor
   if (range == nullptr) {
+    MILLRACE_CHECK(!internal::is_quantized_dtype(dtype));
     return tensor.to(dtype);
   }
   MILLRACE_CHECK(tensor.is_contiguous());
   if (!range->operands.contains(key)) {
     lock.unlock();
-    const at::Tensor copy = at::empty(tensor.sizes(), dtype);
-    copy_initial(copy, tensor);
+    const at::Tensor copy = operand_copy(tensor, dtype);
     lock.lock();
     range->operands.emplace(key, copy);
   }

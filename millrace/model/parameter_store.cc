@@ -6,7 +6,9 @@
 #include <tuple>
 #include <vector>
 
+#include "millrace/base/error.h"
 #include "millrace/base/heap.h"
+#include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
@@ -52,6 +54,12 @@ at::Tensor ParameterStore::empty(at::IntArrayRef shape, at::ScalarType dtype) co
 at::Tensor ParameterStore::constant(const at::Tensor& stored, at::ScalarType dtype) const {
   if (device_.is_cpu()) {
     return as_operand(stored, dtype);
+  }
+  if (internal::is_quantized_dtype(dtype)) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        "quantized weights run only on the CPU; leave out quantize, or set device = \"cpu\"")
+        .at_key("train.device");
   }
   const Constants::Key key(stored.const_data_ptr(), stored.sizes().vec(), stored.strides().vec(),
                            dtype);

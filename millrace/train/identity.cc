@@ -131,6 +131,15 @@ std::vector<std::string> class_names_of(const Dataset& data) {
   return named ? names : std::vector<std::string>();
 }
 
+// "1 in int8, 196 in nf4": the number of matrices in each format.
+std::string quantization_text(const Value& quantized) {
+  std::vector<std::string> parts;
+  for (const auto& [format, names] : quantized.object) {
+    parts.push_back(fmt::format("{} in {}", names.array.size(), format));
+  }
+  return join(parts, ", ");
+}
+
 void add_model_digests(const Model& model, IdentityValues& values) {
   std::string graph;
   for (std::size_t l = 0; l < model.layers.size(); ++l) {
@@ -149,6 +158,9 @@ void add_model_digests(const Model& model, IdentityValues& values) {
     values["graph.frozen_weights"] = fmt::format("digest {:08x}", sum);
     // Options such as the number of heads change no tensor's shape, only the operators' arguments.
     const Document manifest = parse_json(model.converted->manifest, "the converted model");
+    if (const Value* quantized = manifest.root.find("quantized")) {
+      values["model.quantize"] = quantization_text(*quantized);
+    }
     std::string operators;
     for (const Value& layer : manifest.root.find("layers")->array) {
       operators += to_json(*layer.find("forward"), -1);

@@ -53,6 +53,8 @@ class Trainer:
         loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss.
         weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
             either. Each process reads only its own part, and ``close`` writes nothing back.
+        quantize: ``"int8"`` or ``"nf4"``: the workers keep the frozen matrices from ``weights`` in 8 or 4
+            bits. State dicts and exports have the original values.
         lr_scheduler: A scheduler or a list of them. Checkpoints hold their state.
         lr_interval: When a scheduler advances: ``"step"``, ``"epoch"`` or ``"manual"``, or a list with one
             per scheduler. One whose ``step`` takes a metric advances at each evaluation of ``fit``.
@@ -78,6 +80,7 @@ class Trainer:
         *,
         loss: Loss | None = None,
         weights: str | os.PathLike[str] | None = None,
+        quantize: str | None = None,
         live: bool = False,
         lr_scheduler: Any = None,
         lr_interval: str | Sequence[str] = "step",
@@ -104,7 +107,7 @@ class Trainer:
         updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
         train, forbids_fallback = split_fallback(train)
         config = Config(parallel, rule, train, max(launched, processes))
-        source = open_weights(model, weights)
+        source = open_weights(model, weights, quantize)
         if source.in_files and "init_weights" in config.train:
             raise invalid('weights= supplies the initial weights; leave out train["init_weights"]')
         if source.in_files and (reason := "live=True" if live else reader.why_not_native()):

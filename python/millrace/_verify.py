@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from . import _native
 from ._config import normalizes_parts
-from ._convert import Conversion, eager_step, half
+from ._convert import Conversion, eager_step, half, quantization
 from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
 from ._convert.weights import FileWeights
@@ -187,13 +187,15 @@ class Verifier:
     def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[Conversion]:
         """The module, and the conversion that this yields, temporarily hold the trainer's weights."""
         if isinstance(self.training.weights, FileWeights):
+            entries = [entry for entry in self.training.manifest["tensors"] if entry["state_names"]]
+            manifest, values = quantization.dequantized(
+                self.training.manifest, {entry["name"]: state[entry["state_names"][0]] for entry in entries}
+            )
             tensors = self.training.tensors | {
-                entry["name"]: state[entry["state_names"][0]].to(getattr(torch, entry["dtype"]))
-                for entry in self.training.manifest["tensors"]
-                if entry["state_names"]
+                entry["name"]: values[entry["name"]].to(getattr(torch, entry["dtype"])) for entry in entries
             }
             with substituted(self.model, tensors):
-                native = _native.Model(json.dumps(self.training.manifest), tensors)
+                native = _native.Model(json.dumps(manifest), tensors)
                 yield replace(self.training, tensors=tensors, native=native)
             return
         changing = [
@@ -298,6 +300,8 @@ class Verifier:
                 else "threads of one process"
             ),
         ]
+        if "quantized" in manifest:
+            result.not_covered.append("the error of quantization: the module got the dequantized weights")
         if self._half is not None:
             result.not_covered.append(f"differences within the measured rounding error of {self._half}")
         if self._encodes(plan):

@@ -5,6 +5,7 @@
 
 #include "millrace/checkpoint/export.h"
 #include "millrace/checkpoint/safetensors_index.h"
+#include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "python/native/bindings.h"
@@ -109,6 +110,16 @@ void export_initial_weights(const Model& model, const std::string& path, int64_t
   exporter.commit();
 }
 
+// The float32 values that workers compute with.
+at::Tensor round_to_format(const at::Tensor& matrix, const std::string& format) {
+  for (const auto& [name, dtype] : internal::kQuantizedDtypes) {
+    if (format == name) {
+      return internal::decode_tensor(internal::quantize_matrix(matrix, dtype), at::kFloat);
+    }
+  }
+  throw Error(ErrorCode::kInvalidArgument, "no quantized format is called " + format);
+}
+
 }  // namespace
 
 void bind_model(py::module_& module) {
@@ -118,6 +129,7 @@ void bind_model(py::module_& module) {
   module.def("as_operand", [](const at::Tensor& tensor, const at::Tensor& like) {
     return as_operand(tensor, like.scalar_type());
   });
+  module.def("round_to_format", &round_to_format, WithoutGil());
   module.def("release_mapped_memory", &release_mapped_memory);
   const py::class_<Microbatch> microbatch(module, "Microbatch");
   const py::class_<SavedForward> saved(module, "Saved");

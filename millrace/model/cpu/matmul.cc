@@ -16,6 +16,7 @@
 #include "millrace/kernels/out_of_core/tiled_matmul.h"
 #include "millrace/kernels/parallel.h"
 #include "millrace/kernels/tuned.h"
+#include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/operator_table.h"
@@ -33,6 +34,17 @@ bool own_matmul_is_faster() {
 #else
   return false;
 #endif
+}
+
+// A product with a few vectors is bound by memory, and BLAS streams the matrix faster. In a small
+// product, libtorch's overhead per call outweighs that.
+bool suits_own_matmul(const at::Tensor& left, const at::Tensor& right) {
+  constexpr int64_t kFewRows = 3;
+  constexpr int64_t kSmallProduct = 1 << 12;
+  const int64_t rows = left.size(-2);
+  const int64_t columns = right.size(-1);
+  const int64_t depth = left.size(-1);
+  return rows * columns * depth < kSmallProduct || (rows > kFewRows && columns > 1 && depth > 1);
 }
 
 // A tuned schedule was measured to beat the library. `sum`: what the product is added to, if any.
@@ -56,7 +68,8 @@ bool can_multiply(const LayerContext& context, const at::Tensor& left, const at:
                   int64_t dims, const at::Tensor* sum = nullptr) {
   const bool out_of_core = context.out_of_core != nullptr && dims == 2;
   return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
-         (out_of_core || own_matmul_is_faster() || has_tuned_schedule(context, left, right, sum));
+         (out_of_core || (own_matmul_is_faster() && suits_own_matmul(left, right)) ||
+          has_tuned_schedule(context, left, right, sum));
 }
 
 void run_product(const LayerContext& context, const kernels::Matmul& product) {
@@ -79,32 +92,80 @@ kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& rig
           {out.data_ptr<float>(), out.stride(-2)}};
 }
 
+bool can_multiply_compact(const at::Tensor& left, const at::Tensor& right) {
+  return is_cpu_float(left, 2) && compact_matrix_of(right) && left.size(1) == right.size(0);
+}
+
+// Decodes some columns of `right` at a time, because a vocabulary projection can take gigabytes.
+void multiply_in_decoded_blocks(const LayerContext& context, const at::Tensor& left,
+                                const kernels::CompactMatrix& right, const at::Tensor& addend,
+                                const at::Tensor& out) {
+  constexpr int64_t kBlockColumns = 256;
+  for (int64_t first = 0; first < out.size(1); first += kBlockColumns) {
+    const int64_t count = std::min(kBlockColumns, out.size(1) - first);
+    const at::Tensor block =
+        matrix_product(context, left, decode_matrix(right.from(0, first), left.size(1), count));
+    out.narrow(1, first, count)
+        .copy_(addend.defined() ? block.add_(addend.narrow(-1, first, count)) : block);
+  }
+}
+
+// `addend` is undefined, a bias, or a matrix with contiguous rows, which may be `out`.
+void multiply_into(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
+                   const at::Tensor& addend, const at::Tensor& out) {
+  const int64_t addend_stride = addend.defined() && addend.dim() == 2 ? addend.stride(0) : 0;
+  const std::optional<kernels::CompactMatrix> compact = compact_matrix_of(right);
+  const kernels::Matmul product{
+      {left.size(0), right.size(1), left.size(1)},
+      matrix_of(left),
+      compact ? kernels::MatrixView() : matrix_of(right),
+      {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
+  if (!compact) {
+    run_product(context, product);
+  } else if (kernels::has_wide_vectors() && context.out_of_core == nullptr) {
+    kernels::parallel_compact_matmul(intra_op_threads(), product, *compact);
+  } else {
+    multiply_in_decoded_blocks(context, left, *compact, addend, out);
+  }
+}
+
 at::Tensor new_product(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
-                       const float* bias) {
+                       const at::Tensor& addend) {
   at::Tensor out = new_matrix(left.size(0), right.size(1), left);
-  kernels::Matmul product = product_of_tensors(left, right, out);
-  product.output.addend = bias;
-  run_product(context, product);
+  multiply_into(context, left, right, addend, out);
   return out;
 }
 
+bool accepts_factors(const LayerContext& context, const at::Tensor& left, const at::Tensor& right) {
+  return can_multiply(context, left, right, 2) || can_multiply_compact(left, right);
+}
+
 bool accepts_mm(const KernelCall& call) {
-  return can_multiply(call.context, call.tensor(0), call.tensor(1), 2);
+  return accepts_factors(call.context, call.tensor(0), call.tensor(1));
 }
 
 Tensors cpu_mm(const KernelCall& call) {
-  return {new_product(call.context, call.tensor(0), call.tensor(1), nullptr)};
+  return {new_product(call.context, call.tensor(0), call.tensor(1), {})};
 }
 
 bool accepts_addmm(const KernelCall& call) {
-  const at::Tensor& bias = call.tensor(0);
-  return can_multiply(call.context, call.tensor(1), call.tensor(2), 2) && has_no_factors(call) &&
-         is_cpu_float(bias, 1) && bias.is_contiguous() && bias.size(0) == call.tensor(2).size(1);
+  const at::Tensor& addend = call.tensor(0);
+  if (!accepts_factors(call.context, call.tensor(1), call.tensor(2)) || !has_no_factors(call) ||
+      !is_cpu_float(addend) || !addend.is_contiguous()) {
+    return false;
+  }
+  const int64_t columns = call.tensor(2).size(1);
+  return addend.sizes().equals({columns}) ||
+         addend.sizes().equals({call.tensor(1).size(0), columns});
 }
 
 Tensors cpu_addmm(const KernelCall& call) {
-  return {
-      new_product(call.context, call.tensor(1), call.tensor(2), floats_or_null(call.tensor(0)))};
+  const at::Tensor& addend = call.tensor(0);
+  if (addend.dim() == 2 && is_exclusive(addend)) {
+    multiply_into(call.context, call.tensor(1), call.tensor(2), addend, addend);
+    return {addend};
+  }
+  return {new_product(call.context, call.tensor(1), call.tensor(2), addend)};
 }
 
 bool accepts_addmm_in_place(const KernelCall& call) {
@@ -197,10 +258,11 @@ const CpuKernel kCpuBmm("aten::bmm", &accepts_bmm, &cpu_bmm);
 
 at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
                           const at::Tensor& right, const at::Tensor& bias) {
-  if (runs_own_kernels(context) && can_multiply(context, left, right, 2)) {
-    return new_product(context, left, right, floats_or_null(bias));
+  if (runs_own_kernels(context) && accepts_factors(context, left, right)) {
+    return new_product(context, left, right, bias);
   }
-  return bias.defined() ? at::addmm(bias, left, right) : at::mm(left, right);
+  const at::Tensor decoded = decode_tensor(right, left.scalar_type());
+  return bias.defined() ? at::addmm(bias, left, decoded) : at::mm(left, decoded);
 }
 
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,

@@ -8,7 +8,8 @@
 
 namespace millrace::internal {
 
-// left x right, plus a contiguous `bias` in every row if it is defined.
+// left x right, plus a contiguous `bias` in every row if it is defined. With a float32 `left`,
+// `right` may be in 16 bits or quantized (compact_tensor.h).
 at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
                           const at::Tensor& right, const at::Tensor& bias = {});
 // sum += left x right. The rows of `sum` are contiguous.

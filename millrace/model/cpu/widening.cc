@@ -1,18 +1,15 @@
 #include "millrace/model/cpu/widening.h"
 
-#include <algorithm>
 #include <map>
 #include <string>
 
-#include "millrace/model/cpu/matmul.h"
+#include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/parameter_store.h"
 
 namespace millrace::internal {
 namespace {
-
-constexpr int64_t kWidenedBlockElements = int64_t{1} << 23;
 
 bool is_emulated_dtype(at::ScalarType dtype) {
   if (dtype != at::kBFloat16 && dtype != at::kHalf) {
@@ -41,17 +38,28 @@ std::size_t num_rounded_results(const GraphOperator& op) {
   return found == counts.end() || !op.schema().overload_name().empty() ? 0 : found->second;
 }
 
-// Widens some columns of `right` at a time, because a vocabulary projection can take gigabytes.
-at::Tensor product_in_widened_blocks(const LayerContext& context, const at::Tensor& left,
-                                     const at::Tensor& right) {
-  const at::Tensor wide = left.to(at::kFloat);
-  const int64_t step = std::max<int64_t>(kWidenedBlockElements / right.size(0), 256);
-  at::Tensor out = new_matrix(left.size(0), right.size(1), left);
-  for (int64_t first = 0; first < right.size(1); first += step) {
-    const at::Tensor block = right.slice(1, first, first + step).to(at::kFloat);
-    out.slice(1, first, first + step).copy_(matrix_product(context, wide, block));
+// Of aten::mm and aten::addmm; null for other operators.
+c10::IValue* right_factor(const GraphOperator& op, torch::jit::Stack& stack) {
+  const c10::FunctionSchema& schema = op.schema();
+  if (!schema.overload_name().empty()) {
+    return nullptr;
   }
-  return out;
+  return schema.name() == "aten::mm"      ? &stack[1]
+         : schema.name() == "aten::addmm" ? &stack[2]
+                                          : nullptr;
+}
+
+bool is_emulated_call(const GraphOperator& op, const KernelCall& call) {
+  // Mixed precision asks for libtorch's 16-bit kernels.
+  const ParameterStore* store = call.context.store;
+  const bool is_mixed = store != nullptr && store->precision() != Precision::kFull;
+  return is_emulated_dtype(call.tensor(0).scalar_type()) && !is_mixed &&
+         num_rounded_results(op) > 0;
+}
+
+// libtorch has no product of these dtypes. They come from use_compact_weights().
+bool is_compact_factor(at::ScalarType right, at::ScalarType left) {
+  return is_quantized_dtype(right) || (is_16_bit_float(right) && left == at::kFloat);
 }
 
 void cast_arguments(torch::jit::Stack& stack, std::size_t count, at::ScalarType dtype) {
@@ -67,29 +75,28 @@ void cast_arguments(torch::jit::Stack& stack, std::size_t count, at::ScalarType 
 
 bool run_widened(const GraphOperator& op, const KernelCall& call) {
   torch::jit::Stack& stack = call.arguments;
-  if (stack.empty() || !stack[0].isTensor() || !is_emulated_dtype(call.tensor(0).scalar_type())) {
+  if (stack.empty() || !stack[0].isTensor() || !runs_own_kernels(call.context)) {
     return false;
-  }
-  // Mixed precision asks for libtorch's 16-bit kernels.
-  const ParameterStore* store = call.context.store;
-  const bool is_mixed = store != nullptr && store->precision() != Precision::kFull;
-  const std::size_t num_rounded = num_rounded_results(op);
-  if (num_rounded == 0 || is_mixed || !runs_own_kernels(call.context)) {
-    return false;
-  }
-  if (op.schema().name() == "aten::mm" && call.tensor(1).numel() > kWidenedBlockElements) {
-    stack = {product_in_widened_blocks(call.context, call.tensor(0), call.tensor(1))};
-    return true;
   }
   const at::ScalarType dtype = call.tensor(0).scalar_type();
-  cast_arguments(stack, stack.size(), at::kFloat);
+  c10::IValue* right = right_factor(op, stack);
+  if (!is_emulated_call(op, call) &&
+      (right == nullptr || !is_compact_factor(right->toTensor().scalar_type(), dtype))) {
+    return false;
+  }
+  cast_arguments(stack,
+                 right == nullptr ? stack.size() : static_cast<std::size_t>(right - stack.data()),
+                 at::kFloat);
+  if (right != nullptr && !op.cpu_accepts(call)) {
+    *right = decode_tensor(right->toTensor(), at::kFloat);
+  }
   if (op.cpu_kernel != nullptr && op.cpu_accepts(call)) {
     const Tensors results = op.run_cpu_kernel(call);
     stack.assign(results.begin(), results.end());
   } else {
     op.dispatch(stack);
   }
-  cast_arguments(stack, num_rounded, dtype);
+  cast_arguments(stack, num_rounded_results(op), dtype);
   return true;
 }
 

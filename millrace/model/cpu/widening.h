@@ -1,6 +1,7 @@
 // Matrix products, convolutions and attention of models that are stored in 16 bits. Where the CPU
 // has no instructions for the format, libtorch's kernels are many times slower than in float32. The
-// operands are therefore widened for one call, and its results rounded. Private to `model`.
+// operands are therefore widened for one call, and its results rounded. A product's right factor
+// is widened or dequantized as it is packed. Private to `model`.
 #pragma once
 
 #include "millrace/model/graph/operator_table.h"

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/graph/called_model.h"
 #include "millrace/model/graph/layer_reader.h"
 #include "millrace/model/internal/native.h"
@@ -61,6 +62,32 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
     reader.finish();
   }
   return tensors;
+}
+
+// Only a mapped tensor never changes, and gives up its memory for the quantized copy.
+std::map<std::string, at::ScalarType> read_quantized(Reader& manifest,
+                                                     const ConvertedParts& parts) {
+  std::map<std::string, at::ScalarType> dtypes;
+  if (!manifest.has("quantized")) {
+    return dtypes;
+  }
+  Reader reader = manifest.object("quantized");
+  for (const auto& [format, dtype] : internal::kQuantizedDtypes) {
+    for (const std::string& name : reader.texts(format)) {
+      const auto found = parts.tensors.find(name);
+      if (found == parts.tensors.end() || found->second.kind != TensorKind::kConstant ||
+          !internal::can_quantize(found->second.value) || !is_mapped(found->second.value)) {
+        throw reader.error(format, fmt::format("{0} is not a constant floating-point matrix of at "
+                                               "least {1} x {1} in a weights file",
+                                               in_quotes(name), kernels::kQuantizedBlock));
+      }
+      if (!dtypes.emplace(name, dtype).second) {
+        throw reader.error(format, in_quotes(name) + " is listed twice");
+      }
+    }
+  }
+  reader.finish();
+  return dtypes;
 }
 
 // The last layer has computed the loss. The target is [samples, samples of the whole batch].
@@ -184,12 +211,12 @@ Model read_converted(const Document& manifest, const StateDict& tensors,
     model.loss = std::make_unique<ConvertedLoss>();
   }
   std::map<std::string, std::string> owners;
+  const internal::LayerUse use{sources, *model.parameter_dtype, differentiated != nullptr,
+                               read_quantized(reader, *parts)};
   TensorSpecs previous;
   for (Reader& layer : reader.objects("layers")) {
     const int before = static_cast<int>(model.layers.size()) - 1;
-    model.append(internal::read_converted_layer(
-                     layer, *parts, previous,
-                     {sources, *model.parameter_dtype, differentiated != nullptr}, owners),
+    model.append(internal::read_converted_layer(layer, *parts, previous, use, owners),
                  before < 0 ? std::vector{kModelInput} : std::vector{before, kModelInput});
     previous = model.layers.back()->outputs({});
   }

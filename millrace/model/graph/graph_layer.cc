@@ -12,6 +12,7 @@
 #include "millrace/model/cpu/cross_entropy.h"
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/compiled_graph.h"
+#include "millrace/model/graph/frozen_weights.h"
 #include "millrace/model/graph/layout_copies.h"
 #include "millrace/model/graph/product_sums.h"
 #include "millrace/model/graph/rematerialization.h"
@@ -86,6 +87,7 @@ class GraphLayer::Program {
       rewrite_for_own_kernels(roles_);
       compile_chunked(layer, num_own);
     }
+    internal::use_compact_weights(roles_, own_kernels);
     if (own_kernels && roles_.symbols.defined()) {
       internal::fuse_product_sums(roles_);
     }
@@ -194,6 +196,7 @@ class GraphLayer::Program {
  private:
   void compile_chunked(const std::string& layer, std::size_t num_own) {
     if (std::optional<internal::ChunkedLoss> found = internal::with_chunked_loss(roles_)) {
+      internal::use_compact_weights(found->graphs, /*own_kernels=*/true);
       // Its graphs have been rewritten already.
       chunked_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own,
                                            /*own_kernels=*/false);

@@ -70,6 +70,9 @@ struct ConvertedLayerReader {
     reader.finish();
     find_host_inputs();
     graphs.num_values = scope.values.size();
+    for (const auto& [name, dtype] : use.quantized) {
+      graphs.constants[graphs.new_value()] = {parts.tensors.at(name).value, dtype};
+    }
     graphs.sums = graphs.new_values(graphs.weights.size());
     layer.graphs = [all = std::make_shared<LayerGraphs>(std::move(graphs))](std::size_t) {
       return *all;

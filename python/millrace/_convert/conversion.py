@@ -203,6 +203,7 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     if result is None:
         result = _build(task, trace, example, tensors, training)
         cache.store(key, result)
+    result = task.weights.with_formats(result)
     result["example"] = example
     batch_dims = [node.named["batch_dim"] for node in trace.draws]
     native = _native.Model(json.dumps(result), tensors)

@@ -11,9 +11,10 @@ from typing import Any
 import torch
 
 from .._errors import Error, invalid
-from . import extensions, weight_file
+from . import extensions, half, weight_file
 from .batch import Loss, without_targets
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
+from .graph import Json
 from .weights import open_weights
 
 _MANIFESTS = ("model.json", "evaluate.json", "predict.json")
@@ -27,6 +28,7 @@ def convert(
     loss: Loss | None = None,
     *,
     weights: str | os.PathLike[str] | None = None,
+    quantize: str | None = None,
 ) -> None:
     """Converts a PyTorch model into a folder that ``[model] path`` trains without Python.
 
@@ -41,12 +43,14 @@ def convert(
         loss: ``loss(output, target)``. With ``None``, the model returns its loss.
         weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
             either. They are copied into the model folder in chunks.
+        quantize: ``"int8"`` or ``"nf4"``: runs keep the frozen matrices from ``weights`` in 8 or 4 bits.
+            The folder holds the original values.
 
     Raises:
         millrace.Error: The model cannot be converted, or ``path`` holds something else.
     """
     _reject_occupied(Path(path))
-    training = convert_training(model, example_batch, loss, weights=open_weights(model, weights))
+    training = convert_training(model, example_batch, loss, weights=open_weights(model, weights, quantize))
     inputs = without_targets(example_batch, loss)
     evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))
     prediction = _optional("prediction", lambda: convert_prediction(model, inputs, training))
@@ -78,6 +82,14 @@ def _is_manifest(file: Path) -> bool:
         return False
 
 
+def _with_file_dtype(conversion: Conversion, entry: Json) -> tuple[torch.Tensor, torch.dtype]:
+    """A constant keeps its file's dtype where workers read it without converting it to the model's."""
+    tensor, dtype = conversion.tensors[entry["name"]], getattr(torch, entry["dtype"])
+    is_compact = entry["kind"] == "constant" and dtype == torch.float32 and tensor.dtype in half.DTYPES
+    is_quantized = any(entry["name"] in names for names in conversion.manifest.get("quantized", {}).values())
+    return tensor, tensor.dtype if is_compact or is_quantized else dtype
+
+
 def write_folder(
     path: str | os.PathLike[str],
     training: Conversion,
@@ -93,7 +105,7 @@ def write_folder(
     for conversion in conversions.values():
         extensions.reject_in_folder(conversion.manifest)
     tensors = {
-        entry["name"]: (conversion.tensors[entry["name"]], getattr(torch, entry["dtype"]))
+        entry["name"]: _with_file_dtype(conversion, entry)
         for conversion in reversed(conversions.values())
         for entry in conversion.manifest["tensors"]
     }

@@ -17,9 +17,11 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from .. import _native
 from .._errors import invalid
 from .._mapped import InFile, read
-from . import half, meta_buffers, state, weight_names
+from . import half, meta_buffers, quantization, state, weight_names
+from .graph import Json, aten
 
 _SUMMARY_ELEMENTS = 8191  # a prime, so that the rows and columns of a matrix spread over all sums
+_BLOCK_ELEMENTS = 1 << 20
 _trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
 
 
@@ -56,6 +58,10 @@ class Weights:
         """What the check keeps of a gradient: a linear function of it."""
         return gradient
 
+    def with_formats(self, manifest: Json) -> Json:
+        """Adds to a checked manifest which of its constants are quantized."""
+        return manifest
+
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
         """A conversion's tensors for another process, which calls ``resolve``."""
         return dict(tensors)
@@ -66,7 +72,11 @@ class FileWeights(Weights):
 
     in_files = True
 
-    def __init__(self, model: torch.nn.Module, path: str | os.PathLike[str]) -> None:
+    def __init__(
+        self, model: torch.nn.Module, path: str | os.PathLike[str], quantize: str | None = None
+    ) -> None:
+        self._quantize = quantize
+        self._formats: dict[str, str] = {}  # the first conversion chooses them for all
         self.path = str(Path(path).absolute())
         tensors = state.named_tensors(model)
         if not any(tensor.is_meta for tensor in tensors.values()):
@@ -106,6 +116,15 @@ class FileWeights(Weights):
         dense = isinstance(tensor, Tensor) and tensor.layout == torch.strided
         return dense and tensor.untyped_storage().data_ptr() in self._placeholders
 
+    def stored_view(self, tensor: Tensor) -> Tensor:
+        """Like ``load`` for a placeholder, but in the file's dtype."""
+        placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
+        if tensor.dtype != placeholder.dtype:
+            return self.load(tensor)
+        with _disable_current_modes():
+            whole = _native.as_operand(stored, stored)
+            return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
     def load(self, tensor: Tensor) -> Tensor:
         if not self.is_placeholder(tensor):
             return tensor
@@ -140,6 +159,12 @@ class FileWeights(Weights):
             sums[:rest] += tail
             return sums / math.sqrt(rows)
 
+    def with_formats(self, manifest: Json) -> Json:
+        if self._quantize is None:
+            return manifest
+        self._formats = self._formats or quantization.choose_formats(manifest, self._keys, self._quantize)
+        return quantization.with_formats(manifest, self._formats)
+
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
         return {
             name: InFile(self.path, self._keys[name]) if name in self._keys else tensor
@@ -172,19 +197,36 @@ class _LoadOperands(TorchDispatchMode):
         def operand(tensor: Tensor) -> Tensor:  # mapped memory is read-only
             return weights.load(tensor).clone() if func._schema.is_mutable else weights.load(tensor)
 
-        args, kwargs = pytree.tree_map_only(weights.is_placeholder, operand, (args, kwargs))
         try:
+            # These two never convert a whole matrix, which can take gigabytes.
+            if func is aten.embedding.default and not weights.is_placeholder(args[1]):
+                return func(weights.stored_view(args[0]), *args[1:], **kwargs).to(args[0].dtype)
+            if func is aten.mm.default and not weights.is_placeholder(args[0]) and args[1].numel():
+                left, right = args
+                blocks = torch.split(weights.stored_view(right), max(_BLOCK_ELEMENTS // len(right), 64), 1)
+                return torch.cat([func(left, block.to(right.dtype)) for block in blocks], 1)
+            args, kwargs = pytree.tree_map_only(weights.is_placeholder, operand, (args, kwargs))
             return func(*args, **kwargs)
         finally:
             weights.release()
 
 
-def open_weights(model: torch.nn.Module, path: str | os.PathLike[str] | None) -> Weights:
+def open_weights(
+    model: torch.nn.Module, path: str | os.PathLike[str] | None, quantize: str | None = None
+) -> Weights:
+    if quantize is not None and quantize not in quantization.FORMATS:
+        raise invalid(f'expected "int8", "nf4" or None, found {quantize!r}', "quantize")
+    if quantize is not None and path is None:
+        raise invalid(
+            "this saves no memory while the model holds its weights; build the model on the meta device, "
+            "and pass its safetensors files as weights=",
+            "quantize",
+        )
     if path is None or not isinstance(model, torch.nn.Module):
         return Weights()
     if not isinstance(path, str | os.PathLike):
         raise invalid(f"weights must be the path of a file or folder, not a {type(path).__name__}")
-    return FileWeights(model, path)
+    return FileWeights(model, path, quantize)
 
 
 def _untouched_like(tensor: Tensor) -> Tensor:

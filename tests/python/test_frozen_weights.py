@@ -1,0 +1,178 @@
+"""Frozen weights that stay in 16 bits, or are quantized."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch import nn
+from training import TWO_STAGES, on_meta, only_with_full, sgd, token_batch, token_loss, train_eagerly
+
+import millrace
+from millrace import _native
+from millrace._convert import convert_training
+from millrace._convert.weights import FileWeights
+
+pytestmark = [pytest.mark.usefixtures("isolated"), pytest.mark.filterwarnings("ignore:the last steps")]
+
+FILE = "weights.safetensors"
+BATCHES = [token_batch(4, 5, 0), token_batch(3, 7, 1)]
+
+
+class Adapted(nn.Module):
+    """No width is a multiple of a block. The head is tied, and one weight is also read by a sum."""
+
+    def __init__(self, dtype=torch.float32, vocabulary=45):
+        super().__init__()
+        torch.manual_seed(0)
+        self.embedding = nn.Embedding(vocabulary, 40)
+        self.up, self.down = nn.Linear(40, 70), nn.Linear(70, 40, bias=False)
+        self.requires_grad_(False)
+        self.adapters = nn.ModuleList(nn.Linear(40, 40) for _ in range(2))
+        self.to(dtype)
+
+    def forward(self, tokens):
+        x = self.adapters[0](self.embedding(tokens))
+        x = self.down(self.up(x).tanh()) * self.down.weight.sum(1)
+        return nn.functional.linear(self.adapters[1](x), self.embedding.weight)
+
+
+def save_weights(quantize, stored=torch.bfloat16, dtype=torch.float32, vocabulary=45):
+    """Returns a model with the values that the workers should use."""
+    state = Adapted(stored, vocabulary).state_dict()
+    save_file(state, FILE)
+    if quantize:
+        for name, each in (("embedding.weight", "int8"), ("up.weight", quantize), ("down.weight", quantize)):
+            state[name] = _native.round_to_format(state[name], each)
+    model = Adapted(dtype, vocabulary)
+    model.load_state_dict(state)
+    return model
+
+
+def trainer_for(quantize, dtype=torch.float32, vocabulary=45, **options):
+    model = on_meta(Adapted, dtype, vocabulary)
+    options = {"weights": FILE, "parallel": {"workers": 1}} | options
+    return millrace.Trainer(model, sgd(model), loss=token_loss, quantize=quantize, **options)
+
+
+def full(*values):
+    return pytest.param(*values, marks=only_with_full)
+
+
+@pytest.mark.parametrize(
+    ("quantize", "stored", "dtype", "options"),
+    [
+        (None, torch.float16, torch.float32, {}),
+        ("nf4", torch.bfloat16, torch.bfloat16, {}),
+        ("int8", torch.float32, torch.float32, {"train": {"kernels": "libtorch"}}),
+        full("nf4", torch.bfloat16, torch.float64, {}),
+        full("nf4", torch.bfloat16, torch.float32, {"parallel": TWO_STAGES, "processes": 2}),
+        full(
+            "nf4", torch.bfloat16, torch.float32, {"parallel": {"workers": 2, "stages": 1, "split": "tensor"}}
+        ),
+        full(
+            "nf4",
+            torch.bfloat16,
+            torch.float32,
+            {"train": {"out_of_core": {"tile": 32, "memory_bytes": 10**5}}},
+        ),
+        full("nf4", torch.bfloat16, torch.float32, {"train": {"precision": "bf16"}}),
+    ],
+)
+def test_training_equals_pytorch_on_the_decoded_weights(quantize, stored, dtype, options):
+    expected = save_weights(quantize, stored, dtype)
+    losses = train_eagerly(expected, sgd(expected), token_loss, BATCHES)
+    rounds = dtype == torch.bfloat16 or "precision" in options.get("train", {})
+    tolerance = 2 * torch.finfo(torch.bfloat16).eps if rounds else 1e-5
+    with trainer_for(quantize, dtype, **options) as trainer:
+        assert [trainer.step(batch) for batch in BATCHES] == pytest.approx(losses, rel=tolerance)
+        assert trainer.verify(BATCHES[0])
+
+
+@pytest.mark.parametrize("quantize", [full(None), full("nf4")])
+def test_the_chunked_loss_reads_a_compact_head(quantize):
+    expected, batches = save_weights(quantize, vocabulary=16400), [token_batch(4, 200, 0)] * 2
+    losses = train_eagerly(expected, sgd(expected), token_loss, batches)
+    with trainer_for(quantize, vocabulary=16400, parallel={"workers": 1, "microbatches": 1}) as trainer:
+        assert [trainer.step(batch) for batch in batches] == pytest.approx(losses, rel=1e-5)
+
+
+def test_products_and_embeddings_make_no_float32_copy():
+    save_weights(None)
+    model = on_meta(Adapted)
+    converted = convert_training(model, BATCHES[0], token_loss, weights=FileWeights(model, FILE))
+    microbatch, values = converted.native.microbatch(converted.flatten(BATCHES[0]), 0, 4), []
+    with torch.profiler.profile(record_shapes=True) as profile:
+        for layer in range(len(converted.manifest["layers"])):
+            values, _ = converted.native.forward(layer, microbatch, values, {}, 0, 0)
+    copied = [event.input_shapes[0] for event in profile.events() if event.name == "aten::copy_"]
+    assert copied.count([40, 70]) == 1  # for the sum
+    assert not any(shape in copied for shape in ([70, 40], [45, 40], [40, 45]))
+
+
+def test_a_quantized_run_keeps_the_originals_and_resumes_only_in_its_format():
+    expected, tokens = save_weights("nf4"), BATCHES[0][0]
+    losses = train_eagerly(expected, sgd(expected), token_loss, BATCHES)
+    with trainer_for("nf4", run_dir="run") as trainer:
+        trainer.step(BATCHES[0])
+    for other in (None, "int8"):
+        with (
+            pytest.raises(millrace.Error, match="quantize = 1 in int8, 2 in nf4"),
+            trainer_for(other, resume="run") as trainer,
+        ):
+            trainer.step(BATCHES[1])
+    with trainer_for("nf4", resume="run") as trainer:
+        assert trainer.step(BATCHES[1]) == pytest.approx(losses[1], rel=1e-5)
+        torch.testing.assert_close(trainer.predict(tokens), expected(tokens).detach())
+        trainer.export_weights("out")
+        for state in (trainer.state_dict(), _native.map_weights("out"), load_file(f"run/model/{FILE}")):
+            for name in ("embedding.weight", "up.weight"):
+                assert torch.equal(state[name].float(), load_file(FILE)[name].float())
+        with pytest.raises(millrace.Error, match="out of range"):
+            trainer.predict(tokens + 45)
+
+    manifest, mapped = (
+        json.loads(Path("run/model/model.json").read_text()),
+        _native.map_weights("run/model/" + FILE),
+    )
+    for name in ("missing", "up.bias", "adapters.0.weight", "embedding.weight"):
+        manifest["quantized"]["nf4"] = [name]
+        with pytest.raises(millrace.Error, match=f"{name}. is (not a constant|listed twice)"):
+            _native.Model(json.dumps(manifest), mapped)
+
+
+@only_with_full
+def test_the_command_line_runs_a_quantized_folder():
+    def make():
+        return nn.Sequential(nn.Flatten(), nn.Linear(36, 40).requires_grad_(False), nn.Linear(40, 3))
+
+    save_file(make().bfloat16().state_dict(), FILE)
+    batch = torch.randn(4, 1, 6, 6), torch.randint(3, (4,))
+    millrace.convert(on_meta(make), batch, "folder", nn.CrossEntropyLoss(), weights=FILE, quantize="nf4")
+    Path("run.toml").write_text(
+        '[model]\npath = "folder"\n[data]\nname = "synthetic"\nheight = 6\nwidth = 6\nclasses = 3\n'
+        "[train]\nmax_steps = 1\n[parallel]\nworkers = 1\n"
+    )
+    for command in (
+        "train run.toml --run-dir run",
+        "eval run",
+        "verify run.toml",
+        "profile run.toml --kernels",
+        "export run --out out.safetensors",
+    ):
+        subprocess.run([os.environ["MILLRACE"], *command.split()], check=True, timeout=120)
+    assert torch.equal(load_file("out.safetensors")["1.weight"], load_file(FILE)["1.weight"])
+
+
+def test_quantize_is_rejected_where_it_cannot_apply():
+    save_weights(None)
+    with pytest.raises(millrace.Error, match='expected "int8", "nf4" or None'):
+        trainer_for(4)
+    with pytest.raises(millrace.Error, match="on the meta device"):
+        trainer_for("nf4", weights=None)
+    model = on_meta(Adapted).requires_grad_()
+    with pytest.raises(millrace.Error, match="the model has none"):
+        millrace.convert(model, BATCHES[0], "folder", token_loss, weights=FILE, quantize="int8")
