@@ -1,16 +1,19 @@
 #include "millrace/optim/find_nonfinite.h"
 
 #include <algorithm>
+#include <atomic>
 #include <bit>
 #include <cmath>
 #include <limits>
 
+#include "millrace/model/intra_op.h"
+#include "millrace/optim/internal/wide_loop.h"
+
 namespace millrace {
 namespace {
 
-// The index of the first element that is not finite, or `count`.
 template <typename T, typename Bits>
-int64_t first_nonfinite(const T* values, int64_t count) {
+bool are_all_finite(const T* values, int64_t count) {
   // Adding one to an exponent of all ones carries into the sign bit. Unlike std::isfinite, these
   // integer operations vectorize on every instruction set.
   constexpr auto kExponent = std::bit_cast<Bits>(std::numeric_limits<T>::infinity());
@@ -19,7 +22,20 @@ int64_t first_nonfinite(const T* values, int64_t count) {
   for (int64_t i = 0; i < count; ++i) {
     carries |= (std::bit_cast<Bits>(values[i]) & kExponent) + kOne;
   }
-  if (carries < kExponent + kOne) {
+  return carries < kExponent + kOne;
+}
+
+// The index of the first element that is not finite, or `count`.
+template <typename T, typename Bits>
+int64_t first_nonfinite(const T* values, int64_t count) {
+  std::atomic<bool> finite = true;
+  parallel_ranges(count, 1, [&](int64_t begin, int64_t end) {
+    if (!internal::run_wide_loop(
+            [&] { return are_all_finite<T, Bits>(values + begin, end - begin); })) {
+      finite = false;
+    }
+  });
+  if (finite) {
     return count;
   }
   return std::find_if(values, values + count, [](T x) { return !std::isfinite(x); }) - values;

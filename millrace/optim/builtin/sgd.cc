@@ -3,6 +3,7 @@
 // With Nesterov momentum, w -= lr (g + momentum v). Without momentum, w -= lr g and v is not kept.
 #include <utility>
 
+#include "millrace/optim/internal/wide_loop.h"
 #include "millrace/optim/optimizer.h"
 
 namespace millrace::builtin_optimizers {
@@ -55,13 +56,15 @@ class Sgd final : public Optimizer {
   template <typename T>
   void step(const ParameterUpdate<T>& p) {
     T* velocity = p.part_of(velocity_);
-    if (p.settings.momentum == 0) {
-      sgd_kernel<Momentum::kNone>(p, p.gradient, velocity);
-    } else if (p.settings.nesterov) {
-      sgd_kernel<Momentum::kNesterov>(p, p.gradient, velocity);
-    } else {
-      sgd_kernel<Momentum::kClassical>(p, p.gradient, velocity);
-    }
+    internal::run_wide_loop([&] {
+      if (p.settings.momentum == 0) {
+        sgd_kernel<Momentum::kNone>(p, p.gradient, velocity);
+      } else if (p.settings.nesterov) {
+        sgd_kernel<Momentum::kNesterov>(p, p.gradient, velocity);
+      } else {
+        sgd_kernel<Momentum::kClassical>(p, p.gradient, velocity);
+      }
+    });
   }
 
   at::Tensor velocity_;

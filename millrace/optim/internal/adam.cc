@@ -2,6 +2,8 @@
 
 #include <cmath>
 
+#include "millrace/optim/internal/wide_loop.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -25,8 +27,10 @@ void adam_kernel(const T* current, T* target, T* __restrict gradient, T* __restr
 
 template <typename T>
 void Adam::step(const ParameterUpdate<T>& p) {
-  adam_kernel<T>(p.current, p.target, p.gradient, p.part_of(first_moment()),
-                 p.part_of(second_moment()), p.count, factors_at(p.age, p));
+  T* m = p.part_of(first_moment());
+  T* v = p.part_of(second_moment());
+  const AdamFactors<T> factors = factors_at(p.age, p);
+  run_wide_loop([&] { adam_kernel<T>(p.current, p.target, p.gradient, m, v, p.count, factors); });
 }
 
 void Adam::update_parameter(const ParameterUpdate<float>& parameter) { step(parameter); }
