@@ -8,6 +8,8 @@
 #include <limits>
 #include <mutex>
 
+#include "millrace/base/block_pool.h"
+
 namespace millrace {
 namespace {
 
@@ -19,6 +21,7 @@ int g_heap_suspensions = 0;
 
 // Needs g_heap_mutex. A program that never asked to keep memory keeps its own settings.
 void apply_heap_settings() {
+  BlockPool::set_wanted(g_heap_keeps && g_heap_suspensions == 0);
 #ifdef __GLIBC__
   if (g_heap_keeps) {
     constexpr int kDefaultThreshold = 128 << 10;
@@ -34,6 +37,7 @@ void apply_heap_settings() {
 }
 
 void trim_heaps() {
+  BlockPool::return_free_pages();
 #ifdef __GLIBC__
   // malloc_trim leaves the end of a thread's heap alone. Freeing 64 KiB or more shrinks it.
   void* volatile block = std::malloc(96 << 10);

@@ -16,6 +16,7 @@
 #include "millrace/model/split.h"
 #include "millrace/rule/local_clipping.h"
 #include "millrace/runtime/partition_feed.h"
+#include "millrace/runtime/pooled_tensors.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
@@ -228,7 +229,12 @@ void Session::run(const std::function<void(int)>& work) {
           emulation_->abort(cause);
         }
       },
-      [&](int rank) { streams_[static_cast<std::size_t>(rank)].run([&] { work(rank); }); });
+      [&](int rank) {
+        // A graph's few, huge tensors would leave gaps as large as themselves.
+        const PooledTensors pooled(
+            setup_.plan.graph.method == GraphMethod::kNoGraph ? pool_of_rank() : nullptr);
+        streams_[static_cast<std::size_t>(rank)].run([&] { work(rank); });
+      });
 }
 
 int Session::num_replicas(int stage) const {

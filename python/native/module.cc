@@ -1,12 +1,16 @@
 // The extension module millrace._native.
 #include <exception>
+#include <functional>
 #include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
 #include "millrace/api/trainer.h"
+#include "millrace/base/heap.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_metrics.h"
+#include "millrace/runtime/pooled_tensors.h"
 #include "python/native/bindings.h"
 
 namespace millrace {
@@ -46,6 +50,18 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
   return to_json(answer, -1);
 }
 
+py::object call_with_pool(const py::function& work) {
+  BlockPool pool;
+  const PooledTensors pooled(&pool);
+  return work();
+}
+
+std::size_t hash_contents(const at::Tensor& tensor) {
+  const at::Tensor dense = tensor.contiguous();
+  return std::hash<std::string_view>()(
+      {static_cast<const char*>(dense.const_data_ptr()), dense.nbytes()});
+}
+
 // Raises millrace.Error, with the fields of the command line's JSON error.
 void raise_error(std::exception_ptr thrown) {
   try {
@@ -64,6 +80,9 @@ void raise_error(std::exception_ptr thrown) {
 PYBIND11_MODULE(_native, module) {
   pybind11::register_local_exception_translator(&millrace::raise_error);
   module.def("train", &millrace::train);
+  module.def("call_with_pool", &millrace::call_with_pool);
+  module.def("hash_contents", &millrace::hash_contents);
+  module.def("return_freed_memory", &millrace::return_freed_memory);
   millrace::bind_calls(module);
   millrace::bind_model(module);
   millrace::bind_trainer(module);
