@@ -25,6 +25,8 @@
 #include "millrace/profiler/internal/measure_shared_update.h"
 #include "millrace/profiler/internal/passes.h"
 #include "millrace/profiler/measure_peak.h"
+#include "millrace/profiler/padded_samples.h"
+#include "millrace/runtime/pooled_tensors.h"
 
 namespace millrace {
 namespace {
@@ -52,7 +54,7 @@ void copy_measured(const LayerProfile& from, LayerProfile& to) {
   to.workspace_bytes = from.workspace_bytes;
 }
 
-Batch first_samples(const ProfileRequest& request) {
+Batch profiled_samples(const ProfileRequest& request) {
   if (request.model->num_hops() > 0) {
     return graph_sample(*request.dataset->graph(), *request.model, request.samples,
                         request.sampling);
@@ -61,6 +63,11 @@ Batch first_samples(const ProfileRequest& request) {
   for (std::size_t i = 0; i < indices.size(); ++i) {
     indices[i] = request.indices.empty() ? static_cast<int64_t>(i) % request.dataset->size()
                                          : request.indices.at(i);
+  }
+  const std::vector<int64_t> lengths =
+      unmasked_lengths(*request.model, *request.dataset, request.train.batch);
+  if (request.indices.empty() && request.samples < std::ssize(lengths)) {
+    indices = typical_samples(lengths, request.samples);
   }
   return microbatch_of(
       *request.model, request.dataset->get(indices.data(), request.samples, request.model->dtype()),
@@ -75,14 +82,15 @@ class LayerProfiler {
       : request_(request),
         model_(*request.model),
         outputs_(layer_outputs(model_)),
-        activations_(first_samples(request)) {
+        pools_(static_cast<std::size_t>(request.busy_ranks)),
+        activations_(profiled_samples(request)) {
     std::vector<int64_t> bytes;
     for (int l = 0; l < std::ssize(model_.layers); ++l) {
       needs_input_gradient_.push_back(std::ranges::any_of(
           model_.inputs_of(l), [this](int from) { return gets_gradient(from); }));
       layers_.push_back(described(l));
       keys_.push_back(static_key(l));
-      bytes.push_back(training_bytes(l));
+      bytes.push_back(std::max(training_bytes(l), bytes_for_work(l)));
     }
     groups_ = group_layers(bytes, request.group_bytes);
   }
@@ -184,6 +192,16 @@ class LayerProfiler {
     return bytes;
   }
 
+  // A converted layer's size does not show its frozen weights and inner activations. One with this
+  // much work fills a group, so that its twins are not timed with it.
+  int64_t bytes_for_work(int index) const {
+    constexpr double kGroupFlops = 5e8;
+    const double flops =
+        model_.converted == nullptr ? 0 : layers_[static_cast<std::size_t>(index)].forward_flops;
+    return static_cast<int64_t>(std::min(1.0, flops / kGroupFlops) *
+                                static_cast<double>(request_.group_bytes));
+  }
+
   // How many groups will be timed, as far as shapes tell.
   int num_distinct_groups() const {
     std::set<std::string> seen;
@@ -208,7 +226,7 @@ class LayerProfiler {
       keys[l] += calls[l];
     }
     if (!std::ranges::all_of(keys, [this](const auto& key) { return measured_.contains(key); })) {
-      internal::measure_group(request, group, inputs, layers);
+      internal::measure_group(request, group, inputs, pools_, layers);
     }
     for (std::size_t l = 0; l < keys.size(); ++l) {
       const std::size_t twin = measured_.try_emplace(keys[l], first + l).first->second;
@@ -221,22 +239,24 @@ class LayerProfiler {
   std::vector<std::string> survey(const std::vector<int>& group, std::span<LayerProfile> layers) {
     std::vector<std::string> calls;
     const auto forward = [&] {
-      const TransientMemory transient;
+      const PooledTensors pooled(&pools_.front());
       const DeviceStream stream(compute_device(request_.train.device, request_.place));
       stream.run([&] {
         calls = internal::Passes(request_, group, stream.device())
                     .survey(activations_, stashed_, layers);
       });
     };
-    internal::run_among_busy(1, forward, {}, [] {});
+    internal::run_among_busy(
+        1, forward, {}, [] {}, request_.threads);
     return calls;
   }
 
   const ProfileRequest& request_;
   const Model& model_;
   const std::vector<TensorSpecs> outputs_;
-  Activations activations_;  // that the next group takes
-  Tensors stashed_;          // those of them that a layer has saved
+  std::vector<BlockPool> pools_;  // by busy rank; each group reuses the pages of the one before
+  Activations activations_;       // that the next group takes
+  Tensors stashed_;               // those of them that a layer has saved
   std::vector<bool> needs_input_gradient_;
   std::vector<LayerProfile> layers_;
   std::vector<std::string> keys_;  // equal for identical layers; complete after a layer's survey
@@ -261,12 +281,15 @@ Profile profile_model(const ProfileRequest& request) {
   profile.samples_per_microbatch = request.samples;
   profile.busy_ranks = request.busy_ranks;
   profile.threads = request.threads;
-  if (request.timed && request.peak && request.train.device == "cpu" && request.threads == 1) {
+  if (request.timed && request.peak && request.train.device == "cpu") {
     constexpr double kPeakShare = 0.2;  // of the time that the layers had
-    profile.peak_flops_per_s = measure_gemm_flops_per_s(request.busy_ranks, request.model->dtype(),
-                                                        kPeakShare * request.seconds);
+    profile.peak_flops_per_s =
+        request.threads * measure_gemm_flops_per_s(request.busy_ranks * request.threads,
+                                                   request.model->dtype(),
+                                                   kPeakShare * request.seconds);
   }
   profile.shared_update_ratio = internal::measure_shared_update_ratio(request, profile.layers);
+  return_freed_memory();
   profile.edges = request.model->edges();
   return profile;
 }

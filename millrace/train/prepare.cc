@@ -240,37 +240,48 @@ class Preparation {
   internal::SizedData sized_;
 };
 
-// Leaves out a choice that cannot run, for lack of memory for example, unless none can.
+// Leaves out a choice that cannot run, for lack of memory for example, unless none can. One
+// worker is planned first, since its speed may show that the others are not worth a profile.
 std::vector<ResolvedRun> prepare_each(std::vector<ResolvedRun> drafts,
                                       const PrepareOptions& options) {
   std::vector<ResolvedRun> runs;
-  std::exception_ptr first_failure;
+  std::exception_ptr failure;  // of the choice with the most workers
+  std::ranges::reverse(drafts);
   for (ResolvedRun& draft : drafts) {
+    if (!runs.empty() && runs.front().config.parallel.workers == 1 &&
+        !internal::may_gain(runs.front(), draft.config.parallel.workers)) {
+      runs.front().notes.push_back(
+          fmt::format("{} were not profiled, because one worker computes near the cores' peak",
+                      internal::describe_cores(draft)));
+      continue;
+    }
     try {
       runs.push_back(Preparation(std::move(draft), options).run());
     } catch (const Error& error) {
       if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
         throw;
       }
-      if (!first_failure) {
-        first_failure = std::current_exception();
-      }
+      failure = std::current_exception();
     }
   }
   if (runs.empty()) {
-    std::rethrow_exception(first_failure);
+    std::rethrow_exception(failure);
   }
   return runs;
 }
 
 ResolvedRun fastest_run(std::vector<ResolvedRun> runs) {
-  const auto step_s = [](const ResolvedRun& run) { return run.predicted.step_s; };
+  const auto cost = [&first = runs.front()](const ResolvedRun& run) {
+    const bool has_single = first.config.parallel.workers == 1;
+    return run.predicted.step_s *
+           (has_single ? internal::required_speedup(first, run.config.parallel.workers) : 1);
+  };
   std::vector<std::string> times;
   for (const ResolvedRun& run : runs) {
-    times.push_back(
-        fmt::format("{} with {}", format_seconds(step_s(run)), internal::describe_cores(run)));
+    times.push_back(fmt::format("{} with {}", format_seconds(run.predicted.step_s),
+                                internal::describe_cores(run)));
   }
-  ResolvedRun fastest = std::move(*std::ranges::min_element(runs, {}, step_s));
+  ResolvedRun fastest = std::move(*std::ranges::min_element(runs, {}, cost));
   if (times.size() > 1) {
     fastest.notes.push_back("a step is predicted to take " + join(times, ", "));
   }

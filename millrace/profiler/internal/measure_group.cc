@@ -7,11 +7,11 @@
 #include <vector>
 
 #include "millrace/base/clock.h"
-#include "millrace/base/heap.h"
 #include "millrace/base/median.h"
 #include "millrace/model/device.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/passes.h"
+#include "millrace/runtime/pooled_tensors.h"
 
 namespace millrace::internal {
 namespace {
@@ -23,6 +23,8 @@ constexpr int kMostPasses = 400;
 constexpr double kUndisturbed = 1.05;
 constexpr std::size_t kLeastUndisturbed = 3;
 constexpr double kQuickUpdates = 0.25;
+// On the CPU, warming up changes little of a pass that takes this long.
+constexpr double kLongPassS = 0.25;
 
 // Half the distance between the first and the third quarter.
 double spread(std::vector<double> values) {
@@ -89,18 +91,19 @@ struct GroupRun {
   const ProfileRequest& request;
   const std::vector<int>& group;
   const Activations& inputs;
+  std::span<BlockPool> pools;
   std::atomic<int> num_busy{0};  // beside the measured one
   std::atomic<bool> done{false};
   UpdateBarrier meeting{request.busy_ranks, done};
 
   // Calls `work` as this process's rank number `index`, on that rank's device and its own stream.
   void as_rank(int index, const std::function<void(Passes&)>& work) const {
+    const PooledTensors pooled(&pools[static_cast<std::size_t>(index)]);
     const DeviceStream stream(compute_device(request.train.device, request.place + index));
     stream.run([&] {
       Passes passes(request, group, stream.device());
       work(passes);
     });
-    return_freed_memory();
   }
 };
 
@@ -124,12 +127,15 @@ std::vector<LayerTimes> time_passes(GroupRun& run, Passes& passes) {
 
 void measure_passes(GroupRun& run, Passes& passes, std::span<LayerProfile> layers) {
   const double begin_s = monotonic_s();
-  passes.count_bytes(run.inputs, run.meeting, layers);
-  if (run.request.timed) {
+  std::vector<LayerTimes> times = passes.count_bytes(run.inputs, run.meeting, layers);
+  if (run.request.timed && !run.done) {
     if (monotonic_s() - begin_s < run.request.limit_s / 2) {
       passes.run(run.inputs, run.meeting, nullptr);  // a second pass to warm up
     }
-    const std::vector<LayerTimes> times = time_passes(run, passes);
+    if (run.request.train.device != "cpu" ||
+        pass_seconds(times).front() < std::max(kLongPassS, run.request.limit_s)) {
+      times = time_passes(run, passes);
+    }
     if (!run.done) {
       const std::vector<std::size_t> quickest = quickest_passes(times);
       for (std::size_t l = 0; l < layers.size(); ++l) {
@@ -149,8 +155,9 @@ void repeat_passes(GroupRun& run, Passes& passes) {
 }  // namespace
 
 void measure_group(const ProfileRequest& request, const std::vector<int>& group,
-                   const Activations& inputs, std::span<LayerProfile> layers) {
-  GroupRun run{request, group, inputs};
+                   const Activations& inputs, std::span<BlockPool> pools,
+                   std::span<LayerProfile> layers) {
+  GroupRun run{request, group, inputs, pools};
   run_among_busy(
       request.busy_ranks,
       [&] { run.as_rank(0, [&](Passes& passes) { measure_passes(run, passes, layers); }); },

@@ -4,14 +4,16 @@
 #include <span>
 #include <vector>
 
+#include "millrace/base/block_pool.h"
 #include "millrace/model/layer_groups.h"
 #include "millrace/profiler/profile_model.h"
 
 namespace millrace::internal {
 
 // Fills in the times and the kept and workspace bytes of `layers`, which are those of `group`. The
-// request's seconds, limit and progress are this group's. Returns its memory to the system.
+// request's seconds, limit and progress are this group's. There is a pool per busy rank.
 void measure_group(const ProfileRequest& request, const std::vector<int>& group,
-                   const Activations& inputs, std::span<LayerProfile> layers);
+                   const Activations& inputs, std::span<BlockPool> pools,
+                   std::span<LayerProfile> layers);
 
 }  // namespace millrace::internal

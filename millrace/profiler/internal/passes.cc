@@ -9,6 +9,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
+#include "millrace/core/optimizer_keys.h"
 #include "millrace/model/device.h"
 #include "millrace/optim/find_nonfinite.h"
 #include "millrace/profiler/internal/operator_watch.h"
@@ -57,9 +58,13 @@ at::Tensor stand_in_gradient(const at::Tensor& output) {
       .to(output.device());
 }
 
+bool takes_turns(const ProfileRequest& request, at::Device device) {
+  return device.is_cpu() && request.busy_ranks + request.other_ranks > num_usable_cores();
+}
+
 }  // namespace
 
-void UpdateBarrier::wait() {
+bool UpdateBarrier::wait() {
   constexpr auto kLook = std::chrono::milliseconds(1);
   std::unique_lock<std::mutex> lock(mutex_);
   const int64_t all = (come_++ / ranks_ + 1) * ranks_;
@@ -69,10 +74,14 @@ void UpdateBarrier::wait() {
   while (come_ < all && !done_) {
     changed_.wait_for(lock, kLook);
   }
+  return come_ >= all;
 }
 
 Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at::Device device)
-    : request_(request), device_(device), last_users_(find_last_users(*request.model)) {
+    : request_(request),
+      device_(device),
+      now_s_(takes_turns(request, device) ? thread_cpu_s : monotonic_s),
+      last_users_(find_last_users(*request.model)) {
   for (const int l : layers) {
     // Weights that it shares with another layer are a copy here: times and bytes are the same.
     Part part{l, Stage(*request.model, std::vector<int>{l}, {}, device, request.train.precision)};
@@ -119,7 +128,18 @@ void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
   part.sums = part.stage.new_flat();
   part.sum_views = part.stage.views(part.sums);
   if (part.stage.flat_elements() > 0) {
-    part.optimizer = make_optimizer(request_.train, flat_layout(part.stage));
+    // Beyond the caches, an elementwise update's time is proportional to its size.
+    constexpr int64_t kMostUpdatedElements = 6 << 20;
+    FlatLayout layout = flat_layout(part.stage);
+    if (layout.elements > kMostUpdatedElements && device_.is_cpu() &&
+        !updates_whole_matrices(request_.train)) {
+      layout = {.elements = kMostUpdatedElements,
+                .offsets = {0},
+                .store = layout.store,
+                .names = {layout.names.front()}};
+    }
+    part.updated_elements = layout.elements;
+    part.optimizer = make_optimizer(request_.train, std::move(layout));
   }
   const int user = last_users_[static_cast<std::size_t>(part.layer)];
   for (std::size_t k = 0; user > parts_.back().layer && k < outputs.size(); ++k) {
@@ -130,6 +150,9 @@ void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
 }
 
 void Passes::step(Activations activations, UpdateBarrier& meeting, const Observer& observe) {
+  if (!meeting.wait()) {
+    return;
+  }
   for (std::size_t l = 0; l < parts_.size(); ++l) {
     Part& part = parts_[l];
     Tensors outputs;
@@ -151,11 +174,13 @@ void Passes::step(Activations activations, UpdateBarrier& meeting, const Observe
 
 // A run reads the gradient once before it applies it, to check it or for its norm.
 void Passes::update(Part& part) const {
+  at::Tensor weights = part.weights.narrow(0, 0, part.updated_elements);
+  at::Tensor sums = part.sums.narrow(0, 0, part.updated_elements);
   if (device_.is_cpu()) {
-    find_nonfinite(part.sums, {0, part.sums.numel()});
+    find_nonfinite(sums, {0, sums.numel()});
   }
   part.optimizer->update(
-      part.weights, part.weights, part.sums,
+      weights, weights, sums,
       {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
 }
 
@@ -186,12 +211,13 @@ void Passes::backward(const Observer& observe) {
 
 // The weight gradient's temporaries are added to those of the other passes, so that with_samples()
 // finds both the part that grows with the samples and the part that does not.
-void Passes::count_bytes(const Activations& inputs, UpdateBarrier& meeting,
-                         std::span<LayerProfile> layers) {
+std::vector<LayerTimes> Passes::count_bytes(const Activations& inputs, UpdateBarrier& meeting,
+                                            std::span<LayerProfile> layers) {
   Tensors kept;
+  std::vector<LayerTimes> times(parts_.size());
   step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
     OperatorWatch watch;
-    work();
+    (times[l].*phase).push_back(time_phase(l, phase, work));
     int64_t& workspace = layers[l].workspace_bytes;
     if (phase == &LayerTimes::weight_gradient) {
       workspace += watch.temporary_bytes();
@@ -202,19 +228,26 @@ void Passes::count_bytes(const Activations& inputs, UpdateBarrier& meeting,
       layers[l].kept_bytes = count_new(parts_[l].stash.kept, kept);
     }
   });
+  return times;
+}
+
+double Passes::time_phase(std::size_t l, Phase phase, const std::function<void()>& work) const {
+  synchronize(device_);
+  const double begin_s = now_s_();
+  work();
+  synchronize(device_);
+  const double seconds = now_s_() - begin_s;
+  if (phase != &LayerTimes::update) {
+    return seconds;
+  }
+  return seconds * static_cast<double>(parts_[l].weights.numel()) /
+         static_cast<double>(parts_[l].updated_elements);
 }
 
 void Passes::run(const Activations& inputs, UpdateBarrier& meeting,
                  std::vector<LayerTimes>* times) {
-  const bool takes_turns =
-      device_.is_cpu() && request_.busy_ranks + request_.other_ranks > num_usable_cores();
-  const auto now_s = takes_turns ? thread_cpu_s : monotonic_s;
   step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
-    synchronize(device_);
-    const double begin_s = now_s();
-    work();
-    synchronize(device_);
-    const double seconds = now_s() - begin_s;
+    const double seconds = time_phase(l, phase, work);
     if (times != nullptr) {
       ((*times)[l].*phase).push_back(seconds);
     }

@@ -28,15 +28,15 @@ struct LayerTimes {
   std::vector<double> update;
 };
 
-// Where the ranks of a machine wait for each other before they update: replicas do so at once, and
-// share the memory's bandwidth then. Unlike transport's Meeting it ends without a failure. From any
-// thread.
+// Where the ranks of a machine wait for each other before a pass, and before they update: replicas
+// do so at once, and share the memory's bandwidth then. Unlike transport's Meeting it ends without
+// a failure. From any thread.
 class UpdateBarrier {
  public:
   UpdateBarrier(int ranks, const std::atomic<bool>& done) : ranks_(ranks), done_(done) {}
 
-  // Returns when all have come, or nothing is measured any more.
-  void wait();
+  // Returns true when all have come, or false when nothing is measured any more.
+  bool wait();
 
  private:
   const int64_t ranks_;
@@ -58,10 +58,11 @@ class Passes {
   std::vector<std::string> survey(Activations& activations, Tensors& stashed,
                                   std::span<LayerProfile> layers);
 
-  // One forward, backward and update, which fills in the kept and the workspace bytes.
-  void count_bytes(const Activations& inputs, UpdateBarrier& meeting,
-                   std::span<LayerProfile> layers);
-  // The same, timed. `times` may be null.
+  // One forward, backward and update, which fills in the kept and the workspace bytes. Its times
+  // include the counting.
+  std::vector<LayerTimes> count_bytes(const Activations& inputs, UpdateBarrier& meeting,
+                                      std::span<LayerProfile> layers);
+  // The same, only timed. `times` may be null.
   void run(const Activations& inputs, UpdateBarrier& meeting, std::vector<LayerTimes>* times);
 
  private:
@@ -76,6 +77,7 @@ class Passes {
     std::unique_ptr<Optimizer> optimizer{};    // null for a layer without parameters
     std::vector<BorderGradient> from_later{};  // stand in for those of the groups after this one
     Stash stash{};
+    int64_t updated_elements = 0;  // the first of the weights, whose time stands for all
   };
   using Phase = std::vector<double> LayerTimes::*;
   // Runs `work`, which is that phase of that layer.
@@ -85,10 +87,12 @@ class Passes {
   void prepare_backward(Part& part, const Tensors& outputs) const;
   void step(Activations activations, UpdateBarrier& meeting, const Observer& observe);
   void backward(const Observer& observe);
+  double time_phase(std::size_t l, Phase phase, const std::function<void()>& work) const;
   void update(Part& part) const;
 
   const ProfileRequest& request_;
   at::Device device_;
+  double (*now_s_)();
   std::vector<int> last_users_;
   std::vector<Part> parts_;
 };

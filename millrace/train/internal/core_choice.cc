@@ -8,6 +8,7 @@
 
 #include "millrace/base/cores.h"
 #include "millrace/config/parse.h"
+#include "millrace/profiler/padded_samples.h"
 #include "millrace/train/internal/placement.h"
 
 namespace millrace::internal {
@@ -39,11 +40,13 @@ bool keeps_cores_busy(const ResolvedRun& run) {
 }
 
 // Planner auto may leave workers idle. Their cores can then go to the others, unless a key depends
-// on the number of workers.
-bool may_drop_workers(const ParallelConfig& parallel) {
-  return parallel.plan == "auto" && !parallel.threads && !parallel.stages &&
-         parallel.replicas.empty() && !parallel.microbatch_size && !parallel.chunks &&
-         parallel.rule == "bsp" && parallel.shard == Shard::kNothing && parallel.split == "none" &&
+// on the number of workers. Python asks for one stage if the model has batch norm.
+bool may_drop_workers(const ParallelConfig& parallel, const Model& model) {
+  const bool any_stages = !parallel.stages || (parallel.stages == 1 && model.converted != nullptr &&
+                                               model.mixes_samples());
+  return parallel.plan == "auto" && !parallel.threads && any_stages && parallel.replicas.empty() &&
+         !parallel.microbatch_size && !parallel.chunks && parallel.rule == "bsp" &&
+         parallel.shard == Shard::kNothing && parallel.split == "none" &&
          parallel.cluster == "auto" && parallel.replan == "never" && !parallel.memory_bytes &&
          !parallel.min_workers;
 }
@@ -120,7 +123,7 @@ std::vector<ResolvedRun> core_choices(ResolvedRun draft, const PrepareOptions& o
     return std::vector{with_core_choice(draft, workers, threads.value_or(otherwise))};
   };
   const bool is_open = options.world == nullptr && has_open_layout(parallel);
-  const bool may_drop = options.world == nullptr && may_drop_workers(parallel);
+  const bool may_drop = options.world == nullptr && may_drop_workers(parallel, draft.model());
   // Threads change the bits of libtorch's sums, and a profile from a file says nothing of them.
   const bool is_automatic = is_busy && draft.model().dtype() == at::kFloat && !options.profile &&
                             options.profile_file.empty();
@@ -147,6 +150,35 @@ std::vector<ResolvedRun> core_choices(ResolvedRun draft, const PrepareOptions& o
     choices.push_back(with_core_choice(draft, workers, std::max(1, cores / workers)));
   }
   return choices;
+}
+
+double required_speedup(const ResolvedRun& single, int workers) {
+  if (workers == 1 || single.model().converted == nullptr) {
+    return 1;
+  }
+  constexpr double kProfileNoise = 0.05;
+  constexpr double kPriceOfMemory = 0.5;  // 10% more memory must buy 5% of speed
+  constexpr double kMostForMemory = 0.2;
+  const MemoryUse& memory = single.plan.memory.at(0);
+  const double added = (workers - 1) *
+                       static_cast<double>(memory.weight_bytes + memory.gradient_bytes) /
+                       static_cast<double>(std::max<int64_t>(1, memory.total()));
+  const std::vector<int64_t> lengths =
+      unmasked_lengths(single.model(), *single.data().train, single.config.train.batch);
+  return 1 + kProfileNoise + std::min(kMostForMemory, kPriceOfMemory * added) +
+         expected_imbalance(lengths, workers);
+}
+
+bool may_gain(const ResolvedRun& single, int workers) {
+  constexpr double kBestShareOfPeak = 0.75;  // that whole passes have been measured at
+  const Profile profile = with_samples(single.profile, single.config.train.batch);
+  double compute_s = 0;
+  for (const LayerProfile& layer : profile.layers) {
+    compute_s += layer.compute_s();
+  }
+  return profile.peak_flops_per_s == 0 ||
+         compute_s * kBestShareOfPeak * profile.peak_flops_per_s >
+             required_speedup(single, workers) * training_step_flops(single);
 }
 
 std::string describe_cores(const ResolvedRun& run) {

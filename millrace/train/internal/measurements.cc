@@ -27,7 +27,7 @@ namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 10;
+constexpr int kCacheVersion = 11;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {
@@ -48,13 +48,15 @@ std::string model_key(const Model& model, const Value& options) {
 }
 
 // Converted models can take many seconds per microbatch, so they are profiled on fewer samples.
-int64_t affordable_samples(const Model& model, int64_t samples) {
-  constexpr double kMaxForwardFlops = 1e10;
+int64_t affordable_samples(const Model& model, int64_t samples, int threads) {
+  constexpr double kMaxThreadFlops = 8e9;  // of the forward pass
   double flops = 1;
   for (const LayerPtr& layer : model.layers) {
     flops += model.converted == nullptr ? 0 : layer->forward_flops({});
   }
-  return std::clamp(static_cast<int64_t>(kMaxForwardFlops / flops), int64_t{1}, samples);
+  const int64_t least = model.mixes_samples() ? 2 : 1;
+  return std::min(samples,
+                  std::max(least, static_cast<int64_t>(threads * kMaxThreadFlops / flops)));
 }
 
 Profile profile_of_model(const Document& document, const Model& model) {
@@ -290,7 +292,7 @@ Profile Measurements::profile(int64_t samples) {
                         samples);
   }
   const int64_t wanted = std::min(samples, samples_of_a_rank());
-  const int64_t measured = affordable_samples(job_.model(), wanted);
+  const int64_t measured = affordable_samples(job_.model(), wanted, job_.threads);
   Profile profile = measured_profile(measured);
   if (measured == samples) {
     return profile;
@@ -363,8 +365,8 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   constexpr double kProbeShare = 0.2;  // several probes make one profile
   request.seconds = options_.profile_s * (indices.empty() ? 1 : kProbeShare);
   if (job_.model().converted != nullptr) {
-    constexpr double kLimitS = 5;
-    request.limit_s = kLimitS;
+    constexpr double kLeastLimitS = 0.5;
+    request.limit_s = std::max(kLeastLimitS, request.seconds);
   }
   if (spans_processes()) {
     request.patience = 1;  // who goes on alone measures a machine that is no longer busy
@@ -372,7 +374,8 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
       request.other_ranks += options_.world->process_of(rank) == options_.world->process() ? 0 : 1;
     }
   }
-  request.peak = false;  // no prediction goes by it
+  request.peak =
+      job_.model().converted != nullptr && busy_ranks == 1 && job_.threads > 1;  // for may_gain()
   request.progress = [this, what](double fraction) {
     if (options_.callback.should_stop()) {
       throw Error(ErrorCode::kInterrupted, "interrupted");

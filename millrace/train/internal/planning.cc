@@ -278,6 +278,11 @@ void Planning::weigh_sizes() {
   if (!chooses_run() || samples <= least) {
     return;
   }
+  // A converted model's profile is slow to take, and here small parts are no way to a faster step.
+  if (job_.model().converted != nullptr &&
+      (parallel().workers == 1 || (parallel().stages == 1 && !is_open("microbatches")))) {
+    return;
+  }
   const Profile fewer = profile_of_(std::max(least, fewer_samples(samples)));
   if (fewer.samples_per_microbatch < samples) {  // a profile from a file is of one size
     note_fixed_shares(microbatch_, fewer);
