@@ -65,10 +65,17 @@ def test_names_arguments_and_headers_remain(recorded):
 
 
 @pytest.mark.parametrize(
-    ("name", "epochs", "arguments"), [("fresh", 1, {}), ("resumed", 2, {"resume": "run"})]
+    ("name", "epochs", "arguments", "other_operators"),
+    [
+        ("fresh", 1, {}, False),
+        ("resumed", 2, {"resume": "run"}, False),
+        ("resumed", 2, {"resume": "run"}, True),
+    ],
 )
-def test_a_trainer_gives_the_recorded_losses(recorded, name, epochs, arguments):
+def test_a_trainer_gives_the_recorded_losses(recorded, name, epochs, arguments, other_operators):
     model, data = network(), torch.utils.data.TensorDataset(IMAGES, LABELS)
+    if other_operators:  # as when a later converter writes other graphs for the same function
+        model[1].register_forward_hook(lambda module, inputs, output: output.neg().neg())
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01, eps=1e-4)
     with millrace.Trainer(
         model,

@@ -37,9 +37,13 @@ def key(task: Traceable, trace: Trace, context: Any) -> str:
     )
 
 
-def _file(name: str) -> Path:
+def folder() -> Path:
     shared = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return Path(os.environ.get("MILLRACE_CACHE") or shared / "millrace") / "conversions" / f"{name}.json"
+    return Path(os.environ.get("MILLRACE_CACHE") or shared / "millrace")
+
+
+def _file(name: str) -> Path:
+    return folder() / "conversions" / f"{name}.json"
 
 
 def load(name: str) -> Json | None:
@@ -54,7 +58,7 @@ def store(name: str, manifest: Json) -> None:
     with contextlib.suppress(OSError, RuntimeError):
         file = _file(name)
         file.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=file.parent) as folder:
-            draft = Path(folder) / file.name
+        with tempfile.TemporaryDirectory(dir=file.parent) as aside:
+            draft = Path(aside) / file.name
             draft.write_text(json.dumps({"digest": digest([name, manifest]), "manifest": manifest}))
             draft.replace(file)

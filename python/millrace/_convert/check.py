@@ -66,17 +66,25 @@ def _distance(left: Tensor, right: Tensor) -> float:
     largest = 0.0
     for ours, theirs in zip(_pieces(left), _pieces(right), strict=True):
         difference = (half.widened(ours) - theirs).abs_()
-        if difference.max().isnan():
+        most = float(difference.max())
+        if math.isnan(most):
             difference[(ours == theirs) | (ours.isnan() & theirs.isnan())] = 0
-            difference.nan_to_num_(math.inf, math.inf)
-        largest = max(largest, float(difference.max()))
+            most = float(difference.nan_to_num_(math.inf, math.inf).max())
+        largest = max(largest, most)
     return largest
 
 
 def _magnitude(tensor: Tensor) -> float:
     """The largest finite element; 0 for integers, which must be equal."""
     pieces = _pieces(tensor) if tensor.is_floating_point() or tensor.is_complex() else ()
-    return max((float(piece.abs().nan_to_num_(0, 0, 0).max()) for piece in pieces), default=0.0)
+    largest = 0.0
+    for piece in pieces:
+        low, high = map(float, piece.aminmax())
+        is_finite = math.isfinite(high - low)
+        largest = max(
+            largest, max(-low, high) if is_finite else float(piece.abs().nan_to_num_(0, 0, 0).max())
+        )
+    return largest
 
 
 def compare(
@@ -190,7 +198,10 @@ def add_microbatch(native: Any, manifest: Json, weights: Weights, microbatch: An
         weights.release()
         for name in list(gradients):
             summary = weights.summary(gradients.pop(name))
-            result.gradients[name] = summary.add_(result.gradients.get(name, 0))
+            result.gradients[name] = (
+                result.gradients[name].add_(summary) if name in result.gradients else summary
+            )
+            del summary  # before the next layer allocates
 
 
 class Checker:

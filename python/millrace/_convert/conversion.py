@@ -1,6 +1,7 @@
 """The steps of a conversion, from a module to a checked manifest."""
 
 import contextlib
+import functools
 import json
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -201,7 +202,9 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     key = cache.key(task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like])
     result = cache.load(key)
     if result is None:
-        result = _build(task, trace, example, tensors, training)
+        build = functools.partial(_build, task, trace, example, tensors, training)
+        # Each comparison reuses the pages of the one before, unless the model may not fit into memory.
+        result = build() if task.weights.in_files else _native.call_with_pool(build)
         cache.store(key, result)
     result = task.weights.with_formats(result)
     result["example"] = example

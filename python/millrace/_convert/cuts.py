@@ -71,6 +71,15 @@ class _Cutter:
             elif not anchored.isdisjoint(node.inputs) or (flops(node) and node.results[0] in signals):
                 self.placed.append(node)
                 anchored.update(node.results)
+        uses: dict[Value, set[int]] = defaultdict(set)
+        for index, node in enumerate(self.placed):
+            for value in node.inputs:
+                uses[value].add(index)
+        made = {value: {index} for index, node in enumerate(self.placed) for value in node.results}
+        self.buffer_uses = {  # the placed nodes that read or update each changing buffer
+            name: sorted(uses[trace.sources[name]] | made.get(new, set()))
+            for name, new in program.updates.items()
+        }
 
     def weights(self, nodes: Sequence[Node]) -> list[str]:
         return [self.weight_of[value] for node in nodes for value in node.inputs if value in self.weight_of]
@@ -131,9 +140,7 @@ class _Cutter:
     def _allowed(self) -> set[int]:
         """All uses of a changing buffer stay in one layer."""
         allowed = self._between_selections()
-        for name, new in self.program.updates.items():
-            old = self.trace.sources[name]
-            uses = [index for index, node in enumerate(self.placed) if old in node.inputs or node is new.node]
+        for uses in self.buffer_uses.values():
             if uses:
                 allowed -= set(range(uses[0] + 1, uses[-1] + 1))
         return allowed
@@ -207,8 +214,7 @@ class _Cutter:
         return result[::-1]
 
     def _owner(self, buffer: str, places: dict[Node, int]) -> int:
-        old, new = self.trace.sources[buffer], self.program.updates[buffer]
-        return next((places[node] for node in self.placed if old in node.inputs or node is new.node), 0)
+        return next((places[self.placed[index]] for index in self.buffer_uses[buffer]), 0)
 
 
 def _is_numbered(call: Call) -> bool:

@@ -7,14 +7,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._dispatch.python import enable_python_dispatcher
 from torch._subclasses import fake_tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
 from .._errors import Error
 from . import extensions, randomness, sizes
 from .data_sizes import DataSizes
-from .graph import Call, Node, Value, aten, bind, invoke, is_extension, leaves, map_leaves, operator_name
+from .graph import Call, Node, Value, aten, bind, is_extension, leaves, map_leaves, operator_name
 from .operators import millrace
 from .rejection import source_line, unsupported
 from .symbolic import KEEP_ALL_ELEMENTS, Symbols
@@ -200,8 +199,8 @@ class Recorder(TorchDispatchMode):
             value = self._adopt(tensor)
             fake = tensor
             if not isinstance(tensor, fake_tensor.FakeTensor):
-                with _disable_current_modes(), self.symbols.mode:
-                    fake = torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype)
+                with _disable_current_modes():
+                    fake = self.symbols.fakes.empty(tensor.shape, tensor.dtype, tensor.stride())
             self._slots[id(tensor)] = _Slot(tensor, fake, value)
         return self._slots[id(tensor)]
 
@@ -235,8 +234,10 @@ class Recorder(TorchDispatchMode):
         if torch.Tag.dynamic_output_shape in op.tags:
             self.symbols.mode.epoch += 1  # a fake tensor remembers its count, even after a recorded write
         try:
-            with self.symbols.mode, enable_python_dispatcher(), guards:
-                return invoke(aten.alias.default if op is aten.lift_fresh.default else op, fakes)
+            with guards:
+                return self.symbols.fakes.call(
+                    aten.alias.default if op is aten.lift_fresh.default else op, fakes
+                )
         except fake_tensor.UnsupportedOperatorException:
             if (
                 is_extension(op)

@@ -10,6 +10,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.fx.experimental.symbolic_shapes import DimDynamic, ShapeEnv, free_unbacked_symbols
 
 from . import sizes
+from .fake_results import FakeResults
 from .rejection import source_line, unsupported
 from .sizes import Expr
 
@@ -79,6 +80,7 @@ class Symbols(ShapeEnv):
     def __init__(self, hints: Mapping[str, int]) -> None:
         super().__init__(duck_shape=False, allow_scalar_outputs=False, allow_dynamic_output_shape_ops=True)
         self.mode = FakeTensorMode(shape_env=self)
+        self.fakes = FakeResults(self.mode)
         self.in_model_code = False
         self.branches: dict[Expr, str] = {}
         self.fixed: dict[str, str] = {}  # symbols that were read as plain numbers, and where
@@ -93,6 +95,9 @@ class Symbols(ShapeEnv):
             symbol = self.create_symbol(hint, _Named(name), DimDynamic.DYNAMIC)
             self._names[symbol] = name
             self.values[name] = self.create_symintnode(symbol, hint=hint)
+
+    def _get_user_frame(self) -> None:
+        """PyTorch would import its compiler to tell its own frames from the user's."""
 
     def evaluate_sym_node(self, sym_node: Any, *args: Any, **kwargs: Any) -> Any:
         asked = sym_node.expr
@@ -141,8 +146,7 @@ class Symbols(ShapeEnv):
         return self._convert(size.node.expr) if symbolic else size
 
     def empty(self, shape: Sequence[Expr], dtype: torch.dtype) -> torch.Tensor:
-        with self.mode:
-            return torch.empty([self.size(size) for size in shape], dtype=dtype)
+        return self.fakes.empty([self.size(size) for size in shape], dtype)
 
     def _size(self, expr: Expr) -> Any:
         counts = {name[1]: symbol for symbol, name in self._names.items() if sizes.is_count(name)}
