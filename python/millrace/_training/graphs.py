@@ -1,13 +1,14 @@
 """The conversions of a model that converts whole: one per purpose and kind of batch, made when needed."""
 
 import contextlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from .. import _native
 from .._config import check_replacement
 from .._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from .._convert.batch import copy_batch, without_targets
@@ -21,6 +22,7 @@ from .columns import Columns
 from .eager_model import EagerModel
 from .engine import Engine
 from .fallback import Fallback
+from .initial_weights import page_out
 from .model_changes import ModelChanges, changed_value
 from .variants import Shapes, Variant, Variants
 
@@ -153,7 +155,7 @@ class Graphs:
                 fallback.record(purpose, f"nearly every batch needs another conversion ({objection})")
                 fallback.fixed_operators = variants.fixed_operators if purpose == "train" else 0
                 return None
-        with fallback.on_failure(purpose, batch):
+        with fallback.on_failure(purpose, batch), self._reading_initial_weights():
             earlier = variants.earlier_shapes(adapted)
             variant = Variant(self._convert(purpose, adapted, earlier, plan), adapted)
             variant.tensors(adapted)
@@ -164,6 +166,16 @@ class Graphs:
                 variants.count(variant, earlier)
             return variant
         return None
+
+    @contextlib.contextmanager
+    def _reading_initial_weights(self) -> Iterator[None]:
+        """Between steps, they take the place of the workers' activations in memory."""
+        _native.return_freed_memory()
+        try:
+            yield
+        finally:
+            for name in () if self.training.weights.in_files else self.trained:
+                page_out(self.training.tensors[name])
 
     def _check_operators(self, conversion: Conversion) -> None:
         if self._engine.processes > 1 and not self._engine.launched:
@@ -190,12 +202,16 @@ class Graphs:
         found = {each: self.current(each) for each in ("evaluate", "predict") if self._variants[each].current}
         is_written = {*found, "predict"} <= set(self._written or ())
         if with_prediction and "predict" not in found and not is_written:
-            with contextlib.suppress(Error):  # `millrace predict` then says that it is missing
+            # After a failure, `millrace predict` says that it is missing.
+            with contextlib.suppress(Error), self._reading_initial_weights():
                 inputs = without_targets(self.columns.adapt(self.example), self._eager.loss)
                 found["predict"] = convert_prediction(self._eager.model, inputs, self.training)
         if self._written is None or not found.keys() <= set(self._written):
             try:
-                write_folder(run_dir / "model", self.training, found.get("evaluate"), found.get("predict"))
+                with self._reading_initial_weights():
+                    write_folder(
+                        run_dir / "model", self.training, found.get("evaluate"), found.get("predict")
+                    )
             except Error as error:
                 if error.code != "unsupported":
                     raise

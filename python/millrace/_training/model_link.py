@@ -9,6 +9,7 @@ from torch import Tensor
 from .._convert import Conversion
 from .._convert.state import named_tensors
 from .engine import Engine
+from .initial_weights import has_other_views, is_dense, move_to_file
 from .live_state import LiveState
 from .masters import Masters, convert_state, with_masters
 from .private_state import PrivateState
@@ -46,13 +47,12 @@ class ModelLink:
     def is_live(self) -> bool:
         return isinstance(self._state, LiveState)
 
-    def find_held_memory(self) -> None:
-        """Before the conversion: the tensors of which the user has views, as in a state dict."""
+    def prepare(self) -> None:
+        """Before the conversion: notes the tensors of which the user has views, as in a state dict."""
         for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers()):
-            if tensor.is_cpu and tensor.layout == torch.strided and not torch.nn.parameter.is_lazy(tensor):
-                storage = tensor.untyped_storage()  # which counts too
-                if torch._C._storage_Use_Count(storage._cdata) > 2:
-                    self._former[name] = tensor.data
+            if is_dense(tensor) and has_other_views(tensor):
+                self._former[name] = tensor.data
+        move_to_file(each for each in self._model.parameters() if each.requires_grad)
 
     def attach(self, training: Conversion) -> None:
         """The model has the values that the workers start from."""
@@ -134,13 +134,13 @@ class ModelLink:
         with self.user(), self._masters.in_place(self._updates.optimizer.optimizers):
             yield
 
-    def write_back(self, keep_changes: bool = False) -> bool:
+    def write_back(self, closing: bool = False, keep_changes: bool = False) -> bool:
         """Makes model and optimizer current. With ``keep_changes``, fails if the user has changed them."""
         with self.workers():
             if isinstance(self._state, PrivateState):
                 if keep_changes and self._state.has_conflict():
                     return False
-                self._state.write_back()
+                self._state.write_back(closing)
                 self.advanced = False
             elif self._state is not None:
                 self._state.pull(advanced=True)

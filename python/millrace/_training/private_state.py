@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .. import _native
 from .._errors import warn
 from .._optimizer import OptimizerReader
 from .engine import Engine
@@ -45,7 +46,7 @@ class PrivateState:
         weights: Mapping[str, Tensor],
     ) -> None:
         self._engine, self._optimizer, self._weights = engine, optimizer, weights
-        self._writes = Writes(weights)
+        self._writes = Writes(weights, idle=True)
         self._names = {id(tensor): name for name, tensor in weights.items()}
         self._stale: set[str] = set()
         self._loaded: set[str] = set()
@@ -93,13 +94,18 @@ class PrivateState:
         self._loaded |= self._find_changes(thorough=True).keys()
         return bool(self._overwritten)
 
-    def write_back(self) -> None:
+    def write_back(self, closing: bool) -> None:
+        """On ``closing``, the optimizer takes over the workers' memory where it can, instead of a copy."""
         self._find_changes(thorough=True)
-        for name, value in self._engine.call("read_state", list(self._weights)).items():
-            if value.shape == self._weights[name].shape:
+        _native.return_freed_memory()
+        shared = self._engine.native.aliases() if closing else {}
+        names = [*self._weights, *self._optimizer.state_names()]
+        values = self._engine.call("read_state", [name for name in names if name not in shared])
+        for name, value in (values | {name: shared[name] for name in names if name in shared}).items():
+            if name not in self._weights:
+                self._optimizer.set_state(name, value)
+            elif value.shape == self._weights[name].shape:
                 self._weights[name].detach().copy_(value)
-        for name, value in self._engine.call("optimizer_state").items():
-            self._optimizer.set_state(name, value)
         self._optimizer.count_steps(self._engine.native.position()[0])
         self._writes.accept(self._weights)
         self._stale, self._overwritten = set(), set()

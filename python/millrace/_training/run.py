@@ -140,7 +140,7 @@ class Run:
         if self._checkpoint is not None:
             self.state.flags = self._checkpoint.flags
             set_flags(self.model, self.state.flags)
-        self.link.find_held_memory()
+        self.link.prepare()
         if self._checkpoint is not None and self._checkpoint.fallback:
             self.fallback.accept("train", Error(self._checkpoint.fallback, code="unsupported"))
             self.eager.initialize(batch)
@@ -343,7 +343,7 @@ class Run:
         try:
             steps = self.position.step
             if self._active and self.engine.running:
-                if not self.link.write_back(keep_changes=dropped):
+                if not self.link.write_back(closing=True, keep_changes=dropped):
                     warn("a trainer was dropped without close(); the model keeps your changes instead")
                 if self.engine.run_dir and not dropped:
                     self.save_if_changed()

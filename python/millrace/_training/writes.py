@@ -2,20 +2,25 @@
 
 from collections.abc import Collection, Iterable, Mapping
 
-import torch
 from torch import Tensor
 
-_BLOCK = 1 << 18
+from .. import _native
+from .initial_weights import page_out
+
+_BLOCK = 1 << 21
 
 
 class Writes:
-    def __init__(self, tensors: Mapping[str, Tensor]) -> None:
-        self.tensors = tensors
+    def __init__(self, tensors: Mapping[str, Tensor], idle: bool = False) -> None:
+        """``idle`` tensors do not stay resident after they have been read."""
+        self.tensors, self._idle = tensors, idle
         self._seen: dict[str, tuple[tuple[int, int], int]] = {}
         self.accept(tensors)
 
     def accept(self, names: Iterable[str]) -> None:
-        self._seen |= {name: (_version(self.tensors[name]), _checksum(self.tensors[name])) for name in names}
+        self._seen |= {
+            name: (_version(self.tensors[name]), _checksum(self.tensors[name], self._idle)) for name in names
+        }
 
     def touched(self) -> set[str]:
         """Those with a write that PyTorch has counted, even of the same values."""
@@ -36,9 +41,12 @@ def _version(tensor: Tensor) -> tuple[int, int]:
     return 0 if tensor.is_inference() else tensor._version, tensor.data_ptr()
 
 
-def _checksum(tensor: Tensor) -> int:
-    """Words are weighted by their position, so that a permutation, as of a mask, changes it too."""
-    content = tensor.detach().contiguous().view(-1).view(torch.uint8)
-    words = content.view(torch.int32) if tensor.element_size() >= 4 else content
-    weights = torch.arange(1, min(len(words), _BLOCK) + 1).square_()
-    return hash(tuple(int((block * weights[: len(block)]).sum()) for block in torch.split(words, _BLOCK)))
+def _checksum(tensor: Tensor, idle: bool) -> int:
+    hashes = []
+    for block in tensor.detach().resolve_conj().reshape(-1).split(_BLOCK):
+        hashes.append(_native.hash_contents(block))
+        if idle:
+            page_out(block)
+    if idle:
+        page_out(tensor)  # a page fault also maps its neighbours
+    return hash(tuple(hashes))
