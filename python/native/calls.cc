@@ -1,4 +1,6 @@
 // _native.Runner: the workers behind millrace.parallelize. Its calls do not hold the GIL.
+#include <ATen/ops/from_blob.h>
+
 #include <memory>
 #include <optional>
 #include <string>
@@ -8,6 +10,7 @@
 #include "millrace/api/trainer.h"
 #include "millrace/base/heap.h"
 #include "millrace/call/runner.h"
+#include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/graph/called_model.h"
 #include "millrace/model/graph/signature.h"
@@ -21,13 +24,39 @@ namespace {
 // A manifest, and the inputs that get gradients.
 using CallGraphs = std::pair<std::string, std::vector<std::size_t>>;
 
-Model model_of(const CallGraphs& graphs, const StateDict& tensors) {
-  return called_model(parse_json(graphs.first, "the converted model"), tensors, graphs.second);
+// A module's tensors with their own storages, which DLPack would hide. Needs the GIL.
+StateDict originals(const py::dict& tensors) {
+  StateDict result;
+  for (const auto& [name, tensor] : tensors) {
+    const py::object detached = tensor.attr("detach")();
+    auto* impl = static_cast<c10::TensorImpl*>(PyLong_AsVoidPtr(detached.attr("_cdata").ptr()));
+    result[name.cast<std::string>()] = at::Tensor(
+        c10::intrusive_ptr<c10::TensorImpl, c10::UndefinedTensorImpl>::reclaim_copy(impl));
+  }
+  return result;
+}
+
+// For the workers, which only read them. A Snapshot would take an export by DLPack for a write.
+StateDict read_only_views(const py::dict& tensors) {
+  const py::gil_scoped_acquire gil;
+  StateDict views = originals(tensors);
+  for (auto& [name, tensor] : views) {
+    MILLRACE_CHECK(tensor.is_cpu());
+    tensor = at::from_blob(
+        const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.strides(),
+        [owner = tensor.storage()](void* /*data*/) {}, tensor.options());
+  }
+  return views;
+}
+
+Model model_of(const CallGraphs& graphs, const py::dict& tensors) {
+  return called_model(parse_json(graphs.first, "the converted model"), read_only_views(tensors),
+                      graphs.second);
 }
 
 // Profiles in this process alone, whatever launcher started it.
-std::string plan_calls(const std::string& config, const CallGraphs& graphs,
-                       const StateDict& tensors, const Tensors& example) {
+std::string plan_calls(const std::string& config, const CallGraphs& graphs, const py::dict& tensors,
+                       const Tensors& example) {
   constexpr double kProfileS = 0.1;
   Trainer trainer(config_from_json(config), model_of(graphs, tensors), batch_of(example),
                   {.profile_s = kProfileS, .place = WorldPlace{}});
@@ -48,7 +77,7 @@ class BoundRunner {
   }
 
   // Without a plan, one rank runs two microbatches.
-  std::shared_ptr<CallProgram> load(const CallGraphs& graphs, const StateDict& tensors,
+  std::shared_ptr<CallProgram> load(const CallGraphs& graphs, const py::dict& tensors,
                                     const std::optional<std::string>& document) const {
     Model model = model_of(graphs, tensors);
     model.kernels = config_.train.kernels;
@@ -91,8 +120,18 @@ void bind_calls(py::module_& module) {
   py::class_<CallProgram, std::shared_ptr<CallProgram>>(module, "Program")
       .def("num_microbatches", &CallProgram::num_microbatches);
   py::class_<Call>(module, "Call")
-      .def(py::init<std::shared_ptr<CallProgram>, StateDict, const Tensors&,
-                    const std::vector<int64_t>&, uint64_t>());
+      .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
+                       const Tensors& inputs, const std::vector<int64_t>& sizes, uint64_t seed) {
+        return std::make_unique<Call>(std::move(program), read_only_views(tensors), inputs, sizes,
+                                      seed);
+      }));
+  py::class_<Snapshot>(module, "Snapshot")
+      .def(py::init(
+          [](const py::dict& tensors) { return std::make_unique<Snapshot>(originals(tensors)); }))
+      .def("copies", &Snapshot::copies)
+      .def_static("unwatchable_bytes", [](const py::dict& tensors) {
+        return Snapshot::unwatchable_bytes(originals(tensors));
+      });
   py::class_<BoundRunner>(module, "Runner")
       .def(py::init([](const std::string& config, const std::optional<LocalPlace>& place) {
         const py::gil_scoped_release released;

@@ -251,7 +251,7 @@ def test_submodules_that_the_loop_calls_itself():
 
 
 def test_large_logits_have_the_calls_weights_whenever_they_are_read(monkeypatch):
-    monkeypatch.setattr(deferred, "LEAST_BYTES", 0)
+    monkeypatch.setattr(deferred, "LARGE_BYTES", 0)
     kinds = []
 
     def forward(self, x, y):

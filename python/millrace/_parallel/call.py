@@ -1,7 +1,7 @@
 """One call of a converted module: its passes on the workers, and their repetition where needed."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -12,7 +12,7 @@ from .._convert.graph import Value
 from .._errors import Error
 from .._native import Phase
 from . import nodes
-from .deferred import Tail
+from .deferred import Forward
 from .layout import CallPlan
 from .variant import Program, Variant
 from .workers import Pending
@@ -65,8 +65,8 @@ class Call:
     def run(self, finish: Callable[[Values], Values]) -> Values:
         """The outputs and the buffers' new values. They pass through ``finish`` before they get a history."""
         variant = self.variant
-        tails = variant.tails(self._symbols)
-        program, pending = self._start(self._seeded, tails)
+        deferred = variant.deferred(self._symbols, self._tensors)
+        program, pending = self._start(self._seeded, deferred)
         graphs, self.plan = program.graphs, program.plan
         if variant.is_loss(self._seeded) and variant.expects_backward:
             ones = {value: torch.ones((), dtype=value.dtype, device="cpu") for value in self._seeded}
@@ -79,15 +79,28 @@ class Call:
         values = graphs.join(found, self._parts, self._symbols)
         if variant.is_guessing:
             self._sums = self._checksums()
-        for value, tail in tails.items():
-            values[value] = tail.defer(values[tail.start], self._tensors, self._symbols)
+        if deferred:
+            values |= variant.deferral.defer(deferred, self._symbols, self._tensors, self._forward(deferred))
         values = finish(values)
         if variant.differentiable:
             values |= nodes.connect(self, values)
         return values
 
-    def _start(self, seeded: frozenset[Value], tails: Mapping[Value, Tail]) -> tuple[Program, Pending]:
-        program = self.variant.program(seeded, tails, self._inputs, self._tensors)
+    def _forward(self, wanted: Sequence[Value]) -> Forward:
+        """Needs neither this call nor the workers."""
+        trace, inputs, seed, symbols, parts = (
+            self._trace,
+            self._inputs,
+            self._seed,
+            self._symbols,
+            self._normalized,
+        )
+        return lambda tensors: reference.evaluate(
+            trace, wanted, reference.given_values(trace, inputs, tensors, seed), symbols, parts
+        )
+
+    def _start(self, seeded: frozenset[Value], deferred: tuple[Value, ...]) -> tuple[Program, Pending]:
+        program = self.variant.program(seeded, deferred, self._inputs, self._tensors)
         count, samples = program.loaded.native.num_microbatches(), self._symbols["B"]
         used = 1 if program.graphs.manifest["whole_batch"] else count
         if program.graphs.mixes_samples:  # batch normalization needs two, and the same ones when repeated
@@ -137,6 +150,7 @@ class Call:
         has_activations = saved is not None and saved[0].plan.fields["recompute"] == "none"
         self._check(seeds, repeats=unscaled is None and not has_activations)
         self._saved = self._unscaled = None
+        variant.deferral.before_update()
         variant.expects_backward, variant.is_guessing = True, False
         if unscaled is not None:
             (scale,) = map(float, seeds.values())
@@ -146,8 +160,8 @@ class Call:
         if saved is not None:
             (program, pending), phase = saved, Phase.BACKWARD
         else:
-            tails = variant.tails(self._symbols) if seeded == variant.seeded else {}
-            (program, pending), phase = self._start(seeded, tails), Phase.BOTH
+            deferred = variant.deferred(self._symbols, self._tensors) if seeded == variant.seeded else ()
+            (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
         variant.seeded = seeded
         _, *gradients = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
         return program.graphs.gradients(*gradients)

@@ -1,67 +1,147 @@
-"""Large outputs beside a loss, such as a language model's logits, which are computed when they are read."""
+"""Outputs beside a loss, such as logits and a key-value cache, which are computed only if they are read.
 
-import functools
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+A program without them can skip the rows that the loss does not need, and never holds all the logits.
+"""
+
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
+from torch.utils._mode_utils import no_dispatch
+from torch.utils._python_dispatch import _disable_current_modes
 
+from .. import _native
 from .._convert import sizes
+from .._convert.calls.arguments import StandIn
+from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import bytes_at, shape_at
-from .._convert.graph import Node, Value, flops, needed, replay
-from .._convert.shares import mixes_samples
-from .._convert.trace import Trace
+from .._convert.graph import Value
+from .._errors import Error
 
-LEAST_BYTES = 32 << 20
+LEAST_FLOPS = 1 << 28  # of a forward pass; a smaller one would not repay a second program
+LARGE_BYTES = 32 << 20
 
-
-@dataclass
-class Tail:
-    """``nodes`` compute ``output`` from ``start``, the input of the last matrix product, and ``sources``."""
-
-    output: Value
-    start: Value
-    nodes: list[Node]
-    sources: dict[str, Value]
-    was_read: bool = False
-
-    def pays_off(self, symbols: Mapping[str, int]) -> bool:
-        kept = sum(bytes_at(value, symbols) for value in (self.start, *self.sources.values()))
-        return not self.was_read and bytes_at(self.output, symbols) > max(kept, LEAST_BYTES)
-
-    def defer(self, start: Tensor, tensors: Mapping[str, Tensor], symbols: Mapping[str, int]) -> Tensor:
-        """Copies the weights now, because nothing announces a write through ``.data``."""
-        values = {value: tensors[name].clone() for name, value in self.sources.items()}
-        values[self.start] = start.clone()
-
-        @functools.cache
-        def compute() -> Tensor:
-            self.was_read = True
-            with torch.inference_mode(False), torch.autocast("cpu", enabled=False):
-                replay(self.nodes, values, lambda expr: sizes.evaluate(expr, symbols))
-                result = values[self.output].contiguous()
-            values.clear()
-            return result
-
-        return DeferredTensor(shape_at(self.output, symbols), self.output.dtype, compute)
+Forward = Callable[[dict[str, Tensor]], list[Tensor]]  # from a call's weights to its deferred outputs
 
 
-def find_tail(trace: Trace, output: Value) -> Tail | None:
-    start = output
-    while (node := start.node) and sizes.has_batch(start.shape) and not mixes_samples(node):
-        per_sample = [value for value in node.inputs if sizes.has_batch(value.shape)]
-        if len(per_sample) != 1:
-            break
-        start = per_sample[0]
-        if flops(node) and start.node:
-            nodes = needed(trace.nodes, [output], {start}.__contains__)
-            read = {value for each in nodes for value in each.inputs if value.node is None}
-            sources = {name: value for name, value in trace.sources.items() if value in read}
-            return Tail(output, start, nodes, sources) if len(sources) == len(read) else None
-    return None
+class Deferral:
+    """Chooses the outputs that a computation's calls defer, from what the script did with earlier ones.
+
+    It judges by the largest call so far, so that changing sizes do not alternate between programs.
+    """
+
+    def __init__(self, computation: Computation) -> None:
+        self._computation, trace = computation, computation.trace
+        stored = set(trace.updates.values())
+        self._unread = [
+            value
+            for value in trace.outputs
+            if sizes.has_batch(value.shape) and value.dtype.is_floating_point and value not in stored
+        ]
+        self._skips_rows = True
+        self._trained_bytes = sum(bytes_at(trace.sources[name], {}) for name in computation.trained)
+        self._flops, self._symbols = -1, dict[str, int]()
+        self._copy_budget = 0  # the bytes of weights that may be copied
+        self._pending = weakref.WeakSet[_Repetition]()
+
+    def choose(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
+        if self._unread and (flops := sizes.evaluate(self._computation.flops, symbols)) > self._flops:
+            self._flops, self._symbols = flops, dict(symbols)
+            self._copy_budget = self._activation_bytes()
+        chosen = tuple(filter(self._pays_off, self._unread))
+        return chosen if chosen and _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
+
+    def _activation_bytes(self) -> int:
+        nodes = (node for node in self._computation.trace.nodes if not node.op.is_view)
+        values = (value for node in nodes for value in node.results if sizes.has_batch(value.shape))
+        known = self._symbols.keys()  # without the sizes that depend on the data
+        return sum(
+            bytes_at(value, self._symbols)
+            for value in values
+            if all(sizes.symbols(size) <= known for size in value.shape)
+        )
+
+    def _pays_off(self, value: Value) -> bool:
+        is_per_token = value.shape[:-1] not in ((), ("B",))
+        saves_rows = self._skips_rows and is_per_token and self._flops >= LEAST_FLOPS
+        return saves_rows or bytes_at(value, self._symbols) > LARGE_BYTES
+
+    def defer(
+        self,
+        values: tuple[Value, ...],
+        symbols: Mapping[str, int],
+        tensors: dict[str, Tensor],
+        forward: Forward,
+    ) -> dict[Value, Tensor]:
+        repetition = _Repetition(tensors, forward)
+        self._pending.add(repetition)
+
+        def deferred(index: int, value: Value) -> Tensor:
+            def compute() -> Tensor:
+                self._unread = [other for other in self._unread if other is not value]
+                self._skips_rows = False
+                return repetition.outputs()[index]
+
+            return DeferredTensor(
+                torch.empty(shape_at(value, symbols), dtype=value.dtype, device="meta"), compute
+            )
+
+        return {value: deferred(index, value) for index, value in enumerate(values)}
+
+    def before_update(self) -> None:
+        """An update copies the trained weights for each call whose deferred outputs the script still holds.
+
+        If that would take more memory than a call's activations, computes the outputs now and from now on.
+        """
+        held = [repetition for repetition in self._pending if repetition.is_pending]
+        if len(held) * self._trained_bytes > self._copy_budget:
+            self._unread = []
+            for repetition in held:
+                with contextlib.suppress(Error):  # reading one of them raises it again
+                    repetition.outputs()
+
+
+class _Repetition:
+    """A call's forward pass with the weights of that time. Only its deferred outputs keep it alive."""
+
+    def __init__(self, tensors: dict[str, Tensor], forward: Forward) -> None:
+        self._tensors = tensors
+        self._snapshot: _native.Snapshot | None = _native.Snapshot(tensors)
+        self._forward, self._outputs, self._lock = forward, list[Tensor](), threading.Lock()
+
+    @property
+    def is_pending(self) -> bool:
+        return self._snapshot is not None
+
+    def outputs(self) -> list[Tensor]:
+        with self._lock, _plain_operators():
+            if self._snapshot is not None:
+                try:
+                    tensors = self._tensors | self._snapshot.copies()
+                except Error as error:
+                    message = f"cannot compute an output of an earlier call: {error.message}"
+                    raise Error(f"{message}; read the output before that", code=error.code) from None
+                self._outputs, self._snapshot, self._tensors = self._forward(tensors), None, {}
+        return self._outputs
+
+
+@contextlib.contextmanager
+def _plain_operators() -> Iterator[None]:
+    """Suspends the modes of whatever code reads an output."""
+    with (
+        _disable_current_modes(),
+        torch._C.DisableTorchFunction(),
+        torch._C._DisableFuncTorch(),
+        torch.inference_mode(False),
+        torch.no_grad(),
+        torch.autocast("cpu", enabled=False),
+    ):
+        yield
 
 
 def _of_values(name: str) -> Any:
@@ -69,22 +149,35 @@ def _of_values(name: str) -> Any:
     return lambda self, *args, **kwargs: getattr(self.view_as(self), name)(*args, **kwargs)
 
 
-class DeferredTensor(Tensor):
-    """Operators on it return ordinary tensors."""
+class DeferredTensor(StandIn):
+    """Has the shape, strides and dtype of ``like``. Operators on it return ordinary tensors."""
 
-    _compute: Callable[[], Tensor]
+    _source: Tensor | Callable[[], Tensor]
     __torch_function__: Any = torch._C._disabled_torch_function_impl
 
-    def __new__(cls, shape: list[int], dtype: torch.dtype, compute: Callable[[], Tensor]) -> "DeferredTensor":
-        tensor = Tensor._make_wrapper_subclass(cls, shape, dtype=dtype, device=torch.device("cpu"))
-        tensor._compute = compute
+    def __new__(cls, like: Tensor, compute: Callable[[], Tensor]) -> "DeferredTensor":
+        tensor = Tensor._make_wrapper_subclass(
+            cls, like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu")
+        )
+        tensor._source = compute
         return tensor
+
+    def computed(self) -> Tensor:
+        if not isinstance(source := self._source, Tensor):
+            with _plain_operators():  # the result may be a view of a weight or of another output
+                source = self._source = source().new_empty_strided(self.shape, self.stride()).copy_(source())
+        return source
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        args, kwargs = pytree.tree_map_only(cls, lambda tensor: tensor._compute(), (args, kwargs or {}))
-        return func(*args, **kwargs)
+        plain, kwargs = pytree.tree_map_only(cls, cls.computed, (args, kwargs or {}))
+        result = func(*plain, **kwargs)
+        if torch.Tag.inplace_view in func.tags and isinstance(args[0], cls):  # such as squeeze_
+            with no_dispatch():
+                args[0].as_strided_(result.shape, result.stride())
+        return result
 
     __reduce_ex__, __repr__ = _of_values("__reduce_ex__"), _of_values("__repr__")
+    __deepcopy__, __dlpack__ = _of_values("__deepcopy__"), _of_values("__dlpack__")
     data_ptr, untyped_storage = _of_values("data_ptr"), _of_values("untyped_storage")
     numpy, tolist = _of_values("numpy"), _of_values("tolist")

@@ -12,6 +12,7 @@ from .._convert.calls import arguments, results
 from .._convert.calls.conversion import CallConversion
 from .._errors import invalid
 from .call import Call, Values
+from .deferred import DeferredTensor
 from .variant import Variant
 
 OTHER_SIZE = "the size of an input"
@@ -92,6 +93,10 @@ def match(conversion: CallConversion, variant: Variant, args: Any, kwargs: Any) 
 
 def in_order(tensor: Tensor, order: list[int] | None) -> Tensor:
     """With its dimensions in this order in memory. The caller's ``view`` may rely on that."""
-    if not order or type(tensor) is not Tensor:
+    if not order:
         return tensor
+    if isinstance(tensor, DeferredTensor):
+        return DeferredTensor(
+            torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device="meta"), tensor.computed
+        )
     return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device="cpu").copy_(tensor)

@@ -21,6 +21,11 @@ def _aligned(size: int) -> int:
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
+def _address(tensor: Tensor) -> int:
+    """Without announcing a write, where PyTorch can do that."""
+    return int(getattr(tensor, "const_data_ptr", tensor.data_ptr)())
+
+
 class Segment:
     """A file in memory that may grow. Another process opens it by its ``path``."""
 
@@ -77,8 +82,8 @@ def pack(message: Any, outbox: Segment, weights: dict[int, int]) -> bytes:
             nonlocal size
             if not isinstance(part, Tensor):
                 return None
-            if part.data_ptr() in weights and part.is_contiguous():
-                return True, (weights[part.data_ptr()], part.dtype, tuple(part.shape))
+            if _address(part) in weights and part.is_contiguous():
+                return True, (weights[_address(part)], part.dtype, tuple(part.shape))
             copies.append(((size, part.dtype, tuple(part.shape)), part))
             size += _aligned(part.nbytes)
             return False, copies[-1][0]

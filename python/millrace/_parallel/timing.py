@@ -1,4 +1,4 @@
-"""Times a call on the workers and in Python, for a model without a given layout."""
+"""Times a block or a small call on the workers and in Python, for a model without a given layout."""
 
 import os
 import time
@@ -14,6 +14,8 @@ from .._convert.calls.computation import converting
 from .call import Call, Values
 from .invocation import Invocation
 
+# From here on, the fixed cost of a call is negligible, and timing it would take long and much memory.
+_LARGE_FLOPS = 2e9
 _MAX_ROUNDS = 4
 _CLEAR_RATIO = 1.25
 _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
@@ -23,6 +25,8 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     """The answer is cached, because the two sides draw different random numbers and a run must repeat."""
     variant = invocation.variant
     if variant.computation.checkpoints:  # Python would be timed without them, and might run out of memory
+        return True
+    if not variant.is_block and invocation.flops >= _LARGE_FLOPS:
         return True
     machine = [len(os.sched_getaffinity(0)), torch.get_num_threads()]
     key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])

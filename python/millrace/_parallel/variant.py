@@ -13,7 +13,7 @@ from .._convert.calls.graphs import CallGraphs
 from .._convert.graph import Value, dependents, needed
 from .._convert.shares import carries_gradient
 from .._errors import Error
-from .deferred import Tail, find_tail
+from .deferred import Deferral
 from .layout import CallPlan, Layout
 from .report import Report
 from .workers import Loaded, Workers
@@ -96,7 +96,7 @@ class Variant:
         self.seeded = frozenset(sorted(self.differentiable, key=lambda value: value.shape != ())[:1])
         self.expects_backward = True
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
-        self._tails = {value: tail for value in self.differentiable if (tail := find_tail(trace, value))}
+        self.deferral = Deferral(computation)
         self._graphs: dict[Any, CallGraphs | Error] = {}
         self._programs: dict[Any, Program] = {}
 
@@ -121,29 +121,29 @@ class Variant:
         is_number = all(value.shape == () and value.dtype.is_floating_point for value in seeded)
         return len(seeded) == 1 and is_number and self.computation.is_linear
 
-    def tails(self, symbols: Mapping[str, int]) -> dict[Value, Tail]:
+    def deferred(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
         """The outputs to compute only if they are read."""
-        if not self.is_loss(self.seeded):
-            return {}
-        return {value: tail for value, tail in self._tails.items() if tail.pays_off(symbols)}
+        return self.deferral.choose(symbols, tensors) if self.is_loss(self.seeded) else ()
 
     def check_division(
         self, inputs: Sequence[Tensor], tensors: dict[str, Tensor], symbols: Mapping[str, int]
     ) -> None:
         detached = {name: tensor.detach() for name, tensor in tensors.items()}
-        graphs = self._checked(self.seeded, self.tails(symbols), [each.detach() for each in inputs], detached)
+        graphs = self._checked(
+            self.seeded, self.deferred(symbols, detached), [each.detach() for each in inputs], detached
+        )
         self.whole_batch = graphs.manifest["whole_batch"]
 
     def _checked(
         self,
         seeded: frozenset[Value],
-        tails: Mapping[Value, Tail],
+        deferred: tuple[Value, ...],
         inputs: Sequence[Tensor],
         tensors: dict[str, Tensor],
     ) -> CallGraphs:
-        computation, key = self.computation, (seeded, *tails)
+        computation, key = self.computation, (seeded, deferred)
         if key not in self._graphs:
-            outputs = [tails[v].start if v in tails else v for v in computation.trace.outputs]
+            outputs = [value for value in computation.trace.outputs if value not in deferred]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
             try:
                 self._graphs[key] = built = computation.graphs(outputs, seeded, inputs, tensors)
@@ -161,12 +161,12 @@ class Variant:
     def program(
         self,
         seeded: frozenset[Value],
-        tails: Mapping[Value, Tail],
+        deferred: tuple[Value, ...],
         inputs: Sequence[Tensor],
         tensors: dict[str, Tensor],
     ) -> Program:
-        computation, runtime, key = self.computation, self.runtime, (seeded, *tails)
-        graphs = self._checked(seeded, tails, inputs, tensors)
+        computation, runtime, key = self.computation, self.runtime, (seeded, deferred)
+        graphs = self._checked(seeded, deferred, inputs, tensors)
         program = self._programs.get(key)
         if program is None or not program.plan.suits(len(inputs[0])) or not program.loaded.is_usable:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None

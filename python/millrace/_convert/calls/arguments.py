@@ -30,7 +30,7 @@ CONSTANTS = (
 
 
 class StandIn(Tensor):
-    """A tensor that becomes a plain one before anything reads its values."""
+    """A tensor whose values are computed before anything reads them. Operators on it give plain tensors."""
 
 
 class BatchDim(NamedTuple):

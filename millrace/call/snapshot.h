@@ -1,0 +1,36 @@
+// Snapshot: the present values of tensors that others may write to. A tensor is copied only when
+// libtorch next hands out a mutable pointer to its storage. Unlike with libtorch's copy-on-write,
+// the tensor keeps its address, and may be in mapped or shared memory. Thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <map>
+#include <memory>
+#include <string>
+
+#include "millrace/call/program.h"
+
+namespace millrace {
+
+class Snapshot {
+ public:
+  class Entry;
+
+  explicit Snapshot(const StateDict& tensors);  // contiguous, on the CPU
+  ~Snapshot();
+  Snapshot(const Snapshot&) = delete;
+  Snapshot& operator=(const Snapshot&) = delete;
+
+  // The old values of the tensors that may have changed. Throws Error(kUnsupported) if a sample of
+  // a tensor's elements shows a write that bypassed libtorch.
+  StateDict copies() const;
+
+  // The size of the tensors that a snapshot would have to copy at once: those that NumPy has seen,
+  // lazy clones, and all if libtorch has no hook for writes.
+  static std::size_t unwatchable_bytes(const StateDict& tensors);
+
+ private:
+  std::map<std::string, std::unique_ptr<Entry>> entries_;
+};
+
+}  // namespace millrace

@@ -1,0 +1,130 @@
+"""Outputs beside a loss, which are computed only if they are read."""
+
+import copy
+import pickle
+
+import pytest
+import safetensors.torch
+import torch
+from parallelizing import REPLICAS, STRICT, Net, assert_same_script, descend, mlp, randn
+from torch import nn
+from torch.nn import functional as F
+
+import millrace
+from millrace import _native
+from millrace._parallel import deferred
+from millrace._parallel.deferred import DeferredTensor
+
+needs_hook = pytest.mark.skipif(
+    _native.Snapshot.unwatchable_bytes({"x": torch.ones(1)}) > 0, reason="this PyTorch has no hook for writes"
+)
+
+
+@pytest.fixture(autouse=True)
+def defers_small_calls(monkeypatch, tmp_path_factory):
+    monkeypatch.setattr(deferred, "LEAST_FLOPS", 0)
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path_factory.getbasetemp() / "deferred"))
+
+
+def tag(self, x, labels):
+    keys = self.a(x)
+    logits = self.b(self.dropout(keys.tanh()))
+    return F.cross_entropy(logits.flatten(0, 1), labels.flatten()), logits, keys.transpose(1, 2)
+
+
+def tagger(dropout=0.0):
+    model = Net(tag, dropout=nn.Dropout(dropout))
+    model.a.requires_grad_(False)
+    labels = torch.randint(3, (4, 5)).masked_fill(torch.eye(4, 5, dtype=torch.bool), -100)
+    return model, (randn(4, 5, 4), labels)
+
+
+WRITES = {
+    "fused optimizer": lambda model: torch.optim.AdamW(model.parameters(), 0.1, fused=True).step(),
+    "data": lambda model: [p.data.mul_(2) for p in model.parameters()],
+    "numpy": lambda model: model.a.weight.numpy().fill(1),
+    "dtype": lambda model: model.float().double(),
+    "shared memory": lambda model: model.share_memory().a.weight.zero_(),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_outputs_have_the_values_of_their_call(write):
+    kinds = []
+
+    def script(wrap):
+        model, batch = tagger()
+        loss, logits, keys = wrap(model)(*batch)
+        loss.backward()
+        yield model(*batch)[0]
+        WRITES[write](model)
+        batch[0].add_(1)
+        yield from (keys.stride(), copy.deepcopy(keys), pickle.loads(pickle.dumps(keys)), logits)
+        yield from (keys.unsqueeze_(0).shape, keys, torch.from_dlpack(keys))
+        kinds[:] = map(type, (logits, keys, *model(*batch)[1:]))
+
+    assert_same_script(script, REPLICAS)
+    assert kinds == [DeferredTensor, DeferredTensor, torch.Tensor, torch.Tensor]
+
+
+def test_an_output_feeds_another_model_and_is_differentiated():
+    def script(wrap):
+        (model, batch), head = tagger(), wrap(mlp(inputs=3))
+        loss, logits, _ = wrap(model)(*batch)
+        yield descend(model, loss + head(logits).square().mean())
+
+    assert_same_script(script, REPLICAS)
+
+
+def test_a_read_repeats_the_dropout_mask_without_the_workers():
+    model, batch = tagger(dropout=0.5)
+    loss, logits, _ = millrace.parallelize(model, parallel=REPLICAS, train=STRICT)(*batch)
+    descend(model, loss)
+    millrace.release(model)
+    with torch.inference_mode(), torch.autocast("cpu"):
+        logits.sum()
+    assert isinstance(logits, DeferredTensor)
+    torch.testing.assert_close(F.cross_entropy(logits.flatten(0, 1), batch[1].flatten()), loss)
+
+
+@pytest.mark.parametrize("kept", [0, 1], ids=["losses", "logits"])
+def test_collecting_outputs_does_not_collect_copies_of_the_weights(kept):
+    model, batch = tagger()
+    millrace.parallelize(model, parallel=REPLICAS, train=STRICT)
+    collected = []
+    for _ in range(40):
+        output = model(*batch)
+        descend(model, output[0])
+        collected.append(output[kept])
+    assert isinstance(output[1], DeferredTensor) == (kept == 0)
+
+
+@needs_hook
+def test_only_written_weights_are_copied_and_none_moves():
+    model = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 64))
+    safetensors.torch.save_model(model, "weights")
+    model.load_state_dict(safetensors.torch.load_file("weights"), assign=True)
+    model[0].requires_grad_(False)
+    tensors, before = dict(model.state_dict()), copy.deepcopy(model.state_dict())
+    addresses = [tensor.data_ptr() for tensor in tensors.values()]
+    snapshot = _native.Snapshot(tensors)
+    descend(model, millrace.parallelize(model, parallel=REPLICAS, train=STRICT)(torch.randn(64, 64)).sum())
+    torch.testing.assert_close(
+        snapshot.copies(), {name: before[name] for name in ("1.weight", "1.bias")}, atol=0, rtol=0
+    )
+    assert [tensor.data_ptr() for tensor in tensors.values()] == addresses
+
+
+@needs_hook
+def test_a_write_through_an_earlier_array_is_survived_or_reported():
+    model, batch = tagger()
+    exported, imported = model.a.weight.numpy(), randn(6).numpy()
+    model.a.bias.data = torch.from_numpy(imported)
+    expected = model(*batch)[1]
+    millrace.parallelize(model, parallel=REPLICAS, train=STRICT)
+    first, second = model(*batch)[1], model(*batch)[1]
+    exported += 1
+    torch.testing.assert_close(first + 0, expected)
+    imported += 1
+    with pytest.raises(millrace.Error, match=r"a\.bias. was changed outside PyTorch"):
+        second.sum()
