@@ -13,6 +13,7 @@
 #include "millrace/core/limits.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/graph/graph_layer.h"
+#include "millrace/model/graph/packed_rows.h"
 #include "millrace/model/graph/product_finder.h"
 
 namespace millrace {
@@ -84,7 +85,7 @@ Tensors forward_with_zero_weights(const Layer& layer, const Tensors& inputs, at:
 TracedTensors trace_graph_layer(const GraphLayer& layer, const TracedTensors& inputs,
                                 at::ScalarType dtype, accelerator::Network& network) {
   LayerDefinition probing = layer.definition();
-  const LayerGraphs graphs = probing.graphs(inputs.tensors.size());
+  const LayerGraphs graphs = internal::on_all_rows(probing.graphs(inputs.tensors.size()));
   const internal::ProductFinder finder(layer, graphs, inputs.origins, network);
   probing.graphs = [&](std::size_t /*num_inputs*/) {
     LayerGraphs copy = graphs;

@@ -2,17 +2,22 @@
 
 #include <algorithm>
 #include <chrono>
+#include <numeric>
 #include <optional>
 #include <ranges>
+
+#include "millrace/model/graph/row_balance.h"
 
 namespace millrace {
 
 void StreamFeed::read_one(std::optional<double> timeout_s) {
   const auto add = [this](std::optional<StepInput> input) {
+    const auto sizes =
+        input ? balanced_sizes(model_, input->batch, balanced_parts_) : std::vector<int64_t>();
     const std::lock_guard lock(mutex_);
     if (input) {
       const int64_t step = num_arrived();
-      steps_.push_back({input->batch.samples(), std::move(input->groups)});
+      steps_.push_back({input->batch.samples(), std::move(input->groups), sizes});
       held_[step] = std::move(input->batch);
     } else {
       ended_ = true;
@@ -51,9 +56,16 @@ void StreamFeed::advance(int64_t count) {
   held_ = std::move(later);
 }
 
-void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead) {
+void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead,
+                               bool balances_rows) {
   const std::lock_guard lock(mutex_);
   set_parts(parts, model_);
+  if (const int64_t wanted = balances_rows ? parts : 1; wanted != balanced_parts_) {
+    balanced_parts_ = wanted;
+    for (const auto& [step, whole] : held_) {
+      steps_.at(step - first_kept_).sizes = balanced_sizes(model_, whole, wanted);
+    }
+  }
   num_readers_ = num_readers;
   steps_ahead_ = steps_ahead;
   released_.clear();
@@ -133,8 +145,19 @@ int64_t StreamFeed::step_samples(int64_t step) const {
   return step < num_arrived() ? steps_.at(static_cast<std::size_t>(step - first_kept_)).samples : 0;
 }
 
+Feed::Part StreamFeed::locate(int64_t microbatch) const {
+  const Part even = find(microbatch);
+  const std::lock_guard lock(mutex_);
+  if (even.size == 0 || steps_.at(even.step - first_kept_).sizes.empty()) {
+    return even;
+  }
+  const std::vector<int64_t>& sizes = steps_[even.step - first_kept_].sizes;
+  const auto own = sizes.begin() + microbatch % balanced_parts_;
+  return {even.step, std::reduce(sizes.begin(), own), *own};
+}
+
 Batch StreamFeed::part(int64_t microbatch) const {
-  const Part part = find(microbatch);
+  const Part part = locate(microbatch);
   std::unique_lock lock(mutex_);
   const Batch whole = held_.at(part.step);
   lock.unlock();

@@ -30,7 +30,9 @@ class StreamFeed final : public Feed {
   void advance(int64_t count);
 
   // `num_readers`: the stages of all ranks here, which each call release().
-  void begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead);
+  // `balances_rows`: the parts have balanced_sizes().
+  void begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead,
+                     bool balances_rows = false);
   // Reads one batch if one is wanted within `timeout_s`. If the stream throws, the epoch ends there
   // and the exception is passed on.
   void serve(double timeout_s);
@@ -48,6 +50,8 @@ class StreamFeed final : public Feed {
 
   int64_t step_samples(int64_t step) const override;
   Batch part(int64_t microbatch) const override;
+  int64_t part_samples(int64_t microbatch) const override { return locate(microbatch).size; }
+  int64_t first_place(int64_t microbatch) const override { return locate(microbatch).first; }
   bool is_prefetched() const override { return true; }
   std::vector<OptimizerSettings> groups(int64_t step) const override;
   void release(int rank, int stage, int64_t step) const override;
@@ -56,8 +60,10 @@ class StreamFeed final : public Feed {
   struct ArrivedStep {
     int64_t samples;
     std::vector<OptimizerSettings> groups;
+    std::vector<int64_t> sizes;  // of the parts; empty for the default
   };
 
+  Part locate(int64_t microbatch) const;
   void read_one(std::optional<double> timeout_s = {});
   int64_t num_arrived() const { return first_kept_ + std::ssize(steps_); }  // needs mutex_
 
@@ -70,6 +76,7 @@ class StreamFeed final : public Feed {
   std::deque<ArrivedStep> steps_;  // from step first_kept_
   int64_t first_kept_ = 0;
   mutable std::map<int64_t, Batch> held_;  // by step: those that a rank may still ask for
+  int64_t balanced_parts_ = 1;
   bool ended_ = false;
   std::size_t num_readers_ = 0;
   int64_t steps_ahead_ = 0;

@@ -282,7 +282,11 @@ int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t nu
   }
   // Without a flush, a rank of another process may be a whole pipeline ahead of those here.
   const int64_t steps_ahead = schedule_.flush ? 2 : 2 * (setup_.plan.workers + 1);
-  feed.begin_segment(setup_.balances_samples ? 1 : num_parts(), num_readers, steps_ahead);
+  // Elsewhere, the sizes of the microbatches would change the updates, or dead rows are computed.
+  const bool balances_rows = schedule_.flush && !has_rule() && setup_.plan.split_parts == 1 &&
+                             setup_.train.device == "cpu";
+  feed.begin_segment(setup_.balances_samples ? 1 : num_parts(), num_readers, steps_ahead,
+                     balances_rows);
   const auto train_on = [&](const Feed& parts) {
     return train_steps(parts, &feed, position, num_steps, lr, callback, observer);
   };

@@ -26,7 +26,7 @@ import millrace
 
 
 def children():
-    return {pid for file in Path("/proc/self/task").glob("*/children") for pid in file.read_text().split()}
+    return set(Path(f"/proc/self/task/{os.getpid()}/children").read_text().split())
 
 
 def test_every_call_works_with_local_processes():

@@ -12,8 +12,10 @@
 #include "millrace/model/cpu/cross_entropy.h"
 #include "millrace/model/cpu/matmul.h"
 #include "millrace/model/cpu/tensors.h"
+#include "millrace/model/graph/arguments.h"
 #include "millrace/model/graph/node_arguments.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
 namespace {
@@ -38,16 +40,23 @@ struct LossTotal {
 
   // Overwrites the logits with their gradient.
   void add(const at::Tensor& logits, const at::Tensor& target, int64_t ignore_index) {
-    for (int64_t r = 0; r < logits.size(0); ++r) {
-      float* out = logits.data_ptr<float>() + r * logits.size(1);
-      if (const std::optional<kernels::LogitRow> row = logit_row(logits, target, r, ignore_index)) {
-        const kernels::RowLoss found = kernels::cross_entropy_loss(*row);
-        kernels::cross_entropy_gradient(*row, found.sums, 1.0, out);
-        loss += found.loss;
-        count += 1;
-      } else {
-        std::fill_n(out, logits.size(1), 0.0F);
+    std::vector<std::optional<double>> losses(logits.size(0));
+    auto* rows = logits.data_ptr<float>();
+    parallel_ranges(logits.size(0), logits.size(1), [&](int64_t begin, int64_t end) {
+      for (int64_t r = begin; r < end; ++r) {
+        float* out = rows + r * logits.size(1);
+        if (const auto row = logit_row(logits, target, r, ignore_index)) {
+          const kernels::RowLoss found = kernels::cross_entropy_loss(*row);
+          kernels::cross_entropy_gradient(*row, found.sums, 1.0, out);
+          losses[r] = found.loss;
+        } else {
+          std::fill_n(out, logits.size(1), 0.0F);
+        }
       }
+    });
+    for (const std::optional<double>& of_row : losses) {
+      loss += of_row.value_or(0);
+      count += of_row ? 1 : 0;
     }
   }
 };
@@ -113,7 +122,7 @@ struct MatrixOperand {
 struct ChunkingCondition {
   MatrixOperand weight;
   GraphValue bias;
-  SizeExpression rows;
+  CompiledArgument rows;
   int64_t classes;
   bool holds_weight_gradient;
   GraphValue symbols;
@@ -128,7 +137,7 @@ struct ChunkingCondition {
     const at::Tensor& given = values[symbols.index];
     const SymbolValues numbers(given.const_data_ptr<int64_t>(),
                                static_cast<std::size_t>(given.numel()));
-    const int64_t count = rows.evaluate(numbers).toLong();
+    const int64_t count = rows(values, numbers).toInt();
     // The weight gradient is as large as this many rows of logits.
     const int64_t held = holds_weight_gradient ? sizes[weight.transposed ? 1 : 0] : 0;
     return count >= held + 2 * kLossChunkRows && count * classes >= kLeastChunkedLogits;
@@ -165,13 +174,14 @@ class LossChunkingPass {
     if (!remove_logits()) {
       return std::nullopt;
     }
-    ChunkingCondition condition{weight_,
-                                bias_,
-                                *shape->front().as<SizeExpression>(),
-                                constant_of(shape->back()),
-                                results_[kWeightResult].defined(),
-                                layer_.symbols,
-                                layer_.constants};
+    ChunkingCondition condition{
+        weight_,
+        bias_,
+        compile_argument(shape->front(), c10::Argument("rows", c10::IntType::get())),
+        constant_of(shape->back()),
+        results_[kWeightResult].defined(),
+        layer_.symbols,
+        layer_.constants};
     return ChunkedLoss{std::move(graphs_), std::move(condition)};
   }
 
@@ -193,12 +203,18 @@ class LossChunkingPass {
                                                     : MatrixOperand{value_or_none(argument), false};
   }
 
-  // A size expression for the rows and a constant for the classes; otherwise null.
+  bool is_known_in_advance(const GraphArgument& size) const {
+    const auto* read = size.as<Dimensions>();
+    return read == nullptr ? size.as<SizeExpression>() != nullptr
+                           : read->product && std::ranges::count(layer_.inputs, read->of) > 0;
+  }
+
+  // Such a size for the rows and a constant for the classes; otherwise null.
   const GraphList* shape_of_logits() const {
     const GraphNode* node = producers_.of(loss_.arguments[0]);
     const GraphList* shape =
         node != nullptr && is_reshape(node->op) ? node->arguments[1].as<GraphList>() : nullptr;
-    if (shape == nullptr || shape->size() != 2 || shape->front().as<SizeExpression>() == nullptr) {
+    if (shape == nullptr || shape->size() != 2 || !is_known_in_advance(shape->front())) {
       return nullptr;
     }
     const auto* classes = shape->back().as<c10::IValue>();

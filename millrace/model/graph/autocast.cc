@@ -73,7 +73,7 @@ CastPolicy cast_policy(const GraphNode& node) {
   if (low.contains(name) || is_fused_attention(node.op) || is_fused_attention_backward(node.op)) {
     return CastPolicy::kLow;
   }
-  if (any_dtype.contains(name) || is_view_operator(node.op)) {
+  if (any_dtype.contains(name) || name.ends_with("pack_rows") || is_view_operator(node.op)) {
     return CastPolicy::kAsGiven;
   }
   if (float32.contains(name) || !is_elementwise(node.op) ||

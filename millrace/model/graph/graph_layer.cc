@@ -14,6 +14,7 @@
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/frozen_weights.h"
 #include "millrace/model/graph/layout_copies.h"
+#include "millrace/model/graph/packed_rows.h"
 #include "millrace/model/graph/product_sums.h"
 #include "millrace/model/graph/rematerialization.h"
 #include "millrace/model/graph/sync_batch_norm.h"
@@ -84,6 +85,10 @@ class GraphLayer::Program {
   Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own, bool own_kernels)
       : roles_(std::move(graphs)), own_kernels_(own_kernels) {
     if (own_kernels) {
+      compile_packed(layer, num_own);
+    }
+    roles_ = internal::on_all_rows(std::move(roles_));
+    if (own_kernels) {
       rewrite_for_own_kernels(roles_);
       compile_chunked(layer, num_own);
     }
@@ -125,13 +130,15 @@ class GraphLayer::Program {
 
   Tensors forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
                   Tensors& saved) const {
+    if (Tensors rows = find_rows(context, inputs); internal::has_dead_rows(rows)) {
+      rows.insert(rows.begin(), inputs.begin(), inputs.begin() + std::ssize(roles_.inputs));
+      return forward_by(*packed_, context, rows, weights, saved);
+    }
     Tensors values(roles_.num_values);
     put_values(roles_.inputs, inputs, values);
     put_values(roles_.weights, weights, values);
     if (should_chunk(context, values)) {
-      Tensors outputs = chunked_->forward(context, inputs, weights, saved);
-      saved.push_back(chunked_->tag_);
-      return outputs;
+      return forward_by(*chunked_, context, inputs, weights, saved);
     }
     for (std::size_t b = 0; b < roles_.buffers.size(); ++b) {
       values[roles_.buffers[b].index] = context.buffers.at(b).clone();  // a backward may read it
@@ -151,9 +158,9 @@ class GraphLayer::Program {
 
   Tensors input_gradient(const LayerContext& context, Tensors& saved, const Tensors& weights,
                          at::TensorList grads, bool needed, Tensors& kept) const {
-    if (is_chunked(saved)) {
-      Tensors gradients = chunked_->input_gradient(context, saved, weights, grads, needed, kept);
-      kept.push_back(chunked_->tag_);
+    if (const Program* variant = variant_of(saved)) {
+      Tensors gradients = variant->input_gradient(context, saved, weights, grads, needed, kept);
+      kept.push_back(variant->tag_);
       return gradients;
     }
     Tensors values = backward_values(saved, weights, grads);
@@ -165,8 +172,8 @@ class GraphLayer::Program {
 
   void weight_gradient(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const {
-    if (is_chunked(kept)) {
-      chunked_->weight_gradient(context, kept, sums);
+    if (const Program* variant = variant_of(kept)) {
+      variant->weight_gradient(context, kept, sums);
       return;
     }
     Tensors values(roles_.num_values);
@@ -179,8 +186,8 @@ class GraphLayer::Program {
                       at::TensorList grads, const Tensors& sums,
                       const std::function<void(std::size_t)>& added) const {
     MILLRACE_CHECK(!interleaved_.empty(), "not a converted layer");
-    if (is_chunked(saved)) {
-      return chunked_->interleaved(context, saved, weights, grads, sums, added);
+    if (const Program* variant = variant_of(saved)) {
+      return variant->interleaved(context, saved, weights, grads, sums, added);
     }
     Tensors values = backward_values(saved, weights, grads);
     put_values(roles_.sums, sums, values);
@@ -193,7 +200,34 @@ class GraphLayer::Program {
     return results;
   }
 
+  // The outputs of PackedRows::finder. Under tensor parallelism, all layers run on all rows.
+  Tensors find_rows(const LayerContext& context, at::TensorList inputs) const {
+    if (packed_ == nullptr || context.peers != nullptr) {
+      return {};
+    }
+    Tensors values(packed_->roles_.num_values);
+    put_values(roles_.inputs, inputs, values);
+    for (const auto& [value, constant] : finder_constants_) {
+      values[value.index] = as_operand(constant.stored, constant.dtype);
+    }
+    const at::Tensor symbols = values[roles_.symbols.index];
+    const auto count = static_cast<std::size_t>(symbols.numel());
+    return row_finder_->run(values, {symbols.const_data_ptr<int64_t>(), count}, context);
+  }
+
  private:
+  void compile_packed(const std::string& layer, std::size_t num_own) {
+    if (std::optional<internal::PackedRows> found = internal::with_packed_rows(roles_)) {
+      for (const GraphValue value : free_values(found->finder)) {
+        if (roles_.constants.contains(value)) {
+          finder_constants_[value] = roles_.constants.at(value);
+        }
+      }
+      row_finder_.emplace(found->finder, ValueSet(), layer);
+      packed_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own, own_kernels_);
+    }
+  }
+
   void compile_chunked(const std::string& layer, std::size_t num_own) {
     if (std::optional<internal::ChunkedLoss> found = internal::with_chunked_loss(roles_)) {
       internal::use_compact_weights(found->graphs, /*own_kernels=*/true);
@@ -209,9 +243,23 @@ class GraphLayer::Program {
            context.out_of_core == nullptr && chunking_applies_(values);
   }
 
-  // Whether `chunked_` has left these tensors. They then end with its tag.
-  bool is_chunked(const Tensors& stash) const {
-    return chunked_ != nullptr && !stash.empty() && stash.back().is_same(chunked_->tag_);
+  Tensors forward_by(const Program& variant, const LayerContext& context, at::TensorList inputs,
+                     const Tensors& weights, Tensors& saved) const {
+    Tensors outputs = variant.forward(context, inputs, weights, saved);
+    if (context.training && variant_of(saved) == nullptr) {
+      saved.push_back(variant.tag_);
+    }
+    return outputs;
+  }
+
+  // The program that has left these tensors, which then end with its tag; null if this one has.
+  const Program* variant_of(const Tensors& stash) const {
+    for (const Program* variant : {chunked_.get(), packed_.get()}) {
+      if (variant != nullptr && !stash.empty() && stash.back().is_same(variant->tag_)) {
+        return variant;
+      }
+    }
+    return packed_ == nullptr ? nullptr : packed_->variant_of(stash);
   }
 
   Tensors backward_values(Tensors& saved, const Tensors& weights, at::TensorList grads) const {
@@ -291,6 +339,9 @@ class GraphLayer::Program {
   std::deque<CompiledGraph> interleaved_;   // they run from the last to the first
   std::unique_ptr<const Program> chunked_;  // see chunked_loss.h; null for most layers
   std::function<bool(const Tensors& values)> chunking_applies_;
+  std::unique_ptr<const Program> packed_;  // see packed_rows.h; likewise
+  std::optional<CompiledGraph> row_finder_;
+  std::map<GraphValue, GraphConstant> finder_constants_;
 };
 
 GraphLayer::GraphLayer(LayerDefinition definition)
@@ -380,6 +431,17 @@ Tensors GraphLayer::backward_interleaved(const LayerContext& context, Tensors& s
   const internal::NativeGuard guard;
   return program_for(context, definition_.num_inputs)
       .interleaved(context, saved, weights, grads, sums, added);
+}
+
+Tensors GraphLayer::live_rows(at::TensorList batch) const {
+  Tensors inputs(definition_.num_inputs - batch.size());
+  inputs.insert(inputs.end(), batch.begin(), batch.end());
+  const Tensors found = program_for({}, inputs.size()).find_rows({}, inputs);
+  Tensors masks;
+  for (std::size_t i = 1; i < found.size(); i += 2) {
+    masks.push_back(found[i]);
+  }
+  return masks;
 }
 
 LayerPtr make_graph_layer(LayerDefinition definition) {

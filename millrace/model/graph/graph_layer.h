@@ -94,6 +94,10 @@ class GraphLayer final : public MultiOutputLayer {
                                at::TensorList grads, const Tensors& sums,
                                const std::function<void(std::size_t)>& added) const;
 
+  // Only of a converted layer: for each set of rows that it packs, which are live, as [samples,
+  // positions]. `batch` has the inputs that do not come from the previous layer.
+  Tensors live_rows(at::TensorList batch) const;
+
  private:
   class Program;
   using ProgramKey = std::pair<std::size_t, bool>;  // the number of inputs; runs_own_kernels()

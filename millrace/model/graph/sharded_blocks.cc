@@ -7,6 +7,7 @@
 
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/graph/node_arguments.h"
+#include "millrace/model/graph/packed_rows.h"
 
 namespace millrace::internal {
 namespace {
@@ -67,7 +68,7 @@ ShardableModel::ShardableModel(const Model& model)
 
 void ShardableModel::add_graphs(int index, const GraphLayer& layer) {
   const LayerDefinition& definition = layer.definition();
-  LayerGraphs graphs = definition.graphs(layer_inputs(model_, specs_, index).size());
+  LayerGraphs graphs = on_all_rows(definition.graphs(layer_inputs(model_, specs_, index).size()));
   ShapePair pair;
   for (std::size_t set = 0; set < pair.size(); ++set) {
     const std::vector<int64_t> symbols = trial_symbols(model_, set);

@@ -13,7 +13,7 @@ from torch.utils import _pytree as pytree
 
 from .. import _native
 from .._errors import invalid
-from . import cache, cuts, dimensions, eager, half, lazy, manifest, shares, sizes, state
+from . import cache, cuts, dimensions, eager, half, lazy, manifest, rows, shares, sizes, state
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
@@ -221,6 +221,7 @@ def _build(
     def checked(program: shares.Program) -> Json:
         like = training.manifest["layers"] if training else []
         layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
+        layers = rows.skip_dead_rows(trace, program, layers)
         if task.training:
             entries = manifest.training_layers(task, trace, program, layers)
         else:

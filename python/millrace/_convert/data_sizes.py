@@ -24,6 +24,8 @@ class DataSizes:
     def add(self, node: Node) -> None:
         if node.name == "nonzero":
             self._selections.append(node)
+        if node.name == "live_rows":
+            self._known[sizes.product(node.results[0].shape)] = SizeOf(node.results[0], 0, 2)
         for value in node.results:
             for dim, size in enumerate(value.shape):
                 if sizes.is_count(size):

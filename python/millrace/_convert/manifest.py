@@ -67,7 +67,7 @@ def differentiate(
     reached = dependents(program.nodes, [*trained, *trace.differentiated], carries_gradient)
     varying = {value for value in reached if value.dtype.is_floating_point or value.dtype.is_complex}
     entries, learning = [], set[str]()
-    for layer in map(fusion.with_attention, reversed(layers)):
+    for layer in reversed(layers):
         with_inputs = replace(layer, previous=layer.previous + trace.differentiated)
         graphs, weights = differentiator.graphs(with_inputs, _given(layer, program), varying, flows)
         names = [trained[value] for value in weights]
@@ -86,7 +86,7 @@ def differentiate(
 
 def forward_layers(program: Program, layers: Sequence[Layer], training: Sequence[Json]) -> list[Json]:
     entries = []
-    for layer, trained in zip(map(fusion.with_attention, layers), training, strict=True):
+    for layer, trained in zip(layers, training, strict=True):
         entry = _entry(layer, trained["parameters"], trained["buffers"], [False] * len(layer.outputs))
         entries.append(
             entry | {"forward": to_json(fusion.fused_nodes(layer), layer.outputs, _given(layer, program))}

@@ -6,6 +6,7 @@ import pickle
 import random
 import sys
 import threading
+import types
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -169,13 +170,10 @@ def without_checkpoints() -> Iterator[threading.Event]:
         yield
 
     checkpoint = torch.utils.checkpoint
+    reentrant = types.SimpleNamespace(apply=checkpoint.CheckpointFunction.apply)
     with (
-        patched(
-            checkpoint,
-            "CheckpointFunction",
-            type("Direct", (), {"apply": checkpoint.CheckpointFunction.apply}),
-        ),
-        threads.replaced(checkpoint.CheckpointFunction, "apply", direct),
+        threads.replaced(reentrant, "apply", direct),
+        patched(checkpoint, "CheckpointFunction", reentrant),
         threads.replaced(checkpoint, "_checkpoint_without_reentrant_generator_impl", no_checkpoint),
     ):
         yield used

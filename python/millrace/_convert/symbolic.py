@@ -44,6 +44,7 @@ _OPERATIONS = {
     "TruncToInt": "trunc",
     "ToFloat": "float",
 }
+_COUNT_HINT = 1201
 _REVERSED = {"StrictGreaterThan": "lt", "GreaterThan": "le"}
 
 
@@ -123,6 +124,14 @@ class Symbols(ShapeEnv):
         """Names the sizes that an operator has taken from its data."""
         for symbol in free_unbacked_symbols(shape):
             self._names.setdefault(symbol, ("count", len(self._names), estimate))
+
+    def new_count(self, estimate: Any) -> Any:
+        """A size that depends on data, but on which no operator branches."""
+        number = len(self._names)
+        hint = _COUNT_HINT + 2 * number
+        symbol = self.create_symbol(hint, _Named(f"count{number}"), DimDynamic.DYNAMIC)
+        self._names[symbol] = ("count", number, self.expr(estimate))
+        return self.create_symintnode(symbol, hint=hint)
 
     def guard_or_defer_runtime_assert(self, condition: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
         """Notes when an operator assumes the value of such a size. Eager code might broadcast instead."""

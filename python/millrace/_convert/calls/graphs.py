@@ -12,6 +12,7 @@ from torch import Tensor
 from .. import cuts, manifest, shares, sizes
 from ..backward import Differentiator
 from ..graph import Json, Value, dependents, map_leaves, to_json
+from ..rows import skip_dead_rows
 from ..trace import Trace
 
 
@@ -109,7 +110,7 @@ def build(
 ) -> CallGraphs:
     """``seeded`` are the outputs that get a gradient. ``whole_batch`` is a reason not to divide."""
     program, joins = divide(trace, outputs, whole_batch)
-    layers = cuts.cut(trace, program)
+    layers = skip_dead_rows(trace, program, cuts.cut(trace, program))
     if seeded:
         flows = [value in seeded for value in outputs]
         entries = manifest.differentiate(trace, program, layers, trained, flows, _PassThrough(trace.hints))

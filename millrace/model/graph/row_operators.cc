@@ -1,0 +1,238 @@
+// The operators that find and pack live rows (docs/model-folder.md). They run on the CPU only.
+#include <ATen/core/List.h>
+#include <ATen/ops/arange.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/ones.h>
+#include <ATen/ops/zeros.h>
+#include <torch/library.h>
+
+#include <algorithm>
+#include <cstddef>
+#include <cstring>
+#include <limits>
+#include <optional>
+#include <span>
+#include <tuple>
+#include <utility>
+#include <vector>
+
+#include "millrace/model/intra_op.h"
+
+namespace millrace {
+namespace {
+
+// With fewer dead rows than one in so many, packing costs more than it saves.
+constexpr int64_t kRowsPerDeadRow = 16;
+// A key whose additive mask lies this far below the query's largest has probability 0.
+constexpr double kMaskedGap = 1e8;
+constexpr int64_t kNoRow = -1;
+
+std::tuple<at::Tensor, at::Tensor> find_live_rows(const at::Tensor& mask, int64_t samples,
+                                                  int64_t positions, int64_t total) {
+  const at::Tensor live = mask.to(at::kBool).expand({samples, positions}).contiguous();
+  TORCH_CHECK(live.is_cpu() && total == live.numel(), "expected the size of a mask on the CPU");
+  const at::Tensor rows = live.view(-1).nonzero();
+  if ((total - rows.numel()) * kRowsPerDeadRow < total) {
+    return {at::arange(total).view(live.sizes()), at::ones(live.sizes(), at::kBool)};
+  }
+  return {rows.reshape({1, rows.numel()}), live.alias()};
+}
+
+// The keys that one attention's queries may read.
+class KeyMask {
+ public:
+  // `sizes` are the numbers of samples, queries and keys.
+  KeyMask(const std::optional<at::Tensor>& mask, bool causal, at::IntArrayRef sizes)
+      : mask_(mask && mask->defined() ? *mask : at::ones({}, at::kBool)), causal_(causal) {
+    TORCH_CHECK(mask_.is_cpu(), "expected a mask on the CPU");
+    if (mask_.scalar_type() != at::kBool && mask_.scalar_type() != at::kDouble) {
+      mask_ = mask_.to(at::kFloat);
+    }
+    mask_ = mask_.expand({sizes[0], mask_.dim() > 2 ? mask_.size(-3) : 1, sizes[1], sizes[2]});
+  }
+
+  void mark_keys(int64_t sample, int64_t query, bool* keys) const {
+    const int64_t count = causal_ ? std::min(query + 1, mask_.size(3)) : mask_.size(3);
+    const int64_t step = mask_.stride(3);
+    const int64_t heads = std::min(mask_.size(1), mask_.stride(1) == 0 ? 1 : mask_.size(1));
+    for (int64_t head = 0; head < heads; ++head) {
+      const int64_t first =
+          sample * mask_.stride(0) + head * mask_.stride(1) + query * mask_.stride(2);
+      if (mask_.scalar_type() == at::kBool) {
+        const bool* row = mask_.const_data_ptr<bool>() + first;
+        for (int64_t k = 0; k < count; ++k) {
+          keys[k] |= row[k * step];
+        }
+      } else if (mask_.scalar_type() == at::kFloat) {
+        mark_unmasked(mask_.const_data_ptr<float>() + first, step, count, keys);
+      } else {
+        mark_unmasked(mask_.const_data_ptr<double>() + first, step, count, keys);
+      }
+    }
+  }
+
+ private:
+  // A query that masks all keys by one finite number reads them all.
+  template <typename Float>
+  static void mark_unmasked(const Float* row, int64_t step, int64_t count, bool* keys) {
+    constexpr Float kNever = -std::numeric_limits<Float>::infinity();
+    Float top = kNever;
+    for (int64_t k = 0; k < count; ++k) {
+      top = std::max(top, row[k * step]);
+    }
+    const Float least =
+        std::max(top - static_cast<Float>(kMaskedGap), std::numeric_limits<Float>::lowest());
+    for (int64_t k = 0; k < count; ++k) {
+      keys[k] |= !(row[k * step] < least);
+    }
+  }
+
+  at::Tensor mask_;  // [samples, heads, queries, keys]
+  bool causal_;
+};
+
+at::Tensor find_attended_rows(const at::Tensor& live,
+                              const c10::List<std::optional<at::Tensor>>& masks,
+                              at::IntArrayRef causal, int64_t keys, bool transitive) {
+  TORCH_CHECK(live.is_cpu() && live.dim() == 2 && masks.size() == causal.size() &&
+                  (!transitive || keys == live.size(1)),
+              "expected live queries on the CPU, and a flag per mask");
+  const int64_t samples = live.size(0);
+  const int64_t queries = live.size(1);
+  std::vector<KeyMask> readers;
+  for (std::size_t m = 0; m < masks.size(); ++m) {
+    readers.emplace_back(masks.get(m), causal[m] != 0, std::vector{samples, queries, keys});
+  }
+  const at::Tensor asking = live.clone(at::MemoryFormat::Contiguous);
+  at::Tensor attended = transitive ? asking : at::zeros({samples, keys}, at::kBool);
+  for (int64_t sample = 0; sample < samples; ++sample) {
+    const bool* is_live = asking.const_data_ptr<bool>() + sample * queries;
+    bool* marked = attended.data_ptr<bool>() + sample * keys;
+    std::vector<bool> done(queries);
+    for (bool found = true; std::exchange(found, false);) {
+      for (int64_t query = queries; query-- > 0;) {
+        if (is_live[query] && !done[query] && std::memchr(marked, 0, keys) != nullptr) {
+          done[query] = found = true;
+          for (const KeyMask& reader : readers) {
+            reader.mark_keys(sample, query, marked);
+          }
+        }
+      }
+    }
+  }
+  return attended;
+}
+
+// Where the contiguous pieces of a row start, and their length, in bytes.
+struct RowPieces {
+  // `tensor` is [samples, positions, ...].
+  explicit RowPieces(const at::Tensor& tensor) : bytes(tensor.element_size()) {
+    for (int64_t dim = tensor.dim() - 1; dim >= 2; --dim) {
+      const int64_t stride = tensor.stride(dim) * tensor.element_size();
+      const std::size_t inner = starts.size();
+      if (inner == 1 && stride == bytes) {
+        bytes *= tensor.size(dim);
+        continue;
+      }
+      for (std::size_t i = 0; i < inner * static_cast<std::size_t>(tensor.size(dim) - 1); ++i) {
+        starts.push_back(starts[i] + stride);
+      }
+    }
+  }
+
+  int64_t bytes;
+  std::vector<int64_t> starts = {0};
+};
+
+// Row r of the result, whose `dims` have the sizes `grid`, is row sources[r] of `self`, or zeros.
+at::Tensor copy_rows(const at::Tensor& self, at::IntArrayRef dims, at::IntArrayRef grid,
+                     std::span<const int64_t> sources) {
+  const at::Tensor from = self.resolve_conj().resolve_neg().movedim(dims, {0, 1});
+  std::vector<int64_t> shape = from.sizes().vec();
+  std::ranges::copy(grid, shape.begin());
+  const at::Tensor result = at::empty(shape, from.options());
+  if (result.numel() > 0) {
+    const RowPieces pieces(from);
+    const int64_t row_bytes = pieces.bytes * std::ssize(pieces.starts);
+    const int64_t positions = from.size(1);
+    const int64_t sample_stride = from.stride(0) * from.element_size();
+    const int64_t position_stride = from.stride(1) * from.element_size();
+    const auto* in = static_cast<const std::byte*>(from.const_data_ptr());
+    auto* out = static_cast<std::byte*>(result.data_ptr());
+    const int64_t count = std::ssize(sources);
+    parallel_ranges(count, result.numel() / count, [&](int64_t begin, int64_t end) {
+      for (int64_t r = begin; r < end; ++r) {
+        std::byte* to = out + r * row_bytes;
+        if (sources[r] == kNoRow) {
+          std::memset(to, 0, row_bytes);
+          continue;
+        }
+        const std::byte* row =
+            in + sources[r] / positions * sample_stride + sources[r] % positions * position_stride;
+        for (const int64_t start : pieces.starts) {
+          to = std::copy_n(row + start, pieces.bytes, to);
+        }
+      }
+    });
+  }
+  return result.movedim({0, 1}, dims);
+}
+
+std::span<const int64_t> checked_rows(const at::Tensor& self, const at::Tensor& rows,
+                                      int64_t total) {
+  TORCH_CHECK(self.is_cpu() && rows.is_cpu() && rows.dim() == 2 && rows.is_contiguous(),
+              "expected the result of live_rows, on the CPU");
+  const std::span listed(rows.const_data_ptr<int64_t>(), static_cast<std::size_t>(rows.numel()));
+  const auto exists = [total](int64_t row) { return row >= 0 && row < total; };
+  TORCH_CHECK(std::ranges::all_of(listed, exists), "a row is out of range");
+  return listed;
+}
+
+at::Tensor pack_live_rows(const at::Tensor& self, const at::Tensor& rows, int64_t sample_dim,
+                          int64_t position_dim) {
+  const int64_t samples = self.size(sample_dim);
+  const int64_t positions = self.size(position_dim);
+  const std::span<const int64_t> listed = checked_rows(self, rows, samples * positions);
+  return rows.sizes().equals({samples, positions})
+             ? self.alias()
+             : copy_rows(self, {sample_dim, position_dim}, rows.sizes(), listed);
+}
+
+at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int64_t sample_dim,
+                            int64_t position_dim, int64_t samples, int64_t positions) {
+  TORCH_CHECK(rows.sizes().equals({self.size(sample_dim), self.size(position_dim)}),
+              "expected a tensor that is packed by these rows");
+  if (rows.sizes().equals({samples, positions})) {
+    return self.alias();
+  }
+  const at::Tensor table = at::empty({samples, positions}, at::kLong).fill_(kNoRow);
+  const std::span sources(table.data_ptr<int64_t>(), static_cast<std::size_t>(table.numel()));
+  int64_t next = 0;
+  for (const int64_t row : checked_rows(self, rows, table.numel())) {
+    sources[row] = next++;
+  }
+  return copy_rows(self, {sample_dim, position_dim}, table.sizes(), sources);
+}
+
+}  // namespace
+
+TORCH_LIBRARY_FRAGMENT(millrace, library) {
+  library.def(
+      "live_rows(Tensor mask, SymInt samples, SymInt positions, SymInt total) -> (Tensor, Tensor)");
+  library.def(
+      "attended_rows(Tensor live, Tensor?[] masks, int[] causal, SymInt keys, bool transitive) -> "
+      "Tensor");
+  library.def("pack_rows(Tensor input, Tensor rows, int sample_dim, int position_dim) -> Tensor");
+  library.def(
+      "unpack_rows(Tensor input, Tensor rows, int sample_dim, int position_dim, SymInt samples, "
+      "SymInt positions) -> Tensor");
+}
+
+TORCH_LIBRARY_IMPL(millrace, CompositeExplicitAutograd, library) {
+  library.impl("live_rows", &find_live_rows);
+  library.impl("attended_rows", &find_attended_rows);
+  library.impl("pack_rows", &pack_live_rows);
+  library.impl("unpack_rows", &unpack_live_rows);
+}
+
+}  // namespace millrace
