@@ -216,7 +216,7 @@ class ScoreDropout {
   }
 
  private:
-  static constexpr int64_t kWordBatch = 8 * kLanes;  // that random_words() computes together
+  static constexpr int64_t kWordBatch = 4 * kLanes;  // that random_words() computes together
 
   const Attention& a_;
   int32_t threshold_ = 0;

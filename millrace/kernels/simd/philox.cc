@@ -13,7 +13,7 @@ namespace {
 using WideLanes = uint64_t __attribute__((vector_size(4 * kLanes)));
 constexpr int kWideLanes = kLanes / 2;
 constexpr uint64_t kLowerHalf = 0xFFFFFFFF;
-constexpr int kPhiloxChains = 4;  // independent ones, to hide the latency of a round
+constexpr int kPhiloxChains = 2;  // hide the latency of a round; more would not fit the registers
 constexpr int64_t kPhiloxBatch = kPhiloxChains * kWideLanes * kWordsPerBlock;
 
 // Of the lanes' lower halves.
@@ -44,25 +44,34 @@ void store_blocks(WideLanes front, WideLanes back, uint32_t* out,
   std::memcpy(out + kParity * kLanes, &blocks, sizeof(blocks));
 }
 
+using RoundKeys = std::array<std::array<WideLanes, 2>, internal::kPhiloxRounds>;
+
+RoundKeys round_keys(uint64_t key) {
+  RoundKeys keys;
+  keys[0] = {WideLanes{} + key, WideLanes{} + (key >> 32)};
+  for (std::size_t round = 1; round < keys.size(); ++round) {
+    keys[round] = {keys[round - 1][0] + internal::kPhiloxKeySteps[0],
+                   keys[round - 1][1] + internal::kPhiloxKeySteps[1]};
+  }
+  return keys;
+}
+
 // Writes kPhiloxBatch words.
-void philox_batch(uint64_t key, uint64_t first_block, uint32_t* out) {
+void philox_batch(const RoundKeys& keys, uint64_t first_block, uint32_t* out) {
   constexpr auto kAllLanes = std::make_integer_sequence<int, kWideLanes>();
   std::array<std::array<WideLanes, 4>, kPhiloxChains> chains;
   for (int c = 0; c < kPhiloxChains; ++c) {
     const WideLanes counter = block_numbers(kAllLanes) + (first_block + c * kWideLanes);
     chains[c] = {counter, counter >> 32, WideLanes{} + uint64_t{internal::kDraw}, WideLanes{}};
   }
-  WideLanes key0 = WideLanes{} + key;
-  WideLanes key1 = key0 >> 32;
-  for (int round = 0; round < internal::kPhiloxRounds; ++round) {
+#pragma GCC unroll 10
+  for (const auto& [key0, key1] : keys) {
     for (std::array<WideLanes, 4>& words : chains) {
       const WideLanes product0 = wide_product(words[0], internal::kPhiloxMultipliers[0]);
       const WideLanes product1 = wide_product(words[2], internal::kPhiloxMultipliers[1]);
       words = {(product1 >> 32) ^ words[1] ^ key0, product1, (product0 >> 32) ^ words[3] ^ key1,
                product0};
     }
-    key0 += internal::kPhiloxKeySteps[0];
-    key1 += internal::kPhiloxKeySteps[1];
   }
   for (const std::array<WideLanes, 4>& words : chains) {
     const WideLanes front = (words[0] & kLowerHalf) | (words[1] << 32);
@@ -76,15 +85,16 @@ void philox_batch(uint64_t key, uint64_t first_block, uint32_t* out) {
 }  // namespace
 
 void random_words(const RandomKey& key, int64_t first, int64_t count, uint32_t* out) {
+  const RoundKeys keys = round_keys(key.value());
   for (int64_t done = 0; done < count;) {
     const auto block = static_cast<uint64_t>((first + done) / kWordsPerBlock);
     const int64_t skipped = (first + done) % kWordsPerBlock;
     const int64_t size = std::min(kPhiloxBatch - skipped, count - done);
     if (size == kPhiloxBatch) {
-      philox_batch(key.value(), block, out + done);
+      philox_batch(keys, block, out + done);
     } else {
       std::array<uint32_t, kPhiloxBatch> words;
-      philox_batch(key.value(), block, words.data());
+      philox_batch(keys, block, words.data());
       std::copy_n(words.data() + skipped, size, out + done);
     }
     done += size;
