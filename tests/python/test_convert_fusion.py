@@ -151,3 +151,12 @@ def test_attention_rejects_arguments_that_do_not_fit(wrong):
         torch.ops.millrace.attention(
             **heads | {"mask": None, "live_queries": None, "is_causal": False} | wrong
         )
+
+
+def test_operators_take_no_rows():
+    x, weight = torch.ones(1, 4, 0, 6, requires_grad=True), torch.ones(6, requires_grad=True)
+    normalized, _ = torch.ops.millrace.rms_norm(x, weight, 0.1)
+    turned = torch.ops.millrace.rotary(normalized, x, x, False, False)
+    torch.ops.millrace.attention(turned, x, x, None, None, True)[0].sum().backward()
+    assert x.grad.shape == x.shape
+    assert torch.equal(weight.grad, torch.zeros(6))
