@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/call/internal/rank_pass.h"
+#include "millrace/runtime/pooled_tensors.h"
 
 namespace millrace {
 namespace {
@@ -46,11 +47,14 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   const CallProgram::Binding binding(program, call.tensors);
   std::map<int, internal::RankPass> passes;
   for (const int rank : program.ranks()) {
-    passes.try_emplace(rank, call, phase, gradients, *communicators_.at(rank), pools_[rank]);
+    passes.try_emplace(rank, call, phase, gradients, *communicators_.at(rank));
   }
   at::get_num_threads();  // settles the caller's count before the ranks change the default
   team_.set_threads(program.plan().threads, {});
-  run_on(program.ranks(), [&passes](int rank) { passes.at(rank).run(); });
+  run_on(program.ranks(), [&passes](int rank) {
+    const PooledTensors pooled(pool_of_rank());
+    passes.at(rank).run();
+  });
 
   CallResult result;
   std::map<std::string, Tensors> copies;

@@ -8,7 +8,6 @@
 #include <vector>
 
 #include "millrace/call/call.h"
-#include "millrace/call/gradient_pool.h"
 #include "millrace/comm/world.h"
 #include "millrace/runtime/team.h"
 
@@ -31,7 +30,6 @@ class CallRunner {
 
   World& world_;
   std::map<int, std::unique_ptr<Communicator>> communicators_;  // by rank
-  std::map<int, GradientPool> pools_;
   Team team_;
 };
 

@@ -5,12 +5,11 @@
 namespace millrace::internal {
 
 RankPass::RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& gradients,
-                   Communicator& communicator, GradientPool& pool)
+                   Communicator& communicator)
     : call_(call),
       phase_(phase),
       gradients_(gradients),
       communicator_(communicator),
-      pool_(pool),
       stages_(call.program->stages_of(communicator.rank())),
       recompute_(call.program->plan().recompute) {
   const CallProgram& program = *call.program;
@@ -50,7 +49,7 @@ void RankPass::prepare_stage(int index, const CallStage& own) {
     const at::Tensor& weight = call_.tensors.at(slot.name);
     weights_[index][layer].push_back(weight);
     if (phase_ != CallPhase::kForward) {
-      named_sums_.emplace_back(slot.name, pool_.zeros(index, slot.name, weight));
+      named_sums_.emplace_back(slot.name, weight.new_zeros(weight.sizes()));
       sums_[index][layer].push_back(named_sums_.back().second);
     }
   }

@@ -12,7 +12,6 @@
 #include <vector>
 
 #include "millrace/call/call.h"
-#include "millrace/call/gradient_pool.h"
 #include "millrace/runtime/batch_norm_group.h"
 #include "millrace/schedule/interpret.h"
 
@@ -22,7 +21,7 @@ class RankPass final : public ActionHandler {
  public:
   // `gradients`: as for CallRunner::run(). All arguments outlive the object.
   RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& gradients,
-           Communicator& communicator, GradientPool& pool);
+           Communicator& communicator);
 
   void run();  // on the rank's thread; throws only if communication fails
 
@@ -57,7 +56,6 @@ class RankPass final : public ActionHandler {
   CallPhase phase_;
   const std::vector<Tensors>& gradients_;
   Communicator& communicator_;
-  GradientPool& pool_;
   const std::map<int, CallStage>& stages_;
   Recompute recompute_;
   std::map<int, WeightViews> weights_;  // by stage

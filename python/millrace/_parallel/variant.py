@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from .. import _native
 from .._convert import extensions
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import CallGraphs
@@ -171,6 +172,7 @@ class Variant:
         if program is None or not program.plan.suits(len(inputs[0])) or not program.loaded.is_usable:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
             plan = runtime.layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
+            _native.return_freed_memory()  # of converting and profiling
             loaded = runtime.workers.load(graphs.native, tensors, plan.document)
             program = self._programs[key] = Program(graphs, plan, loaded)
             runtime.report.planned(self.path, graphs, plan, self.is_block)

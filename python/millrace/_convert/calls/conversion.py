@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _native
 from ..._errors import Error
 from .. import cache, dimensions, manifest, sizes, state
 from ..check import Mismatch
@@ -67,7 +68,7 @@ class CallConversion:
             task, trace, [task.training, task.batch_dims, flags, [v.name for v in trace.differentiated]]
         )
         if cache.load(key) is None:
-            checks.check_trace(task, trace)
+            _native.call_with_pool(lambda: checks.check_trace(task, trace))
             cache.store(key, {})
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
