@@ -136,7 +136,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=2, help="for memory")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="for loss")
     parser.add_argument("--text", type=Path, default="/usr/share/common-licenses/GPL-3", help="for loss")
-    parser.add_argument("--tokens", type=int, default=4096, help="for loss")
+    parser.add_argument("--tokens", type=int, default=2048, help="for loss")
     options = parser.parse_args()
     (measure_memory if options.measure == "memory" else measure_loss)(options)
 

@@ -68,7 +68,12 @@ TEST(MatmulKernel, AgreesWithFloat64ForAnyLayoutAndSchedule) {
 
 TEST(MatmulKernel, AgreesWithFloat64AcrossItsDefaultBlocks) {
   Draws draws(0);
-  for (const ProductSize size : {ProductSize{2100, 3, 5}, {7, 600, 3}, {5, 19, 1100}}) {
+  for (const ProductSize size : {ProductSize{2100, 3, 5},
+                                 {7, 600, 3},
+                                 {5, 19, 1100},
+                                 {70, 40, 600},
+                                 {13, 400, 530},
+                                 {8, 200, 530}}) {
     expect_product_like_float64(draws, size, {});
   }
 }
