@@ -2,6 +2,18 @@
 
 namespace millrace::kernels {
 
+ConvShape with_channels_last(ConvShape shape) {
+  shape.strides = {shape.groups * shape.in_channels, shape.groups * shape.out_channels,
+                   shape.in_channels * shape.taps()};
+  return shape;
+}
+
+bool depthwise_applies(const ConvShape& shape) {
+  constexpr int64_t kWidestGroup = 8;
+  return shape.is_channels_last() && shape.groups > 1 && shape.in_channels == shape.out_channels &&
+         kWidestGroup % shape.in_channels == 0;
+}
+
 bool winograd_applies(const ConvShape& shape) {
   const auto is_plain = [&shape](const ConvAxis& axis) {
     return axis.kernel == shape.height.kernel && axis.stride == 1 && axis.dilation == 1;

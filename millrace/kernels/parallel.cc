@@ -1,7 +1,6 @@
 #include "millrace/kernels/parallel.h"
 
 #include <algorithm>
-#include <memory>
 
 #include "millrace/kernels/compact.h"
 
@@ -30,16 +29,6 @@ void for_product_parts(const Threads& threads, const Matmul& product, const Visi
   });
 }
 
-Work conv_samples(const ConvShape& shape) {
-  return {shape.batch, multiply_add_flops(shape.in_channels * shape.out_channels,
-                                          shape.out_pixels() * shape.taps())};
-}
-
-ConvShape with_conv_batch(ConvShape shape, int64_t batch) {
-  shape.batch = batch;
-  return shape;
-}
-
 }  // namespace
 
 Work product_columns(const ProductSize& size) {
@@ -58,54 +47,6 @@ void parallel_compact_matmul(const Threads& threads, const Matmul& product,
                              const CompactMatrix& right) {
   for_product_parts(threads, product, [&](const Matmul& part, int64_t column) {
     compact_matmul(part, right.from(0, column));
-  });
-}
-
-void parallel_conv_forward(const Threads& threads, const std::function<ConvForward>& kernel,
-                           const ConvShape& shape, const float* input, const float* weight,
-                           const float* bias, float* output) {
-  for_ranges(threads, conv_samples(shape), [&](WorkRange samples) {
-    kernel(with_conv_batch(shape, samples.count),
-           input + samples.first * shape.in_channels * shape.in_pixels(), weight, bias,
-           output + samples.first * shape.out_channels * shape.out_pixels());
-  });
-}
-
-void parallel_conv_input_gradient(const Threads& threads,
-                                  const std::function<ConvInputGradient>& kernel,
-                                  const ConvShape& shape, const float* gradient,
-                                  const float* weight, float* input_gradient) {
-  for_ranges(threads, conv_samples(shape), [&](WorkRange samples) {
-    kernel(with_conv_batch(shape, samples.count),
-           gradient + samples.first * shape.out_channels * shape.out_pixels(), weight,
-           input_gradient + samples.first * shape.in_channels * shape.in_pixels());
-  });
-}
-
-void parallel_conv_weight_gradient(const Threads& threads,
-                                   const std::function<ConvWeightGradient>& kernel,
-                                   const ConvShape& shape, const float* input,
-                                   const float* gradient, float* sum) {
-  constexpr int64_t kChannelAlignment = 8;
-  const int64_t filter = shape.in_channels * shape.taps();
-  const int64_t pixels = shape.out_pixels();
-  const Work work{shape.out_channels, multiply_add_flops(filter, shape.batch * pixels),
-                  kChannelAlignment};
-  for_ranges(threads, work, [&](WorkRange channels) {
-    if (channels.count == shape.out_channels) {
-      kernel(shape, input, gradient, sum);
-      return;
-    }
-    ConvShape part = shape;
-    part.out_channels = channels.count;
-    // The kernels take contiguous arrays.
-    const int64_t image = channels.count * pixels;
-    const auto copy = std::make_unique_for_overwrite<float[]>(shape.batch * image);
-    for (int64_t n = 0; n < shape.batch; ++n) {
-      std::copy_n(gradient + (n * shape.out_channels + channels.first) * pixels, image,
-                  copy.get() + n * image);
-    }
-    kernel(part, input, copy.get(), sum + channels.first * filter);
   });
 }
 

@@ -21,7 +21,8 @@ Work product_columns(const ProductSize& size);
 void parallel_matmul(const Threads& threads, const Matmul& product,
                      InstructionSet set = instruction_sets().back());
 
-// By samples.
+// By samples. Channels-last images may have groups, and are divided by channels if the weight is
+// the larger operand. `kernel` is a depthwise one exactly if depthwise_applies().
 void parallel_conv_forward(const Threads& threads, const std::function<ConvForward>& kernel,
                            const ConvShape& shape, const float* input, const float* weight,
                            const float* bias, float* output);
@@ -29,7 +30,8 @@ void parallel_conv_input_gradient(const Threads& threads,
                                   const std::function<ConvInputGradient>& kernel,
                                   const ConvShape& shape, const float* gradient,
                                   const float* weight, float* input_gradient);
-// By output channels.
+// By output channels. A small weight of large channels-last images gets partial sums over ranges of
+// samples instead, which depend only on the shape.
 void parallel_conv_weight_gradient(const Threads& threads,
                                    const std::function<ConvWeightGradient>& kernel,
                                    const ConvShape& shape, const float* input,

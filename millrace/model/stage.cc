@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/random.h"
+#include "millrace/model/cpu/images.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/graph_layer.h"
 #include "millrace/model/internal/native.h"
@@ -99,6 +100,11 @@ void accumulate(at::Tensor& sum, bool& owned, at::Tensor part) {
     sum = at::add(sum, part);
     owned = true;
   }
+}
+
+// Images are channels-last only inside a stage.
+at::Tensor at_border(const at::Tensor& tensor) {
+  return internal::is_channels_last(tensor) ? internal::to_channels_first(tensor) : tensor;
 }
 
 }  // namespace
@@ -291,6 +297,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
                  values.end());
     if (!context.training && !target.defined()) {
       std::ranges::transform(last, last.begin(), on_host);
+      std::ranges::transform(last, last.begin(), at_border);
       return last;
     }
     MILLRACE_CHECK(target.defined(), "the last stage needs the target");
@@ -300,7 +307,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   Tensors result(outputs_.size());
   for (std::size_t v = 0; v < values.size(); ++v) {
     if (border_of_[v] >= 0) {
-      result[static_cast<std::size_t>(border_of_[v])] = std::move(values[v]);
+      result[static_cast<std::size_t>(border_of_[v])] = at_border(values[v]);
     }
   }
   return result;
@@ -392,7 +399,10 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
     }
     parameters.enter(pass, static_cast<int>(i));
     Tensors back;
-    if (done && model_->converted != nullptr && step.need_input_gradient &&
+    // A block with batch norm has large gradients, which interleaving uses while they are cached.
+    const bool interleaves = done || (pass == Pass::kBackward && step.layer->mixes_samples() &&
+                                      dynamic_cast<const GraphLayer*>(&*step.runner) != nullptr);
+    if (interleaves && model_->converted != nullptr && step.need_input_gradient &&
         !step.layer->has_local_loss()) {
       back = step_back_interleaved(i, stash, parameters, grads, done);
     } else if (step.has_backward) {
@@ -415,7 +425,7 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
   Tensors result(inputs_.size());
   for (std::size_t v = 0; v < inputs_.size(); ++v) {
     if (inputs_[v].needs_gradient) {
-      result[v] = take_gradient(v, pending, {});
+      result[v] = at_border(take_gradient(v, pending, {}));
     }
   }
   return result;
@@ -465,7 +475,7 @@ void Stage::tell_parameter(const Step& step, std::size_t parameter, const LayerD
     return slot < slots_.size() ? slots_[slot].offset : step.flat_end;
   };
   const int64_t end = parameter < step.num_own ? offset_of(parameter + 1) : step.flat_end;
-  if (offset_of(parameter) < end) {
+  if (done && offset_of(parameter) < end) {
     done(offset_of(parameter), end);
   }
 }

@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include "millrace/kernels/parallel.h"
 #include "tests/kernels/reference.h"
 
 namespace millrace::kernels {
@@ -131,6 +132,119 @@ TEST(ConvolutionKernel, BothAgreeWithFloat64AcrossTheirBlocks) {
     exact.expect_kernels_within(kDirectTolerance, /*winograd=*/false);
     if (winograd_applies(shape)) {
       exact.expect_kernels_within(kWinogradTolerance, /*winograd=*/true);
+    }
+  }
+}
+
+// Convolutions of one shape as the groups of one with channels-last images.
+struct ExactGroups {
+  ExactGroups(ConvShape shape, int64_t count, Draws& draws) {
+    for (int64_t g = 0; g < count; ++g) {
+      ExactConvolution& group = groups.emplace_back(shape, draws);
+      group.bias.resize(shape.out_channels);
+    }
+    shape.groups = count;
+    s = with_channels_last(shape);
+  }
+
+  // From [groups][batch, channels, pixels] to [batch, pixels, groups, channels].
+  template <typename T>
+  std::vector<T> joined(std::vector<T> ExactConvolution::*member, int64_t batch = 1,
+                        int64_t pixels = 1) const {
+    std::vector<T> all;
+    for (int64_t p = 0; p < batch * pixels; ++p) {
+      for (const ExactConvolution& group : groups) {
+        const int64_t channels = std::ssize(group.*member) / batch / pixels;
+        for (int64_t c = 0; c < channels; ++c) {
+          all.push_back((group.*member)[(p / pixels * channels + c) * pixels + p % pixels]);
+        }
+      }
+    }
+    return all;
+  }
+
+  std::array<std::vector<float>, 3> run(InstructionSet set, const Threads& threads,
+                                        bool winograd) const {
+    const auto choose = [&](const auto& depthwise, const auto& transformed, const auto& direct) {
+      return &(depthwise_applies(s) ? depthwise : winograd ? transformed : direct).on(set);
+    };
+    const auto input = joined(&ExactConvolution::input, s.batch, s.in_pixels());
+    const auto gradient = joined(&ExactConvolution::gradient, s.batch, s.out_pixels());
+    const auto weight = joined(&ExactConvolution::weight);
+    std::array found = {std::vector<float>(gradient.size(), NAN),
+                        std::vector<float>(input.size(), NAN), weight};
+    parallel_conv_forward(threads, choose(depthwise_forward, winograd_forward, direct_forward), s,
+                          input.data(), weight.data(), joined(&ExactConvolution::bias).data(),
+                          found[0].data());
+    parallel_conv_input_gradient(
+        threads, choose(depthwise_input_gradient, winograd_input_gradient, direct_input_gradient),
+        s, gradient.data(), weight.data(), found[1].data());
+    parallel_conv_weight_gradient(
+        threads,
+        choose(depthwise_weight_gradient, winograd_weight_gradient, direct_weight_gradient), s,
+        input.data(), gradient.data(), found[2].data());
+    return found;
+  }
+
+  void expect_right_on_any_threads(bool winograd) const {
+    const Threads three{3, [](int64_t parts, const Threads::Part& part) {
+                          while (parts-- > 0) {
+                            part(parts);
+                          }
+                        }};
+    const double tolerance = winograd ? kWinogradTolerance : kDirectTolerance;
+    for (const InstructionSet set : instruction_sets()) {
+      SCOPED_TRACE(name_of(set));
+      const auto found = run(set, {}, winograd);
+      EXPECT_LE(
+          relative_error(found[0], joined(&ExactConvolution::output, s.batch, s.out_pixels())),
+          tolerance);
+      EXPECT_LE(relative_error(found[1],
+                               joined(&ExactConvolution::input_gradient, s.batch, s.in_pixels())),
+                tolerance);
+      EXPECT_LE(relative_error(found[2], joined(&ExactConvolution::sum)), tolerance);
+      EXPECT_TRUE(found == run(set, three, winograd));
+    }
+  }
+
+  ConvShape s;
+  std::vector<ExactConvolution> groups;
+};
+
+TEST(ConvolutionKernel, ChannelsLastAgreesWithFloat64ForAnyGeometryAndGroups) {
+  for (uint64_t trial = 0; trial < 300; ++trial) {
+    SCOPED_TRACE(trial);
+    Draws draws(trial);
+    const auto axis = [&draws] {
+      return with_random_size(
+          {1, draws.between(1, 4), draws.between(1, 3), draws.between(0, 3), draws.between(1, 2)},
+          draws);
+    };
+    const bool narrow = trial % 3 > 0;
+    const int64_t in = narrow ? 1 << draws.between(0, 3) : draws.between(1, 26);
+    const ConvShape shape{draws.between(1, 4), in, narrow ? in : draws.between(1, 26), axis(),
+                          axis()};
+    ExactGroups(shape, narrow ? draws.between(2, 40 / in) : draws.between(1, 2), draws)
+        .expect_right_on_any_threads(/*winograd=*/false);
+  }
+}
+
+// Divided by samples, groups and either side's channels, and with partial sums.
+TEST(ConvolutionKernel, ChannelsLastAgreesWithFloat64AcrossBlocksAndThreads) {
+  Draws draws(0);
+  for (const auto& [shape, groups] :
+       std::vector<std::pair<ConvShape, int64_t>>{{square(1, 64, 150, 5, 3), 1},
+                                                  {square(2, 70, 64, 9, 3, 2), 1},
+                                                  {square(5, 3, 20, 25, 3), 1},
+                                                  {square(1, 16, 16, 9, 5), 3},
+                                                  {square(5, 20, 24, 25, 1), 1},
+                                                  {square(5, 1, 1, 23, 7), 36},
+                                                  {square(1, 4, 4, 57, 3, 2), 13}}) {
+    SCOPED_TRACE(shape.in_channels);
+    const ExactGroups exact(shape, groups, draws);
+    exact.expect_right_on_any_threads(/*winograd=*/false);
+    if (winograd_applies(shape)) {
+      exact.expect_right_on_any_threads(/*winograd=*/true);
     }
   }
 }

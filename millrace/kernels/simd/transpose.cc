@@ -2,6 +2,8 @@
 
 #include <array>
 
+#include "millrace/kernels/convolution.h"
+
 namespace millrace::kernels::MILLRACE_TARGET {
 namespace {
 
@@ -100,6 +102,27 @@ void transpose(const float* from, int64_t from_stride, int64_t rows, int64_t col
                        : whole ? &transpose_strip<false, true>
                                : &transpose_strip<false, false>;
     strip(source, columns, to + first, to_stride, rows - first);
+  }
+}
+
+void transpose_image(const float* from, int64_t rows, int64_t columns, float* to) {
+  constexpr int64_t kColumnsAtOnce = 64;  // so that a line of the result is filled while cached
+  for (int64_t j = 0; j < columns; j += kColumnsAtOnce) {
+    transpose(from + j, columns, rows, std::min(kColumnsAtOnce, columns - j), to + j * rows, rows,
+              Write::kExact);
+  }
+}
+
+void copy_rows(const float* from, int64_t from_stride, int64_t rows, int64_t columns, float* to,
+               int64_t to_stride) {
+  if (from_stride == columns && to_stride == columns) {
+    std::copy_n(from, rows * columns, to);
+    return;
+  }
+  for (int64_t i = 0; i < rows; ++i, from += from_stride, to += to_stride) {
+    for (int64_t j = 0; j < columns; j += kLanes) {
+      store(to + j, load(from + j, columns - j), columns - j);
+    }
   }
 }
 

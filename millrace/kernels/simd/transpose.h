@@ -16,6 +16,10 @@ enum class Write {
 void transpose(const float* from, int64_t from_stride, int64_t rows, int64_t columns, float* to,
                int64_t to_stride, Write write);
 
+// to[i][j] = from[i][j], as Write::kExact.
+void copy_rows(const float* from, int64_t from_stride, int64_t rows, int64_t columns, float* to,
+               int64_t to_stride);
+
 // to[i][j] = from(i, j), as Write::kWholeVectors.
 void copy_matrix(const MatrixView& from, int64_t rows, int64_t columns, float* to,
                  int64_t to_stride);

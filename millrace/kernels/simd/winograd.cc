@@ -60,37 +60,64 @@ struct Tiling {
   int64_t channel_blocks;
 };
 
-// A chunk of images with the channels last. One more pixel, of zeros, stands for the padding.
+// A chunk of images with the channels last, in whole vectors. It is a copy unless the caller's
+// images have that form. One more pixel, of zeros, stands for the padding.
 class TiledImages {
  public:
-  TiledImages(const Tiling& tiling, int64_t channels, ConvAxis height, ConvAxis width)
+  // `given_stride` is that of ConvStrides.
+  TiledImages(const Tiling& tiling, int64_t channels, int64_t given_stride, ConvAxis height,
+              ConvAxis width)
       : tiling_(tiling),
         channels_(channels),
+        given_stride_(given_stride),
+        in_place_(given_stride > 0 && channels % kLanes == 0),
         height_(height),
         width_(width),
         pixels_(height.size * width.size),
-        memory_((tiling.chunk * pixels_ + 1) * stride()) {
+        memory_((in_place_ ? 1 : tiling.chunk * pixels_ + 1) * stride()),
+        images_(memory_.data() + stride()) {
     std::fill_n(memory_.data(), stride(), 0.0F);
   }
   static TiledImages input(const Tiling& tiling, const ConvShape& s) {
-    return {tiling, s.in_channels, s.height, s.width};
+    return {tiling, s.in_channels, s.strides.input, s.height, s.width};
   }
   static TiledImages output(const Tiling& tiling, const ConvShape& s) {
-    return {tiling, s.out_channels, {.size = s.height.out()}, {.size = s.width.out()}};
+    return {tiling,
+            s.out_channels,
+            s.strides.output,
+            {.size = s.height.out()},
+            {.size = s.width.out()}};
   }
 
   int64_t stride() const { return round_up(channels_, kLanes); }
 
-  void load(const float* batch, int64_t first, int64_t count) const {
-    for (int64_t n = 0; n < count; ++n) {
-      transpose(batch + (first + n) * channels_ * pixels_, pixels_, channels_, pixels_, image(n),
-                stride(), Write::kWholeVectors);
+  // Starts the chunk that save() ends.
+  void select(float* batch, int64_t first) {
+    if (in_place_) {
+      images_ = batch + first * pixels_ * given_stride_;
+    }
+  }
+  void load(const float* batch, int64_t first, int64_t count) {
+    select(const_cast<float*>(batch), first);  // a loaded chunk is only read
+    for (int64_t n = 0; !in_place_ && n < count; ++n) {
+      if (given_stride_ > 0) {
+        copy_matrix({batch + (first + n) * pixels_ * given_stride_, given_stride_}, pixels_,
+                    channels_, image(n), stride());
+      } else {
+        transpose(batch + (first + n) * channels_ * pixels_, pixels_, channels_, pixels_, image(n),
+                  stride(), Write::kWholeVectors);
+      }
     }
   }
   void save(float* batch, int64_t first, int64_t count) const {
-    for (int64_t n = 0; n < count; ++n) {
-      transpose(image(n), stride(), pixels_, channels_, batch + (first + n) * channels_ * pixels_,
-                pixels_, Write::kExact);
+    for (int64_t n = 0; !in_place_ && n < count; ++n) {
+      if (given_stride_ > 0) {
+        copy_rows(image(n), stride(), pixels_, channels_,
+                  batch + (first + n) * pixels_ * given_stride_, given_stride_);
+      } else {
+        transpose(image(n), stride(), pixels_, channels_, batch + (first + n) * channels_ * pixels_,
+                  pixels_, Write::kExact);
+      }
     }
   }
 
@@ -103,21 +130,25 @@ class TiledImages {
     for (int64_t y = top, i = 0; y < top + kSize; ++y) {
       for (int64_t x = left; x < left + kSize; ++x) {
         const bool inside = y >= 0 && y < height_.size && x >= 0 && x < width_.size;
-        result[i++] = inside ? pixels + (y * width_.size + x) * stride() : memory_.data();
+        result[i++] = inside ? pixels + (y * width_.size + x) * pixel_stride() : memory_.data();
       }
     }
     return result;
   }
 
  private:
-  float* image(int64_t n) const { return memory_.data() + (1 + n * pixels_) * stride(); }
+  int64_t pixel_stride() const { return in_place_ ? given_stride_ : stride(); }
+  float* image(int64_t n) const { return images_ + n * pixels_ * pixel_stride(); }
 
   const Tiling& tiling_;
   int64_t channels_;
+  int64_t given_stride_;
+  bool in_place_;
   ConvAxis height_;
   ConvAxis width_;
   int64_t pixels_;
   Scratch memory_;
+  float* images_;
 };
 
 struct Range {
@@ -145,7 +176,8 @@ Range channel_block(const ConvShape& shape, const Tiling& tiling, int64_t index)
   return {first, std::min(tiling.channels, shape.out_channels - first)};
 }
 
-// With `flipped`, the weight is that of the convolution whose input gradient this one computes.
+// With `flipped`, the weight and its stride are those of the convolution whose input gradient this
+// one computes.
 template <int kKernel>
 class Correlation {
  public:
@@ -168,6 +200,7 @@ class Correlation {
     for (int64_t first = 0; first < s_.batch; first += tiling_.chunk) {
       const int64_t images = std::min(tiling_.chunk, s_.batch - first);
       input_.load(input, first, images);
+      output_.select(output, first);
       for (int64_t t = 0; t < images * tiling_.per_image; t += tiling_.block) {
         run_block({t, std::min(tiling_.block, images * tiling_.per_image - t)},
                   first == 0 && t == 0);
@@ -221,7 +254,7 @@ class Correlation {
       return;
     }
     for (int64_t k = 0; k < inputs.count; ++k) {
-      transpose(weight_ + ((inputs.first + k) * s_.out_channels + outputs.first) * kTaps, kTaps,
+      transpose(weight_ + (inputs.first + k) * s_.strides.weight + outputs.first * kTaps, kTaps,
                 outputs.count, kTaps, to + k * kTaps * kPanelColumns, kPanelColumns,
                 Write::kWholeVectors);
     }
@@ -232,7 +265,7 @@ class Correlation {
       return {};
     }
     const auto [first, count] = channel_block(s_, tiling_, block);
-    return flipped_ ? Prefetcher({weight_ + first * kTaps, s_.out_channels * kTaps}, s_.in_channels,
+    return flipped_ ? Prefetcher({weight_ + first * kTaps, s_.strides.weight}, s_.in_channels,
                                  count * kTaps)
                     : Prefetcher({weight_ + first * s_.in_channels * kTaps}, 1,
                                  count * s_.in_channels * kTaps);
@@ -385,8 +418,13 @@ void winograd_input_gradient(const ConvShape& shape, const float* gradient, cons
   const auto reversed = [](const ConvAxis& axis) {  // the padding may be negative
     return ConvAxis{axis.out(), axis.kernel, 1, axis.kernel - 1 - axis.padding};
   };
-  winograd::correlate({shape.batch, shape.out_channels, shape.in_channels, reversed(shape.height),
-                       reversed(shape.width), shape.schedule},
+  winograd::correlate({shape.batch,
+                       shape.out_channels,
+                       shape.in_channels,
+                       reversed(shape.height),
+                       reversed(shape.width),
+                       shape.schedule,
+                       {shape.strides.output, shape.strides.input, shape.weight_stride()}},
                       gradient, weight, /*flipped=*/true, nullptr, input_gradient);
 }
 

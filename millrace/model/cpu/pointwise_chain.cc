@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/kernels/parallel.h"
+#include "millrace/model/cpu/images.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/graph/operators.h"
@@ -246,7 +247,7 @@ at::Tensor PointwiseChain::tensor_for(std::size_t result, const ValueSet& dead) 
       continue;
     }
     at::Tensor& tensor = values_[operand.value.index];
-    if (is_exclusive(tensor) && is_same_layout(element_layout(tensor), layout_)) {
+    if (is_exclusive_dense(tensor) && is_same_layout(element_layout(tensor), layout_)) {
       return std::exchange(tensor, at::Tensor());
     }
   }

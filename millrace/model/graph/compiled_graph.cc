@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/cpu/images.h"
 #include "millrace/model/cpu/pointwise_chain.h"
 #include "millrace/model/cpu/widening.h"
 #include "millrace/model/graph/arguments.h"
@@ -21,9 +22,9 @@ namespace millrace {
 namespace {
 
 // Tries to make an operator's first argument its result, without a new tensor.
-using OperatorShortcut = bool (*)(const torch::jit::Stack& arguments);
+using OperatorShortcut = bool (*)(torch::jit::Stack& arguments);
 
-bool has_that_shape(const torch::jit::Stack& arguments) {
+bool has_that_shape(torch::jit::Stack& arguments) {
   const at::Tensor& self = arguments[0].toTensor();
   const c10::ArrayRef<c10::IValue> shape = arguments[1].toListRef();
   return self.defined() &&
@@ -31,7 +32,7 @@ bool has_that_shape(const torch::jit::Stack& arguments) {
                     [](const c10::IValue& wanted, int64_t size) { return wanted.toInt() == size; });
 }
 
-bool is_contiguous_already(const torch::jit::Stack& arguments) {
+bool is_contiguous_already(torch::jit::Stack& arguments) {
   const at::Tensor& self = arguments[0].toTensor();
   return self.defined() && arguments[1].toMemoryFormat() == at::MemoryFormat::Contiguous &&
          self.is_contiguous();
@@ -39,10 +40,10 @@ bool is_contiguous_already(const torch::jit::Stack& arguments) {
 
 // Type promotion may change the dtype of integers and of tensors without dimensions.
 bool can_hold_result(const at::Tensor& self) {
-  return is_exclusive(self) && self.is_floating_point() && self.dim() > 0;
+  return internal::is_exclusive_dense(self) && self.is_floating_point() && self.dim() > 0;
 }
 
-bool scale_in_place(const torch::jit::Stack& arguments) {
+bool scale_in_place(torch::jit::Stack& arguments) {
   const at::Tensor& self = arguments[0].toTensor();
   if (!can_hold_result(self)) {
     return false;
@@ -51,14 +52,21 @@ bool scale_in_place(const torch::jit::Stack& arguments) {
   return true;
 }
 
-bool add_in_place(const torch::jit::Stack& arguments) {
+bool add_in_place(torch::jit::Stack& arguments) {
   const at::Tensor& self = arguments[0].toTensor();
   const at::Tensor& other = arguments[1].toTensor();
-  if (!can_hold_result(self) || !other.defined() || !self.is_same_size(other) ||
+  if (!self.defined() || !other.defined() || !self.is_same_size(other) ||
       self.scalar_type() != other.scalar_type()) {
     return false;
   }
-  self.add_(other, arguments[2].toScalar());
+  if (!can_hold_result(self)) {
+    if (!can_hold_result(other) || self.strides() != other.strides() ||
+        !arguments[2].toScalar().equal(1)) {
+      return false;
+    }
+    arguments[0].swap(arguments[1]);
+  }
+  arguments[0].toTensor().add_(arguments[1].toTensor(), arguments[2].toScalar());
   return true;
 }
 

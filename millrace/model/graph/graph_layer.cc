@@ -8,9 +8,12 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/kernels/kernel.h"
 #include "millrace/model/cpu/chunked_loss.h"
 #include "millrace/model/cpu/cross_entropy.h"
+#include "millrace/model/cpu/images.h"
 #include "millrace/model/graph/accumulation.h"
+#include "millrace/model/graph/channels_last.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/frozen_weights.h"
 #include "millrace/model/graph/layout_copies.h"
@@ -89,6 +92,7 @@ class GraphLayer::Program {
     }
     roles_ = internal::on_all_rows(std::move(roles_));
     if (own_kernels) {
+      choose_layouts();
       rewrite_for_own_kernels(roles_);
       compile_chunked(layer, num_own);
     }
@@ -135,6 +139,11 @@ class GraphLayer::Program {
       return forward_by(*packed_, context, rows, weights, saved);
     }
     Tensors values(roles_.num_values);
+    Tensors contiguous;
+    if (depends_on_strides_) {
+      std::ranges::transform(inputs, std::back_inserter(contiguous), internal::to_channels_first);
+      inputs = contiguous;
+    }
     put_values(roles_.inputs, inputs, values);
     put_values(roles_.weights, weights, values);
     if (should_chunk(context, values)) {
@@ -228,6 +237,14 @@ class GraphLayer::Program {
     }
   }
 
+  // Builtin layers keep their images channels-first.
+  void choose_layouts() {
+    if (roles_.symbols.defined() && kernels::has_wide_vectors()) {
+      depends_on_strides_ = internal::depends_on_strides(roles_);
+      image_gradients_ = depends_on_strides_ ? ValueSet() : internal::use_channels_last(roles_);
+    }
+  }
+
   void compile_chunked(const std::string& layer, std::size_t num_own) {
     if (std::optional<internal::ChunkedLoss> found = internal::with_chunked_loss(roles_)) {
       internal::use_compact_weights(found->graphs, /*own_kernels=*/true);
@@ -270,7 +287,11 @@ class GraphLayer::Program {
     }
     put_values(roles_.weights, weights, values);
     for (std::size_t i = 0; i < grads.size(); ++i) {
-      values[roles_.gradients.at(i).index] = grads[i].defined() ? grads[i].contiguous() : grads[i];
+      const GraphValue gradient = roles_.gradients.at(i);
+      const bool is_image =
+          image_gradients_.contains(gradient) && internal::is_float_image(grads[i]);
+      values[gradient.index] =
+          is_image ? internal::to_channels_last(grads[i]) : internal::to_channels_first(grads[i]);
     }
     return values;
   }
@@ -327,6 +348,8 @@ class GraphLayer::Program {
 
   LayerGraphs roles_;  // without its graphs
   bool own_kernels_;
+  bool depends_on_strides_ = false;  // see channels_last.h
+  ValueSet image_gradients_;
   at::Tensor tag_ = at::empty({0, std::ssize(roles_.inputs)});
   std::map<GraphValue, GraphConstant> used_constants_;
   bool draws_ = false;

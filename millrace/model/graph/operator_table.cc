@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/cpu/images.h"
 
 namespace millrace {
 namespace {
@@ -108,10 +109,7 @@ GraphOperator find_graph_operator(const std::string& name) {
 }
 
 bool is_exclusive(const at::Tensor& tensor) {
-  // Storage that is not resizable wraps memory that someone else owns.
-  return tensor.defined() && tensor.use_count() == 1 && tensor.has_storage() &&
-         tensor.storage().use_count() == 1 && tensor.storage().resizable() &&
-         tensor.is_contiguous();
+  return internal::is_exclusive_dense(tensor) && tensor.is_contiguous();
 }
 
 }  // namespace millrace

@@ -23,10 +23,6 @@ namespace {
 
 thread_local SyncBatchNormGuard::AllGather gather_from_replicas;
 
-bool spans_replicas(const at::Tensor& input) {
-  return gather_from_replicas && input.dim() > 1 && input.size(0) > 1 && input.numel() > 0;
-}
-
 at::Tensor tensor_or_undefined(const KernelCall& call, std::size_t i) {
   return call.arguments[i].isNone() ? at::Tensor() : call.tensor(i);
 }
@@ -97,7 +93,7 @@ Tensors normalize_over_replicas(const KernelCall& call, double epsilon) {
 Tensors sync_batch_norm_kernel(const KernelCall& call) {
   const double momentum = call.arguments[6].toDouble();
   const double epsilon = call.arguments[7].toDouble();
-  if (!spans_replicas(call.tensor(0))) {
+  if (!batch_norm_spans_replicas(call.tensor(0))) {
     return tensors_of_tuple(at::_native_batch_norm_legit_functional(
         call.tensor(0), tensor_or_undefined(call, 1), tensor_or_undefined(call, 2), call.tensor(3),
         call.tensor(4), /*training=*/true, momentum, epsilon));
@@ -112,7 +108,7 @@ Tensors sync_batch_norm_kernel(const KernelCall& call) {
 
 Tensors sync_batch_norm_no_stats_kernel(const KernelCall& call) {
   const double epsilon = call.arguments[5].toDouble();
-  if (!spans_replicas(call.tensor(0))) {
+  if (!batch_norm_spans_replicas(call.tensor(0))) {
     return tensors_of_tuple(at::_native_batch_norm_legit(
         call.tensor(0), tensor_or_undefined(call, 1), tensor_or_undefined(call, 2),
         /*training=*/true, /*momentum=*/0, epsilon));
@@ -129,7 +125,7 @@ Tensors sync_batch_norm_backward_kernel(const KernelCall& call) {
   const at::Tensor inverse = tensor_or_undefined(call, 6);
   const double epsilon = call.arguments[8].toDouble();
   const auto wanted = call.arguments[9].to<std::array<bool, 3>>();
-  if (!spans_replicas(call.tensor(1))) {
+  if (!batch_norm_spans_replicas(call.tensor(1))) {
     return tensors_of_tuple(at::native_batch_norm_backward(
         call.tensor(0), call.tensor(1), weight, {}, {}, mean, inverse, true, epsilon, wanted));
   }
@@ -178,6 +174,12 @@ SyncBatchNormGuard::SyncBatchNormGuard(AllGather all_gather) {
 }
 
 SyncBatchNormGuard::~SyncBatchNormGuard() { gather_from_replicas = nullptr; }
+
+bool batch_norm_spans_replicas(const at::Tensor& input) {
+  return gather_from_replicas && input.dim() > 1 && input.size(0) > 1 && input.numel() > 0;
+}
+
+Tensors gather_batch_norm_sums(const at::Tensor& own) { return gather_from_replicas(own); }
 
 void use_sync_batch_norm(LayerGraphs& graphs) {
   static const std::map<std::string, std::string> replacements = {
