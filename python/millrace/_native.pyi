@@ -33,6 +33,7 @@ class Phase:
 
 class Program:
     def num_microbatches(self) -> int: ...
+    def balanced_sizes(self, tensors: dict[str, Tensor], inputs: list[Tensor], /) -> list[int]: ...
 
 class Call:
     def __init__(

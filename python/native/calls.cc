@@ -13,6 +13,7 @@
 #include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/graph/called_model.h"
+#include "millrace/model/graph/row_balance.h"
 #include "millrace/model/graph/signature.h"
 #include "millrace/train/membership.h"
 #include "python/native/arguments.h"
@@ -118,7 +119,13 @@ void bind_calls(py::module_& module) {
       .value("BACKWARD", CallPhase::kBackward)
       .value("BOTH", CallPhase::kBoth);
   py::class_<CallProgram, std::shared_ptr<CallProgram>>(module, "Program")
-      .def("num_microbatches", &CallProgram::num_microbatches);
+      .def("num_microbatches", &CallProgram::num_microbatches)
+      .def("balanced_sizes",
+           [](const CallProgram& program, const py::dict& tensors, const Tensors& inputs) {
+             const StateDict views = read_only_views(tensors);
+             const CallProgram::Binding binding(program, views);
+             return balanced_sizes(program.model(), batch_of(inputs), program.num_microbatches());
+           });
   py::class_<Call>(module, "Call")
       .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
                        const Tensors& inputs, const std::vector<int64_t>& sizes, uint64_t seed) {

@@ -56,7 +56,8 @@ double largest_row_load(const std::vector<double>& cumulative, const std::vector
 
 std::vector<int64_t> balanced_sizes(const Model& model, const Batch& whole, int64_t parts) {
   if (parts < 2 || model.converted == nullptr || whole.samples() <= parts ||
-      model.kernels == CpuKernels::kLibtorch || model.mixes_samples()) {
+      model.kernels == CpuKernels::kLibtorch || model.mixes_samples() ||
+      !model.converted->whole_batch.empty()) {
     return {};
   }
   std::vector<double> loads;

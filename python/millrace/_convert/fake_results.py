@@ -55,6 +55,7 @@ class FakeResults:
         env: Any = self._mode.shape_env
         tensors = [leaf for leaf in leaves(args) if isinstance(leaf, Tensor)]
         varies = is_extension(op) or op._schema.is_mutable or torch.Tag.dynamic_output_shape in op.tags
+        varies |= op.name() == "millrace::live_rows"  # each call makes new sizes
         if varies or torch.is_inference_mode_enabled() or not all(map(self._is_plain, tensors)):
             return self._compute(op, args)
         key = (op, _key(args), torch.get_default_dtype(), env._suppress_guards_tls())

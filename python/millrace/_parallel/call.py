@@ -107,6 +107,8 @@ class Call:
             earlier = len(self._normalized) if program.plan.normalizes_parts else 0
             used = min(used, earlier or max(1, samples // 2))
         parts = [samples // used + (index < samples % used) for index in range(used)]
+        if used > 1 and program.graphs.skips_rows:
+            parts = program.loaded.native.balanced_sizes(self._tensors, self._inputs) or parts
         normalized = parts if program.plan.normalizes_parts else [samples]
         if program.graphs.mixes_samples and self._normalized not in ([], normalized):
             raise Error("its repetition would normalize other microbatches", code="unsupported")

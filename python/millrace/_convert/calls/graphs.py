@@ -1,5 +1,6 @@
 """The layers that compute some of a trace's values, and how their microbatches are joined."""
 
+import functools
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -36,6 +37,11 @@ class CallGraphs:
     @property
     def mixes_samples(self) -> bool:
         return any(layer["mixes_samples"] for layer in self.manifest["layers"])
+
+    @functools.cached_property
+    def skips_rows(self) -> bool:
+        nodes = (node for layer in self.manifest["layers"] for node in layer["forward"]["nodes"])
+        return any(node["op"] == "millrace::live_rows" for node in nodes)
 
     def join(
         self, found: Mapping[int, Sequence[Tensor]], parts: Sequence[int], symbols: Mapping[str, int]
