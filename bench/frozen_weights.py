@@ -69,7 +69,7 @@ def lora_trainer(config: Any, weights: Path, name: str, options: argparse.Namesp
         if isinstance(layer, peft.tuners.lora.LoraLayer):
             layer.lora_A.to_empty(device="cpu")
             layer.lora_B.to_empty(device="cpu")
-            layer.reset_lora_parameters("default", True)
+            layer.reset_lora_parameters("default", True)  # type: ignore[no-untyped-call]
     warnings.filterwarnings("ignore", "the last steps are lost")
     return millrace.Trainer(
         model,
