@@ -1,6 +1,7 @@
 """Where a trainer's memory is: the model's idle weights, and the pages of steady steps."""
 
 import copy
+import ctypes
 import resource
 from pathlib import Path
 
@@ -66,7 +67,17 @@ def test_weights_that_cannot_move_stay_in_place(obstacle, tmp_path, monkeypatch)
     torch.testing.assert_close(weight, expected[0].weight)
 
 
-def test_smaller_batches_of_any_size_reuse_the_pages_of_the_largest():
+@pytest.fixture
+def small_pages():
+    """Huge pages would hide most faults."""
+    prctl, set_disabled, get_disabled = ctypes.CDLL(None).prctl, 41, 42
+    before = prctl(get_disabled, 0, 0, 0, 0)
+    prctl(set_disabled, 1, 0, 0, 0)
+    yield
+    prctl(set_disabled, before, 0, 0, 0)
+
+
+def test_smaller_batches_of_any_size_reuse_the_pages_of_the_largest(small_pages):
     """Each activation has more than the 32 MiB above which glibc maps new pages."""
     model = nn.Sequential(nn.Linear(2, 4096), nn.ReLU(), nn.Linear(4096, 2))
     with millrace.Trainer(model, optimizer_of(model), loss=F.cross_entropy, **ONE) as trainer:

@@ -30,7 +30,7 @@ def _sizes(sizes: Sequence[Any]) -> tuple[Any, ...]:
     return tuple([size.node.expr if isinstance(size, torch.SymInt) else size for size in sizes])
 
 
-def _key(argument: Any) -> Hashable:
+def _key(argument: Any) -> tuple[Any, ...]:
     if isinstance(argument, Tensor):
         return argument.dtype, _sizes([*argument.shape, *argument.stride(), argument.storage_offset()])
     if isinstance(argument, list):

@@ -2,12 +2,13 @@
 
 from collections.abc import Collection, Iterable, Mapping
 
+import torch
 from torch import Tensor
 
 from .. import _native
 from .initial_weights import page_out
 
-_BLOCK = 1 << 21
+_BLOCK = 8 << 20
 
 
 class Writes:
@@ -43,7 +44,9 @@ def _version(tensor: Tensor) -> tuple[int, int]:
 
 def _checksum(tensor: Tensor, idle: bool) -> int:
     hashes = []
-    for block in tensor.detach().resolve_conj().reshape(-1).split(_BLOCK):
+    for block in torch.split(tensor.detach().contiguous().view(-1).view(torch.uint8), _BLOCK):
+        if type(block) is not Tensor or not block.is_cpu:  # its address may not be readable
+            block = torch.empty(len(block), dtype=torch.uint8, device="cpu").copy_(block)
         hashes.append(_native.hash_contents(block))
         if idle:
             page_out(block)
