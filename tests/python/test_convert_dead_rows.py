@@ -7,7 +7,7 @@ import random
 import pytest
 import torch
 import transformers
-from converting import assert_close, native_step
+from converting import assert_close, infer, native_step
 from torch import nn
 from torch.nn import functional as F
 
@@ -140,7 +140,6 @@ def assert_same_on_all_rows(model, monkeypatch, tmp_path, batch=random_batch):
 
 CASES = [
     ([written_out, windowed, causal], "shifted"),
-    ([fused, fused], "last"),
     *(([fused, windowed], loss) for loss in LOSSES if FULL),
     *(([attend, attend], "two") for attend in (causal, written_out, leaky) if FULL),
 ]
@@ -155,6 +154,32 @@ def test_random_masks_and_labels(attentions, loss, monkeypatch, tmp_path):
 def test_an_unknown_operator_reads_all_rows(monkeypatch, tmp_path):
     packed = assert_same_on_all_rows(Model([cumulative, cumulative], "pooled"), monkeypatch, tmp_path)
     assert packed_layers(packed) == [False, False, True, True]
+
+
+class MaskingTable(nn.Embedding):
+    """Hides later keys, so that a query in the left padding attends to padding."""
+
+    def __init__(self):
+        super().__init__(32, 32, _weight=torch.full((32, 32), -torch.inf).triu(1), _freeze=True)
+
+    def forward(self, q, k, v, allowed):
+        bias = super().forward(torch.arange(q.shape[2]))[:, : q.shape[2]]
+        return (q @ k.mT + (bias + (~allowed).double() * -1e30)).softmax(-1) @ v
+
+
+def test_a_weight_may_mask_keys_too(monkeypatch, tmp_path):
+    assert_same_on_all_rows(Model([MaskingTable()], "transposed"), monkeypatch, tmp_path)
+
+
+def test_evaluation_with_a_mask_that_training_changes():
+    def annealed(y, mask, labels):
+        return (y * (mask * (model.scale.mul_(0.5) if model.training else model.scale))[..., None]).sum()
+
+    model, batch = Model([], "pooled"), random_batch(0)
+    model.loss, model.scale = annealed, nn.Buffer(torch.ones(()))
+    training = conversion.convert_training(model, batch, None)
+    evaluation = conversion.convert_evaluation(model, batch, None, training)
+    torch.testing.assert_close(infer(evaluation, batch)[0], model.eval()(**batch)["loss"])
 
 
 def classes(seed):

@@ -45,7 +45,9 @@ def attend(x):
 NETWORKS = {
     "mobile": lambda: [
         unit(nn.ReLU(), nn.MaxPool2d(3, 1, 1), kernel=3, groups=16),
-        Block(lambda x, a, b: (a(x) + b(x)).relu(), unit(nn.SiLU(), norm=group_norm, stride=2), unit(stride=2)),
+        Block(
+            lambda x, a, b: (a(x) + b(x)).relu(), unit(nn.SiLU(), norm=group_norm, stride=2), unit(stride=2)
+        ),
         Block(lambda x, gate: gate(x.mean((2, 3), keepdim=True)).sigmoid() * x, conv()),
     ],
     "activations": lambda: [
@@ -109,6 +111,10 @@ def test_replicas_train_as_pytorch_does(name):
 
 
 @pytest.mark.skipif(not FULL, reason="runs with --full")
-@pytest.mark.parametrize(("name", "dtype"), [("mobile", torch.float32), ("mobile", torch.float64), ("activations", torch.float64)], ids=str)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [("mobile", torch.float32), ("mobile", torch.float64), ("activations", torch.float64)],
+    ids=str,
+)
 def test_stages_train_as_pytorch_does(name, dtype):
     assert assert_trains_alike(name, STAGES | {"microbatches": 1}, dtype).stages == 2

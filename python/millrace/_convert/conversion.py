@@ -221,7 +221,8 @@ def _build(
     def checked(program: shares.Program) -> Json:
         like = training.manifest["layers"] if training else []
         layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
-        layers = rows.skip_dead_rows(trace, program, layers)
+        # A buffer that training changes belongs to one layer, as a weight does, also in evaluation.
+        layers = rows.skip_dead_rows(replace(trace, weights={*trace.weights, *task.trained}), program, layers)
         if task.training:
             entries = manifest.training_layers(task, trace, program, layers)
         else:

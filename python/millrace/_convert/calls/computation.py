@@ -66,7 +66,7 @@ class Computation:
         whole_batch: str,
     ) -> CallGraphs:
         try:
-            result = build(self.trace, self.header, self.trained, outputs, seeded, whole_batch)
+            result = build(self.trace, self.header, self.trained, outputs, seeded, whole_batch, tensors)
             checks.check_graphs(result, example, tensors, self.trained, seeded)
             return result
         except TraceError as error:

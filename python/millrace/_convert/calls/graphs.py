@@ -113,10 +113,11 @@ def build(
     outputs: list[Value],
     seeded: Collection[Value],
     whole_batch: str,
+    tensors: Mapping[str, Tensor],
 ) -> CallGraphs:
     """``seeded`` are the outputs that get a gradient. ``whole_batch`` is a reason not to divide."""
     program, joins = divide(trace, outputs, whole_batch)
-    layers = skip_dead_rows(trace, program, cuts.cut(trace, program))
+    layers = skip_dead_rows(replace(trace, tensors=dict(tensors)), program, cuts.cut(trace, program))
     if seeded:
         flows = [value in seeded for value in outputs]
         entries = manifest.differentiate(trace, program, layers, trained, flows, _PassThrough(trace.hints))

@@ -144,6 +144,8 @@ def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
         return 0 if index == (name == "addmm") else None
     if name == "native_layer_norm" and dim < rank - len(named["normalized_shape"]):
         return None if index else dim
+    if name == "slice" and value.shape == node.results[0].shape:
+        return dim
     if name == "permute":
         return int(named["dims"][dim] % rank)
     if name in ("t", "transpose"):

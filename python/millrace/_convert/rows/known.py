@@ -11,8 +11,20 @@ from ..trace import Trace
 
 _COPIES = {"clone", "detach"}
 # Their results are scores or biases, which are far smaller than the numbers that mask a key.
-_SCORES = {"addmm", "bmm", "embedding", "mm", "sigmoid", "tanh"}
-_MOVES = {"_to_copy", "gather", "index", "permute", "repeat", "reshape", "slice", "transpose", "unsqueeze"}
+_SCORES = {"addmm", "bmm", "mm", "sigmoid", "tanh"}
+_MOVES = {
+    "_to_copy",
+    "embedding",
+    "gather",
+    "index",
+    "permute",
+    "repeat",
+    "reshape",
+    "slice",
+    "transpose",
+    "unsqueeze",
+}
+_LARGEST_BIAS = 10_000  # in elements and in value
 
 
 class Known:
@@ -20,9 +32,13 @@ class Known:
 
     def __init__(self, trace: Trace, nodes: Sequence[Node]) -> None:
         self.producers = {value: node for node in nodes for value in node.results}
-        self._weights = {value for name, value in trace.sources.items() if name in trace.weights}
+        weights = {value for name, value in trace.sources.items() if name in trace.weights}
         buffers = [value for name, value in trace.sources.items() if name in trace.updates]
-        self._unknown = {trace.key, *self._weights, *buffers, *trace.differentiated}
+        self._unknown = {trace.key, *weights, *buffers, *trace.differentiated}
+        tables = {node.args[0] for node in nodes if node.name == "embedding"} & weights
+        self._biases = {
+            v for name, v in trace.sources.items() if v in tables and _is_bias(trace.tensors.get(name))
+        }
         self._nodes: list[Node] = []
         self._first: dict[str, Node] = {}
         self._canonical: dict[Value, Value] = {}
@@ -70,7 +86,7 @@ class Known:
             raise _MayMask
         node = self.producers.get(value := self.canonical(value))
         name, args = (node.name, node.args) if node else ("", [])
-        if value in self._weights or name == "zeros" or (name in _SCORES and value not in self):
+        if value in self._biases or name == "zeros" or (name in _SCORES and value not in self):
             return None
         if name in _COPIES or name == "expand":
             return self._without_scores(args[0])
@@ -98,6 +114,13 @@ class Known:
             for side in sides
         ]
         return self.emit(aten.where.self, dtype, _broadcast(condition, *parts), condition, *parts)
+
+
+def _is_bias(table: torch.Tensor | None) -> bool:
+    """Whether it is a small table of small numbers, as that of relative positions is."""
+    if table is None or not table.is_cpu or not table.is_contiguous() or table.numel() > _LARGEST_BIAS:
+        return False
+    return bool((table.detach().abs() < _LARGEST_BIAS).all())
 
 
 class _MayMask(Exception):

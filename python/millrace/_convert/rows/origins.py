@@ -78,9 +78,9 @@ class Origins:
             or not _is_grid(grid := (shape[samples], shape[dim]))
         ):
             return None
-        if node.name == "slice" and node.results[0].shape[dim] != 1:
+        if node.name == "slice" and node.args[2] != -1 and node.args[3] != 1:
             return None
-        own = grid[:1] if node.name == "select" else (grid[0], 1)
+        own = grid[:1] if node.name == "select" else (grid[0], node.results[0].shape[dim])
         ones = self._sets.mask(aten.ones.default, own, shape_argument(own), dtype=torch.bool)
         return Reading(0, (Axis(samples), Axis(dim)), self.scattered(node, grid, ones))
 

@@ -83,6 +83,9 @@ class _Writer:
     def add(self, node: Node) -> None:
         for value in node.inputs:
             self.whole(value)
+        if node.name == "nll_loss2d_forward" and (scores := node.args[0]) in self._computed_on:
+            # Its backward kernel accepts no other strides.
+            self._whole[scores] = self._emit(aten.contiguous.default, scores.shape, self._whole[scores])
         self.nodes.append(node.copy(self._whole))
         if node.name == "live_rows":
             rows = self.nodes[-1].results[0]
