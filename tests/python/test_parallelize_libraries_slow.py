@@ -13,10 +13,21 @@ import torch
 import transformers
 import trl
 from architectures import ARCHITECTURES, VOCABULARY, text
-from parallelizing import LAYOUTS, STAGES, assert_ran_on, assert_same_script, descend, mlp, under_torchrun
+from parallelizing import (
+    LAYOUTS,
+    REPLICAS,
+    STAGES,
+    assert_ran_on,
+    assert_same_script,
+    descend,
+    mlp,
+    under_torchrun,
+)
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
+
+from millrace._parallel import deferred
 
 STEPS = 20
 
@@ -168,3 +179,23 @@ if __name__ == "__main__":
     for script in (sft_trainer, lambda wrap: lightning_trainer(wrap, strategy="ddp", devices=2)):
         assert_ran_on(assert_same_script(script, tolerance=1e-4)[0], STAGES)
     print("equal in every process")
+
+
+def test_a_padded_language_models_late_outputs_have_every_row(monkeypatch):
+    monkeypatch.setattr(deferred, "LEAST_FLOPS", 0)
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=50, **sizes)).save_pretrained("llama")
+    kinds = []
+
+    def script(wrap):
+        model = wrap(transformers.LlamaForCausalLM.from_pretrained("llama").train())
+        ids, mask = torch.randint(50, (4, 24)), torch.arange(24) < torch.tensor([[24], [5], [9], [3]])
+        for _ in range(2):
+            output = model(input_ids=ids, attention_mask=mask.long(), labels=ids.where(mask, -100))
+            yield descend(model, output.loss)
+        late = output.logits, output.cache.layers[1].keys
+        kinds[:] = map(type, late)
+        yield from late
+
+    assert_same_script(script, REPLICAS, tolerance=1e-5)
+    assert kinds == [deferred.DeferredTensor] * 2
