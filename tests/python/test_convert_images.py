@@ -1,5 +1,6 @@
 """Convolutional networks in float32, where images are channels-last and norms are fused."""
 
+import contextlib
 import os
 
 import pytest
@@ -7,6 +8,8 @@ import torch
 from parallelizing import REPLICAS, STAGES, assert_ran_on, assert_same_script, descend
 from torch import nn
 from torch.nn import functional as F
+
+from millrace._convert import check, eager
 
 FULL = os.environ.get("MILLRACE_FULL") == "1"
 
@@ -118,3 +121,22 @@ def test_replicas_train_as_pytorch_does(name):
 )
 def test_stages_train_as_pytorch_does(name, dtype):
     assert assert_trains_alike(name, STAGES | {"microbatches": 1}, dtype).stages == 2
+
+
+@pytest.mark.parametrize(
+    ("operator", "within_rounding"),
+    [(lambda x: F.conv1d(x, torch.ones(1, 1, 1)), 2e-6), (lambda x: F.group_norm(x, 1), 1e-7)],
+    ids=["convolution", "norm"],
+)
+def test_conversion_allows_only_relu_flips_that_rounding_explains(operator, within_rounding):
+    def compare_flipped(operand):
+        def slopes(strength):
+            with eager.Jitter(strength) if strength else contextlib.nullcontext():
+                result = operator(torch.tensor([[[-1.0, 1.0, operand]]]))
+            return [check.Compared("", "a gradient", "", (result > 0).float())]
+
+        check.compare([torch.tensor([[[0.0, 1.0, 0.0]]])], slopes(0), slopes, 1e-4)
+
+    compare_flipped(within_rounding)
+    with pytest.raises(check.Mismatch, match="differs"):
+        compare_flipped(1e-4)

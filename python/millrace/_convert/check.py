@@ -95,7 +95,7 @@ def compare(
 ) -> None:
     """Allows, beyond the tolerance, what rounding does to the reference: it can flip a ReLU.
 
-    ``repeat`` computes the reference again, with jitter of the given sign or with none.
+    ``repeat`` computes the reference again, with ``eager.Jitter`` of the given strength or with none.
     """
     distances = [_distance(left, right.tensor) for left, right in zip(actual, expected, strict=True)]
     if not any(distances):
@@ -104,16 +104,16 @@ def compare(
     for entry in expected:
         scales[entry.group] = max(scales.get(entry.group, 0.0), _magnitude(entry.tensor))
     allowed = {group: tolerance * scale for group, scale in scales.items()}
-    for sign in (0, 1, -1, None):
+    for strength in (0, 1, -1, 2, -2, 4, -4, 8, -8, 16, -16, None):
         pairs = zip(distances, expected, strict=True)
         failures = [(distance, entry) for distance, entry in pairs if distance > allowed[entry.group]]
         if not failures:
             return
-        for entry, other in () if sign is None else zip(expected, repeat(sign), strict=True):
+        for entry, other in () if strength is None else zip(expected, repeat(strength), strict=True):
             noise = _distance(entry.tensor, other.tensor)
-            if sign == 0 and noise > allowed[entry.group]:
+            if strength == 0 and noise > allowed[entry.group]:
                 raise Mismatch(entry.path, f"{entry.what} changes between two equal calls of the model")
-            if sign and math.isfinite(noise):
+            if strength and math.isfinite(noise):
                 allowed[entry.group] = max(allowed[entry.group], 4 * noise)
     distance, entry = failures[0]
     raise Mismatch(

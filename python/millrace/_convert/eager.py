@@ -18,6 +18,13 @@ from .operators import millrace
 from .task import Task
 
 _PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
+_FUSED_NORMS = {
+    "native_batch_norm",
+    "_native_batch_norm_legit",
+    "_native_batch_norm_legit_functional",
+    "_native_batch_norm_legit_no_training",
+    "native_group_norm",
+}
 
 
 @dataclass
@@ -69,21 +76,32 @@ class ExactSoftmax(TorchDispatchMode):
 
 
 class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
-    """Also disturbs every product by a few units in the last place, to show what rounding can cause."""
+    """Also disturbs products and norms by a few units in the last place, to show what rounding can cause.
 
-    def __init__(self, sign: int) -> None:
+    Opposite strengths give opposite noise. One draw can miss a ReLU's operand that is almost zero, so each
+    magnitude has its own. It scales the noise only of float32 convolutions, for Winograd's larger error.
+    """
+
+    def __init__(self, strength: int) -> None:
         super().__init__()
-        self._sign = sign
-        self._generator = torch.Generator().manual_seed(0)
+        self._strength = strength
+        self._generator = torch.Generator().manual_seed(abs(strength) - 1)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = super().__torch_dispatch__(func, types, args, kwargs)
-        if getattr(func, "_opname", None) in _PRODUCTS and result.is_floating_point():
-            noise = torch.randn(result.shape, dtype=result.dtype, generator=self._generator)
-            units = 4 if result.element_size() > 2 else 1 / 4  # 16-bit products are summed in float32
-            scale = units * self._sign * torch.finfo(result.dtype).eps
-            result.addcmul_(noise, result.abs() + result.abs().mean(), value=scale)
+        name = getattr(func, "_opname", None)
+        if name in _PRODUCTS and result.is_floating_point():
+            self._disturb(result, name == "convolution" and result.dtype == torch.float32)
+        elif name in _FUSED_NORMS and result[0].dtype == torch.float32:
+            self._disturb(result[0], scaled=False)
         return result
+
+    def _disturb(self, tensor: Tensor, scaled: bool) -> None:
+        noise = torch.randn(tensor.shape, dtype=tensor.dtype, generator=self._generator)
+        units = 4 if tensor.element_size() > 2 else 1 / 4  # 16-bit products are summed in float32
+        strength = self._strength if scaled else self._strength / abs(self._strength)
+        scale = units * strength * torch.finfo(tensor.dtype).eps
+        tensor.addcmul_(noise, tensor.abs() + tensor.abs().mean(), value=scale)
 
 
 class _NormalizeParts(TorchFunctionMode):
