@@ -29,7 +29,7 @@ bool is_image_pointwise(const std::string& op) {
 }
 
 bool passes_layout_on(const std::string& op) {
-  return op == "aten::cat" || op == "aten::_unsafe_index.Tensor" ||
+  return op == "aten::cat" || op == "aten::unsqueeze" || op == "aten::_unsafe_index.Tensor" ||
          op.starts_with("aten::upsample") || op.find("pool2d") != std::string::npos ||
          op.find("pad") != std::string::npos || is_image_pointwise(op);
 }
@@ -45,11 +45,16 @@ class ChannelsLastPass {
       layer_.forward.nodes.push_back(std::move(node));
     }
     for (Graph* graph : {&layer_.input_gradient, &layer_.weight_gradient}) {
-      for (GraphNode& node : graph->nodes) {
+      for (GraphNode& node : std::exchange(graph->nodes, {})) {
         // Fusion knows a ReLU's backward node by the ReLU's own result.
         if (node.op != "aten::threshold_backward") {
           read_converted(node.arguments);
         }
+        if (differentiates_pooling(node)) {  // libtorch's kernel goes by the gradient's strides
+          node.arguments[0] =
+              GraphBuilder(layer_, *graph)("millrace::channels_last", {node.arguments[0]});
+        }
+        graph->nodes.push_back(std::move(node));
       }
     }
     return images_;
@@ -79,6 +84,13 @@ class ChannelsLastPass {
     } else if (is_reshape(node.op)) {
       reshaped_.insert(node.outputs.begin(), node.outputs.end());
     }
+  }
+
+  bool differentiates_pooling(const GraphNode& node) const {
+    const bool matches = node.op == "aten::max_pool2d_with_indices_backward" ||
+                         node.op == "aten::avg_pool2d_backward";
+    const auto* input = matches ? node.arguments[1].as<GraphValue>() : nullptr;
+    return input != nullptr && images_.contains(*input);
   }
 
   void convert(GraphValue value) {
