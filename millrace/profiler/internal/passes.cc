@@ -11,6 +11,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/device.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/optim/find_nonfinite.h"
 #include "millrace/profiler/internal/operator_watch.h"
 
@@ -48,6 +49,15 @@ int64_t count_new(const std::vector<Tensors>& lists, Tensors& counted) {
     }
   }
   return bytes;
+}
+
+// A saved view of a frozen weight takes no memory, and must not be scaled with the samples.
+bool is_view_of_constant(const Model& model, const at::Tensor& tensor) {
+  return model.converted != nullptr && tensor.defined() && tensor.has_storage() &&
+         std::ranges::any_of(model.converted->tensors, [&](const auto& named) {
+           const at::Tensor& value = named.second.value;
+           return value.defined() && value.is_alias_of(tensor);
+         });
 }
 
 // Random, because a normalization turns a constant gradient into zeros.
@@ -110,7 +120,10 @@ std::vector<std::string> Passes::survey(Activations& activations, Tensors& stash
     const OperatorWatch watch;
     const Tensors outputs = forward(part, activations);
     calls.push_back(watch.calls());
-    const Stash stash = std::exchange(part.stash, {});
+    Stash stash = std::exchange(part.stash, {});
+    std::erase_if(stash.saved.front(), [this](const at::Tensor& saved) {
+      return is_view_of_constant(*request_.model, saved);
+    });
     const int64_t own_bytes = count_new(stash.saved, stashed);
     layers[l].parameter_bytes = bytes_of(part.weights);
     layers[l].output_bytes = bytes_of(outputs);
