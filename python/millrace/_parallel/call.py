@@ -11,6 +11,7 @@ from .._convert.calls import reference
 from .._convert.graph import Value
 from .._errors import Error
 from .._native import Phase
+from .._openmp import end_own_team
 from . import nodes
 from .deferred import Forward
 from .layout import CallPlan
@@ -18,6 +19,7 @@ from .variant import Program, Variant
 from .workers import Pending
 
 Values = dict[Value, Tensor]
+_LONG_PASS_FLOPS = 1 << 30
 
 
 class Call:
@@ -68,6 +70,7 @@ class Call:
         deferred = variant.deferred(self._symbols, self._tensors)
         program, pending = self._start(self._seeded, deferred)
         graphs, self.plan = program.graphs, program.plan
+        self._free_cores()
         if variant.is_loss(self._seeded) and variant.expects_backward:
             ones = {value: torch.ones((), dtype=value.dtype, device="cpu") for value in self._seeded}
             found, *gradients = pending.run(Phase.BOTH, graphs.split(ones, self._parts, self._symbols))
@@ -85,6 +88,10 @@ class Call:
         if variant.differentiable:
             values |= nodes.connect(self, values)
         return values
+
+    def _free_cores(self) -> None:
+        if self._native_flops > _LONG_PASS_FLOPS and self.plan.fields.get("threads", 1) > 1:
+            end_own_team()
 
     def _forward(self, wanted: Sequence[Value]) -> Forward:
         """Needs neither this call nor the workers."""
@@ -165,6 +172,7 @@ class Call:
             deferred = variant.deferred(self._symbols, self._tensors) if seeded == variant.seeded else ()
             (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
         variant.seeded = seeded
+        self._free_cores()
         _, *gradients = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
         return program.graphs.gradients(*gradients)
 

@@ -20,6 +20,7 @@ from .._convert.state import substituted
 from .._convert.weights import Weights
 from .._errors import Error, invalid, warn
 from .._events import Event, Listener
+from .._openmp import end_own_team
 from .._parallel.report import Explanation
 from .._plan import Plan
 from .attached_model import AttachedModel, StepResult
@@ -42,6 +43,7 @@ _DISCARDED = (
     "call export_weights() or save_checkpoint() before closing, or pass run_dir"
 )
 _runs: "weakref.WeakValueDictionary[int, Run]" = weakref.WeakValueDictionary()  # by the id of the model
+_LONG_STEP_S = 0.02
 
 
 def run_of(model: object) -> "Run | None":
@@ -298,6 +300,8 @@ class Run:
         self.state.note_step()
         self.link.watch_edits(False)
         self.updates.after_step(event.step)
+        if self._plan is not None and self._plan.step_s > _LONG_STEP_S:
+            end_own_team()
 
     def change(self) -> str | None:
         """What requires another conversion before the next step."""
