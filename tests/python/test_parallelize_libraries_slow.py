@@ -27,6 +27,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
+from millrace._convert import rows
 from millrace._parallel import deferred
 
 STEPS = 20
@@ -185,7 +186,8 @@ def test_a_padded_language_models_late_outputs_have_every_row(monkeypatch):
     monkeypatch.setattr(deferred, "LEAST_FLOPS", 0)
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
     transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=50, **sizes)).save_pretrained("llama")
-    kinds = []
+    kinds, layers, packed = [], [], rows.packed
+    monkeypatch.setattr(rows, "packed", lambda *args: layers.append(packed(*args)) or layers[-1])
 
     def script(wrap):
         model = wrap(transformers.LlamaForCausalLM.from_pretrained("llama").train())
@@ -199,3 +201,4 @@ def test_a_padded_language_models_late_outputs_have_every_row(monkeypatch):
 
     assert_same_script(script, REPLICAS, tolerance=1e-5)
     assert kinds == [deferred.DeferredTensor] * 2
+    assert all(any(node.name == "pack_rows" for node in layer.nodes) for layer in layers[1:4])

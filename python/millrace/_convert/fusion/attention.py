@@ -14,7 +14,7 @@ from .rewriter import FULL_PRECISION, Rewriter, is_last_dim, is_number
 
 
 def fuse(nodes: Sequence[Node], outputs: Sequence[Value]) -> list[Node]:
-    return Rewriter(nodes, outputs).run([_fuse_flash, _fuse_decomposed])
+    return Rewriter(nodes, outputs).run([_drop_empty_cache, _fuse_flash, _fuse_decomposed])
 
 
 @dataclass
@@ -24,6 +24,16 @@ class _Scores:
     scale: float | None
     mask: Value | None = None
     is_causal: bool = False
+
+
+def _drop_empty_cache(graph: Rewriter, output: Value) -> None:
+    """A new key-value cache appends to a constant without elements."""
+    if (node := graph.producer(output, "cat")) and len(node.args[0]) == 2:
+        old, new = node.args[0]
+        while copy := graph.producer(old, "clone", "detach"):
+            old = copy.args[0]
+        if old.name.startswith("tensor.constant.") and 0 in old.shape and new.dtype == output.dtype:
+            graph.replace([output], aten.clone.default, new, memory_format=torch.contiguous_format)
 
 
 def _fuse_flash(graph: Rewriter, output: Value) -> None:
