@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
 #include "millrace/config/load.h"
@@ -156,7 +157,7 @@ class BglBench {
       row.set("training_imbalance", Value::of(imbalance));
       rows.push(row);
     }
-    print(fmt::format("{} partitions, first epoch", config_.parallel.workers), table);
+    print(fmt::format("{}, first epoch", counted(config_.parallel.workers, "partition")), table);
     return rows;
   }
 
@@ -179,7 +180,9 @@ class BglBench {
       row.set("accuracy", Value::of(median(found)));
       rows.push(row);
     }
-    print(fmt::format("one worker, {} epochs, {} seeds", config_.train.epochs, repeats_), table);
+    print(fmt::format("one worker, {}, {}", counted(config_.train.epochs, "epoch"),
+                      counted(repeats_, "seed")),
+          table);
     return rows;
   }
 

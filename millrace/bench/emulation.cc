@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
 #include "millrace/config/load.h"
@@ -107,10 +108,10 @@ void bench_emulation(const BenchArgs& args, Output& output, Value& answer) {
   const double promise = replicated.simulated_s() / own.simulated_s();
   const double gain = replicated.emulated_s() / own.emulated_s();
   output.text(table.str());
-  output.text(
-      fmt::format("speedup over data parallel at {} samples per step: {:.2f}x predicted, {:.2f}x "
-                  "emulated ({:+.1f}%)\n",
-                  config.train.batch, promise, gain, 100 * (gain / promise - 1)));
+  output.text(fmt::format(
+      "speedup over data parallel at {} per step: {:.2f}x predicted, {:.2f}x "
+      "emulated ({:+.1f}%)\n",
+      counted(config.train.batch, "sample"), promise, gain, 100 * (gain / promise - 1)));
   answer.set("this_plan", to_value(own));
   answer.set("data_parallel", to_value(replicated));
   answer.set("promise", Value::of(promise));

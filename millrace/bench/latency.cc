@@ -12,7 +12,9 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
 #include "millrace/bench/latency_layers.h"
@@ -162,7 +164,7 @@ std::vector<Profile> read_profiles(const std::string& folder, const std::string&
     throw Error(
         ErrorCode::kBadFile,
         fmt::format("expected {} and the other files that `millrace bench latency -o {}` writes",
-                    file_of(folder, device, kDeviceSamples), folder));
+                    file_of(folder, device, kDeviceSamples), shell_quoted(folder)));
   }
   return profiles;
 }
@@ -220,11 +222,12 @@ void show_devices(const std::vector<HeldOutLayer>& first,
 void show_partition(const std::vector<HeldOutLayer>& layers, Output& output, Value& answer) {
   const PartitionErrors errors = partition_errors(layers);
   output.text(
-      fmt::format("{} chains of {} held-out layers in {} stages: partitioned by predicted times, "
+      fmt::format("{} of {} held-out layers in {}: partitioned by predicted times, "
                   "the slowest stage is {} slower than the optimum on average and {} at most; "
                   "partitioned by FLOPs, {} and {}\n",
-                  errors.chains, errors.layers, errors.stages, percent(errors.mean),
-                  percent(errors.most), percent(errors.flops_mean), percent(errors.flops_most)));
+                  counted(errors.chains, "chain"), errors.layers, counted(errors.stages, "stage"),
+                  percent(errors.mean), percent(errors.most), percent(errors.flops_mean),
+                  percent(errors.flops_most)));
   Value item = Value::map();
   item.set("chains", Value::of(errors.chains));
   item.set("mean", Value::of(errors.mean));

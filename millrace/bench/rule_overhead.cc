@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/cores.h"
+#include "millrace/base/counted.h"
 #include "millrace/base/document.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
@@ -174,9 +175,10 @@ void bench_config_of(const RunConfig& config, const BenchArgs& args, Output& out
   const double one_pass_s = median(passes_s);
   const auto elements = static_cast<double>(subject.layout.elements);
   output.text(fmt::format(
-      "{}, {} parameters, {} replicas: a step of {} samples on one worker takes {}; one pass over "
+      "{}, {}, {}: a step of {} on one worker takes {}; one pass over "
       "the parameters takes {}\n",
-      config.model.name, subject.parameters, kCostReplicas, config.train.batch / kCostReplicas,
+      config.model.name, counted(subject.parameters, "parameter"),
+      counted(kCostReplicas, "replica"), counted(config.train.batch / kCostReplicas, "sample"),
       format_seconds(step_s), format_seconds(one_pass_s)));
   TextTable table({"rule", "own", "of a step", "vs bsp", "ns/parameter", "update", "server",
                    "passes", "moved", "lower bound", "own / bound"});

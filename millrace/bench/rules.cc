@@ -8,6 +8,7 @@
 #include <numeric>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
 #include "millrace/config/load.h"
@@ -238,7 +239,7 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
     rows.push(row);
   }
   answer.set("steps", Value::of(steps));
-  output.text(fmt::format("{} steps of batch {}, seeds 1 to {}\n", steps,
+  output.text(fmt::format("{} of batch {}, seeds 1 to {}\n", counted(steps, "step"),
                           first.job.config.train.batch, args.repeats));
   output.text(table.str() + divergences);
 }

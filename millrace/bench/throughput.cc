@@ -9,6 +9,7 @@
 #include <thread>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
 #include "millrace/train/session.h"
@@ -161,10 +162,10 @@ void bench_model(const std::string& model, const BenchArgs& args, Output& output
              fmt::format("{:.2f}x", two_halves), fmt::format("{:.2f}", replicas / two_halves)});
   output.text(table.str());
   output.text(
-      fmt::format("one worker {:.0f} samples/s; stage balance allows {:.2f}x; two independent "
+      fmt::format("one worker {} samples/s; stage balance allows {:.2f}x; two independent "
                   "concurrent workers reach {:.2f}x (spread {:.2f} to {:.2f}) with a whole "
                   "minibatch each and {:.2f}x with half a minibatch each, as in bsp; plan {}\n\n",
-                  median(single_speed), balance, two_workers,
+                  format_rate(median(single_speed)), balance, two_workers,
                   *std::min_element(independent.begin(), independent.end()),
                   *std::max_element(independent.begin(), independent.end()), two_halves,
                   describe(pipeline.plan)));

@@ -7,6 +7,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/collective/internal/network.h"
 
@@ -105,10 +106,11 @@ CollectiveChoice choose_collective(const std::vector<int>& ranks, int64_t elemen
               choice.all.begin() + static_cast<int64_t>(best) + 1);
   std::stable_sort(choice.all.begin() + 1, choice.all.end(),
                    [](const auto& a, const auto& b) { return a.seconds < b.seconds; });
-  choice.reason = fmt::format("{}: {} for {} over {} ranks; next is {} with {}",
-                              to_text(choice.best), format_seconds(choice.best.seconds),
-                              format_bytes(elements > 0 ? wire_bytes(elements) : 0), ranks.size(),
-                              to_text(choice.all.at(1)), format_seconds(choice.all[1].seconds));
+  choice.reason = fmt::format("{}: {} for {} over {}; next is {} with {}", to_text(choice.best),
+                              format_seconds(choice.best.seconds),
+                              format_bytes(elements > 0 ? wire_bytes(elements) : 0),
+                              counted(std::ssize(ranks), "rank"), to_text(choice.all.at(1)),
+                              format_seconds(choice.all[1].seconds));
   return choice;
 }
 

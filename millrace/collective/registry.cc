@@ -14,6 +14,7 @@ const std::vector<CollectiveEntry>& collectives() {
   static const std::vector<CollectiveEntry> entries = {
 #define COLLECTIVE(name, symbol, text, steps, sends) \
   {name, text, steps, sends, &builtin_collectives::symbol},
+#include "millrace/base/counted.h"
 #include "millrace/collective/builtin.def"
 #undef COLLECTIVE
       {"native",
@@ -39,7 +40,8 @@ std::string refusal(const CollectiveEntry& entry, const CollectiveConfig& config
   }
   const std::size_t num_hosts = config.host_of_member.size();
   if (num_hosts != 0 && num_hosts != static_cast<std::size_t>(config.num_members)) {
-    return fmt::format("expected the hosts of {} ranks, found {}", config.num_members, num_hosts);
+    return fmt::format("expected the hosts of {}, found {}", counted(config.num_members, "rank"),
+                       num_hosts);
   }
   return entry.builtin->offers == nullptr ? "" : entry.builtin->offers(config);
 }

@@ -8,6 +8,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/limits.h"
 
@@ -85,10 +86,9 @@ LinkOverride link_from(Reader& reader, int num_devices) {
 std::vector<double> memory_list(Reader& reader, int num_devices) {
   std::vector<double> bytes = reader.numbers("memory_bytes");
   if (std::ssize(bytes) != num_devices) {
-    throw reader.error(
-        "memory_bytes",
-        fmt::format("expected one number, or one for each of the {} devices, found {}", num_devices,
-                    bytes.size()));
+    throw reader.error("memory_bytes",
+                       fmt::format("expected one number, or one for each of the {}, found {}",
+                                   counted(num_devices, "device"), bytes.size()));
   }
   if (const double least = std::ranges::min(bytes); least <= 0) {
     throw reader.error("memory_bytes", fmt::format("expected more than 0 bytes, found {}", least));
@@ -117,10 +117,9 @@ void read_device(Cluster& cluster, Reader& reader) {
   }
   const std::size_t num_speeds = cluster.relative_speed.size();
   if (num_speeds != 1 && num_speeds != static_cast<std::size_t>(cluster.num_devices())) {
-    throw reader.error(
-        "relative_speed",
-        fmt::format("expected one number, or one for each of the {} devices, found {}",
-                    cluster.num_devices(), num_speeds));
+    throw reader.error("relative_speed",
+                       fmt::format("expected one number, or one for each of the {}, found {}",
+                                   counted(cluster.num_devices(), "device"), num_speeds));
   }
   cluster.action_overhead_s = bounded_seconds(reader, "action_overhead_s", 0.0);
   reader.finish();
@@ -147,8 +146,8 @@ Prices prices_from(Reader reader, int num_devices) {
       static_cast<int>(bounded_count(reader, "machine_devices", 1, kRankLimit, 1));
   if (num_devices % prices.machine_devices != 0) {
     throw reader.error("machine_devices",
-                       fmt::format("expected a divisor of the {} devices, found {}", num_devices,
-                                   prices.machine_devices));
+                       fmt::format("expected a divisor of the {}, found {}",
+                                   counted(num_devices, "device"), prices.machine_devices));
   }
   const Value* given = reader.raw(kKey);
   prices.machine_per_hour = given != nullptr && given->kind == Value::Kind::kArray
@@ -156,9 +155,9 @@ Prices prices_from(Reader reader, int num_devices) {
                                 : std::vector<double>{reader.number(kKey)};
   const int machines = prices.machines_for(num_devices);
   if (const auto count = std::ssize(prices.machine_per_hour); count != 1 && count != machines) {
-    throw reader.error(kKey, fmt::format("expected one number, or one for each of the {} machines, "
+    throw reader.error(kKey, fmt::format("expected one number, or one for each of the {}, "
                                          "found {}",
-                                         machines, count));
+                                         counted(machines, "machine"), count));
   }
   for (const double price : prices.machine_per_hour) {
     if (price < 0 || price > kPriceLimit) {

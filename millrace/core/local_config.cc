@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include "millrace/base/counted.h"
 #include "millrace/core/limits.h"
 
 namespace millrace {
@@ -20,9 +21,9 @@ LocalConfig local_config_from(Reader reader) {
   }
   const int64_t blocks = bounded_count(reader, "blocks", 2, kLayerLimit, config.blocks);
   if (!config.after.empty() && blocks != config.blocks) {
-    throw reader.error("blocks", fmt::format("`after` makes {} blocks, found {}; remove one of the "
+    throw reader.error("blocks", fmt::format("`after` makes {}, found {}; remove one of the "
                                              "two keys",
-                                             config.blocks, blocks));
+                                             counted(config.blocks, "block"), blocks));
   }
   config.blocks = static_cast<int>(blocks);
   config.pool = bounded_count(reader, "pool", 1, kLargestPool, config.pool);

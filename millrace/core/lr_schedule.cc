@@ -7,6 +7,7 @@
 #include <limits>
 #include <numbers>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 
@@ -45,9 +46,10 @@ int64_t total_steps(const TrainConfig& config, int64_t steps_per_epoch) {
     return *config.max_steps;
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("{} epochs of {} steps exceed the limit of {} steps; use fewer epochs or "
+              fmt::format("{} of {} exceed the limit of {} steps; use fewer epochs or "
                           "set max_steps",
-                          config.epochs, steps_per_epoch, std::numeric_limits<int64_t>::max()))
+                          counted(config.epochs, "epoch"), counted(steps_per_epoch, "step"),
+                          std::numeric_limits<int64_t>::max()))
       .at_key("train.epochs");
 }
 

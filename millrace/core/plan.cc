@@ -10,6 +10,7 @@
 #include <unordered_map>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
@@ -169,10 +170,10 @@ class Checker {
       findings_.push_back("it has no stages");
     }
     if (plan_.stages.size() > model_.size()) {
-      findings_.push_back(
-          fmt::format("it has {} stages for a model of {} layers; a stage needs at "
-                      "least one layer",
-                      plan_.stages.size(), model_.size()));
+      findings_.push_back(fmt::format(
+          "it has {} for a model of {}; a stage needs at "
+          "least one layer",
+          counted(std::ssize(plan_.stages), "stage"), counted(std::ssize(model_), "layer")));
     }
     for (int s = 0; s < plan_.num_stages(); ++s) {
       walk_stage(s);
@@ -419,11 +420,10 @@ Plan plan_from(const Document& document) {
   const int64_t highest = places.stage_of_rank.rbegin()->first;
   plan.workers = static_cast<int>(bounded_count(reader, "workers", 1, kRankLimit, highest + 1));
   if (highest >= plan.workers) {
-    throw reader.error(
-        "stages",
-        fmt::format("rank {} of stage {} is beyond the {} workers (ranks 0 to "
-                    "{}); raise `workers` or use a lower rank",
-                    highest, places.stage_of_rank[highest], plan.workers, plan.workers - 1));
+    throw reader.error("stages", fmt::format("rank {} of stage {} is beyond the {} (ranks 0 to "
+                                             "{}); raise `workers` or use a lower rank",
+                                             highest, places.stage_of_rank[highest],
+                                             counted(plan.workers, "worker"), plan.workers - 1));
   }
   check_idle_ranks(reader, plan, places);
   if (reader.raw("memory") != nullptr) {
@@ -431,9 +431,10 @@ Plan plan_from(const Document& document) {
       plan.memory.push_back(memory_from(item));
     }
     if (!plan.memory.empty() && plan.memory.size() != static_cast<std::size_t>(plan.workers)) {
-      throw reader.error("memory", fmt::format("expected one entry for each of the {} workers, or "
-                                               "none, found {}",
-                                               plan.workers, plan.memory.size()));
+      throw reader.error("memory",
+                         fmt::format("expected one entry for each of the {}, or "
+                                     "none, found {}",
+                                     counted(plan.workers, "worker"), plan.memory.size()));
     }
   }
   if (reader.has("notes")) {

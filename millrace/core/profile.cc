@@ -12,6 +12,7 @@
 #include <unordered_map>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
@@ -200,7 +201,8 @@ Profile with_samples(Profile profile, int64_t samples) {
       static_cast<double>(samples) / static_cast<double>(profile.samples_per_microbatch);
   if (const std::optional<std::string> limit = exceeded_limit(profile, factor)) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("for a batch of {} samples, {}; use a smaller batch", samples, *limit));
+                fmt::format("for a batch of {}, {}; use a smaller batch",
+                            counted(samples, "sample"), *limit));
   }
   for (LayerProfile& layer : profile.layers) {
     const double time_factor = layer.time_factor(factor);

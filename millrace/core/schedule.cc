@@ -9,6 +9,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
@@ -75,9 +76,9 @@ int64_t epilogue_offset(const Schedule& schedule) {
     if (offset && *offset != difference) {
       throw cannot_unroll(schedule,
                           fmt::format("the epilogue of rank {} does not continue where the period "
-                                      "ends: {}{} is off by {} microbatches, others by {}",
+                                      "ends: {}{} is off by {}, others by {}",
                                       work.first, work.second.second, to_string(work.second.first),
-                                      difference, *offset));
+                                      counted(difference, "microbatch"), *offset));
     }
     offset = difference;
   }
@@ -159,9 +160,9 @@ ActionLists lists_from(Reader& reader, const char* key, const Schedule& schedule
   const std::vector<std::string> texts = reader.texts(key);
   if (texts.size() != static_cast<std::size_t>(schedule.num_ranks) &&
       (required || !texts.empty())) {
-    throw reader.error(key, fmt::format("expected one list of actions for each of the {} ranks, "
+    throw reader.error(key, fmt::format("expected one list of actions for each of the {}, "
                                         "found {}",
-                                        schedule.num_ranks, texts.size()));
+                                        counted(schedule.num_ranks, "rank"), texts.size()));
   }
   for (std::size_t rank = 0; rank < texts.size(); ++rank) {
     const auto refuse = [&](const std::string& message) {
@@ -186,9 +187,8 @@ void read_stage_ranks(Schedule& schedule, Reader& reader) {
   const Value* value = reader.raw("stage_ranks");
   if (value == nullptr || value->kind != Value::Kind::kArray ||
       value->array.size() != static_cast<std::size_t>(schedule.num_stages)) {
-    throw reader.error(
-        "stage_ranks",
-        fmt::format("expected a list of ranks for each of the {} stages", schedule.num_stages));
+    throw reader.error("stage_ranks", fmt::format("expected a list of ranks for each of the {}",
+                                                  counted(schedule.num_stages, "stage")));
   }
   for (std::size_t s = 0; s < value->array.size(); ++s) {
     const Value& list = value->array[s];
@@ -275,8 +275,8 @@ ActionLists unroll(const Schedule& schedule, int64_t num_steps) {
   ActionLists lists(static_cast<std::size_t>(schedule.num_ranks));
   for (const ActionLists* part : {&schedule.prologue, &schedule.period, &schedule.epilogue}) {
     if (part->size() > lists.size()) {
-      throw cannot_unroll(schedule, fmt::format("it has {} ranks but action lists for {}",
-                                                schedule.num_ranks, part->size()));
+      throw cannot_unroll(schedule, fmt::format("it has {} but action lists for {}",
+                                                counted(schedule.num_ranks, "rank"), part->size()));
     }
   }
   const int64_t limit = num_steps * schedule.num_microbatches;
@@ -326,8 +326,9 @@ Schedule schedule_from(const Document& document) {
   }
   if (schedule.period_microbatches % schedule.num_microbatches != 0) {
     throw reader.error("period_microbatches",
-                       fmt::format("expected whole steps of {} microbatches, found {}",
-                                   schedule.num_microbatches, schedule.period_microbatches));
+                       fmt::format("expected whole steps of {}, found {}",
+                                   counted(schedule.num_microbatches, "microbatch"),
+                                   schedule.period_microbatches));
   }
   if (schedule.period_microbatches > kMaxPeriod) {
     throw reader.error(
@@ -337,8 +338,8 @@ Schedule schedule_from(const Document& document) {
   if (schedule.num_stages * schedule.period_microbatches > kScheduleSizeLimit) {
     throw reader.error(
         "num_stages",
-        fmt::format("{} stages x {} microbatches exceed the limit of {}", schedule.num_stages,
-                    schedule.period_microbatches, kScheduleSizeLimit));
+        fmt::format("{} x {} exceed the limit of {}", counted(schedule.num_stages, "stage"),
+                    counted(schedule.period_microbatches, "microbatch"), kScheduleSizeLimit));
   }
   read_stage_ranks(schedule, reader);
   schedule.prologue = lists_from(reader, "prologue", schedule, false);

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 
 namespace millrace {
@@ -13,9 +14,9 @@ namespace {
 void check_sizes(int num_ranks, int num_processes) {
   if (num_processes < 1 || num_ranks < num_processes) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected at least one rank for each process, found {} ranks and {} "
+                fmt::format("expected at least one rank for each process, found {} and {} "
                             "processes; use more workers (-n) or fewer --processes",
-                            num_ranks, num_processes));
+                            counted(num_ranks, "rank"), num_processes));
   }
 }
 

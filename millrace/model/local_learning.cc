@@ -9,6 +9,7 @@
 #include <string>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/model/graph/converted.h"
 
@@ -155,8 +156,8 @@ std::vector<int> balanced_block_ends(const Model& model, const std::vector<Tenso
   }
   if (std::ssize(candidates) < blocks - 1) {
     reject_local_model("train.local.blocks",
-                       fmt::format("{} can be cut into at most {} blocks, found {}; use fewer",
-                                   model.name, candidates.size() + 1, blocks));
+                       fmt::format("{} can be cut into at most {}, found {}; use fewer", model.name,
+                                   counted(candidates.size() + 1, "block"), blocks));
   }
   std::vector<int> ends;
   auto first = candidates.begin();

@@ -6,6 +6,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/internal/native.h"
 
@@ -51,8 +52,8 @@ void check_inputs(const Model& model) {
   const auto num_layers = static_cast<int>(model.layers.size());
   if (model.inputs.size() > model.layers.size()) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("model \"{}\": inputs are listed for {} layers, but the model has {}",
-                            model.name, model.inputs.size(), num_layers));
+                fmt::format("model \"{}\": inputs are listed for {}, but the model has {}",
+                            model.name, counted(std::ssize(model.inputs), "layer"), num_layers));
   }
   std::vector<bool> used(model.layers.size());
   for (int l = 0; l < num_layers; ++l) {

@@ -12,6 +12,7 @@
 #include <mutex>
 #include <vector>
 
+#include "millrace/base/counted.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace {
@@ -174,9 +175,10 @@ class Opaque final : public Layer {
     pool_->give_back(std::move(callee));
     if (!result.defined() || result.dim() < 1 || result.size(0) != kSamples) {
       refuse(fmt::format(
-          "returned {} for a batch of {} samples {}; the first dimension of its output must be the "
+          "returned {} for a batch of {} {}; the first dimension of its output must be the "
           "batch size",
-          result.defined() ? internal::shape_text(result.sizes()) : "nothing", kSamples, found));
+          result.defined() ? internal::shape_text(result.sizes()) : "nothing",
+          counted(kSamples, "sample"), found));
     }
     return {result.sizes().slice(1).vec(), result.scalar_type()};
   }

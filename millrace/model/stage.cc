@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/random.h"
 #include "millrace/model/cpu/images.h"
 #include "millrace/model/device.h"
@@ -128,9 +129,10 @@ void Stage::set_data(const Batch& batch, Tensors& inputs) const {
     return;
   }
   if (batch.extra.size() != model_->extra_inputs.size()) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the model takes {} inputs, but the batch has {}",
-                            1 + model_->extra_inputs.size(), 1 + batch.extra.size()));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the model takes {}, but the batch has {}",
+                    counted(1 + model_->extra_inputs.size(), "input"), 1 + batch.extra.size()));
   }
   std::ranges::copy(batch.inputs(), inputs.begin());
 }

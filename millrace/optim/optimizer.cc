@@ -140,10 +140,11 @@ void Optimizer::keep_state_for(const std::vector<OptimizerSettings>& groups) {
 std::vector<Hyperparameters> Optimizer::settings_for(const UpdateFactors& factors) const {
   const bool has_overrides = factors.groups != nullptr && !factors.groups->empty();
   if (has_overrides && factors.groups->size() != groups_.size()) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected settings for {} parameter groups, found {}; groups cannot be "
-                            "added or removed during training",
-                            groups_.size(), factors.groups->size()))
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("expected settings for {}, found {}; groups cannot be "
+                    "added or removed during training",
+                    counted(std::ssize(groups_), "parameter group"), factors.groups->size()))
         .at_key("train.groups");
   }
   Hyperparameters ungrouped = defaults_;
@@ -269,6 +270,7 @@ const std::vector<OptimizerEntry>& optimizers() {
   static const std::vector<OptimizerEntry> entries = {
 #define OPTIMIZER(name, symbol, text, keys, state) \
   {name, text, keys, state, &builtin_optimizers::symbol},
+#include "millrace/base/counted.h"
 #include "millrace/optim/builtin.def"
 #undef OPTIMIZER
   };

@@ -4,6 +4,7 @@
 
 #include <vector>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -70,10 +71,11 @@ std::string kernel_table(const KernelProfile& profile) {
   }
   std::string text = table.str();
   text += fmt::format(
-      "{} per step of {} x {} samples, mean of {} recorded steps; {} without recording; {} ranks "
-      "busy on {} cores; rows sum to {}\n",
-      format_seconds(profile.step_s), profile.microbatches, profile.samples, profile.steps,
-      format_seconds(profile.plain_step_s), profile.busy_ranks, profile.cores,
+      "{} per step of {} x {}, mean of {}; {} without recording; {} "
+      "busy on {}; rows sum to {}\n",
+      format_seconds(profile.step_s), profile.microbatches, counted(profile.samples, "sample"),
+      counted(profile.steps, "recorded step"), format_seconds(profile.plain_step_s),
+      counted(profile.busy_ranks, "rank"), counted(profile.cores, "core"),
       share_text(profile.sum_s(), profile.step_s));
   if (profile.findings.empty()) {
     return text + "no optimization would save more than 0.1% of the step\n";

@@ -9,6 +9,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/replay/regroup.h"
 
@@ -86,7 +87,8 @@ std::optional<Proposal> propose_partition(const ProposalInput& input,
   Proposal proposal;
   proposal.kind = "partition";
   proposal.step_s = step_s(recording, input);
-  proposal.what = fmt::format("the best contiguous fusion, each message in up to {} parts", most);
+  proposal.what =
+      fmt::format("the best contiguous fusion, each message in up to {}", counted(most, "part"));
   proposal.note = most > 1 ? ""
                            : "no message is partitioned: the channel carries one message at a "
                              "time, so every extra part adds the fixed cost again";

@@ -4,6 +4,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 #include "millrace/report/mapping_report.h"
 
@@ -96,8 +97,8 @@ void add_fpga_scaling(const Network& network, accelerator::FpgaChain chain, Mapp
     const char* limit = mapping.link_s > mapping.compute_s ? "link" : "compute";
     table.row({std::to_string(chain.devices), fmt::format("{:.3f}", mapping.imbalance),
                fmt::format("{:.3f}", mapping.whole_device_imbalance),
-               fmt::format("{:.1f}", 1 / mapping.period_s()),
-               fmt::format("{:.1f}x", mapping.speedup()), limit});
+               format_rate(1 / mapping.period_s()), fmt::format("{:.1f}x", mapping.speedup()),
+               limit});
     Value value = Value::map();
     value.set("devices", Value::of(chain.devices));
     value.set("imbalance", Value::of(mapping.imbalance));

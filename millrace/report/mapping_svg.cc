@@ -5,6 +5,7 @@
 #include <cstdlib>
 #include <string_view>
 
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 #include "millrace/report/internal/escape.h"
 #include "millrace/report/mapping_report.h"
@@ -130,8 +131,8 @@ std::string fpdeep_svg(const Network& network, const accelerator::FpgaChain& cha
   constexpr double kHeight = kMappingLine - 2;
   MappingCanvas canvas;
   canvas.text(kMappingMargin, kMappingMargin,
-              fmt::format("Simulated: FPDeep trains {} at {:.1f} samples/s", network.name,
-                          1 / mapping.period_s()));
+              fmt::format("Simulated: FPDeep trains {} at {} samples/s", network.name,
+                          format_rate(1 / mapping.period_s())));
   double y = kMappingMargin + 2 * kMappingLine;
   canvas.text(kMappingMargin, y, "device");
   canvas.text(kWork, y, "work, by layer");

@@ -6,6 +6,7 @@
 #include <map>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/constraints.h"
 #include "millrace/schedule/halo.h"
@@ -62,10 +63,11 @@ void check_stages(const Plan& plan) {
 // rank, and must get the same for every stage that it holds.
 std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
   if (plan.num_stages() != schedule.num_stages) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the plan has {} stages and schedule {} was made for {}; build the "
-                            "schedule for the plan's number of stages",
-                            plan.num_stages(), schedule.name, schedule.num_stages));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the plan has {} and schedule {} was made for {}; build the "
+                    "schedule for the plan's number of stages",
+                    counted(plan.num_stages(), "stage"), schedule.name, schedule.num_stages));
   }
   const int num_positions = std::max(schedule.num_ranks, 0);
   if (schedule.period.size() != static_cast<std::size_t>(num_positions) ||
@@ -73,9 +75,9 @@ std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format("schedule {}: expected one action list for each of {} positions and the "
-                    "positions of {} stages, found {} and {}",
-                    schedule.name, schedule.num_ranks, schedule.num_stages, schedule.period.size(),
-                    schedule.stage_ranks.size()));
+                    "positions of {}, found {} and {}",
+                    schedule.name, schedule.num_ranks, counted(schedule.num_stages, "stage"),
+                    schedule.period.size(), schedule.stage_ranks.size()));
   }
   std::vector<int> rank_of(static_cast<std::size_t>(num_positions), -1);
   std::map<int, int> position_of;  // the reverse
@@ -83,10 +85,11 @@ std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
     const std::vector<int>& positions = schedule.stage_ranks[stage];
     const std::vector<int>& ranks = plan.stages[stage].ranks;
     if (positions.size() != ranks.size()) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("stage {} has {} ranks in the plan and {} in schedule {}; make the "
-                              "schedule for the plan's replicas",
-                              stage, ranks.size(), positions.size(), schedule.name));
+      throw Error(
+          ErrorCode::kInvalidArgument,
+          fmt::format("stage {} has {} in the plan and {} in schedule {}; make the "
+                      "schedule for the plan's replicas",
+                      stage, counted(std::ssize(ranks), "rank"), positions.size(), schedule.name));
     }
     for (std::size_t k = 0; k < positions.size(); ++k) {
       const int position = positions[k];

@@ -24,6 +24,7 @@ namespace millrace {
 const std::vector<ScheduleEntry>& schedules() {
   static const std::vector<ScheduleEntry> entries = {
 #define SCHEDULE(name, symbol, text) {name, text, &schedule_builtin::symbol},
+#include "millrace/base/counted.h"
 #include "millrace/schedule/builtin.def"
 #undef SCHEDULE
   };
@@ -96,9 +97,10 @@ ScheduleConfig schedule_config(const Plan& plan) {
   if (builtin.deals) {
     if (places != config.num_ranks) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("schedule {} runs one stage per rank; the plan has {} stages with {} "
-                              "stage replicas on {} ranks; give every stage its own ranks",
-                              plan.schedule, plan.num_stages(), places, config.num_ranks));
+                  fmt::format("schedule {} runs one stage per rank; the plan has {} with {} "
+                              "stage replicas on {}; give every stage its own ranks",
+                              plan.schedule, counted(plan.num_stages(), "stage"), places,
+                              counted(config.num_ranks, "rank")));
     }
     return config;
   }
@@ -112,9 +114,10 @@ ScheduleConfig schedule_config(const Plan& plan) {
     if (plan.num_stages() != builtin.stages || config.copies * config.num_ranks != used) {
       throw Error(
           ErrorCode::kInvalidArgument,
-          fmt::format("schedule {} is written for {} stages on {} ranks; the plan has {} "
-                      "stages on {} ranks",
-                      plan.schedule, builtin.stages, builtin.ranks, plan.num_stages(), used));
+          fmt::format("schedule {} is written for {} on {}; the plan has {} "
+                      "stages on {}",
+                      plan.schedule, counted(builtin.stages, "stage"),
+                      counted(builtin.ranks, "rank"), plan.num_stages(), counted(used, "rank")));
     }
     return config;
   }
@@ -128,11 +131,12 @@ ScheduleConfig schedule_config(const Plan& plan) {
         ErrorCode::kInvalidArgument,
         fmt::format(
             "schedule {} requires identical pipeline replicas whose ranks each hold the same "
-            "number of stages{}; the plan has {} stages with {} stage replicas on {} ranks; use "
+            "number of stages{}; the plan has {} with {} on {}; use "
             "the same number of ranks per stage and of stages per rank throughout",
             plan.schedule,
             builtin.directions > 1 ? ", every stage on two ranks of each pipeline replica" : "",
-            plan.num_stages(), places, used));
+            counted(plan.num_stages(), "stage"), counted(places, "stage replica"),
+            counted(used, "rank")));
   }
   return config;
 }
@@ -160,19 +164,20 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
     config.num_ranks = builtin.ranks;
     config.copies = replicas.empty() ? 1 : replicas.front();
     if (stages != 0 && stages != builtin.stages) {
-      refuse("stages",
-             fmt::format("it is written for {} stages, found {}", builtin.stages, stages));
+      refuse("stages", fmt::format("it is written for {}, found {}",
+                                   counted(builtin.stages, "stage"), stages));
     }
     if (int64_t{config.num_ranks} * config.copies > parallel.workers) {
-      refuse("workers", fmt::format("{} replicas of {} ranks do not fit on {} workers",
-                                    config.copies, config.num_ranks, parallel.workers));
+      refuse("workers",
+             fmt::format("{} of {} do not fit on {}", counted(config.copies, "replica"),
+                         counted(config.num_ranks, "rank"), counted(parallel.workers, "worker")));
     }
     return config;
   }
   if (stages % config.chunks != 0) {
-    refuse("stages", fmt::format("{} stages cannot be divided into {} per rank; leave stages out, "
+    refuse("stages", fmt::format("{} cannot be divided into {} per rank; leave stages out, "
                                  "or set another number of chunks",
-                                 stages, config.chunks));
+                                 counted(stages, "stage"), config.chunks));
   }
   if (!replicas.empty()) {
     config.copies = replicas.front();
@@ -184,8 +189,9 @@ ScheduleConfig schedule_config(const ParallelConfig& parallel) {
   config.num_ranks = stages > 0 ? stages / config.chunks : parallel.workers / config.copies;
   if (config.num_ranks < 1 || int64_t{config.num_ranks} * config.copies > parallel.workers) {
     refuse(replicas.empty() ? "stages" : "replicas",
-           fmt::format("{} replicas of {} ranks do not fit on {} workers", config.copies,
-                       std::max(config.num_ranks, 1), parallel.workers));
+           fmt::format("{} of {} do not fit on {}", counted(config.copies, "replica"),
+                       counted(std::max(config.num_ranks, 1), "rank"),
+                       counted(parallel.workers, "worker")));
   }
   return config;
 }
@@ -206,19 +212,21 @@ ScheduleConfig checked_config(const ScheduleEntry& entry, const ScheduleConfig& 
         ErrorCode::kInvalidArgument,
         fmt::format(
             "schedule {}: expected at least one rank, microbatch, chunk and pipeline replica, "
-            "found {} ranks, {} microbatches, {} chunks and {} replicas; set each to 1 or more",
-            entry.name, config.num_ranks, config.num_microbatches, config.chunks, config.copies));
+            "found {}, {}, {} and {}; set each to 1 or more",
+            entry.name, counted(config.num_ranks, "rank"),
+            counted(config.num_microbatches, "microbatch"), counted(config.chunks, "chunk"),
+            counted(config.copies, "replica")));
   }
   const bool replicas_fit =
       config.replicas.empty() ||
       (config.ranks_from(0) == config.num_ranks &&
        std::all_of(config.replicas.begin(), config.replicas.end(), [](int r) { return r >= 1; }));
   if (!replicas_fit) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        fmt::format("schedule {}: expected at least one replica of every stage, {} ranks in "
-                    "all, found replicas {}",
-                    entry.name, config.num_ranks, fmt::join(config.replicas, ", ")));
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("schedule {}: expected at least one replica of every stage, {} in "
+                            "all, found replicas {}",
+                            entry.name, counted(config.num_ranks, "rank"),
+                            fmt::join(config.replicas, ", ")));
   }
   if (!config.replicas.empty() && !entry.builtin->deals) {
     throw Error(ErrorCode::kUnsupported,
@@ -237,8 +245,8 @@ ScheduleConfig checked_config(const ScheduleEntry& entry, const ScheduleConfig& 
   }
   if (shape.chunks > kChunkLimit) {
     throw Error(ErrorCode::kUnsupported,
-                fmt::format("schedule {}: expected at most {} chunks, found {}", entry.name,
-                            kChunkLimit, shape.chunks));
+                fmt::format("schedule {}: expected at most {}, found {}", entry.name,
+                            counted(kChunkLimit, "chunk"), shape.chunks));
   }
   const double stages = static_cast<double>(shape.num_stages()) * shape.chunks;
   const int replicas = config.replicas.empty() ? 1 : std::ranges::max(config.replicas);

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 
 namespace millrace {
@@ -19,9 +20,9 @@ Plan plan_of_part(const Plan& plan, int part) {
     const auto parts = static_cast<std::size_t>(plan.split_parts);
     if (all.size() % parts != 0) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("plan: stage {} has {} ranks, which is not a multiple of the "
+                  fmt::format("plan: stage {} has {}, which is not a multiple of the "
                               "tensor-parallel degree {}; change its ranks or split_parts",
-                              stage, all.size(), parts));
+                              stage, counted(std::ssize(all), "rank"), parts));
     }
     std::vector<int>& ranks = own.stages[stage].ranks;
     ranks.clear();

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/grid.h"
 #include "millrace/schedule/internal/places.h"
@@ -71,22 +72,24 @@ void check_parts(const Schedule& schedule) {
   if (schedule.num_ranks < 1 || schedule.num_stages < 1 || schedule.num_microbatches < 1 ||
       schedule.period_microbatches < 1) {
     refuse(schedule, fmt::format("expected at least one rank, stage and microbatch, found {} "
-                                 "ranks, {} stages, {} microbatches per step, {} per period",
-                                 schedule.num_ranks, schedule.num_stages, schedule.num_microbatches,
+                                 "ranks, {}, {} per step, {} per period",
+                                 schedule.num_ranks, counted(schedule.num_stages, "stage"),
+                                 counted(schedule.num_microbatches, "microbatch"),
                                  schedule.period_microbatches));
   }
   if (schedule.stage_ranks.size() != static_cast<std::size_t>(schedule.num_stages)) {
-    refuse(schedule, fmt::format("expected the ranks of {} stages, found those of {}",
-                                 schedule.num_stages, schedule.stage_ranks.size()));
+    refuse(schedule,
+           fmt::format("expected the ranks of {}, found those of {}",
+                       counted(schedule.num_stages, "stage"), schedule.stage_ranks.size()));
   }
   if (schedule.period.size() != num_ranks) {
-    refuse(schedule, fmt::format("expected one action list for each of {} ranks, found {}",
-                                 num_ranks, schedule.period.size()));
+    refuse(schedule, fmt::format("expected one action list for each of {}, found {}",
+                                 counted(num_ranks, "rank"), schedule.period.size()));
   }
   for (const ActionLists* part : {&schedule.prologue, &schedule.epilogue}) {
     if (!part->empty() && part->size() != num_ranks) {
-      refuse(schedule, fmt::format("expected prologue and epilogue of {} ranks, found {}",
-                                   num_ranks, part->size()));
+      refuse(schedule, fmt::format("expected prologue and epilogue of {}, found {}",
+                                   counted(num_ranks, "rank"), part->size()));
     }
   }
 }

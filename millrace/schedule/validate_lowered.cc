@@ -8,6 +8,7 @@
 #include <optional>
 #include <tuple>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/schedule/internal/halos.h"
 #include "millrace/schedule/internal/norms.h"
@@ -42,12 +43,13 @@ bool check_tables(Check& check, const LoweredSchedule& lowered) {
   }
   if (lowered.num_stages < 1 ||
       lowered.stage_ranks.size() != static_cast<std::size_t>(lowered.num_stages)) {
-    return refuse(fmt::format("expected the ranks of {} stages, found those of {}",
-                              lowered.num_stages, lowered.stage_ranks.size()));
+    return refuse(fmt::format("expected the ranks of {}, found those of {}",
+                              counted(lowered.num_stages, "stage"), lowered.stage_ranks.size()));
   }
   if (lowered.rank_stages.size() != lowered.ranks.size()) {
-    return refuse(fmt::format("expected the stages of {} ranks, found those of {}",
-                              lowered.ranks.size(), lowered.rank_stages.size()));
+    return refuse(fmt::format("expected the stages of {}, found those of {}",
+                              counted(std::ssize(lowered.ranks), "rank"),
+                              lowered.rank_stages.size()));
   }
   std::vector<std::vector<int>> rank_stages(lowered.ranks.size());
   for (std::size_t stage = 0; stage < lowered.stage_ranks.size(); ++stage) {

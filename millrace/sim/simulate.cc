@@ -12,6 +12,7 @@
 #include <string_view>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/shard_range.h"
 #include "millrace/rule/local_clipping.h"
@@ -379,10 +380,10 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   if (const double actions = simulated_actions(plan); actions > kMostActions) {
     throw Error(
         ErrorCode::kUnsupported,
-        fmt::format("{} stages and {} microbatches under schedule {} are {:.0f} million actions to "
+        fmt::format("{} and {} under schedule {} are {:.0f} million actions to "
                     "simulate, but the limit is {:.0f} million; use fewer stages or microbatches",
-                    plan.num_stages(), plan.microbatches, plan.schedule, actions / 1e6,
-                    kMostActions / 1e6));
+                    counted(plan.num_stages(), "stage"), counted(plan.microbatches, "microbatch"),
+                    plan.schedule, actions / 1e6, kMostActions / 1e6));
   }
   const Schedule schedule = make_schedule(plan.schedule, schedule_config(plan), run.policy);
   const std::vector<StageLink> links = stage_links(plan, profile.edges);

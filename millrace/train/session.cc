@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/counted.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/wire.h"
 #include "millrace/config/features.h"
@@ -83,9 +84,9 @@ Session::Session(const SessionSetup& setup)
   config.train = setup.train;
   check_constraints(
       run_features(config, internal::layout_of(*setup.model, world_, &setup.plan), setup.plan));
-  MILLRACE_CHECK(
-      world_->num_ranks() == setup.plan.workers,
-      fmt::format("a world of {} ranks for {} workers", world_->num_ranks(), setup.plan.workers));
+  MILLRACE_CHECK(world_->num_ranks() == setup.plan.workers,
+                 fmt::format("a world of {} for {}", counted(world_->num_ranks(), "rank"),
+                             counted(setup.plan.workers, "worker")));
   std::vector<int> used_ranks;
   for (int rank = 0; rank < setup.plan.workers; ++rank) {
     if (!setup.plan.stages_of_rank(rank).empty()) {

@@ -7,6 +7,7 @@
 #include <map>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
@@ -105,8 +106,8 @@ void RuleOracle::check_supported() const {
 }
 
 std::string RuleOracle::text() const {
-  return fmt::format("one process, {} replicas following rule {}: {}", job_.plan.max_replicas(),
-                     law_->rule, law_->text);
+  return fmt::format("one process, {} following rule {}: {}",
+                     counted(job_.plan.max_replicas(), "replica"), law_->rule, law_->text);
 }
 
 void RuleOracle::record(const internal::RecordedRun& recorded,

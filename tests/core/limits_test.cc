@@ -93,7 +93,7 @@ TEST(Limits, AScheduleIsRejectedBeforeItIsUnrolled) {
   EXPECT_THAT(rejection_of(schedule_from, value), HasSubstr("limit of 4194304 actions"));
   EXPECT_THAT(rejection_of(schedule_from, with(with(value, "num_stages", Value::of(5)),
                                                "num_microbatches", Value::of(1 << 20))),
-              HasSubstr("5 stages x 1048576 microbatches exceed the limit of 4194304"));
+              HasSubstr("5 stages x 1,048,576 microbatches exceed the limit of 4194304"));
 }
 
 TEST(Limits, AGraphTxtHasBoundedLinesEdgesAndBytes) {

@@ -8,6 +8,7 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/train/workload.h"
 
@@ -98,9 +99,10 @@ Batch checked_batch(const Batch& batch, const Model& model) {
     return batch;
   }
   if (batch.extra.size() != model.extra_inputs.size()) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the model takes {} inputs, but the batch has {}",
-                            1 + model.extra_inputs.size(), 1 + batch.extra.size()));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the model takes {}, but the batch has {}",
+                    counted(1 + model.extra_inputs.size(), "input"), 1 + batch.extra.size()));
   }
   Batch checked{converted(batch.input, model.input, "inputs"), {}};
   const auto beside_input = [&](const at::Tensor& tensor, const TensorSpec& spec,
@@ -108,7 +110,7 @@ Batch checked_batch(const Batch& batch, const Model& model) {
     at::Tensor result = converted(tensor, spec, what);
     if (result.size(0) != checked.samples()) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("the batch has {} inputs but {} {}", checked.samples(),
+                  fmt::format("the batch has {} but {} {}", counted(checked.samples(), "input"),
                               result.size(0), what));
     }
     return result;

@@ -8,6 +8,7 @@
 
 #include <fmt/format.h>
 
+#include "millrace/base/counted.h"
 #include "millrace/model/builtin/size_limits.h"
 #include "millrace/model/internal/classification.h"
 #include "millrace/model/layers.h"
@@ -50,9 +51,9 @@ Model parareal(ModelRequest& request) {
   const ResidualUnits fine{num_blocks / num_branches, 2, width};
   const ResidualUnits coarse{bounded_count(options, "coarse", 0, kMostCoarseUnits, 1), 1, width};
   if (num_blocks % num_branches != 0) {
-    throw options.error("branches", fmt::format("{} blocks cannot be divided into {} equal "
+    throw options.error("branches", fmt::format("{} cannot be divided into {} equal "
                                                 "branches; make blocks a multiple of branches",
-                                                num_blocks, num_branches));
+                                                counted(num_blocks, "block"), num_branches));
   }
 
   Model model;

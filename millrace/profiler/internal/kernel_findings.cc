@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 
 namespace millrace::internal {
@@ -163,17 +164,17 @@ void find_threads(const KernelProfile& profile, Findings& findings) {
   const double used = static_cast<double>(profile.busy_ranks) * profile.threads;
   const auto cores = static_cast<double>(profile.cores);
   if (used < cores) {
-    findings.add(
-        KernelFindingKind::kThreads,
-        fmt::format(
-            "{} of {} cores idle: {} ranks with {} threads each; add ranks to use the idle cores",
-            profile.cores - profile.busy_ranks * profile.threads, profile.cores, profile.busy_ranks,
-            profile.threads),
-        {}, profile.step_s * (1 - used / cores));
+    findings.add(KernelFindingKind::kThreads,
+                 fmt::format("{} of {} idle: {} with {} each; add ranks to use the idle cores",
+                             profile.cores - profile.busy_ranks * profile.threads,
+                             counted(profile.cores, "core"), counted(profile.busy_ranks, "rank"),
+                             counted(profile.threads, "thread")),
+                 {}, profile.step_s * (1 - used / cores));
   } else if (used > cores) {
     findings.add(KernelFindingKind::kThreads,
-                 fmt::format("{} ranks with {} threads each on {} cores oversubscribe the CPU",
-                             profile.busy_ranks, profile.threads, profile.cores),
+                 fmt::format("{} with {} each on {} oversubscribe the CPU",
+                             counted(profile.busy_ranks, "rank"),
+                             counted(profile.threads, "thread"), counted(profile.cores, "core")),
                  {}, profile.step_s * (1 - cores / used));
   }
 }

@@ -5,6 +5,8 @@
 
 #include <algorithm>
 
+#include "millrace/base/counted.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -105,16 +107,16 @@ bool check_shape(Check& check) {
   };
   if (check.num_stages < 1 || check.num_microbatches < 1) {
     return refuse(
-        fmt::format("expected at least one stage and one microbatch, found {} stages and {} "
+        fmt::format("expected at least one stage and one microbatch, found {} and {} "
                     "microbatches",
-                    check.num_stages, check.num_microbatches));
+                    counted(check.num_stages, "stage"), check.num_microbatches));
   }
   const int64_t most = kMostCells / kNumComputeKinds / check.num_stages;
   if (check.num_microbatches > most) {
-    return refuse(
-        fmt::format("{} microbatches are more than can be checked at once with {} stages; "
-                    "check at most {}",
-                    check.num_microbatches, check.num_stages, most));
+    return refuse(fmt::format(
+        "{} are more than can be checked at once with {}; "
+        "check at most {}",
+        counted(check.num_microbatches, "microbatch"), counted(check.num_stages, "stage"), most));
   }
   for (std::size_t stage = 0; stage < check.holders.size(); ++stage) {
     if (check.holders[stage].empty()) {

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "millrace/base/counted.h"
 #include "millrace/schedule/internal/builtins.h"
 
 namespace millrace::internal {
@@ -46,9 +47,9 @@ std::optional<std::string> two_bp_refuses(const ScheduleConfig& config, int per_
   if (config.num_microbatches != per_rank * config.num_ranks) {
     return fmt::format(
         "1F1B-1 and 1F1B-2 require P (2bp-1f1b-1) or 2P (2bp-1f1b-2) microbatches; found "
-        "microbatches = {} on {} ranks; set microbatches = {}, or use zb-h1, which accepts any "
+        "microbatches = {} on {}; set microbatches = {}, or use zb-h1, which accepts any "
         "number and has no larger bubble",
-        config.num_microbatches, config.num_ranks, per_rank * config.num_ranks);
+        config.num_microbatches, counted(config.num_ranks, "rank"), per_rank * config.num_ranks);
   }
   return refused_chunks(config, 1);
 }

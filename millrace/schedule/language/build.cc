@@ -8,6 +8,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/core/grid.h"
 #include "millrace/core/limits.h"
 #include "millrace/schedule/internal/builtins.h"
@@ -92,10 +93,11 @@ class Builder {
     const std::vector<std::vector<int>> all = instance_.routes();
     size_ = std::ssize(all[0]) * config_.num_microbatches;
     if (size_ > kScheduleSizeLimit) {
-      throw refuse(
-          program_.placement.spot,
-          fmt::format("{} stages x {} microbatches exceed the limit of {}; use fewer ({})",
-                      all[0].size(), config_.num_microbatches, kScheduleSizeLimit, shape()));
+      throw refuse(program_.placement.spot,
+                   fmt::format("{} x {} exceed the limit of {}; use fewer ({})",
+                               counted(all[0].size(), "stage"),
+                               counted(config_.num_microbatches, "microbatch"), kScheduleSizeLimit,
+                               shape()));
     }
     internal::Placement placement(all[0].size());
     own_.resize(static_cast<std::size_t>(config_.num_ranks));
@@ -350,8 +352,9 @@ class Builder {
   PlacedList written(int rank) {
     const auto& actions = chosen_.actions->actions;
     if (actions.size() != static_cast<std::size_t>(config_.num_ranks)) {
-      throw refuse(chosen_.actions->spot, fmt::format("expected the actions of {} ranks, found {}",
-                                                      config_.num_ranks, actions.size()));
+      throw refuse(chosen_.actions->spot,
+                   fmt::format("expected the actions of {}, found {}",
+                               counted(config_.num_ranks, "rank"), actions.size()));
     }
     PlacedList list;
     for (const auto& [action, spot] : actions[static_cast<std::size_t>(rank)]) {

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/grid.h"
 #include "millrace/rule/buckets.h"
@@ -72,7 +73,7 @@ void check_input(const SimulationInput& input) {
     return Error(ErrorCode::kInvalidArgument, fmt::format("schedule {}: {}", lowered.name, text));
   };
   if (static_cast<int>(input.costs.size()) != lowered.num_stages) {
-    throw refuse(fmt::format("expected costs of {} stages, found {}", lowered.num_stages,
+    throw refuse(fmt::format("expected costs of {}, found {}", counted(lowered.num_stages, "stage"),
                              input.costs.size()));
   }
   if (!input.link_bytes.empty() && input.link_bytes.size() != lowered.links.size()) {
@@ -82,8 +83,9 @@ void check_input(const SimulationInput& input) {
   if (const GraphLoad* graph = input.graph;
       graph != nullptr && (std::ssize(graph->parts) != lowered.microbatches_per_step ||
                            std::ssize(graph->stages) != lowered.num_stages)) {
-    throw refuse(fmt::format("expected a graph in {} parts for {} stages, found {} for {}",
-                             lowered.microbatches_per_step, lowered.num_stages, graph->parts.size(),
+    throw refuse(fmt::format("expected a graph in {} for {}, found {} for {}",
+                             counted(lowered.microbatches_per_step, "part"),
+                             counted(lowered.num_stages, "stage"), graph->parts.size(),
                              graph->stages.size()));
   }
   if (input.num_steps < 1) {
@@ -101,7 +103,7 @@ void check_input(const SimulationInput& input) {
   }
   const int num_ranks = static_cast<int>(lowered.ranks.size());
   if (!input.node_of_rank.empty() && std::ssize(input.node_of_rank) < num_ranks) {
-    throw refuse(fmt::format("expected the nodes of {} ranks, found {}", num_ranks,
+    throw refuse(fmt::format("expected the nodes of {}, found {}", counted(num_ranks, "rank"),
                              input.node_of_rank.size()));
   }
   for (int rank = 0; rank < num_ranks; ++rank) {
@@ -121,8 +123,9 @@ void check_input(const SimulationInput& input) {
                        action.peer_stage < lowered.num_stages &&
                        lowered.replica_of(action.peer, action.peer_stage) >= 0);
       if (action.stage < 0 || action.stage >= lowered.num_stages || !numbered || !peer_known) {
-        throw refuse(fmt::format("action {} of rank {} is not one of {} stages on {} ranks\n{}",
-                                 to_string(action), rank, lowered.num_stages, num_ranks,
+        throw refuse(fmt::format("action {} of rank {} is not one of {} on {}\n{}",
+                                 to_string(action), rank, counted(lowered.num_stages, "stage"),
+                                 counted(num_ranks, "rank"),
                                  order_grid(lowered.ranks, {{rank, i}})));
       }
     }

@@ -132,7 +132,7 @@ std::string graph_method_text(const Plan& plan) {
   std::string text = fmt::format("{} on {}", to_string(plan.graph.method),
                                  counted(plan.max_replicas(), "partition"));
   if (plan.microbatches > 1) {
-    text += fmt::format(" in {} chunks, {}", plan.microbatches,
+    text += fmt::format(" in {}, {}", counted(plan.microbatches, "chunk"),
                         plan.graph.shuffle_chunks ? "shuffled" : "in fixed order");
   }
   if (plan.graph.smoothing != HaloSmoothing::kNothing) {

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <string>
 
+#include "millrace/base/counted.h"
 #include "millrace/schedule/policy.h"
 
 namespace millrace::internal {
@@ -74,8 +75,8 @@ void describe_coverage(const VerifiedRun& run, const RunConfig& configured,
                        const VerifyOptions& options, VerifyResult& result) {
   const Plan& plan = run.job.plan;
   const Model& model = run.job.model();
-  result.covered.push_back(fmt::format("loss, gradients and weights of {} steps in {} on {}",
-                                       run.num_steps, dtype_name(model.dtype()),
+  result.covered.push_back(fmt::format("loss, gradients and weights of {} in {} on {}",
+                                       counted(run.num_steps, "step"), dtype_name(model.dtype()),
                                        configured.train.device));
   result.covered.push_back(fmt::format("schedule {} with policy {} and rule {}: {}", plan.schedule,
                                        run.schedule.policy, plan.rule, describe(plan)));

@@ -28,7 +28,7 @@ cmp -s predicted.json observed.json && complain "observe: what was observed chan
 "$MILLRACE" train run.toml --run-dir trained > out 2> err || complain "train: $(tail -n 1 err)"
 "$MILLRACE" profile run.toml --predict learned/model.json --observe-run trained -o refined.json > out 2> err ||
   complain "observe-run: $(tail -n 1 err)"
-grep -qE "[1-9][0-9]* times of [12] stages observed in trained" out || complain "observe-run: $(head -n 3 out)"
+grep -qE "[1-9][0-9]* times? of [12] stages? observed in trained" out || complain "observe-run: $(head -n 3 out)"
 cmp -s predicted.json refined.json && complain "observe-run: what the run measured changed nothing"
 "$MILLRACE" bench latency --from learned -o again --model mlp --json > out 2> err || complain "bench --model: $(tail -n 1 err)"
 grep -q '"excess_2_stages"' out || complain "bench --model: expected excess_2_stages in $(tail -c 400 out)"
