@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "millrace/kernels/compact.h"
+#include "millrace/kernels/thread_shares.h"
 
 namespace millrace::kernels {
 namespace {
@@ -18,7 +19,7 @@ void for_product_parts(const Threads& threads, const Matmul& product, const Visi
   const bool by_rows = size.rows > size.columns;
   const Work rows{size.rows, multiply_add_flops(size.columns, size.depth)};
   const Work columns{size.columns, multiply_add_flops(size.rows, size.depth), kCompactAlignment};
-  for_ranges(threads, by_rows ? rows : columns, [&](WorkRange range) {
+  for_balanced_ranges(threads, by_rows ? rows : columns, [&](WorkRange range) {
     const int64_t row = by_rows ? range.first : 0;
     const int64_t column = by_rows ? 0 : range.first;
     Matmul part = product;

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "millrace/kernels/random_lstm.h"
+#include "millrace/kernels/thread_shares.h"
 #include "tests/kernels/reference.h"
 
 namespace millrace::kernels {
@@ -47,8 +48,33 @@ TEST(ParallelKernels, RangesAreAlignedAndCoverTheItems) {
   EXPECT_EQ(ranges({1000, 1}), std::vector<int64_t>({1000, 0, 0, 0}));
 }
 
+TEST(ParallelKernels, SharesFollowTheThreadsSpeeds) {
+  ThreadShares shares(3);
+  const auto ends_after = [&shares](int calls, const std::vector<double>& speeds) {
+    const Work work{1595, 1, 16};
+    for (int call = 0; call < calls; ++call) {
+      std::vector<double> seconds;
+      for (const WorkRange& range : shares.divide(work)) {
+        seconds.push_back(static_cast<double>(range.count) / speeds[range.index]);
+      }
+      shares.record(shares.divide(work), seconds);
+    }
+    std::vector<int64_t> ends;
+    for (const WorkRange& range : shares.divide(work)) {
+      EXPECT_EQ(range.first, ends.empty() ? 0 : ends.back());
+      ends.push_back(range.end());
+    }
+    return ends;
+  };
+  EXPECT_EQ(ends_after(20, {2, 1, 1}), std::vector<int64_t>({800, 1200, 1595}));
+  EXPECT_GT(ends_after(1, {1e-6, 1, 1}).front(), 700);
+  EXPECT_EQ(ends_after(100, {1e-3, 1, 1e-3}), std::vector<int64_t>({16, 1584, 1595}));
+  EXPECT_EQ(ends_after(100, {1, 1, 2}), std::vector<int64_t>({400, 800, 1595}));
+}
+
 TEST(ParallelKernels, Matmul) {
-  for (const ProductSize size : {ProductSize{13, 201, 700}, ProductSize{203, 17, 530}}) {
+  for (const ProductSize size : {ProductSize{13, 201, 700}, ProductSize{203, 17, 530},
+                                 ProductSize{101, 777, 600}, ProductSize{777, 101, 600}}) {
     Draws draws(1);
     const Floats left = draws.floats(size.rows * size.depth);
     const Floats right = draws.floats(size.depth * size.columns);

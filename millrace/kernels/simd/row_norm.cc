@@ -113,8 +113,14 @@ void row_norm_backward(const RowNorm& norm, const float* gradient, float* input_
 
 void row_norm_weight_gradients(const RowNorm& norm, const float* gradient, float* of_weight,
                                float* of_bias, WorkRange columns) {
+  // A thread's part of a row is too short for the processor's own prefetching.
+  const auto read = [&](const float* matrix, int64_t i, int64_t j, int64_t count) {
+    constexpr int64_t kRowsAhead = 8;
+    __builtin_prefetch(matrix + std::min(i + kRowsAhead, norm.rows - 1) * norm.width + j);
+    return load(matrix + i * norm.width + j, count);
+  };
   const auto plain = [&](int64_t i, int64_t j, int64_t count) {
-    return load(gradient + i * norm.width + j, count);
+    return read(gradient, i, j, count);
   };
   if (of_bias != nullptr) {
     sum_rows(norm.rows, columns, of_bias, plain);
@@ -122,7 +128,7 @@ void row_norm_weight_gradients(const RowNorm& norm, const float* gradient, float
   if (of_weight != nullptr) {
     sum_rows(norm.rows, columns, of_weight, [&](int64_t i, int64_t j, int64_t count) {
       const float mean = norm.means == nullptr ? 0 : norm.means[i];
-      const Vector centred = load(norm.input + i * norm.width + j, count) - mean;
+      const Vector centred = read(norm.input, i, j, count) - mean;
       return plain(i, j, count) * (centred * norm.inverse_deviations[i]);
     });
   }
