@@ -96,6 +96,9 @@ class GraphLayer::Program {
       rewrite_for_own_kernels(roles_);
       compile_chunked(layer, num_own);
     }
+    if (own_kernels && roles_.symbols.defined() && !depends_on_strides_) {
+      internal::rematerialize_linear_inputs(roles_);
+    }
     internal::use_compact_weights(roles_, own_kernels);
     if (own_kernels && roles_.symbols.defined()) {
       internal::fuse_product_sums(roles_);
