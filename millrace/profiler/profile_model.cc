@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <latch>
 #include <map>
 #include <set>
 #include <span>
@@ -264,6 +265,17 @@ class LayerProfiler {
   std::map<std::string, std::size_t> measured_;  // by key: the first such layer
 };
 
+// Only a heap's own thread can shrink it. New threads take over the heaps of those that have ended.
+void return_memory_of_ended_threads(int threads) {
+  std::latch trimmed(threads);
+  const auto trim = [&trimmed] {
+    return_freed_memory();
+    trimmed.arrive_and_wait();  // or the next thread would get the same heap
+  };
+  internal::run_among_busy(
+      threads, trim, trim, [&trimmed] { trimmed.count_down(); }, 1);
+}
+
 }  // namespace
 
 Profile profile_model(const ProfileRequest& request) {
@@ -289,6 +301,7 @@ Profile profile_model(const ProfileRequest& request) {
                                                    kPeakShare * request.seconds);
   }
   profile.shared_update_ratio = internal::measure_shared_update_ratio(request, profile.layers);
+  return_memory_of_ended_threads(request.busy_ranks * request.threads);
   return_freed_memory();
   profile.edges = request.model->edges();
   return profile;
