@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from training import assert_same_weights, train_eagerly
 
 import millrace
+from millrace._training import run
 
 ONE = {"parallel": {"workers": 1, "microbatches": 1}, "verbose": False}
 BATCHES = [(torch.arange(4) + 1000 * step, torch.arange(4) % 3) for step in range(3)]
@@ -87,3 +88,40 @@ def test_smaller_batches_of_any_size_reuse_the_pages_of_the_largest(small_pages)
             trainer.step((torch.randn(rows, 2), torch.arange(rows) % 2))
             faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
     assert sum(faults[2:]) < 2000  # one activation has 8400 pages
+
+
+class Mixer(nn.Module):
+    def __init__(self, norm):
+        super().__init__()
+        self.norm, self.up, self.down = norm(32), nn.Linear(32, 128), nn.Linear(128, 32)
+
+    def forward(self, x):
+        return x + self.down(F.gelu(self.up(self.norm(x))))
+
+
+@pytest.mark.parametrize("norm", [nn.LayerNorm, nn.RMSNorm])
+def test_a_block_saves_neither_its_norm_nor_its_activation(norm):
+    def saved_per_row(kernels):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(Mixer(norm) for _ in range(3)), nn.Linear(32, 32))
+        expected, batches = copy.deepcopy(model), [tuple(torch.randn(2, 4, 64, 32))] * 3
+        options = ONE | {"train": {"kernels": kernels}}
+        with millrace.Trainer(model, optimizer_of(model), loss=F.mse_loss, **options) as trainer:
+            plan = trainer.plan(batches[0]).to_dict()
+            for batch in batches:
+                trainer.step(batch)
+        train_eagerly(expected, optimizer_of(expected), F.mse_loss, batches)
+        assert_same_weights(model, expected, 1e-5)
+        return plan["memory"][0]["stash_bytes"] / (3 * 4 * 64 * 4)
+
+    assert saved_per_row("libtorch") - saved_per_row("auto") == pytest.approx(32 + 128, abs=1)
+
+
+def test_the_scripts_threads_end_after_they_have_copied_the_batch(monkeypatch):
+    events, model, copy_batch = [], nn.Linear(4, 3), run.copy_batch
+    monkeypatch.setattr(run, "_LONG_STEP_S", 0)
+    monkeypatch.setattr(run, "copy_batch", lambda batch: events.append("copy") or copy_batch(batch))
+    with millrace.Trainer(model, optimizer_of(model), loss=F.cross_entropy, **ONE) as trainer:
+        monkeypatch.setattr(run, "end_own_team", lambda: events.append(run.run_of(model).position.step))
+        trainer.step((torch.randn(4, 4), torch.arange(4) % 3))
+    assert events == ["copy", 0, 1]

@@ -183,7 +183,9 @@ class Run:
         """What the native trainer gets of the batch; None if it needs ``select``."""
         if self.attached is not None:
             return placeholder_batch() if purpose == "train" else None
-        return self.graphs.tensors(purpose, batch)
+        tensors = self.graphs.tensors(purpose, batch)
+        self._free_cores()  # collating or copying a large batch starts this thread's team
+        return tensors
 
     def training_tensors(self, batch: Any) -> list[Tensor]:
         """Outside ``fit``: converts or attaches the model as the batch requires."""
@@ -300,6 +302,9 @@ class Run:
         self.state.note_step()
         self.link.watch_edits(False)
         self.updates.after_step(event.step)
+        self._free_cores()
+
+    def _free_cores(self) -> None:
         if self._plan is not None and self._plan.step_s > _LONG_STEP_S:
             end_own_team()
 
