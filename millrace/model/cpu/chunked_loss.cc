@@ -306,12 +306,7 @@ class LossChunkingPass {
 
   // False if something still needs the logits or their gradient.
   bool remove_logits() {
-    ValueSet needed(layer_.buffer_updates.begin(), layer_.buffer_updates.end());
-    for (Graph* graph : {&graphs_.weight_gradient, &graphs_.input_gradient, &graphs_.forward}) {
-      *graph = without_unused_nodes(std::move(*graph), needed);
-      needed.merge(free_values(*graph));
-    }
-    return !needed.contains(gradient_) &&
+    return !prune_layer(graphs_).contains(gradient_) &&
            Producers({&graphs_.forward}).of(before_reshapes(loss_.arguments[0])) == nullptr;
   }
 

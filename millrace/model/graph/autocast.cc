@@ -118,11 +118,7 @@ class AutocastPass {
     rewrite(graphs_.input_gradient, inputs);
     rewrite(graphs_.weight_gradient, {});
     // A view that nothing reads any more would keep its float32 base in the stash.
-    ValueSet needed(graphs_.buffer_updates.begin(), graphs_.buffer_updates.end());
-    for (Graph* graph : {&graphs_.weight_gradient, &graphs_.input_gradient, &graphs_.forward}) {
-      *graph = without_unused_nodes(std::move(*graph), needed);
-      needed.merge(free_values(*graph));
-    }
+    prune_layer(graphs_);
     return std::move(graphs_);
   }
 

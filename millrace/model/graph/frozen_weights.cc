@@ -64,11 +64,7 @@ class CompactWeightsPass {
     for (Graph* graph : {&layer_.forward, &layer_.input_gradient, &layer_.weight_gradient}) {
       rewrite(*graph);
     }
-    ValueSet needed(layer_.buffer_updates.begin(), layer_.buffer_updates.end());
-    for (Graph* graph : {&layer_.weight_gradient, &layer_.input_gradient, &layer_.forward}) {
-      *graph = without_unused_nodes(std::move(*graph), needed);
-      needed.merge(free_values(*graph));
-    }
+    prune_layer(layer_);
   }
 
  private:

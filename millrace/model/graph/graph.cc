@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <sstream>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/model/graph/operator_table.h"
 
@@ -74,8 +75,8 @@ GraphNode make_node(const std::string& op, GraphList arguments, GraphValues outp
     arguments.push_back(default_argument(*expected[i].default_value()));
   }
   if (arguments.size() != expected.size()) {
-    throw Error(ErrorCode::kBadFile,
-                fmt::format("{} takes {} arguments, found {}", op, expected.size(), given));
+    throw Error(ErrorCode::kBadFile, fmt::format("{} takes {}, found {}", op,
+                                                 counted(std::ssize(expected), "argument"), given));
   }
   return {op, std::move(arguments), std::move(outputs)};
 }
@@ -113,6 +114,15 @@ Graph without_unused_nodes(Graph graph, ValueSet needed) {
   }
   std::reverse(used.begin(), used.end());
   return {std::move(used), std::move(graph.outputs)};
+}
+
+ValueSet prune_layer(LayerGraphs& layer) {
+  ValueSet needed(layer.buffer_updates.begin(), layer.buffer_updates.end());
+  for (Graph* graph : {&layer.weight_gradient, &layer.input_gradient, &layer.forward}) {
+    *graph = without_unused_nodes(std::move(*graph), needed);
+    needed.merge(free_values(*graph));
+  }
+  return needed;
 }
 
 std::string to_string(const GraphArgument& argument) {

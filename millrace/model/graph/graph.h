@@ -144,6 +144,8 @@ GraphValues reads_of(const GraphNode& node);
 ValueSet free_values(const Graph& graph);
 // Without the nodes on which neither the outputs nor `needed` depend. Nodes without outputs stay.
 Graph without_unused_nodes(Graph graph, ValueSet needed);
+// Likewise for the three graphs. Returns all that they read and do not define themselves.
+ValueSet prune_layer(LayerGraphs& layer);
 
 std::string to_string(const GraphArgument& argument);
 // One line per node: "%4 = aten::mm(%0, %3)".

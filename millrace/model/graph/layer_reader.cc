@@ -8,6 +8,7 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/model/graph/graph_layer.h"
 #include "millrace/model/graph/graph_reader.h"
@@ -164,8 +165,8 @@ struct ConvertedLayerReader {
   Graph read_graph_at(const char* key, std::size_t num_outputs) {
     Graph graph = read_graph(reader.object(key), scope);
     if (graph.outputs.size() != num_outputs) {
-      throw reader.error(
-          key, fmt::format("expected {} outputs, found {}", num_outputs, graph.outputs.size()));
+      throw reader.error(key, fmt::format("expected {}, found {}", counted(num_outputs, "output"),
+                                          graph.outputs.size()));
     }
     return graph;
   }

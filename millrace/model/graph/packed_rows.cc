@@ -11,14 +11,6 @@ bool finds_live_rows(const GraphNode& node) {
   return node.op == "millrace::live_rows" && node.outputs.size() == 2;
 }
 
-void prune_layer(LayerGraphs& layer) {
-  ValueSet needed(layer.buffer_updates.begin(), layer.buffer_updates.end());
-  for (Graph* graph : {&layer.weight_gradient, &layer.input_gradient, &layer.forward}) {
-    *graph = without_unused_nodes(std::move(*graph), needed);
-    needed.merge(free_values(*graph));
-  }
-}
-
 class PackingRemoval {
  public:
   void rewrite(Graph& graph) {

@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/graph_reader.h"
@@ -188,8 +189,8 @@ void BatchSignature::reject(const Input& input, const at::Tensor& found,
 std::vector<int64_t> BatchSignature::bind(const Tensors& tensors) const {
   if (tensors.size() != inputs_.size() || !std::ranges::all_of(tensors, &at::Tensor::defined)) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the model takes {} tensors ({}), but the batch has {}", inputs_.size(),
-                            join(input_names(), ", "),
+                fmt::format("the model takes {} ({}), but the batch has {}",
+                            counted(std::ssize(inputs_), "tensor"), join(input_names(), ", "),
                             std::ranges::count_if(tensors, &at::Tensor::defined)));
   }
   std::vector<int64_t> sizes(symbols_.size(), kUnbound);
