@@ -62,12 +62,12 @@ if [[ ${ENGINE:-gloo} == mpi ]]; then
   ip netns exec "$left" mpirun --allow-run-as-root --bind-to none -n 2 -H 10.77.0.1:1,10.77.0.2:1 \
     --mca plm_rsh_agent "$agent" --mca rtc_hwloc_vmhole none --mca pml ob1 --mca btl tcp,self \
     --mca btl_tcp_if_include "$network" --mca oob_tcp_if_include "$network" \
-    "$millrace" train "$config" --engine mpi "$@"
+    "$millrace" train "$config" --verbose --engine mpi "$@"
   rm -f "$agent"
   exit
 fi
 export WORLD_SIZE=2 MASTER_ADDR=10.77.0.1 MASTER_PORT=29500 LOCAL_RANK=0
 export TORCHELASTIC_RUN_ID=two-hosts-$$
-RANK=1 ip netns exec "$right" "$millrace" train "$config" "$@" > /dev/null 2> >(sed 's/^/process 1: /' >&2) &
-RANK=0 ip netns exec "$left" "$millrace" train "$config" "$@"
+RANK=1 ip netns exec "$right" "$millrace" train "$config" --verbose "$@" > /dev/null 2> >(sed 's/^/process 1: /' >&2) &
+RANK=0 ip netns exec "$left" "$millrace" train "$config" --verbose "$@"
 wait

@@ -56,7 +56,7 @@ class Millrace:
         """One job per process, each in its network namespace if there are any. They write scratch/run."""
         config = scratch / "run.json"
         config.write_text(json.dumps(tables))
-        command = [self.program, "train", str(config), "--json", f"--run-dir={scratch / 'run'}"]
+        command = [self.program, "train", str(config), "--json", "--verbose", f"--run-dir={scratch / 'run'}"]
         shared = {"MILLRACE_CACHE": str(self.folder / "cache")}
         if processes == 1:
             return [partial(_execute, command, shared)]

@@ -124,7 +124,7 @@ class Context:
         """Trains a file, such as "examples/pipeline.toml", or tables. A flag is "--processes=2"."""
         file = config if isinstance(config, str) else self.write("run.json", config)
         folder = Path(tempfile.mkdtemp(dir=self.scratch), "run")
-        self.text("train", file, "--json", f"--run-dir={folder}", *flags, settings=settings)
+        self.text("train", file, "--json", "--verbose", f"--run-dir={folder}", *flags, settings=settings)
         return Training(folder, self.millrace.log.read_text())
 
     def paired(

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch._dispatch.python import enable_python_dispatcher
 
 from .._errors import Error, invalid
+from .._wording import counted
 from . import sizes
 from .graph import Size, map_leaves, size_argument
 from .rejection import unsupported
@@ -184,7 +185,7 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
     result, found = _trace_most_open(task, shapes)
     if "B" in found:
         lines = [line for guard, line in result.guards.items() if line and "B" in sizes.symbols(guard)]
-        reason = f"it works only for batches of {found['B']} samples"
+        reason = f"it works only for batches of {counted(found['B'], 'sample')}"
         advice = "take the batch size from x.shape[0], and do not convert it to a number or loop over it"
         raise TraceError(unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1])))
     kept = [symbol for symbol in result.hints if symbol not in found and symbol != "B"]

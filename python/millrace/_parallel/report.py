@@ -10,6 +10,7 @@ from torch import Tensor
 from .._convert.calls.graphs import CallGraphs
 from .._convert.rejection import module_name
 from .._errors import Error, warn
+from .._wording import counted
 from .layout import CallPlan
 
 FASTER_IN_PYTHON = "that is faster on this machine; give a layout to use the workers"
@@ -260,14 +261,11 @@ def _layer_name(name: str, paths: Sequence[str]) -> str:
 
 
 def _summary(plan: CallPlan) -> str:
-    def counted(number: int, word: str, ending: str = "s") -> str:
-        return f"{number} {word}{ending * (number != 1)}"
-
     fields = plan.fields
     text = (
         f"{counted(len(fields['stages']), 'stage')} x {counted(plan.replicas, 'replica')} x "
         f"{counted(fields.get('threads', 1), 'thread')}, "
-        f"{counted(fields['microbatches'], 'microbatch', 'es')}, "
+        f"{counted(fields['microbatches'], 'microbatch')}, "
         f"schedule {fields['schedule']}"
     )
     return text if fields["recompute"] == "none" else f"{text}, activation checkpointing"
