@@ -38,13 +38,14 @@ millrace_fuzzed(schedule -O1
   millrace/schedule/language/*.cc millrace/schedule/validate.cc millrace/schedule/internal/places.cc
   millrace/schedule/internal/list_schedule.cc)
 millrace_fuzzed(base -O0
-  millrace/base/csv.cc millrace/base/gz_file.cc millrace/base/line_reader.cc
+  millrace/base/gz_file.cc millrace/base/line_reader.cc
   millrace/base/safetensors_header.cc millrace/base/text_file.cc)
+millrace_fuzzed(table -O1 millrace/table/*.cc millrace/table/internal/*.cc)
 millrace_fuzzed(gnn -O0
-  millrace/gnn/arrays.cc millrace/gnn/files.cc millrace/gnn/wordnet.cc millrace/gnn/internal/*table*.cc)
+  millrace/gnn/arrays.cc millrace/gnn/files.cc millrace/gnn/wordnet.cc millrace/gnn/node_ids.cc
+  millrace/gnn/internal/*table*.cc millrace/gnn/internal/*column*.cc)
 millrace_fuzzed(data -O0
-  millrace/data/internal/exif.cc millrace/data/internal/folded_name.cc
-  millrace/data/internal/idx.cc millrace/data/internal/label_table.cc millrace/data/internal/numeric_table.cc)
+  millrace/data/internal/exif.cc millrace/data/internal/idx.cc millrace/data/internal/label_table.cc)
 millrace_fuzzed(launch -O0 millrace/launch/hosts.cc)
 millrace_fuzzed(comm -O0 millrace/comm/frame.cc millrace/comm/control/message.cc)
 millrace_fuzzed(model -O0

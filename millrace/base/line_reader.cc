@@ -11,7 +11,22 @@
 
 namespace millrace {
 
-LineReader::LineReader(const std::string& path) : path_(path), file_(path), decoder_(path) {}
+LineReader::LineReader(const std::string& path, std::optional<std::string_view> bytes)
+    : path_(path), bytes_(bytes.value_or("")), decoder_(path) {
+  if (!bytes) {
+    file_.emplace(path);
+  }
+}
+
+std::size_t LineReader::read(char* out, std::size_t wanted) {
+  const std::size_t got = file_ ? file_->read(out, wanted) : bytes_.copy(out, wanted);
+  if (!file_) {
+    bytes_.remove_prefix(got);
+  } else if (got < wanted) {
+    file_->check_complete();
+  }
+  return got;
+}
 
 std::string_view LineReader::peek() {
   constexpr std::size_t kPieceBytes = std::size_t{1} << 18;
@@ -22,12 +37,9 @@ std::string_view LineReader::peek() {
     }
     const std::size_t wanted = std::max(kPieceBytes, kept);
     undecoded_.resize(kept + wanted);
-    const std::size_t got = file_.read(undecoded_.data() + kept, wanted);
+    const std::size_t got = read(undecoded_.data() + kept, wanted);
     undecoded_.resize(kept + got);
     at_end_ = got < wanted;
-    if (at_end_) {
-      file_.check_complete();
-    }
     std::string_view rest = undecoded_;
     text_ = decoder_.take_lines(rest, at_end_);
     undecoded_.erase(0, undecoded_.size() - rest.size());

@@ -17,7 +17,8 @@ class LineReader {
  public:
   static constexpr std::size_t kMaxLineBytes = std::size_t{64} << 20;
 
-  explicit LineReader(const std::string& path);
+  // `bytes`, if given, are read in place of the file. They are not gzipped, and must outlive this.
+  explicit LineReader(const std::string& path, std::optional<std::string_view> bytes = {});
 
   // The next line without its end, valid until the next call.
   std::optional<std::string_view> next();
@@ -29,8 +30,11 @@ class LineReader {
   Error error(std::string message) const;  // at that line
 
  private:
+  std::size_t read(char* out, std::size_t wanted);
+
   std::string path_;
-  GzFile file_;
+  std::optional<GzFile> file_;
+  std::string_view bytes_;  // not yet read, if there is no file
   TextDecoder decoder_;
   std::string undecoded_;
   std::string text_;

@@ -99,10 +99,14 @@ RandomKey RandomKey::with(uint64_t part) const {
 }
 
 RandomKey RandomKey::with(std::string_view part) const {
+  return with_piece(part).with_text_end(part.size());
+}
+
+RandomKey RandomKey::with_piece(std::string_view piece) const {
   uint64_t key = key_;
   uint64_t word = 0;
   int filled = 0;
-  for (const char c : part) {
+  for (const char c : piece) {
     word |= static_cast<uint64_t>(static_cast<unsigned char>(c)) << (8 * filled);
     if (++filled == 8) {
       key = derive(key, word, kTextPart);
@@ -113,8 +117,12 @@ RandomKey RandomKey::with(std::string_view part) const {
   if (filled > 0) {
     key = derive(key, word, kTextPart);
   }
+  return RandomKey(key);
+}
+
+RandomKey RandomKey::with_text_end(uint64_t total_bytes) const {
   // The length keeps "a" and "a\0" apart.
-  return RandomKey(derive(key, part.size(), kTextEnd));
+  return RandomKey(derive(key_, total_bytes, kTextEnd));
 }
 
 std::array<uint32_t, 4> RandomKey::block(uint64_t counter) const {

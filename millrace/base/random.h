@@ -18,6 +18,9 @@ class RandomKey {
   explicit RandomKey(uint64_t seed);
   RandomKey with(uint64_t part) const;
   RandomKey with(std::string_view part) const;
+  // The same for a text in pieces, followed by its size. All but the last are multiples of 8 bytes.
+  RandomKey with_piece(std::string_view piece) const;
+  RandomKey with_text_end(uint64_t total_bytes) const;
 
   // Draw number `counter` under this key.
   std::array<uint32_t, 4> block(uint64_t counter) const;

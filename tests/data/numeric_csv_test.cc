@@ -1,20 +1,23 @@
 #include <gmock/gmock.h>
 
+#include <cmath>
 #include <numeric>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "millrace/data/dataset.h"
-#include "millrace/data/internal/numeric_table.h"
+#include "millrace/data/internal/fingerprint.h"
+#include "millrace/data/internal/row_store.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
 
 namespace millrace::testing {
 namespace {
 
-DataSplits load_numeric_csv(const std::string& path, bool standardize) {
-  Document document{"[data]", Value::map()};
+DataSplits load_numeric_csv(const std::string& path, bool standardize,
+                            const std::string& keys = "") {
+  Document document = parse_json("{" + keys + "}", "[data]");
   document.root.set("path", Value::of(path));
   document.root.set("standardize", Value::of(standardize));
   Reader options(document);
@@ -25,46 +28,6 @@ Batch every_csv_sample(const Dataset& data) {
   std::vector<int64_t> indices(static_cast<std::size_t>(data.size()));
   std::iota(indices.begin(), indices.end(), 0);
   return data.get(indices.data(), data.size(), at::kDouble);
-}
-
-TEST(NumericCsv, ReadsFeaturesAroundTheLabelColumn) {
-  const internal::NumericTable table = internal::parse_numeric_table(
-      "sep=;\nx;kind;y\n1;cat;-2.5\n\n+3e2;\"a;b\";.5\n", "t.csv", {.label_column = "kind"});
-  EXPECT_THAT(table.feature_names, ::testing::ElementsAre("x", "y"));
-  EXPECT_THAT(table.values, ::testing::ElementsAre(1, -2.5, 300, 0.5));
-  EXPECT_THAT(table.labels, ::testing::ElementsAre("cat", "a;b"));
-  EXPECT_THAT(internal::parse_numeric_table("1,0\n2,1\n", "t.csv", {.header = false}).values,
-              ::testing::ElementsAre(1, 2));
-}
-
-TEST(NumericCsv, EmptyColumnsAtTheEndAreIgnored) {
-  const internal::NumericTable table =
-      internal::parse_numeric_table("x,label,,\n1,a,,\n2,b\n", "t.csv", {});
-  EXPECT_THAT(table.values, ::testing::ElementsAre(1, 2));
-  EXPECT_THAT(table.labels, ::testing::ElementsAre("a", "b"));
-}
-
-TEST(NumericCsv, TheRemedyFitsTheField) {
-  for (const auto& [field, remedy] :
-       {std::pair{"", "missing values"}, std::pair{"1,5", "decimal point"},
-        std::pair{"cm", "units"}}) {
-    const std::string text = std::string("sep=;\nx;label\n") + field + ";a\n";
-    const Error error = caught([&text] { internal::parse_numeric_table(text, "t.csv", {}); });
-    EXPECT_THAT(error.what(), ::testing::HasSubstr(remedy));
-  }
-}
-
-TEST(NumericCsv, ABadRowIsReportedWithItsLine) {
-  for (const char* row : {"1,,a", "1,nan,a", "1,1e39,a", "1,2x,a", "1,2,", "1,2", "1,2,3,a"}) {
-    const std::string text = std::string("x,y,label\n1,2,a\n") + row + "\n";
-    const Error error = caught([&] { internal::parse_numeric_table(text, "t.csv", {}); });
-    EXPECT_EQ(error.code(), ErrorCode::kBadFile) << row;
-    EXPECT_EQ(error.line(), 3) << row;
-  }
-  for (const char* text : {"", "x,label\n", "label\na\n"}) {
-    EXPECT_EQ(caught([&] { internal::parse_numeric_table(text, "t.csv", {}); }).code(),
-              ErrorCode::kBadFile);
-  }
 }
 
 TEST(NumericCsv, SplitsRowsAndKeepsTheirLabels) {
@@ -98,9 +61,83 @@ TEST(NumericCsv, NewRowsAreStandardizedLikeTheTrainingSet) {
               1e-12);
   EXPECT_TRUE(data.train->read_input(folder.write("new.csv", "x,same\n4,0.1\n"))
                   .equal(all.narrow(0, 2, 1)));
-  const std::string swapped = folder.write("swapped.csv", "same,x\n0.1,4\n");
-  EXPECT_THAT(caught([&] { data.train->read_input(swapped); }).message(),
-              ::testing::HasSubstr("column `x` in place of `same`"));
+  EXPECT_TRUE(data.train->read_input(folder.write("swapped.csv", "same,x\n0.1,4\n"))
+                  .equal(all.narrow(0, 2, 1)));
+}
+
+TEST(NumericCsv, ScalingAndFingerprintEqualThoseOfTheWholeMatrix) {
+  const TemporaryFolder folder;
+  for (const int width : {1, 3, 33, 65, 70, 117}) {
+    std::string text;
+    for (int row = 0; row < 300; ++row) {
+      for (int column = 0; column < width; ++column) {
+        text += fmt::format("{},", 100 * std::sin(row * width + column));
+      }
+      text += row % 2 == 0 ? "a\n" : "b\n";
+    }
+    const std::string path = folder.write("t.csv", text);
+    const Batch raw = every_csv_sample(*load_numeric_csv(path, false).train);
+    const at::Tensor shifted = raw.input.sub(raw.input[0]);
+    const at::Tensor deviation = shifted.sub(shifted.mean(0)).square().mean(0).sqrt();
+    const DataSplits data = load_numeric_csv(path, true);
+    EXPECT_TRUE(every_csv_sample(*data.train)
+                    .input.equal(raw.input.sub(shifted.mean(0).add(raw.input[0])).div(deviation)))
+        << width;
+
+    internal::DataDigest digest("csv");
+    digest.add(
+        std::string_view(static_cast<const char*>(raw.input.const_data_ptr()), raw.input.nbytes()));
+    for (int64_t i = 0; i < raw.samples(); ++i) {
+      digest.add(raw.target[i].item<int64_t>());
+    }
+    EXPECT_EQ(data.train->fingerprint(), digest.hex()) << width;
+  }
+}
+
+TEST(NumericCsv, WithoutDetectionTheFirstRowIsAHeaderAndEveryLabelAClass) {
+  const TemporaryFolder folder;
+  const std::string path =
+      folder.write("t.csv", "1,7,0.5\n2,8,1.5\n3,7,NA\n4,9,2\n5,7,2.0\n6,1,3.5\n");
+  const DataSplits data = load_numeric_csv(path, true, R"("detect": false)");
+  EXPECT_EQ(data.train->size() + data.test->size(), 5);
+  EXPECT_EQ(data.train->input().sample_elements(), 2);
+  EXPECT_EQ(data.train->num_classes(), 5);
+  EXPECT_EQ(data.train->class_name(0), "NA");
+}
+
+TEST(NumericCsv, AContinuousLabelIsStandardizedOverTheTrainingRows) {
+  const TemporaryFolder folder;
+  const std::string path = folder.write("t.csv", "x,price\n1,1.5\n2,3\n4,6\n7,10.5\n16,24\n");
+  const DataSplits data = load_numeric_csv(path, false);
+  EXPECT_EQ(data.train->num_classes(), 0);
+  const at::Tensor targets = every_csv_sample(*data.train).target;
+  EXPECT_NEAR(targets.mean().item<double>(), 0, 1e-12);
+  EXPECT_NEAR(targets.square().mean().item<double>(), 1, 1e-12);
+  const TargetScale scale = data.test->target_scale().value();
+  const Batch test = every_csv_sample(*data.test);
+  EXPECT_EQ(scale.name, "price");
+  EXPECT_NEAR(test.target.item<double>() * scale.deviation + scale.mean,
+              1.5 * test.input.item<double>(), 1e-12);
+}
+
+TEST(NumericCsv, CategoriesAreNotScaled) {
+  const TemporaryFolder folder;
+  const std::string path = folder.write("t.csv", "sex,label\nf,a\nm,b\nf,a\nm,b\nf,a\n");
+  const Batch batch = every_csv_sample(*load_numeric_csv(path, true).train);
+  EXPECT_TRUE(batch.input.select(1, 1).equal(batch.target.to(at::kDouble)));
+}
+
+TEST(RowStore, KeepsItsRowsWhenItMovesToAFile) {
+  internal::RowStore store(3, "t.csv", 100);
+  for (int row = 0; row < 10; ++row) {
+    store.add(std::vector<double>{0, row + 0.1, row + 0.2});
+  }
+  store.finish();
+  std::vector<double> values(2);
+  for (int row = 0; row < 10; ++row) {
+    store.read(row, 1, values);
+    EXPECT_THAT(values, ::testing::ElementsAre(row + 0.1, row + 0.2));
+  }
 }
 
 }  // namespace

@@ -1,15 +1,13 @@
-// The files that users bring: text in any encoding, CSV, label tables, hosts, IDX and EXIF.
+// The files that users bring: text in any encoding, label tables, hosts, IDX and EXIF.
 #include <algorithm>
 #include <iterator>
 
-#include "millrace/base/csv.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/base/text_file.h"
 #include "millrace/data/internal/exif.h"
 #include "millrace/data/internal/idx.h"
 #include "millrace/data/internal/label_table.h"
-#include "millrace/data/internal/numeric_table.h"
 #include "millrace/launch/hosts.h"
 #include "tests/fuzz/target.h"
 
@@ -41,19 +39,6 @@ std::vector<std::string> text_seeds() {
           widened("a\n", 4)};
 }
 
-void parse_csv_rows(const std::string& input) {
-  const std::string separators = csv_separators(input);
-  MILLRACE_CHECK(!separators.empty());
-  for (const char separator : separators) {
-    CsvReader reader(input, separator, "fuzz.csv");
-    int previous_line = 0;
-    while (const std::optional<CsvRow> row = reader.next()) {
-      MILLRACE_CHECK(row->line > previous_line && !row->fields.empty());
-      previous_line = row->line;
-    }
-  }
-}
-
 std::vector<std::string> csv_seeds() {
   return {"file,label\na.png,cat\nb.png,dog\n", "a.png\t0\nb.png\t1\n",
           "sep=;\nPets\n\nLabel;Image\n\"big; \"\"old\"\" cat\"; a.png\ndog;b.png\n",
@@ -65,19 +50,9 @@ bool is_pretend_file(const std::string& path) {
 }
 
 void parse_labels(const std::string& input) {
-  const internal::LabelTable table = internal::parse_label_table(
-      input, "labels.csv", {.folder = "/data", .is_file = is_pretend_file});
+  const internal::LabelTable table = internal::read_label_table(
+      {"labels.csv", input}, {.folder = "/data", .is_file = is_pretend_file});
   MILLRACE_CHECK(!table.rows.empty());
-}
-
-void parse_numeric_rows(const std::string& input) {
-  const internal::NumericTable table = internal::parse_numeric_table(input, "table.csv", {});
-  MILLRACE_CHECK(!table.values.empty() &&
-                 table.values.size() == table.labels.size() * table.features);
-}
-
-std::vector<std::string> numeric_table_seeds() {
-  return {"x,y,label\n1,-2.5,cat\n+3e2,.5,dog\n", "x;label\n\"1\";0\n2;1\n"};
 }
 
 void parse_and_place_hosts(const std::string& input) {
@@ -118,9 +93,7 @@ std::vector<std::string> exif_seeds() {
 
 std::vector<FuzzTarget> file_targets() {
   return {{"text", parse_text_bytes, text_seeds, {"\xfe\xff"}},
-          {"csv", parse_csv_rows, csv_seeds},
           {"label_table", parse_labels, csv_seeds, split(".png .jpg /data/ ../ \\ path", ' ')},
-          {"numeric_table", parse_numeric_rows, numeric_table_seeds},
           {"hosts", parse_and_place_hosts, hosts_seeds},
           {"idx", parse_idx, idx_seeds},
           {"exif", parse_exif, exif_seeds}};

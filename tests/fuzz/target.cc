@@ -11,8 +11,8 @@ namespace millrace::testing {
 std::vector<FuzzTarget> fuzz_targets() {
   std::vector<FuzzTarget> all;
   for (const std::vector<FuzzTarget>& group :
-       {artifact_targets(), file_targets(), graph_targets(), schedule_targets(), tensor_targets(),
-        wire_targets()}) {
+       {artifact_targets(), file_targets(), graph_targets(), schedule_targets(), table_targets(),
+        tensor_targets(), wire_targets()}) {
     all.insert(all.end(), group.begin(), group.end());
   }
   return all;

@@ -21,6 +21,7 @@ std::vector<FuzzTarget> artifact_targets();
 std::vector<FuzzTarget> file_targets();
 std::vector<FuzzTarget> graph_targets();
 std::vector<FuzzTarget> schedule_targets();
+std::vector<FuzzTarget> table_targets();
 std::vector<FuzzTarget> tensor_targets();
 std::vector<FuzzTarget> wire_targets();
 std::vector<FuzzTarget> fuzz_targets();  // all of the above

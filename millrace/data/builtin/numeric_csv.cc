@@ -1,201 +1,306 @@
-// A CSV file of numeric features and a class label, held in memory (docs/data.md).
-#include <ATen/ops/tensor.h>
+// A table with one sample per row, for classification or regression (docs/tables.md).
+#include <ATen/ops/empty.h>
+#include <ATen/ops/from_blob.h>
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <map>
+#include <bit>
+#include <filesystem>
+#include <iterator>
 #include <memory>
+#include <span>
 #include <utility>
 
+#include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/base/text_file.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/internal/data_path.h"
 #include "millrace/data/internal/fingerprint.h"
-#include "millrace/data/internal/numeric_table.h"
 #include "millrace/data/internal/row_split.h"
+#include "millrace/data/internal/row_store.h"
+#include "millrace/table/fit.h"
+#include "millrace/table/inputs.h"
+#include "millrace/table/row_encoder.h"
 
 namespace millrace {
 namespace {
 
-internal::NumericTable read_numeric_csv(const std::string& path,
-                                        const internal::NumericTableOptions& options) {
-  constexpr uint64_t kMaxBytes = uint64_t{1} << 30;
-  return internal::parse_numeric_table(read_text_file(path, kMaxBytes), path, options);
-}
-
-at::Tensor feature_matrix(const internal::NumericTable& table) {
-  return at::tensor(at::ArrayRef<double>(table.values), at::TensorOptions().dtype(at::kDouble))
-      .view({-1, static_cast<int64_t>(table.features)});
-}
-
-// What the training set, the test set and files to predict on have in common.
-struct CsvSchema {
-  internal::NumericTableOptions options;  // with `features`
-  std::vector<std::string> feature_names;
-  std::vector<std::string> classes;
-  at::Tensor mean{};  // per feature; undefined: values are used as they are
-  at::Tensor deviation{};
-
-  at::Tensor standardized(const at::Tensor& rows) const {
-    return mean.defined() ? rows.sub(mean).div_(deviation) : rows;
+// A table is read in several passes, so a pipe's content is kept in memory.
+class CsvFile {
+ public:
+  explicit CsvFile(const std::string& path) : path_(internal::absolute_data_path(path)) {
+    constexpr uint64_t kMaxPipeBytes = uint64_t{1} << 30;
+    if (std::error_code failure; !std::filesystem::is_regular_file(path_, failure)) {
+      content_ = read_file(path_, kMaxPipeBytes);
+    }
   }
+
+  table::Source source() const { return {path_, content_}; }
+
+ private:
+  std::string path_;
+  std::optional<std::string> content_;
+};
+
+struct CsvOptions {
+  std::string path;
+  double test_share;
+  bool standardizes;
+  table::FitOptions fit;
+};
+
+table::Task read_csv_task(Reader& keys, bool detects) {
+  const std::string task = keys.text("task", "auto");
+  if (task == "regression") {
+    return table::Task::kRegression;
+  }
+  if (task != "auto" && task != "classification") {
+    throw keys.error(
+        "task", R"(expected "auto", "classification" or "regression", found )" + in_quotes(task));
+  }
+  return task == "auto" && detects ? table::Task::kAuto : table::Task::kClassification;
+}
+
+CsvOptions read_csv_options(Reader& keys) {
+  CsvOptions options{keys.text("path", ""), keys.number("test_share", 0.2),
+                     keys.boolean("standardize", true), table::read_fit_options(keys)};
+  if (options.path.empty()) {
+    throw keys.error("path", "expected a CSV file of features and a label");
+  }
+  if (options.test_share <= 0 || options.test_share >= 1) {
+    throw keys.error("test_share", fmt::format("expected more than 0 and less than 1, found {}",
+                                               options.test_share));
+  }
+  options.fit.table.detect = keys.boolean("detect", true);
+  options.fit.task = read_csv_task(keys, options.fit.table.detect);
+  if (!options.fit.table.detect && !options.fit.missing.given) {
+    options.fit.missing.given.emplace();
+  }
+  return options;
+}
+
+// All rows that have a label, not standardized.
+struct CsvRows {
+  internal::RowStore features;
+  std::vector<double> targets{};
+  std::vector<int64_t> train{};
+  std::vector<int64_t> test{};
+  std::vector<std::string> notes{};
+};
+
+CsvRows read_csv_rows(const table::Source& source, const CsvOptions& options,
+                      const table::Encoding& encoding, uint64_t seed) {
+  table::TableReader reader(source, options.fit.table);
+  table::RowEncoder encoder(reader, encoding);
+  CsvRows rows{internal::RowStore(encoding.num_features(), source.path)};
+  for (table::Row row; reader.next(row);) {
+    if (const std::optional<double> target = encoder.target(row)) {
+      rows.features.add(encoder.features(row));
+      rows.targets.push_back(*target);
+    }
+  }
+  rows.features.finish();
+  if (rows.targets.size() < 2) {
+    throw reader.error(0, "expected at least 2 rows with a label");
+  }
+  const std::vector<bool> is_test =
+      internal::test_rows(std::ssize(rows.targets), options.test_share, seed);
+  for (std::size_t row = 0; row < is_test.size(); ++row) {
+    (is_test[row] ? rows.test : rows.train).push_back(static_cast<int64_t>(row));
+  }
+  rows.notes = encoder.notes();
+  return rows;
+}
+
+std::span<double> values_of_doubles(const at::Tensor& tensor) {
+  return {tensor.data_ptr<double>(), static_cast<std::size_t>(tensor.numel())};
+}
+
+// Stored runs depend on the rounding of libtorch's sums over the whole matrix. It adds groups of up
+// to 32 columns in one order and the remaining columns in another, which these blocks preserve.
+void measure_features(const CsvRows& rows, table::Encoding& encoding) {
+  constexpr std::size_t kBlockColumns = 32;
+  const std::size_t total = encoding.num_features();
+  at::Tensor buffer =
+      at::empty({std::ssize(rows.train) * static_cast<int64_t>(std::min(total, 2 * kBlockColumns))},
+                at::kDouble);
+  for (std::size_t first = 0, width = 0; first < total; first += width) {
+    width = total - first < 2 * kBlockColumns ? total - first : kBlockColumns;
+    const at::Tensor& block = buffer.resize_({std::ssize(rows.train), static_cast<int64_t>(width)});
+    const std::span<double> values = values_of_doubles(block);
+    for (std::size_t i = 0; i < rows.train.size(); ++i) {
+      rows.features.read(rows.train[i], first, values.subspan(i * width, width));
+    }
+    // Relative to the first row, so that a constant feature has a deviation of exactly 0.
+    const at::Tensor origin = block.select(0, 0).clone();
+    const at::Tensor shift = block.sub_(origin).mean(0);
+    const at::Tensor mean = shift.add(origin);
+    const at::Tensor deviation = block.sub_(shift).square_().mean(0).sqrt_();
+    std::ranges::copy(values_of_doubles(mean), std::back_inserter(encoding.mean));
+    std::ranges::copy(values_of_doubles(deviation), std::back_inserter(encoding.deviation));
+  }
+  std::ranges::replace(encoding.deviation, 0.0, 1.0);
+  // Categories stay 0 or 1, because scaling would make rare ones large.
+  std::size_t feature = 0;
+  for (const table::Column& column : encoding.columns) {
+    std::fill_n(encoding.mean.data() + feature, column.categories.size(), 0);
+    std::fill_n(encoding.deviation.data() + feature, column.categories.size(), 1);
+    feature += column.num_features();
+  }
+}
+
+class CsvPreprocessor final : public Preprocessor {
+ public:
+  explicit CsvPreprocessor(table::Encoding encoding) : encoding_(std::move(encoding)) {}
+
+  const table::Encoding& encoding() const { return encoding_; }
+  Value describe() const override { return table::encoding_to_value(encoding_); }
+
+  InputSamples read(const std::string& file) const override {
+    table::InputRows rows = table::read_inputs(CsvFile(file).source(), encoding_);
+    const auto values =
+        std::make_shared<std::vector<double>>(std::move(rows.features));  // owned by the tensor
+    return {.input = at::from_blob(
+                values->data(), {rows.num_rows, std::ssize(*values) / rows.num_rows},
+                [values](void*) {}, at::TensorOptions(at::kDouble)),
+            .ids = std::move(rows.ids),
+            .id_name = std::move(rows.id_name),
+            .notes = std::move(rows.notes)};
+  }
+
+  std::optional<DataSplits> load(Reader& keys, uint64_t seed) const override;
+
+ private:
+  table::Encoding encoding_;
 };
 
 class CsvSamples final : public Dataset {
  public:
-  CsvSamples(CsvSchema schema, at::Tensor rows, std::vector<int64_t> labels)
-      : schema_(std::move(schema)), rows_(std::move(rows)), labels_(std::move(labels)) {}
+  CsvSamples(const table::Encoding& encoding, std::shared_ptr<const CsvRows> rows,
+             std::span<const int64_t> chosen)
+      : preprocessor_(encoding),
+        width_(encoding.num_features()),
+        rows_(std::move(rows)),
+        chosen_(chosen) {}
 
-  int64_t size() const override { return rows_.size(0); }
-  TensorSpec input() const override { return {{rows_.size(1)}, at::kFloat}; }
-  TensorSpec target() const override { return {{}, at::kLong}; }
-  int64_t num_classes() const override { return std::ssize(schema_.classes); }
+  int64_t size() const override { return std::ssize(chosen_); }
+  TensorSpec input() const override { return {{static_cast<int64_t>(width_)}, at::kFloat}; }
+  TensorSpec target() const override {
+    return encoding().is_regression() ? TensorSpec{{1}, at::kFloat} : TensorSpec{{}, at::kLong};
+  }
+  int64_t num_classes() const override { return std::ssize(encoding().classes); }
+  const Preprocessor* preprocessor() const override { return &preprocessor_; }
 
   Batch get(const int64_t* indices, int64_t count, at::ScalarType dtype) const override {
-    const at::IntArrayRef chosen(indices, static_cast<std::size_t>(count));
-    std::vector<int64_t> targets;
-    for (const int64_t index : chosen) {
-      targets.push_back(labels_.at(static_cast<std::size_t>(index)));
+    const at::Tensor inputs = at::empty({count, static_cast<int64_t>(width_)}, at::kDouble);
+    const at::Tensor targets = at::empty({count}, at::kDouble);
+    for (std::size_t i = 0; i < static_cast<std::size_t>(count); ++i) {
+      MILLRACE_CHECK(indices[i] >= 0 && indices[i] < size());
+      const int64_t row = chosen_[static_cast<std::size_t>(indices[i])];
+      const std::span<double> features = values_of_doubles(inputs).subspan(i * width_, width_);
+      rows_->features.read(row, 0, features);
+      encoding().standardize(features);
+      values_of_doubles(targets)[i] = target_of(row);
     }
-    return {.input = schema_.standardized(rows_.index_select(0, at::tensor(chosen))).to(dtype),
-            .target = at::tensor(at::IntArrayRef(targets))};
-  }
-
-  at::Tensor read_input(const std::string& file) const override {
-    const std::string path = internal::absolute_data_path(file);
-    const internal::NumericTable table = read_numeric_csv(path, schema_.options);
-    const auto [found, expected] =
-        std::ranges::mismatch(table.feature_names, schema_.feature_names);
-    if (found != table.feature_names.end()) {
-      throw Error(ErrorCode::kBadFile,
-                  fmt::format("expected the training data's header, with column {} in place of {}",
-                              in_quotes(*expected), in_quotes(*found)))
-          .in_file(path);
-    }
-    return schema_.standardized(feature_matrix(table));
+    return {.input = inputs.to(dtype),
+            .target = encoding().is_regression() ? targets.unsqueeze(1).to(dtype)
+                                                 : targets.to(at::kLong)};
   }
 
   std::string class_name(int64_t index) const override {
-    return index >= 0 && index < num_classes() ? schema_.classes[static_cast<std::size_t>(index)]
+    return index >= 0 && index < num_classes() ? encoding().classes[static_cast<std::size_t>(index)]
                                                : Dataset::class_name(index);
+  }
+
+  std::optional<TargetScale> target_scale() const override {
+    if (!encoding().is_regression()) {
+      return std::nullopt;
+    }
+    return TargetScale{encoding().columns[*encoding().find(table::ColumnRole::kLabel)].name,
+                       encoding().target_mean, encoding().target_deviation};
   }
 
   std::string fingerprint() const override {
     internal::DataDigest digest("csv");
-    digest.add(std::string_view(static_cast<const char*>(rows_.const_data_ptr()), rows_.nbytes()));
-    for (const int64_t label : labels_) {
-      digest.add(label);
+    std::vector<double> features(width_);
+    digest.add_pieces(chosen_.size(), [&](std::size_t i) {
+      rows_->features.read(chosen_[i], 0, features);
+      return std::string_view(reinterpret_cast<const char*>(features.data()),
+                              width_ * sizeof(double));
+    });
+    const bool is_regression = encoding().is_regression();
+    for (const int64_t row : chosen_) {
+      digest.add(is_regression ? std::bit_cast<int64_t>(target_of(row))
+                               : static_cast<int64_t>(target_of(row)));
+    }
+    if (is_regression) {
+      digest.add(std::bit_cast<int64_t>(encoding().target_mean));
+      digest.add(std::bit_cast<int64_t>(encoding().target_deviation));
+    }
+    for (const table::Column& column : encoding().columns) {
+      for (const std::string& category : column.categories) {
+        digest.add(category);
+      }
     }
     return digest.hex();
   }
 
   std::vector<int64_t> class_counts() const override {
-    std::vector<int64_t> counts(schema_.classes.size());
-    for (const int64_t label : labels_) {
-      ++counts[static_cast<std::size_t>(label)];
+    std::vector<int64_t> counts(encoding().classes.size());
+    for (std::size_t i = 0; !counts.empty() && i < chosen_.size(); ++i) {
+      ++counts[static_cast<std::size_t>(target_of(chosen_[i]))];
     }
     return counts;
   }
 
  private:
-  CsvSchema schema_;
-  at::Tensor rows_;  // float64 and contiguous, as in the file
-  std::vector<int64_t> labels_;
+  const table::Encoding& encoding() const { return preprocessor_.encoding(); }
+  double target_of(int64_t row) const { return rows_->targets[static_cast<std::size_t>(row)]; }
+
+  CsvPreprocessor preprocessor_;
+  std::size_t width_;
+  std::shared_ptr<const CsvRows> rows_;  // shared by the training and the test set
+  std::span<const int64_t> chosen_;      // in rows_
 };
 
-// Text in byte order, then numbers by value.
-std::vector<std::string> csv_classes(std::vector<std::string> labels, const std::string& path) {
-  constexpr std::size_t kMaxClasses = 10'000;
-  std::ranges::sort(labels);
-  labels.erase(std::unique(labels.begin(), labels.end()), labels.end());
-  if (labels.size() < 2 || labels.size() > kMaxClasses) {
-    throw Error(ErrorCode::kBadFile,
-                fmt::format("expected 2 to {} different labels, found {}; name the column of "
-                            "classes in data.label_column",
-                            kMaxClasses, labels.size()))
-        .in_file(path);
+DataSplits csv_splits(const table::Encoding& encoding, CsvRows all) {
+  const auto rows = std::make_shared<const CsvRows>(std::move(all));
+  DataSplits splits{std::make_unique<CsvSamples>(encoding, rows, rows->train),
+                    std::make_unique<CsvSamples>(encoding, rows, rows->test),
+                    table::describe_columns(encoding)};
+  if (encoding.is_regression()) {
+    splits.notes.push_back(fmt::format(
+        "regression (see data.task): the label has mean {:.4g} and standard deviation {:.4g}",
+        encoding.target_mean, encoding.target_deviation));
   }
-  std::stable_sort(labels.begin(), labels.end(), [](const std::string& a, const std::string& b) {
-    return internal::parse_feature(a) < internal::parse_feature(b);
-  });
-  return labels;
+  splits.notes.insert(splits.notes.end(), rows->notes.begin(), rows->notes.end());
+  return splits;
 }
 
-struct CsvSubset {
-  std::vector<int64_t> rows;
-  std::vector<int64_t> labels;
-
-  at::Tensor rows_in(const at::Tensor& all) const {
-    return all.index_select(0, at::tensor(at::IntArrayRef(rows)));
-  }
-};
-
-// The training set, then the test set.
-std::pair<CsvSubset, CsvSubset> split_csv_rows(const std::vector<std::string>& labels,
-                                               const std::vector<std::string>& classes,
-                                               double test_share, uint64_t seed) {
-  std::map<std::string, int64_t> numbers;
-  for (const std::string& name : classes) {
-    numbers.emplace(name, std::ssize(numbers));
-  }
-  const std::vector<bool> is_test = internal::test_rows(std::ssize(labels), test_share, seed);
-  std::pair<CsvSubset, CsvSubset> sets;
-  for (std::size_t row = 0; row < labels.size(); ++row) {
-    CsvSubset& set = is_test[row] ? sets.second : sets.first;
-    set.rows.push_back(static_cast<int64_t>(row));
-    set.labels.push_back(numbers.at(labels[row]));
-  }
-  return sets;
-}
-
-void measure_features(const at::Tensor& train, CsvSchema& schema) {
-  // Relative to the first row, so that a constant feature has a deviation of exactly 0.
-  const at::Tensor shifted = train.sub(train.select(0, 0));
-  const at::Tensor shift = shifted.mean(0);
-  schema.mean = shift.add(train.select(0, 0));
-  schema.deviation = shifted.sub_(shift).square_().mean(0).sqrt_();
-  schema.deviation.masked_fill_(schema.deviation.eq(0), 1);
-}
-
-internal::NumericTableOptions read_csv_layout(Reader& options) {
-  internal::NumericTableOptions layout{.header = options.boolean("header", true),
-                                       .label_column = options.text("label_column", "")};
-  if (!layout.header && !layout.label_column.empty()) {
-    throw options.error("label_column",
-                        "without a header the label is the last column; remove this key");
-  }
-  return layout;
+std::optional<DataSplits> CsvPreprocessor::load(Reader& keys, uint64_t seed) const {
+  const CsvOptions options = read_csv_options(keys);
+  return csv_splits(encoding_,
+                    read_csv_rows(CsvFile(options.path).source(), options, encoding_, seed));
 }
 
 }  // namespace
 
-DataSplits numeric_csv(Reader& options, uint64_t seed) {
-  const std::string given = options.text("path", "");
-  if (given.empty()) {
-    throw options.error("path", "expected a CSV file of numeric features and a label");
+DataSplits numeric_csv(Reader& keys, uint64_t seed) {
+  const CsvOptions options = read_csv_options(keys);
+  const CsvFile file(options.path);
+  table::FittedTable fitted = table::fit_table(file.source(), options.fit, [&](int64_t num_rows) {
+    return internal::test_rows(num_rows, options.test_share, seed);
+  });
+  CsvRows rows = read_csv_rows(file.source(), options, fitted.encoding, seed);
+  rows.notes.insert(rows.notes.end(), fitted.notes.begin(), fitted.notes.end());
+  if (options.standardizes) {
+    measure_features(rows, fitted.encoding);
   }
-  const double test_share = options.number("test_share", 0.2);
-  if (test_share <= 0 || test_share >= 1) {
-    throw options.error("test_share",
-                        fmt::format("expected more than 0 and less than 1, found {}", test_share));
-  }
-  const bool standardizes = options.boolean("standardize", true);
-  internal::NumericTableOptions layout = read_csv_layout(options);
-  const std::string path = internal::absolute_data_path(given);
-  const internal::NumericTable table = read_numeric_csv(path, layout);
-  layout.features = table.features;
-  CsvSchema schema{std::move(layout), table.feature_names, csv_classes(table.labels, path)};
-  const auto [train, test] = split_csv_rows(table.labels, schema.classes, test_share, seed);
-  const at::Tensor all = feature_matrix(table);
-  const at::Tensor train_rows = train.rows_in(all);
-  if (standardizes) {
-    measure_features(train_rows, schema);
-  }
-  DataSplits splits;
-  splits.train = std::make_unique<CsvSamples>(schema, train_rows, train.labels);
-  splits.test = std::make_unique<CsvSamples>(std::move(schema), test.rows_in(all), test.labels);
-  return splits;
+  return csv_splits(fitted.encoding, std::move(rows));
+}
+
+std::unique_ptr<Preprocessor> restore_numeric_csv(Reader& description) {
+  return std::make_unique<CsvPreprocessor>(table::encoding_from(description));
 }
 
 }  // namespace millrace

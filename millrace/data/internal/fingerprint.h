@@ -19,6 +19,18 @@ class DataDigest {
   void add(int64_t number) { key_ = key_.with(static_cast<uint64_t>(number)); }
   void add(std::string_view bytes) { key_ = key_.with(bytes); }
 
+  // Like add() of the bytes of piece(0), piece(1), ..., whose sizes are multiples of 8.
+  template <typename Piece>
+  void add_pieces(std::size_t count, const Piece& piece) {
+    uint64_t total_bytes = 0;
+    for (std::size_t i = 0; i < count; ++i) {
+      const std::string_view bytes = piece(i);
+      key_ = key_.with_piece(bytes);
+      total_bytes += bytes.size();
+    }
+    key_ = key_.with_text_end(total_bytes);
+  }
+
   // Adds `size` and the content: all of it if it fits in `blocks` (2 or more) blocks of 4 KiB,
   // otherwise that many blocks, evenly spaced from start to end. read(offset, count, out) copies.
   template <typename Read>

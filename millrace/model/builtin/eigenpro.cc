@@ -157,6 +157,8 @@ Model eigenpro(ModelRequest& request) {
 
   Model model;
   model.name = "eigenpro";
+  model.data_tensors["kernel.bandwidth"] =
+      at::tensor(kernel.bandwidth, at::TensorOptions(at::kDouble));
   model.input = request.input;
   model.target = {{}, at::kLong};
   model.loss = internal::one_hot_squared_error();

@@ -1,6 +1,6 @@
-#include "millrace/data/internal/folded_name.h"
+#include "millrace/table/folded_name.h"
 
-namespace millrace::internal {
+namespace millrace::table {
 
 std::string folded_name(std::string_view name) {
   // The base letters of U+00C0 to U+00DF, and of their lower case 32 places on.
@@ -38,4 +38,4 @@ std::string folded_name(std::string_view name) {
   return folded;
 }
 
-}  // namespace millrace::internal
+}  // namespace millrace::table

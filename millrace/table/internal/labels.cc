@@ -1,0 +1,164 @@
+#include "millrace/table/internal/labels.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+#include <numeric>
+#include <optional>
+
+#include "millrace/table/messages.h"
+
+namespace millrace::table::internal {
+namespace {
+
+constexpr std::size_t kMaxClasses = 10'000;
+constexpr int64_t kFewClasses = 20;
+
+// Nothing, which sorts first, for text.
+std::optional<double> class_value(const std::string& name) {
+  const std::optional<double> value = parse_number(name);
+  return value && std::abs(*value) <= std::numeric_limits<float>::max() ? value : std::nullopt;
+}
+
+}  // namespace
+
+std::string without_zero_fraction(const std::string& text) {
+  const std::size_t last = text.find_last_not_of('0');
+  return last != std::string::npos && text[last] == '.' && parse_number(text) ? text.substr(0, last)
+                                                                              : text;
+}
+
+LabelFitter::LabelFitter(TableReader& reader, std::size_t column, const ColumnSurvey& survey,
+                         const FitOptions& options)
+    : reader_(reader),
+      column_(column),
+      survey_(survey),
+      options_(options),
+      among_numbers_(options.task == Task::kRegression ||
+                     (options.task == Task::kAuto && survey.is_numeric() &&
+                      !survey.has_few_values() && survey.distinct > 1)) {}
+
+int64_t LabelFitter::num_labeled_rows() const {
+  return survey_.num_values() + (among_numbers_ ? 0 : survey_.placeholders);
+}
+
+bool LabelFitter::has_label(const Row& row) const {
+  return !options_.missing.matches(row.cell(column_), among_numbers_);
+}
+
+void LabelFitter::add(const Row& row, bool is_training) {
+  const std::string& cell = row.cell(column_);
+  if (options_.table.detect && cell.find('\n') != std::string::npos) {
+    throw reader_.error(
+        row, column_,
+        fmt::format("the label {} spans several lines; check its quotes", in_quotes(cell)));
+  }
+  if (distinct_.size() <= kMaxClasses) {
+    distinct_.insert(cell);
+  }
+  if (is_training && survey_.is_numeric()) {
+    training_.emplace_back(row.line, cell);
+  }
+}
+
+// Class numbers repeat, and if there are many, they leave few gaps or have many rows each.
+bool LabelFitter::is_continuous() const {
+  const int64_t distinct = std::ssize(distinct_);
+  const int64_t rows = num_labeled_rows();
+  if (!survey_.is_numeric() && !survey_.has_stray_text()) {
+    return false;
+  }
+  if (survey_.has_fractions) {
+    return distinct > kFewClasses || 2 * distinct > rows;
+  }
+  if (distinct_.size() > kMaxClasses || (distinct >= 8 && 4 * distinct > 3 * rows)) {
+    return true;
+  }
+  std::vector<double> values;
+  for (const std::string& text : distinct_) {
+    values.push_back(parse_any_number(text).value_or(survey_.last_number));
+  }
+  const auto [lowest, highest] = std::ranges::minmax(values);
+  const bool has_gaps = highest - lowest > 1.25 * static_cast<double>(distinct);
+  return distinct > kFewClasses && has_gaps && (10 * distinct > rows || distinct > 200);
+}
+
+// Text in byte order, then numbers by value.
+std::vector<std::string> LabelFitter::sorted_classes() const {
+  std::vector<std::string> classes;
+  for (const std::string& name : distinct_) {
+    const std::string whole = without_zero_fraction(name);
+    if (!options_.table.detect || whole == name || !distinct_.contains(whole)) {
+      classes.push_back(name);
+    }
+  }
+  if (classes.size() < 2 || distinct_.size() > kMaxClasses) {
+    throw reader_.error(reader_.header().line,
+                        fmt::format("{}: expected 2 to {} different labels, found {}; name the "
+                                    "column of labels in data.label_column",
+                                    reader_.describe_column(column_), format_count(kMaxClasses),
+                                    classes.size() < 2 ? "one" : "more"));
+  }
+  std::ranges::stable_sort(classes, {}, class_value);
+  return classes;
+}
+
+void LabelFitter::fit_scale(Encoding& encoding) {
+  if (survey_.texts > 0) {
+    throw reader_.error(
+        survey_.first_text_line,
+        fmt::format(
+            "{}: expected a number as the label, found {}; correct it, list it in data.missing, or "
+            "set data.task = \"classification\"",
+            reader_.describe_column(column_), in_quotes(survey_.first_text)));
+  }
+  std::vector<double> values;
+  Row row{.fields = std::vector<std::string>(column_ + 1)};
+  for (const auto& [line, text] : training_) {
+    row.line = line;
+    row.fields[column_] = text;
+    values.push_back(reader_.number(row, column_));
+  }
+  const auto count = static_cast<double>(values.size());
+  encoding.target_mean = std::accumulate(values.begin(), values.end(), 0.0) / count;
+  double squares = 0;
+  for (const double value : values) {
+    squares += (value - encoding.target_mean) * (value - encoding.target_mean);
+  }
+  const double deviation = std::sqrt(squares / count);
+  const auto [lowest, highest] = std::ranges::minmax(values);
+  encoding.target_deviation = lowest < highest && deviation > 0 ? deviation : 1;
+}
+
+void LabelFitter::finish(Encoding& encoding, std::vector<std::string>& notes) {
+  const bool guesses = options_.task == Task::kAuto;
+  if (guesses ? is_continuous() : options_.task == Task::kRegression) {
+    fit_scale(encoding);
+    return;
+  }
+  encoding.classes = sorted_classes();
+  const std::string title = column_title(reader_.header().cell(column_), column_);
+  const auto warn_of_text = [&](int line, const std::string& text) {
+    notes.push_back(warning_at(
+        reader_.path(), line,
+        fmt::format(
+            "{} becomes a class among the numbers in {}; list it in data.missing if it is no label",
+            in_quotes(text), title)));
+  };
+  if (guesses && survey_.has_stray_text()) {
+    warn_of_text(survey_.first_text_line, survey_.first_text);
+  } else if (guesses && survey_.is_numeric() && survey_.placeholders > 0 && !among_numbers_) {
+    warn_of_text(0, encoding.classes.front());
+  } else if (guesses && survey_.is_numeric() &&
+             (survey_.has_fractions || std::ssize(distinct_) > kFewClasses)) {
+    notes.push_back(warning_at(
+        reader_.path(), reader_.header().line,
+        fmt::format(
+            R"(the numbers in {} are read as classes; set data.task to "classification" or "regression")",
+            title)));
+  }
+}
+
+}  // namespace millrace::table::internal

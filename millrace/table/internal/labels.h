@@ -1,0 +1,45 @@
+// Fits the label column: its classes, or the scale of a continuous value.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <set>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "millrace/table/encoding.h"
+#include "millrace/table/internal/survey.h"
+#include "millrace/table/options.h"
+
+namespace millrace::table::internal {
+
+// "1" for "1.0", which pandas writes in a column that has gaps. Other text is unchanged.
+std::string without_zero_fraction(const std::string& text);
+
+class LabelFitter {
+ public:
+  // The arguments must outlive this.
+  LabelFitter(TableReader& reader, std::size_t column, const ColumnSurvey& survey,
+              const FitOptions& options);
+
+  int64_t num_labeled_rows() const;
+  bool has_label(const Row& row) const;
+  void add(const Row& row, bool is_training);  // of a row with a label
+  void finish(Encoding& encoding, std::vector<std::string>& notes);
+
+ private:
+  bool is_continuous() const;
+  std::vector<std::string> sorted_classes() const;
+  void fit_scale(Encoding& encoding);
+
+  TableReader& reader_;
+  std::size_t column_;
+  const ColumnSurvey& survey_;
+  const FitOptions& options_;
+  bool among_numbers_;                                 // whether placeholders are missing labels
+  std::set<std::string> distinct_;                     // at most one more than the limit of classes
+  std::vector<std::pair<int, std::string>> training_;  // line and text, if they may be continuous
+};
+
+}  // namespace millrace::table::internal

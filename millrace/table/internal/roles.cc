@@ -1,0 +1,286 @@
+#include "millrace/table/internal/roles.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <optional>
+#include <string_view>
+#include <utility>
+
+#include "millrace/table/folded_name.h"
+#include "millrace/table/messages.h"
+
+namespace millrace::table::internal {
+namespace {
+
+// Fewer values say too little about a column.
+constexpr int64_t kMinValuesToGuess = 5;
+
+class RoleAssigner {
+ public:
+  RoleAssigner(const TableReader& reader, const Survey& survey, const FitOptions& options,
+               std::vector<std::string>& notes)
+      : reader_(reader),
+        found_(survey.columns),
+        options_(options),
+        notes_(notes),
+        roles_(reader.width()),
+        keys_(reader.width()) {}
+
+  std::vector<Column> assign() && {
+    apply_keys();
+    if (!options_.features_only && options_.label_column.empty()) {
+      roles_[guess_label()] = ColumnRole::kLabel;
+    }
+    if (options_.table.detect && options_.id_column != "none") {
+      guess_ids();
+    }
+    std::vector<Column> columns;
+    for (std::size_t column = 0; column < roles_.size(); ++column) {
+      columns.push_back({name(column), roles_[column] ? *roles_[column] : remaining_role(column)});
+    }
+    if (!free_text_.empty()) {
+      warn(fmt::format(
+          "ignored text whose values rarely repeat: {}; data.text_columns encodes it, and "
+          "data.drop_columns drops it without this warning",
+          short_list(free_text_)));
+    }
+    return columns;
+  }
+
+ private:
+  const std::string& name(std::size_t column) const { return reader_.header().cell(column); }
+  std::string title(std::size_t column) const { return column_title(name(column), column); }
+  void warn(const std::string& text) {
+    notes_.push_back(warning_at(reader_.path(), reader_.header().line, text));
+  }
+
+  void set_role(std::size_t column, ColumnRole role, std::string_view key) {
+    if (roles_[column] && roles_[column] != role) {
+      throw reader_.error(reader_.header().line,
+                          fmt::format("{} is in both {} and {}; remove it from one", title(column),
+                                      keys_[column], key));
+    }
+    roles_[column] = role;
+    keys_[column] = key;
+  }
+
+  void apply_keys() {
+    const auto apply = [this](const std::vector<std::string>& names, ColumnRole role,
+                              std::string_view key) {
+      for (const std::string& given : names) {
+        set_role(reader_.find_column(given, key), role, key);
+      }
+    };
+    if (!options_.label_column.empty()) {
+      apply({options_.label_column}, ColumnRole::kLabel, "data.label_column");
+    }
+    if (!options_.id_column.empty() && options_.id_column != "none") {
+      apply({options_.id_column}, ColumnRole::kId, "data.id_column");
+    }
+    apply(options_.drop_columns, ColumnRole::kIgnored, "data.drop_columns");
+    apply(options_.text_columns, ColumnRole::kCategory, "data.text_columns");
+    for (const std::string& given : options_.columns) {
+      const std::size_t column = reader_.find_column(given, "data.columns");
+      if (roles_[column] != ColumnRole::kCategory) {
+        set_role(column, feature_role(column), "data.columns");
+      }
+    }
+  }
+
+  std::size_t guess_label() {
+    std::vector<std::size_t> open;
+    for (std::size_t column = 0; column < roles_.size(); ++column) {
+      const bool is_padding = found_[column].num_values() + found_[column].placeholders == 0 &&
+                              !is_label_name(name(column));
+      if (!roles_[column] && !(options_.table.detect && (is_padding || is_id(column)))) {
+        open.push_back(column);
+      }
+    }
+    if (open.empty()) {
+      throw reader_.error(reader_.header().line,
+                          "no column is left for the label; set data.label_column");
+    }
+    const std::size_t last = open.back();
+    if (!options_.table.detect || is_label_name(name(last))) {
+      return last;
+    }
+    for (const std::size_t column : open) {
+      if (is_one_of(name(column), {"label", "labels"})) {
+        return column;
+      }
+    }
+    return choose_unnamed_label(open);
+  }
+
+  bool looks_like_classes(std::size_t column) const {
+    const ColumnSurvey& values = found_[column];
+    return values.texts > 0 ? !is_free_text(column)
+                            : values.has_few_values() ||
+                                  (!values.has_fractions && 4 * values.distinct <= values.sampled);
+  }
+
+  // `class` and `target` also name features, so they yield to a last column of classes, unless they
+  // come first and hold text.
+  std::size_t choose_unnamed_label(const std::vector<std::size_t>& open) {
+    const std::size_t last = open.back();
+    const bool last_has_classes = looks_like_classes(last);
+    const auto named =
+        std::ranges::find_if(open, [this](std::size_t c) { return is_label_name(name(c)); });
+    if (named != open.end() &&
+        (!last_has_classes || (named == open.begin() && found_[*named].texts > 0))) {
+      warn(fmt::format(
+          "{} is taken as the label, not the last column; set data.label_column to choose",
+          title(*named)));
+      return *named;
+    }
+    if (is_free_text(last)) {
+      warn(fmt::format(
+          "{} is taken as the label, but its values rarely repeat; set data.label_column",
+          title(last)));
+    } else if (found_[open[0]].has_few_values() && !last_has_classes) {
+      warn(
+          fmt::format("the last column is taken as the label, but {} looks like classes; set "
+                      "data.label_column to {} or {}",
+                      title(open[0]), open[0] + 1, last + 1));
+    } else {
+      notes_.push_back(note_at(reader_.path(), 0,
+                               "the last column is taken as the label (see data.label_column)"));
+    }
+    return last;
+  }
+
+  bool has_unique_keys(std::size_t column) const {
+    return !found_[column].has_fractions && found_[column].is_nearly_unique();
+  }
+
+  bool numbers_the_rows(std::size_t column) const {
+    return found_[column].texts == 0 && found_[column].counts_rows &&
+           found_[column].numbers >= kMinValuesToGuess;
+  }
+
+  bool is_free_text(std::size_t column) const {
+    const ColumnSurvey& values = found_[column];
+    return values.texts > 0 && !values.has_stray_text() && values.distinct >= kMinValuesToGuess &&
+           2 * values.distinct > values.sampled;
+  }
+
+  // An unnamed first column of long, distinct numbers: record numbers, or perhaps incomes.
+  bool has_long_codes(std::size_t column) const {
+    const ColumnSurvey& values = found_[column];
+    return column == 0 && !reader_.has_header() && has_unique_keys(column) &&
+           values.numbers >= kMinValuesToGuess && 4 * values.long_numbers >= 3 * values.numbers;
+  }
+
+  bool is_id(std::size_t column) const {
+    if (column == 0 && has_unique_keys(column) && is_free_text(column)) {
+      return true;
+    }
+    if (!reader_.has_header()) {
+      // Existing configurations with header = false may rely on long numbers being a feature.
+      return (column == 0 && numbers_the_rows(column)) ||
+             (has_long_codes(column) && !options_.table.header);
+    }
+    if (column == 0 && (name(column).empty() || is_one_of(name(column), {"id", "unnamed0"}))) {
+      return !found_[column].has_fractions && found_[column].num_values() > 0;
+    }
+    const bool may_count =
+        folded_name(name(column)).ends_with("id") || is_one_of(name(column), {"no", "nr", "sno"});
+    const bool is_index = is_index_name(name(column)) &&
+                          (column == 0 || (found_[column].increases && !name(column).empty()));
+    return ((is_id_name(name(column)) || is_index) && has_unique_keys(column)) ||
+           (may_count && numbers_the_rows(column));
+  }
+
+  // Of several, one with a name such as `id` identifies the rows, and the others are ignored.
+  void guess_ids() {
+    std::optional<std::size_t> best;
+    for (std::size_t column = 0; column < roles_.size(); ++column) {
+      if (!roles_[column] && is_id(column) && (reader_.has_header() || roles_.size() > 2)) {
+        roles_[column] = ColumnRole::kIgnored;
+        if (!best || (is_id_name(name(column)) && !is_id_name(name(*best)))) {
+          best = column;
+        }
+      }
+    }
+    if (best && options_.id_column.empty()) {
+      roles_[*best] = ColumnRole::kId;
+      if (has_long_codes(*best) || options_.table.header == false) {
+        warn(
+            R"(column 1 is taken as an ID; set data.id_column to 1, or to "none" if it is a feature)");
+      }
+    }
+  }
+
+  ColumnRole feature_role(std::size_t column) const {
+    const ColumnSurvey& values = found_[column];
+    if (values.has_stray_text()) {
+      throw reader_.error(
+          values.first_text_line,
+          fmt::format(
+              "{}: expected a number, found {}; correct it, list it in data.missing, or name the "
+              "column in data.text_columns or data.drop_columns",
+              reader_.describe_column(column), in_quotes(values.first_text)));
+    }
+    return values.texts > 0 ? ColumnRole::kCategory : ColumnRole::kNumber;
+  }
+
+  void warn_of_doubtful_feature(std::size_t column) {
+    const ColumnSurvey& values = found_[column];
+    const bool never_repeats =
+        has_unique_keys(column) && values.sampled >= 20 && values.distinct == values.sampled;
+    const bool may_be_id =
+        (never_repeats &&
+         (column == 0 || values.increases || folded_name(name(column)).ends_with("id"))) ||
+        is_id_name(name(column)) || numbers_the_rows(column) || has_long_codes(column) ||
+        (reader_.has_header() && is_index_name(name(column)) && has_unique_keys(column));
+    if (is_label_name(name(column))) {
+      warn(
+          fmt::format("{} is used as a feature; if it is a label, name it in data.label_column or "
+                      "data.drop_columns",
+                      title(column)));
+    } else if (may_be_id && options_.id_column != "none") {
+      warn(
+          fmt::format("{} is used as a feature; if it is an ID, name it in data.id_column or "
+                      "data.drop_columns",
+                      title(column)));
+    } else if (found_[column].numbers > 0 && found_[column].texts > 0) {
+      notes_.push_back(warning_at(
+          reader_.path(), found_[column].first_text_line,
+          fmt::format(
+              "{} is read as categories because of {}; see data.text_columns and data.missing",
+              title(column), in_quotes(found_[column].first_text))));
+    }
+  }
+
+  ColumnRole remaining_role(std::size_t column) {
+    if (!options_.columns.empty() || found_[column].num_values() == 0) {
+      return ColumnRole::kIgnored;
+    }
+    if (is_free_text(column)) {
+      free_text_.push_back(title(column));
+      return ColumnRole::kIgnored;
+    }
+    if (options_.table.detect) {
+      warn_of_doubtful_feature(column);
+    }
+    return feature_role(column);
+  }
+
+  const TableReader& reader_;
+  const std::vector<ColumnSurvey>& found_;
+  const FitOptions& options_;
+  std::vector<std::string>& notes_;
+  std::vector<std::optional<ColumnRole>> roles_;
+  std::vector<std::string_view> keys_;  // that gave the roles
+  std::vector<std::string> free_text_;
+};
+
+}  // namespace
+
+std::vector<Column> assign_roles(const TableReader& reader, const Survey& survey,
+                                 const FitOptions& options, std::vector<std::string>& notes) {
+  return RoleAssigner(reader, survey, options, notes).assign();
+}
+
+}  // namespace millrace::table::internal

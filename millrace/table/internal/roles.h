@@ -1,0 +1,17 @@
+// Decides which columns are the label, the ID and the features (docs/tables.md).
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "millrace/table/encoding.h"
+#include "millrace/table/internal/survey.h"
+#include "millrace/table/options.h"
+
+namespace millrace::table::internal {
+
+// The columns with their names and roles. Every doubtful guess adds a warning to `notes`.
+std::vector<Column> assign_roles(const TableReader& reader, const Survey& survey,
+                                 const FitOptions& options, std::vector<std::string>& notes);
+
+}  // namespace millrace::table::internal

@@ -1,0 +1,39 @@
+// The keys of [data] that say how a table of features is read (docs/tables.md).
+#pragma once
+
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "millrace/base/document.h"
+#include "millrace/table/cells.h"
+#include "millrace/table/table_reader.h"
+
+namespace millrace::table {
+
+enum class Task { kAuto, kClassification, kRegression };
+
+// Columns are names or positions, as TableReader::find_column takes them.
+struct FitOptions {
+  TableOptions table{};
+  std::string label_column{};          // empty: detected
+  std::string id_column{};             // empty: detected; "none": there is none
+  std::vector<std::string> columns{};  // the features; empty: all other usable columns
+  std::vector<std::string> drop_columns{};
+  std::vector<std::string> text_columns{};  // categories, even if they look like numbers
+  MissingMarkers missing{};
+  Task task = Task::kAuto;
+  // The caller reads the labels itself. Only `label_column` makes a column the label, rows without
+  // one count too, and no classes are fitted.
+  bool features_only = false;
+};
+
+// A key that holds a column's name or position; empty if absent.
+std::string read_column_key(Reader& keys, std::string_view key);
+MissingMarkers read_missing_markers(Reader& keys);  // the key `missing`
+
+// Reads header, separator, decimal, missing, label_column, id_column, columns, drop_columns and
+// text_columns.
+FitOptions read_fit_options(Reader& keys);
+
+}  // namespace millrace::table

@@ -1,0 +1,77 @@
+// Streams the rows of a delimited text file: RFC 4180, with the separators and stray spaces that
+// spreadsheets and people add. Knows nothing of headers; see table_reader.h.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "millrace/base/line_reader.h"
+
+namespace millrace::table {
+
+struct Source {
+  std::string path;                         // plain or gzip, in any text encoding
+  std::optional<std::string_view> bytes{};  // read in place of the file; not gzip
+};
+
+struct Row {
+  int line = 0;                       // where it starts, from 1
+  std::vector<std::string> fields{};  // without quotes and surrounding spaces
+
+  const std::string& cell(std::size_t column) const;  // empty beyond the last field
+  std::size_t used_width() const;                     // without the empty fields at the end
+};
+
+struct RowOptions {
+  std::optional<char> separator{};  // ' ' means any run of spaces and tabs; default: detected
+  bool skip_comments = false;       // lines that start with # or %
+};
+
+struct SkippedRows {
+  int64_t count = 0;
+  int first_line = 0;
+
+  void add(int line) { first_line = count++ == 0 ? line : first_line; }
+};
+
+// Errors are Error(kBadFile) with file and line.
+class RowReader {
+ public:
+  static constexpr std::size_t kMaxColumns = std::size_t{1} << 20;
+
+  explicit RowReader(const Source& source, const RowOptions& options = {});
+
+  // Reads the next row that has a non-empty field, or is `""`: pandas' missing value in a single
+  // column. Reuses the memory of `row`. False at the end.
+  bool next(Row& row);
+
+  std::optional<char> separator() const { return separator_; }  // nothing: a single column
+  const std::string& path() const { return lines_.path(); }
+  // Those that may be data: below the first row, or like `#tag,1,2`.
+  const SkippedRows& doubtful_comments() const { return comments_; }
+  const SkippedRows& empty_rows() const { return empty_; }  // such as `,,,`
+
+ private:
+  void split_line(Row& row);
+  bool read_quoted(std::string& field);
+  bool is_separator(char c) const;
+  void skip_blanks();
+
+  LineReader lines_;
+  std::optional<char> separator_;
+  bool skip_comments_;
+  bool has_rows_ = false;
+  SkippedRows comments_;
+  SkippedRows empty_;
+  std::string_view rest_;  // of the current line
+};
+
+// Those of , ; tab and | that the first lines contain, the most frequent first; never empty. A
+// first line `sep=X` settles it. For callers that can tell a wrong separator by its result.
+std::string candidate_separators(const Source& source);
+
+}  // namespace millrace::table

@@ -1,0 +1,91 @@
+// Streams the data rows of a table, after finding its titles, header and decimal mark in the first
+// rows. docs/tables.md gives the rules.
+#pragma once
+
+#include <cstddef>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "millrace/base/error.h"
+#include "millrace/table/row_reader.h"
+
+namespace millrace::table {
+
+struct TableOptions {
+  RowOptions rows{};
+  std::optional<bool> header{};   // default: detected
+  std::optional<char> decimal{};  // '.' or ','; default: detected
+  // Column names that mark a row as the header, besides the usual ones of labels and IDs.
+  std::vector<std::string> known_names{};
+  // Whether a table without numbers needs such a name to have a header, as a list of named edges.
+  bool header_needs_known_name = false;
+  std::optional<char> fallback_decimal{};  // if the first rows do not tell
+  // False: the table starts in the first row, which is a header by default.
+  bool detect = true;
+  // Whether messages may refer to the keys data.header, data.separator and data.decimal.
+  bool has_keys = false;
+  // Whether the header may name only the first columns, as `source,target` above weighted edges.
+  bool pads_header = false;
+};
+
+struct TableHeader {
+  const std::string& path;
+  const Row& names;  // without fields if there is no header
+  std::size_t width;
+  bool takes_first = false;  // of columns with equal names; otherwise these are an error
+};
+
+// The column with this name, or else at this position: from 1, or from -1 for the last. Errors name
+// `key`, such as "data.label_column".
+std::size_t find_column(const TableHeader& header, const std::string& name, std::string_view key);
+
+// Errors are Error(kBadFile) with file and line. An empty file has no rows and width 0.
+class TableReader {
+ public:
+  explicit TableReader(const Source& source, TableOptions options = {});
+
+  // Reads the next data row, of any width. False at the end.
+  bool next(Row& row);
+  // Up to 200 of the first data rows. next() returns them too.
+  const std::vector<Row>& leading_rows() const { return leading_; }
+
+  bool has_header() const { return !header_.fields.empty(); }
+  const Row& header() const { return header_; }  // width() names, or none
+  std::size_t width() const { return width_; }   // without empty columns at the end
+  void check_width(const Row& row) const;
+
+  std::size_t find_column(const std::string& name, std::string_view key) const;
+  std::string describe_column(std::size_t column) const;  // "column `age`" or "column 3"
+
+  // The cell as a finite number in the range of float32. Throws for anything else, including a
+  // missing value and an ambiguous 1,234.
+  double number(const Row& row, std::size_t column);
+  std::optional<char> decimal() const { return decimal_; }  // nothing: no number has shown it yet
+
+  // Lines for the user about the rows skipped so far. Those about doubts start with "warning: ".
+  std::vector<std::string> notes() const;
+
+  std::optional<char> separator() const { return rows_.separator(); }
+  const std::string& path() const { return rows_.path(); }
+  Error error(int line, const std::string& message) const;
+  Error error(const Row& row, std::size_t column, const std::string& message) const;
+
+ private:
+  void find_decimal();
+  void learn_decimal(const Row& row, std::size_t column);
+  bool skip(const Row& row);
+
+  TableOptions options_;
+  RowReader rows_;
+  std::vector<Row> leading_;
+  std::size_t num_returned_ = 0;  // of leading_
+  Row header_;
+  std::size_t width_ = 0;
+  std::optional<char> decimal_;
+  std::vector<std::string> notes_;
+  SkippedRows skipped_;  // among the data rows
+};
+
+}  // namespace millrace::table
