@@ -3,6 +3,7 @@
 // static library without a warning.
 #include <fmt/format.h>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
 #include "millrace/collective/internal/builtins.h"
@@ -14,7 +15,6 @@ const std::vector<CollectiveEntry>& collectives() {
   static const std::vector<CollectiveEntry> entries = {
 #define COLLECTIVE(name, symbol, text, steps, sends) \
   {name, text, steps, sends, &builtin_collectives::symbol},
-#include "millrace/base/counted.h"
 #include "millrace/collective/builtin.def"
 #undef COLLECTIVE
       {"native",

@@ -16,6 +16,8 @@ void Callback::append(const Callback& other) {
   on_done.append(other.on_done);
   on_stall.append(other.on_stall);
   on_heartbeat.append(other.on_heartbeat);
+  on_detail.append(other.on_detail);
+  on_brief.append(other.on_brief);
   if (other.stop_requested) {
     stop_requested = [first = stop_requested, second = other.stop_requested] {
       return (first && first()) || second();

@@ -45,6 +45,7 @@ struct EvalEvent {
     double accuracy;
   };
   std::optional<Validation> validation{};  // of a graph that has validation nodes
+  std::optional<double> rmse{};            // of a regression, in the label's units
 };
 
 struct CheckpointEvent {
@@ -59,6 +60,7 @@ struct DoneEvent {
   double train_s = 0;
   double accuracy = 0;
   bool interrupted = false;
+  std::optional<double> rmse{};  // of the last evaluation
 };
 
 struct StartEvent {
@@ -102,8 +104,8 @@ class Handlers {
 
 // Set the fields that you need: Callback{.on_step = [](const StepEvent& event) { ... }}.
 // They are called one at a time, all but on_progress on the thread that called the trainer. An
-// exception from one stops the run and is rethrown there. With several processes only the last
-// three are called outside process 0.
+// exception from one stops the run and is rethrown there. With several processes only on_stall,
+// on_heartbeat and stop_requested are called outside process 0.
 struct Callback {
   Handlers<const std::string&> on_note{};     // one line for the user
   Handlers<const std::string&> on_summary{};  // a table: the plan, or measured and predicted times
@@ -124,6 +126,9 @@ struct Callback {
   // Polled several times per second. If it returns true in any process, the pipeline drains and
   // fit() saves a checkpoint and returns.
   std::function<bool()> stop_requested{};
+
+  Handlers<const std::string&> on_detail{};  // a note for verbose output and the report
+  Handlers<const std::string&> on_brief{};   // the plan or the result, in place of on_summary
 
   bool should_stop() const { return stop_requested && stop_requested(); }
   // Adds the handlers of `other` after these.

@@ -7,6 +7,7 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/intra_op.h"
@@ -270,7 +271,6 @@ const std::vector<OptimizerEntry>& optimizers() {
   static const std::vector<OptimizerEntry> entries = {
 #define OPTIMIZER(name, symbol, text, keys, state) \
   {name, text, keys, state, &builtin_optimizers::symbol},
-#include "millrace/base/counted.h"
 #include "millrace/optim/builtin.def"
 #undef OPTIMIZER
   };

@@ -11,7 +11,9 @@
 #include <vector>
 
 #include "millrace/base/counted.h"
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
+#include "millrace/report/brief.h"
 #include "millrace/report/internal/assets.h"
 #include "millrace/report/internal/escape.h"
 #include "millrace/report/internal/page_data.h"
@@ -40,7 +42,9 @@ std::string summary(const RunReport& report) {
   std::vector<std::pair<std::string, std::string>> figures;
   if (!report.evals.empty()) {
     const EvalEvent& last = report.evals.back();
-    if (last.predictions > 0) {
+    if (last.rmse) {
+      figures.emplace_back("test RMSE", format_rmse(*last.rmse));
+    } else if (last.predictions > 0) {
       figures.emplace_back("accuracy", percent(last.accuracy));
     } else {
       figures.emplace_back("test loss", fmt::format("{:.4g}", last.loss));
@@ -63,7 +67,7 @@ std::string summary(const RunReport& report) {
                          format_seconds(report.done->train_s));
   }
   if (!report.steps.empty() && report.steps.back().samples_per_s > 0) {
-    figures.emplace_back("samples/s", fmt::format("{:.4g}", report.steps.back().samples_per_s));
+    figures.emplace_back("samples/s", format_rate(report.steps.back().samples_per_s));
   }
   std::string text;
   for (const auto& [name, value] : figures) {
@@ -73,11 +77,24 @@ std::string summary(const RunReport& report) {
   return text.empty() ? "" : "<dl class=\"figures\">\n" + text + "</dl>\n";
 }
 
+std::string metric_title(const RunReport& report) {
+  if (report.evals.empty()) {
+    return "Evaluation";
+  }
+  return report.evals.back().rmse ? "Root mean squared error" : "Accuracy";
+}
+
 std::string evaluations(const RunReport& report) {
   if (report.evals.empty()) {
     return "<p class=\"absent\">No evaluation was made.</p>\n";
   }
   const EvalEvent& last = report.evals.back();
+  if (last.rmse) {
+    return fmt::format(
+        "<p>Last evaluation: {}, in the label's units, after step {} (epoch {}).</p>\n"
+        "<div id=\"rmse\" class=\"plot\"></div>\n",
+        format_rmse(*last.rmse), format_count(last.step), last.epoch);
+  }
   if (last.predictions == 0) {
     return fmt::format(
         "<p class=\"absent\">This model has no accuracy. Last evaluation: loss {:.4g} after step "
@@ -282,7 +299,8 @@ std::string plan_words(const Plan& plan) {
 }
 
 std::string plan_section(const RunReport& report) {
-  return (trained_in_python(report) ? "" : plan_words(report.plan)) +
+  const std::string tables = report.plan_text.empty() ? "" : cell("pre", report.plan_text) + "\n";
+  return (trained_in_python(report) ? "" : plan_words(report.plan) + tables) +
          (report.explanation.empty() ? "" : cell("pre", report.explanation) + "\n");
 }
 
@@ -317,6 +335,7 @@ std::string report_html(const RunReport& report) {
        {"notes", notes(report)},
        {"failures", failures(report)},
        {"loss", loss(report)},
+       {"metric", metric_title(report)},
        {"evaluations", evaluations(report)},
        {"timeline", timeline(report)},
        {"stages", stages(report)},

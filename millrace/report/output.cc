@@ -91,7 +91,9 @@ void Output::text(const std::string& text) {
 
 void Output::line(const Value& value) {
   if (json_) {
-    end_progress();
+    if (terminal_ && ::isatty(STDOUT_FILENO) != 0) {
+      end_progress();
+    }
     write(STDOUT_FILENO, to_json(value, -1) + "\n");
   }
 }
@@ -132,6 +134,13 @@ void Output::end_progress() {
   if (!last_.empty()) {
     last_.clear();
     write(human_fd(), "\n");
+  }
+}
+
+void Output::erase_progress() {
+  if (!last_.empty()) {
+    last_.clear();
+    write(human_fd(), "\r\x1b[K");
   }
 }
 

@@ -28,6 +28,7 @@ class Output {
   // elsewhere. The other calls end it first.
   void progress(const std::string& text);
   void end_progress();
+  void erase_progress();  // in place of ending it
   bool terminal() const { return terminal_; }
 
   // Prints nothing from now on: of several processes, one speaks.

@@ -16,9 +16,14 @@ std::string describe(const EvalEvent& event);
 std::string describe(const CheckpointEvent& event);
 std::string describe(const RecoveryEvent& event);
 
+enum class Verbosity {
+  kBrief,    // notes, the chosen plan, a progress bar and the result
+  kVerbose,  // also details, tables, and every evaluation and checkpoint
+};
+
 // Prints what `millrace train` prints, to standard output.
-Callback print_progress();
-// The same to `output`, which must outlive the callback.
-Callback print_progress(Output& output);
+Callback print_progress(Verbosity verbosity = Verbosity::kBrief);
+// Prints to `output`, which must outlive the callback. JSON lines do not depend on `verbosity`.
+Callback print_progress(Output& output, Verbosity verbosity = Verbosity::kVerbose);
 
 }  // namespace millrace

@@ -63,6 +63,7 @@ struct RunReport {
   // For each of `steps`, the mean loss of the steps that it stands for; empty if none is left out.
   std::vector<double> mean_losses{};
   std::string explanation{};  // what ran in Python, and why; empty if nothing did
+  std::string plan_text{};    // what --dry-run prints; empty if the folder lacks it
 };
 
 // One HTML file with its script and style inside; it loads nothing. Loss curve, accuracy, timeline

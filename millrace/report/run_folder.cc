@@ -76,6 +76,9 @@ RunReport read_run_without_metrics(const std::string& run_dir) {
   report.plan = plan_from(read_document(path_of(run_dir, kPlanFile)));
   report.predicted = read_trace(path_of(run_dir, kPredictionFile));
   report.measured = read_trace(path_of(run_dir, kTraceFile));
+  if (const std::string file = path_of(run_dir, kPlanTextFile); fs::exists(file)) {
+    report.plan_text = read_file(file);
+  }
   if (const std::string file = path_of(run_dir, "explanation.txt"); fs::exists(file)) {
     report.explanation = read_file(file);
   }

@@ -14,6 +14,7 @@ inline constexpr const char* kConfigFile = "config.toml";  // the effective conf
 inline constexpr const char* kProfileFile = "profile.json";
 inline constexpr const char* kClusterFile = "cluster.json";
 inline constexpr const char* kPlanFile = "plan.json";
+inline constexpr const char* kPlanTextFile = "plan.txt";           // what --dry-run prints
 inline constexpr const char* kPredictionFile = "prediction.json";  // Trace, simulated
 inline constexpr const char* kTraceFile = "trace.json";            // Trace, measured
 inline constexpr const char* kPerfettoFile = "trace.perfetto.json";

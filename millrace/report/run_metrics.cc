@@ -50,6 +50,9 @@ Value to_value(const EvalEvent& event) {
   line.set("correct", Value::of(event.correct));
   line.set("predictions", Value::of(event.predictions));
   line.set("samples", Value::of(event.samples));
+  if (event.rmse) {
+    line.set("rmse", finite_or_null(*event.rmse));
+  }
   if (event.validation) {
     line.set("validation_accuracy", Value::of(event.validation->accuracy));
     line.set("validation_loss", finite_or_null(event.validation->loss));
@@ -85,6 +88,9 @@ Value to_value(const DoneEvent& event) {
   line.set("train_s", Value::of(event.train_s));
   line.set("accuracy", Value::of(event.accuracy));
   line.set("interrupted", Value::of(event.interrupted));
+  if (event.rmse) {
+    line.set("rmse", finite_or_null(*event.rmse));
+  }
   return line;
 }
 
@@ -123,7 +129,8 @@ Callback write_metrics(const std::string& path) {
           .on_checkpoint = write_event,
           .on_recovery = write_recovery,
           .on_done = write_event,
-          .on_stall = write_note};
+          .on_stall = write_note,
+          .on_detail = write_note};
 }
 
 }  // namespace millrace

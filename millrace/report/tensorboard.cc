@@ -149,7 +149,9 @@ Callback write_tensorboard(const std::string& run_dir, std::optional<int64_t> re
   };
   callback.on_eval = [file](const EvalEvent& event) {
     std::string summary = scalar_entry("test/loss", event.loss);
-    if (event.predictions > 0) {
+    if (event.rmse) {
+      summary += scalar_entry("test/rmse", *event.rmse);
+    } else if (event.predictions > 0) {
       summary += scalar_entry("test/accuracy", event.accuracy);
     }
     if (event.validation) {

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
@@ -24,7 +25,6 @@ namespace millrace {
 const std::vector<ScheduleEntry>& schedules() {
   static const std::vector<ScheduleEntry> entries = {
 #define SCHEDULE(name, symbol, text) {name, text, &schedule_builtin::symbol},
-#include "millrace/base/counted.h"
 #include "millrace/schedule/builtin.def"
 #undef SCHEDULE
   };

@@ -5,10 +5,13 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/counted.h"
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/rule/rule.h"
+#include "millrace/train/internal/core_choice.h"
 #include "millrace/train/internal/graph_planning.h"
 #include "millrace/train/prepare.h"
 
@@ -31,7 +34,7 @@ std::string describe_rule(const ResolvedRun& job) {
 std::string describe_optimizer(const TrainConfig& config) {
   std::string text = fmt::format("{}: lr {}, {}", config.optimizer, config.lr, config.lr_schedule);
   if (config.warmup_steps > 0) {
-    text += fmt::format(" after {} warm-up steps", config.warmup_steps);
+    text += fmt::format(" after {}", counted(config.warmup_steps, "warm-up step"));
   }
   if (config.lr_scaling == "replicas") {
     text += ", x";
@@ -39,7 +42,7 @@ std::string describe_optimizer(const TrainConfig& config) {
       text += fmt::format("{}{:.3g}", epoch == 0 ? " " : ", ",
                           scale_of_epoch(config.lr_replicas, epoch));
     }
-    text += fmt::format(" in epochs 0 to 5 and on ({} replicas)", config.lr_replicas);
+    text += fmt::format(" in epochs 0 to 5 and on ({})", counted(config.lr_replicas, "replica"));
   }
   std::vector<std::string> keys;
   for (const OptimizerKey& key : optimizer_keys()) {
@@ -68,22 +71,91 @@ std::string describe_batch(const ResolvedRun& job) {
   return fmt::format("batch     {}\n", equation.substr(equation.find(' ') + 1));
 }
 
+std::string describe_model_and_data(const ResolvedRun& job) {
+  const RunConfig& config = job.config;
+  std::string text =
+      fmt::format("model     {}: {}, {}, {}\n", job.model().name,
+                  counted(std::ssize(job.model().layers), "layer"),
+                  counted(job.model().num_parameters(), "parameter"),
+                  config.train.precision == Precision::kFull
+                      ? config.train.dtype
+                      : to_string(config.train.precision) + " with float32 master weights");
+  if (!job.workload->streamed) {
+    text += fmt::format(
+        "data      {}: {} training and {}\n",
+        config.data.name.empty() ? "given in code" : config.data.name,
+        format_count(job.data().train->size()),
+        counted(job.data().test == nullptr ? 0 : job.data().test->size(), "test sample"));
+  }
+  return text;
+}
+
+// "2 stages, schedule 1f1b, 8 microbatches". Leaves out what has no effect.
+std::vector<std::string> parallel_methods(const Plan& plan) {
+  if (plan.graph.is_full_graph()) {
+    return {fmt::format("graph method {}", to_string(plan.graph.method)),
+            counted(plan.max_replicas(), "partition")};
+  }
+  std::vector<std::string> methods;
+  const auto add_if = [&methods](bool applies, std::string text) {
+    if (applies) {
+      methods.push_back(std::move(text));
+    }
+  };
+  const bool has_stages = plan.num_stages() > 1;
+  const bool has_replicas = plan.max_replicas() > 1;
+  add_if(plan.graph.method != GraphMethod::kNoGraph, "neighbour sampling");
+  add_if(has_stages, fmt::format("{} stages, schedule {}", plan.num_stages(), plan.schedule));
+  add_if(has_replicas, fmt::format("data parallel, rule {}", plan.rule));
+  add_if(plan.microbatches > 1, counted(plan.microbatches, "microbatch"));
+  add_if(plan.split_parts > 1, fmt::format("tensor-parallel degree {}", plan.split_parts));
+  add_if(has_replicas && plan.shard != Shard::kNothing, to_string(plan.shard));
+  add_if(plan.recompute != Plan().recompute, "activation checkpointing");
+  return methods;
+}
+
+std::string describe_chosen_plan(const ResolvedRun& job, int num_processes) {
+  constexpr std::size_t kPlanColumns = 100;
+  std::string text = "plan      " + internal::describe_cores(job);
+  if (num_processes > 1) {
+    text += " in " + counted(num_processes, "process");
+  }
+  if (job.config.train.device != "cpu") {
+    text += " on " + job.config.train.device;
+  }
+  if (const std::string methods = join(parallel_methods(job.plan), ", "); !methods.empty()) {
+    text += text.size() + 2 + methods.size() <= kPlanColumns ? ": " : ":\n          ";
+    text += methods;
+  }
+  return text + "\n";
+}
+
+std::string describe_predicted_step(const ResolvedRun& job) {
+  const double step_s = job.predicted.step_s;
+  std::string text = fmt::format("predicted {} per step", format_seconds(step_s));
+  if (step_s > 0 && !job.plan.graph.is_full_graph()) {
+    const int64_t batch = job.config.train.batch;
+    text += fmt::format(" of {}, {} samples/s", counted(batch, "sample"),
+                        format_rate(static_cast<double>(batch) / step_s));
+  }
+  for (const Alternative& row : job.alternatives) {
+    if (job.plan.num_stages() > 1 && row.name == kDataParallelAlternative && row.predicted_s > 0) {
+      text += fmt::format("; data parallel would take {}", format_seconds(row.predicted_s));
+    }
+  }
+  return text;
+}
+
 }  // namespace
+
+std::string describe_briefly(const ResolvedRun& job, int num_processes) {
+  return describe_model_and_data(job) + describe_chosen_plan(job, num_processes) +
+         describe_predicted_step(job);
+}
 
 std::string describe(const ResolvedRun& job) {
   const RunConfig& config = job.config;
-  std::string text;
-  text += fmt::format("model     {}: {} layers, {} parameters, {}\n", job.model().name,
-                      job.model().layers.size(), format_count(job.model().num_parameters()),
-                      config.train.precision == Precision::kFull
-                          ? config.train.dtype
-                          : to_string(config.train.precision) + " with float32 master weights");
-  text += job.workload->streamed
-              ? ""
-              : fmt::format("data      {}: {} training and {} test samples\n",
-                            config.data.name.empty() ? "given in code" : config.data.name,
-                            format_count(job.data().train->size()),
-                            format_count(job.data().test == nullptr ? 0 : job.data().test->size()));
+  std::string text = describe_model_and_data(job);
   text += job.plan.graph.is_full_graph() ? internal::describe_full_graph(job) : describe_batch(job);
   text += fmt::format("optimizer {}\n", describe_optimizer(config.train));
   text += fmt::format("schedule  {}, rule {}", job.plan.schedule, describe_rule(job));
@@ -97,11 +169,10 @@ std::string describe(const ResolvedRun& job) {
   TextTable alternatives({"predicted", "step", "samples/s", "formula", "stages"});
   for (const Alternative& row : job.alternatives) {
     const bool simulated = row.predicted_s > 0;
-    alternatives.row({row.name, simulated ? format_seconds(row.predicted_s) : "-",
-                      simulated ? fmt::format("{:.0f}", static_cast<double>(config.train.batch) /
-                                                            row.predicted_s)
-                                : "-",
-                      row.objective_s > 0 ? format_seconds(row.objective_s) : "-", row.plan});
+    alternatives.row(
+        {row.name, simulated ? format_seconds(row.predicted_s) : "-",
+         simulated ? format_rate(static_cast<double>(config.train.batch) / row.predicted_s) : "-",
+         row.objective_s > 0 ? format_seconds(row.objective_s) : "-", row.plan});
   }
   text += alternatives.str() + "\n";
   if (const std::string range = describe_step_range(job.predicted.trace); !range.empty()) {

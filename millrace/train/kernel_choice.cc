@@ -36,7 +36,7 @@ KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
   }
   if (recorded && !recorded->instruction_set.empty() &&
       recorded->instruction_set != choices.instruction_set) {
-    job.notes.push_back(
+    job.add_important_note(
         fmt::format("the plan ran on {} kernels and now runs on {}, which may round differently",
                     recorded->instruction_set, choices.instruction_set));
   }

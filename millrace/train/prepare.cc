@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/base/text.h"
 #include "millrace/config/boundary_run.h"
@@ -61,19 +62,19 @@ ResolvedRun loaded_run(const RunConfig& config, World* world, std::shared_ptr<Wo
   internal::check_names(job.config);
   check_boundary_codec(job.config);
   if (!compute_device(config.train.device, 0).is_cpu()) {  // refuses one that is not there
-    job.notes.push_back(device_note(config, world));
+    job.add_important_note(device_note(config, world));
   }
   if (workload == nullptr) {
     workload = std::make_shared<Workload>(load_sized_workload(
         job.config, agree_on_model_memory(job.config, host_memory_bytes(), world)));
   }
   if (!config.train.init_weights.empty()) {
-    job.notes.push_back(apply_init_weights(*workload, config.train.init_weights));
+    job.add_important_note(apply_init_weights(*workload, config.train.init_weights));
   }
   job.config.train.dtype = dtype_name(workload->model.dtype());
   settle_graph_config(job.config, *workload);
   if (const auto note = apply_step_rule(job.config.train, workload->model, world)) {
-    job.notes.push_back(*note);
+    job.add_important_note(*note);
   }
   job.workload = std::move(workload);
   internal::check_assignment(job);
@@ -88,8 +89,8 @@ class Preparation {
         job_(std::move(draft)),
         measurements_(job_, options_, tell()),
         planning_(
-            job_, options_.world, [this](int64_t samples) { return profile_for(samples); },
-            tell()) {}
+            job_, options_.world, [this](int64_t samples) { return profile_for(samples); }, tell(),
+            options_.callback.on_detail) {}
 
   ResolvedRun run() {
     if (options_.plan) {
@@ -113,8 +114,8 @@ class Preparation {
     }
     planning_.plan();
     job_.plan.kernels = choices;
-    for (std::string& note : internal::codec_notes(job_)) {
-      job_.notes.push_back(std::move(note));
+    for (const std::string& note : internal::codec_notes(job_)) {
+      job_.add_important_note(note);
     }
     planning_.add_alternatives();
     return std::move(job_);
@@ -173,7 +174,7 @@ class Preparation {
       job_.cluster.action_overhead_s = 0;
     }
     job_.emulation = emulation_config(*emulate, job_.cluster, !given);
-    job_.notes.push_back(emulation_note());
+    job_.add_important_note(emulation_note());
   }
 
   void find_cluster() {
@@ -185,8 +186,8 @@ class Preparation {
       job_.cluster = cluster_from(read_document(parallel().cluster));
       if (job_.cluster.num_devices() < parallel().workers) {
         throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("{} devices for [parallel] workers = {}",
-                                job_.cluster.num_devices(), parallel().workers))
+                    fmt::format("{} for [parallel] workers = {}",
+                                counted(job_.cluster.num_devices(), "device"), parallel().workers))
             .in_file(parallel().cluster);
       }
       return;

@@ -44,6 +44,8 @@ struct PrepareOptions {
   std::optional<Plan> resumed{};
 };
 
+inline constexpr const char* kDataParallelAlternative = "plain data parallel";
+
 // One row of the table that shows what was considered.
 struct Alternative {
   std::string name;        // "this plan", "planner's free choice", "data parallel", "one worker"
@@ -76,7 +78,12 @@ struct ResolvedRun {
   RunIdentity identity{};                    // for checkpoints; set by whoever trains the run
   int threads = 1;  // of each rank; decided before the profile and the plan, which record it
   bool pins_threads = false;
+  std::vector<std::string> important_notes{};  // those of `notes` that brief output shows too
 
+  void add_important_note(const std::string& note) {
+    notes.push_back(note);
+    important_notes.push_back(note);
+  }
   const Model& model() const { return workload->model; }
   const DataSplits& data() const { return workload->data; }
 };
@@ -104,5 +111,8 @@ double predict_epoch_s(const ResolvedRun& job, int64_t num_steps);
 // "batch 128 = 1 microbatch x 1 replica x 128 samples"; the plan; the table of alternatives; memory
 // per rank; notes.
 std::string describe(const ResolvedRun& job);
+
+// Model, data, plan and prediction, about a line each. No newline follows.
+std::string describe_briefly(const ResolvedRun& job, int num_processes);
 
 }  // namespace millrace

@@ -127,13 +127,14 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world)
     correct_layers(job, measured);
   }
   Profile corrected = slowed(job.profile, 1 / job.slowdown);  // each plan has its own
+  const auto ignore = [](const std::string& /*note*/) {};
   internal::Planning planning(
-      job, world, [&corrected](int64_t /*samples*/) { return corrected; },
-      [](const std::string& /*note*/) {});
+      job, world, [&corrected](int64_t /*samples*/) { return corrected; }, ignore, ignore);
   planning.predict();
   const double before_s = job.predicted.step_s;
   job.alternatives.clear();
   job.notes.clear();
+  job.important_notes.clear();
   planning.plan();
   job.plan.kernels = before.plan.kernels;
   // The learning rate follows the replicas that the run began with.

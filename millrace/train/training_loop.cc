@@ -3,11 +3,13 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <limits>
 #include <numeric>
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/counted.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
@@ -75,6 +77,14 @@ EvalEvent eval_event(const LossSums& sums, const LossSums& validation, int64_t e
   if (validation.samples > 0) {
     const EvalEvent other = eval_event(validation, epoch, step);
     event.validation = EvalEvent::Validation{other.loss, other.accuracy};
+  }
+  return event;
+}
+
+EvalEvent with_rmse(EvalEvent event, const Model& model, const Dataset& data) {
+  const std::optional<TargetScale> scale = data.target_scale();
+  if (scale && std::string_view(model.loss->kind()) == "half_squared_error") {
+    event.rmse = scale->deviation * std::sqrt(2 * event.loss);
   }
   return event;
 }
@@ -152,7 +162,8 @@ void TrainingLoop::begin_streams(const EpochStreams& streams) {
     in_process_0(session_->world(), [&] { check_stream(streams.train); });
     stream_ = &streams.train;
     if (unfinished_epochs_ && last == last_epoch_ && !streams.in_total) {
-      callback_.on_note(fmt::format("the stopped run continues to {} epochs in total", last));
+      callback_.on_note(
+          fmt::format("the stopped run continues to {} in total", counted(last, "epoch")));
     }
   }
   last_epoch_ = last;
@@ -171,10 +182,10 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
     next_replan_ = position_.step + in_whole_rounds(Recorder::kFirstSteps);
   }
   const ScopedValue<BatchStream*> reading(stream_, nullptr);
-  std::optional<EpochStreams> counted;
+  std::optional<EpochStreams> in_total;
   if (streams != nullptr) {
     begin_streams(*streams);
-    streams = &counted.emplace(EpochStreams{streams->train, streams->test, last_epoch_, true});
+    streams = &in_total.emplace(EpochStreams{streams->train, streams->test, last_epoch_, true});
   }
   const double start_s = saved_s_ = monotonic_s();
   TrainResult result;
@@ -193,11 +204,11 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
     }
   }
   if (replication_.bytes_sent() > 0) {
-    callback_.on_note(fmt::format("replication sent {} between processes",
-                                  format_bytes(static_cast<double>(replication_.bytes_sent()))));
+    callback_.on_detail(fmt::format("replication sent {} between processes",
+                                    format_bytes(static_cast<double>(replication_.bytes_sent()))));
   }
   for (const std::string& note : session_->sampling_notes()) {
-    callback_.on_note(note);
+    callback_.on_detail(note);
   }
   result.done.run_dir = run_dir;
   result.done.steps = position_.step - fit_begin_step_;
@@ -257,8 +268,10 @@ void TrainingLoop::evaluate_test_set(const EpochStreams* streams, TrainResult& r
   }
   evaluated_at_ = position_.step;
   result.evaluation = streams != nullptr ? evaluate(*streams->test) : evaluate(*run_.data().test);
-  result.done.accuracy = result.evaluation ? result.evaluation->accuracy : result.done.accuracy;
-  if (!result.evaluation) {
+  if (result.evaluation) {
+    result.done.accuracy = result.evaluation->accuracy;
+    result.done.rmse = result.evaluation->rmse;
+  } else {
     stopped_ = interrupted_ = true;
   }
 }
@@ -278,7 +291,8 @@ std::optional<EvalEvent> TrainingLoop::evaluate(const Dataset& dataset) {
   if (sums.samples != dataset.size()) {
     return std::nullopt;
   }
-  return report_evaluation(eval_event(sums, position_.epoch, position_.step));
+  return report_evaluation(
+      with_rmse(eval_event(sums, position_.epoch, position_.step), run_.model(), dataset));
 }
 
 // `dataset` is the run's test or training set.

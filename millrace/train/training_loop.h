@@ -33,6 +33,9 @@ EvalEvent eval_event(const LossSums& sums, int64_t epoch, int64_t step);
 // The same for a graph, with the sums of its validation nodes, which may be none.
 EvalEvent eval_event(const LossSums& sums, const LossSums& validation, int64_t epoch, int64_t step);
 
+// Adds the error in the label's units, if `event` is of a regression on `data`.
+EvalEvent with_rmse(EvalEvent event, const Model& model, const Dataset& data);
+
 // The data of a run whose workload is `streamed`.
 struct EpochStreams {
   BatchStream& train;

@@ -38,7 +38,9 @@ class Config:
             if self.parallel.get(key) == "auto":
                 del self.parallel[key]
         for key in self.train.keys() & KEYS:
-            raise invalid("this comes from the optimizer; set it there", f"train.{key}")
+            raise invalid(
+                f'this comes from the optimizer; set it there, not in train["{key}"]', f"train.{key}"
+            )
         sizes = {key: value for key, value in self.parallel.items() if key != "microbatch_size"}
         parallel = {"workers": self.least_workers()} | sizes
         _native.check_config(
@@ -171,7 +173,7 @@ def _listed(value: Any) -> list[Any]:
 def _table(table: Table | None, name: str) -> dict[str, Any]:
     """A copy with JSON's types. A key whose value is None is left out."""
     if table is not None and not isinstance(table, Mapping):
-        raise invalid(f"expected a dict of the keys of [{name}], found a {type(table).__name__}", name)
+        raise invalid(f"expected a dict, found a {type(table).__name__}", name)
     copy = {}
     for key, value in (table or {}).items():
         try:

@@ -2,6 +2,9 @@
 
 import sys
 import warnings
+from typing import Any
+
+from ._wording import argument_of, for_train, for_trainer
 
 _LIBRARIES = ("millrace", "torch", "contextlib", "weakref")
 
@@ -35,11 +38,21 @@ class Error(Exception):
         self.stage = stage
         self.microbatch = microbatch
         self.action = action
+        self._is_about_toml = file is not None
 
     def __str__(self) -> str:
         place = f"{self.file}:{self.line}" if self.file and self.line else self.file
-        text = ": ".join(filter(None, [place, self.key, self.message]))
+        key = self.key if self._is_about_toml else argument_of(self.key or "")
+        text = ": ".join(filter(None, [place, key, self.message]))
         return text if self.rank is None else f"{text} (rank {self.rank})"
+
+
+def native_error(fields: dict[str, Any], from_toml: bool = False) -> Error:
+    """``fields``: a JSON error. ``from_toml``: the run has a configuration file, whose keys stay."""
+    reword = for_train if from_toml else for_trainer
+    error = Error(**fields | {"message": reword(fields["message"])})
+    error._is_about_toml |= from_toml
+    return error
 
 
 def invalid(message: str, key: str | None = None) -> Error:

@@ -3,11 +3,8 @@
 import contextlib
 import json
 import math
-import re
 import signal
-import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -15,11 +12,11 @@ from typing import Any
 
 from ._errors import Error
 from ._signals import on_stop_signal
+from ._wording import for_trainer
 
 _METHODS = ("on_step", "on_eval", "on_epoch", "on_checkpoint", "on_done", "on_note")
 _BETWEEN_STEPS = ("step", "eval", "epoch", "checkpoint", "done")
 _HANG_S = 3.0  # after Ctrl-C, until a callback or the data is interrupted
-_RANKED_CANDIDATE = re.compile(r"\S+ \S+ per step: ")  # a note of planner auto; the summary has its choice
 
 
 class Event(dict[str, Any]):
@@ -40,29 +37,6 @@ def parse_event(text: str) -> Event:
     return event
 
 
-class _Progress:
-    """A line that replaces itself in a terminal or a notebook. A log file gets one every ten seconds."""
-
-    def __init__(self) -> None:
-        self._width = 0
-        self._shown_s = -math.inf
-
-    def update(self, text: str, last: bool) -> None:
-        replaces = sys.stdout.isatty() or type(sys.stdout).__module__.startswith("ipykernel")
-        if not last and time.monotonic() - self._shown_s < (0.1 if replaces else 10):
-            return
-        self._shown_s = time.monotonic()
-        if replaces:
-            print(f"\r{text:{self._width}}", end="", flush=True)
-            self._width = len(text)
-        else:
-            print(text, flush=True)
-
-    def write(self, text: str) -> None:
-        print(f"\n{text}" if self._width else text, flush=True)
-        self._width = 0
-
-
 class Listener:
     """The native trainer calls ``event``, ``update``, ``external_step`` and ``stop_requested``.
 
@@ -70,7 +44,9 @@ class Listener:
     kept instead, and raised once the run has stopped and saved.
     """
 
-    def __init__(self, callbacks: Sequence[Any] = (), verbose: bool = False) -> None:
+    def __init__(self, callbacks: Sequence[Any] = (), verbosity: int = 0) -> None:
+        from ._console import Console  # needs libtorch, which `import millrace` does not load
+
         for callback in callbacks:
             if not callable(callback) and not any(hasattr(callback, name) for name in _METHODS):
                 raise Error(
@@ -79,15 +55,15 @@ class Listener:
                     code="invalid-argument",
                 )
         self._callbacks = callbacks
-        self._progress = _Progress() if verbose else None
+        self.console = Console(verbosity)
         self._pending: BaseException | None = None
         self._keeping = False
         self._may_hang: object | None = None  # identifies the running piece of user code
         self._after_event: Callable[[str], None] | None = None  # during fit
         self._in_event = False
-        self.remark = ""  # for the line of the current evaluation
-        self._has_stepped = False
-        self.summary = ""
+        self.metrics = ""  # the user's, of the current evaluation
+        self.summary = ""  # the plan in full
+        self.brief = ""  # the plan in a few lines, until it has been printed
         self.run_dir: Path | None = None
         # By kind of event. They run before the callbacks, which miss an event for which one returns True.
         self.handlers: dict[str, Callable[[Event], bool | None]] = {}
@@ -100,11 +76,13 @@ class Listener:
 
     @property
     def verbose(self) -> bool:
-        return self._progress is not None
+        return self.console.verbosity > 0
 
-    def say(self, text: str) -> None:
-        if self._progress is not None:
-            self._progress.write(text)
+    def show_plan(self) -> None:
+        """Once per plan."""
+        if self.brief:
+            self.console.say(f"\n{self.summary}" if self.console.verbosity > 1 else self.brief)
+        self.brief = ""
 
     def has_callbacks(self, kind: str) -> bool:
         return bool(self._functions(kind))
@@ -122,16 +100,19 @@ class Listener:
             yield
         finally:
             self.around_callbacks, self._after_event = before, None
+            self.console.finish()
 
-    def event(self, kind: str, fields: str, text: str) -> None:
+    def event(self, kind: str, fields: str, text: str, brief: str = "") -> None:
         is_nested, self._in_event = self._in_event, True
         with self.keeping_errors():
             if kind == "start":
                 self.run_dir = Path(text)
             event = parse_event(fields)
+            if "text" in event:
+                text = event["text"] = for_trainer(text)
             if kind not in self.handlers or not self.handlers[kind](event):
-                self._show(kind, event, text)
-                self._call_back(kind, event)
+                self._show(kind, text, brief)
+                self._call_back("note" if kind == "detail" else kind, event)
             if self._after_event is not None and kind in _BETWEEN_STEPS and not is_nested:
                 self._after_event(kind)
         self._in_event = is_nested
@@ -154,23 +135,30 @@ class Listener:
             return self.on_external_step(lr_scale)
         return None
 
-    def _show(self, kind: str, event: Event, text: str) -> None:
-        fitting = self._after_event is not None
-        if kind == "note" and _RANKED_CANDIDATE.match(text):
-            return
-        if kind == "step" and not self._has_stepped:
-            self._has_stepped = True
-            if not fitting:  # fit prints the plan itself
-                self.say(f"\n{self.summary}")
-        if kind == "summary" and not self.summary:
-            self.summary = text
-        elif kind in ("note", "checkpoint") or (fitting and kind == "summary"):
-            self.say(text)
-        elif kind == "eval" and fitting:
-            self.say(text + self.remark)
-            self.remark = ""
-        elif kind == "step" and fitting and self._progress is not None:
-            self._progress.update(text, last=event.step_in_epoch == event.steps_in_epoch)
+    def _show(self, kind: str, text: str, brief: str) -> None:
+        if kind == "note":
+            self.console.note(text)
+        elif kind in ("detail", "checkpoint"):
+            self.console.detail(text)
+        elif self._after_event is not None:
+            self._show_during_fit(kind, text, brief)
+        elif kind == "summary":
+            self.summary = self.summary or text
+        elif kind == "brief":
+            self.brief = text
+        elif kind == "step":
+            self.show_plan()
+
+    def _show_during_fit(self, kind: str, text: str, brief: str) -> None:
+        if kind == "step":
+            self.console.step(text, brief)
+        elif kind == "eval":
+            self.console.evaluation(text, brief, self.metrics)
+            self.metrics = ""
+        elif kind == "done":
+            self.console.finish()
+        elif kind == ("summary" if self.console.verbosity > 1 else "brief"):
+            self.console.say(text)
 
     def stop_requested(self) -> bool:
         return self._pending is not None

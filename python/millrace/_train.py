@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from . import _installation
-from ._errors import Error
+from ._errors import Error, native_error
 from ._signals import on_stop_signal
 
 _PR_SET_PDEATHSIG = 1
@@ -37,6 +37,7 @@ def train(
     run_dir: str | os.PathLike[str] = "",
     resume: str | os.PathLike[str] = "",
     fresh: bool = False,
+    verbose: bool = False,
 ) -> dict[str, Any]:
     """Trains as ``millrace train`` does, and prints its progress.
 
@@ -55,10 +56,11 @@ def train(
         run_dir: The run folder. Default: ``runs/NAME``.
         resume: A run folder or checkpoint to continue from.
         fresh: Profiles again even if a profile is cached.
+        verbose: Also prints the alternative plans, the timing tables and every evaluation.
 
     Returns:
         The run's ``done`` event: ``run_dir``, ``steps``, ``samples``, ``train_s``, ``accuracy`` and
-        ``interrupted``.
+        ``interrupted``, and for a regression ``rmse``.
 
     Raises:
         Error: The input was rejected or the run failed.
@@ -80,7 +82,7 @@ def train(
             from . import _native
 
             answer: dict[str, Any] = json.loads(
-                _native.train(file, settings, os.fspath(run_dir), os.fspath(resume), backend, fresh)
+                _native.train(file, settings, os.fspath(run_dir), os.fspath(resume), backend, fresh, verbose)
             )
         else:
             options = {
@@ -92,9 +94,10 @@ def train(
             }
             arguments = [f"--{name}={value}" for name, value in options.items() if value]
             arguments += [f"--set={setting}" for setting in settings] + (["--fresh"] if fresh else [])
+            arguments += ["--verbose"] if verbose else []
             answer = _launch([*arguments, os.fspath(Path(file).absolute())])
         if "error" in answer:
-            raise Error(**answer["error"])
+            raise native_error(answer["error"], from_toml=True)
     del answer["event"]
     return answer
 

@@ -70,7 +70,8 @@ class Trainer:
         callbacks: Functions of each step's ``Event``, or objects with any of the methods ``on_step``,
             ``on_eval``, ``on_epoch``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
         backend: ``"gloo"`` or ``"mpi"``, under a launcher. Default: the launcher's.
-        verbose: Whether to print progress.
+        verbose: ``True`` prints the plan, a progress bar and the result. ``2`` adds the alternative plans,
+            the timing tables and every evaluation. ``False`` prints nothing.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class Trainer:
         resume: str | os.PathLike[str] | None = None,
         callbacks: Sequence[Any] = (),
         backend: str = "",
-        verbose: bool = True,
+        verbose: bool | int = True,
     ) -> None:
         if not isinstance(model, torch.nn.Module):
             raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
@@ -112,7 +113,7 @@ class Trainer:
             raise invalid('weights= supplies the initial weights; leave out train["init_weights"]')
         if source.in_files and (reason := "live=True" if live else reader.why_not_native()):
             raise invalid(f"{reason} needs the weights in the model, but it is on the meta device")
-        listener = Listener(list(callbacks), verbose and process == 0)
+        listener = Listener(list(callbacks), int(verbose or 0) if process == 0 else 0)
         folders = (os.fspath(run_dir or ""), os.fspath(resume or ""))
         engine = Engine(max(launched, processes), launched > 1, listener, *folders, backend)
         self._run = Run(
@@ -265,7 +266,7 @@ class Trainer:
             if result is None:
                 assert run.attached is not None
                 result = verify_attached(run.attached, run.eager, batch, run.position.step)
-            run.listener.say(str(result))
+            run.listener.console.say(str(result))
             return result
 
     def state_dict(self) -> dict[str, Any]:

@@ -8,6 +8,7 @@
 
 #include "millrace/api/trainer.h"
 #include "millrace/base/heap.h"
+#include "millrace/report/brief.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/runtime/pooled_tensors.h"
@@ -20,7 +21,7 @@ namespace {
 // Ctrl-C does, the run saves and stops, and that exception is raised.
 std::string train(const std::string& config, const std::vector<std::string>& overrides,
                   const std::string& run_dir, const std::string& resume, const std::string& backend,
-                  bool fresh) {
+                  bool fresh, bool verbose) {
   std::exception_ptr raised;  // guarded by the GIL
   const auto signal_handler_raised = [&raised] {
     const py::gil_scoped_acquire gil;
@@ -37,7 +38,7 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
                                                      .backend = backend,
                                                      .fresh = fresh,
                                                      .recover_from_errors = false});
-    trainer.add_observer(print_progress());
+    trainer.add_observer(print_progress(verbose ? Verbosity::kVerbose : Verbosity::kBrief));
     trainer.add_observer({.stop_requested = signal_handler_raised});
     answer = to_value(trainer.fit());
     trainer.close();
@@ -67,10 +68,10 @@ void raise_error(std::exception_ptr thrown) {
   try {
     std::rethrow_exception(std::move(thrown));
   } catch (const Error& error) {
-    const py::object type = py::module_::import("millrace._errors").attr("Error");
+    const py::module_ errors = py::module_::import("millrace._errors");
     const py::object fields =
         py::module_::import("json").attr("loads")(to_json(to_value(error), -1));
-    py::set_error(type, type(**py::dict(fields["error"])));
+    py::set_error(errors.attr("Error"), errors.attr("native_error")(fields["error"]));
   }
 }
 
@@ -83,6 +84,8 @@ PYBIND11_MODULE(_native, module) {
   module.def("call_with_pool", &millrace::call_with_pool);
   module.def("hash_contents", &millrace::hash_contents);
   module.def("return_freed_memory", &millrace::return_freed_memory);
+  module.def("note_lines", &millrace::note_lines);
+  module.def("log_interval_s", &millrace::log_interval_s);
   millrace::bind_calls(module);
   millrace::bind_model(module);
   millrace::bind_trainer(module);

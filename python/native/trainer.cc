@@ -14,6 +14,7 @@
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/report/brief.h"
 #include "millrace/report/report.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
@@ -95,11 +96,12 @@ std::function<Result()> python_getter(py::handle listener, const char* method) {
   };
 }
 
-// Passes each event to `listener.event(kind, fields as JSON, text)`.
+// Passes each event to `listener.event(kind, fields as JSON, text, its short form)`.
 Callback python_callback(py::handle listener) {
-  const auto tell = [listener](const char* kind, const Value& fields, const std::string& text) {
+  const auto tell = [listener](const char* kind, const Value& fields, const std::string& text,
+                               const std::string& brief = "") {
     const py::gil_scoped_acquire gil;
-    listener.attr("event")(kind, to_json(fields, -1), text);
+    listener.attr("event")(kind, to_json(fields, -1), text, brief);
   };
   const auto text_event = [tell](const char* kind) {
     return [tell, kind](const std::string& text) { tell(kind, note_value(text), text); };
@@ -111,13 +113,21 @@ Callback python_callback(py::handle listener) {
       .on_note = text_event("note"),
       .on_summary = text_event("summary"),
       .on_start = [tell](const StartEvent& event) { tell("start", Value::map(), event.run_dir); },
-      .on_step = described_event("step"),
-      .on_eval = described_event("eval"),
+      .on_step =
+          [tell](const StepEvent& event) {
+            tell("step", to_value(event), describe(event), progress_bar(event));
+          },
+      .on_eval =
+          [tell](const EvalEvent& event) {
+            tell("eval", to_value(event), describe(event), main_figure(event));
+          },
       .on_checkpoint = described_event("checkpoint"),
       .on_recovery = described_event("recovery"),
       .on_done = [tell](const DoneEvent& event) { tell("done", to_value(event), ""); },
       .on_stall = text_event("note"),
-      .stop_requested = python_getter<bool>(listener, "stop_requested")};
+      .stop_requested = python_getter<bool>(listener, "stop_requested"),
+      .on_detail = text_event("detail"),
+      .on_brief = text_event("brief")};
 }
 
 // `listener` outlives it.

@@ -73,7 +73,7 @@ cmp -s "$(weights drained)" "$(weights whole)" || complain "resumed at step $ste
 # Three replicas on one core take turns, as threads and as processes, and the prediction knows it.
 core=$(taskset -cp $$ | sed 's/.*: //; s/[-,].*//')
 for processes in 1 3; do
-  taskset -c "$core" "$MILLRACE" train "$config" --run-dir "$work/one-core-$processes" \
+  taskset -c "$core" "$MILLRACE" train "$config" --run-dir "$work/one-core-$processes" --verbose \
     --processes "$processes" --set parallel.plan=data-parallel --set parallel.stages=1 \
     --set parallel.replicas=3 --set train.batch=48 --set train.max_steps=2 > "$work/out" 2>&1
   grep -q "3 workers share 1 core: computing is predicted to take 3.00 times" "$work/out" ||

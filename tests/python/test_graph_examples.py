@@ -69,6 +69,6 @@ def test_the_link_benchmarks_formula_gives_the_traced_bytes(method, capfd):
         "parallel": {"workers": 2, "graph": method},
         "train": {"epochs": 3},
     }
-    trace = json.loads(Path(millrace.train(config)["run_dir"], "trace.json").read_text())
+    trace = json.loads(Path(millrace.train(config, verbose=True)["run_dir"], "trace.json").read_text())
     halo = halo_nodes("".join(capfd.readouterr())) if method == "partition" else 0
     assert payload_bytes(trace) == formula_bytes(method, 400, halo, layers=8, width=16) > 0

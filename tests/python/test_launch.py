@@ -68,7 +68,7 @@ def test_a_closing_terminal_saves_or_under_nohup_continues(hangup, processes):
         fcntl.ioctl(1, termios.TIOCSCTTY, 0)
 
     window, terminal = os.openpty()
-    command = [*TRAIN, *ENDLESS, "--processes", processes]
+    command = [*TRAIN, *ENDLESS, "--verbose", "--processes", processes]
     with subprocess.Popen(
         command, stdout=terminal, stderr=terminal, start_new_session=True, preexec_fn=own_terminal
     ) as child:

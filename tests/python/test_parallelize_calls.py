@@ -159,7 +159,7 @@ def test_what_does_not_convert_runs_in_python_and_is_reported_once(reason, capsy
         (explanation,) = assert_same_script(script, train=None)
     assert len(caught) == 1 and explanation.native_share == 1
     assert reason in explanation.fallbacks[""] and reason in str(explanation)
-    with pytest.raises(millrace.Error, match=f"train.fallback.*{reason}"):
+    with pytest.raises(millrace.Error, match=rf'train\["fallback"\].*{reason}'):
         assert_same_script(script)
 
 

@@ -123,7 +123,7 @@ def test_tied_weight_without_a_flush_is_rejected_before_profiling(capsys):
     model = TiedModel()
     parallel = {"workers": 2, "stages": 2, "schedule": "pipedream"}
     with (
-        millrace.Trainer(model, sgd(model), loss=token_loss, parallel=parallel) as trainer,
+        millrace.Trainer(model, sgd(model), loss=token_loss, parallel=parallel, verbose=2) as trainer,
         pytest.raises(millrace.Error, match=r"embedding\.weight.*1f1b") as raised,
     ):
         trainer.fit(TOKEN_BATCHES)
@@ -239,7 +239,7 @@ def test_steps_print_the_chosen_plan_once_and_no_other_candidate(capsys):
             trainer.step(batch)
         plan = str(trainer.plan(POINTS[0]))
     printed = capsys.readouterr().out
-    assert printed.count(plan) == 1
+    assert printed.count("\nplan ") == printed.count(plan.splitlines()[0]) == 1
     assert "ranks used" in "".join(notes) and "ranks used" not in printed
 
 

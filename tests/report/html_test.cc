@@ -76,6 +76,15 @@ TEST(ReportHtml, ShowsEverythingOfARun) {
   EXPECT_LT(page.size(), 200000U);
 }
 
+TEST(ReportHtml, ShowsTheErrorOfARegression) {
+  RunReport report = full_report();
+  report.evals = {EvalEvent{.rmse = 3.25}};
+  const std::string page = report_html(report);
+  EXPECT_THAT(page, HasSubstr("<dt>test RMSE</dt><dd>3.25</dd>"));
+  EXPECT_THAT(page, HasSubstr("\"rmse\":[3.25]"));
+  EXPECT_THAT(page, Not(HasSubstr("Accuracy")));
+}
+
 TEST(ReportHtml, ShowsTheTestLossOfAModelWithoutAccuracy) {
   RunReport report = full_report();
   report.evals = {EvalEvent{.epoch = 1, .step = 30, .loss = 0.375, .samples = 5000}};

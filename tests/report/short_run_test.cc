@@ -28,6 +28,11 @@ Trace first_stage_without_flush(int depth, int steps_per_epoch, int epochs = 1) 
   return trace;
 }
 
+TEST(ShortRun, HalfASecondIsNotComparedWithThePrediction) {
+  EXPECT_FALSE(is_long_enough_to_compare(500, 0.001));
+  EXPECT_TRUE(is_long_enough_to_compare(15, 0.2));
+}
+
 TEST(ShortRun, WithAFlushThreeStepsAreEnough) {
   EXPECT_TRUE(has_too_few_steps(test::two_ranks("measured", 1)));
   EXPECT_TRUE(has_too_few_steps(test::two_ranks("measured", 2)));

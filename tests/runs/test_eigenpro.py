@@ -41,6 +41,7 @@ def test_a_run_resumes_with_the_preconditioner_of_its_first_memory():
         "data.height=3",
         "data.width=3",
         "model.subsample=60",
+        "--verbose",
     ]
     small = [*images, "parallel.memory_bytes=527500"]
     first = choices(train(*small, "--run-dir", "whole"))
@@ -68,4 +69,5 @@ def test_a_table_trains_resumes_and_predicts():
     answers = json.JSONDecoder().raw_decode(output[output.index("{") :])[0]["predictions"]
     assert [each["name"] for each in answers] == ["b", "a"]
     write_table(seed=2)
-    assert "training samples, which have changed" in finish(start("predict", "whole", "new.csv"), status=2)
+    assert finish(start("predict", "whole", "new.csv", "--json")) == output
+    assert "training samples, which have changed" in finish(start("eval", "whole"), status=2)

@@ -53,7 +53,7 @@ def assert_unbroken_bits():
 
 
 def test_one_process_is_lost_and_later_a_second(hosts):
-    processes = hosts(*BOTH)
+    processes = hosts(*BOTH, "--verbose")
     wait_for_step(25, processes[0])
     processes[2].kill()
     wait_until(lambda: events("run", "recovery"), processes[0])
@@ -112,7 +112,7 @@ def test_replication_sends_each_share_once_and_is_a_small_part_of_the_traffic():
     layout = ["parallel.workers=4", "parallel.stages=4", "parallel.plan=equal-layers", "--processes", "4"]
     intervals = {"chain": 50, "global": 100}
     settings = [f"parallel.{kind}_replication_steps={steps}" for kind, steps in intervals.items()]
-    output = train(*JOB, *layout, *settings, "--run-dir", "run")
+    output = train(*JOB, *layout, *settings, "--verbose", "--run-dir", "run")
     reported = 1000 * float(re.search(r"replication sent ([\d.]+) kB", output)[1])
 
     first_stage = json.loads(Path("run/plan.json").read_text())["stages"][0]["layers"]

@@ -35,7 +35,7 @@ def test_a_run_records_its_schedules_and_keeps_them_whatever_the_cache_says_late
     assert (8, 48, 48, 0, 1) in shapes  # a forward pass at the batch size
     assert (48, 48, 8, 1, 0) in shapes  # its weight gradient
     cache_as_winners(depth_block=16)
-    output = train("--run-dir", "tuned", *ONE_RANK, "train.epochs=2")
+    output = train("--verbose", "--run-dir", "tuned", *ONE_RANK, "train.epochs=2")
     assert "profiling mlp" in output  # the untuned run's cached profile does not apply
     assert len(kernels("tuned")["schedules"]) == len(shapes)
     assert losses("tuned") == pytest.approx(losses("untuned"), rel=1e-4)

@@ -126,8 +126,8 @@ class SampledTraining : public ::testing::Test {
                        const std::string& resume = "", World* world = nullptr) const {
     SampledOutcome outcome;
     const Callback callback{
-        .on_note = [&outcome](const std::string& note) { outcome.notes.push_back(note); },
-        .on_step = [&outcome](const StepEvent& event) { outcome.losses.push_back(event.loss); }};
+        .on_step = [&outcome](const StepEvent& event) { outcome.losses.push_back(event.loss); },
+        .on_detail = [&outcome](const std::string& note) { outcome.notes.push_back(note); }};
     TrainingLoop loop(run, world, callback);
     if (!resume.empty()) {
       loop.resume(*find_resume_point(world, dir_ + "/" + resume, true));

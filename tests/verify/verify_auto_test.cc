@@ -28,9 +28,9 @@ RunConfig run_with_open_rule(const std::string& schedule) {
 std::set<std::string> verified_with_ranked_rules(const RunConfig& config) {
   std::set<std::string> ranked;
   PrepareOptions options{.profile_s = 0.0};
-  options.callback.on_note = [&ranked](const std::string& note) {
+  options.callback.on_detail = [&ranked](const std::string& note) {
     for (const RuleEntry& rule : rules()) {
-      if (note.find("microbatches, rule " + rule.name + ",") != std::string::npos) {
+      if (note.find(", rule " + rule.name + ",") != std::string::npos) {
         ranked.insert(rule.name);
       }
     }

@@ -34,6 +34,8 @@ EventDispatch::EventDispatch(Callback own) : own_(std::move(own)) {
   connect(&Callback::on_done);
   connect(&Callback::on_stall);
   connect(&Callback::on_heartbeat);
+  connect(&Callback::on_detail);
+  connect(&Callback::on_brief);
   callback_.stop_requested = [this] {
     bool stops = false;
     call([&stops, added = added_] { stops = added->should_stop(); });

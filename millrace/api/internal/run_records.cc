@@ -8,9 +8,11 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/config/parse.h"
 #include "millrace/replay/undisturbed.h"
+#include "millrace/report/brief.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/report/short_run.h"
 
@@ -31,10 +33,16 @@ double contention_free_step_s(const ResolvedRun& run, const Trace& measured) {
   }
 }
 
+bool has_steady_time(const TrainResult& result) {
+  return !has_too_few_steps(result.measured) &&
+         is_long_enough_to_compare(result.done.steps, result.measured.step_s);
+}
+
 // Advice if the prediction was far off; else empty.
-std::string prediction_advice(const ResolvedRun& run, const Trace& measured) {
+std::string prediction_advice(const ResolvedRun& run, const TrainResult& result) {
+  const Trace& measured = result.measured;
   const auto difference = [&run](double step_s) { return step_s / run.predicted.step_s - 1; };
-  if (measured.step_s <= 0 || run.predicted.step_s <= 0 || has_too_few_steps(measured) ||
+  if (run.predicted.step_s <= 0 || !has_steady_time(result) ||
       std::abs(difference(measured.step_s)) <= kReportedDifference) {
     return "";
   }
@@ -44,22 +52,64 @@ std::string prediction_advice(const ResolvedRun& run, const Trace& measured) {
   if (quiet_s <= 0) {
     return text +
            ": other work may be using this machine, or did during profiling; --fresh profiles "
-           "again\n";
+           "again";
   }
   if (measured.step_s > run.predicted.step_s &&
       std::abs(difference(quiet_s)) <= kReportedDifference) {
     return fmt::format(
-        "{}; the contention-free estimate is {} ({:+.0f}%), so other work is using this machine\n",
+        "{}; the contention-free estimate is {} ({:+.0f}%), so other work is using this machine",
         text, format_seconds(quiet_s), 100 * difference(quiet_s));
   }
   return fmt::format(
       "{}, and its contention-free estimate {:+.0f}%: the profile was taken under other "
       "conditions; "
-      "--fresh profiles again\n",
+      "--fresh profiles again",
       text, 100 * difference(quiet_s));
 }
 
+std::string resume_advice(const ResolvedRun& run, const std::string& run_dir) {
+  if (run.workload->streamed) {
+    return "continue with resume=" + to_json(Value::of(run_dir), -1);
+  }
+  const std::string folder = path_argument(run_dir);
+  return fmt::format(
+      "resume with `{}`{}",
+      shell_command(
+          {"millrace", "train", (fs::path(folder) / kConfigFile).string(), "--resume", folder}),
+      run.reductions == nullptr
+          ? ""
+          : "\nthat command uses one process; add the same --processes, --hosts or launcher");
+}
+
+// `page`: the report; empty if it was not written.
+std::string describe_result(const ResolvedRun& run, const TrainResult& result,
+                            const std::string& page, bool has_prediction) {
+  const DoneEvent& done = result.done;
+  std::string text =
+      fmt::format("trained   {} in {}", counted(done.steps, "step"), format_seconds(done.train_s));
+  if (has_prediction && run.predicted.step_s > 0 && has_steady_time(result)) {
+    text += fmt::format("; {} per step, {:+.0f}% against the prediction",
+                        format_seconds(result.measured.step_s),
+                        100 * (result.measured.step_s / run.predicted.step_s - 1));
+  }
+  if (done.interrupted) {
+    text += "\ninterrupted: drained and saved; " + resume_advice(run, done.run_dir);
+  } else if (result.evaluation) {
+    text += "\nresult    " + evaluation_figures(*result.evaluation);
+  }
+  return text + (page.empty() ? "\nsaved in  " + done.run_dir : "\nreport    " + page);
+}
+
 }  // namespace
+
+void announce_plan(const ResolvedRun& run, int num_processes, const Callback& callback) {
+  callback.on_summary(describe(run));
+  std::string text;
+  for (const std::string& note : run.important_notes) {
+    text += note_lines(note) + "\n";
+  }
+  callback.on_brief(text + describe_briefly(run, num_processes));
+}
 
 void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   const auto write = [&dir](const char* file, const Value& value) {
@@ -69,6 +119,7 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   write(kProfileFile, to_value(run.profile));
   write(kClusterFile, to_value(run.cluster));
   write(kPlanFile, to_value(run.plan));
+  write_file_atomically(dir + "/" + kPlanTextFile, describe(run));
   write_prediction(dir, run.predicted.trace);
 }
 
@@ -88,42 +139,35 @@ void finish_run(const ResolvedRun& run, const TrainResult& result, const Callbac
     attempt("trace",
             [&] { write_file_atomically(trace_file, to_json(to_value(result.measured)) + "\n"); });
   }
-  if (has_external_model) {  // it describes the placeholder
+  if (has_external_model) {  // they describe the placeholder
     std::error_code ignored;
     fs::remove(done.run_dir + "/" + kPredictionFile, ignored);
+    fs::remove(done.run_dir + "/" + kPlanTextFile, ignored);
+  } else if (const std::string advice = prediction_advice(run, result); !advice.empty()) {
+    callback.on_detail(advice);
   }
   callback.on_done(done);
   std::string page;  // reads the line that on_done logged
-  attempt("report",
-          [&] { page = fmt::format("; open {} in a browser", write_report(done.run_dir)); });
+  attempt("report", [&] { page = write_report(done.run_dir); });
 
-  std::string text = has_external_model
-                         ? ""
-                         : stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
-                               prediction_advice(run, result.measured);
-  if (done.interrupted && run.workload->streamed) {
-    text += fmt::format("interrupted: drained and saved; continue with resume={}",
-                        in_quotes(done.run_dir));
-  } else if (done.interrupted) {
-    text +=
-        fmt::format("interrupted: drained and saved; resume with `millrace train {} --resume {}`",
-                    (fs::path(done.run_dir) / kConfigFile).string(), done.run_dir);
-  } else {
-    text += fmt::format("{} in {}", counted(done.steps, "step"), format_seconds(done.train_s));
-    if (result.evaluation && result.evaluation->predictions > 0) {
-      text += fmt::format(", test accuracy {:.2f}%", 100 * done.accuracy);
-    }
-  }
-  callback.on_summary(fmt::format("{}\nrun folder {}{}", text, done.run_dir, page));
+  const std::string text = describe_result(run, result, page, !has_external_model);
+  callback.on_summary(has_external_model
+                          ? text
+                          : stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
+                                text);
+  callback.on_brief(text);
 }
 
 void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t first, int64_t last,
                          const Callback& callback) {
   callback.on_summary(fmt::format("steps {} to {} beside their prediction:\n{}", first, last,
                                   stage_table(run.plan, run.predicted.trace, measured)));
+  if (!is_long_enough_to_compare(last - first + 1, measured.step_s)) {
+    return;
+  }
   for (const std::string& warning :
        stage_warnings(run.plan, run.predicted.trace, measured, kReportedDifference)) {
-    callback.on_note("warning: " + warning);
+    callback.on_detail("warning: " + warning);
   }
 }
 

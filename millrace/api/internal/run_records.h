@@ -9,6 +9,9 @@
 
 namespace millrace::internal {
 
+// Passes the plan to `callback`, in full and in brief.
+void announce_plan(const ResolvedRun& run, int num_processes, const Callback& callback);
+
 // Writes configuration, profile, cluster, plan and prediction.
 void write_run_inputs(const std::string& dir, const ResolvedRun& run);
 

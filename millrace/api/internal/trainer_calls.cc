@@ -99,7 +99,7 @@ void Trainer::Impl::set_graphs(const std::string& manifest, StateDict tensors) c
 
 std::optional<Error> Trainer::Impl::export_weights(const std::string& path,
                                                    int64_t max_shard_bytes) {
-  return export_session(loop().session(), run().model(), path, max_shard_bytes);
+  return export_session(loop().session(), run().model(), path, max_shard_bytes, run().identity);
 }
 
 }  // namespace millrace

@@ -9,6 +9,7 @@
 #include "millrace/api/internal/run_setup.h"
 #include "millrace/base/heap.h"
 #include "millrace/config/load.h"
+#include "millrace/config/process_workers.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/threads.h"
 #include "millrace/train/graph_release.h"
@@ -34,7 +35,7 @@ Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, Traine
                             : find_world({.engine = options_.backend}, std::getenv)),
       config_(place_.attempt.workers > 0
                   ? with_fewer_workers(std::move(config), place_.attempt.workers)
-                  : std::move(config)),
+                  : with_process_workers(std::move(config), place_.num_processes)),
       membership_(place_),
       events_({.on_first_steps =
                    [this](const Trace& measured, int64_t first, int64_t last) {
@@ -226,6 +227,9 @@ void Trainer::Impl::finish(const TrainResult& result) {
 
 void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> workload,
                                   const StateDict& optimizer_state) {
+  if (!control_.has_external_model()) {
+    config = with_process_workers(std::move(config), place_.num_processes);
+  }
   if (!streamed() || (membership_.world() != nullptr && !control_.has_external_model() &&
                       config.parallel.workers != config_.parallel.workers)) {
     throw RecoverableError(Error(ErrorCode::kInvalidArgument,
@@ -249,7 +253,7 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
     membership_.planned(prepared_->plan, prepared_->reductions);
     return *prepared_;
   });
-  callback_.on_summary(describe(run()));
+  internal::announce_plan(run(), place_.num_processes, callback_);
   if (started_) {
     callback_.on_replan(run().plan);
   }
@@ -320,7 +324,7 @@ void Trainer::Impl::prepare_run() {
   }
   join();
   if (const std::string note = membership_.network_note(); !note.empty()) {
-    callback_.on_note(note);
+    callback_.on_detail(note);
   }
   internal::PreparedRun prepared =
       internal::set_up_run({.config = config_,
@@ -332,7 +336,8 @@ void Trainer::Impl::prepare_run() {
                             .has_external_model = control_.has_external_model()});
   resume_ = std::move(prepared.resume);
   start_notes_ = std::move(prepared.notes);
-  callback_.on_summary(describe(prepared_.emplace(std::move(prepared.run))));
+  internal::announce_plan(prepared_.emplace(std::move(prepared.run)), place_.num_processes,
+                          callback_);
 }
 
 RecoveryHooks Trainer::Impl::recovery_hooks() {

@@ -6,9 +6,13 @@
 #include <fmt/format.h>
 
 #include <cstdlib>
+#include <filesystem>
 #include <fstream>
+#include <optional>
+#include <string_view>
 #include <thread>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/bench/links.h"
@@ -42,16 +46,35 @@ std::string blas_library() {
   return at::hasMKL() ? "MKL, inside libtorch" : "none found";
 }
 
-// Whether a dataset with its default options can be read here, in words.
+// The default of the dataset's `path`, if it has that option.
+std::optional<std::string> default_data_path(const DataEntry& entry) {
+  constexpr std::string_view kPathOption = "path=";
+  for (const std::string& option : split(entry.options, ' ')) {
+    if (option.starts_with(kPathOption)) {
+      return option.substr(kPathOption.size());
+    }
+  }
+  return std::nullopt;
+}
+
+// Whether a dataset with its default options can be read here, in words. Only installed files
+// that cannot be read are a fault.
 std::string data_state(const DataEntry& entry) {
+  const std::optional<std::string> path = default_data_path(entry);
+  std::error_code ignored;
+  if (path && !path->empty() && !std::filesystem::exists(*path, ignored)) {
+    const std::size_t package = entry.text.rfind(" (Debian: ");
+    return "optional, not installed" +
+           (package == std::string::npos ? "" : entry.text.substr(package));
+  }
   try {
     Document none{"[data]", Value::map()};
     Reader reader(none);
     const DataSplits splits = entry.make(reader, 1);
-    return fmt::format("{} training, {} test samples", format_count(splits.train->size()),
-                       format_count(splits.test->size()));
+    return fmt::format("{} training, {}", format_count(splits.train->size()),
+                       counted(splits.test == nullptr ? 0 : splits.test->size(), "test sample"));
   } catch (const Error& error) {
-    return error.what();
+    return path && path->empty() ? "reads your own files" : error.what();
   }
 }
 
@@ -89,7 +112,7 @@ void measure_peaks(int workers, Output& output, Value& value) {
 
 void measure(const DoctorArgs& args, const std::string& machine,
              const std::vector<bench::EngineLink>& links, Output& output, Value& value) {
-  output.text(fmt::format("measuring between {} workers ...\n", args.workers));
+  output.text(fmt::format("measuring between {} ...\n", counted(args.workers, "worker")));
   measure_peaks(args.workers, output, value);
   const Cluster cluster = measure_cluster(args.workers, machine);
   write_file_atomically(args.output, to_toml(to_value(cluster)));

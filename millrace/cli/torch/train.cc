@@ -40,7 +40,8 @@ int run_train(const TrainArgs& args, Output& output) {
                                            .profile = args.profile,
                                            .recover_from_errors = false});
     trainer->add_observer(stop);
-    trainer->add_observer(print_progress(output));
+    trainer->add_observer(print_progress(
+        output, args.verbose || args.dry_run ? Verbosity::kVerbose : Verbosity::kBrief));
     trainer->add_observer(
         {.on_heartbeat = [&training_began](RunPhase, int64_t) { training_began = true; }});
     int status = 0;

@@ -70,6 +70,11 @@
     points: {show: data.evals.step.length <= 100, size: 7}, stroke: () => color("--accent"),
   }], {range: {min: {pad: 0.1, soft: 0, mode: 0}, max: {pad: 0.1, hard: 100, mode: 1}}}, " %");
 
+  plot("rmse", [data.evals.step, data.evals.rmse], [{
+    label: "RMSE", value: digits(4), width: 2,
+    points: {show: data.evals.step.length <= 100, size: 7}, stroke: () => color("--accent"),
+  }]);
+
   const box = document.getElementById("timeline");
   if (box) {
     const timeline = millraceTimeline(box, data.timeline, data.paints);

@@ -94,11 +94,13 @@ std::string loss_json(const LossCurve& curve) {
 }
 
 std::string evals_json(const std::vector<EvalEvent>& evals) {
+  const auto rmse = [](const EvalEvent& eval) { return json_number(eval.rmse.value_or(NAN)); };
   return fmt::format(
-      R"({{"step":{},"accuracy":{},"loss":{}}})",
+      R"({{"step":{},"accuracy":{},"loss":{}{}}})",
       json_list(evals, [](const EvalEvent& eval) { return integer(eval.step); }),
       json_list(evals, [](const EvalEvent& eval) { return json_number(eval.accuracy); }),
-      json_list(evals, [](const EvalEvent& eval) { return json_number(eval.loss); }));
+      json_list(evals, [](const EvalEvent& eval) { return json_number(eval.loss); }),
+      !evals.empty() && evals.back().rmse ? ",\"rmse\":" + json_list(evals, rmse) : "");
 }
 
 int64_t nanoseconds(double seconds) { return std::llround(seconds * 1e9); }

@@ -53,6 +53,9 @@ EvalEvent eval_from(Reader& line) {
   event.samples = line.integer("samples");
   event.correct = line.integer("correct", 0);
   event.predictions = line.integer("predictions", event.samples);
+  if (line.raw("rmse") != nullptr) {
+    event.rmse = number_or_nan(line, "rmse");
+  }
   return event;
 }
 

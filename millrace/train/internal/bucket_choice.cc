@@ -102,7 +102,7 @@ void plan_buckets(ResolvedRun& job, const World* world, bool is_given) {
   if (plan.rule != "bsp" || plan.shard != Shard::kNothing || plan.max_replicas() < 2) {
     plan.bucket_bytes = 0;
     if (configured.value_or(0) > 0) {
-      job.notes.emplace_back(
+      job.add_important_note(
           "bucket_bytes has no effect: it applies to replicas under rule bsp without sharding");
     }
     return;

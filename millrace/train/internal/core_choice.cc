@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/base/cores.h"
+#include "millrace/base/counted.h"
 #include "millrace/config/parse.h"
 #include "millrace/profiler/padded_samples.h"
 #include "millrace/train/internal/placement.h"
@@ -182,9 +183,8 @@ bool may_gain(const ResolvedRun& single, int workers) {
 }
 
 std::string describe_cores(const ResolvedRun& run) {
-  const int workers = run.config.parallel.workers;
-  return fmt::format("{} worker{} x {} thread{}", workers, workers == 1 ? "" : "s", run.threads,
-                     run.threads == 1 ? "" : "s");
+  return fmt::format("{} x {}", counted(run.config.parallel.workers, "worker"),
+                     counted(run.threads, "thread"));
 }
 
 }  // namespace millrace::internal

@@ -156,7 +156,8 @@ Cluster Measurements::cluster() {
         return cached ? std::optional<Value>(to_value(found)) : std::nullopt;
       },
       [&] {
-        note_(fmt::format("measuring transfers and all-reduce between {} workers", workers));
+        options_.callback.on_detail(fmt::format("measuring transfers and all-reduce between {}",
+                                                counted(workers, "worker")));
         if (spans_processes()) {
           return to_value(measure_cluster(*options_.world, machine_));
         }
@@ -167,13 +168,13 @@ Cluster Measurements::cluster() {
 }
 
 std::vector<CollectiveFit> Measurements::collectives() {
-  return collective_fits_from(shared([] { return std::optional<Value>(); },
-                                     [&] {
-                                       note_("measuring collectives between processes");
-                                       return to_value(measure_collectives(
-                                           *options_.world, job_.config.parallel.collective,
-                                           job_.cluster.levels.back().bandwidth_bytes_per_s));
-                                     }));
+  return collective_fits_from(shared(
+      [] { return std::optional<Value>(); },
+      [&] {
+        options_.callback.on_detail("measuring collectives between processes");
+        return to_value(measure_collectives(*options_.world, job_.config.parallel.collective,
+                                            job_.cluster.levels.back().bandwidth_bytes_per_s));
+      }));
 }
 
 SharedCores Measurements::shared_cores() const {
@@ -335,8 +336,9 @@ Profile Measurements::shared_profile(int64_t samples, const std::string& sizes,
         if (!cached) {
           return std::nullopt;
         }
-        note_(fmt::format("profile of {} at {} samples: cached in {}", job_.model().name, samples,
-                          file));
+        options_.callback.on_detail(fmt::format("profile of {} at {}: cached in {}",
+                                                job_.model().name, counted(samples, "sample"),
+                                                file));
         return to_value(profile);
       },
       // All processes measure at the same time, each with its own ranks, so that those that
@@ -347,10 +349,10 @@ Profile Measurements::shared_profile(int64_t samples, const std::string& sizes,
 Value Measurements::measure_profile(const std::string& file, int64_t samples, int busy_ranks,
                                     const std::vector<int64_t>& indices) {
   const std::string what =
-      fmt::format("profiling {} at {} samples, {}{}", job_.model().name, samples,
+      fmt::format("profiling {} at {}, {}{}", job_.model().name, counted(samples, "sample"),
                   counted(busy_ranks, "busy worker"),
                   job_.threads > 1 ? fmt::format(" with {} threads", job_.threads) : "");
-  note_(what);
+  options_.callback.on_detail(what);
   ProfileRequest request;
   request.model = &job_.model();
   request.dataset = job_.data().train.get();

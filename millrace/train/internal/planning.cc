@@ -7,6 +7,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/collective/boundary_codec.h"
@@ -76,8 +77,13 @@ std::optional<std::string> why_rule_is_unverifiable(const Plan& plan, const std:
 
 }  // namespace
 
-Planning::Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note)
-    : job_(job), world_(world), profile_of_(std::move(profile_of)), note_(std::move(note)) {}
+Planning::Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note,
+                   TellNote detail)
+    : job_(job),
+      world_(world),
+      profile_of_(std::move(profile_of)),
+      note_(std::move(note)),
+      detail_(std::move(detail)) {}
 
 bool Planning::deals() const { return find_schedule(parallel().schedule).builtin->deals; }
 
@@ -141,9 +147,10 @@ void Planning::check() {
   }
   total_steps(train(), (job_.data().train->size() - 1) / train().batch + 1);  // rejects an overflow
   if (parallel().stages && *parallel().stages > num_layers) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("{} stages for the {} layers of {}; use at most {}", *parallel().stages,
-                            num_layers, job_.model().name, num_layers))
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("{} for the {} of {}; use at most {}", counted(*parallel().stages, "stage"),
+                    counted(num_layers, "layer"), job_.model().name, num_layers))
         .at_key("parallel.stages");
   }
   // Refuses what the schedule does not offer, before anything is measured.
@@ -175,8 +182,8 @@ void Planning::adopt_plan_file() {
   check_plan(plan, job_.model().layer_names(), job_.model().edges(), parallel().plan);
   if (plan.workers > parallel().workers) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("the plan is for {} workers, but [parallel] workers = {}", plan.workers,
-                            parallel().workers))
+                fmt::format("the plan is for {}, but [parallel] workers = {}",
+                            counted(plan.workers, "worker"), parallel().workers))
         .in_file(parallel().plan);
   }
   plan.workers = parallel().workers;
@@ -195,8 +202,8 @@ void Planning::restrict_layout() {
   const bool one_stage = planner_traits(config.plan).single_stage;
   if (!layout.whole_batch.empty() && config.replicas.empty() && config.workers > 1 && !one_stage) {
     config.replicas = {1};
-    job_.notes.push_back("no stage gets replicas, because the batch cannot be divided: " +
-                         layout.whole_batch);
+    job_.add_important_note("no stage gets replicas, because the batch cannot be divided: " +
+                            layout.whole_batch);
   }
   for (const int replicas : config.replicas) {
     layout.replicas = std::max(layout.replicas, replicas);
@@ -208,7 +215,7 @@ void Planning::restrict_layout() {
   } else if (!tie.empty() && !config.stages && config.workers > 1 && !one_stage && deals() &&
              !has_flush(*find_schedule(config.schedule).builtin)) {
     config.stages = 1;
-    job_.notes.push_back(fmt::format(
+    job_.add_important_note(fmt::format(
         "the plan has one stage, because {} and schedule {} has no flush", tie, config.schedule));
   }
   // A planner that searches would only report that it found no plan.
@@ -416,7 +423,9 @@ void Planning::fit_to_memory() {
   }
   Plan plan = fit_memory(job_.plan, request, planner.yields_to_memory && !is_ppll());
   if (plan != job_.plan) {
-    job_.notes.insert(job_.notes.end(), plan.notes.begin(), plan.notes.end());
+    for (const std::string& note : plan.notes) {
+      job_.add_important_note(note);
+    }
     job_.plan = std::move(plan);
     adopt_choices();
   }
@@ -445,7 +454,7 @@ void Planning::share_cores() {
   job_.slowdown = sharing_slowdown(job_.predicted.trace, job_.cores);
   job_.profile = slowed(std::move(job_.profile), job_.slowdown);
   predict();
-  job_.notes.push_back(fmt::format(
+  job_.add_important_note(fmt::format(
       "{} workers share {} {}: computing is predicted to take {:.2f} times as long as with a core "
       "each",
       job_.cores.ranks.size(), job_.cores.num_cores, job_.cores.num_cores == 1 ? "core" : "cores",
@@ -455,10 +464,10 @@ void Planning::share_cores() {
 // The plan fits by the first profile. The one taken at its own microbatch size may differ.
 void Planning::note_memory() {
   if (const auto shortage = memory_shortage(job_.plan.memory, job_.cluster)) {
-    job_.notes.push_back(fmt::format("memory may run out: {}; {}", *shortage,
-                                     parallel().trains_full_graph()
-                                         ? "use more workers, or graph = \"bgl\""
-                                         : "set more microbatches, recompute or shard"));
+    job_.add_important_note(fmt::format("memory may run out: {}; {}", *shortage,
+                                        parallel().trains_full_graph()
+                                            ? "use more workers, or graph = \"bgl\""
+                                            : "set more microbatches, recompute or shard"));
   }
 }
 
@@ -497,14 +506,19 @@ void Planning::choose_run(PlanRequest& request) {
     return reason ? reason : why_not(plan);
   };
   request.ranked = [this](const RankedPlan& ranked) {
-    note_(
-        fmt::format("{} per step: {}, {} with {} microbatches, rule {}, recompute {}, shard {}; {}",
-                    format_seconds(ranked.step_s), describe(ranked.plan), ranked.plan.schedule,
-                    ranked.plan.microbatches, ranked.plan.rule, to_string(ranked.plan.recompute),
-                    to_string(ranked.plan.shard), ranked.reason));
+    detail_(fmt::format("{} per step: {}, {} with {}, rule {}, recompute {}, shard {}; {}",
+                        format_seconds(ranked.step_s), describe(ranked.plan), ranked.plan.schedule,
+                        counted(ranked.plan.microbatches, "microbatch"), ranked.plan.rule,
+                        to_string(ranked.plan.recompute), to_string(ranked.plan.shard),
+                        ranked.reason));
   };
   job_.plan = make_plan(parallel().plan, request);
   job_.notes.insert(job_.notes.end(), job_.plan.notes.begin(), job_.plan.notes.end());
+  if (!request.schedule && !has_flush(*find_schedule(job_.plan.schedule).builtin)) {
+    // They say how the planner's own choice changes the results.
+    job_.important_notes.insert(job_.important_notes.end(), job_.plan.notes.begin(),
+                                job_.plan.notes.end());
+  }
   adopt_choices();
   note_batch_norm(job_, note_);
   apply_config(job_.plan);
@@ -627,7 +641,7 @@ void Planning::add_alternatives() {
     const char* planner;
   };
   const Choice choices[] = {{"pipedream, unconstrained", "pipedream"},
-                            {"plain data parallel", "data-parallel"},
+                            {kDataParallelAlternative, "data-parallel"},
                             {"one worker", "one"}};
   for (const Choice& choice : choices) {
     // Only a row of the table: what cannot be had, memory lacking for instance, stops no run.
@@ -660,9 +674,9 @@ void Planning::add_alternatives() {
 
 void Planning::note_idle_workers() {
   if (job_.plan.num_used_ranks() < parallel().workers) {
-    job_.notes.push_back(fmt::format("the plan leaves {} of {} workers idle",
-                                     parallel().workers - job_.plan.num_used_ranks(),
-                                     parallel().workers));
+    job_.add_important_note(fmt::format("the plan leaves {} of {} workers idle",
+                                        parallel().workers - job_.plan.num_used_ranks(),
+                                        parallel().workers));
   }
 }
 

@@ -24,7 +24,7 @@ class Planning {
 
   // Fills in `job`, the draft of prepare() or replan(), which outlives this. `world`: null: this
   // process alone.
-  Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note);
+  Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note, TellNote detail);
 
   // Makes this the plan, unless it no longer fits in memory. Call it first.
   void keep(const Plan& plan);
@@ -73,6 +73,7 @@ class Planning {
   World* world_;
   ProfileOf profile_of_;
   TellNote note_;
+  TellNote detail_;
   bool keeps_plan_ = false;
   std::vector<std::string> open_;  // keys that the configuration leaves to planning
   Profile microbatch_;

@@ -182,7 +182,7 @@ class Stream:
         on_pause: Callable[[Any], bool],
         listener: Listener,
     ) -> None:
-        batches.position.on_note = listener.say
+        batches.position.on_note = listener.console.note
         self._batches, self._prepare, self._on_pause, self._listener = batches, prepare, on_pause, listener
         self.own_sums = LossSums()  # of the batches that `on_pause` has evaluated
         self.data_id = ""

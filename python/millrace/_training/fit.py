@@ -8,6 +8,7 @@ from typing import Any
 from .._errors import Error, invalid, warn
 from .._events import Event, parse_event
 from .._optimizer import Settings
+from .._wording import counted
 from .checkpoint import Progress
 from .data import Batches, Stream
 from .evaluation import Evaluation
@@ -76,8 +77,9 @@ class Fit:
             run.load_checkpoint_weights()  # the script may have repeated its edits too
         if self._last_epoch <= at.epoch:
             warn(
-                f"fit() has nothing to train: its calls ask for {self._last_epoch} epochs in total, and the "
-                f"checkpoint already has {at.epoch}; repeat all calls, or loop `while trainer.epoch < N`"
+                f"fit() has nothing to train: its calls ask for {counted(self._last_epoch, 'epoch')} in "
+                f"total, and the checkpoint already has {at.epoch}; repeat all calls, or loop "
+                "`while trainer.epoch < N`"
             )
             if repeats and is_behind:  # the workers would save what the script has changed so far
                 run.state.end_fit(self._last_epoch, at, False)
@@ -128,7 +130,8 @@ class Fit:
         elif (self._train.length(), self._options.data_id) == (previous._length, previous._options.data_id):
             if self._train.data is not previous._train.data:
                 warn(
-                    f"fit() finishes the interrupted epoch, and skips the first {steps} batches of this data"
+                    "fit() finishes the interrupted epoch, and skips the first "
+                    f"{counted(steps, 'batch')} of this data"
                 )
             self._train.position.restore(previous._left_at)
         else:
@@ -149,7 +152,8 @@ class Fit:
             if self._test is not None:
                 self._test.convert()
             if run.attached is None:
-                run.listener.say(f"\n{run.plan}")
+                _ = run.plan
+                run.listener.show_plan()
             at = run.position
             run.updates.schedulers.advance_to("epoch", at.epoch)
             native.set_pausing(
@@ -232,7 +236,7 @@ class Fit:
         run, options = self._run, self._options
         assert self._test is not None
         self._test.add_metrics(event)
-        run.listener.remark = "".join(f", {name} {event[name]!s:.8}" for name in options.metrics.names)
+        run.listener.metrics = ", ".join(f"{name} {event[name]!s:.8}" for name in options.metrics.names)
         monitor = run.state.monitor
         if event.step <= monitor.step or not monitor.is_active or monitor.key != options.monitor:
             return
@@ -250,8 +254,8 @@ class Fit:
             run.engine.call("save_checkpoint", folder)
             run.export(f"{folder}/model.safetensors", 0)
         if options.patience is not None and monitor.since_best >= options.patience:
-            run.listener.remark += (
-                f"\nstopping early: no better {options.monitor} for patience={options.patience}"
+            run.listener.console.say(
+                f"stopping early: no better {options.monitor} for patience={options.patience}"
             )
             run.state.note_stop(event.epoch)
             self.stop()

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from .._errors import warn
+from .._wording import counted
 from .columns import NumberLists
 from .data_sources import Generators, Samplers, parts_of, resumable_stream
 from .serialization import Packer, decode, encode, equal, pack, unpack
@@ -138,7 +139,9 @@ class Position:
     def _skip(self, batches: Iterator[Any], count: int, digest: int | None) -> None:
         if count == 0:
             return
-        self.on_note(f"the data has no usable state_dict, so its first {count} batches are read and skipped")
+        self.on_note(
+            f"the data has no usable state_dict, so resuming reads and skips {counted(count, 'batch')}"
+        )
         last = next(itertools.islice(batches, count - 1, None), None)
         if digest is not None and _digest(last) != digest:
             warn(

@@ -128,7 +128,7 @@ class Run:
         if "seed" not in self.config.train:
             saved = self._checkpoint.seed if self._checkpoint else None
             if note := self.config.choose_seed(saved, self.engine.launched):
-                self.listener.say(note)
+                self.listener.console.note(note)
         return int(self.config.train["seed"])
 
     def start(self, batch: Any) -> None:
@@ -136,7 +136,7 @@ class Run:
         if self.started:
             return
         self.seed()
-        self.listener.say(f"converting {type(self.model).__name__}")
+        self.listener.console.say(f"converting {type(self.model).__name__}")
         if note := describe_modes(self.model):
             warn(note)
         if self._checkpoint is not None:
@@ -262,7 +262,9 @@ class Run:
         with self.workers(trains=True):
             step = self.position.step
             if self._checkpoint is not None and step == self._checkpoint.progress.step:
-                self.listener.say(f"your loop must continue its data and random generators after step {step}")
+                self.listener.console.note(
+                    f"your loop must continue its data and random generators after step {step}"
+                )
             self.batches = {step: copy_batch(batch)}
             tensors = self.training_tensors(self.batches[step])
             loss = float(self.engine.call("step", tensors, self.groups(step)))
@@ -399,9 +401,9 @@ class Run:
         self.updates.in_python = True
         self.state.fallback, self._flags = self.fallback.reasons["train"], read_flags(self.model)
         listener.on_external_step, listener.external_state = self._step_attached, self._attached_state
-        listener.summary = "the optimizer steps in Python, so the model stays current"
+        listener.summary = listener.brief = "the optimizer steps in Python, so the model stays current"
         self.settings = placeholder_settings(self.model, train, samples, self.updates.optimizer.train_keys())
-        with self.handling(note=lambda event: event.text.startswith(("profil", "measuring"))):
+        with self.handling(detail=lambda event: True, brief=lambda event: True):  # of the placeholder
             self.engine.start_external(
                 self.settings, placeholder_manifest(self.model, {}), placeholder_batch()
             )
@@ -487,9 +489,11 @@ class Run:
                 'its steps, pass it as lr_scheduler, with lr_interval="manual"'
             )
         if differences:
-            self.listener.say(f"the script's settings replace the checkpoint's: {', '.join(differences)}")
+            self.listener.console.note(
+                f"the script's settings replace the checkpoint's: {', '.join(differences)}"
+            )
         if not (self.live or self.weights.in_files or optimizers or self.updates.optimizer.why_not_native()):
-            self.listener.say(_STALE)
+            self.listener.console.note(_STALE)
         return None if optimizers is None else (optimizers, tensors)
 
     def _follow(self, change: str | None) -> None:
@@ -542,7 +546,7 @@ class Run:
         self.live = True
         self.link.make_live()
         self.updates.in_python = True
-        self.listener.say(f"{said}, so the update runs in Python and the model stays current")
+        self.listener.console.note(f"{said}, so the update runs in Python and the model stays current")
 
     def _update(self, gradients: Mapping[str, Tensor], loss: float) -> None:
         def recompute() -> Any:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from .._errors import invalid, warn
 from .._optimizer import OptimizerReader, Settings
+from .._wording import counted
 from .schedulers import Schedulers
 from .serialization import Packer, equal, pack, unpack
 
@@ -101,7 +102,7 @@ class Updates:
         then, now = saved["initial"], self._initial
         if len(saved["groups"]) != len(now["groups"]):
             self.schedulers.catch_up(step, epoch)
-            return [f"{len(now['groups'])} parameter groups (was {len(saved['groups'])})"]
+            return [f"{counted(len(now['groups']), 'parameter group')} (was {len(saved['groups'])})"]
         changed = {
             (index, key): f"{key} = {value} (was {saved['groups'][index].get(key)})"
             for index, (old, new) in enumerate(zip(then["groups"], now["groups"], strict=False))

@@ -1,0 +1,58 @@
+"""What `millrace train` prints."""
+
+import contextlib
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from runs import MILLRACE, TWO_STAGES, events, finish, start_hosts, train, train_command
+
+
+def labels(output):
+    assert max(map(len, output.splitlines())) <= 100, output
+    assert not re.search(r"\b1 (worker|thread|stage|microbatche|processe|step)s|\b0 samples/s", output)
+    words = [line.split()[0] for line in output.splitlines()]
+    return [word for word in words if word not in ("epoch", "profiling", "note:")]
+
+
+LABELS = ["model", "data", "plan", "predicted", "trained", "result", "report"]
+
+
+def test_a_log_is_short_and_the_report_has_the_rest():
+    output = train(*TWO_STAGES, "train.epochs=30", "parallel.rule=easgd", "--run-dir", "run")
+    assert labels(output) == LABELS
+    assert "note: rule easgd has no effect" in output
+    assert "step 1/120" in output and "step 120/120" in output
+    assert len(output.splitlines()) < len(events("run", "eval"))
+    assert "\r" not in output
+    assert "plain data parallel" in Path("run/report.html").read_text()
+
+
+def test_a_terminal_gets_one_line_of_progress():
+    window, terminal = os.openpty()
+    with subprocess.Popen([MILLRACE, *train_command("train.epochs=3")], stdout=terminal) as child:
+        os.close(terminal)
+        shown = b""
+        with contextlib.suppress(OSError):  # the terminal has closed
+            while part := os.read(window, 4096):
+                shown += part
+        os.close(window)
+    assert child.returncode == 0
+    rows = [row.split("\r")[-1].replace("\x1b[K", "") for row in shown.decode().split("\r\n")]
+    assert labels("\n".join(rows)) == LABELS
+    assert [row[:25] for row in rows if row.startswith(("epoch", "profil"))] == ["epoch 3 [##########] 100%"]
+
+
+def test_an_open_layout_has_a_worker_per_process():
+    output = train("--processes", "2", "--run-dir", "run")
+    assert labels(output) == LABELS
+    assert "2 workers x 1 thread in 2 processes" in output
+
+
+def test_so_it_has_under_another_launcher_and_verbose_shows_the_tables():
+    output, _ = map(finish, start_hosts(["a", "b"], "--verbose", "--run-dir", "run"))
+    assert json.loads(Path("a/run/plan.json").read_text())["workers"] == 2
+    for part in ("plain data parallel", "after epoch 1", "checkpoint at step", "step: predicted"):
+        assert part in output
