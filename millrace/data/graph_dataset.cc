@@ -10,6 +10,8 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/gnn/files.h"
+
 namespace millrace {
 namespace {
 
@@ -31,11 +33,37 @@ KeptNodes kept_nodes(const gnn::Graph& graph, const std::function<bool(gnn::Node
   return {graph.num_nodes(), kept_of(graph.train), kept_of(graph.validation), kept_of(graph.test)};
 }
 
+// Reads the nodes to predict.
+class NodeListReader final : public Preprocessor {
+ public:
+  explicit NodeListReader(gnn::NodeIds ids) : ids_(std::move(ids)) {}
+
+  const gnn::NodeIds& ids() const { return ids_; }
+  Value describe() const override { return Value::map(); }
+
+  InputSamples read(const std::string& file) const override {
+    InputSamples samples;
+    const std::vector<gnn::Node> nodes = gnn::read_node_list(file, ids_, samples.notes);
+    samples.input = at::empty({std::ssize(nodes)}, at::kLong);
+    std::ranges::copy(nodes, samples.input.data_ptr<int64_t>());
+    samples.id_name = "node";
+    for (const gnn::Node node : nodes) {
+      samples.ids.push_back(ids_.id(node));
+    }
+    return samples;
+  }
+
+ private:
+  gnn::NodeIds ids_;
+};
+
 class NodeDataset final : public Dataset {
  public:
   // `nodes` is one of the graph's sets.
-  NodeDataset(std::shared_ptr<const gnn::Graph> graph, std::span<const gnn::Node> nodes)
-      : graph_(std::move(graph)),
+  NodeDataset(std::shared_ptr<const gnn::Graph> graph, std::span<const gnn::Node> nodes,
+              std::shared_ptr<const NodeListReader> reader)
+      : reader_(std::move(reader)),
+        graph_(std::move(graph)),
         nodes_(nodes),
         size_(std::ssize(nodes)),
         width_(graph_->features->width()),
@@ -55,6 +83,7 @@ class NodeDataset final : public Dataset {
   TensorSpec target() const override { return {{}, at::kLong}; }
   int64_t num_classes() const override { return num_classes_; }
   const gnn::Graph* graph() const override { return graph_.get(); }
+  const Preprocessor* preprocessor() const override { return reader_.get(); }
   std::string fingerprint() const override { return fingerprint_; }
 
   Batch get(const int64_t* indices, int64_t count, at::ScalarType dtype) const override {
@@ -97,8 +126,9 @@ class NodeDataset final : public Dataset {
     }
   }
 
-  std::shared_ptr<const gnn::Graph> graph_;  // null once released
-  std::shared_ptr<const KeptNodes> kept_;    // null until then
+  std::shared_ptr<const NodeListReader> reader_;  // shared by the two sets
+  std::shared_ptr<const gnn::Graph> graph_;       // null once released
+  std::shared_ptr<const KeptNodes> kept_;         // null until then
   std::span<const gnn::Node> nodes_;
   int64_t size_;
   int64_t width_;
@@ -110,10 +140,12 @@ class NodeDataset final : public Dataset {
 }  // namespace
 
 DataSplits graph_splits(gnn::LoadedGraph loaded) {
+  const auto reader = std::make_shared<const NodeListReader>(
+      loaded.ids.size() > 0 ? std::move(loaded.ids) : gnn::NodeIds(loaded.graph->num_nodes()));
   DataSplits splits;
-  splits.train = std::make_unique<NodeDataset>(loaded.graph, loaded.graph->train);
+  splits.train = std::make_unique<NodeDataset>(loaded.graph, loaded.graph->train, reader);
   if (!loaded.graph->test.empty()) {
-    splits.test = std::make_unique<NodeDataset>(loaded.graph, loaded.graph->test);
+    splits.test = std::make_unique<NodeDataset>(loaded.graph, loaded.graph->test, reader);
   }
   splits.notes = std::move(loaded.notes);
   return splits;
@@ -127,6 +159,11 @@ NodeSplits node_splits(const Dataset& dataset) {
   MILLRACE_CHECK(released != nullptr, "the dataset has no graph");
   const KeptNodes& kept = *released->kept();
   return {kept.num_nodes, kept.train, kept.validation, kept.test};
+}
+
+gnn::NodeIds node_ids(const Dataset& dataset) {
+  const auto* reader = dynamic_cast<const NodeListReader*>(dataset.preprocessor());
+  return reader != nullptr ? reader->ids() : gnn::NodeIds(node_splits(dataset).num_nodes);
 }
 
 void release_graph(DataSplits& data, const std::function<bool(gnn::Node)>& keeps) {

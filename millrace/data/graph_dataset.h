@@ -26,6 +26,9 @@ struct NodeSplits {
 // `dataset` has a graph, or had one before release_graph(). It owns the lists.
 NodeSplits node_splits(const Dataset& dataset);
 
+// The IDs that the user's files give the nodes. `dataset` is as above.
+gnn::NodeIds node_ids(const Dataset& dataset);
+
 // Makes the datasets of graph_splits() give up their graph; other datasets stay as they are.
 // Afterwards graph() is null, get() and class_counts() throw, and the rest answers as before.
 void release_graph(DataSplits& data, const std::function<bool(gnn::Node)>& keeps);

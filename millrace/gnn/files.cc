@@ -4,155 +4,120 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <iterator>
+#include <limits>
 #include <optional>
 #include <utility>
 
-#include "millrace/base/text.h"
-#include "millrace/gnn/internal/graph_tables.h"
-#include "millrace/gnn/internal/table_reader.h"
+#include "millrace/base/counted.h"
+#include "millrace/gnn/internal/graph_folder.h"
+#include "millrace/gnn/internal/identity_features.h"
 
 namespace millrace::gnn {
 namespace {
 
-namespace fs = std::filesystem;
-
-bool is_present(const fs::path& path) {
-  std::error_code ignored;
-  return fs::exists(path, ignored);
-}
-
-bool is_folder(const fs::path& path) {
-  std::error_code ignored;
-  return fs::is_directory(path, ignored);
-}
-
-Error missing_files(const char* key, std::string message) {
-  return Error(ErrorCode::kBadFile, std::move(message)).at_key(key);
-}
-
-std::optional<std::string> find_table(const fs::path& folder, internal::Names stems) {
-  for (const std::string_view stem : stems) {
-    for (const char* ending : {".csv", ".csv.gz", ".tsv", ".tsv.gz", ".txt", ".txt.gz"}) {
-      if (const fs::path path = folder / (std::string(stem) + ending); is_present(path)) {
-        return path.string();
-      }
-    }
-  }
-  return std::nullopt;
-}
-
-// `given` is the value of `key`, which replaces the usual names.
-std::string required_table(const fs::path& folder, const char* key, const std::string& given,
-                           std::string_view usual, std::string_view raw) {
-  if (!given.empty()) {
-    if (!is_present(folder / given)) {
-      throw missing_files(key, fmt::format("there is no file {}", (folder / given).string()));
-    }
-    return (folder / given).string();
-  }
-  if (std::optional<std::string> path =
-          find_table(folder, {fmt::format("raw/{}", raw), raw, usual})) {
-    return std::move(*path);
-  }
-  throw missing_files(key,
-                      fmt::format("{} has neither {}.csv nor raw/{}.csv, plain or gzipped; set "
-                                  "{} to the table of {}",
-                                  folder.string(), usual, raw, key, usual));
-}
-
-// Of the Open Graph Benchmark, which gives one count per graph.
-void check_count(const fs::path& folder, std::string_view stem, int64_t found,
-                 const std::string& counted) {
-  const std::optional<std::string> path = find_table(folder, {stem});
+// Of the Open Graph Benchmark, which gives one count per graph in a file beside the table.
+void check_count(const std::filesystem::path& table_path, std::string_view stem, int64_t found) {
+  const std::optional<std::string> path = internal::find_table(table_path.parent_path(), {stem});
   if (!path) {
     return;
   }
-  internal::TableReader table(*path);
-  const std::string stated(table.field(0));
-  table.advance();
-  if (table.has_row()) {
-    throw table.error("expected one graph, found several; only node classification is supported");
+  const table::TableReader reader({*path}, {.rows = {.skip_comments = true}});
+  const std::vector<table::Row>& rows = reader.leading_rows();
+  if (rows.size() > 1) {
+    throw reader.error(rows[1].line,
+                       "expected one graph, found several; only node classification is supported");
   }
-  if (internal::parse_whole_number(stated) != found) {
-    throw table.error(fmt::format("the count is {}, but {} has {} rows; copy the files again",
-                                  in_quotes(stated), counted, found));
+  const table::Row stated = rows.empty() ? table::Row() : rows[0];
+  if (table::parse_whole_number(stated.cell(0)) != found) {
+    throw reader.error(
+        stated.line,
+        fmt::format("the count is {}, but {} has {}; copy the files again",
+                    in_quotes(stated.cell(0)), table_path.string(), counted(found, "row")));
   }
 }
 
-// The folder of the train, valid and test tables, if the data has a split.
-std::optional<fs::path> split_folder(const fs::path& root, const std::string& given) {
-  std::vector<std::string> names;
-  std::error_code ignored;
-  for (const fs::directory_entry& entry : fs::directory_iterator(root / "split", ignored)) {
-    if (is_folder(entry) && !entry.path().filename().string().starts_with('.')) {
-      names.push_back(entry.path().filename().string());
-    }
-  }
-  std::ranges::sort(names);
-  if (given.empty() && names.empty()) {
-    for (const fs::path& folder : {root / "split", root}) {
-      if (find_table(folder, {"train", "test"})) {
-        return folder;
+NodeIds nodes_of_edges_and_labels(const internal::GraphTables& tables) {
+  std::vector<std::string> ids =
+      internal::ids_in_edges(tables, std::numeric_limits<int64_t>::max());
+  const NodeIds linked(ids);
+  internal::LabelledNodes labelled = internal::labelled_nodes_in(tables, linked);
+  if (labelled.ids.empty()) {
+    NodeIds rows(labelled.num_rows);
+    for (Node node = 0; node < linked.size(); ++node) {
+      if (!rows.find(linked.id(node))) {
+        throw Error(ErrorCode::kBadFile,
+                    fmt::format("the rows are the labels of nodes 0 to {}, but the edges have node "
+                                "{}; add a column of nodes",
+                                rows.size() - 1, in_quotes(linked.id(node))))
+            .in_file(tables.labels);
       }
     }
-    return std::nullopt;
+    return rows;
   }
-  if (given.empty() ? names.size() > 1 : std::ranges::count(names, given) == 0) {
-    throw missing_files(
-        "data.split",
-        fmt::format("set it to one of the folders in {}: {}", (root / "split").string(),
-                    names.empty() ? "there are none" : join(names, ", ")));
+  const auto is_linked = [&](const std::string& id) { return linked.find(id).has_value(); };
+  if (!ids.empty() && std::ranges::none_of(labelled.ids, is_linked)) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("no labelled node, such as {}, is in the edges, whose nodes are like "
+                            "{}; see data.node_column",
+                            in_quotes(labelled.ids[0]), in_quotes(linked.id(0))))
+        .in_file(tables.labels);
   }
-  return root / "split" / (given.empty() ? names[0] : given);
+  std::ranges::move(labelled.ids, std::back_inserter(ids));
+  return NodeIds(std::move(ids));
 }
 
-void read_split(const fs::path& folder, int64_t num_nodes, internal::GraphParts& parts) {
-  const std::optional<std::string> paths[] = {find_table(folder, {"train"}),
-                                              find_table(folder, {"valid", "val", "validation"}),
-                                              find_table(folder, {"test"})};
-  if (!paths[0]) {
-    throw missing_files(
-        "data.split", fmt::format("{} has no train.csv with the training nodes", folder.string()));
-  }
-  for (std::size_t i = 0; i < internal::kNodeSets.size(); ++i) {
-    if (paths[i]) {
-      internal::read_set_table(*paths[i], num_nodes, internal::kNodeSets[i], parts);
+// Such as a typing error, a missing value or a row of totals.
+void warn_of_stray_ids(const NodeIds& ids, std::vector<std::string>& notes) {
+  std::vector<Node> named;
+  for (Node node = 0; ids.has_names() && node < ids.size(); ++node) {
+    if (table::is_missing(ids.id(node))) {
+      notes.push_back(
+          fmt::format("warning: {} is read as a node; remove its rows if it marks a missing value",
+                      in_quotes(ids.id(node))));
+    } else if (!table::parse_whole_number(ids.id(node))) {
+      named.push_back(node);
     }
   }
-}
-
-// A path into raw/ stands for the whole dataset, whose split is beside that folder.
-fs::path dataset_root(const fs::path& folder) {
-  const fs::path named = folder.has_filename() ? folder : folder.parent_path();
-  return named.filename() == "raw" ? named.parent_path() : folder;
+  const auto is_number = [&](Node node) {
+    return table::parse_any_number(ids.id(node)).has_value();
+  };
+  if (!named.empty() && std::ssize(named) < ids.size() &&
+      (5 * std::ssize(named) <= ids.size() || std::ranges::all_of(named, is_number))) {
+    notes.push_back(
+        fmt::format("warning: {} is read as a node, though {} of the {} IDs are whole numbers",
+                    in_quotes(ids.id(named[0])), format_count(ids.size() - std::ssize(named)),
+                    format_count(ids.size())));
+  }
 }
 
 }  // namespace
 
 LoadedGraph read_graph_files(const GraphFiles& files, const LoadOptions& options) {
-  const fs::path path = files.path;
-  if (!is_present(path)) {
-    throw missing_files("data.path", fmt::format("there is no folder or edge list {}", files.path));
-  }
-  const fs::path folder = is_folder(path) ? path : path.parent_path();
-  const std::string edges =
-      is_folder(path) ? required_table(folder, "data.path", "", "edges", "edge") : files.path;
-  const std::string features =
-      required_table(folder, "data.features", files.features, "features", "node-feat");
-  const std::string labels =
-      required_table(folder, "data.labels", files.labels, "labels", "node-label");
-  const std::optional<fs::path> split = split_folder(dataset_root(folder), files.split);
+  const internal::GraphTables tables = internal::find_graph_tables(files);
+  const internal::SetTables sets = internal::find_set_tables(files);
 
   internal::GraphParts parts;
-  const int64_t num_nodes = internal::read_feature_table(features, options.normalization, parts);
-  check_count(fs::path(features).parent_path(), "num-node-list", num_nodes, features);
-  internal::read_label_table(labels, num_nodes, parts);
-  internal::read_edge_table(edges, num_nodes, parts);
-  if (fs::path(edges).filename().string().starts_with("edge.")) {
-    check_count(fs::path(edges).parent_path(), "num-edge-list", std::ssize(parts.edges), edges);
+  if (tables.features.empty()) {
+    parts.ids = nodes_of_edges_and_labels(tables);
+    internal::set_identity_features(parts.ids.size(), parts);
+    internal::read_label_table(tables, {}, parts);
+  } else {
+    const internal::FeatureRows rows =
+        internal::read_feature_table(tables, options.normalization, parts);
+    check_count(tables.features, "num-node-list", parts.ids.size());
+    internal::read_label_table(tables, rows, parts);
+    internal::warn_of_label_among_features(tables.features, rows, parts);
   }
-  if (split) {
-    read_split(*split, num_nodes, parts);
+  warn_of_stray_ids(parts.ids, parts.notes);
+  const int64_t num_edges = internal::read_edge_table(tables, parts);
+  if (std::filesystem::path(tables.edges).filename().string().starts_with("edge.")) {
+    check_count(tables.edges, "num-edge-list", num_edges);
+  }
+  for (std::size_t i = 0; i < sets.size(); ++i) {
+    if (sets[i]) {
+      internal::read_set_table(*sets[i], tables.keys, internal::kNodeSets[i], parts);
+    }
   }
   return internal::build_graph(std::move(parts), options.split);
 }

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "millrace/gnn/graph.h"
+#include "millrace/gnn/node_ids.h"
 
 namespace millrace::gnn {
 
@@ -34,6 +35,7 @@ struct LoadOptions {
 struct LoadedGraph {
   std::shared_ptr<const Graph> graph;  // has training nodes, but perhaps no test nodes
   std::vector<std::string> notes;      // lines for the user about what was read
+  NodeIds ids = NodeIds();             // empty: the numbers from 0
 };
 
 }  // namespace millrace::gnn

@@ -78,6 +78,20 @@ TEST(GraphDataset, AReleasedGraphLeavesItsDescriptionAndTheKeptNodes) {
   EXPECT_THROW(data.train->get(&index, 1, at::kFloat), Error);
 }
 
+TEST(GraphDataset, ReadsTheNodesToPredictByTheirNames) {
+  const TemporaryFolder folder;
+  folder.write("edges.csv", "Eve Ash,Ann Lee\nAnn Lee,Bob Ray\n");
+  folder.write("labels.csv", "Eve Ash,x\nBob Ray,y\n");
+  folder.write("new.csv", "Eve Ash\nAnn Lee\n");
+  DataSplits data = load_graph_data("graph", "path = '" + folder.path() + "'");
+  release_graph(data, [](gnn::Node) { return true; });
+  const InputSamples samples = data.train->preprocessor()->read(folder.path("new.csv"));
+  EXPECT_THAT(samples.ids, ElementsAre("Eve Ash", "Ann Lee"));
+  const int64_t* nodes = samples.input.data_ptr<int64_t>();
+  EXPECT_THAT(std::vector<int64_t>(nodes, nodes + 2), ElementsAre(2, 0));
+  EXPECT_EQ(node_ids(*data.train).id(1), "Bob Ray");
+}
+
 TEST(GraphDataset, OptionsAreAppliedAndChecked) {
   const TemporaryFolder folder;
   const std::string path = write_small_graph(folder);

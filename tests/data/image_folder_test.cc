@@ -283,6 +283,18 @@ TEST_F(ImageFolder, ByRowKeepsTheOrderAndClassesOfVersion1) {
   EXPECT_EQ(dots_of(*open(R"("test_labels": "test.csv")").train), (Dots{{1, 0}, {2, 1}, {3, 0}}));
 }
 
+TEST_F(ImageFolder, CopiesOfTrainingImagesInTheTestSetGetAWarning) {
+  write_dot("train/cat/a.png", 1);
+  write_dot("train/dog/b.png", 2);
+  write_dot("test/cat/a.png", 3);
+  EXPECT_THAT(open().notes, ElementsAre(HasSubstr("the class folders are in")));
+  write_dot("test/dog/copy.png", 2);
+  std::filesystem::create_symlink(path_ / "train/cat/a.png", path_ / "test/cat/link.png");
+  EXPECT_EQ(open().notes.back(),
+            "warning: the training set contains 2 of the 3 test images, such as test/dog/copy.png "
+            "(as train/dog/b.png)");
+}
+
 TEST_F(ImageFolder, AFolderPerClass) {
   write_dot("10/b.PNG", 1);
   write_dot("9/a.png", 2);
@@ -384,7 +396,7 @@ TEST_F(ImageFolder, NumbersWithGapsAreWarnedOf) {
   EXPECT_THAT(class_notes(splits),
               ElementsAre(AllOf(HasSubstr("2,025 classes"), HasSubstr("`2023` (10), `2024` (10)")),
                           HasSubstr("2,023 of 2,025 classes are empty")));
-  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("data.numeric_labels = false")));
+  EXPECT_THAT(splits.notes, ::testing::Contains(HasSubstr("data.numeric_labels = false")));
   EXPECT_EQ(open(R"("numeric_labels": false)").train->num_classes(), 2);
 }
 
@@ -399,7 +411,7 @@ TEST_F(ImageFolder, SizeChannelsAndNormalization) {
   const Batch batch = all_of(*splits.train);
   const float* values = batch.input.data_ptr<float>();
   EXPECT_THAT(std::vector(values, values + 12), ElementsAre(1, 1, 2, 2, 2, 2, 0, 0, 0, 0, 2, 2));
-  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("contains 2 of the 2 test images")));
+  EXPECT_THAT(splits.notes, ::testing::Contains(HasSubstr("contains 2 of the 2 test images")));
   std::set<float> blue;
   for (int64_t epoch = 0; epoch < 10; ++epoch) {
     blue.insert(all_of(*splits.train->in_epoch(1, epoch)).input.data_ptr<float>()[4]);

@@ -20,7 +20,7 @@ LabelTable table_of(const std::string& bytes, const std::string& label_column = 
                                                 "sub/2.jpg", "a, b.png", "m.png",   "labels.csv"};
     return files.contains(path);
   };
-  return parse_label_table(bytes, "t.csv", {"/data", is_file, "", label_column});
+  return read_label_table({"t.csv", bytes}, {"/data", is_file, "", label_column});
 }
 
 std::vector<std::string> labels_of(const std::string& bytes, const std::string& column = "") {
@@ -39,6 +39,9 @@ TEST(LabelTableTest, OrdinaryFilesGiveTheCleanFilesRows) {
   for (const char* bytes : {
            "file,label\n1.png,cat\n0.png,dog\n",
            "1.png,cat\n0.png,dog",
+           "1.png cat\n0.png  dog\n",
+           "Pets, March\nfile label\n1.png cat\n0.png dog\n",
+           "file,pet_id,kind\n1.png,a7,cat\n0.png,b2,dog\n",
            "cat,1.png\ndog,0.png",
            "\357\273\277file,label\r\n1.png,cat\r\n0.png,dog\r\n",
            "file;label\n1.png;cat\n0.png;dog\n;\n;\n",
@@ -80,8 +83,16 @@ TEST(LabelTableTest, SeparatorsInsideValues) {
 
 TEST(LabelTableTest, SkippedLinesThatMayBeDataAreReported) {
   EXPECT_THAT(table_of("lost,cat\n0.png,dog").notes,
-              ElementsAre(HasSubstr("the first image is in line 2")));
-  EXPECT_TRUE(table_of("Pets\nfile,label\n0.png,dog").notes.empty());
+              ElementsAre(HasSubstr("the first image is in line 2"), HasSubstr("label: ")));
+  EXPECT_THAT(table_of("Pets\nfile,label\n0.png,dog").notes,
+              ElementsAre("t.csv:1: skipped 1 title row above the table",
+                          "t.csv: label: `label`; image: `file`"));
+}
+
+TEST(LabelTableTest, AMissingLabelIsNoClass) {
+  EXPECT_THAT(labels_of("0.png,dog\n1.png,NA"), ElementsAre("0.png=dog"));
+  EXPECT_THAT(table_of("0.png,dog\n1.png,NA").notes.back(),
+              AllOf(HasSubstr("warning: t.csv:2: skipped 1 row"), HasSubstr("data.missing")));
 }
 
 TEST(LabelTableTest, AmbiguousColumnsNeedAKey) {
@@ -89,6 +100,8 @@ TEST(LabelTableTest, AmbiguousColumnsNeedAKey) {
   EXPECT_THAT(table_error(bytes), AllOf(HasSubstr("t.csv:1"), HasSubstr("`Breed`, `Colour`"),
                                         HasSubstr("data.label_column")));
   EXPECT_THAT(labels_of(bytes, "colour"), ElementsAre("0.png=black"));
+  EXPECT_THAT(labels_of(bytes, "2"), ElementsAre("0.png=pug"));
+  EXPECT_THAT(table_error(bytes, "1"), HasSubstr("both file and label"));
   EXPECT_THAT(table_error(bytes, "age"), HasSubstr("no column `age`"));
   EXPECT_THAT(table_error("left,right,label\n0.png,1.png,cat"), HasSubstr("data.file_column"));
   EXPECT_THAT(table_error("0.png,cat,3\n1.png,dog,4"), HasSubstr("columns 2, 3"));
@@ -99,13 +112,13 @@ TEST(LabelTableTest, BadRowsAreNamed) {
               HasSubstr("t.csv:1: expected an image /data/9.png"));
   EXPECT_THAT(table_error("file,label\n9,cat\n0,dog"),
               HasSubstr("t.csv:2: expected an image /data/9,"));
-  EXPECT_THAT(table_error("file,label\n0.png,cat\n1.png,"),
-              HasSubstr("t.csv:3: the label of 1.png is empty"));
+  EXPECT_THAT(table_of("file,label\n0.png,cat\n1.png,").notes.back(),
+              HasSubstr("t.csv:3: skipped 1 row whose label is missing"));
   EXPECT_THAT(table_error("file,label\n0.png,cat, tabby"),
               HasSubstr("t.csv:2: expected 2 columns, found 3"));
   EXPECT_THAT(table_error("0.png,cat\n./0.png,dog"), HasSubstr("has a label already, in line 1"));
   EXPECT_THAT(table_error("0.png,\"cat\n1.png,dog\""), HasSubstr("spans several lines"));
-  EXPECT_THAT(table_error("0.png cat"), HasSubstr("separated by a comma, semicolon or tab"));
+  EXPECT_THAT(table_error("0.png:cat"), HasSubstr("separated by a comma, semicolon, tab or space"));
   EXPECT_THAT(table_error("file,label\n"), HasSubstr("found none"));
 }
 

@@ -2,44 +2,11 @@
 
 #include <array>
 #include <cstdlib>
-#include <fstream>
-#include <map>
 
-#include "tests/gnn/graph_checks.h"
-#include "tests/support/files_and_output.h"
+#include "tests/gnn/small_tables.h"
 
 namespace millrace::gnn {
 namespace {
-
-using Tables = std::map<std::string, std::string>;
-
-// Node 3 has no label, and node 4 no edge but a self-loop.
-Tables small_tables() {
-  return {{"edges.csv", "0,1\n2,0\n1,0\n4,4\n0,3\n0,1\n"},
-          {"features.csv", "1,0.5\n-2,6\n0,0\n4,1e3\n5,7\n"},
-          {"labels.csv", "0\n2\n1\nnan\n0\n"},
-          {"train.csv", "1\n0\n3\n"},
-          {"valid.csv", "2\n"},
-          {"test.csv", "4\n"}};
-}
-
-LoadedGraph read_tables(const Tables& tables, GraphFiles files = {},
-                        const LoadOptions& options = {}) {
-  const TemporaryFolder folder;
-  for (const auto& [name, content] : tables) {
-    make_directories(std::filesystem::path(folder.path(name)).parent_path());
-    std::ofstream(folder.path(name), std::ios::binary) << content;
-  }
-  files.path = folder.path(files.path);
-  return read_graph_files(files, options);
-}
-
-LoadedGraph read_with(const std::string& name, const std::string& content,
-                      const LoadOptions& options = {}) {
-  Tables tables = small_tables();
-  tables[name] = content;
-  return read_tables(tables, {}, options);
-}
 
 Tables ogb_tables() {
   Tables small = small_tables();
@@ -52,8 +19,6 @@ Tables ogb_tables() {
           {"split/time/valid.csv", small["valid.csv"]},
           {"split/time/test.csv", small["test.csv"]}};
 }
-
-std::string small_fingerprint() { return read_tables(small_tables()).graph->fingerprint; }
 
 TEST(GraphFiles, DropLoopsAndDuplicatesAndKeepIsolatedAndUnlabelledNodes) {
   const LoadedGraph loaded = read_tables(small_tables());
@@ -74,6 +39,22 @@ TEST(GraphFiles, OtherSpellingsGiveTheSameGraph) {
       {"edges.csv", ",a,b\n0,0,1\n1,0,2\n2,0,3\n"},
       {"edges.csv", "weight,dst,src\n4,0,1\n4,0,2\n4,0,3\n"},
       {"edges.csv", "0.0e+00,1.0,0.5\n0,2,0.5\n0,3,0.5\n"},
+      {"edges.csv", "edge_id,source_id,target_id\n2,0,1\n3,0,2\n4,0,3\n"},
+      {"edges.csv", "id,u,v\n2,0,1\n3,0,2\n4,0,3\n"},
+      {"edges.csv", "id,friend,weight\n1,0,4\n2,0,4\n3,0,4\n"},
+      {"features.csv", "1\t0.5\n-2\t6\n0\t0\n4\t1,000\n5\t7\n"},
+      {"features.csv", "paper_id,a,b\n4,5,7\n0,1,.5\n1,-2,6\n2,0,0\n3,4,1e3\n"},
+      {"features.csv", "node,index,a,b\n4,0,5,7\n0,1,1,.5\n1,2,-2,6\n2,3,0,0\n3,4,4,1e3\n"},
+      {"features.csv", "a,b,label\n1,.5,0\n-2,6,2\n0,0,1\n4,1e3,\n5,7,0\n"},
+      {"labels.csv", ",paper_id,topic\n0,4,0\n1,0,0\n2,1,2\n3,2,1\n"},
+      {"labels.csv", "3,\n4,0\n0,0\n1,2\n2,1\n"},
+      {"edges.csv", "source,target\n-,-\n0,1\n0,2\n0,3\n"},
+      {"train.csv", "Report\n\"\"\n0\n1\n"},
+      {"edges.csv", "id,parent,depth\n1,0,4\n2,0,4\n3,0,4\n"},
+      {"edges.csv", "source,target\n0,1,4\n2,0,4\n3,0,4\n"},
+      {"edges.csv", "source,target\n0,1,4\n0,2,4\n0,3,4\n"},
+      {"features.csv", "node,features\n0,1,.5\n1,-2,6\n2,0,0\n3,4,1e3\n4,5,7\n"},
+      {"train.csv", ",0\n2,0\n4,1\n"},
       {"features.csv", "1;0,5\n-2;6\n0;0\n4;1000\n5;7\n"},
       {"features.csv", ",0,1\n0,1,.5\n1,-2,6\n2,0,0\n3,4,1e3\n4,+5,7\n"},
       {"features.csv", "a\tNode\tb\n5\t4\t7\n1\t0\t0.5\n-2\t1\t6\n4\t3\t1e3\n0\t2\t0\n"},
@@ -108,33 +89,37 @@ TEST(GraphFiles, NamedClassesAreSorted) {
 
 TEST(GraphFiles, MistakesAreReportedWithFileAndLine) {
   const std::vector<std::array<std::string, 3>> mistakes = {
-      {"edges.csv", "0,1\n\n2,5\n", ":3: node 5 is out of range"},
-      {"edges.csv", "0,1\n#REF!,1\n", ":2: expected a node number in column 1"},
-      {"features.csv", "a,b\n1,\n2,\n", ":2: expected 2 values"},
-      {"edges.csv", "-1,1\n", ":1: node -1 is out of range"},
-      {"edges.csv", "0,1\n2\n", ":2: expected a node number in column 2"},
-      {"edges.csv", "0,1\n2,1.5\n", ":2: expected a node number in column 2"},
-      {"edges.csv", "0,1\n2,1,3\n", ":2: expected 2 values"},
+      {"edges.csv", "0,1\n\n2,5\n",
+       ":3: column 2: there is no node `5`; the nodes are numbered 0 to 4"},
+      {"edges.csv", "0,1\n#REF!,1\n", ":2: column 1: there is no node `#REF!`"},
+      {"edges.csv", "-1,1\n", ":1: column 1: there is no node `-1`"},
+      {"edges.csv", "0,1\n2\n", ":2: column 2: expected a node"},
+      {"edges.csv", "a,b\n0,1\n2,1.5\n", ":3: column `b`: there is no node `1.5`"},
+      {"edges.csv", "0,1\n2,1,3\n", ":2: expected 2 columns"},
       {"edges.csv", "0,0,0,1,1\n1,2,3,2,3\n", ":1: expected one edge per row"},
-      {"edges.csv", "ann,bob\nbob,eve\n", ":2: expected numbers"},
+      {"edges.csv", "ann,bob\nbob,eve\n", ":1: column 1: there is no node `ann`"},
       {"edges.csv", "0,1\n\"2,1\n", ":2: a quote is opened"},
-      {"features.csv", "1,2\n3\n", ":2: expected 2 values as in the first row, found 1"},
-      {"features.csv", "1,2\n3,4,5\n", ":2: expected 2 values"},
-      {"features.csv", "nan,nan\n", ":1: expected a finite float32 number in column 1"},
-      {"features.csv", "1,2\n3,1e39\n", ":2: expected a finite float32 number in column 2"},
-      {"features.csv", ",2\n3,1\n", ":1: expected a finite float32 number in column 1"},
-      {"features.csv", "id,a\n1,2\n2,3\n", ":3: node 2 is out of range"},
-      {"features.csv", "id,a\n1,2\n1,3\n", ":3: node 1 is also on line 2"},
-      {"features.csv", "a,label\n1,2\n", ":2: the column `label` would be a feature"},
-      {"features.csv", "", ": expected a row of 1 to"},
+      {"features.csv", "1,2\n3\n", ":2: expected 2 columns as in the first row, found 1"},
+      {"features.csv", "1,2\n3,4,5\n", ":2: expected 2 columns"},
+      {"features.csv", "nan,nan\nnan,nan\n", ": no feature is left"},
+      {"features.csv", "1,2\n3,1e39\n", ":2: column 2: expected a finite float32 number"},
+      {"features.csv", "id,a\n1,2\n1,3\n", ":3: column `id`: node `1` is also on line 2"},
+      {"features.csv", "a_id,b_id,c\n0,1,7\n1,0,7\n",
+       ":1: cannot tell which of `a_id`, `b_id` holds the nodes' IDs; set data.id_column"},
+      {"features.csv", "", ": expected a row of features"},
       {"labels.csv", "0\n1\n", ": found 2 labels, but the features have 5 rows"},
-      {"labels.csv", "0\n1\n0.5\n1\n1\n", ":3: expected a whole class number"},
-      {"labels.csv", "0\n1\n1\nl\n1\n", ":4: expected a whole class number"},
-      {"labels.csv", "0,1\n0,1\n", ":2: node 0 is also on line 1"},
-      {"labels.csv", "0,1,1\n", ":1: expected a label, or a node and its label"},
-      {"labels.csv", "7,1\n", ":1: node 7 is out of range"},
-      {"test.csv", "4\n1\n", ":2: node 1 is also in the training set"},
-      {"valid.csv", "9\n", ":1: node 9 is out of range"}};
+      {"labels.csv", "0\n1\n0.5\n1\n1\n", ":3: column 1: expected a whole class number"},
+      {"labels.csv", "0\n1\n1\nl\n1\n", ":4: column 1: expected a whole class number"},
+      {"labels.csv", "0,1\n0,1\n", ":2: column 1: node `0` is also on line 1"},
+      {"labels.csv", "0,1,1\n",
+       ":1: cannot tell which of column 1, column 2, column 3 holds the label"},
+      {"labels.csv", ",paper,label\n0,1,0\n1,0,1\n",
+       ":1: cannot tell which of column 1, `paper` holds the nodes"},
+      {"labels.csv", "node\n0\n1\n2\n3\n4\n", ":1: expected labels, found only column `node`"},
+      {"edges.csv", "O,1\n0,2\n0,3\n", ":1: column 1: there is no node `O`"},
+      {"labels.csv", "7,1\n", ":1: column 1: there is no node `7`"},
+      {"test.csv", "4\n1\n", ":2: node `1` is also in the training set"},
+      {"valid.csv", "9\n", ":1: column 1: there is no node `9`"}};
   for (const auto& mistake : mistakes) {
     EXPECT_THAT(rejection_of([&] { read_with(mistake[0], mistake[1]); }),
                 HasSubstr(mistake[0] + mistake[2]));
@@ -147,7 +132,7 @@ TEST(GraphFiles, DoubtfulTablesGetANote) {
   EXPECT_THAT(read_with("edges.csv", "").notes, Contains(HasSubstr("has no edges")));
   EXPECT_THAT(read_with("labels.csv", "O,cat\n1,dog\n").notes, Contains(HasSubstr("as a header")));
   EXPECT_THAT(read_with("features.csv", "0,7\n1,7\n2,7\n3,7\n4,7\n").notes,
-              Contains(HasSubstr("name it `node`")));
+              Contains(HasSubstr("set data.id_column = 1")));
 }
 
 TEST(GraphFiles, NormalizeBinaryFeaturesByDefault) {

@@ -1,6 +1,7 @@
 // A graph for node classification, from text tables or from arrays in a safetensors file.
 #include <fmt/format.h>
 
+#include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/data/graph_dataset.h"
 #include "millrace/data/internal/data_path.h"
@@ -23,6 +24,24 @@ gnn::Normalization read_row_normalization(Reader& options) {
   return name == "rows" ? gnn::Normalization::kRows : gnn::Normalization::kNone;
 }
 
+std::optional<bool> read_skip_unknown_nodes(Reader& options) {
+  const Value* value = options.raw("skip_unknown_nodes");
+  if (value == nullptr || *value == Value::of("auto")) {
+    return std::nullopt;
+  }
+  return options.boolean("skip_unknown_nodes");
+}
+
+void refuse_column_keys(Reader& options, const char* cause) {
+  for (const char* key : {"id_column", "label_column", "node_column", "source_column",
+                          "target_column", "columns", "drop_columns", "text_columns"}) {
+    if (const Value* value = options.raw(key); value != nullptr && *value != Value::of("")) {
+      throw options.error(key,
+                          fmt::format("columns cannot be chosen with {}; remove the key", cause));
+    }
+  }
+}
+
 }  // namespace
 
 DataSplits graph_files(Reader& options, uint64_t seed) {
@@ -35,10 +54,20 @@ DataSplits graph_files(Reader& options, uint64_t seed) {
   const gnn::GraphFiles files{.path = internal::absolute_data_path(path),
                               .features = options.text("features", ""),
                               .labels = options.text("labels", ""),
-                              .split = options.text("split", "")};
+                              .split = options.text("split", ""),
+                              .fit = table::read_fit_options(options),
+                              .source_column = table::read_column_key(options, "source_column"),
+                              .target_column = table::read_column_key(options, "target_column"),
+                              .node_column = table::read_column_key(options, "node_column"),
+                              .skip_unknown_nodes = read_skip_unknown_nodes(options),
+                              .detect = options.boolean("detect", true)};
+  const bool has_arrays = has_suffix(path, ".safetensors");
+  if (has_arrays || !files.detect) {
+    refuse_column_keys(options, has_arrays ? "a .safetensors file" : "data.detect = false");
+  }
   const gnn::LoadOptions load{read_row_normalization(options),
                               internal::read_random_split(options, seed)};
-  if (!path.ends_with(".safetensors")) {
+  if (!has_arrays) {
     return graph_splits(gnn::read_graph_files(files, load));
   }
   if (!files.features.empty() || !files.labels.empty() || !files.split.empty()) {

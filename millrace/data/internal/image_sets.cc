@@ -18,9 +18,11 @@
 #include "millrace/base/text.h"
 #include "millrace/data/internal/class_folders.h"
 #include "millrace/data/internal/data_path.h"
-#include "millrace/data/internal/folded_name.h"
+#include "millrace/data/internal/image_overlap.h"
 #include "millrace/data/internal/label_table.h"
 #include "millrace/data/internal/row_split.h"
+#include "millrace/table/folded_name.h"
+#include "millrace/table/options.h"
 
 namespace millrace::internal {
 namespace {
@@ -83,7 +85,9 @@ class ImageSetFinder {
                         std::error_code ignored;
                         return fs::is_regular_file(folder / file, ignored);
                       },
-                      options.text("file_column", ""), options.text("label_column", "")};
+                      table::read_column_key(options, "file_column"),
+                      table::read_column_key(options, "label_column"),
+                      table::read_missing_markers(options)};
     if (path.empty() || !is_folder("")) {
       throw options.error(
           "path", fmt::format("image-folder: expected the folder of the images, found {}",
@@ -118,8 +122,9 @@ class ImageSetFinder {
     sets_.test = samples_of(std::move(test));
     if (sets_.test.empty()) {
       split_off_test_set(seed);
-    } else {
-      warn_of_overlap();
+    }
+    if (std::optional<std::string> warning = overlap_warning(sets_)) {
+      sets_.notes.push_back(std::move(*warning));
     }
     return std::move(sets_);
   }
@@ -139,7 +144,7 @@ class ImageSetFinder {
                          std::span<const std::string_view> names) const {
     for (const std::string_view name : names) {
       for (const std::string& folder : folders) {
-        if (folded_name(folder) == name && !subfolders(at(folder)).empty()) {
+        if (table::folded_name(folder) == name && !subfolders(at(folder)).empty()) {
           return folder;
         }
       }
@@ -155,8 +160,16 @@ class ImageSetFinder {
       return;
     }
     const std::vector<std::string> folders = subfolders(sets_.folder);
+    if (folders.size() < 2 && set_folder(folders, kTrainFolders).empty()) {
+      for (const char* name : {"labels.csv.gz", "labels.tsv", "labels.txt"}) {
+        if (table_options_.is_file(name)) {
+          labels_ = name;
+          return;
+        }
+      }
+    }
     const auto is_test_folder = [](const std::string& name) {
-      return std::ranges::find(kTestFolders, folded_name(name)) != kTestFolders.end();
+      return std::ranges::find(kTestFolders, table::folded_name(name)) != kTestFolders.end();
     };
     // Otherwise `train` is a class, as among vehicles.
     const bool has_sets = folders.size() == 1 || std::ranges::any_of(folders, is_test_folder);
@@ -199,14 +212,14 @@ class ImageSetFinder {
 
   std::vector<LabeledFile> list_table(const std::string& source) {
     const std::string file = at(source).string();
-    const std::string bytes = read_file(file, kMaxLabelTableBytes);
     if (sets_.by_row) {
-      std::vector<LabeledFile> rows = parse_version_1_labels(bytes, table_options_);
+      std::vector<LabeledFile> rows =
+          parse_version_1_labels(read_file(file, kMaxLabelTableBytes), table_options_);
       if (!rows.empty()) {
         return rows;
       }
     }
-    LabelTable table = parse_label_table(bytes, file, table_options_);
+    LabelTable table = read_label_table({file}, table_options_);
     sets_.notes.insert(sets_.notes.end(), table.notes.begin(), table.notes.end());
     return std::move(table.rows);
   }
@@ -264,20 +277,6 @@ class ImageSetFinder {
         sets_.by_row ? test_rows(std::ssize(all), share_, seed) : test_names(all, share_, seed);
     for (std::size_t i = 0; i < all.size(); ++i) {
       (is_test[i] ? sets_.test : sets_.train).push_back(std::move(all[i]));
-    }
-  }
-
-  void warn_of_overlap() {
-    std::set<std::string_view> tested;
-    for (const ImageSample& sample : sets_.test) {
-      tested.insert(sample.path);
-    }
-    const int64_t both = std::ranges::count_if(
-        sets_.train, [&](const ImageSample& sample) { return tested.contains(sample.path); });
-    if (both > 0) {
-      sets_.notes.push_back(
-          fmt::format("warning: the training set contains {} of the {} test images",
-                      format_count(both), format_count(std::ssize(sets_.test))));
     }
   }
 

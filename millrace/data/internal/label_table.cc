@@ -3,20 +3,17 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <filesystem>
 #include <iterator>
 #include <optional>
 #include <set>
-#include <span>
 #include <unordered_map>
 #include <utility>
 
-#include "millrace/base/csv.h"
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
-#include "millrace/base/text.h"
-#include "millrace/base/text_file.h"
-#include "millrace/data/internal/folded_name.h"
+#include "millrace/table/folded_name.h"
+#include "millrace/table/messages.h"
 
 namespace millrace::internal {
 namespace {
@@ -24,73 +21,70 @@ namespace {
 // The header and the columns are found from this many rows.
 constexpr std::size_t kLeadingRows = 200;
 
-// As folded_name gives them.
-constexpr auto kFileHeaders = std::to_array<std::string_view>(
-    {"file", "filename", "filepath", "fname", "path", "image", "imagefile", "imageid", "imagename",
-     "imagepath", "img", "imgname", "imgpath"});
-constexpr auto kLabelHeaders =
-    std::to_array<std::string_view>({"label", "labels", "labelid", "labelname", "class", "classid",
-                                     "classlabel", "classname", "category", "target"});
-constexpr auto kIndexHeaders =
-    std::to_array<std::string_view>({"", "unnamed0", "index", "idx", "row"});
-
-bool is_one_of(const std::string& cell, std::span<const std::string_view> headers) {
-  return std::ranges::find(headers, folded_name(cell)) != headers.end();
+bool is_file_header(const std::string& name) {
+  return table::is_one_of(
+      name, {"file", "filename", "filepath", "fname", "path", "image", "imagefile", "imageid",
+             "imagename", "imagepath", "img", "imgname", "imgpath"});
 }
 
-const std::string& cell_of(const CsvRow& row, std::size_t column) {
-  static const std::string empty;
-  return column < row.fields.size() ? row.fields[column] : empty;
-}
-
-// Without the empty fields at its end.
-std::size_t used_width(const CsvRow& row) {
-  std::size_t width = row.fields.size();
-  while (width > 0 && row.fields[width - 1].empty()) {
-    --width;
-  }
-  return width;
+bool is_label_header(const std::string& name) {
+  return table::is_label_name(name) || table::is_one_of(name, {"category"});
 }
 
 // Reads the table with one separator.
 class LabelTableParser {
  public:
-  LabelTableParser(std::string_view content, char separator, const std::string& file,
-                   const LabelTableOptions& options)
-      : reader_(content, separator, file), separator_(separator), file_(file), options_(options) {}
+  LabelTableParser(const table::Source& source, char separator, const LabelTableOptions& options)
+      : reader_(source, {separator}),
+        separator_(separator),
+        file_(source.path),
+        options_(options) {}
 
   LabelTable parse() && {
-    while (leading_.size() < kLeadingRows) {
-      std::optional<CsvRow> row = reader_.next();
-      if (!row) {
-        break;
-      }
-      rejoin_file_name(*row);
-      leading_.push_back(std::move(*row));
+    for (table::Row row; leading_.size() < kLeadingRows && next(row);) {
+      rejoin_file_name(row);
+      leading_.push_back(row);
     }
     find_header();
     if (!leading_.empty()) {
       file_column_ = find_file_column();
       label_column_ = find_label_column();
+      if (file_column_ == label_column_) {
+        throw error(
+            header_.line,
+            fmt::format(
+                "column {} is both file and label; see data.file_column and data.label_column",
+                column_names({file_column_})));
+      }
     }
-    for (const CsvRow& row : leading_) {
+    for (const table::Row& row : leading_) {
       add(row);
     }
-    while (std::optional<CsvRow> row = reader_.next()) {
-      if (used_width(*row) > width_) {
-        rejoin_file_name(*row);
+    for (table::Row row; next(row);) {
+      if (row.used_width() > width_) {
+        rejoin_file_name(row);
       }
-      add(*row);
+      add(row);
     }
     if (table_.rows.empty()) {
       throw error(0, "expected rows with an image file and its label, found none");
     }
+    add_notes();
     return std::move(table_);
   }
 
  private:
   Error error(int line, const std::string& message) const {
     return Error(ErrorCode::kBadFile, message).in_file(file_, line);
+  }
+
+  bool next(table::Row& row) {
+    while (reader_.next(row)) {
+      if (row.used_width() > 0) {
+        return true;
+      }
+    }
+    return false;
   }
 
   // The file as written, with Windows' separators replaced, or with its extension added.
@@ -115,7 +109,7 @@ class LabelTableParser {
   }
 
   // A file name may contain commas without quotes if the label is the only other field.
-  void rejoin_file_name(CsvRow& row) const {
+  void rejoin_file_name(table::Row& row) const {
     if (separator_ != ',' || row.fields.size() < 3) {
       return;
     }
@@ -128,41 +122,48 @@ class LabelTableParser {
     }
   }
 
-  bool is_header(const CsvRow& row) const {
+  bool is_header(const table::Row& row) const {
     const auto known = [this](const std::string& cell) {
-      return !cell.empty() && (is_one_of(cell, kFileHeaders) || is_one_of(cell, kLabelHeaders) ||
+      return !cell.empty() && (is_file_header(cell) || is_label_header(cell) ||
                                cell == options_.file_column || cell == options_.label_column);
     };
-    return used_width(row) > 1 && std::ranges::any_of(row.fields, known);
+    return row.used_width() > 1 && std::ranges::any_of(row.fields, known);
   }
 
   // Sets header_ and width_, and removes the header and what is above it from leading_.
   void find_header() {
     const auto first_with = [this](const auto& test) {
       return std::ranges::find_if(
-          leading_, [&](const CsvRow& row) { return std::ranges::any_of(row.fields, test); });
+          leading_, [&](const table::Row& row) { return std::ranges::any_of(row.fields, test); });
     };
     auto data = first_with([this](const std::string& cell) { return is_image_name(cell); });
     if (data == leading_.end()) {
       data = first_with([this](const std::string& cell) { return find_image(cell).has_value(); });
     }
     const auto header = std::find_if(std::make_reverse_iterator(data), leading_.rend(),
-                                     [this](const CsvRow& row) { return is_header(row); });
+                                     [this](const table::Row& row) { return is_header(row); });
     if (header != leading_.rend()) {
       header_ = *header;
+      if (const int64_t titles = leading_.rend() - header - 1; titles > 0) {
+        table_.notes.push_back(table::note_at(
+            file_, leading_[0].line,
+            fmt::format("skipped {} above the table", counted(titles, "title row"))));
+      }
       data = header.base();
       width_ = header_.fields.size();
     } else if (data == leading_.end()) {
       data = leading_.begin();
     } else if (data != leading_.begin()) {
       header_ = *(data - 1);
-      table_.notes.push_back(fmt::format(
-          "{}: the first image is in line {}; the lines above it are skipped", file_, data->line));
+      table_.notes.push_back(table::note_at(
+          file_, 0,
+          fmt::format("the first image is in line {}; the lines above it are skipped",
+                      data->line)));
     }
     leading_.erase(leading_.begin(), data);
     if (width_ == 0) {
-      for (const CsvRow& row : leading_) {
-        width_ = std::max(width_, used_width(row));
+      for (const table::Row& row : leading_) {
+        width_ = std::max(width_, row.used_width());
       }
     } else if (lacks_index_header()) {
       header_.fields.insert(header_.fields.begin(), "");
@@ -173,21 +174,18 @@ class LabelTableParser {
   // R's write.table gives the column of row names no header.
   bool lacks_index_header() const {
     const auto file = static_cast<std::size_t>(
-        std::ranges::find_if(
-            header_.fields, [](const std::string& cell) { return is_one_of(cell, kFileHeaders); }) -
-        header_.fields.begin());
+        std::ranges::find_if(header_.fields, is_file_header) - header_.fields.begin());
     return !leading_.empty() && file < width_ && leading_[0].fields.size() == width_ + 1 &&
            !is_image_name(leading_[0].fields[file]) && is_image_name(leading_[0].fields[file + 1]);
   }
 
   std::string column_names(const std::vector<std::size_t>& columns) const {
-    constexpr std::size_t kMaxListed = 10;
     std::vector<std::string> names;
-    for (std::size_t i = 0; i < std::min(columns.size(), kMaxListed); ++i) {
-      const std::string& name = cell_of(header_, columns[i]);
-      names.push_back(name.empty() ? std::to_string(columns[i] + 1) : in_quotes(name));
+    for (const std::size_t column : columns) {
+      const std::string& name = header_.cell(column);
+      names.push_back(name.empty() ? std::to_string(column + 1) : in_quotes(name));
     }
-    return join(names, ", ") + (columns.size() > kMaxListed ? ", ..." : "");
+    return table::short_list(names);
   }
 
   template <typename Test>
@@ -205,30 +203,18 @@ class LabelTableParser {
     if (columns.size() > 1) {
       throw error(header_.line > 0 ? header_.line : leading_[0].line,
                   fmt::format("cannot tell which of the columns {0} holds the {1}; give one the "
-                              "header `{1}`, or set data.{1}_column to its header",
+                              "header `{1}`, or set data.{1}_column to its name or position",
                               column_names(columns), what));
     }
     return columns.front();
   }
 
   std::size_t named_column(const std::string& name, const char* what) const {
-    std::vector<std::size_t> columns =
-        columns_where([&](std::size_t c) { return cell_of(header_, c) == name; });
-    if (columns.empty()) {
-      columns = columns_where(
-          [&](std::size_t c) { return folded_name(cell_of(header_, c)) == folded_name(name); });
-    }
-    if (columns.empty()) {
-      throw error(
-          header_.line,
-          fmt::format("there is no column {} (data.{}_column); the columns are {}", in_quotes(name),
-                      what, column_names(columns_where([](std::size_t) { return true; }))));
-    }
-    return only_column(columns, what);
+    return table::find_column({file_, header_, width_}, name, fmt::format("data.{}_column", what));
   }
 
   bool has_index_header(std::size_t column) const {
-    return used_width(header_) > 1 && column == 0 && is_one_of(header_.fields[0], kIndexHeaders);
+    return header_.used_width() > 1 && column == 0 && table::is_index_name(header_.fields[0]);
   }
 
   std::size_t find_file_column() const {
@@ -237,13 +223,12 @@ class LabelTableParser {
     }
     std::vector<int> scores;
     for (std::size_t column = 0; column < width_; ++column) {
-      const std::string& cell = cell_of(leading_[0], column);
+      const std::string& cell = leading_[0].cell(column);
       // Neither row number 0 nor label 0 is the file 0.png.
-      const bool has_other_role =
-          has_index_header(column) || is_one_of(cell_of(header_, column), kLabelHeaders);
+      const bool has_other_role = has_index_header(column) || is_label_header(header_.cell(column));
       const bool exists = find_image(cell) && (is_image_name(cell) || !has_other_role);
       scores.push_back((is_image_name(cell) ? 4 : 0) + (exists ? 2 : 0) +
-                       (is_one_of(cell_of(header_, column), kFileHeaders) ? 1 : 0));
+                       (is_file_header(header_.cell(column)) ? 1 : 0));
     }
     const int best = std::ranges::max(scores);
     return best == 0 ? 0
@@ -251,15 +236,17 @@ class LabelTableParser {
                                    "file");
   }
 
-  // Whether the column numbers the rows.
+  // Whether the column numbers or identifies the rows.
   bool is_index(std::size_t column) const {
+    const bool is_named = table::is_id_name(header_.cell(column));
     std::set<std::string_view> seen;
-    const auto new_number = [&](const CsvRow& row) {
-      const std::string& cell = cell_of(row, column);
-      return cell.find_first_not_of("0123456789") == std::string::npos && seen.insert(cell).second;
+    const auto is_new = [&](const table::Row& row) {
+      const std::string& cell = row.cell(column);
+      return (is_named || cell.find_first_not_of("0123456789") == std::string::npos) &&
+             seen.insert(cell).second;
     };
-    return has_index_header(column) ||
-           (column == 0 && column < file_column_ && std::ranges::all_of(leading_, new_number));
+    return (is_named || (column == 0 && column < file_column_)) &&
+           std::ranges::all_of(leading_, is_new);
   }
 
   std::size_t find_label_column() const {
@@ -270,19 +257,20 @@ class LabelTableParser {
       return columns_where([&](std::size_t c) { return c != file_column_ && test(c); });
     };
     std::vector<std::size_t> columns =
-        others([this](std::size_t c) { return folded_name(cell_of(header_, c)) == "label"; });
+        others([this](std::size_t c) { return table::folded_name(header_.cell(c)) == "label"; });
     if (columns.empty()) {
-      columns =
-          others([this](std::size_t c) { return is_one_of(cell_of(header_, c), kLabelHeaders); });
+      columns = others([this](std::size_t c) { return is_label_header(header_.cell(c)); });
     }
     if (columns.empty()) {
       columns = others([this](std::size_t c) {
-        return !has_index_header(c) && std::ranges::any_of(leading_, [c](const CsvRow& row) {
-          return !cell_of(row, c).empty();
+        return !has_index_header(c) && std::ranges::any_of(leading_, [c](const table::Row& row) {
+          return !row.cell(c).empty();
         });
       });
-      if (columns.size() > 1 && is_index(columns.front())) {
-        columns.erase(columns.begin());
+      const auto index =
+          std::ranges::find_if(columns, [this](std::size_t c) { return is_index(c); });
+      if (columns.size() > 1 && index != columns.end()) {
+        columns.erase(index);
       }
     }
     if (columns.empty()) {
@@ -291,9 +279,9 @@ class LabelTableParser {
     return only_column(columns, "label");
   }
 
-  Error incomplete(const CsvRow& row) const {
+  Error incomplete(const table::Row& row) const {
     return error(row.line, fmt::format("expected a file and a label, separated by a comma, "
-                                       "semicolon or tab, found {}",
+                                       "semicolon, tab or space, found {}",
                                        in_quotes(join(row.fields, std::string(1, separator_)))));
   }
 
@@ -305,25 +293,23 @@ class LabelTableParser {
     return normal.is_absolute() && !inside.starts_with("../") ? inside : normal.string();
   }
 
-  void add(const CsvRow& row) {
-    const std::string& cell = cell_of(row, file_column_);
-    const std::string& label = cell_of(row, label_column_);
+  void add(const table::Row& row) {
+    const std::string& cell = row.cell(file_column_);
+    const std::string& label = row.cell(label_column_);
+    if (separator_ == ' ' && label.find_first_of(",;|") == 0) {
+      throw incomplete(row);  // the spaces only surround another separator
+    }
     const std::optional<std::string> path = find_image(cell);
-    if (!path && is_header(row) &&
-        (is_one_of(cell, kFileHeaders) || row.fields == header_.fields)) {
+    if (!path && is_header(row) && (is_file_header(cell) || row.fields == header_.fields)) {
       return;  // sorting a file, or joining two, puts a header among the rows
     }
-    if (path && label.empty() && label_column_ < row.fields.size()) {
-      throw error(row.line,
-                  fmt::format("the label of {} is empty; fill it in, or remove the row", cell));
-    }
-    if (cell.empty() || label.empty()) {
+    if (cell.empty() || label_column_ >= row.fields.size()) {
       throw incomplete(row);
     }
-    if (used_width(row) > width_) {
+    if (row.used_width() > width_) {
       throw error(row.line, fmt::format("expected {} columns, found {}; put a value that contains "
                                         "{} in double quotes",
-                                        width_, used_width(row), in_quotes({&separator_, 1})));
+                                        width_, row.used_width(), in_quotes({&separator_, 1})));
     }
     if (!path) {
       throw error(row.line, fmt::format("expected an image {}, found no such file",
@@ -339,33 +325,69 @@ class LabelTableParser {
                   fmt::format("{} has a label already, in line {}; expected each file once", cell,
                               before->second));
     }
-    table_.rows.push_back({*path, name, label});
+    if (!options_.missing.matches(label, false)) {
+      table_.rows.push_back({*path, name, label});
+    } else if (num_unlabeled_++ == 0) {
+      first_unlabeled_ = row;
+    }
   }
 
-  CsvReader reader_;
+  void add_notes() {
+    const auto title = [this](std::size_t c) { return table::column_title(header_.cell(c), c); };
+    table_.notes.push_back(table::note_at(
+        file_, 0,
+        fmt::format("label: {}; image: {}{}", title(label_column_), title(file_column_),
+                    width_ > 2 ? "; the other columns are ignored" : "")));
+    if (num_unlabeled_ > 0) {
+      const std::string& marker = first_unlabeled_.cell(label_column_);
+      table_.notes.push_back(table::warning_at(
+          file_, first_unlabeled_.line,
+          fmt::format("skipped {} whose label is missing{}", counted(num_unlabeled_, "row"),
+                      marker.empty() ? ""
+                                     : fmt::format("; if {} is a class, set data.missing = []",
+                                                   in_quotes(marker)))));
+    }
+    const auto is_fraction = [](const LabeledFile& row) {
+      return table::parse_any_number(row.label) && !table::parse_whole_number(row.label);
+    };
+    if (2 * std::ranges::count_if(table_.rows, is_fraction) > std::ssize(table_.rows)) {
+      table_.notes.push_back(table::warning_at(
+          file_, header_.line,
+          fmt::format("each number in {} becomes a class; images have no regression",
+                      title(label_column_))));
+    }
+  }
+
+  table::RowReader reader_;
   char separator_;
   const std::string& file_;
   const LabelTableOptions& options_;
 
-  std::vector<CsvRow> leading_;
-  CsvRow header_;  // without fields if there is none
+  std::vector<table::Row> leading_;
+  table::Row header_;  // without fields if there is none
   std::size_t width_ = 0;
   std::size_t file_column_ = 0;
   std::size_t label_column_ = 0;
   std::unordered_map<std::string, int> lines_;  // by sample name
+  int64_t num_unlabeled_ = 0;
+  table::Row first_unlabeled_;
   LabelTable table_;
 };
 
 }  // namespace
 
-LabelTable parse_label_table(std::string_view bytes, const std::string& file,
-                             const LabelTableOptions& options) {
-  const std::string content = decode_text(bytes, file);
+LabelTable read_label_table(const table::Source& source, const LabelTableOptions& options) {
+  std::string separators = table::candidate_separators(source);
+  if (table::RowReader(source).separator() == ' ') {
+    separators.insert(0, " ");
+  } else if (separators.find('\t') == std::string::npos) {  // ' ' would merge empty cells
+    separators += ' ';
+  }
   // A wrong separator does not give names of existing files.
   std::optional<Error> likeliest;
-  for (const char separator : csv_separators(content)) {
+  for (const char separator : separators) {
     try {
-      return LabelTableParser(content, separator, file, options).parse();
+      return LabelTableParser(source, separator, options).parse();
     } catch (const Error& error) {
       likeliest = likeliest.value_or(error);
     }

@@ -1,21 +1,23 @@
-// Reads a CSV file of image files and their labels, whatever its encoding, separator, title rows
-// and columns. docs/data.md gives the rules. Pure, apart from `is_file`.
+// Reads a table of image files and their labels. The images that exist show where its data starts
+// and which column names them; docs/data.md gives the rules.
 #pragma once
 
 #include <functional>
 #include <string>
-#include <string_view>
 #include <vector>
 
 #include "millrace/data/internal/labeled_file.h"
+#include "millrace/table/cells.h"
+#include "millrace/table/row_reader.h"
 
 namespace millrace::internal {
 
 struct LabelTableOptions {
   std::string folder;  // absolute; the table's paths are relative to it
   std::function<bool(const std::string& path)> is_file;  // of a path as the table has it
-  std::string file_column{};                             // a header; empty: detect it
+  std::string file_column{};                             // a name or position; empty: detected
   std::string label_column{};
+  table::MissingMarkers missing{};
 };
 
 struct LabelTable {
@@ -23,9 +25,8 @@ struct LabelTable {
   std::vector<std::string> notes;
 };
 
-// Throws Error(kBadFile) with `file` and the line for ambiguous columns, a missing image or label,
-// and an image that is listed twice.
-LabelTable parse_label_table(std::string_view bytes, const std::string& file,
-                             const LabelTableOptions& options);
+// Throws Error(kBadFile) with file and line for ambiguous columns, a missing image, and an image
+// that is listed twice. Rows without a label are skipped with a warning.
+LabelTable read_label_table(const table::Source& source, const LabelTableOptions& options);
 
 }  // namespace millrace::internal

@@ -1,132 +1,164 @@
-// A row per node: in the nodes' order, or in any order if the header names a column of nodes.
+// A row per node: in the nodes' order, or in any order with a column of IDs.
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
+#include <iterator>
 #include <optional>
 #include <utility>
 
 #include "millrace/base/text.h"
 #include "millrace/gnn/internal/feature_writer.h"
 #include "millrace/gnn/internal/graph_tables.h"
-#include "millrace/gnn/internal/table_reader.h"
+#include "millrace/gnn/internal/node_table.h"
+#include "millrace/table/fit.h"
+#include "millrace/table/messages.h"
+#include "millrace/table/row_encoder.h"
 
 namespace millrace::gnn::internal {
 namespace {
 
-struct FeatureColumns {
-  std::size_t total = 0;
-  std::optional<std::size_t> node;
-  std::vector<std::size_t> features;
-};
-
-struct NodeOnLine {
-  Node node = 0;
-  int line = 0;
-};
-
-// Leaves the table at its first row of data.
-FeatureColumns find_feature_columns(TableReader& table) {
-  const std::vector<std::string> header = table.take_header();
-  FeatureColumns columns;
-  columns.total = table.has_row() ? std::max(table.num_fields(), header.size()) : 0;
-  for (std::size_t column = 0; column < columns.total; ++column) {
-    const std::string name = column < header.size() ? header[column] : "unnamed";
-    if (is_one_of(name, {"label", "class"})) {
-      throw table.error(fmt::format(
-          "the column {} would be a feature; move it to the table of labels", in_quotes(name)));
-    }
-    if (names_node_column(name) || (column == 0 && name.empty())) {
-      columns.node = column;
-    } else {
-      columns.features.push_back(column);
-    }
+// All columns but those of nodes are numbers, and none may be missing.
+table::Encoding fixed_encoding(const table::TableReader& reader) {
+  table::Encoding encoding;
+  encoding.missing.given.emplace();
+  for (const std::size_t column : all_columns(reader)) {
+    encoding.columns.push_back(
+        {reader.header().cell(column), table::ColumnRole::kNumber, std::nan("")});
   }
-  if (columns.features.empty() || std::ssize(columns.features) > kMaxFeatures) {
-    throw table.error(fmt::format("expected a row of 1 to {} features for each node, found {}",
-                                  format_count(kMaxFeatures), columns.features.size()));
+  const Columns nodes = fixed_node_columns(reader);
+  for (const std::size_t column : nodes) {
+    encoding.columns[column].role =
+        column == nodes.back() ? table::ColumnRole::kId : table::ColumnRole::kIgnored;
   }
-  return columns;
+  return encoding;
 }
 
-std::vector<Node> rows_of_nodes(const std::vector<NodeOnLine>& rows, const std::string& path) {
-  std::vector<Node> row_of_node(rows.size(), -1);
-  for (Node row = 0; row < std::ssize(rows); ++row) {
-    const auto [node, line] = rows[row];
-    if (node >= std::ssize(rows)) {
-      throw Error(ErrorCode::kBadFile,
-                  fmt::format("node {} is out of range; number the table's nodes 0 to {}", node,
-                              rows.size() - 1))
-          .in_file(path, line);
-    }
-    if (const Node earlier = std::exchange(row_of_node[node], row); earlier >= 0) {
-      throw Error(ErrorCode::kBadFile,
-                  fmt::format("node {} is also on line {}; keep one row", node, rows[earlier].line))
-          .in_file(path, line);
+bool may_be_matrix(const table::FitOptions& options) {
+  return options.table.header == false && options.id_column == "none" &&
+         options.label_column.empty() && options.columns.empty() && options.drop_columns.empty() &&
+         options.text_columns.empty() && !options.missing.given;
+}
+
+struct IdCells {
+  std::vector<std::string> ids;
+  std::vector<int> lines;
+};
+
+// Fills `rows.nodes`, and returns its inverse.
+std::vector<Node> match_rows(const table::TableReader& reader, const IdCells& cells,
+                             const NodeIds& ids, FeatureRows& rows) {
+  std::vector<Node> row_of_node(cells.ids.size(), -1);
+  for (Node row = 0; row < std::ssize(cells.ids); ++row) {
+    rows.nodes.push_back(ids.find(cells.ids[row]).value());
+    if (const Node earlier = std::exchange(row_of_node[rows.nodes.back()], row); earlier >= 0) {
+      throw reader.error(
+          cells.lines[row],
+          fmt::format("{}: node {} is also on line {}; keep one row, or set data.id_column",
+                      reader.describe_column(*rows.encoding.find(table::ColumnRole::kId)),
+                      in_quotes(cells.ids[row]), cells.lines[earlier]));
     }
   }
   return row_of_node;
 }
 
-// Whether three or more values count up from 0 or 1, as the numbers of nodes or columns do.
-class CountingTest {
- public:
-  void add(float value) {
-    first_ = size_ == 0 ? value : first_;
-    counts_ =
-        counts_ && (first_ == 0 || first_ == 1) && value == first_ + static_cast<float>(size_);
-    ++size_;
+void store_features(const GraphTables& tables, Normalization normalization, FeatureRows& rows,
+                    GraphParts& parts) {
+  const auto width = static_cast<int64_t>(rows.encoding.num_features());
+  if (width < 1 || width > kMaxFeatures) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("expected 1 to {} features, found {}; choose them in data.columns",
+                            format_count(kMaxFeatures), format_count(width)))
+        .in_file(tables.features);
   }
-  bool counts() const { return counts_ && size_ >= 3; }
-
- private:
-  float first_ = 0;
-  int64_t size_ = 0;
-  bool counts_ = true;
-};
+  table::TableReader reader({tables.features}, rows.format);
+  table::RowEncoder encoder(reader, rows.encoding);
+  const std::optional<std::size_t> id_column = rows.encoding.find(table::ColumnRole::kId);
+  std::vector<float> values(rows.encoding.num_features());
+  FeatureWriter writer(std::ssize(values));
+  IdCells cells;
+  for (table::Row row; reader.next(row);) {
+    if (writer.num_rows() == kMaxNodes) {
+      throw reader.error(row.line,
+                         fmt::format("a graph may have at most {} nodes", format_count(kMaxNodes)));
+    }
+    if (!tables.keys.detect) {  // every comma is a decimal comma
+      for (std::string& cell : row.fields) {
+        std::ranges::replace(cell, ',', '.');
+      }
+    }
+    std::ranges::transform(encoder.features(row), values.begin(),
+                           [](double value) { return static_cast<float>(value); });
+    if (std::ranges::any_of(values, [](float value) { return std::isnan(value); })) {
+      throw reader.error(row.line, "a value is missing");
+    }
+    writer.add(values);
+    if (id_column) {
+      cells.ids.push_back(id_in(reader, row, *id_column));
+      cells.lines.push_back(row.line);
+    }
+  }
+  parts.notes.push_back(table::note_at(tables.features, 0,
+                                       (id_column ? "" : "ID: row number from 0; ") +
+                                           join(table::describe_columns(rows.encoding), "; ")));
+  std::ranges::move(encoder.notes(), std::back_inserter(parts.notes));
+  parts.ids =
+      id_column ? NodeIds(cells.ids, reader.header().cell(*id_column)) : NodeIds(writer.num_rows());
+  std::move(writer).finish(normalization, match_rows(reader, cells, parts.ids, rows), parts);
+}
 
 }  // namespace
 
-int64_t read_feature_table(const std::string& path, Normalization normalization,
-                           GraphParts& parts) {
-  TableReader table(path);
-  const FeatureColumns columns = find_feature_columns(table);
-  FeatureWriter writer(std::ssize(columns.features));
-  std::vector<NodeOnLine> nodes;
-  std::vector<float> row(columns.features.size());
-  CountingTest first_row;
-  CountingTest first_column;
-  for (; table.has_row(); table.advance()) {
-    if (table.num_fields() != columns.total) {
-      throw table.error(fmt::format("expected {} values as in the first row, found {}",
-                                    columns.total, table.num_fields()));
-    }
-    if (writer.num_rows() == kMaxNodes) {
-      throw table.error(fmt::format("a graph may have at most {} nodes", format_count(kMaxNodes)));
-    }
-    std::ranges::transform(columns.features, row.begin(),
-                           [&](std::size_t column) { return table.finite_number(column); });
-    if (columns.node) {
-      nodes.push_back({table.node(*columns.node, kMaxNodes), table.line()});
-    } else if (writer.num_rows() == 0) {
-      std::ranges::for_each(row, [&](float value) { first_row.add(value); });
-    }
-    first_column.add(row[0]);
-    writer.add(row);
+FeatureRows read_feature_table(const GraphTables& tables, Normalization normalization,
+                               GraphParts& parts) {
+  const table::FitOptions options = feature_options(tables, parts.notes);
+  FeatureRows rows{options.table};
+  if (!tables.keys.detect) {
+    rows.format.decimal = '.';
   }
-  if (first_row.counts()) {
-    parts.notes.push_back(fmt::format(
-        "warning: the first row of {} is read as node 0; remove it if it numbers the columns",
-        path));
+  // The largest tables are plain matrices, which need neither of the two passes of fitting.
+  if (!tables.keys.detect || may_be_matrix(options)) {
+    try {
+      rows.encoding = fixed_encoding(table::TableReader({tables.features}, rows.format));
+      store_features(tables, normalization, rows, parts);
+      return rows;
+    } catch (const Error& error) {
+      if (!tables.keys.detect || error.code() != ErrorCode::kBadFile) {
+        throw;
+      }
+    }
   }
-  if (first_column.counts() && !columns.node) {
+  table::FittedTable fitted = table::fit_table({tables.features}, options);
+  rows.encoding = std::move(fitted.encoding);
+  std::ranges::move(fitted.notes, std::back_inserter(parts.notes));
+  store_features(tables, normalization, rows, parts);
+  return rows;
+}
+
+void warn_of_label_among_features(const std::string& path, const FeatureRows& rows,
+                                  GraphParts& parts) {
+  constexpr int64_t kMinLabels = 10;  // fewer may agree by chance
+  table::TableReader reader({path}, rows.format);
+  Columns copies = all_columns(reader);
+  std::erase_if(copies, [&](std::size_t c) { return !rows.encoding.columns.at(c).is_feature(); });
+  int64_t compared = 0;
+  table::Row row;
+  for (int64_t index = 0; index < parts.ids.size() && !copies.empty() && reader.next(row);
+       ++index) {
+    if (const int32_t label = parts.labels[rows.node(index)]; label != kUnlabelled) {
+      ++compared;
+      std::erase_if(copies, [&](std::size_t c) {
+        return table::parse_whole_number(row.cell(c)) != label &&
+               (parts.class_names.empty() || row.cell(c) != parts.class_names[label]);
+      });
+    }
+  }
+  if (!copies.empty() && compared >= kMinLabels) {
     parts.notes.push_back(
-        fmt::format("warning: the first column of {} is read as a feature; if it "
-                    "numbers the nodes, name it `node` in a header",
-                    path));
+        table::warning_at(path, first_line(reader),
+                          reader.describe_column(copies[0]) +
+                              " is a feature, but equals the label; name it in data.drop_columns"));
   }
-  const int64_t num_nodes = writer.num_rows();
-  std::move(writer).finish(normalization, rows_of_nodes(nodes, path), parts);
-  return num_nodes;
 }
 
 }  // namespace millrace::gnn::internal

@@ -1,15 +1,8 @@
 #include "millrace/gnn/internal/feature_writer.h"
 
-#include <fcntl.h>
-#include <fmt/format.h>
-#include <unistd.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <cmath>
-#include <cstdlib>
-#include <cstring>
-#include <filesystem>
+#include <memory>
 #include <utility>
 
 #include "millrace/base/error.h"
@@ -18,28 +11,6 @@
 
 namespace millrace::gnn::internal {
 namespace {
-
-Error scratch_error(int number) {
-  const bool full = number == ENOSPC || number == EDQUOT || number == EFBIG;
-  return Error(full ? ErrorCode::kNoSpace : ErrorCode::kBadFile,
-               fmt::format("cannot keep the graph's features in the temporary folder: {}; set "
-                           "TMPDIR to a folder with enough space",
-                           std::strerror(number)));
-}
-
-ScratchFile open_scratch_file() {
-  std::error_code failure;
-  std::string name =
-      (std::filesystem::temp_directory_path(failure) / "millrace-features-XXXXXX").string();
-  const int descriptor = failure ? -1 : ::mkostemp(name.data(), O_CLOEXEC);
-  if (descriptor < 0) {
-    throw scratch_error(failure ? failure.value() : errno);
-  }
-  ::unlink(name.c_str());
-  ScratchFile file(::fdopen(descriptor, "w+b"), std::fclose);
-  MILLRACE_CHECK(file != nullptr);
-  return file;
-}
 
 void normalize_row(std::span<float> row) {
   double sum = 0;
@@ -80,17 +51,7 @@ class StoredFeatures final : public FeatureTable {
 
   void read_rows(Node first, std::size_t count, float* out) const {
     const std::size_t row_bytes = width_ * sizeof(float);
-    for (std::size_t done = 0; done < count * row_bytes;) {
-      const ssize_t got =
-          ::pread(::fileno(file_.get()), reinterpret_cast<char*>(out) + done,
-                  count * row_bytes - done, static_cast<off_t>(first * row_bytes + done));
-      MILLRACE_CHECK(got != 0, "no such node");
-      if (got > 0) {
-        done += got;
-      } else if (errno != EINTR) {
-        throw scratch_error(errno);
-      }
-    }
+    file_.read(first * row_bytes, count * row_bytes, out);
   }
 
   ScratchFile file_;
@@ -101,13 +62,11 @@ class StoredFeatures final : public FeatureTable {
 
 }  // namespace
 
-FeatureWriter::FeatureWriter(int64_t width) : width_(width), file_(open_scratch_file()) {}
+FeatureWriter::FeatureWriter(int64_t width) : width_(width), file_("the graph's features") {}
 
 void FeatureWriter::add(std::span<const float> row) {
   MILLRACE_CHECK(std::ssize(row) == width_);
-  if (std::fwrite(row.data(), 1, row.size_bytes(), file_.get()) != row.size_bytes()) {
-    throw scratch_error(errno);
-  }
+  file_.append(row.data(), row.size_bytes());
   checksums_.push_back(crc32_of(row.data(), row.size_bytes()));
   is_binary_ =
       is_binary_ && std::ranges::all_of(row, [](float value) { return value == 0 || value == 1; });
@@ -115,9 +74,7 @@ void FeatureWriter::add(std::span<const float> row) {
 
 void FeatureWriter::finish(Normalization normalization, std::vector<Node> row_of_node,
                            GraphParts& parts) && {
-  if (std::fflush(file_.get()) != 0) {
-    throw scratch_error(errno);
-  }
+  file_.flush();
   const bool detected = normalization == Normalization::kAuto && is_binary_;
   const bool normalizes = detected || normalization == Normalization::kRows;
   if (detected) {

@@ -3,16 +3,13 @@
 #pragma once
 
 #include <cstdint>
-#include <cstdio>
-#include <memory>
 #include <span>
 #include <vector>
 
+#include "millrace/base/scratch_file.h"
 #include "millrace/gnn/internal/graph_builder.h"
 
 namespace millrace::gnn::internal {
-
-using ScratchFile = std::unique_ptr<std::FILE, int (*)(std::FILE*)>;
 
 // Throws Error(kNoSpace) or Error(kBadFile) if the file cannot be written.
 class FeatureWriter {

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/base/random.h"
@@ -122,12 +123,12 @@ std::string summary_of(const Graph& graph) {
     largest = std::max(largest, graph.neighbours.degree(node));
   }
   return fmt::format(
-      "graph of {} nodes ({} isolated, {} unlabelled) with {} features, and {} undirected edges; "
+      "graph of {} ({} isolated, {} unlabelled) with {}, and {}; "
       "largest degree {}",
-      format_count(graph.num_nodes()), format_count(isolated),
+      counted(graph.num_nodes(), "node"), format_count(isolated),
       format_count(std::ranges::count(graph.labels, kUnlabelled)),
-      format_count(graph.features->width()), format_count(std::ssize(graph.neighbours.columns) / 2),
-      format_count(largest));
+      counted(graph.features->width(), "feature"),
+      counted(std::ssize(graph.neighbours.columns) / 2, "undirected edge"), format_count(largest));
 }
 
 }  // namespace
@@ -166,7 +167,7 @@ LoadedGraph build_graph(GraphParts parts, const RandomSplit& split) {
                    splits_at_random ? "random" : "given", format_count(std::ssize(graph->train)),
                    format_count(std::ssize(graph->validation)),
                    format_count(std::ssize(graph->test)))});
-  return {std::move(graph), std::move(notes)};
+  return {std::move(graph), std::move(notes), std::move(parts.ids)};
 }
 
 }  // namespace millrace::gnn::internal

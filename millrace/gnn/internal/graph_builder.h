@@ -29,6 +29,7 @@ struct GraphParts {
   std::vector<std::string> class_names;  // if empty, the largest label decides the classes
   std::vector<NodeSet> sets;             // one per node; if empty, the split is random
   std::vector<std::string> notes;
+  NodeIds ids = NodeIds();  // empty: the numbers from 0
 };
 
 // Throws Error(kInvalidArgument) if no training node has a label, or if the shares are impossible.

@@ -5,28 +5,49 @@
 #include <map>
 #include <optional>
 
-#include "millrace/base/text.h"
+#include "millrace/base/counted.h"
 #include "millrace/gnn/internal/graph_tables.h"
-#include "millrace/gnn/internal/table_reader.h"
+#include "millrace/gnn/internal/label_columns.h"
+#include "millrace/table/messages.h"
 
 namespace millrace::gnn::internal {
 namespace {
 
-bool names_label_column(std::string_view text) {
-  return is_one_of(text, {"label", "labels", "class", "category", "target", "y"});
-}
-
-bool is_missing_label(std::string_view text) {
-  return is_one_of(text, {"", "nan", "na", "n/a", "#n/a", "null", "?"}) ||
-         parse_whole_number(text).value_or(0) < 0;
+table::TableOptions label_format(const GraphFiles& keys, const NodeIds& ids) {
+  return graph_format(
+      {.known_names = {"y", keys.fit.label_column, keys.node_column, ids.column_name()}});
 }
 
 class LabelReader {
  public:
-  LabelReader(const std::string& path, int64_t num_nodes) : table_(path), num_nodes_(num_nodes) {}
+  LabelReader(const GraphTables& tables, const FeatureRows& rows, const NodeIds& ids)
+      : keys_(tables.keys),
+        rows_(rows),
+        ids_(ids),
+        in_features_(rows.encoding.find(table::ColumnRole::kLabel)),
+        table_(tables.labels, in_features_ ? rows.format : label_format(keys_, ids), ids, &keys_),
+        of_node_(ids.size(), nullptr) {}
 
   void read(GraphParts& parts) {
-    table_.has_separator() ? read_pairs(parts.notes) : read_column();
+    columns_ = in_features_
+                   ? LabelColumns{rows_.encoding.find(table::ColumnRole::kId), *in_features_}
+                   : find_label_columns(table_, keys_, parts.notes);
+    columns_.node ? read_pairs() : read_column();
+    if (spellings_.empty()) {
+      throw error_at(first_line(table_.reader()),
+                     "no node has a label; see data.label_column and data.missing");
+    }
+    const int64_t labelled = ids_.size() - std::ranges::count(of_node_, nullptr);
+    if (labelled >= 10 && 10 * std::ssize(spellings_) > 9 * labelled) {
+      parts.notes.push_back(
+          table::warning_at(table_.reader().path(), first_line(table_.reader()),
+                            fmt::format("the labels in {} hardly repeat; see data.label_column",
+                                        table_.reader().describe_column(columns_.label))));
+    }
+    if (!in_features_) {
+      parts.notes.push_back(description());
+      table_.finish(parts.notes);
+    }
     if (has_numbered_classes()) {
       number_by_value();
     } else {
@@ -45,71 +66,91 @@ class LabelReader {
   };
 
   Error error_at(int line, const std::string& message) const {
-    return Error(ErrorCode::kBadFile, message).in_file(table_.path(), line);
+    return table_.reader().error(
+        line, fmt::format("{}: {}", table_.reader().describe_column(columns_.label), message));
+  }
+
+  std::string description() const {
+    const table::TableReader& reader = table_.reader();
+    if (!columns_.node && ids_.are_node_numbers() && !std::ranges::is_sorted(rows_.nodes)) {
+      return table::warning_at(reader.path(), 0,
+                               "the labels are taken for nodes 0, 1, 2, ..., but the features are "
+                               "in another order; add a column `node`");
+    }
+    return table::note_at(
+        reader.path(), 0,
+        fmt::format("label: {}; {}", column_titles(reader, {columns_.label}),
+                    columns_.node             ? "ID: " + column_titles(reader, {*columns_.node})
+                    : ids_.are_node_numbers() ? "ID: row number from 0"
+                                              : "rows as in the features"));
+  }
+
+  bool is_missing_label(const std::string& text) const {
+    const bool is_usual =
+        !keys_.fit.missing.given && is_exactly(text, {"", "nan", "na", "n/a", "#n/a", "null", "?"});
+    return is_usual || (keys_.detect && keys_.fit.missing.matches(text, false)) ||
+           table::parse_whole_number(text).value_or(0) < 0;
   }
 
   // Null if the label is missing.
-  const Spelling* add_label(std::string_view text) {
+  const Spelling* add_label(const table::Row& row) {
+    const std::string& text = row.cell(columns_.label);
     if (is_missing_label(text)) {
       return nullptr;
     }
-    Spelling& spelling =
-        spellings_.try_emplace(std::string(text), Spelling{table_.line()}).first->second;
+    if (text.find('\n') != std::string::npos) {
+      throw error_at(row.line, fmt::format("the label {} spans several lines; check its quotes",
+                                           in_quotes(text)));
+    }
+    Spelling& spelling = spellings_.try_emplace(text, Spelling{row.line}).first->second;
     if (std::ssize(spellings_) > kMaxClasses) {
-      throw table_.error(fmt::format("there are more than {} classes", format_count(kMaxClasses)));
+      throw error_at(row.line,
+                     fmt::format("there are more than {} classes", format_count(kMaxClasses)));
     }
     ++spelling.nodes;
     return &spelling;
   }
 
-  void check_one_label(std::size_t num_columns) const {
-    if (table_.num_fields() > num_columns) {
-      throw table_.error(fmt::format(
-          "expected a label, or a node and its label, found {} values; a node has one class",
-          table_.num_fields()));
-    }
-  }
-
   void read_column() {
-    if (names_label_column(table_.field(0))) {
-      table_.advance();
+    int64_t count = 0;
+    for (table::Row row; table_.next(row); ++count) {
+      table_.reader().check_width(row);
+      if (count < ids_.size()) {
+        of_node_[ids_.are_node_numbers() ? count : rows_.node(count)] = add_label(row);
+      }
     }
-    for (; table_.has_row(); table_.advance()) {
-      check_one_label(1);
-      of_node_.push_back(add_label(table_.field(0)));
+    if (const table::Row& header = table_.reader().header();
+        count + 1 == ids_.size() && header.line > 0 && !is_class_name(header.cell(0))) {
+      throw table_.reader().error(header.line,
+                                  fmt::format("{} is read as a header, and one label is lacking; "
+                                              "correct it, or write nan for a node without a label",
+                                              in_quotes(header.cell(0))));
     }
-    if (std::ssize(of_node_) != num_nodes_) {
-      throw error_at(0, fmt::format("found {} labels, but the features have {} rows; write nan for "
-                                    "a node without a label, and `label` for a header",
-                                    format_count(std::ssize(of_node_)), format_count(num_nodes_)));
+    if (count != ids_.size()) {
+      throw table_.reader().error(
+          0, fmt::format("found {}, but the features have {}; {}", counted(count, "label"),
+                         counted(ids_.size(), "row"),
+                         count < ids_.size() ? "write nan for a node without a label"
+                                             : "remove titles and totals, and call a header "
+                                               "`label` or name it in data.label_column"));
     }
   }
 
-  void read_pairs(std::vector<std::string>& notes) {
-    const std::vector<std::string> header = table_.take_header();
-    std::size_t node_column = 0;
-    std::optional<std::size_t> named;
-    for (std::size_t column = 0; column < header.size(); ++column) {
-      node_column = names_node_column(header[column]) ? column : node_column;
-      named = names_label_column(header[column]) ? column : named;
-    }
-    if (!named && !header.empty()) {
-      notes.push_back(fmt::format("the row {} of {} is read as a header",
-                                  in_quotes(join(header, ",")), table_.path()));
-    }
-    const std::size_t label_column = named.value_or(node_column == 0 ? 1 : 0);
-    node_column = node_column == label_column ? 1 : node_column;
-    of_node_.assign(num_nodes_, nullptr);
-    std::vector<int> line_of_node(num_nodes_, 0);
-    for (; table_.has_row(); table_.advance()) {
-      check_one_label(std::max<std::size_t>(named ? header.size() : 0, 2));
-      const Node node = table_.node(node_column, num_nodes_);
-      if (line_of_node[node] != 0) {
-        throw table_.error(fmt::format("node {} is also on line {}; a node has one class", node,
-                                       line_of_node[node]));
+  void read_pairs() {
+    std::vector<int> line_of_node(ids_.size(), 0);
+    for (table::Row row; table_.next(row);) {
+      const std::optional<Node> node = table_.node(row, *columns_.node);
+      if (!node) {
+        continue;
       }
-      line_of_node[node] = table_.line();
-      of_node_[node] = add_label(table_.field(label_column));
+      if (line_of_node[*node] != 0) {
+        throw table_.reader().error(row, *columns_.node,
+                                    fmt::format("node {} is also on line {}; a node has one class, "
+                                                "so keep one row or set data.node_column",
+                                                in_quotes(ids_.id(*node)), line_of_node[*node]));
+      }
+      line_of_node[*node] = row.line;
+      of_node_[*node] = add_label(row);
     }
   }
 
@@ -117,18 +158,24 @@ class LabelReader {
   bool has_numbered_classes() const {
     int64_t lead = 0;
     for (const auto& [text, spelling] : spellings_) {
-      lead += parse_number(text) ? spelling.nodes : -spelling.nodes;
+      lead += table::parse_number(text) ? spelling.nodes : -spelling.nodes;
     }
     return lead >= 0;
   }
 
   void number_by_value() {
     for (auto& [text, spelling] : spellings_) {
-      const int64_t label = parse_whole_number(text).value_or(kMaxClasses);
+      if (table::is_missing_number(text)) {
+        continue;
+      }
+      const int64_t label = table::parse_whole_number(text).value_or(kMaxClasses);
       if (label >= kMaxClasses) {
         throw error_at(spelling.first_line,
-                       fmt::format("expected a whole class number below {}, found {}",
-                                   format_count(kMaxClasses), in_quotes(text)));
+                       fmt::format("expected a whole class number below {}, found {}; {}",
+                                   format_count(kMaxClasses), in_quotes(text),
+                                   table::parse_number(text)
+                                       ? "graph models only classify (see data.label_column)"
+                                       : "correct it, or list it in data.missing"));
       }
       spelling.label = static_cast<int32_t>(label);
     }
@@ -143,16 +190,37 @@ class LabelReader {
     return names;
   }
 
-  TableReader table_;
-  int64_t num_nodes_;
+  const GraphFiles& keys_;
+  const FeatureRows& rows_;
+  const NodeIds& ids_;
+  std::optional<std::size_t>
+      in_features_;  // the column, if the labels are in the table of features
+  NodeTable table_;
+  LabelColumns columns_;
   std::map<std::string, Spelling> spellings_;
   std::vector<const Spelling*> of_node_;
 };
 
 }  // namespace
 
-void read_label_table(const std::string& path, int64_t num_nodes, GraphParts& parts) {
-  LabelReader(path, num_nodes).read(parts);
+LabelledNodes labelled_nodes_in(const GraphTables& tables, const NodeIds& known) {
+  NodeTable labels(tables.labels, label_format(tables.keys, known), known, &tables.keys);
+  std::vector<std::string> notes;  // read_label_table repeats them
+  const LabelColumns columns = find_label_columns(labels, tables.keys, notes);
+  LabelledNodes nodes;
+  for (table::Row row; labels.next(row); ++nodes.num_rows) {
+    if (columns.node) {
+      nodes.ids.push_back(id_in(labels.reader(), row, *columns.node));
+    }
+  }
+  if (nodes.num_rows == 0) {
+    throw labels.reader().error(0, "expected rows with a node and its label, found none");
+  }
+  return nodes;
+}
+
+void read_label_table(const GraphTables& tables, const FeatureRows& rows, GraphParts& parts) {
+  LabelReader(tables, rows, parts.ids).read(parts);
 }
 
 }  // namespace millrace::gnn::internal
