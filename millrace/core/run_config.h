@@ -97,10 +97,7 @@ struct ParallelConfig {
   // rule and split if the planner chooses them. Empty once there is a plan.
   std::vector<std::string> free;
   bool leaves(const std::string& key) const { return std::ranges::count(free, key) > 0; }
-  bool plan_is_file() const {
-    return plan.ends_with(".json") || plan.ends_with(".toml") ||
-           plan.find('/') != std::string::npos;
-  }
+  bool plan_is_file() const;
   bool operator==(const ParallelConfig&) const = default;
 };
 

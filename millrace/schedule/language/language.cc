@@ -5,6 +5,7 @@
 #include <mutex>
 #include <utility>
 
+#include "millrace/base/paths.h"
 #include "millrace/base/text_file.h"
 #include "millrace/schedule/language/build.h"
 
@@ -75,7 +76,7 @@ std::unique_ptr<WrittenSchedule> written_schedule(const std::string& text,
   return written;
 }
 
-bool is_schedule_file(const std::string& name) { return name.ends_with(".sched"); }
+bool is_schedule_file(const std::string& name) { return has_suffix(name, ".sched"); }
 
 const ScheduleEntry& schedule_of_file(const std::string& path) {
   // Entries are named for as long as the program runs, and a file may change meanwhile, so that
