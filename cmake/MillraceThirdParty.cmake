@@ -56,12 +56,16 @@ if(NOT MILLRACE_TORCH_DIR OR MILLRACE_TORCH_VERSION VERSION_LESS 2.13)
     return()
   endif()
   message(FATAL_ERROR
-    "Millrace needs libtorch 2.13 or newer (found: '${MILLRACE_TORCH_VERSION}'). Install PyTorch "
+    "Millrace needs libtorch: 2.16 is tested, and versions before 2.13 are rejected "
+    "(found: '${MILLRACE_TORCH_VERSION}'). Install PyTorch "
     "with `pip install torch`, or add a stand-alone libtorch to CMAKE_PREFIX_PATH. "
     "-DMILLRACE_TORCH=OFF builds the planning commands only.")
 endif()
 set(MILLRACE_HAVE_TORCH ON)
 message(STATUS "Millrace: libtorch ${MILLRACE_TORCH_VERSION} in ${MILLRACE_TORCH_DIR}")
+if(NOT MILLRACE_TORCH_VERSION VERSION_EQUAL 2.16)
+  message(WARNING "Millrace is tested with libtorch 2.16 only; ${MILLRACE_TORCH_VERSION} may not build.")
+endif()
 
 add_library(millrace_torch INTERFACE)
 target_link_libraries(millrace_torch INTERFACE millrace_common millrace::torch)

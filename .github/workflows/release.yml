@@ -1,0 +1,67 @@
+# Builds a manylinux wheel per Python version, installs it on a system without the build's libraries,
+# and attaches the wheels of a version tag to a draft release.
+#
+# NOT YET RUN: this workflow has only been checked with actionlint.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  wheel:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13"]
+    env:
+      # Debian 12 has the compiler and libraries that ./check uses. auditwheel chooses the manylinux tag.
+      BUILD_IMAGE: python:${{ matrix.python }}-bookworm
+      TEST_IMAGE: python:${{ matrix.python }}-slim-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Check that the tag is the version
+        if: github.ref_type == 'tag'
+        run: grep -F "project(millrace VERSION ${GITHUB_REF_NAME#v} " CMakeLists.txt
+      - name: Build
+        run: |
+          docker run --rm -v "$PWD:/source" -w /source "$BUILD_IMAGE" bash -euc '
+            source scripts/packages.sh
+            install_packages "${build_packages[@]}" libopenmpi-dev
+            pip install --no-cache-dir -r requirements/build.txt -c requirements/check.txt auditwheel patchelf
+            CMAKE_BUILD_PARALLEL_LEVEL=$(num_build_jobs) scripts/build_wheel.sh dist'
+      - name: Install and train
+        run: |
+          docker run --rm -v "$PWD:/source:ro" -w /tmp "$TEST_IMAGE" bash -euc '
+            pip install --no-cache-dir /source/dist/*manylinux*.whl
+            python -c "from millrace import Trainer"
+            millrace train /source/examples/fashion_mnist.toml --set data.name=synthetic --set train.max_steps=5'
+      - uses: actions/upload-artifact@v6
+        with:
+          name: wheel-${{ matrix.python }}
+          path: dist/*manylinux*.whl
+          if-no-files-found: error
+
+  draft:
+    if: github.ref_type == 'tag'
+    needs: wheel
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          path: dist
+          merge-multiple: true
+      - run: gh release create "$GITHUB_REF_NAME" dist/*.whl --draft --verify-tag --repo "$GITHUB_REPOSITORY"
+        env:
+          GH_TOKEN: ${{ github.token }}
