@@ -10,6 +10,7 @@
 
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/run_directory.h"
+#include "millrace/api/internal/run_files.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/api/trainer.h"
 #include "millrace/base/heap.h"
@@ -43,7 +44,7 @@ std::filesystem::path run_dir_of(const std::string& path) {
 }
 
 // The run's configuration. A relative path is taken from the folder in which the run was started,
-// if it still exists there.
+// if it still exists there. The run's own copies stand in for a lost plan or cluster file.
 RunConfig stored_config(const std::filesystem::path& dir) {
   const std::optional<internal::RunStart> start = internal::read_run_start(dir);
   const Document document = read_document(dir / kConfigFile);
@@ -63,8 +64,12 @@ RunConfig stored_config(const std::filesystem::path& dir) {
     // A method's name is no path, even if a folder has it.
     const bool is_name = std::string_view(table) == "parallel" &&
                          value->string.find_first_of("./") == std::string::npos;
-    const std::filesystem::path there = std::filesystem::path(start->working_dir) / value->string;
+    std::filesystem::path there = std::filesystem::path(start->working_dir) / value->string;
     std::error_code ignored;
+    if (std::string_view(table) == "parallel" && !std::filesystem::exists(there, ignored) &&
+        !std::filesystem::exists(value->string, ignored)) {
+      there = dir / fmt::format("{}.json", key);
+    }
     if (!is_name && std::filesystem::exists(there, ignored)) {
       settings.push_back(fmt::format("{}.{}={}", table, key, to_json(Value::of(there.string()))));
     }
@@ -72,9 +77,15 @@ RunConfig stored_config(const std::filesystem::path& dir) {
   return read_run_config(dir / kConfigFile, settings, WorkloadSource::kCaller);
 }
 
+std::string change_note(const std::vector<IdentityDifference>& changes) {
+  return "the data has changed since the checkpoint: " + describe(changes);
+}
+
+enum class SampleUse { kNeeded, kNotNeeded };
+
 // A checkpoint with the model, data and plan of its run.
 struct SavedRun {
-  explicit SavedRun(const std::string& path)
+  SavedRun(const std::string& path, SampleUse samples)
       : checkpoint(*find_resume_point(nullptr, resolve_checkpoint(path), true)),
         dir(run_dir_of(path)) {
     update_catalog();
@@ -88,7 +99,7 @@ struct SavedRun {
                   "this run's model was passed in code; load it there with TrainerOptions::resume")
           .in_file(dir);
     } else {
-      workload = load_workload(config);
+      load(samples);
       if (workload.model.converted != nullptr && !config.train.init_weights.empty()) {
         apply_init_weights(workload, config.train.init_weights);  // checkpoints hold no constants
       }
@@ -96,17 +107,64 @@ struct SavedRun {
     config.train.dtype = dtype_name(workload.model.dtype());
   }
 
+  void load(SampleUse samples) {
+    const std::string recorded = recorded_preprocessing(checkpoint.manifest.identity);
+    if (recorded.empty()) {
+      const Value* path = config.data.options.find("path");
+      std::error_code ignored;
+      if (path != nullptr && !path->string.empty() && find_dataset(config.data.name).restore &&
+          !std::filesystem::exists(path->string, ignored)) {
+        throw Error(ErrorCode::kBadFile,
+                    fmt::format("not found; this run of an earlier release needs its training "
+                                "data, so restore it, or correct data.path in {}",
+                                (dir / kConfigFile).string()))
+            .in_file(path->string);
+      }
+      workload = load_workload(config);
+      return;
+    }
+    const Document preprocessing = parse_json(
+        recorded, fmt::format("{} in {}/{}", kPreprocessingKey, checkpoint.path, kManifestFile));
+    std::optional<Workload> restored;
+    if (samples == SampleUse::kNotNeeded) {
+      restored = restore_workload(config, preprocessing, checkpoint.manifest.samples,
+                                  by_name(checkpoint.reader->read_data_tensors()));
+    }
+    is_restored = restored.has_value();
+    workload = is_restored ? *std::move(restored) : reload_workload(config, preprocessing);
+  }
+
+  // Between the checkpoint and the data that was read now, if any.
+  std::vector<IdentityDifference> data_differences() const {
+    const CheckpointManifest& manifest = checkpoint.manifest;
+    std::vector<IdentityDifference> changes;
+    if (is_restored || workload.data.train == nullptr) {
+      return changes;
+    }
+    if (!manifest.identity.values.empty()) {
+      changes = compare_identities(manifest.identity, run_identity(config, workload));
+    } else if (const int64_t size = workload.data.train->size(); size != manifest.samples) {
+      changes.push_back({"data.train", fmt::format("{} samples", manifest.samples),
+                         fmt::format("{} samples", size)});
+    }
+    // The preprocessing includes the class names.
+    const bool renamed = !changes.empty() && changes.front().key == "data.class_names";
+    std::erase_if(changes, [renamed](const IdentityDifference& change) {
+      return change.key != "data.class_names" && change.key != "data.train" &&
+             change.key != "data.test" && (renamed || change.key != "data.preprocessing");
+    });
+    return changes;
+  }
+
+  bool is_refitted(const std::vector<IdentityDifference>& changes) const {
+    return recorded_preprocessing(checkpoint.manifest.identity).empty() &&
+           !workload.preprocessing.empty() &&
+           std::ranges::count(changes, "data.train", &IdentityDifference::key) > 0;
+  }
+
   // How the data has changed since the checkpoint. Throws if the weights no longer fit it.
   std::vector<std::string> data_changes() const {
-    if (checkpoint.manifest.identity.values.empty() || workload.data.train == nullptr) {
-      return {};
-    }
-    std::vector<IdentityDifference> changes =
-        compare_identities(checkpoint.manifest.identity, run_identity(config, workload));
-    std::erase_if(changes, [](const IdentityDifference& change) {
-      return change.key != "data.class_names" && change.key != "data.train" &&
-             change.key != "data.test";
-    });
+    const std::vector<IdentityDifference> changes = data_differences();
     if (changes.size() > 1 && changes.front().key == "data.class_names") {
       throw Error(
           ErrorCode::kInvalidArgument,
@@ -123,10 +181,17 @@ struct SavedRun {
                               describe(changes)))
           .in_file(checkpoint.path);
     }
-    return changes.empty()
-               ? std::vector<std::string>()
-               : std::vector{"the data has changed since the checkpoint: " + describe(changes)};
+    if (changes.empty()) {
+      return {};
+    }
+    return {change_note(changes) +
+            (is_refitted(changes)
+                 ? "; an earlier release stored this run without its preprocessing, so the results "
+                   "may be wrong until you restore the data"
+                 : "")};
   }
+
+  internal::RunFiles files() const { return {dir, config, checkpoint}; }
 
   // Null unless the model is a graph model.
   const gnn::Graph* graph() const {
@@ -148,12 +213,13 @@ struct SavedRun {
   std::filesystem::path dir;
   RunConfig config;
   Workload workload;
+  bool is_restored = false;  // from the checkpoint alone
 };
 
 }  // namespace
 
 CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
-  const SavedRun run(path);
+  const SavedRun run(path, SampleUse::kNeeded);
   const gnn::Graph* graph = run.graph();
   if (graph != nullptr && graph->test.empty()) {
     throw Error(ErrorCode::kUnsupported, "this run's graph has no test nodes").in_file(run.dir);
@@ -172,16 +238,38 @@ CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
     sums[0] = model.evaluate(*run.workload.data.test, run.config.train.batch);
   }
   const CheckpointManifest& manifest = run.checkpoint.manifest;
-  return {run.checkpoint.path, eval_event(sums[0], sums[1], manifest.epoch, manifest.step),
+  const EvalEvent event = eval_event(sums[0], sums[1], manifest.epoch, manifest.step);
+  return {run.checkpoint.path, with_rmse(event, run.workload.model, *run.workload.data.test),
           std::move(notes)};
 }
 
 CheckpointExport export_checkpoint(const std::string& run_or_checkpoint, const std::string& path,
-                                   int64_t max_shard_bytes) {
-  const SavedRun run(run_or_checkpoint);
+                                   int64_t max_shard_bytes, std::vector<std::string>* notes) {
+  SavedRun run(run_or_checkpoint, SampleUse::kNotNeeded);
   run.check_weights();
+  const std::vector<IdentityDifference> changes = run.data_differences();
+  const bool refitted = run.is_refitted(changes);
+  std::string preprocessing = recorded_preprocessing(run.checkpoint.manifest.identity);
+  if (refitted) {
+    run.workload.model.data_tensors.clear();
+  } else if (preprocessing.empty()) {
+    preprocessing = run.workload.preprocessing;
+  }
+  if (notes != nullptr && !changes.empty()) {
+    notes->push_back(
+        change_note(changes) +
+        (refitted ? "; the export has no preprocessing until you restore the data" : ""));
+  }
+  if (notes != nullptr && !run.workload.model.data_tensors.empty()) {
+    notes->emplace_back(
+        "the export contains the training samples, because this model is built from them");
+  }
   const TransientMemory transient;
-  WeightsExporter exporter(run.workload.model, path, max_shard_bytes);
+  WeightsExporter exporter(run.workload.model, path, max_shard_bytes, preprocessing);
+  const internal::RunFiles files = run.files();
+  for (const std::filesystem::path& file : exporter.affected_files()) {
+    files.check_output(file);
+  }
   for (const std::string& name : export_order(run.workload.model)) {
     exporter.write(run.checkpoint.reader->read(name));
   }
@@ -190,11 +278,13 @@ CheckpointExport export_checkpoint(const std::string& run_or_checkpoint, const s
 
 class Predictor::Impl {
  public:
-  explicit Impl(const std::string& path) : run(path), model(run.open(ModelPurpose::kPredict)) {
-    run.data_changes();
-  }
+  explicit Impl(const std::string& path)
+      : run(path, SampleUse::kNotNeeded),
+        notes(run.data_changes()),
+        model(run.open(ModelPurpose::kPredict)) {}
 
   SavedRun run;
+  std::vector<std::string> notes;
   CheckpointModel model;
 };
 
@@ -208,6 +298,11 @@ const RunConfig& Predictor::config() const { return impl_->run.config; }
 const Dataset* Predictor::dataset() const { return impl_->run.workload.data.train.get(); }
 const Model& Predictor::model() const { return impl_->run.workload.model; }
 int64_t Predictor::step() const { return impl_->run.checkpoint.manifest.step; }
+const std::vector<std::string>& Predictor::notes() const { return impl_->notes; }
+
+void Predictor::check_output(const std::string& path) const {
+  impl_->run.files().check_output(path);
+}
 
 at::Tensor Predictor::read_tensor(const std::string& name) {
   return impl_->run.checkpoint.reader->read(name);

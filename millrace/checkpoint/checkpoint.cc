@@ -32,6 +32,11 @@ const StoredTensor& stored_tensor(const SafetensorsFile& file, const std::string
 
 }  // namespace
 
+std::string recorded_preprocessing(const RunIdentity& identity) {
+  const auto found = identity.values.find(kPreprocessingKey);
+  return found == identity.values.end() ? "" : found->second;
+}
+
 std::optional<std::string> find_checkpoint(const std::string& path) {
   std::error_code ignored;
   if (fs::exists(fs::path(path) / kManifestFile, ignored)) {
@@ -80,11 +85,20 @@ CheckpointReader::CheckpointReader(const std::string& path)
 }
 
 std::vector<NamedTensor> CheckpointReader::read_user_tensors() {
-  const auto expected = manifest_.identity.values.find(kUserChecksumKey);
+  return read_extra_file(kUserTensorsFile, kUserChecksumKey);
+}
+
+std::vector<NamedTensor> CheckpointReader::read_data_tensors() {
+  return read_extra_file(kDataTensorsFile, kDataChecksumKey);
+}
+
+std::vector<NamedTensor> CheckpointReader::read_extra_file(const char* name,
+                                                           const char* checksum_key) {
+  const auto expected = manifest_.identity.values.find(checksum_key);
   if (expected == manifest_.identity.values.end()) {
     return {};
   }
-  SafetensorsFile& file = open(kUserTensorsFile);
+  SafetensorsFile& file = open(name);
   std::vector<NamedTensor> tensors;
   uint32_t checksum = 0;
   for (const StoredTensor& stored : file.tensors()) {

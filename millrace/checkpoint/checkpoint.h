@@ -16,11 +16,18 @@ inline constexpr const char* kManifestFile = "manifest.json";
 inline constexpr const char* kTensorsFile = "tensors.safetensors";
 inline constexpr const char* kReplicaTensorsFile = "replicas.safetensors";
 inline constexpr const char* kUserTensorsFile = "user.safetensors";
+inline constexpr const char* kDataTensorsFile = "data.safetensors";  // Model::data_tensors
 inline constexpr const char* kLatestFile = "latest";  // beside the checkpoints; names the newest
 
 // Keys of the manifest's identity: the text of the caller's state, and its tensors' checksum.
 inline constexpr const char* kUserTextKey = "run.user_text";
 inline constexpr const char* kUserChecksumKey = "run.user_crc32";
+// Likewise: the result of describe_dataset(), and the checksum of Model::data_tensors.
+inline constexpr const char* kPreprocessingKey = "run.preprocessing";
+inline constexpr const char* kDataChecksumKey = "run.data_crc32";
+
+// Empty if the dataset has no preprocessor, or an earlier release stored the run.
+std::string recorded_preprocessing(const RunIdentity& identity);
 
 // The checkpoint that a path means: a checkpoint itself, or the latest one of a `checkpoints`
 // folder or a run folder.
@@ -39,8 +46,10 @@ class CheckpointReader {
   at::Tensor read(const std::string& name);
   // Those of the caller's state, if it saved any.
   std::vector<NamedTensor> read_user_tensors();
+  std::vector<NamedTensor> read_data_tensors();
 
  private:
+  std::vector<NamedTensor> read_extra_file(const char* name, const char* checksum_key);
   SafetensorsFile& open(const std::string& file);
   void add_replicas_of_version_1();
   void add(const TensorEntry& entry, const char* file);

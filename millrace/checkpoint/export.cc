@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/file.h"
+#include "millrace/base/paths.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
@@ -20,6 +21,7 @@ namespace {
 
 constexpr int64_t kDefaultShardBytes = 5'000'000'000;
 constexpr const char* kSafetensorsSuffix = ".safetensors";
+constexpr const char* kShardIndexSuffix = ".index.json";
 
 // Of the shapes and dtypes of the parameters and buffers, with one element of memory each.
 StateDict placeholder_state(const Model& model) {
@@ -52,6 +54,9 @@ std::vector<WeightsExporter::Item> exported_items(const Model& model) {
   for (const auto& [key, tensor] : public_state(model, placeholders)) {
     const std::string& source = sources[tensor.unsafeGetTensorImpl()];
     items.push_back({entry_of({key, "", tensor}), source, source.empty() ? tensor : at::Tensor()});
+  }
+  for (const auto& [name, tensor] : model.data_tensors) {
+    items.push_back({entry_of({name, "", tensor}), "", tensor});
   }
   // Widest dtype first, so that every tensor is aligned for readers that map the file.
   std::ranges::stable_sort(items, {}, [](const WeightsExporter::Item& item) {
@@ -89,11 +94,11 @@ std::vector<std::string> export_order(const Model& model) {
 }
 
 WeightsExporter::WeightsExporter(const Model& model, const std::string& path,
-                                 int64_t max_shard_bytes)
-    : items_(exported_items(model)), whole_(path) {
+                                 int64_t max_shard_bytes, std::string preprocessing)
+    : items_(exported_items(model)), whole_(path), preprocessing_(std::move(preprocessing)) {
   std::error_code ignored;
   const bool is_folder = path.ends_with('/') || std::filesystem::is_directory(path, ignored) ||
-                         (max_shard_bytes > 0 && !path.ends_with(kSafetensorsSuffix));
+                         (max_shard_bytes > 0 && !has_suffix(path, kSafetensorsSuffix));
   sharded_ = is_folder || max_shard_bytes > 0;
   if (is_folder) {
     make_directories(path);
@@ -141,7 +146,11 @@ void WeightsExporter::start_file() {
   for (std::size_t i = next_; i < items_.size() && items_[i].file == num_started_; ++i) {
     entries.push_back(items_[i].entry);
   }
-  const std::string header = safetensors_header(entries, {{"format", "pt"}});
+  std::map<std::string, std::string> metadata = {{"format", "pt"}};
+  if (!preprocessing_.empty()) {
+    metadata["preprocessing"] = preprocessing_;
+  }
+  const std::string header = safetensors_header(entries, metadata);
   const std::filesystem::path& file = files_[num_started_++];
   file_.emplace(unfinished_name(file), file.string()).append(header);
   bytes_ += std::ssize(header);
@@ -195,7 +204,10 @@ ExportedFiles WeightsExporter::commit() {
   if (sharded_) {
     exported.path = write_index();
     exported.shards = std::ssize(files_);
-    remove_other_shards();
+    std::error_code ignored;
+    for (const std::filesystem::path& file : outdated_files()) {
+      std::filesystem::remove(file, ignored);
+    }
   }
   sync_directory(std::filesystem::absolute(whole_).parent_path());
   return exported;
@@ -211,23 +223,34 @@ std::string WeightsExporter::write_index() const {
   Value index = Value::map();
   index.set("metadata", Value::map()).set("total_size", Value::of(total));
   index.set("weight_map", std::move(weight_map));
-  std::string path = whole_.string() + ".index.json";
+  std::string path = whole_.string() + kShardIndexSuffix;
   write_file_atomically(path, to_json(index) + "\n");
   return path;
 }
 
 // Of an earlier export under this name. Transformers would prefer its single file to the index.
-void WeightsExporter::remove_other_shards() const {
+std::vector<std::filesystem::path> WeightsExporter::outdated_files() const {
   std::error_code ignored;
-  std::filesystem::remove(whole_, ignored);
+  std::vector<std::filesystem::path> outdated = {whole_};
   for (const auto& entry : std::filesystem::directory_iterator(
            std::filesystem::absolute(whole_).parent_path(), ignored)) {
     const std::filesystem::path name = entry.path().filename();
     if (is_shard_name(name.string(), whole_.stem().string()) &&
         std::ranges::find(files_, whole_.parent_path() / name) == files_.end()) {
-      std::filesystem::remove(entry.path(), ignored);
+      outdated.push_back(entry.path());
     }
   }
+  return outdated;
+}
+
+std::vector<std::filesystem::path> WeightsExporter::affected_files() const {
+  if (!sharded_) {
+    return files_;
+  }
+  std::vector<std::filesystem::path> files = outdated_files();
+  files.insert(files.end(), files_.begin(), files_.end());
+  files.emplace_back(whole_.string() + kShardIndexSuffix);
+  return files;
 }
 
 }  // namespace millrace

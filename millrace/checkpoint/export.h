@@ -29,11 +29,16 @@ class WeightsExporter {
  public:
   // Writes shards if `path` is a folder or ends in '/', or if `max_shard_bytes` is above 0
   // (default: 5 GB). They are named after `path` if that ends in ".safetensors", and are otherwise
-  // inside it. A tensor above the limit gets a shard of its own.
-  WeightsExporter(const Model& model, const std::string& path, int64_t max_shard_bytes);
+  // inside it. A tensor above the limit gets a shard of its own. `preprocessing`, unless empty,
+  // goes into the metadata of every file.
+  WeightsExporter(const Model& model, const std::string& path, int64_t max_shard_bytes,
+                  std::string preprocessing = "");
   ~WeightsExporter();  // removes what was not committed
   WeightsExporter(const WeightsExporter&) = delete;
   WeightsExporter& operator=(const WeightsExporter&) = delete;
+
+  // The files that commit() writes or removes.
+  std::vector<std::filesystem::path> affected_files() const;
 
   // The next tensor of export_order().
   void write(const at::Tensor& tensor);
@@ -43,7 +48,7 @@ class WeightsExporter {
   struct Item {
     TensorEntry entry;
     std::string source;   // its checkpoint name; empty for a constant
-    at::Tensor constant;  // a converted model's frozen weight
+    at::Tensor constant;  // a converted model's frozen weight, or one of Model::data_tensors
     std::size_t file = 0;
   };
 
@@ -53,10 +58,11 @@ class WeightsExporter {
   void append_constants();
   void start_file();
   std::string write_index() const;
-  void remove_other_shards() const;
+  std::vector<std::filesystem::path> outdated_files() const;
 
   std::vector<Item> items_;
   std::filesystem::path whole_;  // the single file, or the name that the shards' are made from
+  std::string preprocessing_;
   bool sharded_;
   std::vector<std::filesystem::path> files_;
   std::optional<FileWriter> file_;

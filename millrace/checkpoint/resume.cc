@@ -9,7 +9,9 @@
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/data/order.h"
 #include "millrace/optim/optimizer.h"
 
@@ -90,6 +92,11 @@ std::string differing_classes(const std::vector<std::string>& own,
   return fmt::format("[{}]", join_first(names, ", "));
 }
 
+std::string preprocessing_digest(const RunIdentity& identity) {
+  const std::string& text = identity.values.at(kPreprocessingKey);
+  return fmt::format("digest {:08x}", crc32_of(text.data(), text.size()));
+}
+
 // Whether the saved weights or the saved position mean something else after this changes.
 bool prevents_resume(const std::string& key) {
   if (key.starts_with("model.")) {
@@ -155,6 +162,11 @@ std::vector<IdentityDifference> compare_identities(const RunIdentity& before,
   if (!before.values.contains("graph.operators")) {  // earlier versions did not record it
     all.erase("graph.operators");
   }
+  all.erase(kPreprocessingKey);  // too long to show
+  if (before.values.contains(kPreprocessingKey) && after.values.contains(kPreprocessingKey)) {
+    all["data.preprocessing"] = {"data.preprocessing", preprocessing_digest(before),
+                                 preprocessing_digest(after)};
+  }
   std::vector<IdentityDifference> differences;
   if (before.classes != after.classes) {
     differences.push_back({"data.class_names", differing_classes(before.classes, after.classes),
@@ -206,9 +218,11 @@ std::vector<IdentityDifference> check_resume(const CheckpointManifest& checkpoin
   if (!checkpoint.identity.values.empty()) {
     changes = compare_identities(checkpoint.identity, identity);
   }
-  // These are records of the saved run's history, or are compared when they are known.
+  // These are records of the saved run's history, or are compared when they are known. A data
+  // option that it lacks came with a later release.
   std::erase_if(changes, [](const IdentityDifference& change) {
-    return change.key.starts_with("run.") || change.key.starts_with("stream.");
+    return change.key.starts_with("run.") || change.key.starts_with("stream.") ||
+           (change.key.starts_with("data.") && change.before == "unset");
   });
   const bool other_data = std::ranges::count(changes, "data.train", &IdentityDifference::key) > 0;
   for (const auto& [key, before, after] : changes) {

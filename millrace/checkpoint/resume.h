@@ -17,7 +17,8 @@ struct IdentityDifference {
   std::string before;
   std::string after;
 };
-// By key. Class names have the key "data.class_names"; a value that one side lacks is "unset".
+// By key. Class names have the key "data.class_names", and the digest of the preprocessing has
+// "data.preprocessing". A value that one side lacks is "unset".
 std::vector<IdentityDifference> compare_identities(const RunIdentity& before,
                                                    const RunIdentity& after);
 // "train.lr = 0.1 (was 0.05), ...", cut after a dozen.

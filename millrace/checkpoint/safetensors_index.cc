@@ -7,6 +7,7 @@
 #include <system_error>
 #include <vector>
 
+#include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/mapped_tensor.h"
@@ -32,7 +33,7 @@ std::string weights_in_folder(const std::filesystem::path& folder) {
     std::vector<std::string> names;
     for (const auto& entry : std::filesystem::directory_iterator(folder, ignored)) {
       const std::string name = entry.path().filename();
-      if (name.ends_with(suffix) && !name.starts_with('.')) {
+      if (has_suffix(name, suffix) && !name.starts_with('.')) {
         names.push_back(name);
       }
     }
@@ -113,7 +114,7 @@ StateDict map_weights(const std::string& path) {
   std::error_code ignored;
   const std::string file =
       std::filesystem::is_directory(path, ignored) ? weights_in_folder(path) : path;
-  return file.ends_with(".json") ? map_indexed_shards(file) : map_safetensors_file(file);
+  return has_suffix(file, ".json") ? map_indexed_shards(file) : map_safetensors_file(file);
 }
 
 }  // namespace millrace

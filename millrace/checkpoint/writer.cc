@@ -164,6 +164,15 @@ void CheckpointWriter::write(const at::Tensor& tensor) {
 }
 
 void CheckpointWriter::write_user_tensors(const std::map<std::string, at::Tensor>& tensors) {
+  write_extra_file(kUserTensorsFile, kUserChecksumKey, tensors);
+}
+
+void CheckpointWriter::write_data_tensors(const std::map<std::string, at::Tensor>& tensors) {
+  write_extra_file(kDataTensorsFile, kDataChecksumKey, tensors);
+}
+
+void CheckpointWriter::write_extra_file(const char* file_name, const char* checksum_key,
+                                        const std::map<std::string, at::Tensor>& tensors) {
   if (tensors.empty()) {
     return;
   }
@@ -172,7 +181,7 @@ void CheckpointWriter::write_user_tensors(const std::map<std::string, at::Tensor
     entries.push_back(entry_of({name, "", tensor}));
   }
   make_directories(aside_);
-  FileWriter file(aside_ / kUserTensorsFile);
+  FileWriter file(aside_ / file_name);
   file.append(safetensors_header(entries));
   uint32_t checksum = 0;
   for (const auto& [name, tensor] : tensors) {
@@ -181,7 +190,7 @@ void CheckpointWriter::write_user_tensors(const std::map<std::string, at::Tensor
     file.append({static_cast<const char*>(dense.data_ptr()), dense.nbytes()});
   }
   file.finish();
-  manifest_.identity.values[kUserChecksumKey] = std::to_string(checksum);
+  manifest_.identity.values[checksum_key] = std::to_string(checksum);
 }
 
 std::string CheckpointWriter::commit(bool finite) {

@@ -29,12 +29,16 @@ class CheckpointWriter {
   void write(const at::Tensor& tensor);
   // The tensors of the caller's state, at most once.
   void write_user_tensors(const std::map<std::string, at::Tensor>& tensors);
+  // Model::data_tensors, at most once.
+  void write_data_tensors(const std::map<std::string, at::Tensor>& tensors);
 
   // Makes it `dir`/step-NNNNNNNN, points `dir`/latest at it, and returns its path. Then `dir` holds
   // the `keep` checkpoints that were written last (0: all), and the last finite one.
   std::string commit(bool finite);
 
  private:
+  void write_extra_file(const char* file_name, const char* checksum_key,
+                        const std::map<std::string, at::Tensor>& tensors);
   void start_file(const char* name, const std::vector<TensorEntry>& tensors);
 
   std::filesystem::path dir_;

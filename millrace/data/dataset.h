@@ -27,6 +27,36 @@ struct PixelRange {
   std::vector<double> white{};
 };
 
+// Of a regression. The model is trained on (label - mean) / deviation.
+struct TargetScale {
+  std::string name{};  // of the label
+  double mean = 0;
+  double deviation = 1;
+};
+
+// The samples of one file, ready for the model.
+struct InputSamples {
+  at::Tensor input;                  // see Dataset::read_input
+  std::vector<std::string> ids{};    // one per sample, or none
+  std::string id_name{};             // of their column; may be empty
+  std::vector<std::string> notes{};  // lines for the user, such as on imputed values
+};
+
+struct DataSplits;
+
+// Turns files into a model's input, with everything that was fitted to the training data. It is
+// saved in checkpoints and exports, and DataEntry::restore rebuilds it without that data.
+class Preprocessor {
+ public:
+  virtual ~Preprocessor() = default;
+  // A JSON object that is equal wherever the data is stored, so it holds no paths.
+  virtual Value describe() const = 0;
+  // Without augmentation. Throws Error(kBadFile) if the file does not fit.
+  virtual InputSamples read(const std::string& file) const = 0;
+  // Like DataEntry::make, but applies this instead of fitting again. Nothing if make fits nothing.
+  virtual std::optional<DataSplits> load(Reader& options, uint64_t seed) const;
+};
+
 class Dataset {
  public:
   virtual ~Dataset() = default;
@@ -49,6 +79,9 @@ class Dataset {
   // augmentation. Builtin datasets return real values as float64, which converts exactly to what
   // get() gives in either dtype. Throws Error(kBadFile) if the file does not fit.
   virtual at::Tensor read_input(const std::string& file) const {
+    if (const Preprocessor* own = preprocessor()) {
+      return own->read(file).input;
+    }
     throw Error(ErrorCode::kUnsupported,
                 "this run's dataset cannot read single files; pass the model's inputs in a "
                 ".safetensors file")
@@ -63,6 +96,9 @@ class Dataset {
   virtual PixelRange pixel_range() const { return {}; }  // empty: unknown, or no images
   // The graph whose nodes are the samples, shared by the training and the test set; else null.
   virtual const gnn::Graph* graph() const { return nullptr; }
+  // It lives as long as this dataset. Null: a saved run loads its data again to predict.
+  virtual const Preprocessor* preprocessor() const { return nullptr; }
+  virtual std::optional<TargetScale> target_scale() const { return std::nullopt; }
 };
 
 struct DataSplits {
@@ -71,11 +107,17 @@ struct DataSplits {
   std::vector<std::string> notes{};  // lines for the user about what was read
 };
 
+inline std::optional<DataSplits> Preprocessor::load(Reader& /*options*/, uint64_t /*seed*/) const {
+  return std::nullopt;
+}
+
 struct DataEntry {
   std::string name;
   std::string text;
   std::string options;  // "key=default ..." as in model/builtin.def
   std::function<DataSplits(Reader& options, uint64_t seed)> make;
+  // The inverse of Preprocessor::describe(). It opens no file. Unset if the data itself is needed.
+  std::function<std::unique_ptr<Preprocessor>(Reader& description)> restore{};
 };
 // The builtins, then what the program added.
 const std::vector<DataEntry>& datasets();

@@ -1,6 +1,7 @@
 // The table of builtin datasets: see millrace/model/registry.cc for why it is made this way.
 #include <fmt/format.h>
 
+#include <map>
 #include <utility>
 
 #include "millrace/base/text.h"
@@ -12,11 +13,28 @@ namespace millrace {
 #include "millrace/data/builtin.def"
 #undef DATASET
 
+std::unique_ptr<Preprocessor> restore_captioned_images(Reader& description);
+std::unique_ptr<Preprocessor> restore_images(Reader& description);
+std::unique_ptr<Preprocessor> restore_numeric_csv(Reader& description);
+std::unique_ptr<Preprocessor> restore_text(Reader& description);
+
 namespace {
 
-std::vector<DataEntry>& table() {
+// The other builtins read no files, or are graphs.
+decltype(DataEntry::restore) builtin_restore(const std::string& name) {
+  std::map<std::string, decltype(DataEntry::restore)> functions = {
+      {"captioned-images", restore_captioned_images},
+      {"csv", restore_numeric_csv},
+      {"fashion-mnist", restore_images},
+      {"image-folder", restore_images},
+      {"text", restore_text}};
+  return functions[name];
+}
+
+std::vector<DataEntry>& data_entries() {
   static std::vector<DataEntry> entries = {
-#define DATASET(name, symbol, text, options) DataEntry{name, text, options, symbol},
+#define DATASET(name, symbol, text, options) \
+  DataEntry{name, text, options, symbol, builtin_restore(name)},
 #include "millrace/data/builtin.def"
 #undef DATASET
   };
@@ -25,17 +43,17 @@ std::vector<DataEntry>& table() {
 
 }  // namespace
 
-const std::vector<DataEntry>& datasets() { return table(); }
+const std::vector<DataEntry>& datasets() { return data_entries(); }
 
 void add_dataset(DataEntry entry) {
-  for (const DataEntry& other : table()) {
+  for (const DataEntry& other : data_entries()) {
     if (other.name == entry.name) {
       throw Error(
           ErrorCode::kInvalidArgument,
           fmt::format("there is a dataset \"{}\" already; choose another name", entry.name));
     }
   }
-  table().push_back(std::move(entry));
+  data_entries().push_back(std::move(entry));
 }
 
 const DataEntry& find_dataset(const std::string& name) {

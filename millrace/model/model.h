@@ -59,6 +59,8 @@ struct Model {
   std::function<StepRule()> step_rule{};
 
   SizeWeights size_weights{};  // for data with Dataset::sample_size()
+  // Constants that come from the training data. Checkpoints and exports hold them.
+  StateDict data_tensors{};
 
   // Adds a layer after the last one, or after those that it is to take its inputs from. Returns its
   // index.

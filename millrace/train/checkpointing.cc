@@ -144,6 +144,7 @@ std::string save_session(Session& session, const Model& model, const TrainConfig
   attempt([&] {
     writer.emplace(dir, std::move(manifest), config.keep_checkpoints)
         .write_user_tensors(user_tensors);
+    writer->write_data_tensors(model.data_tensors);
   });
   const std::vector<std::string> names = parameter_names(model);
   const std::set<std::string> parameters(names.begin(), names.end());
@@ -272,7 +273,7 @@ int64_t load_pieces(Session& session, std::vector<StatePiece> offered) {
 }
 
 std::optional<Error> export_session(Session& session, const Model& model, const std::string& path,
-                                    int64_t max_shard_bytes) {
+                                    int64_t max_shard_bytes, const RunIdentity& identity) {
   const TransientMemory transient;
   World& world = session.world();
   std::optional<Error> failure;
@@ -286,7 +287,8 @@ std::optional<Error> export_session(Session& session, const Model& model, const 
     }
   };
   std::optional<WeightsExporter> exporter;
-  attempt([&] { exporter.emplace(model, path, max_shard_bytes); });
+  attempt(
+      [&] { exporter.emplace(model, path, max_shard_bytes, recorded_preprocessing(identity)); });
   StateTransfer(world, pieces_in_order(session, export_order(model)))
       .run([&](const std::string& /*name*/) { return exporter.has_value(); },
            [&](const TensorEntry& /*entry*/, const at::Tensor& tensor) {

@@ -47,7 +47,7 @@ int64_t load_pieces(Session& session, std::vector<StatePiece> offered);
 // Process 0 writes the weights with a WeightsExporter. If it cannot, all processes return its
 // error, and the session stays usable.
 std::optional<Error> export_session(Session& session, const Model& model, const std::string& path,
-                                    int64_t max_shard_bytes);
+                                    int64_t max_shard_bytes, const RunIdentity& identity = {});
 
 // Throws Error(kInvalidArgument) if two processes hold different values of one parameter.
 void check_equal_weights(Session& session, const Plan& plan);

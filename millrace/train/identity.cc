@@ -15,8 +15,10 @@
 #include "millrace/base/file.h"
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/parse.h"
+#include "millrace/data/description.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
@@ -205,6 +207,13 @@ RunIdentity run_identity(const RunConfig& config, const Workload& workload) {
     add_data("data.train", workload.data.train.get(), values);
     add_data("data.test", workload.data.test.get(), values);
     identity.classes = class_names_of(*workload.data.train);
+    // Data that was passed in code has not been described yet.
+    const std::string preprocessing = workload.preprocessing.empty()
+                                          ? describe_dataset(config.data.name, *workload.data.train)
+                                          : workload.preprocessing;
+    if (!preprocessing.empty()) {
+      values[kPreprocessingKey] = preprocessing;
+    }
   }
   // Through JSON, which replaces bytes that are not UTF-8, as a checkpoint's copy has gone.
   const Document stored = parse_json(to_json(to_value(identity), -1), "identity");
@@ -242,12 +251,18 @@ void check_same_identity(World& world, const RunIdentity& identity) {
 }
 
 void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config) {
-  for (const auto& [dataset, key, value] :
-       {std::tuple("image-folder", "split", Value::of("row")),
-        std::tuple("fashion-mnist", "classes", Value::of(10))}) {
+  const bool version_1 = checkpoint.version == 1;
+  const bool undescribed = !checkpoint.identity.values.contains(kPreprocessingKey);
+  for (const auto& [dataset, key, value, was_default] :
+       {std::tuple("image-folder", "split", Value::of("row"), version_1),
+        std::tuple("fashion-mnist", "classes", Value::of(10), version_1),
+        std::tuple("image-folder", "missing", Value::list(), undescribed),
+        std::tuple("graph", "detect", Value::of(false), undescribed),
+        std::tuple("csv", "detect", Value::of(false), undescribed),
+        std::tuple("csv", "header", Value::of(true), undescribed)}) {
     const auto saved = checkpoint.identity.values.find(fmt::format("data.{}", key));
-    const bool had_it = checkpoint.version == 1 || (saved != checkpoint.identity.values.end() &&
-                                                    saved->second == setting_text(value));
+    const bool had_it = was_default || (saved != checkpoint.identity.values.end() &&
+                                        saved->second == setting_text(value));
     if (had_it && config.data.name == dataset && config.data.options.find(key) == nullptr) {
       config.data.options.set(key, value);
     }

@@ -17,8 +17,8 @@ RunIdentity run_identity(const RunConfig& config, const Workload& workload);
 // Collective. Throws Error(kInvalidArgument), naming a host and what differs there.
 void check_same_identity(World& world, const RunIdentity& identity);
 
-// A checkpoint of version 1, and any that continues from one, was trained under other defaults for
-// the test split and the number of classes. Sets those, unless `config` has its own.
+// A checkpoint of an earlier release, and any that continues from one, was trained under other
+// defaults of [data]. Sets those, unless `config` has its own.
 void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config);
 
 // Eight hexadecimal digits.

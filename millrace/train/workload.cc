@@ -6,12 +6,14 @@
 #include <filesystem>
 #include <mutex>
 #include <numeric>
+#include <set>
 #include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/data/class_notes.h"
+#include "millrace/data/description.h"
 #include "millrace/data/noised_images.h"
 #include "millrace/model/emulated.h"
 #include "millrace/model/graph/converted.h"
@@ -19,6 +21,8 @@
 
 namespace millrace {
 namespace {
+
+constexpr const char* kTrainingInputs = "training_inputs";  // in Model::data_tensors
 
 // Seeds libtorch's generator while it lives, so that a user's modules and data come out the same in
 // every process.
@@ -53,12 +57,33 @@ at::Tensor all_inputs_of(const Dataset& data, at::ScalarType dtype) {
   return data.get(indices.data(), data.size(), dtype).input;
 }
 
-}  // namespace
+// A program's own models decide for themselves.
+void check_can_regress(const std::string& model) {
+  const std::set<std::string> builtins = {
+#define MODEL(name, symbol, text, options) name,
+#include "millrace/model/builtin.def"
+#undef MODEL
+  };
+  if (model != "mlp" && builtins.contains(model)) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the label is continuous, and the model \"{}\" cannot do regression; use "
+                    "\"mlp\", or set data.task = \"classification\"",
+                    model))
+        .at_key("model.name");
+  }
+}
 
-DataSplits make_data(const RunConfig& config) {
+// `fitted` may be null.
+DataSplits read_splits(const RunConfig& config, const Preprocessor* fitted) {
   const SeededLibtorch seeded(config.train.seed);
   Document options{"[data]", config.data.options};
   Reader reader(options);
+  std::optional<DataSplits> loaded =
+      fitted != nullptr ? fitted->load(reader, config.train.seed) : std::nullopt;
+  if (loaded) {
+    return *std::move(loaded);
+  }
   DataSplits data = find_dataset(config.data.name).make(reader, config.train.seed);
   reader.finish();
   if (!config.emulates_model() && data.train != nullptr) {
@@ -68,8 +93,10 @@ DataSplits make_data(const RunConfig& config) {
   return data;
 }
 
-Workload load_workload(const RunConfig& config) {
-  Workload workload{make_data(config), {}};
+// Reads samples only for a model that holds them, and only if `data_tensors` lacks them.
+Workload with_model(const RunConfig& config, DataSplits data, StateDict data_tensors) {
+  Workload workload{std::move(data), {}};
+  workload.preprocessing = describe_dataset(config.data.name, *workload.data.train);
   if (config.emulates_model()) {
     const Profile profile = profile_from(read_document(config.emulate->profile));
     TensorSpec input = workload.data.train->input();
@@ -84,11 +111,13 @@ Workload load_workload(const RunConfig& config) {
     workload.model = read_model_folder(config.model.path, config.train.kernels);
     workload.model.out_of_core = config.train.out_of_core;
     add_local_heads(workload.model, config.train.local);
-    check_fit(workload.model, *workload.data.train);
     return workload;
   }
   const SeededLibtorch seeded(config.train.seed);
   const ModelEntry& model = find_model(config.model.name);
+  if (workload.data.train->target_scale()) {
+    check_can_regress(model.name);
+  }
   Document model_options{"[model]", config.model.options};
   Reader model_reader(model_options);
   ModelRequest request{.options = model_reader,
@@ -99,14 +128,19 @@ Workload load_workload(const RunConfig& config) {
   if (at::isFloatingType(request.input.dtype)) {
     request.input.dtype = request.dtype;
   }
-  request.training_inputs = [&workload, dtype = request.dtype] {
+  request.training_inputs = [&workload, &data_tensors, dtype = request.dtype] {
     workload.model_holds_data = true;
-    return all_inputs_of(*workload.data.train, dtype);
+    at::Tensor& inputs = data_tensors[kTrainingInputs];
+    if (!inputs.defined()) {
+      inputs = all_inputs_of(*workload.data.train, dtype);
+    }
+    return inputs;
   };
   const std::optional<int64_t>& memory_bytes = config.parallel.memory_bytes;
   request.memory_bytes = memory_bytes ? static_cast<double>(*memory_bytes) : host_memory_bytes();
   request.seed = config.train.seed;
   workload.model = model.make(request);
+  workload.model.data_tensors.merge(data_tensors);
   workload.model.kernels = config.train.kernels;
   workload.model.out_of_core = config.train.out_of_core;
   model_reader.finish();
@@ -115,7 +149,37 @@ Workload load_workload(const RunConfig& config) {
     workload.data =
         with_noise(std::move(workload.data), *workload.model.diffusion, config.train.seed);
   }
-  check_fit(workload.model, *workload.data.train);
+  return workload;
+}
+
+Workload checked_workload(const RunConfig& config, const Preprocessor* fitted) {
+  Workload workload = with_model(config, read_splits(config, fitted), {});
+  if (!config.emulates_model()) {
+    check_fit(workload.model, *workload.data.train);
+  }
+  return workload;
+}
+
+}  // namespace
+
+DataSplits make_data(const RunConfig& config) { return read_splits(config, nullptr); }
+
+Workload load_workload(const RunConfig& config) { return checked_workload(config, nullptr); }
+
+Workload reload_workload(const RunConfig& config, const Document& preprocessing) {
+  return checked_workload(config, restore_preprocessor(preprocessing).get());
+}
+
+std::optional<Workload> restore_workload(const RunConfig& config, const Document& preprocessing,
+                                         int64_t samples, const StateDict& data_tensors) {
+  std::unique_ptr<Dataset> train = restore_dataset(
+      preprocessing, samples,
+      [config](const Preprocessor& fitted) { return read_splits(config, &fitted); });
+  if (train == nullptr) {
+    return std::nullopt;
+  }
+  Workload workload = with_model(config, {std::move(train), nullptr}, data_tensors);
+  check_model(workload.model);
   return workload;
 }
 

@@ -18,7 +18,8 @@ expect 0 "35 steps" train "$work/parts/config.toml" --resume "$work/parts" --set
 cmp -s "$(weights parts)" "$(weights whole)" || complain "other weights after a resume"
 
 expect 0 "validation accuracy" eval "$work/whole"
-expect 2 "pass their numbers" predict "$work/whole" "$config"
+printf "3\n5\n" > "$work/nodes.csv"
+expect 0 "class .*, ID .5." predict "$work/whole" "$work/nodes.csv"
 expect 0 "over 400 samples" profile "$config" -o "$work/profile.json"
 expect 0 "written to" profile "$config" --kernels -o "$work/kernels.json"
 expect 0 "gnnpipe" compare "$config" --steps 10 --repeats 1

@@ -39,6 +39,7 @@ def test_the_example_verifies_trains_resumes_and_generates():
 
     generate = ["generate", "run", "--images", 8, "--steps", 4, "--patches", 3]
     finish(start(*generate, "--tensors", "threads", "--out", "threads.png"))
+    shutil.rmtree("images")
     finish(start(*generate, "--tensors", "processes", "--out", "processes.png", "--processes", 2))
     assert Path("threads").read_bytes() == Path("processes").read_bytes()
     png = Path("processes.png").read_bytes()

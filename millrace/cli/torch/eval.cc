@@ -6,6 +6,7 @@
 #include "millrace/api/trainer.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/report/brief.h"
 #include "millrace/report/run_metrics.h"
 
 namespace millrace::cli {
@@ -22,6 +23,11 @@ int run_eval(const EvalArgs& args, Output& output) {
     document.set("notes", std::move(listed));
   }
   output.document(document);
+  if (event.rmse) {
+    output.text(fmt::format("{} at step {}: test RMSE {}, loss {:.4f}\n", checkpoint, event.step,
+                            format_rmse(*event.rmse), event.loss));
+    return 0;
+  }
   if (event.predictions == 0) {
     output.text(
         fmt::format("{} at step {}: test loss {:.4f}\n", checkpoint, event.step, event.loss));

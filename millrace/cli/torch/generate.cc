@@ -5,14 +5,17 @@
 #include <cmath>
 #include <cstdlib>
 #include <exception>
+#include <filesystem>
 #include <optional>
 #include <utility>
 
 #include "millrace/api/saved_run.h"
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/cli/torch/warnings.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/generate/image_grid.h"
 #include "millrace/generate/sampling.h"
@@ -49,6 +52,27 @@ int64_t grid_columns(int64_t images, int64_t classes) {
   return std::min(images, repeats * classes);
 }
 
+// Empty if only the tensors are written.
+std::string grid_path(const GenerateArgs& args) {
+  return args.output.empty() && args.tensors.empty() ? "samples.png" : args.output;
+}
+
+void check_sampled_files(const GenerateArgs& args, const Predictor& run, Warnings& warnings) {
+  run.check_output(grid_path(args));
+  run.check_output(args.tensors);
+  const auto resolved = [](const std::string& path) {
+    std::error_code ignored;
+    return std::filesystem::weakly_canonical(std::filesystem::absolute(path, ignored), ignored);
+  };
+  if (!args.output.empty() && !args.tensors.empty() &&
+      resolved(args.output) == resolved(args.tensors)) {
+    throw Error(ErrorCode::kInvalidArgument, "--out and --tensors name the same file")
+        .in_file(args.output);
+  }
+  warnings.check_name(args.output, "PNG", {".png"});
+  warnings.check_name(args.tensors, "safetensors", {".safetensors"});
+}
+
 void write_sampled_files(const GenerateArgs& args, const SampledImages& sampled,
                          const Dataset& data, Output& output, Value& document) {
   if (!args.tensors.empty()) {
@@ -59,8 +83,7 @@ void write_sampled_files(const GenerateArgs& args, const SampledImages& sampled,
     document.set("tensors", Value::of(args.tensors));
     output.text(fmt::format("wrote {}\n", args.tensors));
   }
-  if (!args.output.empty() || args.tensors.empty()) {
-    const std::string path = args.output.empty() ? "samples.png" : args.output;
+  if (const std::string path = grid_path(args); !path.empty()) {
     write_file_atomically(path, encode_image_grid(sampled.images, data.pixel_range(),
                                                   grid_columns(args.images, data.num_classes())));
     document.set("path", Value::of(path));
@@ -72,8 +95,8 @@ Value report_sampling(const GenerateArgs& args, const SampledImages& sampled, Ou
   Value document = Value::map();
   document.set("method", Value::of(args.method));
   document.set("seconds", Value::of(sampled.seconds));
-  output.text(fmt::format("{}: {} images in {} steps, {}\n", args.method, args.images, args.steps,
-                          format_seconds(sampled.seconds)));
+  output.text(fmt::format("{}: {} in {}, {}\n", args.method, counted(args.images, "image"),
+                          counted(args.steps, "step"), format_seconds(sampled.seconds)));
   if (sampled.simulated_efficiency) {
     document.set("simulated_efficiency", Value::of(*sampled.simulated_efficiency));
     output.text(fmt::format("simulated pipeline efficiency {:.1f}%\n",
@@ -106,6 +129,11 @@ void join_and_generate(const GenerateArgs& args, Membership& membership, Output&
   const SamplingOptions options = sampling_options(args);
   membership.join(args.num_workers(), options.timeout_s,
                   shared_sampling_settings(options, run.step()));
+  Warnings warnings(output);
+  if (membership.leads()) {
+    warnings.add(run.notes());
+    check_sampled_files(args, run, warnings);
+  }
   membership.at(JobPhase::kEvaluating);
   std::optional<InprocWorld> threads;
   World* world = membership.world();
@@ -118,6 +146,7 @@ void join_and_generate(const GenerateArgs& args, Membership& membership, Output&
   if (membership.leads()) {
     Value document = report_sampling(args, sampled, output);
     write_sampled_files(args, sampled, *run.dataset(), output, document);
+    warnings.add_to(document);
     output.document(document);
   }
 }

@@ -1,18 +1,20 @@
 // millrace predict
-#include <ATen/ops/cat.h>
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
-#include <cmath>
+#include <span>
 #include <utility>
 
 #include "millrace/api/saved_run.h"
 #include "millrace/base/file.h"
+#include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/predict_benchmark.h"
+#include "millrace/cli/torch/predictions.h"
+#include "millrace/cli/torch/warnings.h"
+#include "millrace/data/graph_dataset.h"
 
 namespace millrace::cli {
 namespace {
@@ -40,16 +42,46 @@ Tensors read_named_inputs(const std::string& file, const std::vector<std::string
   return inputs;
 }
 
-Tensors read_inputs(const Predictor& predictor, const std::string& file) {
+// The node numbers for a tensor of the user's IDs. Predictor rejects what is no list of nodes.
+at::Tensor numbered_nodes(const at::Tensor& given, const gnn::NodeIds& ids,
+                          Predictions& predictions) {
+  if (given.dim() != 1 || !at::isIntegralType(given.scalar_type(), /*includeBool=*/false)) {
+    return given;
+  }
+  at::Tensor nodes = given.to(at::kLong).clone();
+  predictions.id_name = "node";
+  for (int64_t& node :
+       std::span(nodes.data_ptr<int64_t>(), static_cast<std::size_t>(nodes.numel()))) {
+    const std::string& id = predictions.ids.emplace_back(std::to_string(node));
+    if (ids.are_node_numbers()) {
+      continue;
+    }
+    const std::optional<gnn::Node> found = ids.find(id);
+    if (!found) {
+      throw Error(ErrorCode::kBadFile, "the graph has no node with the ID " + in_quotes(id))
+          .in_file(predictions.file);
+    }
+    node = *found;
+  }
+  return nodes;
+}
+
+// Reads `predictions.file`, and sets the number of samples and their IDs.
+Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnings& warnings) {
+  const std::string& file = predictions.file;
   const Dataset* dataset = predictor.dataset();
   Tensors inputs;
-  if (file.ends_with(".safetensors")) {
+  if (has_suffix(file, ".safetensors")) {
     inputs = read_named_inputs(file, predictor.input_names());
-  } else if (predictor.config().parallel.graph != GraphMethod::kNoGraph) {
-    throw Error(ErrorCode::kUnsupported,
-                "a graph model predicts for nodes of its graph; pass their numbers as the tensor "
-                "\"nodes\" of a .safetensors file")
-        .in_file(file);
+    if (dataset != nullptr && predictor.model().num_hops() > 0) {
+      inputs[0] = numbered_nodes(inputs[0], node_ids(*dataset), predictions);
+    }
+  } else if (dataset != nullptr && dataset->preprocessor() != nullptr) {
+    InputSamples samples = dataset->preprocessor()->read(file);
+    inputs = {samples.input};
+    predictions.ids = std::move(samples.ids);
+    predictions.id_name = std::move(samples.id_name);
+    warnings.add_data_notes(samples.notes);
   } else if (dataset != nullptr) {
     inputs = {dataset->read_input(file)};
   } else {
@@ -63,6 +95,7 @@ Tensors read_inputs(const Predictor& predictor, const std::string& file) {
     throw Error(ErrorCode::kBadFile, "expected at least one sample along dimension 0, found none")
         .in_file(file);
   }
+  predictions.samples = inputs[0].size(0);
   if (dataset != nullptr && inputs[0].is_floating_point()) {
     inputs[0] = inputs[0].to(float_dtype(predictor.config().train.dtype));
   }
@@ -82,103 +115,42 @@ Tensors predict_file(Predictor& predictor, const Tensors& inputs, const std::str
   }
 }
 
-// The output as [samples, classes], or undefined if it does not hold class scores. If the dataset
-// has a target at every position of a sequence, these are the scores of the last position.
-at::Tensor class_scores(const at::Tensor& output, int64_t samples, const Dataset* dataset) {
-  const bool per_position = dataset != nullptr && dataset->target().sample_shape.size() == 1;
-  if (!output.is_floating_point() || output.dim() != (per_position ? 3 : 2) ||
-      output.size(0) != samples || output.size(-1) < 2 || output.numel() == 0) {
-    return {};
-  }
-  return per_position ? output.select(1, -1) : output;
-}
-
-// Prints one line per sample and appends one JSON object per sample to `answers`.
-void report_samples(const std::string& file, int64_t samples, const at::Tensor& first_output,
-                    const Dataset* dataset, Output& output, Value& answers) {
-  const at::Tensor scores = class_scores(first_output, samples, dataset);
-  const bool per_sample = first_output.dim() > 0 && first_output.size(0) == samples;
-  const std::vector<int64_t> shape = first_output.sizes().slice(per_sample ? 1 : 0).vec();
-  for (int64_t sample = 0; sample < samples; ++sample) {
-    const std::string source = samples == 1 ? file : fmt::format("{}[{}]", file, sample);
-    Value answer = Value::map();
-    answer.set("file", Value::of(file));
-    answer.set("sample", Value::of(sample));
-    Value& sizes = answer.set("shape", Value::list());
-    for (const int64_t size : shape) {
-      sizes.push(Value::of(size));
-    }
-    if (scores.defined()) {
-      const at::Tensor row = scores.select(0, sample).to(at::kDouble);
-      const auto best = row.argmax().item<int64_t>();
-      const auto probability = row.softmax(0).select(0, best).item<double>();
-      const std::string number = std::to_string(best);
-      const std::string name = dataset != nullptr ? dataset->class_name(best) : number;
-      answer.set("class", Value::of(best));
-      answer.set("name", Value::of(name));
-      answer.set("probability", std::isfinite(probability) ? Value::of(probability) : Value());
-      output.text(fmt::format("{}: class {}{}, probability {:.4f}\n", source, best,
-                              name == number ? "" : " " + in_quotes(name), probability));
-    } else {
-      output.text(fmt::format("{}: output of shape [{}]\n", source, fmt::join(shape, ", ")));
-    }
-    answers.push(std::move(answer));
-  }
-}
-
-// `parts` holds the outputs of each of `args.files`. They are concatenated along dimension 0.
-void write_outputs(const PredictArgs& args, const std::vector<Tensors>& parts) {
-  std::vector<NamedTensor> tensors;
-  for (std::size_t k = 0; k < parts[0].size(); ++k) {
-    const at::Tensor& first = parts[0][k];
-    Tensors pieces = {first};
-    for (std::size_t f = 1; f < parts.size(); ++f) {
-      const at::Tensor& piece = parts[f].at(k);
-      if (first.dim() == 0 || piece.dim() == 0 ||
-          piece.sizes().slice(1) != first.sizes().slice(1)) {
-        throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("--out cannot concatenate output {} of shape [{}] with the first "
-                                "file's [{}]; run predict once per file",
-                                k, fmt::join(piece.sizes().vec(), ", "),
-                                fmt::join(first.sizes().vec(), ", ")))
-            .in_file(args.files[f]);
-      }
-      pieces.push_back(piece);
-    }
-    tensors.push_back(
-        {fmt::format("output{}", k), "", pieces.size() == 1 ? first : at::cat(pieces)});
-  }
-  write_file_atomically(args.output, encode_safetensors(tensors, {{"format", "pt"}}));
-}
-
 }  // namespace
 
 int run_predict(const PredictArgs& args, Output& output) {
+  check_not_an_input(args.output, args.files);
   Predictor predictor(args.dir);
+  predictor.check_output(args.output);
+  Warnings warnings(output);
+  warnings.add(predictor.notes());
   if (args.benchmark) {
     const std::string& file = args.files.front();
-    const Tensors inputs = read_inputs(predictor, file);
+    Predictions unused{file};
+    const Tensors inputs = read_inputs(predictor, unused, warnings);
     benchmark_predict([&](const Tensors& batch) { predict_file(predictor, batch, file); }, inputs,
                       args, output);
     return 0;
   }
   Value answers = Value::list();
-  std::vector<Tensors> parts;
+  std::vector<Predictions> parts;
   for (const std::string& file : args.files) {
-    const Tensors inputs = read_inputs(predictor, file);
-    Tensors outputs = predict_file(predictor, inputs, file);
-    report_samples(file, inputs[0].size(0), outputs[0], predictor.dataset(), output, answers);
+    Predictions part{file};
+    part.outputs = predict_file(predictor, read_inputs(predictor, part, warnings), file);
+    report_predictions(part, predictor.dataset(), output, answers);
     if (!args.output.empty()) {
-      parts.push_back(std::move(outputs));
+      parts.push_back(std::move(part));
     }
   }
   Value document = Value::map();
   document.set("predictions", std::move(answers));
   if (!parts.empty()) {
-    write_outputs(args, parts);
+    const auto encode = has_suffix(args.output, ".csv") ? predictions_csv : predictions_safetensors;
+    write_file_atomically(args.output, encode(parts, predictor.dataset()));
+    warnings.check_name(args.output, "safetensors", {".safetensors", ".csv"});
     document.set("path", Value::of(args.output));
     output.text(fmt::format("wrote {}\n", args.output));
   }
+  warnings.add_to(document);
   output.document(document);
   return 0;
 }

@@ -10,6 +10,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/median.h"
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 
 namespace millrace::cli {
@@ -57,7 +58,7 @@ void benchmark_predict(const PredictCall& predict, const std::vector<at::Tensor>
     const double p95_s = quantile(seconds, 0.95);
     const double p99_s = quantile(seconds, 0.99);
     table.row({std::to_string(batch), format_seconds(p50_s), format_seconds(p95_s),
-               format_seconds(p99_s), fmt::format("{:.1f}", batch / mean_s)});
+               format_seconds(p99_s), format_rate(batch / mean_s)});
     Value row = Value::map();
     row.set("batch", Value::of(batch));
     row.set("mean_s", Value::of(mean_s));

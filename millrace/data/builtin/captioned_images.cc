@@ -32,16 +32,40 @@ struct CaptionLimits {
   int64_t words = 0;
 };
 
+// A sample has no file format, so this only records how the images were prepared.
+class CaptionPreprocessor final : public Preprocessor {
+ public:
+  explicit CaptionPreprocessor(const Preprocessor* images)
+      : description_(images != nullptr ? images->describe() : Value::map()) {}
+
+  Value describe() const override { return description_; }
+
+  InputSamples read(const std::string& file) const override {
+    throw Error(ErrorCode::kUnsupported,
+                "captioned-images cannot read single files; pass the tokens and images in a "
+                ".safetensors file")
+        .in_file(file);
+  }
+
+ private:
+  Value description_;
+};
+
 class CaptionedImages final : public Dataset {
  public:
   CaptionedImages(std::unique_ptr<Dataset> images, int64_t samples, CaptionLimits limits,
                   RandomKey key)
-      : images_(std::move(images)), size_(samples), limits_(limits), key_(key) {}
+      : images_(std::move(images)),
+        size_(samples),
+        limits_(limits),
+        key_(key),
+        preprocessor_(images_->preprocessor()) {}
 
   int64_t size() const override { return size_; }
   TensorSpec input() const override { return {{length()}, at::kLong}; }
   TensorSpec target() const override { return input(); }
   int64_t num_classes() const override { return images_->num_classes() + kPromptVocabulary; }
+  const Preprocessor* preprocessor() const override { return &preprocessor_; }
 
   TensorSpecs extra_inputs() const override {
     TensorSpec spec = images_->input();
@@ -116,6 +140,7 @@ class CaptionedImages final : public Dataset {
   int64_t size_;
   CaptionLimits limits_;
   RandomKey key_;
+  CaptionPreprocessor preprocessor_;
 };
 
 DataSplits images_to_caption(Reader& options, uint64_t seed) {
@@ -143,6 +168,12 @@ DataSplits images_to_caption(Reader& options, uint64_t seed) {
 }
 
 }  // namespace
+
+std::unique_ptr<Preprocessor> restore_captioned_images(Reader& description) {
+  const std::unique_ptr<Preprocessor> images =
+      description.has("size") ? find_dataset("image-folder").restore(description) : nullptr;
+  return std::make_unique<CaptionPreprocessor>(images.get());
+}
 
 DataSplits captioned_images(Reader& options, uint64_t seed) {
   const int64_t samples = options.count("samples", 1, 8192);

@@ -18,8 +18,7 @@
 #include "millrace/data/internal/data_path.h"
 #include "millrace/data/internal/fingerprint.h"
 #include "millrace/data/internal/idx.h"
-#include "millrace/data/internal/image_file.h"
-#include "millrace/data/internal/normalization.h"
+#include "millrace/data/internal/image_preprocessor.h"
 
 namespace millrace {
 namespace {
@@ -43,7 +42,8 @@ class Images final : public Dataset {
       : images_(std::move(set.images)),
         labels_(std::move(set.labels)),
         classes_(classes),
-        normalization_(std::move(normalization)),
+        preprocessor_(internal::ImageLoader({1, images_.rows, images_.columns}, {.background = 0}),
+                      std::move(normalization)),
         is_fashion_(is_fashion) {}
 
   int64_t size() const override { return images_.count; }
@@ -62,28 +62,13 @@ class Images final : public Dataset {
     for (int64_t i = 0; i < count; ++i) {
       const int64_t index = indices[i];
       MILLRACE_CHECK(index >= 0 && index < size(), fmt::format("sample {}", index));
-      normalization_.apply(images_.pixels.data() + index * pixels, batch.input, i);
+      preprocessor_.normalization().apply(images_.pixels.data() + index * pixels, batch.input, i);
       target[i] = labels_[static_cast<std::size_t>(index)];
     }
     return batch;
   }
 
-  at::Tensor read_input(const std::string& file) const override {
-    const std::string path = internal::absolute_data_path(file);
-    const at::Tensor image = internal::read_image(path, {.background = 0}).contiguous();
-    const std::vector<int64_t> shape = input().sample_shape;
-    if (!image.sizes().equals(shape)) {
-      throw Error(
-          ErrorCode::kBadFile,
-          fmt::format(
-              "expected a {} image like those of the training set, found {}; resize or convert it",
-              internal::describe_image(shape), internal::describe_image(image.sizes())))
-          .in_file(path);
-    }
-    at::Tensor sample = at::empty({1, 1, images_.rows, images_.columns}, at::kDouble);
-    normalization_.apply(image.data_ptr<uint8_t>(), sample, 0);
-    return sample;
-  }
+  const Preprocessor* preprocessor() const override { return &preprocessor_; }
 
   std::string class_name(int64_t index) const override {
     return is_fashion_ && index >= 0 && index < std::ssize(kClassNames)
@@ -91,7 +76,7 @@ class Images final : public Dataset {
                : Dataset::class_name(index);
   }
 
-  PixelRange pixel_range() const override { return normalization_.range(); }
+  PixelRange pixel_range() const override { return preprocessor_.normalization().range(); }
 
   std::string fingerprint() const override {
     internal::DataDigest digest("idx");
@@ -117,7 +102,7 @@ class Images final : public Dataset {
   internal::IdxImages images_;
   std::vector<uint8_t> labels_;
   int64_t classes_;
-  internal::PixelNormalization normalization_;
+  internal::ImagePreprocessor preprocessor_;
   bool is_fashion_;
 };
 

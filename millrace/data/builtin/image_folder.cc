@@ -10,11 +10,9 @@
 
 #include "millrace/data/dataset.h"
 #include "millrace/data/internal/crop_mirror.h"
-#include "millrace/data/internal/data_path.h"
 #include "millrace/data/internal/fingerprint.h"
-#include "millrace/data/internal/image_loader.h"
+#include "millrace/data/internal/image_preprocessor.h"
 #include "millrace/data/internal/image_sets.h"
-#include "millrace/data/internal/normalization.h"
 
 namespace millrace {
 namespace {
@@ -31,8 +29,7 @@ constexpr int64_t kBlocksPerFile = 3;
 struct ImageSource {
   std::filesystem::path folder;
   std::vector<std::string> class_names;
-  internal::ImageLoader loader;
-  internal::PixelNormalization normalization;
+  internal::ImagePreprocessor images;
 };
 
 class FolderImages final : public Dataset {
@@ -44,28 +41,24 @@ class FolderImages final : public Dataset {
   }
 
   int64_t size() const override { return std::ssize(samples_); }
-  TensorSpec input() const override { return {source_->loader.shape(), at::kFloat}; }
+  TensorSpec input() const override { return {source_->images.loader().shape(), at::kFloat}; }
   TensorSpec target() const override { return {{}, at::kLong}; }
   int64_t num_classes() const override { return std::ssize(source_->class_names); }
 
   Batch get(const int64_t* indices, int64_t count, at::ScalarType dtype) const override {
     MILLRACE_CHECK(dtype == at::kFloat || dtype == at::kDouble);
-    Batch batch{empty_images(count, dtype), at::empty({count}, at::kLong)};
+    Batch batch{source_->images.empty_batch(count, dtype), at::empty({count}, at::kLong)};
     int64_t* labels = batch.target.data_ptr<int64_t>();
     for (int64_t i = 0; i < count; ++i) {
       MILLRACE_CHECK(indices[i] >= 0 && indices[i] < size(), fmt::format("sample {}", indices[i]));
       const internal::ImageSample& sample = samples_[static_cast<std::size_t>(indices[i])];
-      load(path_of(sample), batch.input, i);
+      source_->images.read_into(path_of(sample), batch.input, i);
       labels[i] = sample.label;
     }
     return batch;
   }
 
-  at::Tensor read_input(const std::string& file) const override {
-    at::Tensor sample = empty_images(1, at::kDouble);
-    load(internal::absolute_data_path(file), sample, 0);
-    return sample;
-  }
+  const Preprocessor* preprocessor() const override { return &source_->images; }
 
   std::string class_name(int64_t index) const override {
     return index >= 0 && index < num_classes()
@@ -73,7 +66,7 @@ class FolderImages final : public Dataset {
                : Dataset::class_name(index);
   }
 
-  PixelRange pixel_range() const override { return source_->normalization.range(); }
+  PixelRange pixel_range() const override { return source_->images.normalization().range(); }
 
   std::string fingerprint() const override {
     internal::DataDigest digest("image-folder");
@@ -131,21 +124,11 @@ class FolderImages final : public Dataset {
     int64_t images = 0;
     int64_t pixels = 0;
     for (const std::string& path : evenly_spaced(kHeadersChecked)) {
-      pixels += source_->loader.check_header(path);
+      pixels += source_->images.loader().check_header(path);
       if (++images <= kImagesChecked && pixels <= kPixelsChecked) {
-        source_->loader.load(path);
+        source_->images.loader().load(path);
       }
     }
-  }
-
-  at::Tensor empty_images(int64_t count, at::ScalarType dtype) const {
-    const std::vector<int64_t>& shape = source_->loader.shape();
-    return at::empty({count, shape[0], shape[1], shape[2]}, dtype);
-  }
-
-  void load(const std::string& path, const at::Tensor& batch, int64_t index) const {
-    const at::Tensor pixels = source_->loader.load(path);
-    source_->normalization.apply(pixels.data_ptr<uint8_t>(), batch, index);
   }
 
   std::shared_ptr<const ImageSource> source_;  // shared by the two sets
@@ -161,14 +144,15 @@ DataSplits image_folder(Reader& options, uint64_t seed) {
   const internal::ImageLoader loader(options, (folder / sets.train.front().path).string(),
                                      sets.by_row);
   const auto source = std::make_shared<const ImageSource>(
-      ImageSource{folder, std::move(sets.class_names), loader,
-                  internal::PixelNormalization(options, loader.shape()[0], 0.5, 0.5)});
+      ImageSource{folder,
+                  std::move(sets.class_names),
+                  {loader, internal::PixelNormalization(options, loader.shape()[0], 0.5, 0.5)}});
   DataSplits splits{std::make_unique<FolderImages>(source, std::move(sets.train)), nullptr,
                     std::move(sets.notes)};
   splits.test = std::make_unique<FolderImages>(source, std::move(sets.test));
   if (augments) {
-    splits.train =
-        internal::with_crop_mirror(std::move(splits.train), source->normalization.range().black);
+    splits.train = internal::with_crop_mirror(std::move(splits.train),
+                                              source->images.normalization().range().black);
   }
   return splits;
 }

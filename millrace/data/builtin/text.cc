@@ -27,12 +27,47 @@ constexpr int64_t kNumBytes = 256;
 constexpr const char* kDefaultPath = "/usr/share/common-licenses/GPL-3";
 constexpr int64_t kTextBlocksFingerprinted = 1024;
 
+class BytePreprocessor final : public Preprocessor {
+ public:
+  explicit BytePreprocessor(int64_t length) : length_(length) {}
+
+  Value describe() const override {
+    Value description = Value::map();
+    description.set("length", Value::of(length_));
+    return description;
+  }
+
+  // The last `length` bytes, from which a model predicts the byte that would follow the file.
+  InputSamples read(const std::string& file) const override {
+    const internal::MappedFile content(internal::absolute_data_path(file));
+    if (content.size() < length_) {
+      throw Error(ErrorCode::kBadFile,
+                  fmt::format("expected at least data.length = {} bytes of text, found {}", length_,
+                              content.size()))
+          .in_file(file);
+    }
+    std::string bytes(static_cast<std::size_t>(length_), '\0');
+    content.read(content.size() - length_, length_, bytes.data());
+    at::Tensor sample = at::empty({1, length_}, at::kLong);
+    std::transform(bytes.begin(), bytes.end(), sample.data_ptr<int64_t>(),
+                   [](char byte) { return static_cast<unsigned char>(byte); });
+    return {sample};
+  }
+
+ private:
+  int64_t length_;
+};
+
 class Windows final : public Dataset {
  public:
   // Samples [first, first + size) of the text.
   Windows(std::shared_ptr<const internal::MappedFile> text, int64_t length, int64_t first,
           int64_t size)
-      : text_(std::move(text)), length_(length), first_(first), size_(size) {}
+      : text_(std::move(text)),
+        length_(length),
+        first_(first),
+        size_(size),
+        preprocessor_(length) {}
 
   int64_t size() const override { return size_; }
   TensorSpec input() const override { return {{length_}, at::kLong}; }
@@ -59,22 +94,7 @@ class Windows final : public Dataset {
     return batch;
   }
 
-  // The last `length` bytes, from which a model predicts the byte that would follow the file.
-  at::Tensor read_input(const std::string& file) const override {
-    const internal::MappedFile content(internal::absolute_data_path(file));
-    if (content.size() < length_) {
-      throw Error(ErrorCode::kBadFile,
-                  fmt::format("expected at least data.length = {} bytes of text, found {}", length_,
-                              content.size()))
-          .in_file(file);
-    }
-    std::string bytes(static_cast<std::size_t>(length_), '\0');
-    content.read(content.size() - length_, length_, bytes.data());
-    at::Tensor sample = at::empty({1, length_}, at::kLong);
-    std::transform(bytes.begin(), bytes.end(), sample.data_ptr<int64_t>(),
-                   [](char byte) { return static_cast<unsigned char>(byte); });
-    return sample;
-  }
+  const Preprocessor* preprocessor() const override { return &preprocessor_; }
 
   // The character if it is printable ASCII, else an escape sequence.
   std::string class_name(int64_t index) const override {
@@ -104,6 +124,7 @@ class Windows final : public Dataset {
   int64_t length_;
   int64_t first_;
   int64_t size_;
+  BytePreprocessor preprocessor_;
 };
 
 std::shared_ptr<const internal::MappedFile> open_text(const std::string& path,
@@ -134,6 +155,10 @@ std::shared_ptr<const internal::MappedFile> open_text(const std::string& path,
 }
 
 }  // namespace
+
+std::unique_ptr<Preprocessor> restore_text(Reader& description) {
+  return std::make_unique<BytePreprocessor>(description.count("length", 1));
+}
 
 DataSplits text(Reader& options, uint64_t /*seed*/) {
   const std::string path = internal::absolute_data_path(options.text("path", kDefaultPath));

@@ -100,9 +100,7 @@ class Changing final : public Dataset {
     const RandomKey key = RandomKey(seed).with("crop-mirror").with(static_cast<uint64_t>(epoch));
     return std::make_unique<CropMirror>(*images_, key, black_);
   }
-  at::Tensor read_input(const std::string& file) const override {
-    return images_->read_input(file);
-  }
+  const Preprocessor* preprocessor() const override { return images_->preprocessor(); }
   std::string class_name(int64_t index) const override { return images_->class_name(index); }
   std::string fingerprint() const override { return images_->fingerprint(); }
   std::vector<int64_t> class_counts() const override { return images_->class_counts(); }

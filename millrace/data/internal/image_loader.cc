@@ -4,14 +4,18 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
 #include <cmath>
 #include <utility>
 
 #include "millrace/base/text.h"
 #include "millrace/data/internal/normalization.h"
+#include "millrace/data/internal/value_list.h"
 
 namespace millrace::internal {
 namespace {
+
+constexpr std::array kResizeNames = {"none", "stretch", "crop"};  // of ImageLoader::Resize
 
 // Height and width; empty if images keep their size.
 std::vector<int64_t> read_size(Reader& options) {
@@ -70,12 +74,52 @@ ImageLoader::ImageLoader(Reader& options, std::string first, bool version_1)
   }
 }
 
+ImageLoader::ImageLoader(std::vector<int64_t> image_shape, ImageDecoding decoding)
+    : decoding_(decoding), shape_(std::move(image_shape)) {}
+
+Value ImageLoader::describe() const {
+  Value description = Value::map();
+  description.set("channels", Value::of(shape_[0]));
+  description.set("convert", Value::of(decoding_.channels != 0));
+  description.set("background", Value::of(decoding_.background));
+  description.set("size", value_list(std::vector<int64_t>{shape_[1], shape_[2]}));
+  description.set("resize", Value::of(kResizeNames.at(static_cast<std::size_t>(resize_))));
+  description.set("version_1_decoding", Value::of(decoding_.version_1));
+  return description;
+}
+
+ImageLoader ImageLoader::restore(Reader& description) {
+  const int64_t channels = description.integer("channels");
+  const int64_t background = description.count("background", 0);
+  const std::vector<int64_t> size = read_size(description);
+  const auto resize =
+      std::find(kResizeNames.begin(), kResizeNames.end(), description.text("resize"));
+  if ((channels != 1 && channels != 3) || background > 255 || size.empty() ||
+      resize == kResizeNames.end()) {
+    throw description.error("",
+                            "invalid channels, background, size or resize; use another checkpoint");
+  }
+  ImageLoader loader({channels, size[0], size[1]},
+                     {description.boolean("convert") ? channels : 0, static_cast<int>(background),
+                      description.boolean("version_1_decoding")});
+  loader.resize_ = static_cast<Resize>(resize - kResizeNames.begin());
+  return loader;
+}
+
 bool ImageLoader::fits(at::IntArrayRef found) const {
   return resize_ == Resize::kNone ? found.equals(shape_) : found[0] == shape_[0];
 }
 
 at::Tensor ImageLoader::load(const std::string& path) const {
   const at::Tensor image = read_image(path, decoding_);
+  if (!fits(image.sizes()) && first_.empty()) {
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format(
+            "expected a {} image like those of the training set, found {}; resize or convert it",
+            describe_image(shape_), describe_image(image.sizes())))
+        .in_file(path);
+  }
   if (!fits(image.sizes())) {
     throw Error(ErrorCode::kBadFile,
                 fmt::format("expected images of one size and colour, {} like {}, found {}; set "

@@ -17,6 +17,11 @@ class ImageLoader {
   // Reads the options `size`, `resize`, `channels` and `background`. The image `first` gives the
   // size and the channels where they are not set.
   ImageLoader(Reader& options, std::string first, bool version_1);
+  // For images of exactly this shape.
+  ImageLoader(std::vector<int64_t> image_shape, ImageDecoding decoding);
+
+  Value describe() const;
+  static ImageLoader restore(Reader& description);
 
   // Channels, height, width.
   const std::vector<int64_t>& shape() const { return shape_; }
@@ -33,7 +38,7 @@ class ImageLoader {
   bool fits(at::IntArrayRef found) const;
   at::Tensor resized(const at::Tensor& image) const;
 
-  std::string first_;
+  std::string first_;  // empty unless it gave the shape
   ImageDecoding decoding_;
   Resize resize_ = Resize::kNone;
   std::vector<int64_t> shape_;

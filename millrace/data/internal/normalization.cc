@@ -2,6 +2,8 @@
 
 #include <fmt/format.h>
 
+#include "millrace/data/internal/value_list.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -39,20 +41,20 @@ std::vector<double> number_or_list(Reader& options, const char* key, double fall
 
 PixelNormalization::PixelNormalization(Reader& options, int64_t channels, double default_mean,
                                        double default_std)
-    : values_(static_cast<std::size_t>(channels)) {
-  const std::vector<double> mean = per_channel(options, "mean", channels, default_mean);
-  const std::vector<double> deviation = per_channel(options, "std", channels, default_std);
+    : mean_(per_channel(options, "mean", channels, default_mean)),
+      deviation_(per_channel(options, "std", channels, default_std)),
+      values_(static_cast<std::size_t>(channels)) {
   for (std::size_t c = 0; c < values_.size(); ++c) {
-    if (mean[c] < 0 || mean[c] > 1) {
+    if (mean_[c] < 0 || mean_[c] > 1) {
       throw options.error(
           "mean",
-          fmt::format("expected 0 to 1, as pixels are divided by 255 first, found {}", mean[c]));
+          fmt::format("expected 0 to 1, as pixels are divided by 255 first, found {}", mean_[c]));
     }
-    if (deviation[c] <= 0) {
-      throw options.error("std", fmt::format("expected more than 0, found {}", deviation[c]));
+    if (deviation_[c] <= 0) {
+      throw options.error("std", fmt::format("expected more than 0, found {}", deviation_[c]));
     }
     for (std::size_t p = 0; p < values_[c].size(); ++p) {
-      values_[c][p] = (static_cast<double>(p) / 255.0 - mean[c]) / deviation[c];
+      values_[c][p] = (static_cast<double>(p) / 255.0 - mean_[c]) / deviation_[c];
     }
   }
 }
@@ -70,6 +72,11 @@ void PixelNormalization::apply(const uint8_t* pixels, const at::Tensor& batch,
     pixels += plane;
     begin += plane;
   }
+}
+
+void PixelNormalization::describe(Value& description) const {
+  description.set("mean", value_list(mean_));
+  description.set("std", value_list(deviation_));
 }
 
 PixelRange PixelNormalization::range() const {

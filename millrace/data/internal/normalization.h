@@ -26,8 +26,12 @@ class PixelNormalization {
   void apply(const uint8_t* pixels, const at::Tensor& batch, int64_t index) const;
 
   PixelRange range() const;
+  // Adds the options that give this normalization.
+  void describe(Value& description) const;
 
  private:
+  std::vector<double> mean_;
+  std::vector<double> deviation_;
   std::vector<std::array<double, 256>> values_;  // by channel and pixel
 };
 

@@ -47,6 +47,8 @@ ends 0 '"predictions": .*"sample": 2,.*"probability": 0\..*"path": "y.safetensor
   predict run x.safetensors x.safetensors --out y.safetensors --json
 grep -qa '"output0": {"dtype": "F32", "shape": \[6, 4\]' y.safetensors || complain "predict: wrong --out"
 ends 2 'wide.safetensors' predict run wide.safetensors
+ends 2 'would overwrite' predict run x.safetensors --out ./x.safetensors
+ends 2 'would overwrite' export run run/checkpoints/step-00000020/tensors.safetensors --max-shard-bytes 99
 ends 2 'at least one sample' predict run none.safetensors
 ends 2 'no tensor is named' predict run a.safetensors
 ends 2 'cannot read single files' predict run run.toml
@@ -62,10 +64,12 @@ ends 0 'checkpoint' train images.toml --run-dir images
 ends 0 '/0.png: class [0-9].*/1.png: class [0-9]' predict images "$images/0.png" "$images/1.png"
 ends 2 'expected a PNG or JPEG' predict images run.toml
 
-printf '[model]\nname = "gpt"\nlayers = 1\nwidth = 16\nheads = 2\nlength = 8\n[data]\nname = "text"\npath = "run.toml"\nlength = 8\n[train]\nbatch = 4\n' \
+printf '[model]\nname = "gpt"\nlayers = 1\nwidth = 16\nheads = 2\nlength = 8\n[data]\nname = "text"\npath = "corpus.txt"\nlength = 8\n[train]\nbatch = 4\n' \
   > text.toml
+cp run.toml corpus.txt
 printf 'abc' > short.txt
 ends 0 'checkpoint' train text.toml --run-dir text
+rm corpus.txt
 ends 0 'run.toml: class [0-9]+ `.+`, probability' predict text run.toml
 ends 2 'at least data.length = 8 bytes' predict text short.txt
 finish "export and predict work"

@@ -1,0 +1,154 @@
+"""A trained run needs no training data: in `predict`, and in plain PyTorch by the documented recipe."""
+
+import csv
+import json
+import os
+import random
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from PIL import Image
+from runs import FULL, contents, events, finish, latest, start, train
+from safetensors.torch import load_file, save_file
+
+PAGE = Path(__file__).parents[2] / "docs" / "predict.md"
+RECIPE = {}
+exec(re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[1], RECIPE)
+CLASSES = ['=SUM(1,"2")', "-1", "caf\u00e9"]
+full_only = pytest.mark.skipif(not FULL, reason="runs with MILLRACE_FULL=1")
+
+
+def run(*words, status=0):
+    return finish(start(*words), status)
+
+
+def answer(*words):
+    output = run(*words, "--json")
+    return json.JSONDecoder().raw_decode(output, output.index("{"))[0]
+
+
+def train_on(dataset, path, *settings):
+    Path("run.toml").write_text(
+        f'[model]\nname = "mlp"\ndepth = 2\nwidth = 16\n[data]\nname = "{dataset}"\npath = "{path}"\n'
+        "[parallel]\nworkers = 1\n[train]\nbatch = 8\nepochs = 20\nlr = 0.1\ncheckpoint_every_epochs = 0\n"
+    )
+    train("--run-dir", "run", *settings)
+
+
+def write_table(label, shift=0):
+    """Returns the labels. Each follows from the row's group, which shows in `mass` and `port`."""
+    draw = random.Random(1).random
+    rows = [
+        [f"@{i}", 500 + shift + i % 3 * 90 + draw(), "SCQ"[i % 3], draw() if i % 7 else "NA", label(i)]
+        for i in range(60)
+    ]
+    rows[4][2] = ""
+    with Path("table.csv").open("w", newline="", encoding="utf-8") as file:
+        csv.writer(file).writerows([["id", "mass", "port", "age", "label"], *rows])
+    return [row[-1] for row in rows]
+
+
+def read_column(name):
+    with Path("out.csv").open(newline="", encoding="utf-8-sig") as file:
+        return [row[name] for row in csv.DictReader(file)]
+
+
+def in_pytorch(reader, path):
+    return RECIPE["predict"]("run/model.safetensors", RECIPE[reader], path)
+
+
+def test_a_table_with_text_and_missing_values():
+    labels = write_table(lambda i: CLASSES[i % 3])
+    train_on("csv", "table.csv")
+    Path("table.csv").rename("new.csv")
+    predictions = answer("predict", "run", "new.csv", "-o", "out.csv")["predictions"]
+    assert [each["name"] for each in predictions] == labels
+    assert read_column("name") == ["'" + CLASSES[0], *CLASSES[1:]] * 20
+    assert read_column("id") == [f"'@{i}" for i in range(60)]
+    run("export", "run")
+    assert in_pytorch("read_table", "new.csv") == labels
+
+
+def test_a_regression_keeps_its_scaling_when_the_table_changes():
+    def price(i):
+        return 1000.5 + i % 3 * 100 + i / 64
+
+    labels = write_table(price)
+    train_on("csv", "table.csv")
+    Path("table.csv").rename("new.csv")
+    write_table(lambda i: price(i) + 5000, shift=1)
+    run("predict", "run", "new.csv", "-o", "out.csv")
+    values = list(map(float, read_column("value")))
+    assert values == pytest.approx(labels, abs=50)  # nearest to its own group
+    run("export", "run")
+    assert in_pytorch("read_table", "new.csv") == pytest.approx(values, rel=1e-6)  # float32 rounding
+    changed = answer("eval", "run")  # a new fit would hide the shift
+    assert changed["rmse"] == pytest.approx(5000, abs=50)
+    assert "has changed" in changed["notes"][0]
+
+
+@pytest.mark.parametrize(("resize", "channels"), [("crop", 3), pytest.param("stretch", 1, marks=full_only)])
+def test_an_image_folder(resize, channels):
+    files = [f"{name}/{i}.png" for name in ("cat", "dog") for i in range(8)]
+    for i, file in enumerate(files):
+        Path("pets", file).parent.mkdir(parents=True, exist_ok=True)
+        Image.frombytes("RGBA", (5 + i, 11), random.Random(i).randbytes(44 * (5 + i))).save(f"pets/{file}")
+    transform = [f"resize={resize}", f"channels={channels}", "size=[4,6]", "mean=0.3", "background=40"]
+    train_on("image-folder", "pets", "data.augment=crop-mirror", *(f"data.{each}" for each in transform))
+    Path("pets").rename("new")
+    files = [f"new/{file}" for file in files]
+    run("export", "run")
+    stored = json.loads((latest("run") / "manifest.json").read_text())["identity"]["values"]
+    transform = json.loads(stored["run.preprocessing"])["transform"]
+    for file in files:
+        save_file({"input": RECIPE["read_image"](file, transform).contiguous()}, file + ".safetensors")
+    result = answer("predict", "run", *files, *(file + ".safetensors" for file in files), "-o", "out.npy")
+    assert "out.npy is written as safetensors" in result["notes"][0]
+    of_images, of_recipe = load_file("out.npy")["output0"].chunk(2)
+    assert of_images.equal(of_recipe)
+    names = [each["name"] for each in result["predictions"][: len(files)]]
+    assert [in_pytorch("read_image", file)[0] for file in files] == names
+
+
+@full_only
+def test_no_output_replaces_an_input():
+    write_table(lambda i: CLASSES[i % 3])
+    train_on("csv", "table.csv")
+    shutil.copy("table.csv", "new.csv")
+    Path("soft.csv").symlink_to("new.csv")
+    os.link("table.csv", "hard.csv")
+    tensors = latest("run") / "tensors.safetensors"
+    before = contents(".")
+    for output in ("./new.csv", "soft.csv", "hard.csv", "run/config.toml", tensors):
+        assert "would overwrite" in run("predict", "run", "new.csv", "-o", output, status=2)
+    for words in (["table.csv"], ["run/checkpoints/latest"], [tensors, "--max-shard-bytes", 99]):
+        assert "would overwrite" in run("export", "run", "-o", *words, status=2)
+    assert contents(".") == before
+
+
+@full_only
+def test_resuming_rejects_a_table_with_another_scaling():
+    write_table(lambda i: CLASSES[i % 3])
+    train_on("csv", "table.csv")
+    assert answer("eval", "run")["loss"] == pytest.approx(events("run", "eval")[-1]["loss"], rel=1e-6)
+    write_table(lambda i: CLASSES[i % 3], shift=64)
+    assert "data.train" in train("--resume", "run", "train.epochs=21", status=2)
+
+
+@full_only
+def test_a_run_without_stored_preprocessing_reads_its_table_as_then_and_reports_changes():
+    rows = "id,x,y\n" + "".join(f"{i},{i % 5},{i % 2}\n" for i in range(40))
+    Path("table.csv").write_text(rows)
+    train_on("csv", "table.csv", "data.detect=false")  # `id` is a feature
+    expected = answer("predict", "run", "table.csv")
+    config, manifest = Path("run/config.toml"), latest("run") / "manifest.json"
+    config.write_text(config.read_text().replace("detect = false", ""))
+    stored = json.loads(manifest.read_text())
+    del stored["identity"]["values"]["run.preprocessing"], stored["identity"]["values"]["data.detect"]
+    manifest.write_text(json.dumps(stored))
+    assert answer("predict", "run", "table.csv") == expected
+    Path("table.csv").write_text(rows + "90,9,1\n" * 9)
+    assert "may be wrong" in answer("predict", "run", "table.csv")["notes"][0]
+    assert "no preprocessing" in answer("export", "run")["notes"][0]
