@@ -57,6 +57,11 @@ const std::string& as_text(const Reader& reader, std::string_view key, const Val
 }
 
 int64_t as_integer(const Reader& reader, std::string_view key, const Value& value) {
+  // Such as 150e6. From 2^53 on, parsing may have rounded the number.
+  if (value.kind == Value::Kind::kFloat && std::abs(value.number) < 0x1p53 &&
+      value.number == std::trunc(value.number)) {
+    return static_cast<int64_t>(value.number);
+  }
   if (value.kind != Value::Kind::kInteger) {
     throw wrong_type(reader, key, value, "a whole number");
   }

@@ -7,6 +7,7 @@
 #include <optional>
 #include <string_view>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/collective/codec.h"
@@ -205,6 +206,10 @@ class Checker {
     if (number && std::string_view(table) == "data" && value.kind == Value::Kind::kArray) {
       return;  // a value per axis or channel, which the dataset checks
     }
+    const bool names_columns = key.ends_with("_column") || key.ends_with("columns");
+    if (std::string_view(table) == "data" && (standard == "auto" || names_columns)) {
+      return;  // a value of several kinds, which the dataset checks
+    }
     const bool fits = yes_or_no ? value.kind == Value::Kind::kBool
                       : whole   ? value.kind == Value::Kind::kInteger
                       : number
@@ -253,9 +258,10 @@ class Checker {
       const Cluster cluster = cluster_from(read_document(parallel().cluster));
       if (cluster.num_devices() < parallel().workers) {
         throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("{} devices in {}, but workers = {}; use fewer workers or another "
+                    fmt::format("{} in {}, but workers = {}; use fewer workers or another "
                                 "cluster file",
-                                cluster.num_devices(), parallel().cluster, parallel().workers));
+                                counted(cluster.num_devices(), "device"), parallel().cluster,
+                                parallel().workers));
       }
       if (config_.emulate) {
         emulated_cluster(*config_.emulate, cluster);
@@ -350,8 +356,8 @@ class Checker {
       const Plan plan = plan_from(read_document(parallel().plan));
       if (plan.workers > parallel().workers) {
         throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("{} is for {} workers, but workers = {}; set workers = {}",
-                                parallel().plan, plan.workers, parallel().workers, plan.workers));
+                    fmt::format("{} is for {}, but workers = {}; set workers = {}", parallel().plan,
+                                counted(plan.workers, "worker"), parallel().workers, plan.workers));
       }
       Plan adopted = plan;
       adopted.schedule = parallel().schedule;

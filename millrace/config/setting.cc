@@ -27,12 +27,17 @@ void set_origin(Value& value, const Origin& origin) {
   }
 }
 
-// Text that needs no quotes on a command line: no TOML value starts like it, and it is one line.
+// Text that needs no TOML quotes: one line that does not start like a string, a list or a table.
 bool is_bare_word(const std::string& text) {
-  return text.find_first_of("\"'[]{}#\n\r\t=,") == std::string::npos;
+  return text.find_first_of("\"'[{") != 0 && text.find_first_of("\n\r") == std::string::npos;
 }
 
 Value parse_setting_value(const std::string& text, const std::string& origin) {
+  // TOML would read 2024#1.csv as a number and a comment.
+  const std::size_t hash = text.find('#');
+  if (is_bare_word(text) && hash < text.find_first_of(" \t")) {
+    return Value::of(text);
+  }
   try {
     Document document = parse_toml("value = " + text, origin);
     if (document.root.object.size() == 1) {
@@ -40,7 +45,9 @@ Value parse_setting_value(const std::string& text, const std::string& origin) {
     }
   } catch (const Error& error) {
     if (!is_bare_word(text)) {
-      throw Error(ErrorCode::kInvalidArgument, error.message()).in_file(origin);
+      throw Error(ErrorCode::kInvalidArgument,
+                  error.message() + "; if the value is text, put it in double quotes")
+          .in_file(origin);
     }
   }
   if (!is_bare_word(text)) {

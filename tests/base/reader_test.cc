@@ -51,10 +51,17 @@ TEST(ReaderTest, FallbacksHoldOnlyForAbsentKeys) {
 }
 
 TEST(ReaderTest, AWholeFloatIsShownWithItsDecimalPoint) {
-  const Document d = parse_json(R"({"artifact": "plan", "version": 1.0})", "f.json");
+  const Document d = parse_json(R"({"name": 1.0})", "f.json");
+  EXPECT_THAT(caught([&] { Reader(d).text("name"); }).what(), ::testing::EndsWith("found 1.0"));
+}
+
+TEST(ReaderTest, AnExactlyWholeFloatIsAnInteger) {
+  const Document d = parse_toml("hz = 150e6\nhalf = 1.5\nhuge = 1e16\nnone = nan", "f.toml");
   Reader reader(d);
-  EXPECT_STREQ(caught([&] { expect_artifact(reader, "plan", 1); }).what(),
-               "f.json:1: version: expected a whole number, found 1.0");
+  EXPECT_EQ(reader.integer("hz"), 150'000'000);
+  for (const char* key : {"half", "huge", "none"}) {
+    EXPECT_THROW(reader.integer(key), Error) << key;
+  }
 }
 
 TEST(ReaderTest, WrongTypesNameKeyLineExpectedAndFound) {

@@ -41,6 +41,13 @@ TEST(SettingTest, ValuesAreTomlAndBareWordsText) {
   EXPECT_EQ(with_settings({"train.lr=1.0", "train.lr=2.0"}).train.lr, 2.0) << "the last one holds";
 }
 
+TEST(SettingTest, APathNeedsNoQuotes) {
+  for (const std::string path :
+       {"Bob's.csv", "a, b.csv", "year=2024/x[1].csv", "2024#1.csv", "a \"b\""}) {
+    EXPECT_EQ(with_settings({"data.path=" + path}).data.options.find("path")->string, path);
+  }
+}
+
 TEST(SettingTest, ErrorsNameTheSetting) {
   const auto what = [](const std::string& setting) {
     return std::string(caught([&] { with_settings({setting}); }).what());

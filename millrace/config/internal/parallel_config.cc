@@ -6,6 +6,7 @@
 #include <limits>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/collective/codec.h"
@@ -85,10 +86,9 @@ void check_ranks(const ParallelConfig& config, const Reader& reader) {
     ranks *= config.stages.value_or(1);
   }
   if (ranks > config.workers) {
-    throw reader.error("replicas",
-                       fmt::format("the stages' replicas need {} workers, found workers = "
-                                   "{}; lower replicas or raise workers",
-                                   ranks, config.workers));
+    throw reader.error("replicas", fmt::format("the stages' replicas need {}, found workers = "
+                                               "{}; lower replicas or raise workers",
+                                               counted(ranks, "worker"), config.workers));
   }
 }
 
