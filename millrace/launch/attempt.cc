@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/shell.h"
 #include "millrace/launch/child.h"
 #include "millrace/launch/job_board.h"
 #include "millrace/launch/left_out.h"
@@ -82,6 +83,7 @@ class Launcher {
       }
       left_out_.observe(board_.step(0), monotonic_s());
       take_ends();
+      look_for_unstarted();
       look_at_board();
       look_for_frozen();
       end_left_out();
@@ -189,8 +191,51 @@ class Launcher {
       for (LineForwarder& lines : child.lines) {
         lines.forward();  // its last board line
       }
-      decode_status(child.end, status);
+      decode_status(child.end, remote() && status == 0 ? confirmed_status(child) : status);
       note_end(child.end);
+    }
+  }
+
+  // The wait status for a remote shell that returned 0. That alone does not show that the program
+  // ran.
+  int confirmed_status(const LaunchedChild& child) {
+    if (!child.report->status && !child.end.ended_by_us && !was_seen_by_peers(child)) {
+      blame_remote_shell(child, child.report->started ? "returned 0 before the program had ended"
+                                                      : "returned 0 without starting the program");
+    }
+    return W_EXITCODE(child.report->status.value_or(0), 0);
+  }
+
+  // A remote shell may merge standard error into standard output, which is not read for process 0.
+  // That process has still started if another one has joined it.
+  bool was_seen_by_peers(const LaunchedChild& child) const {
+    return child.end.process == 0 && !child.report->started && plan_.num_processes > 1 &&
+           board_.phase(1) > JobPhase::kJoining;
+  }
+
+  void look_for_unstarted() {
+    const double limit_s = std::max(plan_.login_s, plan_.restart.frozen_s);
+    if (!remote() || ending_ != Ending::kNo || monotonic_s() - began_s_ < limit_s) {
+      return;
+    }
+    for (const LaunchedChild& child : children_) {
+      if (child.running() && !child.report->started && !was_seen_by_peers(child)) {
+        blame_remote_shell(child, fmt::format("did not start the program within {:g} s", limit_s),
+                           ErrorCode::kTimeout);
+      }
+    }
+  }
+
+  void blame_remote_shell(const LaunchedChild& child, const std::string& what,
+                          ErrorCode code = ErrorCode::kInternal) {
+    if (!board_.failure(child.end.process)) {
+      const std::string probe =
+          shell_command({plan_.remote_shell, "-o", "BatchMode=yes", child.end.host, "echo ok >&2"});
+      board_.set_failure(
+          child.end.process,
+          Error(code, fmt::format("the remote shell {}; it must run its command, wait for it and "
+                                  "pass on its standard error: try `{}`",
+                                  what, probe)));
     }
   }
 
@@ -534,6 +579,7 @@ class Launcher {
   const LaunchAttempt& attempt_;
   const Signals& signals_;
   const bool under_mpirun_ = plan_.engine == "mpi";
+  const double began_s_ = monotonic_s();
   JobBoard board_;
   std::vector<LaunchedChild> children_;
   std::vector<int> pids_;  // under mpirun, by process; 0: not known

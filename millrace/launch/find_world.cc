@@ -8,6 +8,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/launch/first_cause.h"
@@ -174,10 +175,11 @@ class Finder {
                                    "the index of this process on its host");
     }
     if (request_.processes != 0 && request_.processes != place.num_processes) {
-      throw wrong(names.processes,
-                  fmt::format("expected {} processes as --processes says, found a world size of "
-                              "{}; remove --processes, or unset {} to start a separate job",
-                              request_.processes, place.num_processes, names.process));
+      throw wrong(
+          names.processes,
+          fmt::format("expected {} as --processes says, found a world size of "
+                      "{}; remove --processes, or unset {} to start a separate job",
+                      counted(request_.processes, "process"), place.num_processes, names.process));
     }
     return place;
   }

@@ -11,6 +11,7 @@
 #include <system_error>
 
 #include "millrace/base/error.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/base/text_file.h"
 
@@ -22,7 +23,8 @@ constexpr int kMaxTotalSlots = 1 << 20;  // the limit of parallel.workers
 
 // A background process would read nothing from standard input and wait for no signal, hence the
 // copy of it for the second one, which stands between the connection and the program.
-constexpr const char* kWatch = R"(exec 3<&0
+constexpr const char* kWatch = R"(echo millrace-remote started >&2
+exec 3<&0
 "$@" </dev/null 3<&- &
 program=$!
 { while read -r name; do kill -s "$name" "$program"; done; kill -s KILL "$program"; } <&3 >/dev/null 2>&1 &
@@ -32,6 +34,7 @@ wait "$program" 2>/dev/null
 status=$?
 kill -s KILL "$watcher" 2>/dev/null
 wait "$watcher" 2>/dev/null
+echo millrace-remote "$status" >&2
 exit "$status")";
 
 // The words before any comment. `slots = 2` is one word, and no-break spaces separate words too.
@@ -52,12 +55,59 @@ std::vector<std::string> host_words(std::string line) {
   return words;
 }
 
+// Rewrites MPICH's `host:N` and `[address]:N` as `host slots=N`. An IPv6 address has several
+// colons.
+std::vector<std::string> with_named_slots(std::vector<std::string> words) {
+  constexpr int kSshPort = 22;
+  constexpr int kMaxPlausibleSlots = 1024;
+  const std::string word = words[0];
+  const std::size_t colon = word.rfind(':');
+  if (word.starts_with("ssh://") || colon == std::string::npos ||
+      (colon != word.find(':') && word[colon - 1] != ']')) {
+    return words;
+  }
+  int slots = 0;
+  const char* end = word.data() + word.size();
+  const char* stop = std::from_chars(word.data() + colon + 1, end, slots).ptr;
+  if (colon == 0 || stop != end || slots < 1) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("expected HOST:N with 1 or more slots, found {}", in_quotes(word)));
+  }
+  if (slots == kSshPort || slots > kMaxPlausibleSlots || words.size() > 1) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("{} could give a port or a number of slots; set a port in your ssh "
+                            "configuration, and write slots as `HOST slots=N`",
+                            in_quotes(word)));
+  }
+  return {word.substr(0, colon), fmt::format("{}{}", kSlots, slots)};
+}
+
+// The name as ssh takes it. Rejects the lists and patterns of other launchers.
+std::string ssh_destination(std::string name) {
+  if (name.starts_with("ssh://")) {
+    return name;
+  }
+  const std::size_t host = name.rfind('@') + 1;
+  if (name[host] == '[' && name.ends_with(']') && std::ranges::count(name, ':') > 1) {
+    name.erase(host, 1).pop_back();
+  }
+  const auto colons = std::ranges::count(name, ':');
+  const bool is_address = colons >= 6 || name.find("::") != std::string::npos;
+  if (host == name.size() || (colons > 0 && !is_address) ||
+      name.find_first_of(",;*?[]{}()\"'", host) != std::string::npos) {
+    throw Error(ErrorCode::kBadFile, fmt::format("expected one host's name, found {}; write each "
+                                                 "host on its own line, as `HOST slots=N`",
+                                                 in_quotes(name)));
+  }
+  return name;
+}
+
 Host parse_host(const std::vector<std::string>& words) {
   const auto refuse = [](const std::string& message) {
     return Error(ErrorCode::kBadFile, message);
   };
   Host host;
-  host.name = words[0];
+  host.name = ssh_destination(words[0]);
   if (host.name[0] == '-' || host.name.find('=') != std::string::npos) {
     throw refuse(fmt::format("expected a host's name, found {}", in_quotes(host.name)));
   }
@@ -101,7 +151,7 @@ std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file)
       continue;
     }
     try {
-      hosts.push_back(parse_host(words));
+      hosts.push_back(parse_host(with_named_slots(words)));
     } catch (Error& error) {
       throw error.in_file(file, number);
     }
@@ -149,25 +199,25 @@ std::vector<HostPlace> place_on_hosts(const std::vector<Host>& hosts, int num_pr
   return places;
 }
 
-std::string shell_quoted(const std::string& word) {
-  std::string quoted = "'";
-  for (char letter : word) {
-    quoted += letter == '\'' ? std::string("'\\''") : std::string(1, letter);
+bool RemoteReport::take(std::string_view line) {
+  constexpr std::string_view kReportMark = "millrace-remote ";
+  const std::size_t at = line.rfind(kReportMark);  // it may follow an unfinished line
+  if (at == std::string_view::npos) {
+    return false;
   }
-  return quoted + "'";
+  started = true;
+  int value = 0;
+  if (std::from_chars(line.data() + at + kReportMark.size(), line.data() + line.size(), value).ec ==
+      std::errc()) {
+    status = value;
+  }
+  return at == 0;
 }
 
 std::string remote_command(const std::string& folder, const std::vector<std::string>& variables,
                            const std::string& program, const std::vector<std::string>& arguments) {
-  std::string command = fmt::format("cd {} && exec env", shell_quoted(folder));
-  for (const std::string& variable : variables) {
-    command += " " + shell_quoted(variable);
-  }
-  command += fmt::format(" sh -c {} sh {}", shell_quoted(kWatch), shell_quoted(program));
-  for (const std::string& argument : arguments) {
-    command += " " + shell_quoted(argument);
-  }
-  return command;
+  return fmt::format("cd {} && exec env {} {} {}", shell_quoted(folder), shell_command(variables),
+                     shell_command({"sh", "-c", kWatch, "sh", program}), shell_command(arguments));
 }
 
 }  // namespace millrace

@@ -2,7 +2,9 @@
 // shell. Pure functions; used by launch.
 #pragma once
 
+#include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace millrace {
@@ -13,8 +15,9 @@ struct Host {
 };
 
 // The bytes of a hosts file, in any encoding that decode_text accepts: one host per line,
-// optionally followed by `slots=N`; `#` begins a comment. Throws Error(kBadFile) with file and line
-// for anything else, a host named twice, a file without hosts, and more than 2^20 slots in all.
+// optionally followed by `slots=N` or `:N`; `#` begins a comment. Throws Error(kBadFile) with file
+// and line for anything else, a host named twice, a file without hosts, and more than 2^20 slots in
+// all.
 std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file);
 
 // Where a process runs: its host, and its number there. Hosts are filled in order.
@@ -26,8 +29,14 @@ struct HostPlace {
 std::vector<HostPlace> place_on_hosts(const std::vector<Host>& hosts, int num_processes);
 int total_slots(const std::vector<Host>& hosts);
 
-// One word of a POSIX shell.
-std::string shell_quoted(const std::string& word);
+// What the shell of remote_command() has said on standard error.
+struct RemoteReport {
+  bool started = false;
+  std::optional<int> status;  // the program's
+
+  // Reads one line of output. Returns whether it held nothing but such a report.
+  bool take(std::string_view line);
+};
 
 // What the remote shell runs: the program, in `folder`, under a small shell that reads its standard
 // input, sends the program each signal named there (a line "TERM"), and kills it when the input

@@ -47,6 +47,7 @@ struct LaunchPlan {
   // After a failure the others get this long to end by themselves; half of it before a restart.
   double grace_s = 2;
   double term_s = 1;       // more of it, after SIGTERM; then SIGKILL
+  double login_s = 120;    // for a remote shell to start its command; at least restart.frozen_s
   double reconnect_s = 2;  // before a restart on a host that ssh could not reach
 };
 

@@ -65,9 +65,9 @@ std::string chosen_variable(const std::string& argument, const GetVariable& get)
 // mpirun takes hosts' names alone, in a list of its own form.
 void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& file) {
   for (const Host& host : hosts) {
-    if (host.name.find_first_of(",:") != std::string::npos) {
+    if (host.name.find(':') != std::string::npos) {
       throw wrong(
-          fmt::format("expected a host without commas and colons, since the backend is mpi, found "
+          fmt::format("expected a host without colons, since the backend is mpi, found "
                       "{}; give it an alias in your ssh configuration, or use --backend gloo",
                       in_quotes(host.name)))
           .in_file(file);
@@ -84,7 +84,7 @@ void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& fi
 
 }  // namespace
 
-std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers,
+std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<int> num_workers,
                                       const GetVariable& get, const RestartPolicy& restart) {
   if (get(kJobVariable) != nullptr) {
     // Started by our launcher. After a restart the world may be smaller than `args` says.
@@ -102,14 +102,14 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers
           place.num_processes, place.started_by.empty() ? "somebody" : place.started_by));
     }
     try {
-      check_workers(num_workers, place.num_processes);
+      check_workers(num_workers.value_or(place.num_processes), place.num_processes);
     } catch (const Error& error) {
       throw with_world_origin(error, get);
     }
     return std::nullopt;
   }
   LaunchPlan plan;
-  plan.num_workers = num_workers;
+  plan.num_workers = num_workers.value_or(1);
   plan.restart = restart;
   if (!args.hosts.empty()) {
     plan.hosts = parse_hosts(read_file(args.hosts), args.hosts);
@@ -135,7 +135,8 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers
       return restart.max_restarts > 0 ? std::optional(plan) : std::nullopt;
     }
   }
-  check_workers(num_workers, plan.num_processes);
+  plan.num_workers = num_workers.value_or(plan.num_processes);
+  check_workers(plan.num_workers, plan.num_processes);
   if (!args.backend.empty()) {
     plan.engine = args.backend;
   }

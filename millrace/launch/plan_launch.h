@@ -13,8 +13,8 @@ namespace millrace {
 // the plan, but for the program and its arguments. Reads the file of hosts; throws what find_world
 // and parse_hosts do, and Error(kInvalidArgument) for fewer workers than processes, an engine
 // without processes, hosts within a world, and variables without hosts. With restarts there is a
-// plan for a single process too.
-std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, int num_workers,
+// plan for a single process too. Without `num_workers` there is one worker per process.
+std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<int> num_workers,
                                       const GetVariable& get, const RestartPolicy& restart = {});
 
 }  // namespace millrace

@@ -92,11 +92,11 @@ LaunchedChild ProcessStarter::start(int process) const {
     Pipe pipe = make_pipe();
     fd = pipe.write.get();
     theirs.push_back(std::move(pipe.write));
-    child.lines.emplace_back(std::move(pipe.read),
-                             process > 0 ? fmt::format("process {}: ", process) : "",
-                             [board = &board_, process](std::string_view line) {
-                               return take_board_line(line, *board, process);
-                             });
+    child.lines.emplace_back(
+        std::move(pipe.read), process > 0 ? fmt::format("process {}: ", process) : "",
+        [board = &board_, report = child.report.get(), process](std::string_view line) {
+          return report->take(line) || take_board_line(line, *board, process);
+        });
   };
   if (process > 0) {
     forward(request.output_fd);

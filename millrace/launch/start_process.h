@@ -2,6 +2,7 @@
 // of a remote one, or mpirun for all of them.
 #pragma once
 
+#include <memory>
 #include <string>
 #include <vector>
 
@@ -17,6 +18,8 @@ struct LaunchedChild {
   ProcessEnd end;
   Descriptor commands;  // over ssh: names of signals for the remote side
   std::vector<LineForwarder> lines;
+  // On the heap, because `lines` write to it and the child is moved.
+  std::unique_ptr<RemoteReport> report = std::make_unique<RemoteReport>();
 
   bool running() const { return end.how == ProcessEnd::How::kRunning; }
 };

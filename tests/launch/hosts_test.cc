@@ -6,6 +6,7 @@
 #include <cstdio>
 
 #include "millrace/base/error.h"
+#include "millrace/base/shell.h"
 
 namespace millrace {
 namespace {
@@ -47,6 +48,25 @@ TEST(HostsTest, WhatIsWrongIsNamedWithItsLine) {
   EXPECT_THAT(refusal("# nothing\n"), HasSubstr("found none"));
 }
 
+TEST(HostsTest, SlotsAfterAColon) {
+  const auto read = [](const std::string& line) {
+    const Host host = parse_hosts(line, "h").at(0);
+    return host.name + " " + std::to_string(host.slots);
+  };
+  EXPECT_EQ(read("localhost:2"), "localhost 2");
+  EXPECT_EQ(read("me@node:4 # four"), "me@node 4");
+  EXPECT_EQ(read("me@[::1]:3"), "me@::1 3");
+  EXPECT_EQ(read("fd00::2"), "fd00::2 1");
+  EXPECT_EQ(read("ssh://node:2222 slots=2"), "ssh://node:2222 2");
+  for (const char* line : {"a:22", "a:2222", "a:2 slots=3"}) {
+    EXPECT_THAT(refusal(line), HasSubstr("a port or a number of slots")) << line;
+  }
+  for (const char* line :
+       {"a:", ":2", "a:0", "a:x", "a:2:3", "a,b", "a:2,b:2", "a[1-4]", "a*2", "me@"}) {
+    EXPECT_THAT(refusal(line), HasSubstr("hosts.txt:1: expected")) << line;
+  }
+}
+
 TEST(HostsTest, FilesAsEditorsSaveThem) {
   std::string utf16 = "\xFF\xFE";
   for (const char c : std::string("one slots=2\r\ntwo\r\n")) {
@@ -83,7 +103,8 @@ TEST(HostsTest, HostsAreFilledInOrder) {
 
 // The shell gives back what was quoted.
 TEST(HostsTest, TheShellReadsWordsAsTheyWere) {
-  for (const std::string word : {"plain", "", "it's", "a b\t$HOME `ls` \"x\" \\ * ;&|", "l1\nl2"}) {
+  for (const std::string word : {"plain", "", "it's", "a b\t$HOME `ls` \"x\" \\ * ;&|", "l1\nl2",
+                                 "~", "#x", "a[1]", "{a,b}", "=x"}) {
     const std::string command = "printf %s " + shell_quoted(word);
     // NOLINTNEXTLINE(bugprone-command-processor): the shell is what reads the quoting
     FILE* output = ::popen(command.c_str(), "r");

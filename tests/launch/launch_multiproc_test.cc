@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <csignal>
+#include <fstream>
 #include <random>
 #include <thread>
 
@@ -358,6 +359,30 @@ TEST_F(LaunchOverSshTest, AHostThatCannotBeReachedIsNamed) {
   EXPECT_EQ(printed.status, 1);
   EXPECT_THAT(printed.err, HasSubstr("process 2 (host unreachable) ended with status 255"));
   EXPECT_THAT(printed.err, HasSubstr("could not connect"));
+}
+
+TEST_F(LaunchOverSshTest, AShellThatReturnsZeroIsNotTakenForSuccess) {
+  const std::vector<std::pair<std::string, std::string>> cases = {
+      {"exit 0", "returned 0 without starting the program"},
+      {"echo millrace-remote started >&2", "returned 0 before the program had ended"},
+      {"sh -c \"$4\"; exit 0", "ended with status 1"}};
+  for (const auto& [script, message] : cases) {
+    LaunchPlan plan = remote_plan({});
+    plan.program = "/bin/false";
+    std::ofstream(plan.remote_shell) << "#!/bin/sh\n" << script << "\n";
+    const Printed printed = run_and_reap(plan);
+    EXPECT_EQ(printed.status, 1) << script;
+    EXPECT_THAT(printed.err, HasSubstr(message));
+  }
+}
+
+TEST_F(LaunchOverSshTest, AShellThatNeverStartsTheProgramTimesOut) {
+  LaunchPlan plan = remote_plan({});
+  plan.login_s = 0.1;
+  std::ofstream(plan.remote_shell) << "#!/bin/sh\nexec cat > /dev/null\n";
+  const Printed printed = run_and_reap(plan);
+  EXPECT_EQ(printed.status, 1);
+  EXPECT_THAT(printed.err, HasSubstr("did not start the program within 0.1 s"));
 }
 
 TEST_F(LaunchOverSshTest, SignalsArePassedOn) {

@@ -17,6 +17,7 @@
 #include <thread>
 #include <vector>
 
+#include "millrace/base/shell.h"
 #include "millrace/launch/launch.h"
 #include "millrace/report/output.h"
 #include "tests/support/files_and_output.h"
