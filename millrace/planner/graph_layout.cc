@@ -6,6 +6,7 @@
 #include <limits>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/sim/simulate.h"
 
@@ -85,8 +86,8 @@ std::vector<GraphLayout> graph_layouts(const ParallelConfig& parallel, int num_s
       throw Error(
           ErrorCode::kInvalidArgument,
           fmt::format("a graph network can be cut only before its aggregating layers, which "
-                      "gives this one at most {} stages; found {}",
-                      num_stages, groups))
+                      "gives this one at most {}; found {}",
+                      counted(num_stages, "stage"), groups))
           .at_key("parallel.stages");
     }
     const std::vector<int> counts =

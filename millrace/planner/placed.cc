@@ -4,6 +4,7 @@
 
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/planner/memory/fit.h"
 
@@ -17,9 +18,10 @@ Plan make_placed_plan(const std::string& planner, const PlanRequest& request,
   const auto num_layers = static_cast<int>(request.profile.layers.size());
   if (made.num_stages > num_layers) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("schedule {} has {} stages on {} ranks per pipeline replica, but the "
-                            "model has {} layers; use fewer workers or chunks, or more replicas",
-                            schedule, made.num_stages, config.num_ranks, num_layers));
+                fmt::format("schedule {} has {} on {} per pipeline replica, but the "
+                            "model has {}; use fewer workers or chunks, or more replicas",
+                            schedule, counted(made.num_stages, "stage"),
+                            counted(config.num_ranks, "rank"), counted(num_layers, "layer")));
   }
   // One device a stage: the planner weighs stages, not ranks.
   Cluster devices = without_memory_limit(request.cluster);

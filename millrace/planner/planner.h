@@ -56,6 +56,7 @@ struct PlannerTraits {
   bool yields_to_memory = false;  // other stages may replace its own if these do not fit
   bool places_branches = false;   // its plans run under schedule `branches`
   bool simulates = false;         // judges plans in the simulator, and not by a formula
+  int max_workers = 65536;        // planning for more would take minutes
 };
 
 struct PlannerEntry {
@@ -71,6 +72,9 @@ const std::vector<PlannerEntry>& planners();
 const PlannerEntry& find_planner(const std::string& name);
 // The traits of [parallel] plan; all false if it names no planner, as a plan file does not.
 PlannerTraits planner_traits(const std::string& plan);
+
+// Throws Error(kInvalidArgument) for more workers than the planner's PlannerTraits::max_workers.
+void check_planner_limit(const std::string& planner, int workers);
 
 // Checks the request (workers >= 1 and at most the cluster's devices, stages at most layers and
 // workers, replicas fit; else kInvalidArgument with both numbers), calls the planner, fills

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
 #include "millrace/base/text.h"
@@ -50,15 +51,17 @@ void check_stages(int stages, const std::string& asked, const PlanRequest& reque
   }
   if (stages > num_layers) {
     throw invalid(
-        fmt::format("{} asks for {} stages of a model of {} layers, and a stage needs a "
-                    "layer; ask for at most {} stages",
-                    asked, stages, num_layers, num_layers));
+        fmt::format("{} asks for {} of a model of {}, and a stage needs a "
+                    "layer; ask for at most {}",
+                    asked, counted(stages, "stage"), counted(num_layers, "layer"),
+                    counted(num_layers, "stage")));
   }
   if (stages > request.workers) {
     throw invalid(
-        fmt::format("{} asks for {} stages on {} workers, and a stage needs a worker; ask "
-                    "for at most {} stages or give more workers",
-                    asked, stages, request.workers, request.workers));
+        fmt::format("{} asks for {} on {}, and a stage needs a worker; ask "
+                    "for at most {} or give more workers",
+                    asked, counted(stages, "stage"), counted(request.workers, "worker"),
+                    counted(request.workers, "stage")));
   }
 }
 
@@ -84,17 +87,18 @@ void check_replicas(const PlanRequest& request) {
   int64_t needed = std::accumulate(replicas.begin(), replicas.end(), int64_t{0});
   if (replicas.size() > 1) {
     if (request.stages && *request.stages != static_cast<int>(replicas.size())) {
-      throw invalid(fmt::format("{} names {} stages, but stages = {}; make them agree", asked,
-                                replicas.size(), *request.stages));
+      throw invalid(fmt::format("{} names {}, but stages = {}; make them agree", asked,
+                                counted(std::ssize(replicas), "stage"), *request.stages));
     }
     check_stages(static_cast<int>(replicas.size()), asked, request);
   } else if (request.stages) {
     needed *= *request.stages;
   }
   if (needed > request.workers) {
-    throw invalid(fmt::format("{}{} needs {} workers, found workers = {}", asked,
-                              request.stages ? fmt::format(" on {} stages", *request.stages) : "",
-                              needed, request.workers));
+    throw invalid(
+        fmt::format("{}{} needs {}, found workers = {}", asked,
+                    request.stages ? fmt::format(" on {}", counted(*request.stages, "stage")) : "",
+                    counted(needed, "worker"), request.workers));
   }
 }
 
@@ -142,6 +146,15 @@ const PlannerEntry& find_planner(const std::string& name) {
   return find_entry(planners(), name, "a planner");
 }
 
+void check_planner_limit(const std::string& planner, int workers) {
+  const int limit = planner_traits(planner).max_workers;
+  if (workers > limit) {
+    throw invalid(fmt::format(
+        "planner {} has a limit of {} workers, found {}; use fewer workers or a smaller cluster",
+        planner, format_count(limit), format_count(workers)));
+  }
+}
+
 Plan make_plan(const std::string& planner, const PlanRequest& request) {
   const PlannerEntry& entry = find_planner(planner);
   if (request.run.boundary_codec.compresses() && !entry.traits.simulates &&
@@ -150,6 +163,7 @@ Plan make_plan(const std::string& planner, const PlanRequest& request) {
     return make_plan(planner, request_with_encoded(request, encoded));
   }
   check_workers(request);
+  check_planner_limit(planner, request.workers);
   if (request.stages) {
     check_stages(*request.stages, fmt::format("stages = {}", *request.stages), request);
   }

@@ -16,6 +16,7 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/automatic/candidates.h"
@@ -271,9 +272,10 @@ class Auto {
 
   [[noreturn]] void refuse() const {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("no plan of {} layers on {} workers meets all restrictions{}; relax "
+                fmt::format("no plan of {} on {} meets all restrictions{}; relax "
                             "stages, replicas, microbatches or the schedule",
-                            request_.profile.layers.size(), request_.workers,
+                            counted(std::ssize(request_.profile.layers), "layer"),
+                            counted(request_.workers, "worker"),
                             unseen_ > 0 ? ", or the plans that do are too large to simulate" : ""));
   }
 

@@ -3,6 +3,7 @@
 
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/planner/planner.h"
 
@@ -16,9 +17,10 @@ Plan data_parallel(const PlanRequest& request) {
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format(
-            "planner `data-parallel` makes 1 stage with a replica on each of the {} workers, found "
+            "planner `data-parallel` makes 1 stage with a replica on each of the {}, found "
             "stages = {}, replicas = {}{}; remove these settings or use planner `pipedream`",
-            request.workers, stages, replicas, request.straight ? ", straight" : ""));
+            counted(request.workers, "worker"), stages, replicas,
+            request.straight ? ", straight" : ""));
   }
   PlanStage stage;
   for (const LayerProfile& layer : request.profile.layers) {

@@ -17,6 +17,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/memory/fit.h"
@@ -66,9 +67,9 @@ class DflopSearch {
     }
     if (!best) {
       throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("planner `dflop` found no plan on {} workers ({}); relax stages, "
+                  fmt::format("planner `dflop` found no plan on {} ({}); relax stages, "
                               "replicas or microbatches, set recompute, or use more workers",
-                              request_.workers, obstacle_));
+                              counted(request_.workers, "worker"), obstacle_));
     }
     return *std::move(best);
   }
@@ -201,9 +202,10 @@ class DflopSearch {
 
 Plan dflop(const PlanRequest& request) {
   if (request.encoder_layers < 0 || request.encoder_layers >= std::ssize(request.profile.layers)) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected an encoder of fewer than the model's {} layers, found {}",
-                            request.profile.layers.size(), request.encoder_layers));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("expected an encoder of fewer than the model's {}, found {}",
+                    counted(std::ssize(request.profile.layers), "layer"), request.encoder_layers));
   }
   if (request.schedule) {
     const ScheduleBuiltin& schedule = *find_schedule(*request.schedule).builtin;

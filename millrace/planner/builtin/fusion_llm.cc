@@ -20,6 +20,7 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/device_chain/device_chain.h"
@@ -147,10 +148,12 @@ class Fence {
   [[noreturn]] void refuse() const {
     throw Error(
         ErrorCode::kInvalidArgument,
-        fmt::format("no plan of the {} layers{} on {} workers fits into {} per device with {} "
+        fmt::format("no plan of the {}{} on {} fits into {} per device with {} "
                     "microbatches{}; use more workers, smaller minibatches or a larger device",
-                    line_.num_layers, stages_ ? fmt::format(" in {} stages", *stages_) : "",
-                    request_.workers, format_bytes(request_.cluster.memory_bytes), microbatches_,
+                    counted(line_.num_layers, "layer"),
+                    stages_ ? fmt::format(" in {}", counted(*stages_, "stage")) : "",
+                    counted(request_.workers, "worker"),
+                    format_bytes(request_.cluster.memory_bytes), microbatches_,
                     flush_ ? "" : " and no flush"));
   }
 

@@ -16,6 +16,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/pipedream/partition_costs.h"
@@ -60,18 +61,18 @@ Plan pipedream(const PlanRequest& request) {
   const std::optional<internal::Partition> partition = internal::best_partition(problem);
   if (!partition) {
     const double least_bytes = internal::least_memory_bytes(problem);
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        least_bytes <= request.cluster.memory_bytes ||
-                least_bytes == internal::PartitionCosts::kNever
-            ? fmt::format("no plan of the {} layers on {} workers meets the restrictions; relax "
-                          "stages or replicas",
-                          request.profile.layers.size(), request.workers)
-            : fmt::format("no plan on {} workers fits in memory: the smallest plan needs {} per "
-                          "worker, a device has {} (memory_bytes of the cluster); use more "
-                          "workers, smaller minibatches or a larger device",
-                          request.workers, format_bytes(least_bytes),
-                          format_bytes(request.cluster.memory_bytes)));
+    throw Error(ErrorCode::kInvalidArgument,
+                least_bytes <= request.cluster.memory_bytes ||
+                        least_bytes == internal::PartitionCosts::kNever
+                    ? fmt::format("no plan of the {} on {} meets the restrictions; relax "
+                                  "stages or replicas",
+                                  counted(std::ssize(request.profile.layers), "layer"),
+                                  counted(request.workers, "worker"))
+                    : fmt::format("no plan on {} fits in memory: the smallest plan needs {} per "
+                                  "worker, a device has {} (memory_bytes of the cluster); use more "
+                                  "workers, smaller minibatches or a larger device",
+                                  counted(request.workers, "worker"), format_bytes(least_bytes),
+                                  format_bytes(request.cluster.memory_bytes)));
   }
 
   Plan plan = internal::plan_of(*partition, cuts, request.profile);

@@ -12,6 +12,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/pipedream_2bw/equal_width.h"
@@ -65,12 +66,13 @@ Plan pipedream_2bw(const PlanRequest& request) {
   const std::optional<internal::EqualWidthPlan> best = internal::best_equal_width(problem);
   if (!best) {
     throw invalid(fmt::format(
-        "no plan with equally replicated stages on {} workers fits into {} per device with {} "
+        "no plan with equally replicated stages on {} fits into {} per device with {} "
         "samples per minibatch{}; use more workers, a larger device, or lift restrictions (stages, "
         "replicas, recompute, microbatches)",
-        request.workers, format_bytes(request.cluster.memory_bytes),
+        counted(request.workers, "worker"), format_bytes(request.cluster.memory_bytes),
         request.profile.samples_per_microbatch,
-        request.microbatches ? fmt::format(" in {} microbatches", *request.microbatches) : ""));
+        request.microbatches ? fmt::format(" in {}", counted(*request.microbatches, "microbatch"))
+                             : ""));
   }
   Plan plan;
   int layer = 0;

@@ -9,6 +9,7 @@
 
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/planner/pipedream/released.h"
 #include "millrace/planner/planner.h"
@@ -28,10 +29,9 @@ Plan pipedream_released(const PlanRequest& request) {
   if (!partition) {
     throw Error(
         ErrorCode::kInvalidArgument,
-        fmt::format(
-            "planner `pipedream-released` uses every worker, but the {} layers cannot be cut into "
-            "one stage per worker ({} workers); use fewer workers, or planner `pipedream`",
-            request.profile.layers.size(), request.workers));
+        fmt::format("planner `pipedream-released` uses every worker, but the {} cannot be cut into "
+                    "one stage per worker ({} workers); use fewer workers, or planner `pipedream`",
+                    counted(std::ssize(request.profile.layers), "layer"), request.workers));
   }
   Plan plan = internal::plan_of(*partition, cuts, request.profile);
   if (partition->conservative) {

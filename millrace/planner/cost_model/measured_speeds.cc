@@ -4,6 +4,7 @@
 
 #include <cmath>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 
 namespace millrace {
@@ -18,9 +19,8 @@ Cluster with_measured_speeds(Cluster cluster, const std::vector<DeviceTime>& tim
     if (time.device < 0 || time.device >= devices) {
       throw Error(
           ErrorCode::kInvalidArgument,
-          fmt::format(
-              "times are given for device {}, but the cluster has {} devices, numbered from 0",
-              time.device, devices));
+          fmt::format("times are given for device {}, but the cluster has {}, numbered from 0",
+                      time.device, counted(devices, "device")));
     }
     const auto device = static_cast<std::size_t>(time.device);
     if (seen[device]) {

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/memory/search.h"
@@ -43,7 +44,7 @@ std::string advice_on_workers(const PlanRequest& request, const std::vector<Plan
     larger.workers = workers;
     larger.run = without_placement(request.run);
     if (MemorySearch(larger, seeds, true).find_any()) {
-      return fmt::format("; {} workers with {} each would do", workers,
+      return fmt::format("; {} with {} each would do", counted(workers, "worker"),
                          format_bytes(cluster.memory_bytes));
     }
   }

@@ -8,6 +8,7 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
@@ -80,10 +81,11 @@ class Search {
                               request_.ranks, request_.microbatches));
     }
     if (num_layers_ < request_.ranks) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("{} layers for {} ranks, and a rank needs a layer; use at most {} "
-                              "ranks",
-                              num_layers_, request_.ranks, num_layers_));
+      throw Error(
+          ErrorCode::kInvalidArgument,
+          fmt::format("{} for {}, and a rank needs a layer; use at most {} "
+                      "ranks",
+                      counted(num_layers_, "layer"), counted(request_.ranks, "rank"), num_layers_));
     }
     if (request_.cluster.num_devices() < request_.ranks) {
       throw Error(ErrorCode::kInvalidArgument,
@@ -306,8 +308,8 @@ class Search {
       }
     }
     offer(std::move(schedule), std::move(plan),
-          fmt::format("{} stages, initial placement {}, {}", state.rank_of.size(), state.family,
-                      state.split ? "split backward" : "whole backward"));
+          fmt::format("{}, initial placement {}, {}", counted(std::ssize(state.rank_of), "stage"),
+                      state.family, state.split ? "split backward" : "whole backward"));
   }
 
   static std::vector<Preferences> families(int num_ranks, int chunks) {
