@@ -3,7 +3,9 @@
 #include <cstdlib>
 
 #include "millrace/base/error.h"
+#include "millrace/cli/command_files.h"
 #include "millrace/config/load.h"
+#include "millrace/config/process_workers.h"
 #include "millrace/launch/plan_launch.h"
 #include "millrace/launch/restart.h"
 
@@ -15,12 +17,12 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
   }
   if (options.command == Command::kTrain) {
     const RunConfig config = read_run_config(options.train.run.config, all_settings(options.train));
-    return plan_launch(options.train.launch, config.parallel.workers, std::getenv,
+    return plan_launch(options.train.launch, stated_workers(config.parallel), std::getenv,
                        options.train.dry_run ? RestartPolicy() : restart_policy(config.parallel));
   }
   if (options.command == Command::kVerify) {
     const RunConfig config = read_run_config(options.verify.run.config, options.verify.run.set);
-    return plan_launch(options.verify.launch, config.parallel.workers, std::getenv);
+    return plan_launch(options.verify.launch, stated_workers(config.parallel), std::getenv);
   }
   if (options.command == Command::kGenerate) {
     return plan_launch(options.generate.launch, options.generate.num_workers(), std::getenv);
@@ -33,6 +35,7 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
 }
 
 int run_without_torch(const Options& options, Output& output) {
+  check_outputs(options, output);
   switch (options.command) {
     case Command::kList:
       return run_list(options.list, output);

@@ -19,6 +19,10 @@ int run_import(const ProfileArgs& args, Output& output);  // profile --from
 int run_report(const ReportArgs& args, Output& output);
 int run_replay(const ReplayArgs& args, Output& output);
 
+inline constexpr const char* kSearchName = "auto";
+// Where the search writes a schedule's plan: "my.sched" -> "my.plan.json".
+std::string plan_file_of(const std::string& schedule_file);
+
 // The processes that the command line asks for; nothing if this process is to do the work.
 std::optional<LaunchPlan> processes_to_start(const Options& options);
 

@@ -3,9 +3,12 @@
 
 #include <fmt/format.h>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
+#include "millrace/cli/profile_source.h"
 #include "millrace/core/run_config.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/schedule/registry.h"
@@ -28,12 +31,16 @@ cloud::Offers offers_of_plan_file(const CostArgs& args, const Profile& profile,
     throw plan_error(
         "this plan's times depend on the graph's partitions; use `millrace train --dry-run`");
   }
+  if (const int limit = PlannerTraits().max_workers; plan.workers > limit) {
+    throw plan_error(fmt::format("the plan has {}, but the limit is {}; plan for fewer",
+                                 counted(plan.workers, "worker"), format_count(limit)));
+  }
   check_plan(plan, layer_names(profile), profile.edges, args.plan);
   if (plan.workers > cluster.num_devices()) {
     throw plan_error(
-        fmt::format("the plan has {} workers, but the cluster only {} devices; use "
+        fmt::format("the plan has {}, but the cluster only {}; use "
                     "another cluster file, or omit --plan",
-                    plan.workers, cluster.num_devices()));
+                    counted(plan.workers, "worker"), counted(cluster.num_devices(), "device")));
   }
   check_batch(args.batch, std::nullopt, plan.microbatches, 1);
   const Simulation simulation = simulate_plan(plan, profile, cluster, args.batch,
@@ -49,6 +56,9 @@ cloud::Offers offers_of_plan_file(const CostArgs& args, const Profile& profile,
 
 cloud::Offers offers_by_planner(const CostArgs& args, const Profile& profile,
                                 const Cluster& cluster) {
+  if (is_graph_profile(profile)) {
+    throw Error(ErrorCode::kUnsupported, kGraphProfileAdvice).in_file(args.profile);
+  }
   find_schedule(args.schedule);
   check_batch(args.batch, std::nullopt, 1, 1);
   const Profile minibatch = with_samples(profile, args.batch);
@@ -105,10 +115,17 @@ std::string offer_table(const std::vector<cloud::Offer>& offers) {
   return table.str();
 }
 
+// `train --plan` prefers a planner to a file of the same name.
+std::string plan_argument(const std::string& file) {
+  const bool is_planner = std::ranges::count(planners(), file, &PlannerEntry::name) > 0;
+  return is_planner ? "./" + file : path_argument(file);
+}
+
 std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const cloud::Offer& best) {
-  std::string text = fmt::format(
-      "simulated: {} steps of {} samples; a start takes {:g} s, and a save {:g} s\n\n{}\n",
-      format_count(args.steps), args.batch, args.startup_s, args.save_s, offer_table(offers.all));
+  std::string text =
+      fmt::format("simulated: {} of {}; a start takes {:g} s, and a save {:g} s\n\n{}\n",
+                  counted(args.steps, "step"), counted(args.batch, "sample"), args.startup_s,
+                  args.save_s, offer_table(offers.all));
   for (const std::string& note : offers.notes) {
     text += "note: " + note + "\n";
   }
@@ -122,7 +139,7 @@ std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const c
     return text + "add -o plan.json to write this plan\n";
   }
   text += fmt::format("train it with: -n {} --plan {} --set train.batch={}", best.plan.workers,
-                      plan_file, args.batch);
+                      shell_quoted(plan_argument(plan_file)), args.batch);
   if (best.plan.split_parts > 1) {
     text += " --set parallel.split=tensor";
   }
@@ -135,7 +152,7 @@ std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const c
 }  // namespace
 
 int run_cost(const CostArgs& args, Output& output) {
-  const Profile profile = profile_from(read_document(args.profile));
+  const Profile profile = read_profile_argument(args.profile);
   const Cluster cluster = cloud::read_priced_cluster(args.cluster);
   const cloud::Offers offers = args.plan.empty() ? offers_by_planner(args, profile, cluster)
                                                  : offers_of_plan_file(args, profile, cluster);

@@ -3,6 +3,7 @@
 
 #include <filesystem>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/base/text_file.h"
@@ -31,10 +32,10 @@ int run_import(const ProfileArgs& args, Output& output) {
     parameter_bytes += static_cast<double>(layer.parameter_bytes);
   }
   output.text(fmt::format(
-      "{}: {} layers, {} edges, {} per pass over {} sample{}, {} of parameters; written to {}\n",
-      profile.model, profile.layers.size(), profile.edges.size(), format_seconds(compute_s),
-      profile.samples_per_microbatch, profile.samples_per_microbatch == 1 ? "" : "s",
-      format_bytes(parameter_bytes), args.output));
+      "{}: {}, {}, {} per pass over {} sample{}, {} of parameters; written to {}\n", profile.model,
+      counted(std::ssize(profile.layers), "layer"), counted(std::ssize(profile.edges), "edge"),
+      format_seconds(compute_s), profile.samples_per_microbatch,
+      profile.samples_per_microbatch == 1 ? "" : "s", format_bytes(parameter_bytes), args.output));
   if (!args.samples) {
     output.text(
         "note: the file does not say how many samples were profiled; set the number with --samples "

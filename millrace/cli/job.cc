@@ -2,16 +2,19 @@
 #include <fmt/format.h>
 
 #include "millrace/base/file.h"
+#include "millrace/base/shell.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cloud/job_files.h"
+#include "millrace/cloud/job_warnings.h"
 #include "millrace/config/load.h"
+#include "millrace/config/process_workers.h"
 
 namespace millrace::cli {
 namespace {
 
 // A path that neither srun nor Millrace takes for an option, or for srun's separator of steps.
 std::string path_operand(const std::string& path) {
-  return path.starts_with('-') || path == ":" ? "./" + path : path;
+  return path == ":" ? "./:" : path_argument(path);
 }
 
 std::vector<std::string> job_settings(const JobArgs& args) {
@@ -35,8 +38,8 @@ std::vector<std::string> job_command(const JobArgs& args) {
 }
 
 // A mistake in the configuration should not first show after the wait in a queue.
-cloud::Job checked_job(const JobArgs& args) {
-  const int workers = read_run_config(args.config, job_settings(args)).parallel.workers;
+cloud::Job checked_job(const JobArgs& args, const ParallelConfig& parallel) {
+  const int workers = parallel.workers;
   cloud::Job job = args.job;
   if (workers < job.processes) {
     throw Error(
@@ -52,7 +55,7 @@ cloud::Job checked_job(const JobArgs& args) {
   if (args.program.empty()) {
     throw Error(ErrorCode::kInvalidArgument, "--program is empty; give a name or a path");
   }
-  job.cpus = job.cpus.value_or((workers + job.processes - 1) / job.processes);
+  job.cpus = job.cpus.value_or(cloud::cores_per_process(job, parallel));
   job.command = job_command(args);
   return job;
 }
@@ -60,18 +63,26 @@ cloud::Job checked_job(const JobArgs& args) {
 }  // namespace
 
 int run_job(const JobArgs& args, Output& output) {
-  const cloud::Job job = checked_job(args);
+  const RunConfig config =
+      with_process_workers(read_run_config(args.config, job_settings(args)), args.job.processes);
+  const cloud::Job job = checked_job(args, config.parallel);
   const bool slurm = args.scheduler == "slurm";
   const std::string text =
       slurm ? cloud::slurm_script(job) : to_json(cloud::kubernetes_manifest(job)) + "\n";
   Value document = Value::map();
   document.set("scheduler", Value::of(args.scheduler));
   document.set("text", Value::of(text));
+  Value& warnings = document.set("warnings", Value::list());
+  for (const std::string& warning : cloud::job_warnings(job, config, args.run_dir, args.backend)) {
+    output.warning("warning: " + warning + "\n");
+    warnings.push(Value::of(warning));
+  }
   if (!args.output.empty()) {
     write_file_atomically(args.output, text);
     document.set("path", Value::of(args.output));
-    output.text(fmt::format("written to {0}; next: {1} {0}\n", args.output,
-                            slurm ? "sbatch" : "kubectl create -f"));
+    output.text(fmt::format("written to {}; next: {} {}\n", args.output,
+                            slurm ? "sbatch" : "kubectl create -f",
+                            shell_quoted(path_argument(args.output))));
   } else if (!output.json()) {
     output.answer(text);
   }

@@ -10,8 +10,11 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/base/rate.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
+#include "millrace/cli/profile_source.h"
 #include "millrace/core/run_config.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/planner.h"
@@ -53,7 +56,7 @@ struct Question {
 
 Question read_question(const PlanArgs& args) {
   Question question;
-  question.profile = profile_from(read_document(args.profile));
+  question.profile = read_profile_argument(args.profile);
   question.cluster = cluster_from(read_document(args.cluster));
   if (args.memory.bytes > 0) {
     question.cluster.set_memory({args.memory.bytes});
@@ -173,7 +176,7 @@ void note_what_wins(const std::vector<Candidate>& candidates, const Cluster& clu
     notes.push_back(
         fmt::format("{} is faster: {} per minibatch against {}; use --planner {} --schedule {}",
                     best.title, format_seconds(seconds(best)), format_seconds(seconds(chosen)),
-                    one_is_faster ? "one" : "data-parallel", best.plan.schedule));
+                    one_is_faster ? "one" : "data-parallel", shell_quoted(best.plan.schedule)));
   }
 }
 
@@ -220,6 +223,9 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
   }
   if (!chosen.plan.layer_splits.empty()) {
     notes.push_back("layers are split as follows: " + describe_splits(chosen.plan.layer_splits));
+  }
+  if (is_graph_profile(question.profile)) {
+    notes.emplace_back(kGraphProfileAdvice);
   }
   note_what_wins(candidates, question.cluster, notes);
   note_units(question.cluster, notes);
@@ -295,12 +301,11 @@ std::string ranking_lines(const std::vector<RankedPlan>& ranking, const Question
       widths.push_back(fmt::format("{}", stage.ranks.size()));
     }
     const std::string shape =
-        widths.size() <= kMostWidths ? join(widths, "-") : fmt::format("{} stages", widths.size());
+        widths.size() <= kMostWidths ? join(widths, "-") : counted(std::ssize(widths), "stage");
     table.row({fmt::format("{}", i + 1), format_seconds(ranking[i].step_s),
-               fmt::format("{:.0f}", static_cast<double>(question.batch) / ranking[i].step_s),
-               plan.schedule, fmt::format("{}", plan.microbatches), plan.rule,
-               to_string(plan.recompute), to_string(plan.shard), plan.planner, shape,
-               ranking[i].reason});
+               format_rate(static_cast<double>(question.batch) / ranking[i].step_s), plan.schedule,
+               fmt::format("{}", plan.microbatches), plan.rule, to_string(plan.recompute),
+               to_string(plan.shard), plan.planner, shape, ranking[i].reason});
   }
   return table.str();
 }
@@ -310,9 +315,10 @@ std::string describe(const std::vector<Candidate>& candidates, const Question& q
                      const std::vector<std::string>& notes) {
   const Plan& plan = candidates[0].plan;
   std::string text = fmt::format(
-      "{}: {} layers, minibatch of {} samples in {} microbatch{}; planner {}, {}\n\n",
-      question.profile.model, question.profile.layers.size(), question.batch, plan.microbatches,
-      plan.microbatches == 1 ? "" : "es", plan.planner, counted(plan.workers, "worker"));
+      "{}: {}, minibatch of {} in {} microbatch{}; planner {}, {}\n\n", question.profile.model,
+      counted(std::ssize(question.profile.layers), "layer"), counted(question.batch, "sample"),
+      plan.microbatches, plan.microbatches == 1 ? "" : "es", plan.planner,
+      counted(plan.workers, "worker"));
   text += stage_lines(plan, question.minibatch) + "\n";
   if (!ranking.empty()) {
     text += ranking_lines(ranking, question) + "\n";
@@ -324,7 +330,7 @@ std::string describe(const std::vector<Candidate>& candidates, const Question& q
     table.row({candidate.title, format_seconds(candidate.plan.minibatch_s),
                simulation ? format_seconds(simulation->step_s) : "-",
                simulation && simulation->step_s > 0
-                   ? fmt::format("{:.0f}", static_cast<double>(question.batch) / simulation->step_s)
+                   ? format_rate(static_cast<double>(question.batch) / simulation->step_s)
                    : "-",
                simulation ? fmt::format("{:.1f}%", 100 * simulation->bubble_fraction) : "-",
                candidate.plan.schedule +
@@ -373,19 +379,28 @@ Value to_value(const std::vector<Candidate>& candidates, const std::vector<Ranke
   return root;
 }
 
-// The flags with which `millrace simulate` asks the same question.
-std::string simulate_flags(const PlanArgs& args, const Question& question) {
-  std::string flags = args.batch ? fmt::format(" --batch {}", question.batch) : "";
+// The `millrace simulate` that asks the same question of the written plan.
+std::string simulate_command(const PlanArgs& args, const Question& question) {
+  std::vector<std::string> words = {"millrace", "simulate", path_argument(args.output)};
+  const auto add = [&words](const char* flag, const auto& value) {
+    words.emplace_back(flag);
+    words.push_back(fmt::format("{}", value));
+  };
+  add("--profile", path_argument(args.profile));
+  add("--cluster", path_argument(args.cluster));
+  if (args.batch) {
+    add("--batch", question.batch);
+  }
   if (args.memory.optimizer_buffers != MemoryArgs().optimizer_buffers) {
-    flags += fmt::format(" --optimizer-buffers {}", args.memory.optimizer_buffers);
+    add("--optimizer-buffers", args.memory.optimizer_buffers);
   }
   if (args.boundary_codec.compresses()) {
-    flags += " --boundary-codec " + args.boundary_codec.name;
+    add("--boundary-codec", args.boundary_codec.name);
   }
   if (args.boundary_codec.ratio) {
-    flags += fmt::format(" --boundary-ratio {}", *args.boundary_codec.ratio);
+    add("--boundary-ratio", *args.boundary_codec.ratio);
   }
-  return flags;
+  return shell_command(words);
 }
 
 }  // namespace
@@ -406,8 +421,9 @@ int run_plan(const PlanArgs& args, Output& output) {
   request.ranked = [&ranking](const RankedPlan& ranked) { ranking.push_back(ranked); };
   std::vector<Candidate> candidates;
   if (output.terminal()) {
-    output.progress(fmt::format("planning {} layers on {} workers", question.profile.layers.size(),
-                                question.workers));
+    output.progress(fmt::format("planning {} on {}",
+                                counted(std::ssize(question.profile.layers), "layer"),
+                                counted(question.workers, "worker")));
   }
   candidates.push_back(plan_by(args.planner, "this plan", args, request));
   Candidate& chosen = candidates.front();
@@ -429,9 +445,9 @@ int run_plan(const PlanArgs& args, Output& output) {
   output.document(to_value(candidates, ranking, notes));
   output.text(describe(candidates, question, ranking, notes));
   if (!args.output.empty()) {
-    output.text(fmt::format(
-        "\nwritten to {}; next: millrace simulate {} --profile {} --cluster {}{}\n", args.output,
-        args.output, args.profile, args.cluster, simulate_flags(args, question)));
+    const std::string next =
+        candidates[0].simulation ? "; next: " + simulate_command(args, question) : "";
+    output.text(fmt::format("\nwritten to {}{}\n", args.output, next));
   }
   return 0;
 }

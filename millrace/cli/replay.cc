@@ -10,8 +10,10 @@
 #include <optional>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
 #include "millrace/config/parse.h"
@@ -347,9 +349,9 @@ std::string describe_path(const Answer& answer) {
 }
 
 std::string describe(const Answer& answer) {
-  std::string text =
-      fmt::format("{} ranks in {} processes, {} updates recorded\n", answer.num_ranks,
-                  answer.alignment.clocks.size(), answer.num_updates);
+  std::string text = fmt::format("{} in {}, {} recorded\n", counted(answer.num_ranks, "rank"),
+                                 counted(std::ssize(answer.alignment.clocks), "process"),
+                                 counted(answer.num_updates, "update"));
   if (answer.alignment.clocks.size() > 1) {
     text += describe_clocks(answer.alignment);
   }
@@ -377,7 +379,11 @@ std::string describe(const Answer& answer) {
           fmt::format("{}: {}\n  step {} ({})\n", proposal.kind, proposal.what,
                       format_seconds(proposal.step_s), change(proposal.step_s, answer.replayed_s));
       if (!proposal.settings.empty()) {
-        text += fmt::format("  --set {}\n", join(split(proposal.settings, ' '), " --set "));
+        text += " ";
+        for (const std::string& setting : split(proposal.settings, ' ')) {
+          text += " --set " + shell_quoted(setting);
+        }
+        text += "\n";
       }
       if (!proposal.note.empty()) {
         text += fmt::format("  {}\n", proposal.note);

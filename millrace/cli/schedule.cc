@@ -24,7 +24,6 @@ constexpr std::size_t kMostColumns = 64;
 constexpr std::size_t kMostActionsListed = 48;
 
 // The name that asks for a search instead of a schedule that there is.
-constexpr const char* kSearchName = "auto";
 
 void refuse_search_options(const ScheduleArgs& args) {
   const char* option = !args.profile.empty()   ? "--profile"

@@ -6,8 +6,10 @@
 #include <charconv>
 #include <cmath>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/planner/planner.h"
 #include "millrace/schedule/language/language.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/policy.h"
@@ -47,12 +49,20 @@ void check_one_source(const ScheduleSource& source) {
   }
 }
 
+void check_rank_count(int ranks) {
+  const int limit = PlannerTraits().max_workers;
+  if (ranks > limit) {
+    throw wrong(fmt::format("{} are too many to show; the limit is {}; use fewer",
+                            counted(ranks, "rank"), format_count(limit)));
+  }
+}
+
 void check_size(int64_t ranks, int64_t microbatches) {
   if (microbatches > kMostActions / (2 * ranks)) {
     throw wrong(
-        fmt::format("{} ranks x {} microbatches are too many to show; the limit is {} "
+        fmt::format("{} x {} are too many to show; the limit is {} "
                     "forwards and backwards; use fewer",
-                    ranks, microbatches, kMostActions));
+                    counted(ranks, "rank"), counted(microbatches, "microbatch"), kMostActions));
   }
 }
 
@@ -91,6 +101,7 @@ void from_plan(const ScheduleSource& source, ChosenSchedule& chosen) {
     ScheduleConfig config = schedule_config(plan);
     const int64_t microbatches = source.microbatches.value_or(plan.microbatches);
     check_size(plan.num_stages(), microbatches * plan.max_replicas());
+    check_rank_count(plan.num_used_ranks());
     // The plan's own number of microbatches must fit; the one given may mean minibatches.
     config.num_microbatches = static_cast<int>(microbatches);
     chosen.schedule =
@@ -117,6 +128,7 @@ void from_name(const std::string& name, const ScheduleSource& source, ChosenSche
       chosen.builtin->microbatches > 0 ? chosen.builtin->microbatches : 2 * int64_t{ranks};
   const int64_t microbatches = source.microbatches.value_or(by_default);
   check_size(int64_t{ranks} * std::max(source.chunks, 1), microbatches);
+  check_rank_count(ranks);
   const ScheduleConfig config{.num_ranks = ranks,
                               .num_microbatches = static_cast<int>(microbatches),
                               .chunks = source.chunks};
@@ -130,6 +142,7 @@ void from_file(const ScheduleSource& source, ChosenSchedule& chosen) {
         .in_file(source.file);
   }
   check_size(chosen.schedule.num_ranks, source.microbatches.value_or(1));
+  check_rank_count(chosen.schedule.num_ranks);
 }
 
 double parse_slot(std::string_view text, const std::string& whole) {
@@ -205,7 +218,7 @@ std::string describe(const ChosenSchedule& chosen) {
           ? number(schedule.num_microbatches, "microbatch per step", "microbatches per step")
           : number(chosen.num_steps, "minibatch", "minibatches without a flush") +
                 (schedule.num_microbatches > 1
-                     ? fmt::format(", {} microbatches each", schedule.num_microbatches)
+                     ? fmt::format(", {} each", counted(schedule.num_microbatches, "microbatch"))
                      : "");
   const auto ranks = static_cast<int64_t>(chosen.lowered.ranks.size());
   return fmt::format("schedule {}, policy {}: {}, {}, {}", schedule.name, schedule.policy,

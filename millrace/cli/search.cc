@@ -5,9 +5,12 @@
 
 #include <filesystem>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
+#include "millrace/cli/profile_source.h"
 #include "millrace/planner/schedule_search/schedule_search.h"
 #include "millrace/schedule/language/language.h"
 
@@ -45,12 +48,6 @@ void check_args(const ScheduleArgs& args) {
   }
 }
 
-// "my.sched" -> "my.plan.json"
-std::string plan_file_of(const std::string& schedule_file) {
-  return schedule_file.substr(0, schedule_file.size() - std::string(".sched").size()) +
-         ".plan.json";
-}
-
 Value to_value(const FoundSchedule& found, const std::string& plan_file) {
   Value root = Value::map();
   root.set("step_s", Value::of(found.step_s));
@@ -68,8 +65,8 @@ Value to_value(const FoundSchedule& found, const std::string& plan_file) {
 std::string describe(const FoundSchedule& found, const ScheduleArgs& args,
                      const std::string& plan_file) {
   std::string text =
-      fmt::format("best step time {} among {} schedules tried: {}\n", format_seconds(found.step_s),
-                  format_count(found.tried), found.origin);
+      fmt::format("best step time {} among {} tried: {}\n", format_seconds(found.step_s),
+                  counted(found.tried, "schedule"), found.origin);
   if (found.one_f_one_b_s > 0) {
     text += fmt::format("1f1b on the planner's stages {}: {:.2f}x\n",
                         format_seconds(found.one_f_one_b_s), found.one_f_one_b_s / found.step_s);
@@ -83,17 +80,21 @@ std::string describe(const FoundSchedule& found, const ScheduleArgs& args,
                         fmt::join(found.plan.stages_of_rank(static_cast<int>(rank)), ", "),
                         format_bytes(static_cast<double>(found.plan.memory[rank].total())));
   }
-  return text + fmt::format(
-                    "\nwritten to {} and {}; next: millrace simulate {} --profile {} "
-                    "--cluster {}\n",
-                    args.output, plan_file, plan_file, args.profile, args.cluster);
+  return text + fmt::format("\nwritten to {} and {}; next: {}\n", args.output, plan_file,
+                            shell_command({"millrace", "simulate", path_argument(plan_file),
+                                           "--profile", path_argument(args.profile), "--cluster",
+                                           path_argument(args.cluster)}));
 }
 
 }  // namespace
 
+std::string plan_file_of(const std::string& schedule_file) {
+  return schedule_file.substr(0, schedule_file.rfind('.')) + ".plan.json";
+}
+
 int run_search(const ScheduleArgs& args, Output& output) {
   check_args(args);
-  const Profile profile = profile_from(read_document(args.profile));
+  const Profile profile = read_profile_argument(args.profile);
   const Cluster cluster = cluster_from(read_document(args.cluster));
   const SearchRequest request{
       .profile = profile,

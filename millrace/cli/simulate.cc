@@ -7,10 +7,13 @@
 #include <cmath>
 #include <memory>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/picture.h"
+#include "millrace/cli/profile_source.h"
 #include "millrace/cli/schedule_source.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/profile.h"
@@ -100,7 +103,7 @@ void simulate_slots(const SimulateArgs& args, Answer& answer) {
 }
 
 void simulate_profile(const SimulateArgs& args, Answer& answer) {
-  const Profile profile = profile_from(read_document(args.profile));
+  const Profile profile = read_profile_argument(args.profile);
   Cluster cluster = cluster_from(read_document(args.cluster));
   if (args.memory.bytes > 0) {
     cluster.set_memory({args.memory.bytes});
@@ -113,9 +116,10 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   }
   check_plan(plan, layer_names(profile), profile.edges, args.source.plan);
   if (cluster.num_devices() < static_cast<int>(answer.chosen.lowered.ranks.size())) {
-    throw wrong(fmt::format("{} devices for the plan's {} workers; use another cluster file or "
+    throw wrong(fmt::format("{} for the plan's {}; use another cluster file or "
                             "plan again",
-                            cluster.num_devices(), answer.chosen.lowered.ranks.size()))
+                            counted(cluster.num_devices(), "device"),
+                            counted(std::ssize(answer.chosen.lowered.ranks), "worker")))
         .in_file(args.cluster);
   }
   // Not all ranks of a stage need be replicas that take a share of their own: a microbatch of a
@@ -291,8 +295,8 @@ std::string describe(const Answer& answer) {
     text += fmt::format("times in slots: F takes {}, B {}, communication 0\n",
                         answer.slots->forward, answer.slots->backward);
   } else {
-    text +=
-        fmt::format("batch {} samples; plan {}\n", *answer.batch, describe(*answer.chosen.plan));
+    text += fmt::format("batch {}; plan {}\n", counted(*answer.batch, "sample"),
+                        describe(*answer.chosen.plan));
   }
   const auto formula = [&](double value) {
     return answer.formula
@@ -300,20 +304,20 @@ std::string describe(const Answer& answer) {
                : std::string();
   };
   const SlotFormula closed = answer.formula.value_or(SlotFormula{});
-  text +=
-      fmt::format("\nstep    {}{}{}{}\n", duration(answer, simulation.step_s), unit,
-                  unlike ? fmt::format(", the mean over the last two thirds of {} steps", num_steps)
-                  : flush ? ""
-                          : ", in the steady state",
-                  formula(closed.window_slots));
+  text += fmt::format(
+      "\nstep    {}{}{}{}\n", duration(answer, simulation.step_s), unit,
+      unlike  ? fmt::format(", the mean over the last two thirds of {}", counted(num_steps, "step"))
+      : flush ? ""
+              : ", in the steady state",
+      formula(closed.window_slots));
   if (answer.batch && simulation.step_s > 0) {
-    text += fmt::format("        {:.0f} samples/s\n",
-                        static_cast<double>(*answer.batch) / simulation.step_s);
+    text += fmt::format("        {} samples/s\n",
+                        format_rate(static_cast<double>(*answer.batch) / simulation.step_s));
   }
   text += fmt::format(
       "bubble  {}: {} of {}{} of the ranks' time idle{}{}\n\n", percent(simulation.bubble_fraction),
       duration(answer, simulation.idle_slots), duration(answer, simulation.total_slots), unit,
-      unlike  ? fmt::format(", over all {} steps", num_steps)
+      unlike  ? fmt::format(", over all {}", counted(num_steps, "step"))
       : flush ? ""
               : fmt::format(", filling and draining {} minibatches included", num_steps),
       flush ? formula(closed.idle_slots) : "");

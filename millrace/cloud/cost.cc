@@ -6,6 +6,7 @@
 #include <bit>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/median.h"
 #include "millrace/cloud/interruptions.h"
@@ -78,13 +79,14 @@ void add_offers(const Plan& plan, double step_s, const Prices& prices, const Run
     offers.all.push_back(std::move(*spot));
   } else {
     offers.notes.push_back(
-        fmt::format("{} workers on spot machines would be interrupted more than {:.0f} times",
-                    plan.workers, kMaxInterruptions));
+        fmt::format("{} on spot machines would be interrupted more than {:.0f} times",
+                    counted(plan.workers, "worker"), kMaxInterruptions));
   }
 }
 
 Offers compare_machine_counts(const PlanRequest& request, const RunLength& length) {
   const Prices& prices = request.cluster.prices.value();
+  check_planner_limit("auto", request.cluster.num_devices());
   const int most = prices.machines_for(request.cluster.num_devices());
   Offers offers;
   for (const int machines : machine_counts(most)) {
@@ -97,9 +99,9 @@ Offers compare_machine_counts(const PlanRequest& request, const RunLength& lengt
       plan.memory = memory_by_rank(simulation);
       add_offers(plan, simulation.step_s, prices, length, offers);
       if (prices.machines_for(plan.num_used_ranks()) < machines) {
-        offers.notes.push_back(
-            fmt::format("the fastest plan for {} machines uses only {} of their {} devices",
-                        machines, plan.num_used_ranks(), sized.workers));
+        offers.notes.push_back(fmt::format("the fastest plan for {} uses only {} of their {}",
+                                           counted(machines, "machine"), plan.num_used_ranks(),
+                                           counted(sized.workers, "device")));
       }
     } catch (const Error& error) {
       const bool no_plan =
@@ -108,7 +110,7 @@ Offers compare_machine_counts(const PlanRequest& request, const RunLength& lengt
         throw;
       }
       offers.notes.push_back(
-          fmt::format("no plan for {} workers: {}", sized.workers, error.message()));
+          fmt::format("no plan for {}: {}", counted(sized.workers, "worker"), error.message()));
     }
   }
   return offers;
@@ -128,9 +130,9 @@ const Offer& cheapest(const std::vector<Offer>& offers, std::optional<double> de
     const Offer& fastest = *std::ranges::min_element(offers, {}, &Offer::p95_s);
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("no plan finishes within {:g} hours: the fastest takes {:.4g} hours on "
-                            "{} workers; raise --deadline-hours, or lower --steps",
+                            "{}; raise --deadline-hours, or lower --steps",
                             *deadline_s / kSecondsPerHour, fastest.p95_s / kSecondsPerHour,
-                            fastest.plan.workers));
+                            counted(fastest.plan.workers, "worker")));
   }
   return *best;
 }

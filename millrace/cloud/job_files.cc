@@ -9,8 +9,8 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/hosts.h"
 
 namespace millrace::cloud {
 namespace {
@@ -20,7 +20,6 @@ constexpr int kRendezvousPort = 29500;
 constexpr int kPodRestarts = 3;
 constexpr int kBadInputStatus = 2;
 constexpr int kMaxPods = 100'000;  // of an indexed Job
-constexpr const char* kWorkingDirectory = "/work";
 
 Error job_error(std::string message) { return {ErrorCode::kInvalidArgument, std::move(message)}; }
 
@@ -213,11 +212,7 @@ std::string slurm_script(const Job& job) {
   for (const std::string& option : options) {
     script += "#SBATCH " + option + "\n";
   }
-  script += "\nexec srun " + cpus;
-  for (const std::string& word : job.command) {
-    script += " " + shell_quoted(word);
-  }
-  return script + "\n";
+  return script + fmt::format("\nexec srun {} {}\n", cpus, shell_command(job.command));
 }
 
 Value kubernetes_manifest(const Job& job) {

@@ -12,6 +12,9 @@
 
 namespace millrace::cloud {
 
+// Where a pod mounts the volume, and where its relative paths start.
+inline constexpr const char* kWorkingDirectory = "/work";
+
 struct Job {
   std::string name = "millrace";
   std::vector<std::string> command;

@@ -61,6 +61,24 @@ def test_the_cost_of_a_plan_is_its_simulated_time_at_the_price():
     assert spot["cost"] == pytest.approx(chosen["cheapest"]["cost"])
 
 
+def test_a_million_devices_are_rejected_with_the_limit():
+    Path("big.toml").write_text(
+        "[[level]]\nsize=1000000\nbandwidth_bytes_per_s=1e9\n[price]\nmachine_per_hour=1\n"
+    )
+    plan = ["plan", COST[1], "--cluster=big.toml"]
+    planners = re.findall(
+        r'^PLANNER\("(.*?)"', (ROOT / "millrace/planner/builtin.def").read_text(), re.MULTILINE
+    )
+    assert "auto" in planners
+    for planner in planners:
+        assert f"planner {planner} has a limit of" in millrace(*plan, "--planner", planner, status=2)
+    assert "limit of 16,384" in millrace("cost", *plan[1:], "--steps=9", "--batch=8", status=2)
+    for command in ("schedule", "simulate"):
+        flags = ["--name=gpipe", "--ranks=1000000", "--microbatches=1", "--slots=1:2"]
+        assert "limit is 65,536" in millrace(command, *flags, status=2)
+    assert answer(*plan, "-n", 4)["workers"] == 4
+
+
 def test_the_autoscaler_costs_less_than_the_peak_and_waits_less_than_the_mean():
     scaled, peak, mean = answer(*AUTOSCALE)["policies"]
     assert peak["cost"] == pytest.approx(4 * 12 * 2.5)
@@ -85,6 +103,32 @@ def test_a_slurm_script_requests_resources_by_node():
     )
     expected = ["--nodes=2", "--ntasks=4", "--ntasks-per-node=2", "--gres=gpu:2", "--mem=16G", "--time=60"]
     assert set(expected) <= set(re.findall(r"^#SBATCH (.*)", script, re.MULTILINE))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ([*SLURM, "--processes=2"], None),
+        ([*SLURM, "--gpus=2", "--set=train.device=cuda"], None),
+        (["job", "slurm", ROOT / "examples/fashion_mnist.toml", "--run-dir=run", "--processes=2"], None),
+        (with_run_dir(KUBERNETES, "/work/run"), None),
+        ([*SLURM, "--gpus=2"], "train.device is `cpu`"),
+        ([*SLURM, "--set=train.device=cuda"], "requests no GPU"),
+        ([*SLURM, "--gpus=4", "--set=train.device=cuda"], "4 GPUs for 2 workers"),
+        ([*SLURM, "--gpus=2", "--set=train.device=cuda:0"], "all workers use"),
+        ([*SLURM, "--cpus=2", "--set=parallel.threads=2"], "--cpus 4"),
+        ([*SLURM, "--memory-gib=1", "--set=parallel.memory_bytes=1e9"], "raise --memory-gib"),
+        ([*SLURM, "--processes=2", "--set=parallel.max_restarts=1"], "no effect"),
+        ([*SLURM, "--processes=2", "--backend=nccl"], "needs GPUs"),
+        ([*KUBERNETES, "--set=data.path=/data"], "the image must contain it"),
+        (with_run_dir(KUBERNETES, "/workspace"), "checkpoints are lost"),
+        (with_run_dir(KUBERNETES, "../run"), "checkpoints are lost"),
+    ],
+)
+def test_a_job_warns_of_requests_that_contradict_the_run(arguments, expected):
+    warnings = answer(*arguments)["warnings"]
+    assert len(warnings) == (expected is not None)
+    assert all(expected in warning for warning in warnings)
 
 
 def container_of(job):

@@ -3,11 +3,14 @@
 #include <fmt/format.h>
 
 #include <CLI/CLI.hpp>
+#include <filesystem>
 #include <string_view>
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/common/subcommands.h"
+#include "millrace/core/run_config.h"
+#include "millrace/planner/planner.h"
 #include "millrace/report/output.h"
 
 namespace millrace::cli {
@@ -210,8 +213,15 @@ std::vector<std::string> all_settings(const TrainArgs& args) {
     settings.push_back(fmt::format("parallel.workers={}", *args.workers));
   }
   if (!args.plan.empty()) {
+    ParallelConfig parallel;
+    parallel.plan = args.plan;
+    std::error_code ignored;
+    if (!parallel.plan_is_file() && std::filesystem::is_regular_file(args.plan, ignored) &&
+        std::ranges::count(planners(), args.plan, &PlannerEntry::name) == 0) {
+      parallel.plan = "./" + args.plan;  // a plan file without the usual suffix
+    }
     // Quoted as JSON, which TOML reads too: a path may hold quotes and backslashes.
-    settings.push_back("parallel.plan=" + to_json(Value::of(args.plan), -1));
+    settings.push_back("parallel.plan=" + to_json(Value::of(parallel.plan), -1));
   }
   return settings;
 }

@@ -104,6 +104,7 @@ struct TrainArgs {
   std::string run_dir;  // --run-dir; default runs/NAME, or runs/NAME-2 when it exists
   bool dry_run = false;
   std::string profile{};  // --profile profile.json
+  bool verbose = false;
 };
 
 struct VerifyArgs {

@@ -483,6 +483,8 @@ void Subcommands::add_torch() {
       .text("--run-dir", train.run_dir, "DIR", "output directory; default: runs/NAME")
       .text("--profile", train.profile, "FILE",
             "plan with this profile, from `millrace profile`, instead of measuring one")
+      .flag("--verbose", train.verbose,
+            "also show the alternative plans, memory, timing tables and every evaluation")
       .flag("--dry-run", train.dry_run, "show the plan and its prediction without training");
 
   Subcommand& verify =
@@ -577,10 +579,11 @@ void Subcommands::add_torch() {
   Subcommand& predict_command =
       add(Command::kPredict, "predict", "Run a trained model on new files",
           "millrace predict runs/fashion_mnist shoe.png shirt.png\n  "
+          "millrace predict runs/table new.csv --out answers.csv\n  "
           "millrace predict runs/fashion_mnist inputs.safetensors --out outputs.safetensors");
   predict_command.positional("RUN", predict.dir, "run directory or checkpoint")
       .text("-o,--out,--output", predict.output, "FILE",
-            "write all outputs to this safetensors file");
+            "write the answers to this .csv file, or all outputs to a safetensors file");
   predict_command.app()
       .add_option("FILE", predict.files,
                   "a .safetensors file with a batch of the model's inputs, or data like the "

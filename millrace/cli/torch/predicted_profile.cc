@@ -10,6 +10,7 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
@@ -72,8 +73,8 @@ void observe_layers(const Profile& profile, Workload& workload, const ProfileArg
     }
   }
   output.end_progress();
-  output.text(
-      fmt::format("{} times of {} layers observed\n", fit.num_observations(), chosen.size()));
+  output.text(fmt::format("{} of {} observed\n", counted(fit.num_observations(), "time"),
+                          counted(std::ssize(chosen), "layer")));
 }
 
 void observe_folder(const Profile& profile, const std::string& run_dir, DeviceFit& fit,
@@ -84,15 +85,16 @@ void observe_folder(const Profile& profile, const std::string& run_dir, DeviceFi
   const Plan plan = plan_from(document_of(kPlanFile));
   const int64_t samples = profile_from(document_of(kProfileFile)).samples_per_microbatch;
   if (samples != profile.samples_per_microbatch) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("--observe-run {}: the run's microbatch has {} samples, the profile's "
-                            "{}; give --samples {}",
-                            run_dir, samples, profile.samples_per_microbatch, samples));
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("--observe-run {}: the run's microbatch has {}, the profile's "
+                    "{}; give --samples {}",
+                    run_dir, counted(samples, "sample"), profile.samples_per_microbatch, samples));
   }
   const int observed =
       observe_stages(fit, profile, measured_stages(plan, trace_from(document_of(kTraceFile))));
-  output.text(
-      fmt::format("{} times of {} stages observed in {}\n", observed, plan.num_stages(), run_dir));
+  output.text(fmt::format("{} of {} observed in {}\n", counted(observed, "time"),
+                          counted(plan.num_stages(), "stage"), run_dir));
 }
 
 }  // namespace
@@ -144,10 +146,10 @@ int predicted_of(const ProfileArgs& args, const RunConfig& config, Workload& wor
                     "rough estimates: {}\n",
                     join(unknown, ", ")));
   }
-  output.text(
-      fmt::format("{} per pass over {} samples, predicted from {} layers on {}; written to {}\n",
-                  format_seconds(total_s), profile.samples_per_microbatch, model.num_layers,
-                  model.machine.empty() ? "an unknown machine" : model.machine, args.output));
+  output.text(fmt::format(
+      "{} per pass over {}, predicted from {} on {}; written to {}\n", format_seconds(total_s),
+      counted(profile.samples_per_microbatch, "sample"), counted(model.num_layers, "layer"),
+      model.machine.empty() ? "an unknown machine" : model.machine, args.output));
   return 0;
 }
 

@@ -35,9 +35,10 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& 
   request.train = config.train;
   request.machine = machine_name();
   request.progress = [&](double fraction) {
-    progress.on_progress(fmt::format("profiling {} at {} samples, {}", workload.model.name,
-                                     request.samples, counted(request.busy_ranks, "busy worker")),
-                         fraction);
+    progress.on_progress(
+        fmt::format("profiling {} at {}, {}", workload.model.name,
+                    counted(request.samples, "sample"), counted(request.busy_ranks, "busy worker")),
+        fraction);
   };
   Profile profile = profile_model(request);
   if (samples > 1) {
@@ -66,9 +67,9 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& 
   }
   output.text(table.str());
   output.text(fmt::format(
-      "{} per pass over {} samples: {}, {} of a worker's peak of {}/s; written to {}\n",
-      format_seconds(total_s), profile.samples_per_microbatch, format_flops(total_flops),
-      format_share(total_flops, total_s, profile.peak_flops_per_s),
+      "{} per pass over {}: {}, {} of a worker's peak of {}/s; written to {}\n",
+      format_seconds(total_s), counted(profile.samples_per_microbatch, "sample"),
+      format_flops(total_flops), format_share(total_flops, total_s, profile.peak_flops_per_s),
       format_flops(profile.peak_flops_per_s), args.output));
   return 0;
 }

@@ -8,6 +8,7 @@
 #include "millrace/api/process_setup.h"
 #include "millrace/base/heap.h"
 #include "millrace/bench/bench.h"
+#include "millrace/cli/command_files.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/common/options.h"
 #include "millrace/cli/torch/commands.h"
@@ -18,6 +19,7 @@ namespace {
 
 int run_with_torch(const cli::Options& options, Output& output) {
   using cli::Command;
+  cli::check_outputs(options, output);
   switch (options.command) {
     case Command::kTrain:
       return run_train(options.train, output);

@@ -11,6 +11,7 @@
 #include <map>
 #include <optional>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/find_entry.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/core/device_name.h"
@@ -87,7 +88,7 @@ std::string launch_check(const SelfTestCheck& check, const std::string& device) 
   if (launch(plan) != 0) {
     throw Error(ErrorCode::kInterrupted, "interrupted");
   }
-  return fmt::format("{} processes over {}", check.processes, plan.engine);
+  return fmt::format("{} over {}", counted(check.processes, "process"), plan.engine);
 }
 
 struct CheckOutcome {

@@ -7,10 +7,12 @@
 #include <cstdlib>
 #include <exception>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/config/load.h"
 #include "millrace/config/parse.h"
+#include "millrace/config/process_workers.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/report/progress.h"
 #include "millrace/train/membership.h"
@@ -105,22 +107,25 @@ void print_result(const VerifyResult& result, Output& output) {
     output.text("not covered: " + text + "\n");
   }
   if (result.equal) {
-    output.text(fmt::format("equal: {} steps, {} comparisons, largest difference {:.3g}\n",
-                            result.steps, result.compared, result.max_relative_difference));
+    output.text(fmt::format("equal: {}, {}, largest difference {:.3g}\n",
+                            counted(result.steps, "step"), counted(result.compared, "comparison"),
+                            result.max_relative_difference));
     return;
   }
   const Difference& first = *result.first_difference;
   output.text(
       fmt::format("NOT equal: the first difference is the {} of layer {} (stage {}) in step {}: "
                   "{:.3g} relative; "
-                  "largest over {} steps {:.3g}\n",
-                  first.what, first.layer, first.stage, first.step, first.relative, result.steps,
-                  result.max_relative_difference));
+                  "largest over {} {:.3g}\n",
+                  first.what, first.layer, first.stage, first.step, first.relative,
+                  counted(result.steps, "step"), result.max_relative_difference));
 }
 
 // Joins the other processes, verifies, and prints in process 0.
-bool join_and_verify(const VerifyArgs& args, Membership& membership, Output& output) {
-  const RunConfig config = read_run_config(args.run.config, args.run.set);
+bool join_and_verify(const VerifyArgs& args, int num_processes, Membership& membership,
+                     Output& output) {
+  const RunConfig config =
+      with_process_workers(read_run_config(args.run.config, args.run.set), num_processes);
   const VerifyOptions options{
       .steps = args.steps,
       .fault = args.fault.empty() ? Break::kNothing : parse_break(args.fault),
@@ -155,7 +160,7 @@ int run_verify(const VerifyArgs& args, Output& output) {
   }
   Membership membership(place);
   try {
-    const bool equal = join_and_verify(args, membership, output);
+    const bool equal = join_and_verify(args, place.num_processes, membership, output);
     membership.leave();
     // Launchers end all processes when one fails, so only the one that printed reports it.
     return equal || !membership.leads() ? 0 : 1;
