@@ -14,13 +14,15 @@ if(MILLRACE_HAVE_TORCH)
     PRIVATE millrace_common PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
 endif()
 
-# millrace_objects(NAME [TORCH] [VECTORIZE] SOURCES file...)
+# millrace_objects(NAME [TORCH] [VECTORIZE] [SETUP] SOURCES file...)
 #
 # Compiles the sources into libmillrace_core, or with TORCH into libmillrace.
 function(millrace_objects name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "TORCH" "" "SOURCES")
   set(target millrace_folder_${name})
   add_library(${target} OBJECT ${arg_SOURCES})
+  # Each batch parses the same headers and instantiates the same templates, and users wait for these.
+  set(MILLRACE_UNITY_BYTES 180000)
   millrace_unity(${target} ${arg_SOURCES})
   if(arg_TORCH)
     millrace_precompiled(${target} TORCH ${arg_UNPARSED_ARGUMENTS})
@@ -31,10 +33,11 @@ function(millrace_objects name)
   endif()
 endfunction()
 
-# millrace_folder(NAME [TORCH] [VECTORIZE] [DEPS folder...])
+# millrace_folder(NAME [TORCH] [VECTORIZE] [SETUP] [DEPS folder...])
 #
 # Adds all sources below millrace/NAME to a library, and registers tests/NAME. DEPS is read by
 # scripts/check_includes.sh. VECTORIZE is for code that runs in every step: it compiles at -O3.
+# SETUP is for code without hot loops: it compiles at -O1, as other TORCH folders do.
 function(millrace_folder name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS")
   set(label upper)
@@ -51,9 +54,28 @@ function(millrace_folder name)
   elseif(name STREQUAL "kernels")
     millrace_simd_objects()
     list(FILTER sources EXCLUDE REGEX "/kernels/simd/")
+  elseif(name STREQUAL "model")
+    millrace_model_setup_objects(sources)
   endif()
   millrace_objects(${name} ${arg_UNPARSED_ARGUMENTS} SOURCES ${sources})
   millrace_tests(${name} LABEL ${label})
+endfunction()
+
+# Takes the sources that build and rewrite a model out of the list `var`, and compiles them at -O1. They
+# are linked last, so that the linker keeps the -O3 copy of an inline function.
+function(millrace_model_setup_objects var)
+  set(passes autocast converted graph_reader layer_reader product_finder rematerialization
+             sharded_blocks sharded_graphs sharding_rules value_shapes)
+  list(JOIN passes "|" passes)
+  set(setup ${${var}})
+  list(FILTER setup INCLUDE REGEX "/millrace/model/(builtin/.*|graph/(${passes})|network_shapes|registry)\\.cc$")
+  list(REMOVE_ITEM ${var} ${setup})
+  set(${var} ${${var}} PARENT_SCOPE)
+  add_library(millrace_model_setup OBJECT ${setup})
+  set(MILLRACE_UNITY_BYTES 250000)
+  millrace_unity(millrace_model_setup ${setup})
+  millrace_precompiled(millrace_model_setup TORCH)
+  target_link_libraries(millrace_library PRIVATE millrace_model_setup)
 endfunction()
 
 # Compiles millrace/kernels/simd once per instruction set. They are linked from the narrowest to the

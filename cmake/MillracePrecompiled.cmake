@@ -1,4 +1,4 @@
-# millrace_precompiled(TARGET [TORCH] [TESTS] [VECTORIZE])
+# millrace_precompiled(TARGET [TORCH] [TESTS] [VECTORIZE] [SETUP])
 #
 # Gives the target a precompiled header of third-party headers. None of Millrace's own is among them,
 # so an edit rebuilds no more than it would without. Sources still include what they use.
@@ -7,7 +7,7 @@
 # Also sets the optimization level, with one header per level: GCC silently accepts a header that was
 # compiled at another level, and may crash on it.
 function(millrace_precompiled target)
-  cmake_parse_arguments(PARSE_ARGV 1 arg "TORCH;TESTS;VECTORIZE" "" "")
+  cmake_parse_arguments(PARSE_ARGV 1 arg "TORCH;TESTS;VECTORIZE;SETUP" "" "")
   set(holder millrace_headers)
   set(headers <algorithm> <chrono> <cmath> <filesystem> <functional> <map> <memory> <numeric>
               <optional> <set> <string> <thread> <vector> <fmt/format.h>)
@@ -28,6 +28,9 @@ function(millrace_precompiled target)
     set(options $<$<CONFIG:Release>:-O3>)  # GCC 12 leaves most loops scalar at -O2
   elseif(arg_TORCH)
     set(options $<$<CONFIG:Release>:-O1>)  # such code only sets up work, and compiles faster
+  elseif(arg_SETUP)
+    string(APPEND holder _setup)
+    set(options $<$<CONFIG:Release>:-O1>)
   endif()
   if(NOT TARGET ${holder})
     set(empty "${PROJECT_BINARY_DIR}/generated/empty.cc")

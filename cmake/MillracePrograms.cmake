@@ -4,11 +4,11 @@
 set(cli "${PROJECT_SOURCE_DIR}/millrace/cli")
 file(GLOB cli_sources CONFIGURE_DEPENDS "${cli}/*.cc" "${cli}/common/*.cc")
 list(REMOVE_ITEM cli_sources "${cli}/main.cc")
-millrace_objects(cli SOURCES ${cli_sources})
+millrace_objects(cli SETUP SOURCES ${cli_sources})
 millrace_tests(cli LABEL upper)
 
 add_executable(millrace "${cli}/main.cc")
-millrace_precompiled(millrace)
+millrace_precompiled(millrace SETUP)
 target_link_libraries(millrace PRIVATE millrace_core)
 add_custom_target(millrace_shipped DEPENDS millrace)
 millrace_shell_tests(cli LABELS cli upper)

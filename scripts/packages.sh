@@ -56,16 +56,23 @@ install_requirements() {
   pip install --quiet --disable-pip-version-check --no-compile -r "$1"
 }
 
-# install_millrace [NAME=VALUE...]: builds in build/release with these CMake options, and installs the
-# package into .venv.
-install_millrace() {
-  local log=build/install.log
+# logged_build COMMAND...: runs a build of build/release and shows its progress, or its log if it fails.
+logged_build() (
+  set -o pipefail
+  log=build/install.log jobs=$(num_build_jobs)
   mkdir -p build
-  if ! CMAKE_BUILD_PARALLEL_LEVEL=$(num_build_jobs) pip install --verbose --disable-pip-version-check \
-    --no-build-isolation --no-deps --config-settings=build-dir=build/release \
-    "${@/#/--config-settings=cmake.define.}" . &> "$log"; then
+  if ! CMAKE_BUILD_PARALLEL_LEVEL=$jobs NINJA_STATUS='[%f/%t] ' "$@" 2>&1 | tee "$log" |
+    python3 scripts/build_progress.py build/release "$jobs"; then
     tail -n 100 "$log"
     echo "The whole log: $log"
     return 1
   fi
+)
+
+# install_millrace [NAME=VALUE...]: builds in build/release with these CMake options, and installs the
+# package into .venv.
+install_millrace() {
+  set -- MILLRACE_TORCH=ON "$@"  # ./quickstart first configures the folder without libtorch
+  logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
+    --config-settings=build-dir=build/release "${@/#/--config-settings=cmake.define.}" .
 }

@@ -1,7 +1,9 @@
 #include "millrace/profiler/internal/kernel_alone.h"
 
-#include <ATen/Functions.h>
 #include <ATen/core/LegacyTypeDispatch.h>
+#include <ATen/ops/mkldnn_convolution.h>
+#include <ATen/ops/mkldnn_reorder_conv2d_weight.h>
+#include <ATen/ops/zeros.h>
 
 #include <algorithm>
 #include <functional>
