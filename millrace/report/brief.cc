@@ -43,7 +43,7 @@ std::size_t first_line_length(std::string_view text, std::size_t width) {
   std::size_t clauses = 0;
   for (std::size_t end = words; end <= width; end = end_of_word(text, end + 1)) {
     words = end;
-    if (end > width / 2 && (text[end - 1] == ';' || text[end - 1] == ':')) {
+    if (end > width / 2 && (text[end - 1] == ';' || text[end - 1] == ':' || text[end - 1] == ',')) {
       clauses = end;
     }
   }

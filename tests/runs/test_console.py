@@ -46,9 +46,13 @@ def test_a_terminal_gets_one_line_of_progress():
 
 
 def test_an_open_layout_has_a_worker_per_process():
+    Path("run.toml").write_text(
+        'model.name = "gcn"\ndata = {name = "communities", nodes = 200}\ntrain.epochs = 2'
+    )
     output = train("--processes", "2", "--run-dir", "run")
     assert labels(output) == LABELS
     assert "2 workers x 1 thread in 2 processes" in output
+    assert "halo nodes" in Path("run/report.html").read_text()
 
 
 def test_so_it_has_under_another_launcher_and_verbose_shows_the_tables():

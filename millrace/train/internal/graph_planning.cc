@@ -191,9 +191,11 @@ void plan_full_graph(ResolvedRun& job, World* world,
 
 std::string describe_full_graph(const ResolvedRun& job) {
   const GraphLoad& load = *job.simulated_as.graph;
-  const auto edges = static_cast<int64_t>(graph_of_job(job).neighbours.columns.size() / 2);
-  std::string text = fmt::format("graph     {}, {}; {}\n", counted(load.num_nodes(), "node"),
-                                 counted(edges, "edge"), graph_method_text(job.plan));
+  std::string text = "graph     " + counted(load.num_nodes(), "node");
+  if (const gnn::Graph* graph = job.data().train->graph()) {  // null after release_whole_graph()
+    text += ", " + counted(std::ssize(graph->neighbours.columns) / 2, "edge");
+  }
+  text += fmt::format("; {}\n", graph_method_text(job.plan));
   if (load.num_partitions() > 1) {
     text +=
         fmt::format("partition {} nodes and {} halo nodes each; replication factor {:.2f}\n",
