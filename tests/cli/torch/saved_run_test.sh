@@ -21,7 +21,7 @@ zeros() {
   } > "$1"
 }
 
-ends 0 'checkpoint' train run.toml --run-dir run --set train.momentum=0.9
+ends 0 'trained' train run.toml --run-dir run --set train.momentum=0.9
 
 ends 0 'wrote run/model.safetensors: .* at step 20' export run
 grep -qa '"format": "pt"' run/model.safetensors || complain "export: no format in the metadata"
@@ -60,7 +60,7 @@ ends 2 'takes one FILE' predict run x.safetensors x.safetensors --benchmark
 
 printf '[model]\nname = "mlp"\ndepth = 2\nwidth = 8\n[data]\nname = "image-folder"\npath = "%s"\n[train]\nbatch = 8\n' \
   "$images" > images.toml
-ends 0 'checkpoint' train images.toml --run-dir images
+ends 0 'trained' train images.toml --run-dir images
 ends 0 '/0.png: class [0-9].*/1.png: class [0-9]' predict images "$images/0.png" "$images/1.png"
 ends 2 'expected a PNG or JPEG' predict images run.toml
 
@@ -68,7 +68,7 @@ printf '[model]\nname = "gpt"\nlayers = 1\nwidth = 16\nheads = 2\nlength = 8\n[d
   > text.toml
 cp run.toml corpus.txt
 printf 'abc' > short.txt
-ends 0 'checkpoint' train text.toml --run-dir text
+ends 0 'trained' train text.toml --run-dir text
 rm corpus.txt
 ends 0 'run.toml: class [0-9]+ `.+`, probability' predict text run.toml
 ends 2 'at least data.length = 8 bytes' predict text short.txt
