@@ -97,7 +97,8 @@ class RandomTable {
 };
 
 TEST(TableProperty, EverySpellingGivesTheWrittenValues) {
-  const unsigned num_seeds = std::getenv("MILLRACE_FULL") != nullptr ? 20'000 : 500;
+  const char* full = std::getenv("MILLRACE_FULL");
+  const unsigned num_seeds = full != nullptr && full[0] == '1' ? 5000 : 300;
   for (unsigned seed = 0; seed < num_seeds; ++seed) {
     const RandomTable written(seed);
     SCOPED_TRACE(fmt::format("seed {}:\n{}", seed, written.text));

@@ -28,7 +28,7 @@ struct ColumnSurvey {
 
   int64_t num_values() const { return numbers + texts; }
   bool is_numeric() const { return numbers > 0 && texts == 0; }
-  bool is_nearly_unique() const { return sampled > 1 && 10 * distinct >= 9 * sampled; }
+  bool is_nearly_unique() const { return sampled > 1 && 5 * distinct >= 4 * sampled; }
   bool has_few_values() const { return distinct > 1 && distinct <= 20 && 2 * distinct <= sampled; }
   // Whether its texts look like mistakes or unknown markers in a column of numbers.
   bool has_stray_text() const;
