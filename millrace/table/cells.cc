@@ -4,7 +4,6 @@
 #include <array>
 #include <charconv>
 #include <cmath>
-#include <numeric>
 #include <utility>
 
 #include "millrace/base/text.h"
@@ -95,12 +94,6 @@ std::optional<double> parse_number(std::string_view text) {
 }
 
 std::optional<double> parse_number(std::string_view text, char decimal) {
-  // Pixels and counts fill the largest tables, and parse faster as integers.
-  if (!text.empty() && text.size() < 10 &&
-      std::ranges::all_of(text, [](char c) { return is_ascii_digit(c); })) {
-    return std::accumulate(text.begin(), text.end(), 0,
-                           [](int sum, char c) { return 10 * sum + (c - '0'); });
-  }
   if (decimal == '.' || text.find('.') == std::string_view::npos) {
     if (const std::optional<double> plain = parse_number(text)) {
       return plain;
