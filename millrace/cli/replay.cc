@@ -379,11 +379,11 @@ std::string describe(const Answer& answer) {
           fmt::format("{}: {}\n  step {} ({})\n", proposal.kind, proposal.what,
                       format_seconds(proposal.step_s), change(proposal.step_s, answer.replayed_s));
       if (!proposal.settings.empty()) {
-        text += " ";
+        text += ' ';
         for (const std::string& setting : split(proposal.settings, ' ')) {
           text += " --set " + shell_quoted(setting);
         }
-        text += "\n";
+        text += '\n';
       }
       if (!proposal.note.empty()) {
         text += fmt::format("  {}\n", proposal.note);

@@ -148,7 +148,7 @@ void from_file(const ScheduleSource& source, ChosenSchedule& chosen) {
 double parse_slot(std::string_view text, const std::string& whole) {
   double value = 0;
   const char* end = text.data() + text.size();
-  const auto [stop, error] = std::from_chars(text.data(), end, value);
+  const auto [stop, error] = std::from_chars(text.data(), text.data() + text.size(), value);
   if (error != std::errc() || stop != end || !std::isfinite(value) || value <= 0) {
     throw wrong(fmt::format("--slots: expected two numbers above 0 as F:B, say 1:2, found {}",
                             in_quotes(whole)));
