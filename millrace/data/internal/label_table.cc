@@ -14,6 +14,7 @@
 #include "millrace/base/error.h"
 #include "millrace/table/folded_name.h"
 #include "millrace/table/messages.h"
+#include "millrace/table/table_reader.h"
 
 namespace millrace::internal {
 namespace {

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/gnn/internal/column_names.h"
 
@@ -48,7 +49,7 @@ std::string only_file(const fs::path& folder, const char* key, const Test& test)
   std::error_code ignored;
   for (const fs::directory_entry& entry : fs::directory_iterator(folder, ignored)) {
     const fs::path name = entry.path().filename();
-    const bool is_gzip = name.extension() == ".gz";
+    const bool is_gzip = has_suffix(name.string(), ".gz");
     if (!name.string().starts_with('.') && !is_folder(entry) &&
         test((is_gzip ? name.stem() : name).string()) &&
         !(is_gzip && is_present(folder / name.stem()))) {
@@ -64,14 +65,15 @@ std::string only_file(const fs::path& folder, const char* key, const Test& test)
 }
 
 fs::path name_without_gz(const fs::path& path) {
-  return path.extension() == ".gz" ? path.stem() : path.filename();
+  return has_suffix(path.string(), ".gz") ? path.stem() : path.filename();
 }
 
 // The file beside `path` that has another extension.
 std::string sibling_file(const fs::path& path, const char* extension) {
-  const std::string wanted = name_without_gz(path).replace_extension(extension).string();
-  return only_file(path.parent_path(), "data.path",
-                   [&](const std::string& name) { return name == wanted; });
+  const fs::path stem = name_without_gz(path).stem();
+  return only_file(path.parent_path(), "data.path", [&](const std::string& name) {
+    return fs::path(name).stem() == stem && has_suffix(name, extension);
+  });
 }
 
 std::string find_edges(const fs::path& path) {
@@ -81,13 +83,13 @@ std::string find_edges(const fs::path& path) {
   }
   std::string edges;
   if (!is_folder(path)) {
-    edges = name_without_gz(path).extension() == ".content" ? sibling_file(path, ".cites")
-                                                            : path.string();
+    edges = has_suffix(name_without_gz(path).string(), ".content") ? sibling_file(path, ".cites")
+                                                                   : path.string();
   } else if (const auto usual = find_table(path, {"raw/edge", "edge", "edges"})) {
     edges = *usual;
   } else {
     edges = only_file(path, "data.path",
-                      [](const std::string& name) { return name.ends_with(".cites"); });
+                      [](const std::string& name) { return has_suffix(name, ".cites"); });
   }
   if (edges.empty()) {
     throw missing_files(
@@ -218,7 +220,7 @@ GraphTables find_graph_tables(const GraphFiles& files) {
   if (tables.features.empty() ||
       (tables.features == tables.labels && has_only_ids_and_labels(tables.labels))) {
     use_edge_list_alone(tables);
-  } else if (files.detect && name_without_gz(tables.features).extension() == ".content") {
+  } else if (files.detect && has_suffix(name_without_gz(tables.features).string(), ".content")) {
     use_linqs_layout(tables);
   }
   return tables;

@@ -147,7 +147,7 @@ bool NodeTable::precedes_data(const table::Row& row) const {
 std::optional<Node> NodeTable::node(const table::Row& row, std::size_t column) {
   const std::string& id = row.cell(column);
   const std::optional<Node> found = ids_.find(id);
-  if (found) {
+  if (found && !precedes_data(row)) {
     return found;
   }
   if (!precedes_data(row)) {
