@@ -104,6 +104,8 @@ class Trainer:
             raise invalid(f"processes={processes}, but the launcher started {launched}; leave out processes")
         if launched == 1 and backend not in ("", "gloo"):
             raise invalid(f"the backend {backend} needs a launcher; local processes use gloo")
+        if resume == "auto" and not run_dir:
+            raise invalid('resume="auto" needs run_dir: it resumes or starts the run in that folder')
         reader = OptimizerReader(model, optimizer)
         updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
         train, forbids_fallback = split_fallback(train)
