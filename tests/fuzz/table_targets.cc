@@ -51,8 +51,8 @@ void parse_table(const std::string& input) {
 
 std::vector<std::string> table_seeds() {
   return {"x,y,label\n1,-2.5,cat\n+3e2,.5,dog\n\n",
-          "sep=;\nPets\n\nid;mass;sex;class\n;kg;;\n1;1.234,5;f;a\n2;(7);\"m; "
-          "\"\"x\"\"\";b\n3;NA;f;a\n4;2;f;?\n",
+          "sep=;\nPets\n\nid;mass;sex;class\n;kg;;\n1;1.234,5;f;a\n2;(7);m;b\n3;NA;f;a\n",
+          "x;sex;y\n1;\"m; \"\"x\"\"\";b\n3;f;a\n2;f;?\n",
           "# x y z\n 1  0.5\t1.25\n 2  0.25\t2.5\n 3 1 4.5\n 4 2 1\n 5 ? 7\n",
           "3,3,a,b\n1,2,3,0\n4,5,6,1\n7,8,9,1.0\n",
           "\"x\" \"y\"\n\"1\" 0.5 \"a\"\n\"2\" 1.5 \"b\"\n",
