@@ -627,7 +627,7 @@ TEST(ImportTest, AGraphOfPipeDreamBecomesAProfileFile) {
   EXPECT_THAT(text_of(run_import, args), HasSubstr("set the number with --samples N"));
   args.samples = 64;
   EXPECT_THAT(text_of(run_import, args),
-              HasSubstr("net: 2 layers, 1 edges, 4.000 ms per pass over 64 samples"));
+              HasSubstr("net: 2 layers, 1 edge, 4.000 ms per pass over 64 samples"));
   const Profile profile = profile_from(read_document(args.output));
   EXPECT_EQ(profile.model, "net");
   EXPECT_EQ(profile.samples_per_microbatch, 64);

@@ -367,13 +367,13 @@ def test_threads_may_call_at_once():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"parallel": {"stages": 2, "schedule": "pipedream"}}, "parallel.schedule.*Trainer"),
-        ({"parallel": {"replicas": 2, "shard": "zero-1"}}, "parallel.shard.*Trainer"),
-        ({"parallel": {"replicas": 2, "rule": "easgd"}}, "parallel.rule.*Trainer"),
+        ({"parallel": {"stages": 2, "schedule": "pipedream"}}, r'parallel\["schedule"\].*Trainer'),
+        ({"parallel": {"replicas": 2, "shard": "zero-1"}}, r'parallel\["shard"\].*Trainer'),
+        ({"parallel": {"replicas": 2, "rule": "easgd"}}, r'parallel\["rule"\].*Trainer'),
         ({"parallel": {"stage": 2}}, "stages"),
-        ({"parallel": {"stages": 0}}, "parallel.stages"),
-        ({"train": {"clip_norm": 1.0}}, "train.clip_norm.*Trainer"),
-        ({"train": {"fallback": "never"}}, "train.fallback"),
+        ({"parallel": {"stages": 0}}, r'parallel\["stages"\]'),
+        ({"train": {"clip_norm": 1.0}}, r'train\["clip_norm"\].*Trainer'),
+        ({"train": {"fallback": "never"}}, r'train\["fallback"\]'),
         ({"processes": 0}, "processes"),
     ],
 )

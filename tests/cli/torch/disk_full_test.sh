@@ -24,7 +24,8 @@ for filled in 0 100 185; do
   status=$?
   if ((filled < 185)); then
     [[ $status == 0 ]] || complain "$filled kB taken: status $status, expected 0: $(cat err)"
-    grep -q '^warning: the report was not written.*No space left' out || complain "$filled kB taken: $(tail -5 out)"
+    grep '^warning: ' out | tr -d '\n' | grep -q 'the report was not written.*No space left' ||
+      complain "$filled kB taken: $(tail -5 out)"
   else
     [[ $status == 1 ]] || complain "$filled kB taken: status $status, expected 1"
     [[ $(wc -l < err) == 1 ]] || complain "$filled kB taken: expected one line, found: $(cat err)"

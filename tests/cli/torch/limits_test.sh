@@ -35,7 +35,7 @@ rejected 'batch: expected at most 1073741824' train run.toml --set train.batch=$
 rejected 'test samples; at most 1000000000' train run.toml --set data.test_samples=$huge
 rejected 'limit of 4194304' train run.toml --set parallel.schedule=1f1b --set train.batch=$((1 << 30)) \
   --set parallel.microbatches=$((1 << 30))
-rejected 'at most 4096 chunks' schedule --name 1f1b-interleaved --ranks 2 --microbatches 2 --chunks 100000
+rejected 'at most 4,096 chunks' schedule --name 1f1b-interleaved --ranks 2 --microbatches 2 --chunks 100000
 schedule 'microbatches 1000000 actions { rank 0' 1 "\"$(printf '0F0-999999 %.0s' {1..5000})\"" '}'
 rejected 'expected it once' schedule --file long.sched --ranks 1
 
