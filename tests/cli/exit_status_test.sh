@@ -71,7 +71,7 @@ plan "a plan in place of a profile" 'expected a profile file' plan.json
 plan "missing profile" 'no/such.json: cannot open' no/such.json
 : > "$work/in/empty.json"
 plan "empty profile" 'empty.json: .*empty' empty.json
-refused "a folder for a profile" 'in: ' plan "$work/in" --cluster "$data/cluster.toml"
+refused "a folder for a profile" 'in/profile.json: ' plan "$work/in" --cluster "$data/cluster.toml"
 
 # Clusters.
 cluster() { refused "$1" "$2" plan "$data/profile.json" --cluster "$work/in/$3" -o plan.json; }
