@@ -50,7 +50,8 @@ class Error(Exception):
 def native_error(fields: dict[str, Any], from_toml: bool = False) -> Error:
     """``fields``: a JSON error. ``from_toml``: the run has a configuration file, whose keys stay."""
     reword = for_train if from_toml else for_trainer
-    error = Error(**fields | {"message": reword(fields["message"])})
+    fields = {**fields, "message": reword(fields["message"])}
+    error = Error(**fields)
     error._is_about_toml |= from_toml
     return error
 
