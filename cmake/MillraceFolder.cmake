@@ -37,7 +37,7 @@ endfunction()
 #
 # Adds all sources below millrace/NAME to a library, and registers tests/NAME. DEPS is read by
 # scripts/check_includes.sh. VECTORIZE is for code that runs in every step: it compiles at -O3.
-# SETUP is for code without hot loops: it compiles at -O1, as other TORCH folders do.
+# SETUP is for code without hot loops: it compiles at -Og, as other TORCH folders do.
 function(millrace_folder name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS")
   set(label upper)
@@ -61,7 +61,7 @@ function(millrace_folder name)
   millrace_tests(${name} LABEL ${label})
 endfunction()
 
-# Takes the sources that build and rewrite a model out of the list `var`, and compiles them at -O1. They
+# Takes the sources that build and rewrite a model out of the list `var`, and compiles them at -Og. They
 # are linked last, so that the linker keeps the -O3 copy of an inline function.
 function(millrace_model_setup_objects var)
   set(passes autocast converted graph_reader layer_reader product_finder rematerialization
