@@ -7,10 +7,7 @@ starts once, and is paused while the others run. The exit status is 1 if a compa
 """
 
 import argparse
-import importlib.metadata
 import os
-import platform
-import re
 import shutil
 import signal
 import sys
@@ -18,6 +15,8 @@ from dataclasses import fields
 from pathlib import Path
 
 from speed.allocator import ForkServer
+from speed.machine import describe_machine
+from speed.page import publish
 from speed.processes import RunError
 from speed.report import SIDES, render
 from speed.results import Results
@@ -56,6 +55,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--screening-seconds", type=float, default=1.5, help="timed per such run; default: %(default)s")
     add("--rescreen", action="store_true", help="discard the saved screening of the chosen set-ups")
     add("--report", action="store_true", help="print the saved results and run nothing")
+    add("--publish", action="store_true", help="copy the results to bench/speed and docs/performance.md")
     add("--set", action="append", default=[], dest="settings", metavar="TABLE.KEY=VALUE", help="for Millrace")
     add(
         "--program",
@@ -108,14 +108,6 @@ def parse_arguments() -> argparse.Namespace:
     return args
 
 
-def describe_machine(cores: int) -> str:
-    info = Path("/proc/cpuinfo").read_text()
-    model = re.search(r"^model name\s*: (.*)", info, re.MULTILINE)
-    vectors = " with AVX-512" if " avx512f" in info else " with AVX2" if " avx2" in info else ""
-    version = importlib.metadata.version("torch")
-    return f"{cores} cores of {model[1] if model else platform.machine()}{vectors}, PyTorch {version}"
-
-
 def load_results(args: argparse.Namespace) -> Results:
     machine = describe_machine(args.cores)
     if not args.results.exists() and not args.report:
@@ -155,6 +147,8 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(f"interrupted; --report prints the results that {args.results} holds")
     print(render(results, args.workloads))
+    if args.publish and complete:
+        publish(results)
     sys.exit(0 if complete else 1)
 
 

@@ -1,0 +1,85 @@
+"""Generates the tables of docs/performance.md from the published results."""
+
+import re
+import statistics
+
+from .program import ROOT
+from .report import Row, first_loss_row, speed_row, table
+from .results import Results, WorkloadResults
+
+RESULTS = ROOT / "bench/speed/results.json"
+PAGE = ROOT / "docs/performance.md"
+
+POPULAR = {
+    "llama": "Llama of SmolLM2-135M's shape, 4 layers, length 256",
+    "llama-lora": "the same with 10 layers and LoRA; lengths 40 to 160; first halves unlabelled",
+    "bert-classifier": "BERT classifier, 6 x 384; lengths 24 to 96",
+    "t5": "T5-small; sources of 24 to 96, targets of 8 to 32",
+    "whisper": "Whisper-tiny, 5 s of audio; targets of 8 to 32",
+    "vit": "ViT-Tiny/16, 224 x 224",
+    "resnet50": "ResNet-50, 160 x 160",
+    "efficientnet-b0": "EfficientNet-B0, 160 x 160",
+    "mobilenet-v3-large": "MobileNetV3-Large, 160 x 160",
+    "convnext-tiny": "ConvNeXt-Tiny, 160 x 160",
+}
+OTHERS = {
+    "lenet": "`lenet`",
+    "mlp": "`mlp`, 8 x 2048",
+    "resnet18": "`resnet18`, 28 x 28",
+    "gpt": "`gpt`, 6 x 256, length 128",
+    "lstm-lm": "`lstm-lm`, 3 x 512, length 64",
+    "torchvision-resnet18": "ResNet-18, 112 x 112",
+    "bert": "BERT with its vocabulary head, 4 x 256, length 128",
+    "distilgpt2": "distilgpt2, length 128",
+    "llama-lora-full": "the LoRA workload with all 30 layers",
+}
+
+
+def page_row(workload: WorkloadResults, kind: str) -> Row:
+    comparison = workload.comparisons[kind]
+    cells = speed_row(comparison)
+    row = {"Pairs": cells["pairs"], "PyTorch, samples/s": cells["PyTorch"], "Speedup": cells["ratio"]}
+    if kind == "pipeline":
+        return row
+    eager = workload.leanest_eager_run("threads")
+    peak = max(run.training_peak_bytes for run in comparison.millrace)
+    replicas = " (two replicas)" if "replicas 2" in comparison.millrace[0].layout else ""
+    return row | {
+        "With `parallelize`": cells["ratio of parallelize"],
+        "Memory over one eager process": f"{peak / eager.training_peak_bytes:.2f}{replicas}"
+        if eager
+        else "-",
+        "First loss, s": first_loss_row(comparison)["Millrace, empty cache"],
+    }
+
+
+def page_table(results: Results, labels: dict[str, str], kind: str) -> str:
+    rows, ratios = {}, []
+    for name, label in labels.items():
+        workload = results.workloads.get(name)
+        if workload and kind in workload.comparisons:
+            rows[f"{label} ({workload.definition['batch']})"] = page_row(workload, kind)
+            ratios.append(statistics.median(workload.comparisons[kind].ratios("millrace")))
+    if not rows:
+        return "Not measured."
+    title = f"The speedups have a geometric mean of {statistics.geometric_mean(ratios):.2f}."
+    return table(title, rows, "Workload (batch)", pad=False)
+
+
+def generate_page(page: str, results: Results) -> str:
+    tables = {
+        "popular": page_table(results, POPULAR, "best"),
+        "others": page_table(results, OTHERS, "best"),
+        "pipelines": page_table(results, OTHERS, "pipeline"),
+    }
+    return re.sub(
+        r"(?s)(<!-- generated: (\w+) -->).*?(<!-- end -->)",
+        lambda found: f"{found[1]}\n\n{tables[found[2]]}\n\n{found[3]}",
+        page,
+    )
+
+
+def publish(results: Results) -> None:
+    page = generate_page(PAGE.read_text(), results)
+    results.save(RESULTS)
+    PAGE.write_text(page)
