@@ -8,6 +8,7 @@ starts once, and is paused while the others run. The exit status is 1 if a compa
 
 import argparse
 import os
+import re
 import shutil
 import signal
 import sys
