@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,8 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
-from experiments.harness import Context, Paired, Training, profiles  # noqa: E402
-from experiments.harness.rows import experiment_names, load_experiment  # noqa: E402
+from experiments.harness import Context, Paired, Training, page, profiles  # noqa: E402
+from experiments.harness.rows import Result, experiment_names, load_experiment  # noqa: E402
 from experiments.harness.simulation import Cluster, Simulation  # noqa: E402
 from speed.program import Millrace  # noqa: E402
 from speed.timing import alternate  # noqa: E402
@@ -60,6 +61,31 @@ def test_rows_are_kept_and_a_failure_loses_no_other_row(papers):
     before = table.read_text()
     assert papers("--short", "good").returncode == 0
     assert table.read_text() == before
+
+
+def test_publishing_takes_neither_failed_nor_older_results(papers):
+    file, kept = Path("docs/papers.md"), Path("build/papers/full/good.json")
+    file.parent.mkdir()
+    file.write_text(f"# Title\n\n{page.MARKER}")
+    papers("good", "rejected")
+    assert papers("--publish", "--short").returncode == 2
+    assert papers("--publish").returncode == 0
+    result, text = Result.load(kept), file.read_text()
+    assert text.startswith("# Title\n") and result.machine in text
+    assert page.read_page(text) == {"good": {"date": result.date, "figure": "15.0", "setting": "small"}}
+
+    replace(result, date="2000-01-01").save(kept)
+    file.write_text(text.replace("| 15.0 |", "| 16.0 |"))
+    assert papers("--publish").returncode == 0
+    assert file.read_text() == text
+
+
+def test_the_page_is_current():
+    text, published = page.PAGE.read_text(), page.load_published()
+    assert text == page.generate_page(text, published), "run bench/papers --publish"
+    rows = page.read_page(text)
+    assert list(rows) == experiment_names()
+    assert {name for name, row in rows.items() if row["date"] != "3d0f386"} == set(published)
 
 
 @pytest.mark.parametrize(

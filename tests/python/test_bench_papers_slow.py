@@ -1,5 +1,6 @@
-"""The short form of every experiment of bench/papers."""
+"""The short form of every experiment of bench/papers, and the simulated figures of docs/papers.md."""
 
+import os
 import re
 import subprocess
 import sys
@@ -10,7 +11,12 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
-from experiments.harness.rows import Result, experiment_names  # noqa: E402
+from experiments.harness.page import PAGE, read_page  # noqa: E402
+from experiments.harness.rows import Result, experiment_names, load_experiment, run_experiment  # noqa: E402
+from speed.program import Millrace  # noqa: E402
+
+PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
+SIMULATED = [name for name in experiment_names() if load_experiment(name).kind == "simulated"]
 
 
 @pytest.mark.parametrize("name", experiment_names())
@@ -21,3 +27,17 @@ def test_the_short_form_gives_a_row(name):
     figure = Result.load(Path(f"out/short/{name}.json")).cells["ours"]
     assert re.search(r"\d", figure) and not re.search(r"\b(nan|inf)x?\b", figure)
     assert f"| {name} |" in Path("out/short/table.md").read_text()
+
+
+def without_accuracy(figure):
+    return re.split("Measured accuracy|; accuracy with", figure)[0]
+
+
+@pytest.mark.parametrize("name", SIMULATED)
+def test_a_simulation_gives_its_published_figure(name, tmp_path, monkeypatch):
+    # Accuracies take long and depend on the machine. The short form of spikepipe shortens only those.
+    monkeypatch.setattr(f"experiments.{name}.accuracy_against_bsp", lambda *_: "", raising=False)
+    result = run_experiment(name, Millrace(PROGRAM, tmp_path, 600), short=name == "spikepipe")
+    assert not result.error
+    published = read_page(PAGE.read_text())[name]["figure"]
+    assert without_accuracy(result.cells["ours"]) == without_accuracy(published)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from speed.program import ROOT, Millrace
 
+from .page import PAGE, publish
 from .rows import Result, experiment_names, render, run_experiment
 
 DESCRIPTION = """Reruns one headline experiment per paper, and writes the paper's figure beside ours to
@@ -22,11 +23,16 @@ def make_parser(names: list[str]) -> argparse.ArgumentParser:
     add("names", nargs="*", metavar="NAME", help="the experiments to run; default: all")
     add("--short", action="store_true", help="use tiny sizes, and keep these results apart")
     add("--missing", action="store_true", help="skip the experiments that already have a figure")
+    add("--publish", action="store_true", help="run nothing; write the kept results to docs/papers.md")
     program = os.environ.get("MILLRACE") or shutil.which("millrace", path=Path(sys.executable).parent)
     add("--program", default=program or "millrace", help="default: $MILLRACE, or the installed millrace")
     add("--folder", type=Path, default=ROOT / "build/papers", help="for the results; default: build/papers")
     add("--timeout", type=float, default=600, help="seconds per command; default: 600")
     return parser
+
+
+def load_results(files: dict[str, Path]) -> dict[str, Result]:
+    return {name: Result.load(file) for name, file in files.items() if file.exists()}
 
 
 def main() -> int:
@@ -35,13 +41,19 @@ def main() -> int:
     args = parser.parse_args()
     if unknown := [name for name in args.names if name not in names]:
         parser.error(f"there is no experiment {unknown[0]}; choose from {', '.join(names)}")
+    folder = args.folder.absolute() / ("short" if args.short else "full")
+    files = {name: folder / f"{name}.json" for name in names}
+    if args.publish:
+        if args.short or args.missing or args.names:
+            parser.error("--publish takes all kept results of the full form; run the experiments first")
+        publish(load_results(files))
+        print(PAGE)
+        return 0
     if (program := shutil.which(args.program)) is None:
         parser.error(f"there is no program {args.program}; name it with --program or $MILLRACE")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that processes and files are removed
 
-    folder = args.folder.absolute() / ("short" if args.short else "full")
     folder.mkdir(parents=True, exist_ok=True)
-    files = {name: folder / f"{name}.json" for name in names}
     failed = False
     for name in args.names or names:
         if args.missing and files[name].exists() and not Result.load(files[name]).error:
@@ -54,7 +66,6 @@ def main() -> int:
         text = f"FAILED: {result.error}" if result.error else result.cells["ours"]
         print(f"{name} ({result.seconds:.0f} s): {text}", file=sys.stderr, flush=True)
 
-    results = {name: Result.load(file) for name, file in files.items() if file.exists()}
-    (folder / "table.md").write_text(render(results, names, args.short))
+    (folder / "table.md").write_text(render(load_results(files), names, args.short))
     print(folder / "table.md")
     return int(failed)

@@ -22,3 +22,7 @@ class Experiment:
     differences: str  # between the paper's setting and ours; never a result, which only `run` can give
     run: Callable[[Context], Outcome]  # raises if it has no figure; a figure below the paper's is no error
     confirmed: bool = True  # False if the claim could not be checked against the paper or its code
+
+    @property
+    def marked_claim(self) -> str:
+        return self.claim if self.confirmed else f"{self.claim} (unconfirmed)"

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import os
 import pkgutil
 import tempfile
 import time
@@ -9,6 +10,7 @@ import traceback
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from speed.machine import describe_machine
 from speed.processes import RunError
 from speed.program import Millrace
 from speed.report import Row, listing, table
@@ -25,6 +27,7 @@ class Result:
     seconds: float
     cells: Row  # by column; empty after an error
     error: str = ""
+    machine: str = "an unrecorded machine"
 
     def save(self, path: Path) -> None:
         temporary = path.with_name(f".{path.name}")
@@ -56,7 +59,7 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
             outcome = experiment.run(Context(millrace, Path(scratch), short))
         cells = {
             "paper": experiment.paper,
-            "the paper's figure": experiment.claim + ("" if experiment.confirmed else " (unconfirmed)"),
+            "the paper's figure": experiment.marked_claim,
             "ours": outcome.figure,
             "setting": f"{experiment.kind.capitalize()}: {outcome.setting}",
             "why they differ": experiment.differences,
@@ -66,15 +69,19 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
     except Exception as failure:
         traceback.print_exc()
         error = f"{type(failure).__name__}: {failure}"
-    return Result(time.strftime("%Y-%m-%d"), time.monotonic() - start_s, cells, error)
+    machine = describe_machine(len(os.sched_getaffinity(0)))
+    return Result(time.strftime("%Y-%m-%d"), time.monotonic() - start_s, cells, error, machine)
+
+
+def escaped(rows: dict[str, Row]) -> dict[str, Row]:
+    return {
+        name: {column: text.replace("|", "\\|") for column, text in row.items()} for name, row in rows.items()
+    }
 
 
 def render(results: dict[str, Result], names: list[str], short: bool) -> str:
     rows = {
-        name: {column: text.replace("|", "\\|") for column, text in result.cells.items()}
-        | {"date": result.date}
-        for name, result in results.items()
-        if not result.error
+        name: result.cells | {"date": result.date} for name, result in results.items() if not result.error
     }
     title = (
         "Short form: these figures only show that the experiments run"
@@ -82,7 +89,7 @@ def render(results: dict[str, Result], names: list[str], short: bool) -> str:
         else "One experiment per paper"
     )
     parts = [
-        table(title, rows, "name", pad=False),
+        table(title, escaped(rows), "name", pad=False),
         listing("Failed", (f"{name}: {result.error}" for name, result in results.items() if result.error)),
         listing("Not run yet", (name for name in names if name not in results)),
     ]
