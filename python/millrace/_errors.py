@@ -12,7 +12,8 @@ _LIBRARIES = ("millrace", "torch", "contextlib", "weakref")
 class Error(Exception):
     """A rejected input or a failed run, with the fields of the command line's JSON error.
 
-    Fields that do not apply are ``None``. docs/errors.md lists the codes.
+    These are ``message``, ``code``, ``file``, ``line``, ``key``, ``rank``, ``stage``, ``microbatch`` and
+    ``action``. Fields that do not apply are ``None``. docs/errors.md lists the codes.
     """
 
     def __init__(

@@ -42,7 +42,8 @@ def train(
     """Trains as ``millrace train`` does, and prints its progress.
 
     Without ``processes`` or ``hosts`` the run is in this process and does not hold the GIL. Under
-    torchrun, mpirun or Slurm it joins the other processes.
+    torchrun, mpirun or Slurm it joins the other processes. With either argument, progress goes to standard
+    error instead of standard output.
 
     Args:
         config: The run's TOML file, or a dict of its tables.

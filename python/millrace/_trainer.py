@@ -38,37 +38,49 @@ class Trainer:
 
     A batch is ``(inputs, target)``, where ``inputs`` is a tensor, a tuple of tensors or a dict of keyword
     arguments. With ``loss=None`` it is the dict alone. Dimension 0 is the batch. Sizes and structure
-    may change from one batch to the next.
+    may change from one batch to the next. A list also holds positional arguments, so pass a list of images as
+    ``((images,), target)``. Any other object is the model's one argument.
 
     The first batch converts, profiles and plans the model. One that does not convert whole runs in Python,
-    around the submodules that do; ``millrace.explain`` shows which. Failures raise ``millrace.Error``.
+    around the submodules that do; ``millrace.explain`` shows which.
+
+    Failures raise ``millrace.Error`` and keep the last good weights. The trainer stays usable unless a
+    process was lost, a wait timed out or planning failed. ``train={"on_nonfinite": "skip"}`` skips an update
+    with a NaN or an infinity instead of failing. A batch whose targets are all ignored has a NaN loss, as in
+    PyTorch, and training goes on.
 
     Args:
         model: The module. A model wholly in ``eval()`` trains in training mode; submodules in ``eval()``
             inside a model in ``train()`` stay so.
-        optimizer: Any optimizer, or a list of them. The workers run ``SGD``, ``Adam``, ``AdamW``,
-            ``RMSprop`` and ``Muon`` themselves. Any other runs its own ``step``, which implies ``live``.
+        optimizer: Any optimizer, or a list with disjoint parameters. The workers run ``SGD``, ``Adam``,
+            ``AdamW``, ``RMSprop`` and ``Muon``. Any other runs its own ``step``, which implies ``live``.
         live: The model and the optimizer are current between calls and in callbacks, and may be changed
             there. Otherwise the trainer has its own copy of the weights, which ``close`` writes back.
-        loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss.
+        loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss,
+            alone, as ``.loss`` or ``["loss"]``, or first in a tuple.
         weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
             either. Each process reads only its own part, and ``close`` writes nothing back.
         quantize: ``"int8"`` or ``"nf4"``: the workers keep the frozen matrices from ``weights`` in 8 or 4
             bits. State dicts and exports have the original values.
         lr_scheduler: A scheduler or a list of them. Checkpoints hold their state.
         lr_interval: When a scheduler advances: ``"step"``, ``"epoch"`` or ``"manual"``, or a list with one
-            per scheduler. One whose ``step`` takes a metric advances at each evaluation of ``fit``.
-        parallel: The ``[parallel]`` table of run.toml. What it leaves open is planned.
+            per scheduler. One whose ``step`` takes a metric advances at each evaluation of ``fit``. One
+            whose ``step`` takes the epoch, as in timm, advances per epoch, and its ``step_update`` per step.
+        parallel: The ``[parallel]`` table of run.toml. What it leaves out or sets to ``None`` is planned.
         rule: The ``[rule]`` table.
         train: The ``[train]`` table, without the optimizer's keys. It holds ``clip_norm``, for example.
-            ``{"fallback": "error"}`` raises instead of running the model in Python.
+            ``{"fallback": "error"}`` raises instead of running the model in Python. ``seed`` seeds shuffling
+            and dropout. It defaults to the checkpoint's, else to that of ``torch.manual_seed`` if that is
+            below 2^42 and there is no launcher, else to 1.
         processes: Local processes, this one included. Under torchrun, mpirun or Slurm the script joins that
             world instead, and every process makes the same calls.
-        run_dir: The folder for metrics, checkpoints and the report. Default: ``runs/NAME``.
+        run_dir: The folder for metrics, checkpoints and the report. Default: ``runs/NAME``, after the model's
+            class. A loop of ``step`` calls logs its metrics, and saves on closing, only if this is given.
         resume: A run folder or checkpoint to continue from. ``"auto"``: the latest checkpoint in
             ``run_dir``, if there is one.
         callbacks: Functions of each step's ``Event``, or objects with any of the methods ``on_step``,
             ``on_eval``, ``on_epoch``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
+            ``on_epoch`` follows the epoch's evaluation, and gets ``epoch`` and ``step``.
         backend: ``"gloo"`` or ``"mpi"``, under a launcher. Default: the launcher's.
         verbose: ``True`` prints the plan, a progress bar and the result. ``2`` adds the alternative plans,
             the timing tables and every evaluation. ``False`` prints nothing.
@@ -193,19 +205,27 @@ class Trainer:
         """Trains, shows progress and writes the run folder.
 
         Ctrl-C, or an exception in the data or a callback, ends the run after the steps in progress. It
-        saves a checkpoint and then raises.
+        saves a checkpoint and then raises. SIGTERM, SIGUSR1 and SIGHUP do the same with ``SystemExit``,
+        unless the program handles them itself. After Ctrl-C, a callback or data set that hangs is interrupted
+        within six seconds. The next ``fit`` first finishes the interrupted epoch, or the interrupted call if
+        ``epochs`` is the same.
 
         Args:
             train_data: A ``DataLoader``, a ``Dataset``, which is shuffled in every epoch, or an
-                ``IterableDataset``. A list or a generator holds batches unless ``batch_size`` is given.
-            test_data: Evaluated after every epoch.
+                ``IterableDataset``. A list or a generator holds batches unless ``batch_size`` or
+                ``collate_fn`` is given. A generator lasts one epoch. ``set_epoch`` is called on data sets and
+                samplers that have it.
+            test_data: Batched like the training data, and evaluated after every epoch.
             epochs: Further epochs. With ``resume``, the calls count from the run's start, and skip what the
                 checkpoint has done. Default: ``train["epochs"]``, or 1.
-            batch_size: The global batch size. Default: ``train["batch"]``, or 128.
-            collate_fn: Makes a batch of a list of samples.
+            batch_size: The global batch size. Default: ``train["batch"]``, else the size of the trainer's
+                first batch, else 128. A short last batch is kept unless ``train["drop_last"]`` is set.
+            collate_fn: Makes a batch of a list of samples. By default, lists of numbers become tensors, and
+                text columns that the model does not read are ignored.
             data_id: Names the training data, by a version or a hash. A resumed run compares it.
-            metrics: As in ``evaluate``. They are added to each ``eval`` event.
-            monitor: The metric for ``best``, ``patience``, ``keep_best`` and plateau schedulers.
+            metrics: As in ``evaluate``. They are added to each ``eval`` event, but not to metrics.jsonl.
+            monitor: The metric for ``best``, ``patience``, ``keep_best`` and plateau schedulers: ``"loss"``,
+                ``"accuracy"`` or a name in ``metrics``.
             mode: Whether its ``"min"`` or ``"max"`` is best. Required for a metric of your own.
             patience: Stops after this many evaluations in a row without a new best value.
             keep_best: Keeps the best checkpoint, and its ``model.safetensors``, in ``run_dir/best``.
@@ -247,7 +267,9 @@ class Trainer:
         """``{"loss": ...}``, with ``"accuracy"`` for a classification loss. Every sample counts once.
 
         ``metrics`` adds values by name. Each is a ``function(outputs, targets)`` of the whole data, or has
-        the methods ``reset``, ``update(output, target)`` and ``compute``, as in torchmetrics.
+        the methods ``reset``, ``update(output, target)`` and ``compute``, as in torchmetrics, which saves
+        memory. For a function, shorter batches are padded: integers with -100, other values with 0. Without
+        ``loss``, the targets are the batch's ``labels``. Metrics cost a second forward pass.
         """
         # Batches are read ahead of a step callback, so its draws would make their order depend on timing.
         in_epoch = self._fit is not None and self._run.position.step_in_epoch > 0
@@ -255,14 +277,20 @@ class Trainer:
             return Evaluation(run, self._batches(data, batch_size, collate_fn), Metrics(metrics)).run()
 
     def predict(self, inputs: Any) -> Any:
-        """The model's output in evaluation mode, in the model's own structure."""
+        """The model's output in evaluation mode, in its own structure. Needs an earlier batch or ``plan``."""
         with self._calling("predict") as run:
             if not run.started:
                 raise invalid("predict() needs a plan; call plan(batch), step() or fit() first")
             return run.predict(inputs)
 
     def verify(self, batch: Any) -> Verification:
-        """Compares one step of this configuration with the eager module. The weights stay unchanged."""
+        """Compares one step of this configuration with the eager module. The weights stay unchanged.
+
+        It compares the loss, every gradient and the update, with the same dropout masks and batch norm
+        statistics on both sides. The tolerance is 1e-4 in float32 and 1e-9 in float64. A codec may add its
+        error bound, and Muon the rounding errors that it amplifies. After a difference, PyTorch's log-softmax
+        is repeated in float64, because its float32 sum over a large vocabulary is less exact than Millrace's.
+        """
         with self._calling("verify", in_callbacks=False) as run:
             result = verify(run, batch)
             if result is None:

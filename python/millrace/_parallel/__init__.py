@@ -39,11 +39,13 @@ def parallelize(
     The script keeps its loop, loss and optimizer, and gets the same result up to rounding and random draws.
     The first call converts, profiles and plans. A call that does not convert runs in Python, with a warning.
     Under torchrun each process passes its own batch and gets averaged gradients, as with DDP.
+    ``torch.manual_seed`` seeds Millrace's draws.
 
     Args:
         model: The module. Its class, parameters and state dict stay as they are.
-        parallel: Keys of the ``[parallel]`` table, such as ``stages``, ``replicas`` and ``microbatches``.
-            What it leaves open is planned.
+        parallel: These keys of the ``[parallel]`` table: ``stages``, ``replicas``, ``workers``, ``threads``,
+            ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
+            ``plan``, ``cluster``, ``memory_bytes`` and ``timeout_s``. What it leaves open is planned.
         train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``.
         processes: Local processes, this one included. They share the weights' memory.
         verbose: Whether to print the plan.

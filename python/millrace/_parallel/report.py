@@ -29,7 +29,8 @@ class Explanation:
         microbatches: Its microbatches per call and replica.
         calls: The number of calls.
         conversions: How often a call of any kind needed a new conversion.
-        native_share: The share of their forward FLOPs that ran on Millrace's workers.
+        native_share: The share of their forward FLOPs that ran on Millrace's workers. It counts matrix
+            products, convolutions, attention and recurrent layers. Those in Python are partly estimated.
         fallbacks: The reasons why calls ran in Python, by the name of the module; the model's is ``""``.
     """
 
