@@ -1,4 +1,4 @@
-"""Every relative link and anchor in the Markdown files resolves, and the README leads to every page."""
+"""The links of the Markdown files outside docs/ resolve. `mkdocs build` checks those of the manual."""
 
 import re
 from collections import Counter
@@ -9,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).resolve().parents[2]
-PATTERNS = ["*.md", *(f"{folder}/**/*.md" for folder in ("bench", "docs", "examples", "millrace", "tests"))]
+PATTERNS = ["*.md", *(f"{folder}/**/*.md" for folder in ("bench", "examples", "millrace", "tests"))]
 PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 
 
@@ -47,15 +47,9 @@ def broken_links(page):
 
 
 def test_links_resolve():
-    assert ROOT / "docs/methods/pipelines.md" in PAGES
+    assert ROOT / "README.md" in PAGES
     broken = [f"{page.relative_to(ROOT)}: {link}" for page in PAGES for link in broken_links(page)]
     assert not broken, "\n".join(broken)
-
-
-def test_the_readme_or_the_index_of_methods_links_every_page():
-    indexes = [ROOT / "README.md", ROOT / "docs/methods.md"]
-    linked = {file for index in indexes for _, file, _ in relative_links(index)}
-    assert set(ROOT.glob("docs/**/*.md")) - linked == set()
 
 
 def test_a_missing_file_or_anchor_is_found(tmp_path):

@@ -1,0 +1,80 @@
+# The manual. `mkdocs serve` shows it, and ./check builds it.
+site_name: Millrace
+site_dir: build/site
+use_directory_urls: false  # the pages also open from disk
+strict: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: readthedocs
+  highlightjs: false  # it would be loaded from the network
+
+markdown_extensions:
+  - pymdownx.highlight:
+      noclasses: true
+  - pymdownx.superfences:
+      relaxed_headers: true  # accepts the tested blocks, which are fenced as `sh run`
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # GitHub's anchors
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [python]
+          options:
+            allow_inspection: false  # reads the sources, so Millrace need not be built
+            docstring_section_style: list
+            filters: ["!^_"]
+            members_order: source
+            separate_signature: true
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Start:
+      - index.md
+      - install.md
+      - tutorial.md
+      - choosing.md
+      - migrating.md
+  - Guide:
+      - Interfaces: [parallelize.md, python.md, library.md]
+      - Models: [conversion.md, loading-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
+      - Data: [data.md, tables.md, graph-data.md]
+      - Runs: [output.md, checkpoints.md, predict.md, verify.md]
+      - Parallelism: [schedules.md, rules.md, sharding.md, splitting.md, branches.md, planners.md]
+      - Machines: [cores.md, devices.md, processes.md, networks.md, recovery.md, cloud.md]
+      - Speed: [kernels.md, replay.md, tuning.md, emulation.md]
+  - Reference:
+      - python-api.md
+      - keys.md
+      - formats.md
+      - model-folder.md
+      - schedule-language.md
+      - compatibility.md
+      - errors.md
+      - limits.md
+      - glossary.md
+  - Methods:
+      - methods.md
+      - Pipelines: [methods/pipelines.md, methods/compression.md, methods/ppll.md, methods/dflop.md]
+      - Data parallelism: [methods/data-parallel.md, methods/collectives.md]
+      - Planning: [methods/planning.md, flexflow.md, methods/profiling.md]
+      - Training: [methods/training.md, methods/muon.md, methods/eigenpro.md]
+      - Graphs: [graph-networks.md, bgl.md]
+      - Models: [methods/capsnet.md, methods/parareal.md, methods/spikepipe.md, methods/pipefusion.md, lstm.md]
+      - Hardware: [accelerators.md, out-of-core.md]
+  - Results:
+      - performance.md
+      - architectures.md
+      - benchmarks.md
+      - papers.md
+      - scaling.md
