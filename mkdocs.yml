@@ -14,6 +14,8 @@ theme:
   name: readthedocs
   highlightjs: false  # it would be loaded from the network
 
+extra_css: [manual.css]
+
 markdown_extensions:
   - pymdownx.highlight:
       noclasses: true
