@@ -44,7 +44,8 @@ foreach(source IN LISTS sources ITEMS "${tests}/train/session_test.cc" "${tests}
   string(REGEX MATCH "^[a-z]+" folder "${test}")
   string(REGEX REPLACE "^${folder}/(.*)\\.cc$" "asan.${folder}.\\1" test "${test}")
   millrace_suites_filter("${source}" filter)
-  add_test(NAME ${test} CONFIGURATIONS asan COMMAND millrace_${folder}_test --gtest_filter=${filter})
+  add_test(NAME ${test} CONFIGURATIONS asan COMMAND millrace_${folder}_test --gtest_filter=${filter}
+           "--gtest_output=xml:${MILLRACE_TEST_RESULTS}/${test}.xml")
   millrace_test_properties(${test} "${source}" LABELS asan
     ENVIRONMENT OMP_NUM_THREADS=1 "LD_PRELOAD=${asan_runtime}:$<TARGET_FILE:millrace_asan>")
   # The loader only warns of a library that was not built.

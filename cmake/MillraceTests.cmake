@@ -1,10 +1,12 @@
 # How tests reach ctest. All run in the repository root, so that a test finds its golden files as
 # "tests/..."; a test that writes makes a temporary folder. Labels: upper (no libtorch) or torch, cli,
-# docs, multiproc (*_multiproc_test.*), and full for those that only `./check --full` runs
-# (*_slow_test.*, tests/launchers, tests/packages). The tests of *_mpirun_test.cc run in every process
-# that mpirun starts.
+# docs, multiproc (*_multiproc_test.*), full for those that only `./check --full` runs
+# (*_slow_test.*, tests/launchers, tests/packages), and sweep for the others that run more cases with
+# MILLRACE_FULL=1. The tests of *_mpirun_test.cc run in every process that mpirun starts.
 
 set(MILLRACE_TEST_TIMEOUT_S 600)
+# The XML reports of GoogleTest and pytest, which scripts/report_skips.py reads.
+set(MILLRACE_TEST_RESULTS "${PROJECT_BINARY_DIR}/test-results")
 if(MILLRACE_TESTS)
   enable_testing()
   find_package(GTest REQUIRED)
@@ -29,6 +31,23 @@ set(MILLRACE_UNBATCHED_TESTS
   train/membership_multiproc_test.cc)
 list(TRANSFORM MILLRACE_UNBATCHED_TESTS PREPEND "${PROJECT_SOURCE_DIR}/tests/")
 
+# Sets `var` to whether a test file reads MILLRACE_FULL, directly or through one of these helpers.
+function(millrace_is_sweep file var)
+  set(names "MILLRACE_FULL")
+  if(file MATCHES "\\.cc$")
+    string(APPEND names "|is_full_check|plain_layouts|pausing_layouts")
+  elseif(file MATCHES "\\.py$")
+    string(APPEND names "|FULL|only_with_full")
+  elseif(file MATCHES "\\.sh$")
+    string(APPEND names "|engines")
+  endif()
+  file(READ "${file}" text)
+  set(${var} FALSE PARENT_SCOPE)
+  if(text MATCHES "[^A-Za-z_](${names})[^A-Za-z_]")
+    set(${var} TRUE PARENT_SCOPE)
+  endif()
+endfunction()
+
 # Sets what every entry has: labels, timeout, working folder, environment.
 function(millrace_test_properties test file)
   cmake_parse_arguments(PARSE_ARGV 2 arg "" "" "LABELS;ENVIRONMENT")
@@ -44,6 +63,10 @@ function(millrace_test_properties test file)
     if(NOT test MATCHES "^processes\\." OR test MATCHES "\\.(kill|replay|train)_")
       set_property(TEST ${test} PROPERTY PROCESSORS 2)
     endif()
+  endif()
+  millrace_is_sweep("${file}" is_sweep)
+  if(is_sweep AND NOT arg_LABELS MATCHES "full|docs|asan")
+    list(APPEND arg_LABELS sweep)
   endif()
   set_property(TEST ${test} PROPERTY LABELS ${arg_LABELS})
   set_property(TEST ${test} PROPERTY TIMEOUT ${timeout_s})
@@ -79,7 +102,7 @@ endfunction()
 
 # millrace_tests(NAME LABEL label): tests/NAME/**/*_test.cc as one program, millrace_NAME_test. With
 # the label upper every test is its own ctest entry; with torch every file is one, since a process
-# takes more than a second to load libtorch. Slow and multi-process files always are one entry.
+# takes more than a second to load libtorch. Slow, multi-process and sweep files always are one entry.
 function(millrace_tests name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "LABEL" "")
   set(folder "${PROJECT_SOURCE_DIR}/tests/${name}")
@@ -112,11 +135,13 @@ function(millrace_tests name)
 
   list(FILTER sources INCLUDE REGEX "_test\\.cc$")
   foreach(source IN LISTS sources)
-    if(arg_LABEL STREQUAL "torch" OR source MATCHES "_(slow|multiproc)_test\\.cc$")
+    millrace_is_sweep("${source}" is_sweep)
+    if(arg_LABEL STREQUAL "torch" OR is_sweep OR source MATCHES "_(slow|multiproc)_test\\.cc$")
       millrace_suites_filter("${source}" filter)
       file(RELATIVE_PATH test "${folder}" "${source}")
       string(REGEX REPLACE "(.*)\\.cc$" "${name}.\\1" test "${test}")
-      add_test(NAME ${test} COMMAND ${target} --gtest_filter=${filter})
+      add_test(NAME ${test} COMMAND ${target} --gtest_filter=${filter}
+                                    "--gtest_output=xml:${MILLRACE_TEST_RESULTS}/${test}.xml")
       millrace_test_properties(${test} "${source}" LABELS ${arg_LABEL} ENVIRONMENT OMP_NUM_THREADS=1)
       set_property(TEST ${test} PROPERTY FAIL_REGULAR_EXPRESSION "Running 0 tests")
       string(APPEND excluded ":${filter}")
@@ -126,7 +151,7 @@ function(millrace_tests name)
     # PRE_TEST: asks the program for its tests when ctest runs, not at each build.
     gtest_discover_tests(${target}
       DISCOVERY_MODE PRE_TEST DISCOVERY_TIMEOUT 60 TEST_PREFIX "${name}." TEST_FILTER "*-${excluded}"
-      WORKING_DIRECTORY "${PROJECT_SOURCE_DIR}"
+      WORKING_DIRECTORY "${PROJECT_SOURCE_DIR}" XML_OUTPUT_DIR "${MILLRACE_TEST_RESULTS}"
       PROPERTIES LABELS upper TIMEOUT ${MILLRACE_TEST_TIMEOUT_S})
   endif()
 endfunction()
@@ -160,7 +185,8 @@ function(millrace_mpirun_tests name sources)
                                     --gtest_filter=${run_filter})
       millrace_test_properties(${test} "${source}" LABELS torch mpi full ENVIRONMENT ${environment})
       set_property(TEST ${test} PROPERTY PROCESSORS 2)
-      set_property(TEST ${test} PROPERTY FAIL_REGULAR_EXPRESSION "Running 0 tests")
+      # The processes cannot share one XML report, so a skip is a failure.
+      set_property(TEST ${test} PROPERTY FAIL_REGULAR_EXPRESSION "Running 0 tests" " SKIPPED ")
     endforeach()
   endforeach()
 endfunction()
@@ -179,7 +205,7 @@ function(millrace_shell_tests folder)
     add_test(NAME ${test} COMMAND bash "${script}")
     millrace_test_properties(${test} "${script}" LABELS ${arg_LABELS}
                              ENVIRONMENT "MILLRACE=$<TARGET_FILE:millrace>")
-    # A script that lacks the right to something says so by this status.
+    # A script that cannot run prints "skipped: REASON" and exits with this status.
     set_tests_properties(${test} PROPERTIES SKIP_RETURN_CODE 77)
   endforeach()
 endfunction()
@@ -225,7 +251,8 @@ endfunction()
 
 # Registers every tests/*/test_*.py. They use the package that is installed for the build's Python.
 # Importing PyTorch and Transformers takes seconds, so the files of tests/python share a few entries,
-# chosen by the start of their names. Slow files and those of other folders are one entry each.
+# chosen by the start of their names and by whether they are sweeps. Slow files and those of other
+# folders are one entry each.
 function(millrace_python_tests)
   if(NOT MILLRACE_TESTS OR NOT MILLRACE_PYTHON)
     return()
@@ -240,13 +267,18 @@ function(millrace_python_tests)
       else()
         set(test python.other)
       endif()
+      millrace_is_sweep("${file}" is_sweep)
+      if(is_sweep)
+        string(APPEND test _sweeps)
+      endif()
     endif()
     list(APPEND tests ${test})
     list(APPEND files_of_${test} "${file}")
   endforeach()
   list(REMOVE_DUPLICATES tests)
   foreach(test IN LISTS tests)
-    add_test(NAME ${test} COMMAND "${Python_EXECUTABLE}" -I -m pytest -q ${files_of_${test}})
+    add_test(NAME ${test} COMMAND "${Python_EXECUTABLE}" -I -m pytest -q ${files_of_${test}}
+                                  "--junitxml=${MILLRACE_TEST_RESULTS}/${test}.xml")
     list(GET files_of_${test} 0 file)
     millrace_test_properties(${test} "${file}" LABELS torch ENVIRONMENT "MILLRACE=$<TARGET_FILE:millrace>")
     if(test MATCHES "^python\\.")

@@ -7,14 +7,14 @@ mkdir disk
 if [[ ${1:-} != inside ]]; then
   if ! unshare -m true 2> /dev/null; then
     echo "skipped: this user may not mount"
-    exit 0
+    exit 77
   fi
   unshare -m bash "$self" inside
   exit
 fi
 if ! mount -t tmpfs -o size=200k none disk 2> /dev/null; then
   echo "skipped: this user may not mount"
-  exit 0
+  exit 77
 fi
 
 for filled in 0 100 185; do
