@@ -6,6 +6,7 @@
 #include "millrace/cli/commands.h"
 #include "millrace/config/catalog.h"
 #include "millrace/config/features.h"
+#include "millrace/config/keys.h"
 
 namespace millrace::cli {
 namespace {
@@ -44,11 +45,12 @@ std::string describe(const CatalogKind& kind, bool with_facts) {
 }  // namespace
 
 int run_list(const ListArgs& args, Output& output) {
-  if (args.kind == "compatibility") {
+  if (args.kind == "keys" || args.kind == "compatibility") {
+    const std::string page = args.kind == "keys" ? keys_page() : compatibility_page();
     Value answer = Value::map();
-    answer.set("markdown", Value::of(compatibility_page()));
+    answer.set("markdown", Value::of(page));
     output.document(answer);
-    output.text(compatibility_page());
+    output.text(page);
     return 0;
   }
   std::vector<const CatalogKind*> shown;

@@ -18,8 +18,6 @@
 namespace millrace {
 namespace {
 
-constexpr int64_t kDefaultTopKRatio = 100;
-
 struct BoundaryCodecEntry {
   std::string name;
   const CodecEntry* codec = nullptr;  // null: a sparsifier

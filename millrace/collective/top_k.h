@@ -9,6 +9,7 @@
 
 namespace millrace {
 
+inline constexpr int64_t kDefaultTopKRatio = 100;
 inline constexpr int64_t kMinTopKRatio = 2;
 inline constexpr int64_t kMaxTopKRatio = 1'000'000;
 

@@ -14,6 +14,7 @@
 #include "millrace/config/internal/parallel_config.h"
 #include "millrace/config/internal/train_config.h"
 #include "millrace/config/kernel_machine_run.h"
+#include "millrace/config/keys.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/options.h"
 
@@ -203,6 +204,7 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
     config.data = emulated_data(config.train.batch);
   }
   reader.finish();
+  check_keys_are_listed(document.root);
   if (!config.parallel.trains_full_graph()) {
     settle_batch(config, reader, microbatches_given);
   }
