@@ -114,7 +114,9 @@ class Launcher {
     std::vector<pollfd> fds = {{signals_.fd(), POLLIN, 0}};
     for (const LaunchedChild& child : children_) {
       for (const LineForwarder& lines : child.lines) {
-        if (lines.open()) {
+        if (lines.has_pending()) {
+          fds.push_back({STDOUT_FILENO, POLLOUT, 0});
+        } else if (lines.open()) {
           fds.push_back({lines.fd(), POLLIN, 0});
         }
       }
@@ -199,18 +201,11 @@ class Launcher {
   // The wait status for a remote shell that returned 0. That alone does not show that the program
   // ran.
   int confirmed_status(const LaunchedChild& child) {
-    if (!child.report->status && !child.end.ended_by_us && !was_seen_by_peers(child)) {
+    if (!child.report->status && !child.end.ended_by_us) {
       blame_remote_shell(child, child.report->started ? "returned 0 before the program had ended"
                                                       : "returned 0 without starting the program");
     }
     return W_EXITCODE(child.report->status.value_or(0), 0);
-  }
-
-  // A remote shell may merge standard error into standard output, which is not read for process 0.
-  // That process has still started if another one has joined it.
-  bool was_seen_by_peers(const LaunchedChild& child) const {
-    return child.end.process == 0 && !child.report->started && plan_.num_processes > 1 &&
-           board_.phase(1) > JobPhase::kJoining;
   }
 
   void look_for_unstarted() {
@@ -219,7 +214,7 @@ class Launcher {
       return;
     }
     for (const LaunchedChild& child : children_) {
-      if (child.running() && !child.report->started && !was_seen_by_peers(child)) {
+      if (child.running() && !child.report->started) {
         blame_remote_shell(child, fmt::format("did not start the program within {:g} s", limit_s),
                            ErrorCode::kTimeout);
       }
@@ -230,11 +225,11 @@ class Launcher {
                           ErrorCode code = ErrorCode::kInternal) {
     if (!board_.failure(child.end.process)) {
       const std::string probe =
-          shell_command({plan_.remote_shell, "-o", "BatchMode=yes", child.end.host, "echo ok >&2"});
+          shell_command({plan_.remote_shell, "-o", "BatchMode=yes", child.end.host, "echo ok"});
       board_.set_failure(
           child.end.process,
           Error(code, fmt::format("the remote shell {}; it must run its command, wait for it and "
-                                  "pass on its standard error: try `{}`",
+                                  "pass on its output: try `{}`",
                                   what, probe)));
     }
   }

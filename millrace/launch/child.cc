@@ -2,12 +2,14 @@
 
 #include <fcntl.h>
 #include <fmt/format.h>
+#include <poll.h>
 #include <sys/prctl.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include <array>
 #include <cerrno>
+#include <climits>
 #include <csignal>
 #include <system_error>
 #include <utility>
@@ -29,6 +31,16 @@ std::vector<char*> pointers_to(std::vector<std::string>& texts) {
   }
   pointers.push_back(nullptr);
   return pointers;
+}
+
+// The length of an unfinished line's start that cannot be part of a message to the launcher.
+std::size_t plain_text_size(std::string_view text) {
+  constexpr std::string_view kMessageStart = "millrace-";
+  std::size_t size = 0;
+  while (!kMessageStart.starts_with(text.substr(size, kMessageStart.size()))) {
+    ++size;
+  }
+  return size;
 }
 
 void write_all(int fd, std::string_view text) {
@@ -168,9 +180,12 @@ void print_launcher_line(std::string_view text) {
   write_all(STDERR_FILENO, fmt::format("{}millrace: {}\n", clear_progress, text));
 }
 
-LineForwarder::LineForwarder(Descriptor source, std::string prefix,
-                             std::function<bool(std::string_view)> takes)
-    : source_(std::move(source)), prefix_(std::move(prefix)), takes_(std::move(takes)) {
+LineForwarder::LineForwarder(Descriptor source, int target, std::string prefix,
+                             std::function<bool(std::string_view&)> takes)
+    : source_(std::move(source)),
+      target_(target),
+      prefix_(std::move(prefix)),
+      takes_(std::move(takes)) {
   set_nonblocking(source_);
 }
 
@@ -183,48 +198,67 @@ void LineForwarder::forward() {
       continue;
     }
     if (bytes < 0 && errno == EAGAIN) {
-      return;
+      break;
     }
     if (bytes <= 0) {
-      finish();
-      return;
+      source_.close();
+      break;
     }
     rest_.append(buffer.data(), static_cast<std::size_t>(bytes));
     std::size_t begin = 0;
     for (std::size_t end = 0; (end = rest_.find('\n', begin)) != std::string::npos;) {
-      write_line(std::string_view(rest_).substr(begin, end - begin));
+      write_line(std::string_view(rest_).substr(begin, end - begin), true);
       begin = end + 1;
     }
     rest_.erase(0, begin);
     if (rest_.size() > kLongestLine) {
-      write_line(rest_);
-      rest_.clear();
+      write_line(std::exchange(rest_, ""), false);
+    } else if (target_ == STDOUT_FILENO) {
+      const std::size_t size = plain_text_size(rest_);
+      pending_.append(rest_, 0, size);
+      rest_.erase(0, size);
     }
   }
+  if (!source_.open() && !rest_.empty()) {
+    write_line(std::exchange(rest_, ""), false);
+  }
+  write_pending(0);
 }
 
 void LineForwarder::finish() {
-  if (!source_.open()) {
-    return;
-  }
-  Descriptor last = std::move(source_);
-  source_ = Descriptor();
-  std::array<char, 1 << 14> buffer = {};
-  for (ssize_t bytes = 0; (bytes = ::read(last.get(), buffer.data(), buffer.size())) > 0;) {
-    rest_.append(buffer.data(), static_cast<std::size_t>(bytes));
-  }
-  while (!rest_.empty()) {
-    const std::size_t end = std::min(rest_.find('\n'), rest_.size());
-    write_line(std::string_view(rest_).substr(0, end));
-    rest_.erase(0, end + 1);
-  }
+  forward();
+  source_.close();
+  forward();          // an unfinished last line
+  write_pending(-1);  // like any program, wait for a pager
 }
 
 // One call a line, so that lines of several processes do not mix.
-void LineForwarder::write_line(std::string_view line) {
-  if (!takes_(line)) {
-    write_all(STDERR_FILENO, fmt::format("{}{}\n", prefix_, line));
+void LineForwarder::write_line(std::string_view line, bool is_whole) {
+  const std::size_t size = line.size();
+  if (takes_(line)) {
+    return;
   }
+  if (target_ == STDOUT_FILENO) {
+    pending_.append(line).append(is_whole && line.size() == size ? "\n" : "");
+  } else {
+    write_all(target_, fmt::format("{}{}\n", prefix_, line));
+  }
+}
+
+void LineForwarder::write_pending(int timeout_ms) {
+  pollfd output = {target_, POLLOUT, 0};
+  std::size_t done = 0;
+  while (done < pending_.size() && ::poll(&output, 1, timeout_ms) != 0) {
+    const ssize_t bytes =
+        ::write(target_, &pending_[done], std::min<std::size_t>(pending_.size() - done, PIPE_BUF));
+    if (bytes >= 0) {
+      done += static_cast<std::size_t>(bytes);
+    } else if (errno != EINTR && errno != EAGAIN) {
+      done = pending_.size();
+      source_.close();  // so that the program notices, as it would without this pipe
+    }
+  }
+  pending_.erase(0, done);
 }
 
 }  // namespace millrace

@@ -63,26 +63,33 @@ bool has_ended(pid_t pid);
 // Prints "millrace: TEXT" on standard error. A failure to print is ignored.
 void print_launcher_line(std::string_view text);
 
-// Passes on what comes out of a pipe to our standard error, line by line, each behind a prefix.
+// Passes on what comes out of a pipe to the descriptor `target`, line by line, each behind a
+// prefix.
+// Standard output also gets unfinished lines, and is buffered while its reader is slow.
 class LineForwarder {
  public:
-  // Lines of which `takes` says true are not passed on.
-  LineForwarder(Descriptor source, std::string prefix, std::function<bool(std::string_view)> takes);
+  // Lines of which `takes` says true are not passed on. It may shorten the others.
+  LineForwarder(Descriptor source, int target, std::string prefix,
+                std::function<bool(std::string_view&)> takes);
 
   int fd() const { return source_.get(); }
   bool open() const { return source_.open(); }
+  bool has_pending() const { return !pending_.empty(); }
   // All that is there now, without waiting. Closes at the end.
   void forward();
   // All that is there, a last line without its end too; then closes.
   void finish();
 
  private:
-  void write_line(std::string_view line);
+  void write_line(std::string_view line, bool is_whole);
+  void write_pending(int timeout_ms);
 
   Descriptor source_;
+  int target_;
   std::string prefix_;
-  std::function<bool(std::string_view)> takes_;
+  std::function<bool(std::string_view&)> takes_;
   std::string rest_;
+  std::string pending_;  // for standard output
 };
 
 }  // namespace millrace

@@ -23,7 +23,10 @@ constexpr int kMaxTotalSlots = 1 << 20;  // the limit of parallel.workers
 
 // A background process would read nothing from standard input and wait for no signal, hence the
 // copy of it for the second one, which stands between the connection and the program.
-constexpr const char* kWatch = R"(echo millrace-remote started >&2
+// Reports go to both outputs, because a remote shell may discard one.
+constexpr const char* kWatch =
+    R"(report() { echo "millrace-remote $1" >&2; (echo "millrace-remote $1") 2>/dev/null; }
+report started
 exec 3<&0
 "$@" </dev/null 3<&- &
 program=$!
@@ -34,7 +37,7 @@ wait "$program" 2>/dev/null
 status=$?
 kill -s KILL "$watcher" 2>/dev/null
 wait "$watcher" 2>/dev/null
-echo millrace-remote "$status" >&2
+report "$status"
 exit "$status")";
 
 // The words before any comment. `slots = 2` is one word, and no-break spaces separate words too.
@@ -199,19 +202,24 @@ std::vector<HostPlace> place_on_hosts(const std::vector<Host>& hosts, int num_pr
   return places;
 }
 
-bool RemoteReport::take(std::string_view line) {
+bool RemoteReport::take(std::string_view& line) {
   constexpr std::string_view kReportMark = "millrace-remote ";
   const std::size_t at = line.rfind(kReportMark);  // it may follow an unfinished line
   if (at == std::string_view::npos) {
     return false;
   }
-  started = true;
+  std::string_view word = line.substr(at + kReportMark.size());
+  word.remove_suffix(word.ends_with('\r') ? 1 : 0);
   int value = 0;
-  if (std::from_chars(line.data() + at + kReportMark.size(), line.data() + line.size(), value).ec ==
-      std::errc()) {
+  const auto [stop, error] = std::from_chars(word.data(), word.data() + word.size(), value);
+  if (error == std::errc() && stop == word.data() + word.size()) {
     status = value;
+  } else if (word != "started") {
+    return false;
   }
-  return at == 0;
+  started = true;
+  line = line.substr(0, at);
+  return line.empty();
 }
 
 std::string remote_command(const std::string& folder, const std::vector<std::string>& variables,

@@ -29,13 +29,13 @@ struct HostPlace {
 std::vector<HostPlace> place_on_hosts(const std::vector<Host>& hosts, int num_processes);
 int total_slots(const std::vector<Host>& hosts);
 
-// What the shell of remote_command() has said on standard error.
+// What the shell of remote_command() has said on either output.
 struct RemoteReport {
   bool started = false;
   std::optional<int> status;  // the program's
 
-  // Reads one line of output. Returns whether it held nothing but such a report.
-  bool take(std::string_view line);
+  // Removes such a report from one line of output. Returns whether the line held nothing else.
+  bool take(std::string_view& line);
 };
 
 // What the remote shell runs: the program, in `folder`, under a small shell that reads its standard

@@ -88,21 +88,19 @@ LaunchedChild ProcessStarter::start(int process) const {
     request.inherited_fd = board_.fd();
   }
   std::vector<Descriptor> theirs;
-  const auto forward = [&](int& fd) {
+  const auto forward = [&](int& fd, int target) {
     Pipe pipe = make_pipe();
     fd = pipe.write.get();
     theirs.push_back(std::move(pipe.write));
     child.lines.emplace_back(
-        std::move(pipe.read), process > 0 ? fmt::format("process {}: ", process) : "",
-        [board = &board_, report = child.report.get(), process](std::string_view line) {
+        std::move(pipe.read), target, process > 0 ? fmt::format("process {}: ", process) : "",
+        [board = &board_, report = child.report.get(), process](std::string_view& line) {
           return report->take(line) || take_board_line(line, *board, process);
         });
   };
-  if (process > 0) {
-    forward(request.output_fd);
-  }
   if (process > 0 || remote) {
-    forward(request.error_fd);
+    forward(request.output_fd, process == 0 ? STDOUT_FILENO : STDERR_FILENO);
+    forward(request.error_fd, STDERR_FILENO);
   }
   child.end.pid = start_child(request);
   child.commands = std::move(commands.write);

@@ -376,6 +376,23 @@ TEST_F(LaunchOverSshTest, AShellThatReturnsZeroIsNotTakenForSuccess) {
   }
 }
 
+TEST_F(LaunchOverSshTest, AShellMayDiscardOrMergeAnOutput) {
+  for (const std::string redirection : {"2>/dev/null", "2>&1", ">/dev/null"}) {
+    for (const int processes : {1, 3}) {
+      LaunchPlan plan = remote_plan({});
+      plan.num_processes = processes;
+      plan.program = "/bin/sh";
+      plan.argv = {"sh", "-c", "printf '%0100000d\\nend' 0"};
+      std::ofstream(plan.remote_shell) << "#!/bin/sh\nsh -c \"$4\" " << redirection << "\n";
+      const Printed printed = run_and_reap(plan);
+      EXPECT_EQ(printed.status, 0) << redirection;
+      EXPECT_TRUE(printed.out == (redirection[0] == '>' ? "" : std::string(100000, '0') + "\nend"))
+          << redirection;
+      EXPECT_EQ(printed.err.find("millrace-remote"), std::string::npos);
+    }
+  }
+}
+
 TEST_F(LaunchOverSshTest, AShellThatNeverStartsTheProgramTimesOut) {
   LaunchPlan plan = remote_plan({});
   plan.login_s = 0.1;
