@@ -31,10 +31,6 @@ cloud::Offers offers_of_plan_file(const CostArgs& args, const Profile& profile,
     throw plan_error(
         "this plan's times depend on the graph's partitions; use `millrace train --dry-run`");
   }
-  if (const int limit = PlannerTraits().max_workers; plan.workers > limit) {
-    throw plan_error(fmt::format("the plan has {}, but the limit is {}; plan for fewer",
-                                 counted(plan.workers, "worker"), format_count(limit)));
-  }
   check_plan(plan, layer_names(profile), profile.edges, args.plan);
   if (plan.workers > cluster.num_devices()) {
     throw plan_error(
@@ -56,9 +52,6 @@ cloud::Offers offers_of_plan_file(const CostArgs& args, const Profile& profile,
 
 cloud::Offers offers_by_planner(const CostArgs& args, const Profile& profile,
                                 const Cluster& cluster) {
-  if (is_graph_profile(profile)) {
-    throw Error(ErrorCode::kUnsupported, kGraphProfileAdvice).in_file(args.profile);
-  }
   find_schedule(args.schedule);
   check_batch(args.batch, std::nullopt, 1, 1);
   const Profile minibatch = with_samples(profile, args.batch);
@@ -66,7 +59,11 @@ cloud::Offers offers_by_planner(const CostArgs& args, const Profile& profile,
   request.schedule = args.schedule;
   request.rule = "bsp";
   request.run.optimizer_buffers = args.optimizer_buffers;
-  return cloud::compare_machine_counts(request, run_length(args));
+  cloud::Offers offers = cloud::compare_machine_counts(request, run_length(args));
+  if (is_graph_profile(profile)) {
+    offers.notes.emplace_back(kGraphProfileAdvice);
+  }
+  return offers;
 }
 
 const char* market_of(const cloud::Offer& offer) { return offer.spot ? "spot" : "on-demand"; }
@@ -134,6 +131,9 @@ std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const c
       args.deadline_hours ? fmt::format(" within {:g} hours", *args.deadline_hours) : "",
       best.machines, market_of(best), best.machines == 1 ? "" : "s", best.cost,
       millrace::describe(best.plan));
+  if (std::ranges::count(offers.notes, kGraphProfileAdvice) > 0) {
+    return text;  // `train` makes its own plan for a graph
+  }
   const std::string& plan_file = args.output.empty() ? args.plan : args.output;
   if (plan_file.empty()) {
     return text + "add -o plan.json to write this plan\n";

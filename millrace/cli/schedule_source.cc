@@ -9,7 +9,6 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/planner/planner.h"
 #include "millrace/schedule/language/language.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/policy.h"
@@ -50,10 +49,10 @@ void check_one_source(const ScheduleSource& source) {
 }
 
 void check_rank_count(int ranks) {
-  const int limit = PlannerTraits().max_workers;
-  if (ranks > limit) {
+  constexpr int kMaxShownRanks = 65536;
+  if (ranks > kMaxShownRanks) {
     throw wrong(fmt::format("{} are too many to show; the limit is {}; use fewer",
-                            counted(ranks, "rank"), format_count(limit)));
+                            counted(ranks, "rank"), format_count(kMaxShownRanks)));
   }
 }
 

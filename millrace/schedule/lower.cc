@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <map>
 #include <numeric>
+#include <set>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
@@ -34,7 +35,8 @@ LoweredSchedule placed(const Plan& plan) {
   for (int stage = 0; stage < plan.num_stages(); ++stage) {
     const std::vector<int>& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
     for (const int rank : ranks) {
-      if (rank < 0 || std::count(ranks.begin(), ranks.end(), rank) != 1) {
+      if (rank < 0 ||
+          std::ranges::count(lowered.rank_stages[static_cast<std::size_t>(rank)], stage) > 0) {
         throw Error(ErrorCode::kInvalidArgument,
                     fmt::format("plan: expected different ranks of stage {}, from 0 up, found rank "
                                 "{} twice or negative; give it another rank",
@@ -151,19 +153,19 @@ Features lowering_features(const Schedule& schedule, const Plan& plan, bool clip
 // Which position runs what: runner[stage][microbatch], read off the lists.
 using Runners = std::vector<std::vector<int>>;
 
-bool holds(const Schedule& schedule, int position, int stage) {
-  const std::vector<int>& positions = schedule.stage_ranks[static_cast<std::size_t>(stage)];
-  return std::find(positions.begin(), positions.end(), position) != positions.end();
-}
-
 Runners find_runners(const Schedule& schedule, const ActionLists& bare, ActionKind whole,
                      ActionKind half, int64_t num_microbatches) {
   Runners runners(static_cast<std::size_t>(schedule.num_stages),
                   std::vector<int>(static_cast<std::size_t>(num_microbatches), -1));
+  std::set<std::pair<int, int>> held;  // stage and position
+  for (int stage = 0; stage < schedule.num_stages; ++stage) {
+    for (const int position : schedule.stage_ranks[static_cast<std::size_t>(stage)]) {
+      held.emplace(stage, position);
+    }
+  }
   for (std::size_t position = 0; position < bare.size(); ++position) {
     for (const Action& action : bare[position]) {
-      const bool is_held = action.stage >= 0 && action.stage < schedule.num_stages &&
-                           holds(schedule, static_cast<int>(position), action.stage);
+      const bool is_held = held.contains({action.stage, static_cast<int>(position)});
       if (!is_compute(action.kind) || !is_held || action.first < 0 ||
           action.last >= num_microbatches) {
         throw Error(

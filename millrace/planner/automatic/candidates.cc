@@ -10,6 +10,7 @@
 #include <unordered_map>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/memory/trial.h"
 #include "millrace/planner/pipedream/cuts.h"
@@ -78,9 +79,22 @@ class Collector {
   }
 
  private:
+  Plan plan_or_note(const std::string& planner, const PlanRequest& request) {
+    try {
+      return make_plan(planner, request);
+    } catch (const Error& error) {
+      const std::string note = fmt::format(
+          "searches of planner {} were skipped: they are too slow for this many workers", planner);
+      if (is_search_too_large(error) && std::ranges::count(made_.left_out, note) == 0) {
+        made_.left_out.push_back(note);
+      }
+      throw;
+    }
+  }
+
   void ask(const std::string& planner, const PlanRequest& request) {
     Plan plan;
-    if (refused([&] { plan = make_plan(planner, request); })) {
+    if (refused([&] { plan = plan_or_note(planner, request); })) {
       return;
     }
     plan.workers = request_.workers;

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/internal/search_size.h"
 
 namespace millrace::internal {
 namespace {
@@ -73,6 +74,7 @@ ChainLinks::ChainLinks(const Line& line, const Cluster& cluster, int workers, bo
       nested_ = nested_ && level_seconds_[last][cut] >= level_seconds_[last - 1][cut];
     }
   }
+  check_search_size(3 * link_lookup_steps(cluster, workers), workers);
   kind_.assign(at(workers) * at(workers), 0);
   std::vector<std::pair<double, double>> kinds;
   for (int a = 0; a < workers; ++a) {
@@ -109,6 +111,10 @@ ChainSolver::ChainSolver(const ChainProblem& problem)
                       *problem.stages, problem.line.num_layers, *problem.stages, num_places_));
     }
   }
+  // least_limit() fills the table about 32 times. Without levels, a row reads all earlier places.
+  const double places = problem.stages ? band_ : num_places_;
+  const double row_steps = static_cast<double>(num_cuts_) * (by_level_ ? 16 : places / 2);
+  check_search_size(32 * places * problem.stages.value_or(1) * row_steps, num_places_);
   sums_.resize(index(num_places_, 0));
   from_.resize(sums_.size());
   before_.resize(num_cuts_);

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/random.h"
+#include "millrace/planner/internal/search_size.h"
 
 namespace millrace::internal {
 namespace {
@@ -24,6 +25,25 @@ class Draws {
   uint64_t next_ = 0;
 };
 
+// At least so many transfers lead to the consumers that read all channels, after `edits`.
+int64_t all_to_all_tasks(const SoapProblem& problem, const Strategy& strategy,
+                         const std::vector<TaskGraph::Edit>& edits) {
+  const auto degrees_of = [&](int op) {
+    const auto edit = std::ranges::find(edits, op, &TaskGraph::Edit::first);
+    return edit == edits.end() ? strategy[op].degrees : edit->second.degrees;
+  };
+  int64_t tasks = 0;
+  for (const SoapEdge& edge : problem.edges) {
+    if (!problem.operators[edge.to].own_channels) {
+      const Degrees from = degrees_of(edge.from);
+      const Degrees to = degrees_of(edge.to);
+      tasks += int64_t{2} * (from[kChannels] - 1) * to[kChannels] *
+               std::max(from[kSamples], to[kSamples]) * std::max(from[kRows], to[kRows]);
+    }
+  }
+  return tasks;
+}
+
 // `propose(draws)` gives the edits that lead to a neighbour, none where it is the same state;
 // `keep()` says that it became the state.
 template <typename Propose, typename Keep>
@@ -41,6 +61,11 @@ SearchResult anneal(const SoapProblem& problem, const Strategy& start, const Sea
     const std::vector<TaskGraph::Edit> edits = propose(draws, graph.strategy());
     if (edits.empty()) {
       continue;
+    }
+    // On a huge cluster, one proposal can take several times the work of the whole search.
+    if (problem.num_devices > kAlwaysSearchedWorkers &&
+        work() + all_to_all_tasks(problem, graph.strategy(), edits) > limits.simulated_tasks) {
+      break;
     }
     const double new_s = graph.edit(edits);
     if (new_s > old_s && draws.uniform() >= std::exp(beta * (old_s - new_s))) {

@@ -87,7 +87,6 @@ void TaskGraph::simulate_from(double begin_s) {
   order_.resize(journal_.kept);
   rewind_all(begin_s);
 
-  std::fill(free_s_.begin(), free_s_.end(), 0.0);
   cost_s_ = 0;
   for (const Task* task : order_) {
     free_s_[task->queue] = task->end_s;
@@ -112,6 +111,10 @@ void TaskGraph::simulate_from(double begin_s) {
     note_end(task);
     finish(task);
     ++num_simulated_;
+  }
+  // Every pair of devices has a queue, and few of them were used.
+  for (const Task* task : order_) {
+    free_s_[task->queue] = 0;
   }
 }
 

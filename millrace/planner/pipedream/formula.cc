@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <map>
 #include <optional>
 #include <set>
 #include <unordered_map>
@@ -16,6 +17,36 @@
 
 namespace millrace {
 namespace internal {
+
+namespace {
+
+// Pairs of workers in the same component of `size` devices.
+int64_t pairs_within(int64_t size, int64_t workers) {
+  const int64_t rest = workers % size;
+  return (workers / size * size * (size - 1) + rest * (rest - 1)) / 2;
+}
+
+// Between the components of `level`, in one of `within` devices. An override may be slower or
+// faster than its level, whose own bandwidth counts unless all its links are overridden.
+double slowest_link_of(const Level& level, int within, const Cluster& cluster, int workers) {
+  std::map<std::pair<int, int>, double> overridden;
+  for (const LinkOverride& link : cluster.links) {
+    const int a = std::min(link.from, link.to);
+    const int b = std::max(link.from, link.to);
+    if (b < workers && a / within == b / within && a / level.devices != b / level.devices) {
+      overridden.try_emplace({a, b}, link.bandwidth_bytes_per_s);
+    }
+  }
+  const int64_t links = pairs_within(within, workers) - pairs_within(level.devices, workers);
+  double slowest = std::ssize(overridden) < links ? level.bandwidth_bytes_per_s
+                                                  : std::numeric_limits<double>::infinity();
+  for (const auto& [pair, bandwidth] : overridden) {
+    slowest = std::min(slowest, bandwidth);
+  }
+  return slowest;
+}
+
+}  // namespace
 
 Network network_of(const Cluster& cluster, int workers) {
   constexpr double kInfinity = std::numeric_limits<double>::infinity();
@@ -41,20 +72,10 @@ Network network_of(const Cluster& cluster, int workers) {
   if (cluster.links.empty()) {
     return network;
   }
-  // An override may be slower or faster than its level: only the links
-  // themselves tell.
   for (std::size_t k = 0; k < network.levels.size(); ++k) {
     Level& level = network.levels[k];
     const int within = k + 1 < network.levels.size() ? network.levels[k + 1].devices : workers;
-    level.bandwidth_bytes_per_s = kInfinity;
-    for (int a = 0; a < workers; ++a) {
-      for (int b = a + 1; b < workers; ++b) {
-        if (a / within == b / within && a / level.devices != b / level.devices) {
-          level.bandwidth_bytes_per_s =
-              std::min(level.bandwidth_bytes_per_s, cluster.bandwidth_between(a, b));
-        }
-      }
-    }
+    level.bandwidth_bytes_per_s = slowest_link_of(level, within, cluster, workers);
   }
   return network;
 }
@@ -192,20 +213,21 @@ class Levels {
     if (level == 0) {
       return group.front().load->compute_s / network_.relative_speed;
     }
+    std::map<int, std::vector<Part>> by_component;
+    for (const Part& part : group) {
+      for (const int component : components) {
+        by_component[component].push_back({part.load, {}});
+      }
+      for (const int rank : part.ranks) {
+        by_component[rank / network_.levels[level].devices].back().ranks.push_back(rank);
+      }
+    }
     std::optional<double> common_s;
-    for (const int component : components) {
-      std::vector<Part> parts;
-      for (const Part& part : group) {
-        Part inside{part.load, {}};
-        for (const int rank : part.ranks) {
-          if (rank / network_.levels[level].devices == component) {
-            inside.ranks.push_back(rank);
-          }
-        }
-        if (inside.ranks.size() * components.size() != part.ranks.size()) {
+    for (const auto& [component, parts] : by_component) {
+      for (std::size_t p = 0; p < parts.size(); ++p) {
+        if (parts[p].ranks.size() * components.size() != group[p].ranks.size()) {
           return std::nullopt;
         }
-        parts.push_back(std::move(inside));
       }
       const std::optional<double> inner_s = seconds(level - 1, parts);
       if (!inner_s || (common_s && *common_s != *inner_s)) {

@@ -20,6 +20,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/pipedream/inner_plans.h"
 #include "millrace/planner/pipedream/preferred.h"
 
@@ -174,6 +175,19 @@ std::vector<double> limits_to_try(const PartitionCosts& costs) {
   return limits;
 }
 
+int workers_in(const Network& network) {
+  return network.levels.back().size * network.levels.back().devices;
+}
+
+// Of one table on each level but the outermost.
+double inner_table_steps(const PartitionProblem& problem) {
+  double steps = 0;
+  for (std::size_t k = 0; k + 1 < problem.network.levels.size(); ++k) {
+    steps += steps_of_table(problem.cuts, problem.network.levels[k].size);
+  }
+  return steps;
+}
+
 std::optional<Partition> search(const PartitionProblem& problem, bool coarse) {
   const PartitionCosts costs(problem, Aim::kTime, coarse);
   std::optional<InnerPlans> plans;
@@ -200,6 +214,7 @@ std::optional<Partition> search(const PartitionProblem& problem, bool coarse) {
 std::size_t num_outside(const PartitionProblem& problem, bool coarse) {
   const PartitionCosts costs(problem, Aim::kTime, coarse);
   const int size = costs.size(costs.top());
+  check_search_size(32.0 * size * size, workers_in(problem.network));
   std::vector<int> numbers;
   for (int q = 1; q <= size; ++q) {
     for (int after = 0; after + q <= size; ++after) {
@@ -211,10 +226,7 @@ std::size_t num_outside(const PartitionProblem& problem, bool coarse) {
 }
 
 bool too_many_tables(const PartitionProblem& problem) {
-  double steps = 0;
-  for (std::size_t k = 0; k + 1 < problem.network.levels.size(); ++k) {
-    steps += steps_of_table(problem.cuts, problem.network.levels[k].size);
-  }
+  const double steps = inner_table_steps(problem);
   return steps > 0 && steps * static_cast<double>(num_outside(problem, false)) > kMostSteps;
 }
 
@@ -224,6 +236,11 @@ std::optional<Partition> best_partition(const PartitionProblem& problem) {
   MILLRACE_CHECK(problem.network.levels.size() == 1 || problem.replicas.empty() ||
                      (problem.replicas.size() == 1 && problem.replicas[0] == 1),
                  "replicas on several levels");
+  if (problem.replicas.empty()) {
+    // Ordered cuts are searched under several limits, each with its own tables.
+    const double tables = (problem.cuts.ordered() ? 16.0 : 1.0) * problem.stages.value_or(1);
+    check_search_size(tables * inner_table_steps(problem), workers_in(problem.network));
+  }
   PartitionProblem free = problem;
   free.memory_bytes.reset();
   std::optional<Partition> partition = search(free, false);

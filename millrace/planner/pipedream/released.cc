@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/pipedream/endings.h"
 
 namespace millrace::internal {
@@ -28,6 +29,7 @@ class Released {
         cuts_(problem.cuts),
         bisect_(cuts_.ordered() && cuts_.count() - 1 > kMostTriedCuts),
         row_size_(std::ranges::max(problem.network.levels, {}, &Level::size).size + 1) {
+    check_search_size(search_steps(), size(top()) * at(top()).devices);
     for (int level = 0; level < top(); ++level) {
       std::vector<double> table(
           static_cast<std::size_t>(cuts_.count()) * static_cast<std::size_t>(cuts_.count()),
@@ -69,6 +71,20 @@ class Released {
            static_cast<std::size_t>(machines);
   }
 
+  double search_steps() const {
+    double last_stages = 0;  // that one row tries
+    for (int last = 0; last < cuts_.count(); ++last) {
+      last_stages += bisect_ ? 8.0 : static_cast<double>(cuts_.inside(last).size());
+    }
+    double steps = 0;
+    for (int level = 0; level <= top(); ++level) {
+      const double rows = level == top() ? 2 : cuts_.count() / 3.0;
+      const double replicas = problem_.straight && !bisect_ ? 1 : size(level) / 2.0;
+      steps += rows * last_stages * size(level) * replicas;
+    }
+    return steps;
+  }
+
   // The optimizer has no state of inputs alone.
   bool is_state(int cut) const {
     return cut == 0 || cuts_.parameter_bytes(0, cut) > 0 || cuts_.compute_s(0, cut) > 0 ||
@@ -94,7 +110,7 @@ class Released {
     std::vector<Best> best(static_cast<std::size_t>(cuts_.count()) *
                            static_cast<std::size_t>(row_size_));
     std::vector<Endings> endings(static_cast<std::size_t>(size(level)) + 1);
-    std::vector<std::size_t> crossings(endings.size() * endings.size(), 0);
+    std::vector<std::size_t> crossings(bisect_ ? endings.size() * endings.size() : 0, 0);
     for (int last = first + 1; last < cuts_.count(); ++last) {
       if (!cuts_.nested(first, last) || !is_state(last)) {
         continue;

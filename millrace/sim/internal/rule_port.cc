@@ -322,8 +322,9 @@ StagePorts::StagePorts(PortHost& host, int stage, const std::vector<Member>& mem
     nodes_.push_back(number_of.try_emplace(node, static_cast<int>(number_of.size())).first->second);
     ports_.push_back(std::make_unique<SimPort>(*this, everybody.back(), rank, update_s));
   }
+  ReductionGroup& whole = group(everybody, 0);
   for (const std::unique_ptr<SimPort>& port : ports_) {
-    port->groups_.push_back({&group(everybody, 0), 0});
+    port->groups_.push_back({&whole, 0});
   }
   if (serves) {
     server_ = std::make_unique<SimPort>(*this, Port::kServer, members.front().rank,
