@@ -94,6 +94,7 @@ class Handlers {
       function(args...);
     }
   }
+  bool empty() const { return functions_.empty(); }
   void append(const Handlers& other) {
     functions_.insert(functions_.end(), other.functions_.begin(), other.functions_.end());
   }
@@ -127,7 +128,7 @@ struct Callback {
   // fit() saves a checkpoint and returns.
   std::function<bool()> stop_requested{};
 
-  Handlers<const std::string&> on_detail{};  // a note for verbose output and the report
+  Handlers<const std::string&> on_detail{};  // a note for verbose output; if unset, on_note gets it
   Handlers<const std::string&> on_brief{};   // the plan or the result, in place of on_summary
 
   bool should_stop() const { return stop_requested && stop_requested(); }

@@ -40,6 +40,20 @@ TEST_F(TrainerCallbacks, SeeAndSaveExactlyTheirStep) {
   }
 }
 
+TEST_F(TrainerCallbacks, DetailsAreNotesUnlessTheyHaveAHandler) {
+  int all = 0;
+  int notes = 0;
+  int details = 0;
+  run(pausing_layouts().front(), [&](Trainer& trainer) {
+    trainer.add_callback({.on_note = [&](const std::string&) { ++all; }});
+    trainer.add_callback({.on_note = [&](const std::string&) { ++notes; },
+                          .on_detail = [&](const std::string&) { ++details; }});
+    fit_steps(trainer, 1);
+  });
+  EXPECT_GT(details, 0);
+  EXPECT_EQ(all, notes + details);
+}
+
 TEST_F(TrainerCallbacks, ChangeTheNextRateAndStopWithoutChangingOtherNumbers) {
   for (const Layout& layout : pausing_layouts()) {
     SCOPED_TRACE(layout.settings);

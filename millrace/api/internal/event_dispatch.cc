@@ -46,6 +46,9 @@ EventDispatch::EventDispatch(Callback own) : own_(std::move(own)) {
 void EventDispatch::add(const Callback& callback) {
   auto all = std::make_shared<Callback>(*added_);
   all->append(callback);
+  if (callback.on_detail.empty()) {
+    all->on_detail.append(callback.on_note);
+  }
   added_ = std::move(all);
 }
 
