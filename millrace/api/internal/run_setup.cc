@@ -5,6 +5,7 @@
 #include <filesystem>
 #include <utility>
 
+#include "millrace/api/internal/table_advice.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/report/run_folder.h"
@@ -158,6 +159,10 @@ PreparedRun set_up_run(RunSetup setup) {
   if (point) {
     report_changes(*point, setup, identity);
     setup.options.resumed = resumed_plan(*point, setup.options);
+  } else if (!workload.streamed) {
+    for (const std::string& note : table_advice(setup.config, workload.data.train->size())) {
+      setup.options.callback.on_note(note);
+    }
   }
   if (const auto data = identity.values.find("data.train"); data != identity.values.end() &&
                                                             data->second.ends_with("unknown") &&
