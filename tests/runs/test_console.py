@@ -55,6 +55,13 @@ def test_an_open_layout_has_a_worker_per_process():
     assert "halo nodes" in Path("run/report.html").read_text()
 
 
+def test_recovery_keys_leave_the_workers_to_the_processes():
+    keys = ["parallel.max_restarts=1", "parallel.min_workers=2", "parallel.chain_replication_steps=2"]
+    assert "in 2 processes" in train("--processes", "2", "--run-dir", "run", *keys)
+    assert "\nworkers = 2\n" in Path("run/config.toml").read_text()
+    assert "parallel.min_workers" in train(*keys, status=2)
+
+
 def test_so_it_has_under_another_launcher_and_verbose_shows_the_tables():
     output, _ = map(finish, start_hosts(["a", "b"], "--verbose", "--run-dir", "run"))
     assert json.loads(Path("a/run/plan.json").read_text())["workers"] == 2

@@ -26,6 +26,11 @@ JobPhase job_phase(RunPhase phase) {
   return phase == RunPhase::kEvaluating ? JobPhase::kEvaluating : JobPhase::kSaving;
 }
 
+RunConfig with_workers_of(const WorldPlace& place, RunConfig config) {
+  config = with_process_workers(std::move(config), place.num_processes);
+  return place.attempt.workers > 0 ? with_fewer_workers(config, place.attempt.workers) : config;
+}
+
 }  // namespace
 
 Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, TrainerOptions options)
@@ -33,9 +38,7 @@ Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, Traine
       options_(std::move(options)),
       place_(options_.place ? *options_.place
                             : find_world({.engine = options_.backend}, std::getenv)),
-      config_(place_.attempt.workers > 0
-                  ? with_fewer_workers(std::move(config), place_.attempt.workers)
-                  : with_process_workers(std::move(config), place_.num_processes)),
+      config_(with_workers_of(place_, std::move(config))),
       membership_(place_),
       events_({.on_first_steps =
                    [this](const Trace& measured, int64_t first, int64_t last) {
