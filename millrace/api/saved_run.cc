@@ -9,13 +9,13 @@
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
+#include "millrace/api/internal/output_check.h"
 #include "millrace/api/internal/run_directory.h"
-#include "millrace/api/internal/run_files.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/api/trainer.h"
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
-#include "millrace/config/load.h"
+#include "millrace/config/parse.h"
 #include "millrace/data/graph_batch.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
@@ -44,11 +44,11 @@ std::filesystem::path run_dir_of(const std::string& path) {
 }
 
 // The run's configuration. A relative path is taken from the folder in which the run was started,
-// if it still exists there. The run's own copies stand in for a lost plan or cluster file.
+// if it still exists there. The checks for training are left out, because they read the schedule,
+// plan and cluster files.
 RunConfig stored_config(const std::filesystem::path& dir) {
   const std::optional<internal::RunStart> start = internal::read_run_start(dir);
-  const Document document = read_document(dir / kConfigFile);
-  std::vector<std::string> settings;
+  Document document = read_document(dir / kConfigFile);
   for (const auto& [table, key] : {std::pair("data", "path"),
                                    {"model", "path"},
                                    {"train", "init_weights"},
@@ -64,21 +64,25 @@ RunConfig stored_config(const std::filesystem::path& dir) {
     // A method's name is no path, even if a folder has it.
     const bool is_name = std::string_view(table) == "parallel" &&
                          value->string.find_first_of("./") == std::string::npos;
-    std::filesystem::path there = std::filesystem::path(start->working_dir) / value->string;
+    const std::filesystem::path there = std::filesystem::path(start->working_dir) / value->string;
     std::error_code ignored;
-    if (std::string_view(table) == "parallel" && !std::filesystem::exists(there, ignored) &&
-        !std::filesystem::exists(value->string, ignored)) {
-      there = dir / fmt::format("{}.json", key);
-    }
     if (!is_name && std::filesystem::exists(there, ignored)) {
-      settings.push_back(fmt::format("{}.{}={}", table, key, to_json(Value::of(there.string()))));
+      apply_setting(document,
+                    fmt::format("{}.{}={}", table, key, to_json(Value::of(there.string()))));
     }
   }
-  return read_run_config(dir / kConfigFile, settings, WorkloadSource::kCaller);
+  return run_config_from(document, WorkloadSource::kCaller);
 }
 
 std::string change_note(const std::vector<IdentityDifference>& changes) {
   return "the data has changed since the checkpoint: " + describe(changes);
+}
+
+bool has_frozen_weights(const Model& model) {
+  return model.converted != nullptr &&
+         std::ranges::any_of(model.converted->tensors, [](const auto& named) {
+           return named.second.kind == TensorKind::kConstant && !named.second.state_names.empty();
+         });
 }
 
 enum class SampleUse { kNeeded, kNotNeeded };
@@ -100,7 +104,7 @@ struct SavedRun {
           .in_file(dir);
     } else {
       load(samples);
-      if (workload.model.converted != nullptr && !config.train.init_weights.empty()) {
+      if (has_frozen_weights(workload.model) && !config.train.init_weights.empty()) {
         apply_init_weights(workload, config.train.init_weights);  // checkpoints hold no constants
       }
     }
@@ -184,14 +188,23 @@ struct SavedRun {
     if (changes.empty()) {
       return {};
     }
-    return {change_note(changes) +
-            (is_refitted(changes)
-                 ? "; an earlier release stored this run without its preprocessing, so the results "
-                   "may be wrong until you restore the data"
-                 : "")};
+    std::vector<std::string> notes = {
+        change_note(changes) +
+        (is_refitted(changes)
+             ? "; an earlier release stored this run without its preprocessing, so the results "
+               "may be wrong until you restore the data"
+             : "")};
+    // Such as those on categories and classes that the model does not know.
+    constexpr std::string_view kPrefix = "warning: ";
+    for (const std::string& note : workload.data.notes) {
+      if (note.starts_with(kPrefix)) {
+        notes.push_back(note.substr(kPrefix.size()));
+      }
+    }
+    return notes;
   }
 
-  internal::RunFiles files() const { return {dir, config, checkpoint}; }
+  internal::OutputCheck output_check() const { return {dir, config, checkpoint}; }
 
   // Null unless the model is a graph model.
   const gnn::Graph* graph() const {
@@ -266,9 +279,9 @@ CheckpointExport export_checkpoint(const std::string& run_or_checkpoint, const s
   }
   const TransientMemory transient;
   WeightsExporter exporter(run.workload.model, path, max_shard_bytes, preprocessing);
-  const internal::RunFiles files = run.files();
+  const internal::OutputCheck outputs = run.output_check();
   for (const std::filesystem::path& file : exporter.affected_files()) {
-    files.check_output(file);
+    outputs.check(file);
   }
   for (const std::string& name : export_order(run.workload.model)) {
     exporter.write(run.checkpoint.reader->read(name));
@@ -301,7 +314,7 @@ int64_t Predictor::step() const { return impl_->run.checkpoint.manifest.step; }
 const std::vector<std::string>& Predictor::notes() const { return impl_->notes; }
 
 void Predictor::check_output(const std::string& path) const {
-  impl_->run.files().check_output(path);
+  impl_->run.output_check().check(path);
 }
 
 at::Tensor Predictor::read_tensor(const std::string& name) {

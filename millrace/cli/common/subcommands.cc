@@ -202,7 +202,7 @@ void add_job(Subcommand& command, JobArgs& args) {
       .text("--program", args.program, "PATH", "the program that the job runs")
       .text("--name", args.job.name, "NAME", "name of the job")
       .count("--processes", args.job.processes, "number of Slurm tasks or Kubernetes pods")
-      .count("--cpus", args.job.cpus, "cores per process; default: its workers")
+      .count("--cpus", args.job.cpus, "cores per process; default: one per thread")
       .count("--gpus", args.job.gpus, "GPUs per process; default: none")
       .count("--memory-gib", args.job.memory_gib, "memory per process; default: the scheduler's")
       .count("--minutes", args.job.minutes, "time limit; default: the scheduler's")
@@ -337,7 +337,7 @@ void Subcommands::add_light() {
           "KIND", options_.list.kind,
           "schedules, policies, rules, planners, models, datasets, optimizers, lr-schedules, "
           "collectives, codecs or engines (communication backends); default: all. Or "
-          "compatibility: the options that cannot be combined",
+          "keys: the keys of run.toml. Or compatibility: the options that cannot be combined",
           false);
 
   PlanArgs& plan = options_.plan;

@@ -146,6 +146,9 @@ int run_predict(const PredictArgs& args, Output& output) {
   if (!parts.empty()) {
     const auto encode = has_suffix(args.output, ".csv") ? predictions_csv : predictions_safetensors;
     write_file_atomically(args.output, encode(parts, predictor.dataset()));
+    if (has_suffix(args.output, ".csv")) {
+      warnings.add(spreadsheet_warnings(parts, predictor.dataset()));
+    }
     warnings.check_name(args.output, "safetensors", {".safetensors", ".csv"});
     document.set("path", Value::of(args.output));
     output.text(fmt::format("wrote {}\n", args.output));

@@ -197,6 +197,29 @@ void report_predictions(const Predictions& predictions, const Dataset* dataset, 
   }
 }
 
+std::vector<std::string> spreadsheet_warnings(const std::vector<Predictions>& parts,
+                                              const Dataset* dataset) {
+  constexpr std::size_t kExactDigits = 15;
+  std::string example;
+  const auto check = [&example](const std::string& text) {
+    if (example.empty() && text.size() > 1 && (text[0] == '0' || text.size() > kExactDigits) &&
+        text.find_first_not_of("0123456789") == std::string::npos) {
+      example = text;
+    }
+  };
+  for (const Predictions& part : parts) {
+    std::ranges::for_each(part.ids, check);
+  }
+  for (int64_t i = 0; dataset != nullptr && i < dataset->num_classes(); ++i) {
+    check(dataset->class_name(i));
+  }
+  if (example.empty()) {
+    return {};
+  }
+  return {fmt::format("a spreadsheet drops digits of {} unless you import its column as text",
+                      in_quotes(example))};
+}
+
 std::string predictions_csv(const std::vector<Predictions>& parts, const Dataset* dataset) {
   const std::string id_name = id_heading(parts);
   std::vector<std::string> header;

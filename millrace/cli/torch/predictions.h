@@ -30,4 +30,9 @@ void report_predictions(const Predictions& predictions, const Dataset* dataset, 
 std::string predictions_csv(const std::vector<Predictions>& parts, const Dataset* dataset);
 std::string predictions_safetensors(const std::vector<Predictions>& parts, const Dataset* dataset);
 
+// A warning if a spreadsheet would drop digits of an ID or a class name in the CSV, as of 007.
+// Quotes do not prevent that, and a prefix would change the text for every other reader.
+std::vector<std::string> spreadsheet_warnings(const std::vector<Predictions>& parts,
+                                              const Dataset* dataset);
+
 }  // namespace millrace::cli

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # millrace export and millrace predict on finished runs.
 images=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../released/af943dd/images")
+examples=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../../examples")
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 # ends STATUS PATTERN ARGUMENTS...: the output, on one line, must match PATTERN (grep -E).
@@ -57,6 +58,21 @@ ends 0 '"repeats": 4,.*"batch": 2,.*"p99_s": [0-9].*"batch": 50,.*"samples_per_s
   predict run x.safetensors --benchmark --batches 2,50 --repeats 4 --json
 ends 2 'wide.safetensors' predict run wide.safetensors --benchmark
 ends 2 'takes one FILE' predict run x.safetensors x.safetensors --benchmark
+
+# The files that only training reads may be lost or damaged.
+mkdir side
+cp "$examples/schedules/gpipe.sched" a.safetensors run/{plan,cluster,profile}.json side
+ends 0 'trained' train run.toml --run-dir files --plan side/plan.json --profile side/profile.json \
+  --set parallel.schedule=side/gpipe.sched --set parallel.cluster=side/cluster.json \
+  --set train.init_weights=side/a.safetensors
+ends 2 'would overwrite' export files side/gpipe.sched
+ends 0 'class' predict files x.safetensors --out before.safetensors
+rm -r side/* "$MILLRACE_CACHE"
+echo '{' > side/plan.json
+ends 0 'class' predict files x.safetensors --out after.safetensors
+cmp -s before.safetensors after.safetensors || complain "predict: other outputs without the side files"
+ends 0 'at step 20' export files
+ends 0 'accuracy' eval files
 
 printf '[model]\nname = "mlp"\ndepth = 2\nwidth = 8\n[data]\nname = "image-folder"\npath = "%s"\n[train]\nbatch = 8\n' \
   "$images" > images.toml

@@ -1,0 +1,28 @@
+// Keeps the output of `export`, `predict` or `generate` from replacing a file of the saved run.
+#pragma once
+
+#include <filesystem>
+#include <string>
+
+#include "millrace/core/run_config.h"
+#include "millrace/report/input_files.h"
+#include "millrace/train/checkpointing.h"
+
+namespace millrace::internal {
+
+class OutputCheck {
+ public:
+  OutputCheck(const std::filesystem::path& run_dir, RunConfig config,
+              const ResumePoint& checkpoint);
+
+  // Throws Error(kInvalidArgument) if `output` is a file of the run or its data, under any name.
+  void check(const std::string& output) const;
+
+ private:
+  void add_checkpoint(const std::filesystem::path& folder);
+
+  InputFiles inputs_;
+  bool has_label_table_ = false;  // only then can images lie directly in the data folder
+};
+
+}  // namespace millrace::internal

@@ -1,0 +1,147 @@
+#include "millrace/report/input_files.h"
+
+#include <algorithm>
+#include <set>
+#include <system_error>
+
+#include "millrace/base/error.h"
+#include "millrace/base/paths.h"
+#include "millrace/report/run_folder.h"
+
+namespace millrace {
+namespace {
+
+namespace fs = std::filesystem;
+
+std::string named_path(const Value* table, const char* key) {
+  const Value* value = table == nullptr ? nullptr : table->find(key);
+  return value == nullptr ? "" : value->string;
+}
+
+void add_files_in(const fs::path& folder, const std::vector<std::string>& suffixes,
+                  std::vector<std::string>& paths) {
+  std::error_code ignored;
+  for (const fs::directory_entry& entry : fs::directory_iterator(folder, ignored)) {
+    const std::string path = entry.path();
+    if (std::ranges::any_of(suffixes,
+                            [&](const auto& suffix) { return has_suffix(path, suffix); })) {
+      paths.push_back(path);
+    }
+  }
+}
+
+}  // namespace
+
+std::vector<std::string> run_folder_files(const fs::path& dir) {
+  std::vector<std::string> files;
+  for (const char* name :
+       {kConfigFile, kProfileFile, kClusterFile, kPlanFile, kPlanTextFile, kPredictionFile,
+        kTraceFile, kPerfettoFile, kMetricsFile, kReportFile, "run.json"}) {
+    files.push_back(dir / name);
+  }
+  return files;
+}
+
+Document peek_document(const std::string& path) {
+  try {
+    std::error_code ignored;
+    return fs::is_regular_file(path, ignored) ? read_document(path) : Document{path, Value::map()};
+  } catch (const Error&) {
+    return Document{path, Value::map()};
+  }
+}
+
+InputFiles& InputFiles::file(const std::string& path) {
+  std::error_code ignored;
+  (fs::is_directory(path, ignored) ? data_ : files_).push_back(path);
+  return *this;
+}
+
+InputFiles& InputFiles::run(const std::string& path) {
+  std::error_code ignored;
+  if (!fs::is_directory(path, ignored)) {
+    return file(path);
+  }
+  files_.push_back(fs::path(path) / kCheckpointsFolder);
+  return run_without_checkpoints(path);
+}
+
+InputFiles& InputFiles::run_without_checkpoints(const fs::path& dir) {
+  for (const std::string& name : run_folder_files(dir)) {
+    files_.push_back(name);
+  }
+  files_.push_back(dir / kModelFolder);
+  return *this;
+}
+
+InputFiles& InputFiles::model(const std::string& folder) {
+  if (folder.empty()) {
+    return *this;
+  }
+  for (const char* name : {"model.json", "evaluate.json", "predict.json", "weights.safetensors"}) {
+    file(fs::path(folder) / name);
+  }
+  return file(folder);
+}
+
+// A safetensors file, an index of shards, or a folder of either.
+InputFiles& InputFiles::weights(const std::string& path) {
+  add_files_in(path, {".safetensors", ".safetensors.index.json"}, files_);
+  const Document index = peek_document(has_suffix(path, ".json") ? path : "");
+  if (const Value* tensors = index.root.find("weight_map")) {
+    std::set<std::string> shards;
+    for (const auto& [tensor, shard] : tensors->object) {
+      shards.insert(fs::path(path).parent_path() / shard.string);
+    }
+    files_.insert(files_.end(), shards.begin(), shards.end());
+  }
+  return file(path);
+}
+
+InputFiles& InputFiles::schedule(const std::string& name) {
+  return has_suffix(name, ".sched") ? file(name) : *this;
+}
+
+InputFiles& InputFiles::plan(const std::string& path) {
+  const Document document = peek_document(path);
+  return file(path).schedule(named_path(&document.root, "schedule"));
+}
+
+InputFiles& InputFiles::config(const Value& root) {
+  if (const Value* data = root.find("data")) {
+    dataset(*data);
+  }
+  const Value* parallel = root.find("parallel");
+  return model(named_path(root.find("model"), "path"))
+      .plan(named_path(parallel, "plan"))
+      .schedule(named_path(parallel, "schedule"))
+      .file(named_path(parallel, "cluster"))
+      .weights(named_path(root.find("train"), "init_weights"))
+      .file(named_path(root.find("emulate"), "profile"));
+}
+
+// Its other files are named relative to its path, and a graph's tables are found beside its edges.
+void InputFiles::dataset(const Value& data) {
+  std::error_code ignored;
+  const fs::path path = fs::absolute(named_path(&data, "path"), ignored);
+  data_folder_ = fs::is_directory(path, ignored) ? path : path.parent_path();
+  for (const auto& [key, value] : data.object) {
+    if (key != "name" && !value.string.empty()) {
+      file(value.string).file(data_folder_ / value.string);
+    }
+  }
+  if (named_path(&data, "name") == "graph") {
+    add_files_in(data_folder_, {".csv", ".tsv", ".txt", ".gz", ".content", ".cites", "/split"},
+                 data_);
+  }
+}
+
+void InputFiles::protect_files(const std::string& output) const {
+  check_not_an_input(output, files_);
+}
+
+void InputFiles::protect_data_folders(const std::string& output) const {
+  check_not_an_input(output, data_);
+}
+
+}  // namespace millrace
