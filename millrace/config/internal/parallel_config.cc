@@ -14,6 +14,7 @@
 #include "millrace/config/graph_run.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/parse.h"
+#include "millrace/config/process_workers.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/local_config.h"
 #include "millrace/core/options.h"
@@ -121,7 +122,7 @@ MethodOptions policy_options_from(Reader& reader) {
       }
       const double value = reader.number(key, fallback);
       if (!(value >= 0)) {
-        throw reader.error(key, fmt::format("expected 0 or more, up to inf, found {}", value));
+        throw reader.error(key, fmt::format("expected 0 or more, found {}", value));
       }
       options[key] = value;
     }
@@ -133,8 +134,8 @@ void read_recovery(Reader& reader, ParallelConfig& config) {
   config.max_restarts = static_cast<int>(
       std::min<int64_t>(reader.count("max_restarts", 0, 0), std::numeric_limits<int>::max()));
   if (reader.raw("min_workers") != nullptr) {
-    config.min_workers =
-        static_cast<int>(bounded_count(reader, "min_workers", 1, config.workers, 1));
+    config.min_workers = static_cast<int>(bounded_count(
+        reader, "min_workers", 1, config.auto_workers ? kRankLimit : config.workers, 1));
   }
   config.chain_replication_steps = reader.count("chain_replication_steps", 0, 0);
   config.global_replication_steps = reader.count("global_replication_steps", 0, 0);
@@ -180,15 +181,16 @@ std::optional<int> count_or_auto(Reader& reader, const char* key, int64_t most) 
 
 // A layout without a number of workers has one.
 void settle_auto_workers(ParallelConfig& config, Reader& reader) {
-  if (config.auto_workers && !has_open_layout(config)) {
+  if (config.auto_workers && stated_workers(config)) {
     if (reader.has("workers")) {
-      throw reader.error(
-          "workers",
-          "\"auto\" leaves the whole layout to the planner, so only threads, "
-          "pin_threads, timeout_s and graph = \"partition\" or \"auto\" may be set beside it; give "
-          "a number of workers");
+      throw reader.error("workers",
+                         "\"auto\" leaves the whole layout to the planner, so only threads, "
+                         "pin_threads, timeout_s, the recovery keys and graph = \"partition\" or "
+                         "\"auto\" may be set beside it; give "
+                         "a number of workers");
     }
     config.auto_workers = false;
+    bounded_count(reader, "min_workers", 1, config.workers, 1);
   }
 }
 
@@ -290,7 +292,7 @@ ParallelConfig internal::parallel_without_table() {
 
 Value internal::to_value(const ParallelConfig& parallel) {
   Value p = Value::map();
-  p.set("workers", has_open_layout(parallel) ? Value::of("auto") : Value::of(parallel.workers));
+  p.set("workers", stated_workers(parallel) ? Value::of(parallel.workers) : Value::of("auto"));
   if (parallel.threads) {
     p.set("threads", Value::of(*parallel.threads));
   }
