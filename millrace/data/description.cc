@@ -161,10 +161,10 @@ std::unique_ptr<Preprocessor> restore_preprocessor(const Document& description) 
 std::unique_ptr<Dataset> restore_dataset(const Document& description, int64_t size,
                                          LoadSamples load) {
   std::unique_ptr<Preprocessor> preprocessor = restore_preprocessor(description);
-  if (preprocessor == nullptr) {
+  Reader reader(description);
+  if (preprocessor == nullptr || reader.object("transform").boolean("needs_data", false)) {
     return nullptr;
   }
-  Reader reader(description);
   return std::make_unique<RestoredDataset>(reader, std::move(preprocessor), size, std::move(load));
 }
 

@@ -20,7 +20,8 @@ std::unique_ptr<Preprocessor> restore_preprocessor(const Document& description);
 using LoadSamples = std::function<DataSplits(const Preprocessor&)>;
 
 // The described training set of `size` samples, or null as above. It opens no data file unless it
-// is asked about its samples, and then calls `load` once.
+// is asked about its samples, and then calls `load` once. Also null if the preprocessor's
+// description has "needs_data": true, because the model reads the data itself to predict.
 std::unique_ptr<Dataset> restore_dataset(const Document& description, int64_t size,
                                          LoadSamples load);
 

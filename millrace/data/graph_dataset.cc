@@ -36,10 +36,11 @@ KeptNodes kept_nodes(const gnn::Graph& graph, const std::function<bool(gnn::Node
 // Reads the nodes to predict.
 class NodeListReader final : public Preprocessor {
  public:
-  explicit NodeListReader(gnn::NodeIds ids) : ids_(std::move(ids)) {}
+  NodeListReader(gnn::NodeIds ids, gnn::GraphEncoding encoding)
+      : ids_(std::move(ids)), encoding_(std::move(encoding)) {}
 
   const gnn::NodeIds& ids() const { return ids_; }
-  Value describe() const override { return Value::map(); }
+  Value describe() const override { return describe_graph_encoding(encoding_); }
 
   InputSamples read(const std::string& file) const override {
     InputSamples samples;
@@ -55,6 +56,7 @@ class NodeListReader final : public Preprocessor {
 
  private:
   gnn::NodeIds ids_;
+  gnn::GraphEncoding encoding_;
 };
 
 class NodeDataset final : public Dataset {
@@ -141,7 +143,8 @@ class NodeDataset final : public Dataset {
 
 DataSplits graph_splits(gnn::LoadedGraph loaded) {
   const auto reader = std::make_shared<const NodeListReader>(
-      loaded.ids.size() > 0 ? std::move(loaded.ids) : gnn::NodeIds(loaded.graph->num_nodes()));
+      loaded.ids.size() > 0 ? std::move(loaded.ids) : gnn::NodeIds(loaded.graph->num_nodes()),
+      std::move(loaded.encoding));
   DataSplits splits;
   splits.train = std::make_unique<NodeDataset>(loaded.graph, loaded.graph->train, reader);
   if (!loaded.graph->test.empty()) {
@@ -149,6 +152,12 @@ DataSplits graph_splits(gnn::LoadedGraph loaded) {
   }
   splits.notes = std::move(loaded.notes);
   return splits;
+}
+
+Value describe_graph_encoding(const gnn::GraphEncoding& encoding) {
+  Value value = gnn::graph_encoding_to_value(encoding);
+  value.set("needs_data", Value::of(true));
+  return value;
 }
 
 NodeSplits node_splits(const Dataset& dataset) {

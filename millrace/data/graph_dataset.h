@@ -14,6 +14,9 @@ namespace millrace {
 // features and labels, and no blocks. `test` is null if the graph has no test nodes.
 DataSplits graph_splits(gnn::LoadedGraph loaded);
 
+// The result of Preprocessor::describe() for these datasets.
+Value describe_graph_encoding(const gnn::GraphEncoding& encoding);
+
 // What evaluation and prediction need to know about a dataset's graph.
 struct NodeSplits {
   int64_t num_nodes = 0;  // of the whole graph

@@ -14,18 +14,20 @@ namespace millrace {
 #undef DATASET
 
 std::unique_ptr<Preprocessor> restore_captioned_images(Reader& description);
+std::unique_ptr<Preprocessor> restore_graph_files(Reader& description);
 std::unique_ptr<Preprocessor> restore_images(Reader& description);
 std::unique_ptr<Preprocessor> restore_numeric_csv(Reader& description);
 std::unique_ptr<Preprocessor> restore_text(Reader& description);
 
 namespace {
 
-// The other builtins read no files, or are graphs.
+// The other builtins fit nothing to a user's files.
 decltype(DataEntry::restore) builtin_restore(const std::string& name) {
   std::map<std::string, decltype(DataEntry::restore)> functions = {
       {"captioned-images", restore_captioned_images},
       {"csv", restore_numeric_csv},
       {"fashion-mnist", restore_images},
+      {"graph", restore_graph_files},
       {"image-folder", restore_images},
       {"text", restore_text}};
   return functions[name];

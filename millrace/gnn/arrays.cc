@@ -115,8 +115,8 @@ LoadedGraph checked_graph(const GraphArrays& arrays, int64_t width, const NextRo
     }
     writer.add(row);
   }
-  std::move(writer).finish(options.normalization, {}, parts);
-  return internal::build_graph(std::move(parts), options.split);
+  std::move(writer).finish(options, {}, parts);
+  return internal::build_graph(std::move(parts), options.split, options.stored);
 }
 
 class ArrayFile {

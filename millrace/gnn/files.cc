@@ -103,11 +103,12 @@ LoadedGraph read_graph_files(const GraphFiles& files, const LoadOptions& options
     internal::set_identity_features(parts.ids.size(), parts);
     internal::read_label_table(tables, {}, parts);
   } else {
-    const internal::FeatureRows rows =
-        internal::read_feature_table(tables, options.normalization, parts);
+    const internal::FeatureRows rows = internal::read_feature_table(tables, options, parts);
     check_count(tables.features, "num-node-list", parts.ids.size());
     internal::read_label_table(tables, rows, parts);
-    internal::warn_of_label_among_features(tables.features, rows, parts);
+    if (options.stored == nullptr) {
+      internal::warn_of_label_among_features(tables.features, rows, parts);
+    }
   }
   warn_of_stray_ids(parts.ids, parts.notes);
   const int64_t num_edges = internal::read_edge_table(tables, parts);
@@ -119,7 +120,7 @@ LoadedGraph read_graph_files(const GraphFiles& files, const LoadOptions& options
       internal::read_set_table(*sets[i], tables.keys, internal::kNodeSets[i], parts);
     }
   }
-  return internal::build_graph(std::move(parts), options.split);
+  return internal::build_graph(std::move(parts), options.split, options.stored);
 }
 
 }  // namespace millrace::gnn

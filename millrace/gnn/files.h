@@ -28,6 +28,10 @@ struct GraphFiles {
   std::optional<bool> skip_unknown_nodes = {};
   // False: columns, numbers and missing labels are read by the fixed rules of earlier releases.
   bool detect = true;
+  // The header and the separator of the other tables.
+  table::TableOptions edge_format = {};
+  table::TableOptions label_format = {};
+  table::TableOptions split_format = {};
 };
 
 // Throws Error(kBadFile) with file and line.

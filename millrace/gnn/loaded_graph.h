@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "millrace/gnn/graph.h"
+#include "millrace/gnn/graph_encoding.h"
 #include "millrace/gnn/node_ids.h"
 
 namespace millrace::gnn {
@@ -30,12 +31,14 @@ struct RandomSplit {
 struct LoadOptions {
   Normalization normalization = Normalization::kAuto;
   RandomSplit split = {};
+  const GraphEncoding* stored = nullptr;  // replaces `normalization` and all fitting
 };
 
 struct LoadedGraph {
   std::shared_ptr<const Graph> graph;  // has training nodes, but perhaps no test nodes
   std::vector<std::string> notes;      // lines for the user about what was read
   NodeIds ids = NodeIds();             // empty: the numbers from 0
+  GraphEncoding encoding = {};
 };
 
 }  // namespace millrace::gnn

@@ -124,8 +124,8 @@ Encoding encoding_from(Reader& reader) {
   if (reader.has("missing")) {
     encoding.missing.given = reader.texts("missing");
   }
-  if (encoding.num_features() == 0 || !encoding.find(ColumnRole::kLabel)) {
-    throw reader.error("columns", "expected features and a label");
+  if (encoding.num_features() == 0) {
+    throw reader.error("columns", "expected at least one feature");
   }
   if (!encoding.mean.empty() && encoding.mean.size() != encoding.num_features()) {
     throw reader.error("mean", "expected one value per feature, or none");

@@ -150,8 +150,7 @@ FittedTable fit_table(const Source& source, const FitOptions& options, const Hol
   std::optional<internal::LabelFitter> labels;
   if (!options.features_only) {
     const std::size_t column = *encoding.find(ColumnRole::kLabel);
-    fitted.num_rows =
-        labels.emplace(reader, column, survey.columns[column], options).num_labeled_rows();
+    fitted.num_rows = labels.emplace(reader, column, survey, options).num_labeled_rows();
     if (fitted.num_rows < 2) {
       throw reader.error(
           0,

@@ -73,6 +73,17 @@ std::string read_column_key(Reader& keys, std::string_view key) {
   return value != nullptr ? column_text(keys, key, *value) : "";
 }
 
+TableOptions read_table_format(Reader& keys, const std::string& prefix) {
+  const std::string key = prefix + "header";
+  TableOptions format;
+  format.header_key = "data." + key;
+  if (const Value* header = keys.raw(key); header != nullptr && *header != Value::of("auto")) {
+    format.header = keys.boolean(key);
+  }
+  format.rows.separator = read_character(keys, prefix + "separator", ",;\t|: ");
+  return format;
+}
+
 FitOptions read_fit_options(Reader& keys) {
   FitOptions options{.label_column = read_column_key(keys, "label_column"),
                      .id_column = read_column_key(keys, "id_column"),
@@ -80,10 +91,7 @@ FitOptions read_fit_options(Reader& keys) {
                      .drop_columns = read_column_list(keys, "drop_columns"),
                      .text_columns = read_column_list(keys, "text_columns"),
                      .missing = read_missing_markers(keys)};
-  if (const Value* header = keys.raw("header"); header != nullptr && *header != Value::of("auto")) {
-    options.table.header = keys.boolean("header");
-  }
-  options.table.rows.separator = read_character(keys, "separator", ",;\t|: ");
+  options.table = read_table_format(keys, "");
   options.table.decimal = read_character(keys, "decimal", ".,");
   if (!options.label_column.empty()) {
     options.table.known_names = {options.label_column};

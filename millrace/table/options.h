@@ -31,6 +31,8 @@ struct FitOptions {
 // A key that holds a column's name or position; empty if absent.
 std::string read_column_key(Reader& keys, std::string_view key);
 MissingMarkers read_missing_markers(Reader& keys);  // the key `missing`
+// The keys `header` and `separator`, after a prefix such as "edge_".
+TableOptions read_table_format(Reader& keys, const std::string& prefix);
 
 // Reads header, separator, decimal, missing, label_column, id_column, columns, drop_columns and
 // text_columns.

@@ -25,13 +25,16 @@ RowOptions row_options(const Source& source, const TableOptions& options) {
   return rows;
 }
 
-std::vector<Row> read_leading_rows(RowReader& reader) {
+std::vector<Row> read_leading_rows(RowReader& reader, const TableOptions& options) {
   constexpr std::size_t kMaxRows = 200;
   constexpr std::size_t kMaxCells = 2 * RowReader::kMaxColumns;
   std::vector<Row> rows;
   std::size_t cells = 0;
   for (Row row; rows.size() < kMaxRows && cells < kMaxCells && reader.next(row);) {
     cells += row.fields.size();
+    if (options.repair) {
+      options.repair(row);
+    }
     rows.push_back(row);
   }
   // NumPy writes the header as a comment.
@@ -46,9 +49,10 @@ std::vector<Row> read_leading_rows(RowReader& reader) {
   return rows;
 }
 
-std::vector<std::string> start_notes(const std::string& path, const std::vector<Row>& rows,
+std::vector<std::string> start_notes(const TableReader& reader, const std::vector<Row>& rows,
                                      const internal::TableStart& start,
                                      const TableOptions& options) {
+  const std::string& path = reader.path();
   std::vector<std::string> notes;
   const auto text_of = [&](std::size_t index) {
     return in_quotes(trim(join(rows[index].fields, " ")));
@@ -68,10 +72,9 @@ std::vector<std::string> start_notes(const std::string& path, const std::vector<
                                text_of(first + 1))));
   }
   if (start.header_may_be_data) {
-    notes.push_back(
-        warning_at(path, rows[first].line,
-                   fmt::format("{} is read as a header{}", text_of(first),
-                               options.has_keys ? "; set data.header = false if it is data" : "")));
+    notes.push_back(warning_at(
+        path, rows[first].line,
+        fmt::format("{} is read as a header{}", text_of(first), reader.header_advice(false))));
   } else if (!start.header && !options.header && options.has_keys) {
     notes.push_back(
         note_at(path, rows[first].line, "no header found, so this row is data (see data.header)"));
@@ -92,54 +95,15 @@ bool has_point_or_comma(const std::string& cell) {
 
 }  // namespace
 
-std::size_t find_column(const TableHeader& header, const std::string& name, std::string_view key) {
-  const std::vector<std::string>& names = header.names.fields;
-  const auto error = [&](const std::string& message) {
-    return Error(ErrorCode::kBadFile, message).in_file(header.path, header.names.line);
-  };
-  std::vector<std::size_t> found;
-  for (const bool folds : {false, true}) {
-    if (folds && (!found.empty() || parse_whole_number(name) || folded_name(name).empty())) {
-      break;
-    }
-    const std::string wanted = folds ? folded_name(name) : name;
-    for (std::size_t column = 0; column < names.size(); ++column) {
-      if (folds ? folded_name(names[column]) == wanted : names[column] == wanted) {
-        found.push_back(column);
-      }
-    }
-  }
-  if (found.size() > 1 && !header.takes_first) {
-    throw error(fmt::format("{}: columns {} and {} are both called {}; give a position", key,
-                            found[0] + 1, found[1] + 1, in_quotes(name)));
-  }
-  if (!found.empty()) {
-    return found[0];
-  }
-  const auto width = static_cast<int64_t>(header.width);
-  const std::optional<int64_t> position = parse_whole_number(name);
-  if (position && *position != 0 && *position >= -width && *position <= width) {
-    return static_cast<std::size_t>(*position > 0 ? *position - 1 : width + *position);
-  }
-  if (position || names.empty()) {
-    throw error(fmt::format("{}: {}expected a position from 1 to {}, found {}", key,
-                            position ? "" : "the table has no header; ", width,
-                            position ? std::to_string(*position) : in_quotes(name)));
-  }
-  const std::string hint = did_you_mean(name, names);
-  throw error(fmt::format("{}: the header has no column {}{}", key, in_quotes(name),
-                          hint.empty() ? "; it has " + short_list(names) : hint));
-}
-
 TableReader::TableReader(const Source& source, TableOptions options)
     : options_(std::move(options)),
       rows_(source, row_options(source, options_)),
-      leading_(read_leading_rows(rows_)) {
+      leading_(read_leading_rows(rows_, options_)) {
   if (leading_.empty()) {
     return;
   }
   const internal::TableStart start = internal::find_table_start(leading_, options_);
-  notes_ = start_notes(path(), leading_, start, options_);
+  notes_ = start_notes(*this, leading_, start, options_);
   Row first = leading_[start.header.value_or(start.data)];
   leading_.erase(leading_.begin(), leading_.begin() + static_cast<std::ptrdiff_t>(start.data));
   if (start.header && internal::lacks_index_name(first, leading_, options_)) {
@@ -149,6 +113,7 @@ TableReader::TableReader(const Source& source, TableOptions options)
   } else if (options_.pads_header && !leading_.empty()) {
     first.fields.resize(std::max(first.fields.size(), leading_[0].used_width()));
   }
+  padded_width_ = first.fields.size();
   width_ = std::max<std::size_t>(first.used_width(), 1);
   for (const Row& row : leading_) {
     width_ = std::max(width_, std::min(row.used_width(), first.fields.size()));
@@ -167,6 +132,9 @@ bool TableReader::next(Row& row) {
     return true;
   }
   while (rows_.next(row)) {
+    if (options_.repair && row.used_width() > width_) {
+      options_.repair(row);
+    }
     if (!skip(row)) {
       return true;
     }
@@ -184,7 +152,8 @@ bool TableReader::skip(const Row& row) {
       std::equal(header_.fields.begin(), header_.fields.end(), row.fields.begin()) &&
       !parse_number(row.cell(0));
   const bool is_comment = (row.fields.size() < width_ || row.used_width() > width_) &&
-                          internal::is_comment(row.cell(0));
+                          internal::is_comment(row.cell(0)) &&
+                          !internal::starts_with_data(row, options_);
   if (!is_header && !is_comment) {
     return false;
   }
@@ -206,7 +175,48 @@ void TableReader::check_width(const Row& row) const {
 }
 
 std::size_t TableReader::find_column(const std::string& name, std::string_view key) const {
-  return table::find_column({path(), header_, width_, !options_.detect}, name, key);
+  const std::vector<std::string>& names = header_.fields;
+  std::vector<std::size_t> found;
+  for (const bool folds : {false, true}) {
+    if (folds && (!found.empty() || parse_whole_number(name) || folded_name(name).empty())) {
+      break;
+    }
+    const std::string wanted = folds ? folded_name(name) : name;
+    for (std::size_t column = 0; column < names.size(); ++column) {
+      if (folds ? folded_name(names[column]) == wanted : names[column] == wanted) {
+        found.push_back(column);
+      }
+    }
+  }
+  if (found.size() > 1 && options_.detect) {
+    throw error(header_.line,
+                fmt::format("{}: columns {} and {} are both called {}; give a position", key,
+                            found[0] + 1, found[1] + 1, in_quotes(name)));
+  }
+  if (!found.empty()) {
+    return found[0];
+  }
+  const auto width = static_cast<int64_t>(width_);
+  const std::optional<int64_t> position = parse_whole_number(name);
+  if (position && *position != 0 && *position >= -width && *position <= width) {
+    return static_cast<std::size_t>(*position > 0 ? *position - 1 : width + *position);
+  }
+  if (position || names.empty()) {
+    throw error(header_.line, fmt::format("{}: {}expected a position from 1 to {}, found {}", key,
+                                          position ? "" : "the table has no header; ", width,
+                                          position ? std::to_string(*position) : in_quotes(name)));
+  }
+  const std::string hint = did_you_mean(name, names);
+  throw error(header_.line, fmt::format("{}: the header has no column {}{}", key, in_quotes(name),
+                                        hint.empty() ? "; it has " + short_list(names) : hint));
+}
+
+std::string TableReader::header_advice(bool value) const {
+  if (options_.header_key.empty() || options_.header == value) {
+    return "";
+  }
+  return fmt::format("; set {} = {} if it is {}", options_.header_key, value,
+                     value ? "a header" : "data");
 }
 
 std::string TableReader::describe_column(std::size_t column) const {

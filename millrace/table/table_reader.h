@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -24,22 +25,19 @@ struct TableOptions {
   std::optional<char> fallback_decimal{};  // if the first rows do not tell
   // False: the table starts in the first row, which is a header by default.
   bool detect = true;
-  // Whether messages may refer to the keys data.header, data.separator and data.decimal.
+  // Whether messages may refer to the keys data.header, data.decimal and data.missing.
   bool has_keys = false;
   // Whether the header may name only the first columns, as `source,target` above weighted edges.
   bool pads_header = false;
+  std::string header_key{};  // that sets `header`, for messages; empty if there is none
+  // Tests for cells that only data rows have, such as image names, the most reliable first. The
+  // header is above the first row with such a cell.
+  std::vector<std::function<bool(const std::string&)>> data_tests{};
+  std::vector<std::string> data_names{};  // known names of the column of those cells, folded
+  // Joins fields that lack their quotes. It gets the leading rows, and later ones that are too
+  // wide.
+  std::function<void(Row&)> repair{};
 };
-
-struct TableHeader {
-  const std::string& path;
-  const Row& names;  // without fields if there is no header
-  std::size_t width;
-  bool takes_first = false;  // of columns with equal names; otherwise these are an error
-};
-
-// The column with this name, or else at this position: from 1, or from -1 for the last. Errors name
-// `key`, such as "data.label_column".
-std::size_t find_column(const TableHeader& header, const std::string& name, std::string_view key);
 
 // Errors are Error(kBadFile) with file and line. An empty file has no rows and width 0.
 class TableReader {
@@ -52,10 +50,13 @@ class TableReader {
   const std::vector<Row>& leading_rows() const { return leading_; }
 
   bool has_header() const { return !header_.fields.empty(); }
-  const Row& header() const { return header_; }  // width() names, or none
-  std::size_t width() const { return width_; }   // without empty columns at the end
+  const Row& header() const { return header_; }               // width() names, or none
+  std::size_t width() const { return width_; }                // without empty columns at the end
+  std::size_t padded_width() const { return padded_width_; }  // of the first row, with them
   void check_width(const Row& row) const;
 
+  // The column with this name, or else at this position: from 1, or from -1 for the last. Errors
+  // name `key`, such as "data.label_column".
   std::size_t find_column(const std::string& name, std::string_view key) const;
   std::string describe_column(std::size_t column) const;  // "column `age`" or "column 3"
 
@@ -66,6 +67,8 @@ class TableReader {
 
   // Lines for the user about the rows skipped so far. Those about doubts start with "warning: ".
   std::vector<std::string> notes() const;
+
+  std::string header_advice(bool value) const;  // "; set data.header = true if ...", or empty
 
   std::optional<char> separator() const { return rows_.separator(); }
   const std::string& path() const { return rows_.path(); }
@@ -83,6 +86,7 @@ class TableReader {
   std::size_t num_returned_ = 0;  // of leading_
   Row header_;
   std::size_t width_ = 0;
+  std::size_t padded_width_ = 0;
   std::optional<char> decimal_;
   std::vector<std::string> notes_;
   SkippedRows skipped_;  // among the data rows

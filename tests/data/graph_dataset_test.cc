@@ -109,6 +109,21 @@ TEST(GraphDataset, OptionsAreAppliedAndChecked) {
               HasSubstr("g.safetensors: cannot be opened"));
 }
 
+TEST(GraphDataset, KeysDecideTheFormatOfEachTable) {
+  const TemporaryFolder folder;
+  std::string keys = write_small_graph(folder);
+  const std::string expected = load_graph_data("graph", keys).train->fingerprint();
+  folder.write("edges.csv", "2:3\n0:1\n1:2\n");
+  EXPECT_THAT(graph_data_error(keys), HasSubstr("data.edge_separator"));
+  keys += "edge_separator = ':'\nedge_header = true\n";
+  folder.write("labels.csv", "pet\ndog\ncat\ndog\ncat\n");
+  EXPECT_THAT(graph_data_error(keys), HasSubstr("data.label_header"));
+  keys += "label_header = true\nsplit_header = true\n";
+  folder.write("train.csv", "0\n0\n2\n3\n");
+  folder.write("test.csv", "0\n1\n");
+  EXPECT_EQ(load_graph_data("graph", keys).train->fingerprint(), expected);
+}
+
 TEST(GraphDataset, CommunitiesTakeTheirOptionsAndMayHaveNoTestSet) {
   const DataSplits data = load_graph_data(
       "communities",

@@ -61,6 +61,10 @@ TEST(LabelTableTest, OrdinaryFilesGiveTheCleanFilesRows) {
            "image,mask,category,label\n1.png,m.png,pet,cat\n0.png,m.png,pet,dog\n",
            "id,label\n1,cat\n0,dog\n",
            ",id,label\n0,1,cat\n1,0,dog\n",
+           "file,label\n1.png,cat\n# checked\nfile,label\n0.png,dog\n",
+           "label,file,note\n1,cat,1.png,\n2,dog,0.png,\n",
+           "file,label\n0,1.png,cat\n0,0.png,dog\n",
+           "Pets\n1.png,cat\n0.png,dog\n",
            "1.png,cat\nfile,label\n0.png,dog\n",
            "/data/1.png,cat\n./0.png,dog\n",
        }) {
@@ -82,17 +86,22 @@ TEST(LabelTableTest, SeparatorsInsideValues) {
 }
 
 TEST(LabelTableTest, SkippedLinesThatMayBeDataAreReported) {
-  EXPECT_THAT(table_of("lost,cat\n0.png,dog").notes,
-              ElementsAre(HasSubstr("the first image is in line 2"), HasSubstr("label: ")));
+  EXPECT_THAT(
+      table_of("lost,cat\n0.png,dog").notes,
+      ElementsAre(HasSubstr("t.csv:1: `lost cat` is read as a header"), HasSubstr("label: ")));
   EXPECT_THAT(table_of("Pets\nfile,label\n0.png,dog").notes,
-              ElementsAre("t.csv:1: skipped 1 title row above the table",
+              ElementsAre("t.csv:1: skipped 1 title row above the table: `Pets`",
                           "t.csv: label: `label`; image: `file`"));
 }
 
 TEST(LabelTableTest, AMissingLabelIsNoClass) {
   EXPECT_THAT(labels_of("0.png,dog\n1.png,NA"), ElementsAre("0.png=dog"));
-  EXPECT_THAT(table_of("0.png,dog\n1.png,NA").notes.back(),
+  EXPECT_THAT(table_of("0.png,dog\n1.png,NA").notes.front(),
               AllOf(HasSubstr("warning: t.csv:2: skipped 1 row"), HasSubstr("data.missing")));
+}
+
+TEST(LabelTableTest, AMarkerThatIsSpelledLikeTheOtherLabelsIsAClass) {
+  EXPECT_THAT(labels_of("0.png,EU\n1.png,NA"), ElementsAre("0.png=EU", "1.png=NA"));
 }
 
 TEST(LabelTableTest, AmbiguousColumnsNeedAKey) {
@@ -112,7 +121,7 @@ TEST(LabelTableTest, BadRowsAreNamed) {
               HasSubstr("t.csv:1: expected an image /data/9.png"));
   EXPECT_THAT(table_error("file,label\n9,cat\n0,dog"),
               HasSubstr("t.csv:2: expected an image /data/9,"));
-  EXPECT_THAT(table_of("file,label\n0.png,cat\n1.png,").notes.back(),
+  EXPECT_THAT(table_of("file,label\n0.png,cat\n1.png,").notes.front(),
               HasSubstr("t.csv:3: skipped 1 row whose label is missing"));
   EXPECT_THAT(table_error("file,label\n0.png,cat, tabby"),
               HasSubstr("t.csv:2: expected 2 columns, found 3"));

@@ -116,6 +116,49 @@ TEST(GraphColumns, AFeatureThatEqualsTheLabelGetsAWarning) {
               Contains(HasSubstr("`topic` is a feature, but equals the label")));
 }
 
+LoadedGraph read_as_trained(const Tables& trained, const Tables& changed) {
+  const Document stored =
+      parse_json(to_json(graph_encoding_to_value(read_tables(trained).encoding), -1), "stored");
+  Reader reader(stored);
+  const GraphEncoding encoding = graph_encoding_from(reader);
+  return read_tables(changed, {}, {.stored = &encoding});
+}
+
+TEST(GraphEncoding, KeepsColumnsCategoriesMeansAndClasses) {
+  const Tables trained = {{"edges.csv", "1,2\n"},
+                          {"nodes.csv", "id,age,sex,label\n1,20,f,x\n2,NA,m,y\n3,40,m,y\n"}};
+  EXPECT_EQ(read_as_trained(trained, trained).graph->fingerprint,
+            read_tables(trained).graph->fingerprint);
+  Tables changed = trained;
+  changed["nodes.csv"] = "label,sex,id,age\nx,f,1,20\ny,m,2,NA\ny,m,3,40\nnew,d,4,90\n";
+  const LoadedGraph loaded = read_as_trained(trained, changed);
+  EXPECT_THAT(features_of(*loaded.graph, {1, 3}), ElementsAre(30, 0, 1, 90, 0, 0));
+  EXPECT_THAT(loaded.graph->labels, ElementsAre(0, 1, 1, kUnlabelled));
+  EXPECT_THAT(loaded.notes, Contains(HasSubstr("not trained on these classes: `new`")));
+}
+
+TEST(GraphEncoding, KeepsTheNormalizationAndTheSizesOfAMatrix) {
+  const Tables trained = {
+      {"edges.csv", "0,1\n"}, {"features.csv", "1,1\n1,0\n"}, {"labels.csv", "0\n2\n"}};
+  Tables changed = {
+      {"edges.csv", "0,1\n"}, {"features.csv", "1,1\n1,3\n"}, {"labels.csv", "0\n1\n"}};
+  const auto graph = read_as_trained(trained, changed).graph;
+  EXPECT_THAT(features_of(*graph, {0, 1}), ElementsAre(0.5, 0.5, 0.25, 0.75));
+  EXPECT_EQ(graph->num_classes, 3);
+  changed["features.csv"] = "1,1,1\n1,0,0\n";
+  EXPECT_THAT(rejection_of([&] { read_as_trained(trained, changed); }),
+              HasSubstr("trained on 2 features"));
+}
+
+TEST(GraphEncoding, WithoutFeaturesTheNodesMustStayTheSame) {
+  const Tables trained = {{"edges.csv", "5,6\n6,7\n"}, {"labels.csv", "5,0\n6,1\n"}};
+  Tables changed = trained;
+  changed["edges.csv"] += "5,7\n";
+  EXPECT_EQ(read_as_trained(trained, changed).graph->neighbours.degree(0), 2);
+  changed["edges.csv"] = "5,6\n6,4\n";
+  EXPECT_THAT(rejection_of([&] { read_as_trained(trained, changed); }), HasSubstr("same nodes"));
+}
+
 TEST(GraphColumns, WithoutDetectionTablesAreReadAsByEarlierReleases) {
   Tables tables = small_tables();
   tables["features.csv"] = "paper_id\ta\n4\t1,000\n3\t0.5\n2\t1\n1\t1\n0\t1\n";

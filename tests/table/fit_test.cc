@@ -64,6 +64,26 @@ TEST(FitTable, ClassNames) {
   EXPECT_THAT(load_table("x,y\n1,10\n1,9.0\n1,9\n").targets, ElementsAre(1, 0, 0));
 }
 
+TEST(FitTable, AMarkerThatIsSpelledLikeTheOtherLabelsIsAClass) {
+  const std::string regions = "x,y\n1,EU\n2,NA\n3,APAC\n";
+  EXPECT_THAT(load_table(regions).targets, ElementsAre(1, 2, 0));
+  EXPECT_THAT(load_table(regions).notes, HasSubstr("t.csv:3: `NA` in `y` is read as a class"));
+  EXPECT_THAT(load_table(regions, R"("missing": ["NA"])").targets, ElementsAre(1, 0));
+  EXPECT_THAT(load_table(regions + "NA,EU\n").targets, ElementsAre(1, 0, 1));
+  EXPECT_THAT(load_table("x,y\n1,walk\n2,null\n").targets, ElementsAre(1, 0));
+  EXPECT_THAT(load_table("x,y\n1,?\n2,!\n").targets, ElementsAre(1, 0));
+  EXPECT_THAT(load_table("x,y\n1,ash\n2,NA\n3,elm\n").targets, ElementsAre(0, 1));
+}
+
+TEST(FitTable, AHeaderOfNumbersIsNoSample) {
+  const std::string rows = "5,0.5,1,7,0\n3,1.5,1,2,1\n";
+  const std::string wide = rows + rows + rows + rows;
+  EXPECT_EQ(load_table("2018,2019,2020,2021,2022\n" + wide).targets.size(), 8U);
+  EXPECT_EQ(load_table("8,4,ash,elm,oak\n" + wide, R"("header": true)").targets.size(), 8U);
+  const std::string narrow = "5,0.5,0\n3,1.5,1\n4,2.5,2\n";
+  EXPECT_EQ(load_table("0,1,2\n" + narrow + narrow + narrow).targets.size(), 9U);
+}
+
 TEST(FitTable, ManyWholeNumbersAreClassesOnlyIfTheyRepeatOrLeaveNoGaps) {
   const auto is_regression = [](int distinct, int spacing) {
     std::string text = "x,y\n";
@@ -74,6 +94,7 @@ TEST(FitTable, ManyWholeNumbersAreClassesOnlyIfTheyRepeatOrLeaveNoGaps) {
   };
   EXPECT_FALSE(is_regression(100, 1));
   EXPECT_FALSE(is_regression(25, 10));
+  EXPECT_FALSE(is_regression(80, 10));
   EXPECT_TRUE(is_regression(100, 10));
   EXPECT_TRUE(is_regression(400, 1));
 }
@@ -90,6 +111,7 @@ TEST(FitTable, SkippedRowsAndDoubtfulColumnsAreReported) {
       {"Target,1.5,a\nLidl,2,a\nAldi,3,b\n", "set data.header = false"},
       {",1940,1950\n1,5,0\n2,7,1\n3,5,1\n", "is read as a header"},
       {"class,x,y\nu,1,0.5\nv,1,1.5\n", "`class` is taken as the label"},
+      {"x,label,kind\n1,0,u\n1,1,v\n", "`label` is taken as the label, not the last"},
       {"x,y\n1,0\n1,1\n1,0\n1,1\n1,-\n", "`-` becomes a class"},
       {"Report,\nsex,label\nf,a\nm,b\n", "t.csv:1: skipped 1 title row"},
       {"class,y\n1,a\n2,b\n", "`class` is used as a feature"},

@@ -300,7 +300,11 @@ DataSplits numeric_csv(Reader& keys, uint64_t seed) {
 }
 
 std::unique_ptr<Preprocessor> restore_numeric_csv(Reader& description) {
-  return std::make_unique<CsvPreprocessor>(table::encoding_from(description));
+  table::Encoding encoding = table::encoding_from(description);
+  if (!encoding.find(table::ColumnRole::kLabel)) {
+    throw description.error("columns", "expected a label");
+  }
+  return std::make_unique<CsvPreprocessor>(std::move(encoding));
 }
 
 }  // namespace millrace

@@ -3,8 +3,8 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
 #include <filesystem>
-#include <iterator>
 #include <optional>
 #include <set>
 #include <unordered_map>
@@ -13,19 +13,19 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/table/folded_name.h"
+#include "millrace/table/label_spellings.h"
 #include "millrace/table/messages.h"
 #include "millrace/table/table_reader.h"
 
 namespace millrace::internal {
 namespace {
 
-// The header and the columns are found from this many rows.
-constexpr std::size_t kLeadingRows = 200;
+constexpr auto kFileHeaders = std::to_array<std::string_view>(
+    {"file", "filename", "filepath", "fname", "path", "image", "imagefile", "imageid", "imagename",
+     "imagepath", "img", "imgname", "imgpath"});
 
 bool is_file_header(const std::string& name) {
-  return table::is_one_of(
-      name, {"file", "filename", "filepath", "fname", "path", "image", "imagefile", "imageid",
-             "imagename", "imagepath", "img", "imgname", "imgpath"});
+  return std::ranges::count(kFileHeaders, std::string_view(table::folded_name(name))) > 0;
 }
 
 bool is_label_header(const std::string& name) {
@@ -36,17 +36,15 @@ bool is_label_header(const std::string& name) {
 class LabelTableParser {
  public:
   LabelTableParser(const table::Source& source, char separator, const LabelTableOptions& options)
-      : reader_(source, {separator}),
-        separator_(separator),
+      : separator_(separator),
         file_(source.path),
-        options_(options) {}
+        options_(options),
+        reader_(source, table_format()) {}
 
   LabelTable parse() && {
-    for (table::Row row; leading_.size() < kLeadingRows && next(row);) {
-      rejoin_file_name(row);
-      leading_.push_back(row);
+    for (const table::Row& row : leading_) {
+      width_ = reader_.has_header() ? width_ : std::max(width_, row.used_width());
     }
-    find_header();
     if (!leading_.empty()) {
       file_column_ = find_file_column();
       label_column_ = find_label_column();
@@ -58,15 +56,11 @@ class LabelTableParser {
                 column_names({file_column_})));
       }
     }
-    for (const table::Row& row : leading_) {
+    for (table::Row row; reader_.next(row);) {
       add(row);
     }
-    for (table::Row row; next(row);) {
-      if (row.used_width() > width_) {
-        rejoin_file_name(row);
-      }
-      add(row);
-    }
+    table_.notes = reader_.notes();
+    skip_unlabeled_rows();
     if (table_.rows.empty()) {
       throw error(0, "expected rows with an image file and its label, found none");
     }
@@ -79,13 +73,18 @@ class LabelTableParser {
     return Error(ErrorCode::kBadFile, message).in_file(file_, line);
   }
 
-  bool next(table::Row& row) {
-    while (reader_.next(row)) {
-      if (row.used_width() > 0) {
-        return true;
-      }
+  table::TableOptions table_format() const {
+    table::TableOptions format;
+    format.rows.separator = separator_;
+    format.known_names = {"category", options_.file_column, options_.label_column};
+    for (const std::string_view name : kFileHeaders) {
+      format.data_names.emplace_back(name);
     }
-    return false;
+    format.header_needs_known_name = true;
+    format.data_tests = {[this](const std::string& cell) { return is_image_name(cell); },
+                         [this](const std::string& cell) { return find_image(cell).has_value(); }};
+    format.repair = [this](table::Row& row) { rejoin_file_name(row); };
+    return format;
   }
 
   // The file as written, with Windows' separators replaced, or with its extension added.
@@ -123,63 +122,6 @@ class LabelTableParser {
     }
   }
 
-  bool is_header(const table::Row& row) const {
-    const auto known = [this](const std::string& cell) {
-      return !cell.empty() && (is_file_header(cell) || is_label_header(cell) ||
-                               cell == options_.file_column || cell == options_.label_column);
-    };
-    return row.used_width() > 1 && std::ranges::any_of(row.fields, known);
-  }
-
-  // Sets header_ and width_, and removes the header and what is above it from leading_.
-  void find_header() {
-    const auto first_with = [this](const auto& test) {
-      return std::ranges::find_if(
-          leading_, [&](const table::Row& row) { return std::ranges::any_of(row.fields, test); });
-    };
-    auto data = first_with([this](const std::string& cell) { return is_image_name(cell); });
-    if (data == leading_.end()) {
-      data = first_with([this](const std::string& cell) { return find_image(cell).has_value(); });
-    }
-    const auto header = std::find_if(std::make_reverse_iterator(data), leading_.rend(),
-                                     [this](const table::Row& row) { return is_header(row); });
-    if (header != leading_.rend()) {
-      header_ = *header;
-      if (const int64_t titles = leading_.rend() - header - 1; titles > 0) {
-        table_.notes.push_back(table::note_at(
-            file_, leading_[0].line,
-            fmt::format("skipped {} above the table", counted(titles, "title row"))));
-      }
-      data = header.base();
-      width_ = header_.fields.size();
-    } else if (data == leading_.end()) {
-      data = leading_.begin();
-    } else if (data != leading_.begin()) {
-      header_ = *(data - 1);
-      table_.notes.push_back(table::note_at(
-          file_, 0,
-          fmt::format("the first image is in line {}; the lines above it are skipped",
-                      data->line)));
-    }
-    leading_.erase(leading_.begin(), data);
-    if (width_ == 0) {
-      for (const table::Row& row : leading_) {
-        width_ = std::max(width_, row.used_width());
-      }
-    } else if (lacks_index_header()) {
-      header_.fields.insert(header_.fields.begin(), "");
-      ++width_;
-    }
-  }
-
-  // R's write.table gives the column of row names no header.
-  bool lacks_index_header() const {
-    const auto file = static_cast<std::size_t>(
-        std::ranges::find_if(header_.fields, is_file_header) - header_.fields.begin());
-    return !leading_.empty() && file < width_ && leading_[0].fields.size() == width_ + 1 &&
-           !is_image_name(leading_[0].fields[file]) && is_image_name(leading_[0].fields[file + 1]);
-  }
-
   std::string column_names(const std::vector<std::size_t>& columns) const {
     std::vector<std::string> names;
     for (const std::size_t column : columns) {
@@ -211,7 +153,7 @@ class LabelTableParser {
   }
 
   std::size_t named_column(const std::string& name, const char* what) const {
-    return table::find_column({file_, header_, width_}, name, fmt::format("data.{}_column", what));
+    return reader_.find_column(name, fmt::format("data.{}_column", what));
   }
 
   bool has_index_header(std::size_t column) const {
@@ -301,8 +243,8 @@ class LabelTableParser {
       throw incomplete(row);  // the spaces only surround another separator
     }
     const std::optional<std::string> path = find_image(cell);
-    if (!path && is_header(row) && (is_file_header(cell) || row.fields == header_.fields)) {
-      return;  // sorting a file, or joining two, puts a header among the rows
+    if (!path && is_file_header(cell) && row.used_width() > 1) {
+      return;  // sorting a file puts its header among the rows
     }
     if (cell.empty() || label_column_ >= row.fields.size()) {
       throw incomplete(row);
@@ -326,28 +268,41 @@ class LabelTableParser {
                   fmt::format("{} has a label already, in line {}; expected each file once", cell,
                               before->second));
     }
-    if (!options_.missing.matches(label, false)) {
-      table_.rows.push_back({*path, name, label});
-    } else if (num_unlabeled_++ == 0) {
-      first_unlabeled_ = row;
+    table_.rows.push_back({*path, name, label});
+    spellings_.add(label, row.line);
+  }
+
+  std::string title(std::size_t column) const {
+    return table::column_title(header_.cell(column), column);
+  }
+
+  void skip_unlabeled_rows() {
+    if (!options_.missing.given && spellings_.markers_look_like_classes()) {
+      table_.notes.push_back(spellings_.warning(file_, title(label_column_)));
+      return;
     }
+    const auto is_unlabeled = [this](const LabeledFile& row) {
+      return options_.missing.matches(row.label, false);
+    };
+    const auto first = std::ranges::find_if(table_.rows, is_unlabeled);
+    if (first == table_.rows.end()) {
+      return;
+    }
+    table_.notes.push_back(table::warning_at(
+        file_, lines_.at(first->name),
+        fmt::format("skipped {} whose label is missing{}",
+                    counted(std::ranges::count_if(table_.rows, is_unlabeled), "row"),
+                    first->label.empty() ? ""
+                                         : fmt::format("; if {} is a class, set data.missing = []",
+                                                       in_quotes(first->label)))));
+    std::erase_if(table_.rows, is_unlabeled);
   }
 
   void add_notes() {
-    const auto title = [this](std::size_t c) { return table::column_title(header_.cell(c), c); };
     table_.notes.push_back(table::note_at(
         file_, 0,
         fmt::format("label: {}; image: {}{}", title(label_column_), title(file_column_),
                     width_ > 2 ? "; the other columns are ignored" : "")));
-    if (num_unlabeled_ > 0) {
-      const std::string& marker = first_unlabeled_.cell(label_column_);
-      table_.notes.push_back(table::warning_at(
-          file_, first_unlabeled_.line,
-          fmt::format("skipped {} whose label is missing{}", counted(num_unlabeled_, "row"),
-                      marker.empty() ? ""
-                                     : fmt::format("; if {} is a class, set data.missing = []",
-                                                   in_quotes(marker)))));
-    }
     const auto is_fraction = [](const LabeledFile& row) {
       return table::parse_any_number(row.label) && !table::parse_whole_number(row.label);
     };
@@ -359,19 +314,18 @@ class LabelTableParser {
     }
   }
 
-  table::RowReader reader_;
   char separator_;
   const std::string& file_;
   const LabelTableOptions& options_;
 
-  std::vector<table::Row> leading_;
-  table::Row header_;  // without fields if there is none
-  std::size_t width_ = 0;
+  table::TableReader reader_;  // its constructor uses the members above
+  const std::vector<table::Row>& leading_ = reader_.leading_rows();
+  const table::Row& header_ = reader_.header();
+  std::size_t width_ = reader_.padded_width();
   std::size_t file_column_ = 0;
   std::size_t label_column_ = 0;
   std::unordered_map<std::string, int> lines_;  // by sample name
-  int64_t num_unlabeled_ = 0;
-  table::Row first_unlabeled_;
+  table::LabelSpellings spellings_;
   LabelTable table_;
 };
 

@@ -92,7 +92,7 @@ EdgeColumns edge_columns(const table::TableReader& reader, const GraphFiles& key
         fmt::format("expected one edge per row, found {}; {}",
                     counted(static_cast<int64_t>(reader.width()), "value"),
                     reader.width() < 2
-                        ? "separate its nodes by a comma"
+                        ? "separate its nodes by a comma, or set data.edge_separator"
                         : fmt::format("if two of them are its nodes, {}", kEndKeys)));
   }
   const Columns sources = columns_called(reader, {"source", "src", "from"});
@@ -162,9 +162,9 @@ int64_t read_edge_table(const GraphTables& tables, GraphParts& parts) {
   edges.finish(parts.notes);
   if (tables.features.empty() && !tables.edge_format.header &&
       first_edge_may_be_header(edges.reader(), parts)) {
-    parts.notes.push_back(
-        table::warning_at(tables.edges, first_line(edges.reader()),
-                          "this row is read as an edge; set data.header = true if it is a header"));
+    parts.notes.push_back(table::warning_at(
+        tables.edges, first_line(edges.reader()),
+        "this row is read as an edge; set data.edge_header = true if it is a header"));
   }
   return num_rows;
 }

@@ -55,14 +55,34 @@ std::vector<Node> match_rows(const table::TableReader& reader, const IdCells& ce
       throw reader.error(
           cells.lines[row],
           fmt::format("{}: node {} is also on line {}; keep one row, or set data.id_column",
-                      reader.describe_column(*rows.encoding.find(table::ColumnRole::kId)),
-                      in_quotes(cells.ids[row]), cells.lines[earlier]));
+                      reader.describe_column(*rows.id_column), in_quotes(cells.ids[row]),
+                      cells.lines[earlier]));
     }
   }
   return row_of_node;
 }
 
-void store_features(const GraphTables& tables, Normalization normalization, FeatureRows& rows,
+// Keeps `rows.id_column` if the encoding has no ID.
+void locate_columns(const GraphTables& tables, const table::TableReader& reader,
+                    const table::RowEncoder& encoder, FeatureRows& rows) {
+  const auto locate = [&](table::ColumnRole role, const char* what) {
+    const std::optional<std::size_t> position = encoder.position(role);
+    if (!position) {
+      throw reader.error(
+          first_line(reader),
+          fmt::format("the table lacks the {} column of the training data; restore it", what));
+    }
+    return position;
+  };
+  if (rows.encoding.find(table::ColumnRole::kId)) {
+    rows.id_column = locate(table::ColumnRole::kId, "ID");
+  }
+  if (tables.labels == tables.features) {
+    rows.label_column = locate(table::ColumnRole::kLabel, "label");
+  }
+}
+
+void store_features(const GraphTables& tables, const LoadOptions& load, FeatureRows& rows,
                     GraphParts& parts) {
   const auto width = static_cast<int64_t>(rows.encoding.num_features());
   if (width < 1 || width > kMaxFeatures) {
@@ -73,7 +93,8 @@ void store_features(const GraphTables& tables, Normalization normalization, Feat
   }
   table::TableReader reader({tables.features}, rows.format);
   table::RowEncoder encoder(reader, rows.encoding);
-  const std::optional<std::size_t> id_column = rows.encoding.find(table::ColumnRole::kId);
+  locate_columns(tables, reader, encoder, rows);
+  const std::optional<std::size_t> id_column = rows.id_column;
   std::vector<float> values(rows.encoding.num_features());
   FeatureWriter writer(std::ssize(values));
   IdCells cells;
@@ -90,7 +111,8 @@ void store_features(const GraphTables& tables, Normalization normalization, Feat
     std::ranges::transform(encoder.features(row), values.begin(),
                            [](double value) { return static_cast<float>(value); });
     if (std::ranges::any_of(values, [](float value) { return std::isnan(value); })) {
-      throw reader.error(row.line, "a value is missing");
+      throw reader.error(row.line,
+                         "a value is missing, and this run has stored no replacement; fill it in");
     }
     writer.add(values);
     if (id_column) {
@@ -104,34 +126,46 @@ void store_features(const GraphTables& tables, Normalization normalization, Feat
   std::ranges::move(encoder.notes(), std::back_inserter(parts.notes));
   parts.ids =
       id_column ? NodeIds(cells.ids, reader.header().cell(*id_column)) : NodeIds(writer.num_rows());
-  std::move(writer).finish(normalization, match_rows(reader, cells, parts.ids, rows), parts);
+  std::move(writer).finish(load, match_rows(reader, cells, parts.ids, rows), parts);
 }
 
 }  // namespace
 
-FeatureRows read_feature_table(const GraphTables& tables, Normalization normalization,
+FeatureRows read_feature_table(const GraphTables& tables, const LoadOptions& load,
                                GraphParts& parts) {
   const table::FitOptions options = feature_options(tables, parts.notes);
   FeatureRows rows{options.table};
   if (!tables.keys.detect) {
     rows.format.decimal = '.';
   }
+  if (load.stored != nullptr && load.stored->features) {
+    rows.encoding = *load.stored->features;
+    rows.format.fallback_decimal = rows.encoding.decimal;
+    if (!options.id_column.empty() && options.id_column != "none") {
+      rows.id_column = table::TableReader({tables.features}, rows.format)
+                           .find_column(options.id_column, "data.id_column");
+    }
+    store_features(tables, load, rows, parts);
+    return rows;
+  }
+  const bool may_fit = tables.keys.detect && load.stored == nullptr;
   // The largest tables are plain matrices, which need neither of the two passes of fitting.
-  if (!tables.keys.detect || may_be_matrix(options)) {
+  if (!may_fit || may_be_matrix(options)) {
     try {
       rows.encoding = fixed_encoding(table::TableReader({tables.features}, rows.format));
-      store_features(tables, normalization, rows, parts);
+      store_features(tables, load, rows, parts);
       return rows;
     } catch (const Error& error) {
-      if (!tables.keys.detect || error.code() != ErrorCode::kBadFile) {
+      if (!may_fit || error.code() != ErrorCode::kBadFile) {
         throw;
       }
     }
   }
   table::FittedTable fitted = table::fit_table({tables.features}, options);
   rows.encoding = std::move(fitted.encoding);
+  parts.encoding.features = rows.encoding;
   std::ranges::move(fitted.notes, std::back_inserter(parts.notes));
-  store_features(tables, normalization, rows, parts);
+  store_features(tables, load, rows, parts);
   return rows;
 }
 

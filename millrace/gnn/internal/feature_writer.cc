@@ -72,11 +72,15 @@ void FeatureWriter::add(std::span<const float> row) {
       is_binary_ && std::ranges::all_of(row, [](float value) { return value == 0 || value == 1; });
 }
 
-void FeatureWriter::finish(Normalization normalization, std::vector<Node> row_of_node,
+void FeatureWriter::finish(const LoadOptions& load, std::vector<Node> row_of_node,
                            GraphParts& parts) && {
   file_.flush();
-  const bool detected = normalization == Normalization::kAuto && is_binary_;
-  const bool normalizes = detected || normalization == Normalization::kRows;
+  const bool detected =
+      load.stored == nullptr && load.normalization == Normalization::kAuto && is_binary_;
+  const bool normalizes = load.stored != nullptr
+                              ? load.stored->normalizes
+                              : detected || load.normalization == Normalization::kRows;
+  parts.encoding.normalizes = normalizes;
   if (detected) {
     parts.notes.emplace_back(
         "all features are 0 or 1, so each node's are divided by their sum; data.normalize = "

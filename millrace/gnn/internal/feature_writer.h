@@ -20,7 +20,7 @@ class FeatureWriter {
   void add(std::span<const float> row);  // finite values
 
   // Sets the features of `parts` and their digest. Node i has row i if `row_of_node` is empty.
-  void finish(Normalization normalization, std::vector<Node> row_of_node, GraphParts& parts) &&;
+  void finish(const LoadOptions& load, std::vector<Node> row_of_node, GraphParts& parts) &&;
 
  private:
   int64_t width_;

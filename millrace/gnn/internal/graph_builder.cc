@@ -11,6 +11,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
+#include "millrace/gnn/internal/stored_encoding.h"
 
 namespace millrace::gnn::internal {
 namespace {
@@ -137,8 +138,12 @@ const char* set_name(NodeSet set) {
   return set == NodeSet::kTrain ? "training" : set == NodeSet::kTest ? "test" : "validation";
 }
 
-LoadedGraph build_graph(GraphParts parts, const RandomSplit& split) {
+LoadedGraph build_graph(GraphParts parts, const RandomSplit& split, const GraphEncoding* stored) {
   check_shares(split);
+  complete_encoding(parts);
+  if (stored != nullptr) {
+    apply_stored_encoding(*stored, parts);
+  }
   std::vector<std::string> notes = std::move(parts.notes);
   const bool splits_at_random = parts.sets.empty();
   if (splits_at_random) {
@@ -155,8 +160,7 @@ LoadedGraph build_graph(GraphParts parts, const RandomSplit& split) {
   }
   graph->neighbours = undirected(std::move(parts.edges), std::ssize(parts.labels));
   graph->features = std::move(parts.features);
-  graph->num_classes =
-      std::max<int64_t>(std::ssize(parts.class_names), std::ranges::max(parts.labels) + 1);
+  graph->num_classes = std::ssize(parts.encoding.classes);
   graph->labels = std::move(parts.labels);
   graph->class_names = std::move(parts.class_names);
   graph->fingerprint = fingerprint_of(*graph, parts.feature_digest);
@@ -167,7 +171,7 @@ LoadedGraph build_graph(GraphParts parts, const RandomSplit& split) {
                    splits_at_random ? "random" : "given", format_count(std::ssize(graph->train)),
                    format_count(std::ssize(graph->validation)),
                    format_count(std::ssize(graph->test)))});
-  return {std::move(graph), std::move(notes), std::move(parts.ids)};
+  return {std::move(graph), std::move(notes), std::move(parts.ids), std::move(parts.encoding)};
 }
 
 }  // namespace millrace::gnn::internal

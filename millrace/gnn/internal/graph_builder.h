@@ -29,10 +29,12 @@ struct GraphParts {
   std::vector<std::string> class_names;  // if empty, the largest label decides the classes
   std::vector<NodeSet> sets;             // one per node; if empty, the split is random
   std::vector<std::string> notes;
-  NodeIds ids = NodeIds();  // empty: the numbers from 0
+  NodeIds ids = NodeIds();      // empty: the numbers from 0
+  GraphEncoding encoding = {};  // build_graph adds the number of features and the classes
 };
 
 // Throws Error(kInvalidArgument) if no training node has a label, or if the shares are impossible.
-LoadedGraph build_graph(GraphParts parts, const RandomSplit& split);
+LoadedGraph build_graph(GraphParts parts, const RandomSplit& split,
+                        const GraphEncoding* stored = nullptr);
 
 }  // namespace millrace::gnn::internal

@@ -105,7 +105,7 @@ std::string find_edges(const fs::path& path) {
 void use_linqs_layout(GraphTables& tables) {
   table::FitOptions& fit = tables.keys.fit;
   fit.table.header = fit.table.header.value_or(false);
-  tables.edge_format.header = false;
+  tables.edge_format.header = tables.edge_format.header.value_or(false);
   tables.keys.skip_unknown_nodes = tables.keys.skip_unknown_nodes.value_or(true);
   if (fit.id_column.empty()) {
     fit.id_column = position_key(0);
@@ -131,9 +131,12 @@ void use_edge_list_alone(GraphTables& tables) {
                         "found no table of features; name it, or remove data.columns, "
                         "data.drop_columns, data.text_columns and data.id_column");
   }
+  if (fit.table.header || fit.table.rows.separator) {
+    throw missing_files("data.features",
+                        "found no table of features for data.header and data.separator; the edges "
+                        "have data.edge_header and data.edge_separator");
+  }
   tables.features.clear();
-  tables.edge_format.header = fit.table.header;
-  tables.edge_format.rows.separator = fit.table.rows.separator;
 }
 
 // The folder of the train, valid and test tables, if the data has a split.
@@ -189,7 +192,9 @@ GraphTables find_graph_tables(const GraphFiles& files) {
                                     {"raw/node-feat", "node-feat", "features", "nodes"}),
                      given_or_usual(folder, "data.labels", files.labels,
                                     {"raw/node-label", "node-label", "labels"}),
-                     graph_format({.known_names = {files.source_column, files.target_column}})};
+                     graph_format(files.edge_format)};
+  tables.edge_format.known_names.push_back(files.source_column);
+  tables.edge_format.known_names.push_back(files.target_column);
   if (tables.features.empty()) {
     tables.features = sibling_file(tables.edges, ".content");
   }

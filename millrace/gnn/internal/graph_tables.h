@@ -27,13 +27,16 @@ struct FeatureRows {
   table::TableOptions format = {};
   table::Encoding encoding = {};
   std::vector<Node> nodes = {};  // per row; empty if row i is node i
+  // In the file, whose columns may be in another order than those of a stored encoding.
+  std::optional<std::size_t> id_column = {};
+  std::optional<std::size_t> label_column = {};
 
   Node node(int64_t row) const { return nodes.empty() ? static_cast<Node>(row) : nodes.at(row); }
 };
 
 // The user's keys, completed by the header and by the columns of IDs and labels.
 table::FitOptions feature_options(const GraphTables& tables, std::vector<std::string>& notes);
-FeatureRows read_feature_table(const GraphTables& tables, Normalization normalization,
+FeatureRows read_feature_table(const GraphTables& tables, const LoadOptions& load,
                                GraphParts& parts);
 void warn_of_label_among_features(const std::string& path, const FeatureRows& rows,
                                   GraphParts& parts);

@@ -41,6 +41,11 @@ void set_identity_features(int64_t num_nodes, GraphParts& parts) {
   const auto features = std::make_shared<IdentityFeatures>(num_nodes);
   parts.features = features;
   parts.feature_digest = "identity";
+  RandomKey digest(0);
+  for (Node node = 0; node < num_nodes; ++node) {
+    digest = digest.with(parts.ids.id(node));
+  }
+  parts.encoding.node_digest = fmt::format("{:016x}", digest.value());
   parts.notes.push_back(
       fmt::format("found no features, so each node gets a {} vector; data.features names a table",
                   features->is_one_hot() ? "one-hot" : "random"));

@@ -14,8 +14,9 @@ namespace millrace::gnn::internal {
 namespace {
 
 table::TableOptions label_format(const GraphFiles& keys, const NodeIds& ids) {
-  return graph_format(
-      {.known_names = {"y", keys.fit.label_column, keys.node_column, ids.column_name()}});
+  table::TableOptions format = keys.label_format;
+  format.known_names = {"y", keys.fit.label_column, keys.node_column, ids.column_name()};
+  return graph_format(format);
 }
 
 class LabelReader {
@@ -24,14 +25,13 @@ class LabelReader {
       : keys_(tables.keys),
         rows_(rows),
         ids_(ids),
-        in_features_(rows.encoding.find(table::ColumnRole::kLabel)),
+        in_features_(rows.label_column),
         table_(tables.labels, in_features_ ? rows.format : label_format(keys_, ids), ids, &keys_),
         of_node_(ids.size(), nullptr) {}
 
   void read(GraphParts& parts) {
-    columns_ = in_features_
-                   ? LabelColumns{rows_.encoding.find(table::ColumnRole::kId), *in_features_}
-                   : find_label_columns(table_, keys_, parts.notes);
+    columns_ = in_features_ ? LabelColumns{rows_.id_column, *in_features_}
+                            : find_label_columns(table_, keys_, parts.notes);
     columns_.node ? read_pairs() : read_column();
     if (spellings_.empty()) {
       throw error_at(first_line(table_.reader()),
@@ -121,18 +121,19 @@ class LabelReader {
     }
     if (const table::Row& header = table_.reader().header();
         count + 1 == ids_.size() && header.line > 0 && !is_class_name(header.cell(0))) {
-      throw table_.reader().error(header.line,
-                                  fmt::format("{} is read as a header, and one label is lacking; "
-                                              "correct it, or write nan for a node without a label",
-                                              in_quotes(header.cell(0))));
+      throw table_.reader().error(
+          header.line,
+          fmt::format("{} is read as a header, and one label is lacking; "
+                      "set data.label_header = false, or write nan for a node without a label",
+                      in_quotes(header.cell(0))));
     }
     if (count != ids_.size()) {
       throw table_.reader().error(
           0, fmt::format("found {}, but the features have {}; {}", counted(count, "label"),
                          counted(ids_.size(), "row"),
                          count < ids_.size() ? "write nan for a node without a label"
-                                             : "remove titles and totals, and call a header "
-                                               "`label` or name it in data.label_column"));
+                                             : "remove titles and totals, and set "
+                                               "data.label_header = true if there is a header"));
     }
   }
 

@@ -156,10 +156,12 @@ std::optional<Node> NodeTable::node(const table::Row& row, std::size_t column) {
       throw reader_.error(row, column, message);
     }
     if (!keys_->skip_unknown_nodes.value_or(false)) {
+      const std::string advice = row.line == first_line(reader_) ? reader_.header_advice(true) : "";
       throw reader_.error(row, column,
                           message +
                               "; correct the row, name the features' IDs in data.id_column, or set "
-                              "data.skip_unknown_nodes = true");
+                              "data.skip_unknown_nodes = true" +
+                              advice);
     }
   }
   if (num_skipped_++ == 0) {
@@ -177,9 +179,9 @@ void NodeTable::finish(std::vector<std::string>& notes) const {
   const auto is_usual = [this](std::size_t column) { return has_usual_name(reader_, column); };
   if (reader_.has_header() && (std::ranges::none_of(all_columns(reader_), is_usual) ||
                                std::ranges::any_of(reader_.header().fields, is_node))) {
-    notes.push_back(
-        table::note_at(reader_.path(), reader_.header().line,
-                       in_quotes(join(reader_.header().fields, ",")) + " is read as a header"));
+    notes.push_back(table::note_at(reader_.path(), reader_.header().line,
+                                   in_quotes(join(reader_.header().fields, ",")) +
+                                       " is read as a header" + reader_.header_advice(false)));
   }
   if (num_skipped_ == 0) {
     return;

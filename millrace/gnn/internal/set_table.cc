@@ -41,11 +41,10 @@ std::size_t listed_column(const NodeTable& list, bool is_given, std::vector<std:
 template <typename Visit>
 void visit_listed_nodes(const std::string& path, const NodeIds& ids, const GraphFiles* keys,
                         std::vector<std::string>& notes, const Visit& visit) {
-  table::TableOptions format =
-      graph_format({.known_names = {ids.column_name(), "train", "valid", "test"}});
+  table::TableOptions format = keys != nullptr ? keys->split_format : table::TableOptions();
   const std::string given = keys != nullptr ? keys->node_column : "";
-  format.known_names.push_back(given);
-  NodeTable list(path, format, ids, keys);
+  format.known_names = {ids.column_name(), "train", "valid", "test", given};
+  NodeTable list(path, graph_format(format), ids, keys);
   const std::size_t column = listed_column(list, !given.empty(), notes);
   for (table::Row row; list.next(row);) {
     list.reader().check_width(row);

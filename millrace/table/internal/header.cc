@@ -63,10 +63,36 @@ class HeaderFinder {
         known_names_.insert(folded_name(name));
       }
     }
+    known_names_.insert(options.data_names.begin(), options.data_names.end());
     known_names_.erase("");
   }
 
   TableStart find() const {
+    for (const auto& test : options_.data_tests) {
+      for (std::size_t index = 0; index < rows_.size(); ++index) {
+        if (std::ranges::any_of(rows_[index].fields, test)) {
+          return find_above(index);
+        }
+      }
+    }
+    return find_by_types();
+  }
+
+ private:
+  TableStart find_above(std::size_t data) const {
+    for (std::size_t below = data; below > 0; --below) {
+      if (rows_[below - 1].used_width() > 1 && has_known_name(below - 1)) {
+        return {below - 1, below};
+      }
+    }
+    if (data == 0 || num_filled(rows_[data - 1]) < 2 ||
+        rows_[data - 1].fields.size() < rows_[data].used_width()) {
+      return {std::nullopt, data};
+    }
+    return {data - 1, data, !rows_[data - 1].cell(0).empty()};
+  }
+
+  TableStart find_by_types() const {
     if (const std::optional<std::size_t> names = find_names_above_numbers();
         names && options_.header != false) {
       std::size_t data = *names + 1;
@@ -85,7 +111,8 @@ class HeaderFinder {
     }
     const bool is_named = has_known_name(first);
     const bool is_numbered = numbers_the_columns(first);
-    if (!is_named && !is_numbered && !is_above_index(first) && !differs_from_data(first)) {
+    if (!is_named && !is_numbered && !is_above_index(first) && !differs_from_data(first) &&
+        !has_ascending_names(first)) {
       return {std::nullopt, first};
     }
     const CellCounts counts = in_numeric_columns(rows_[first]);
@@ -94,7 +121,6 @@ class HeaderFinder {
     return {first, first + 1, !is_certain};
   }
 
- private:
   CellCounts in_numeric_columns(const Row& row) const {
     CellCounts counts;
     for (std::size_t column = 0; column < std::min(width_, row.fields.size()); ++column) {
@@ -134,6 +160,9 @@ class HeaderFinder {
   }
 
   std::size_t count_titles() const {
+    if (options_.header == true && has_numbers_ && rows_[0].used_width() == width_ && width_ > 1) {
+      return 0;
+    }
     std::size_t count = 0;
     while (count + 1 < rows_.size() && is_title(rows_[count])) {
       ++count;
@@ -267,9 +296,38 @@ class HeaderFinder {
         from == 0 && std::ranges::find_first_of(row.fields, given) != row.fields.end();
     const bool ends_in_no_class = !recurs(index, end - 1) && has_fixed_values(index, end - 1);
     const bool fits_a_sample_table =
-        !options_.header_needs_known_name && end >= 2 && (has_given_name || ends_in_no_class);
+        !options_.header_needs_known_name && end >= 2 &&
+        (has_given_name || ends_in_no_class || is_above_fractions(index));
     return !below.empty() && (first == 1 || end >= 5 + from || fits_a_sample_table ||
                               (end >= 3 && std::ranges::all_of(below, differs)));
+  }
+
+  // Whether some column has a decimal point in every later row.
+  bool is_above_fractions(std::size_t index) const {
+    const std::span<const Row> below = rows_.subspan(index + 1);
+    for (std::size_t column = 0; below.size() >= 8 && column < width_; ++column) {
+      const auto has_point = [column](const Row& row) {
+        return row.cell(column).find('.') != std::string::npos;
+      };
+      if (is_numeric_[column] && std::ranges::all_of(below, has_point)) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  // Years or wavelengths, the last of which is none of the classes below it.
+  bool has_ascending_names(std::size_t index) const {
+    if (options_.header_needs_known_name || width_ < 3) {
+      return false;
+    }
+    for (std::size_t column = 1; column < width_; ++column) {
+      const std::optional<double> before = parse_number(rows_[index].cell(column - 1));
+      if (!before || parse_number(rows_[index].cell(column)).value_or(*before) <= *before) {
+        return false;
+      }
+    }
+    return !recurs(index, width_ - 1) && has_fixed_values(index, width_ - 1);
   }
 
   static bool is_numeric_cell(const std::string& cell) {
@@ -322,6 +380,10 @@ TableStart find_table_start(std::span<const Row> rows, const TableOptions& optio
   return HeaderFinder(rows, options).find();
 }
 
+bool starts_with_data(const Row& row, const TableOptions& options) {
+  return !options.data_tests.empty() && options.data_tests.front()(row.cell(0));
+}
+
 bool lacks_index_name(const Row& header, std::span<const Row> data, const TableOptions& options) {
   for (std::size_t i = 0; options.pads_header && i < data.size(); ++i) {
     // The first name belongs to the first column if the second cannot hold IDs.
@@ -333,6 +395,15 @@ bool lacks_index_name(const Row& header, std::span<const Row> data, const TableO
     }
   }
   const std::size_t width = header.fields.size() + 1;
+  if (!options.data_tests.empty() && !data.empty()) {
+    const auto named = std::ranges::find_if(header.fields, [&](const std::string& name) {
+      return std::ranges::count(options.data_names, folded_name(name)) > 0;
+    });
+    const auto column = static_cast<std::size_t>(named - header.fields.begin());
+    const auto& is_data = options.data_tests.front();
+    return data[0].fields.size() == width && !is_data(data[0].cell(column)) &&
+           is_data(data[0].cell(column + 1));
+  }
   return data.size() > 1 && data[0].used_width() == width && starts_with_keys(data) &&
          std::ranges::all_of(data, [&](const Row& row) { return row.fields.size() == width; });
 }

@@ -20,6 +20,9 @@ struct TableStart {
 // `rows` is not empty.
 TableStart find_table_start(std::span<const Row> rows, const TableOptions& options);
 
+// Whether the first cell passes the most reliable of TableOptions::data_tests.
+bool starts_with_data(const Row& row, const TableOptions& options);
+
 // R's write.table gives the column of row names no header.
 bool lacks_index_name(const Row& header, std::span<const Row> data, const TableOptions& options);
 

@@ -22,6 +22,17 @@ std::optional<double> class_value(const std::string& name) {
   return value && std::abs(*value) <= std::numeric_limits<float>::max() ? value : std::nullopt;
 }
 
+// A marker that other columns have too marks missing values.
+bool markers_are_classes(const Survey& survey, const ColumnSurvey& label,
+                         const FitOptions& options) {
+  const auto has_marker = [&](const ColumnSurvey& column) {
+    return column.spellings.first_marker() == label.spellings.first_marker();
+  };
+  return !options.missing.given && options.task != Task::kRegression && label.texts > 0 &&
+         label.spellings.markers_look_like_classes() &&
+         std::ranges::count_if(survey.columns, has_marker) == 1;
+}
+
 }  // namespace
 
 std::string without_zero_fraction(const std::string& text) {
@@ -30,22 +41,22 @@ std::string without_zero_fraction(const std::string& text) {
                                                                               : text;
 }
 
-LabelFitter::LabelFitter(TableReader& reader, std::size_t column, const ColumnSurvey& survey,
+LabelFitter::LabelFitter(TableReader& reader, std::size_t column, const Survey& survey,
                          const FitOptions& options)
     : reader_(reader),
       column_(column),
-      survey_(survey),
+      survey_(survey.columns[column]),
       options_(options),
       among_numbers_(options.task == Task::kRegression ||
-                     (options.task == Task::kAuto && survey.is_numeric() &&
-                      !survey.has_few_values() && survey.distinct > 1)) {}
-
-int64_t LabelFitter::num_labeled_rows() const {
-  return survey_.num_values() + (among_numbers_ ? 0 : survey_.placeholders);
-}
+                     (options.task == Task::kAuto && survey_.is_numeric() &&
+                      !survey_.has_few_values() && survey_.distinct > 1)),
+      keeps_markers_(markers_are_classes(survey, survey_, options)),
+      num_labeled_rows_(keeps_markers_
+                            ? survey.num_rows
+                            : survey_.num_values() + (among_numbers_ ? 0 : survey_.placeholders)) {}
 
 bool LabelFitter::has_label(const Row& row) const {
-  return !options_.missing.matches(row.cell(column_), among_numbers_);
+  return keeps_markers_ || !options_.missing.matches(row.cell(column_), among_numbers_);
 }
 
 void LabelFitter::add(const Row& row, bool is_training) {
@@ -56,7 +67,7 @@ void LabelFitter::add(const Row& row, bool is_training) {
         fmt::format("the label {} spans several lines; check its quotes", in_quotes(cell)));
   }
   if (distinct_.size() <= kMaxClasses) {
-    distinct_.insert(cell);
+    ++distinct_[cell];
   }
   if (is_training && survey_.is_numeric()) {
     training_.emplace_back(row.line, cell);
@@ -77,18 +88,21 @@ bool LabelFitter::is_continuous() const {
     return true;
   }
   std::vector<double> values;
-  for (const std::string& text : distinct_) {
+  bool has_rare_value = false;
+  for (const auto& [text, count] : distinct_) {
+    has_rare_value = has_rare_value || count < 5;
     values.push_back(parse_any_number(text).value_or(survey_.last_number));
   }
   const auto [lowest, highest] = std::ranges::minmax(values);
   const bool has_gaps = highest - lowest > 1.25 * static_cast<double>(distinct);
-  return distinct > kFewClasses && has_gaps && (10 * distinct > rows || distinct > 200);
+  return distinct > kFewClasses && has_gaps && has_rare_value &&
+         (10 * distinct > rows || distinct > 200);
 }
 
 // Text in byte order, then numbers by value.
 std::vector<std::string> LabelFitter::sorted_classes() const {
   std::vector<std::string> classes;
-  for (const std::string& name : distinct_) {
+  for (const auto& [name, count] : distinct_) {
     const std::string whole = without_zero_fraction(name);
     if (!options_.table.detect || whole == name || !distinct_.contains(whole)) {
       classes.push_back(name);
@@ -147,7 +161,9 @@ void LabelFitter::finish(Encoding& encoding, std::vector<std::string>& notes) {
             "{} becomes a class among the numbers in {}; list it in data.missing if it is no label",
             in_quotes(text), title)));
   };
-  if (guesses && survey_.has_stray_text()) {
+  if (keeps_markers_) {
+    notes.push_back(survey_.spellings.warning(reader_.path(), title));
+  } else if (guesses && survey_.has_stray_text()) {
     warn_of_text(survey_.first_text_line, survey_.first_text);
   } else if (guesses && survey_.is_numeric() && survey_.placeholders > 0 && !among_numbers_) {
     warn_of_text(0, encoding.classes.front());

@@ -3,7 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <set>
+#include <map>
 #include <string>
 #include <utility>
 #include <vector>
@@ -20,10 +20,10 @@ std::string without_zero_fraction(const std::string& text);
 class LabelFitter {
  public:
   // The arguments must outlive this.
-  LabelFitter(TableReader& reader, std::size_t column, const ColumnSurvey& survey,
+  LabelFitter(TableReader& reader, std::size_t column, const Survey& survey,
               const FitOptions& options);
 
-  int64_t num_labeled_rows() const;
+  int64_t num_labeled_rows() const { return num_labeled_rows_; }
   bool has_label(const Row& row) const;
   void add(const Row& row, bool is_training);  // of a row with a label
   void finish(Encoding& encoding, std::vector<std::string>& notes);
@@ -37,8 +37,10 @@ class LabelFitter {
   std::size_t column_;
   const ColumnSurvey& survey_;
   const FitOptions& options_;
-  bool among_numbers_;                                 // whether placeholders are missing labels
-  std::set<std::string> distinct_;                     // at most one more than the limit of classes
+  bool among_numbers_;  // whether placeholders are missing labels
+  bool keeps_markers_;  // whether NA and the like are classes
+  int64_t num_labeled_rows_;
+  std::map<std::string, int64_t> distinct_;            // rows per label, up to the limit of classes
   std::vector<std::pair<int, std::string>> training_;  // line and text, if they may be continuous
 };
 

@@ -107,10 +107,19 @@ class RoleAssigner {
     }
     for (const std::size_t column : open) {
       if (is_one_of(name(column), {"label", "labels"})) {
+        if (found_[column].is_numeric() && found_[last].texts > 0 && !is_free_text(last)) {
+          warn_of_label_choice(column);
+        }
         return column;
       }
     }
     return choose_unnamed_label(open);
+  }
+
+  void warn_of_label_choice(std::size_t column) {
+    warn(fmt::format(
+        "{} is taken as the label, not the last column; set data.label_column to choose",
+        title(column)));
   }
 
   bool looks_like_classes(std::size_t column) const {
@@ -129,9 +138,7 @@ class RoleAssigner {
         std::ranges::find_if(open, [this](std::size_t c) { return is_label_name(name(c)); });
     if (named != open.end() &&
         (!last_has_classes || (named == open.begin() && found_[*named].texts > 0))) {
-      warn(fmt::format(
-          "{} is taken as the label, not the last column; set data.label_column to choose",
-          title(*named)));
+      warn_of_label_choice(*named);
       return *named;
     }
     if (is_free_text(last)) {

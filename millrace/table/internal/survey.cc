@@ -23,6 +23,7 @@ void survey_text(const std::string& cell, int line, ColumnSurvey& column) {
     column.first_text = cell;
     column.first_text_line = line;
   }
+  column.spellings.add(cell, line);
   column.texts_differ = column.texts_differ || cell != column.first_text;
 }
 
@@ -56,6 +57,7 @@ Survey survey_table(TableReader& reader, const MissingMarkers& missing) {
       ColumnSurvey& column = survey.columns[position];
       if (missing.matches(cell, true)) {
         column.placeholders += missing.matches(cell, false) ? 0 : 1;
+        column.spellings.add(cell, row.line);
         continue;
       }
       std::optional<double> value = parse_number(cell, decimal);

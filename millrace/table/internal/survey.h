@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/table/cells.h"
+#include "millrace/table/label_spellings.h"
 #include "millrace/table/table_reader.h"
 
 namespace millrace::table::internal {
@@ -22,6 +23,7 @@ struct ColumnSurvey {
   bool increases = true;
   double last_number = 0;
   int64_t long_numbers = 0;  // of six digits or more
+  LabelSpellings spellings{};
   // Of the first 1,000 values.
   int64_t sampled = 0;
   int64_t distinct = 0;
