@@ -30,6 +30,7 @@ constexpr double kMostSlowSteps = 4e7;
 constexpr double kMostGraphSteps = 1.2e7;
 // A pipeline of more stages is too much to simulate beside others.
 constexpr int kMostInLine = 128;
+constexpr int kMostWorkersForLines = 4096;
 
 std::size_t at(int i) { return static_cast<std::size_t>(i); }
 
@@ -173,6 +174,13 @@ class Collector {
       made_.left_out.push_back("planners ftpipehd and fusion-llm were limited to " +
                                std::to_string(kMostInLine) +
                                " workers: longer pipelines are too large to simulate");
+    }
+    if (request.workers > kMostWorkersForLines) {
+      request.workers = kMostWorkersForLines;
+      made_.left_out.push_back(
+          fmt::format("planners ftpipehd and fusion-llm were limited to {} workers: they compare "
+                      "every pair of devices",
+                      kMostWorkersForLines));
     }
     ask("ftpipehd", request);
     ask("fusion-llm", request);

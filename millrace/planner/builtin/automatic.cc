@@ -20,6 +20,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/automatic/candidates.h"
+#include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/memory/search.h"
 #include "millrace/planner/memory/shortage.h"
@@ -50,6 +51,15 @@ struct Judged {
                       plan.recompute, plan.shard, plan.rule != "bsp", order);
   }
 };
+
+// The simulator sets up every rank, and on a huge cluster most are idle.
+Plan without_idle_tail(Plan plan) {
+  plan.workers = std::min(plan.workers, internal::kAlwaysSearchedWorkers);
+  for (const PlanStage& stage : plan.stages) {
+    plan.workers = std::max(plan.workers, std::ranges::max(stage.ranks) + 1);
+  }
+  return plan;
+}
 
 class Auto {
  public:
@@ -200,7 +210,7 @@ class Auto {
     Simulation simulation;
     try {
       actions_left -= actions;
-      simulation = simulate_plan(plan, request_.profile, request_.cluster,
+      simulation = simulate_plan(without_idle_tail(plan), request_.profile, request_.cluster,
                                  request_.profile.samples_per_microbatch, request_.run);
     } catch (const Error& error) {
       if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
