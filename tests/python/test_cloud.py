@@ -88,6 +88,7 @@ def test_a_large_cluster_is_rejected_only_if_its_search_is_long():
     assert answer(*plan_on_levels("pipedream-released", 8, 64, 40))["workers"] == 20480
     for planner in ("pipedream", "pipedream-released", "ftpipehd", "fusion-llm"):
         assert "search steps" in millrace(*plan_on_levels(planner, 65536, 2), status=2)
+    assert "search steps" in millrace(*plan_on_levels("dflop", 65536), "--batch=1048576", status=2)
 
 
 def test_the_autoscaler_costs_less_than_the_peak_and_waits_less_than_the_mean():

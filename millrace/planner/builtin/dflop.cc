@@ -20,6 +20,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/planner/internal/given_stages.h"
+#include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/registry.h"
@@ -53,6 +54,7 @@ class DflopSearch {
     }
     std::ranges::stable_sort(candidates_, {}, &DflopCandidate::estimate_s);
     candidates_.resize(std::min(candidates_.size(), kDflopTrials));
+    internal::check_search_size(shortlist_steps(), request_.workers);
     std::optional<Plan> best;
     int simulated = 0;
     for (const DflopCandidate& candidate : candidates_) {
@@ -75,6 +77,17 @@ class DflopSearch {
   }
 
  private:
+  double shortlist_steps() const {
+    constexpr double kStepsPerPass = 6000;  // to simulate one microbatch on one stage
+    double steps = 0;
+    for (int i = 0; i < kDflopShortlist && i < std::ssize(candidates_); ++i) {
+      const DflopCandidate& candidate = candidates_[i];
+      steps += kStepsPerPass * static_cast<double>(candidate.ends.size()) * candidate.microbatches *
+               std::ranges::max(candidate.replicas);
+    }
+    return steps;
+  }
+
   // The layouts on exactly `workers` ranks.
   void enumerate(int encoder_layers, int workers) {
     if (encoder_layers == 0) {
