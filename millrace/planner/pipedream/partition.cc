@@ -167,8 +167,10 @@ std::vector<double> limits_to_try(const PartitionCosts& costs) {
     workers *= costs.size(level);
   }
   if (costs.top() > 0 && costs.cuts().ordered()) {
-    for (double s = 2 * one_worker_s / workers; s > 0 && s < one_worker_s; s *= 2) {
-      limits.push_back(s);
+    double limit_s = 2 * one_worker_s / workers;
+    while (limit_s > 0 && limit_s < one_worker_s) {
+      limits.push_back(limit_s);
+      limit_s *= 2;
     }
   }
   limits.push_back(kMost);
