@@ -32,7 +32,7 @@ millrace_fuzzed(core -O1
   millrace/core/action.cc millrace/core/checkpoint.cc millrace/core/cluster.cc millrace/core/limits.cc
   millrace/core/pipedream_graph.cc millrace/core/plan.cc millrace/core/profile.cc
   millrace/core/schedule.cc millrace/core/kernel_choices.cc millrace/core/layer_split.cc)
-millrace_fuzzed(accelerator -O0 millrace/accelerator/hardware.cc)
+millrace_fuzzed(accelerator -O0 millrace/methods/accelerator/hardware.cc)
 millrace_fuzzed(tune -O0 millrace/tune/record.cc)
 millrace_fuzzed(schedule -O1
   millrace/schedule/language/*.cc millrace/schedule/validate.cc millrace/schedule/internal/places.cc
@@ -42,7 +42,7 @@ millrace_fuzzed(base -O0
   millrace/base/safetensors_header.cc millrace/base/text_file.cc)
 millrace_fuzzed(table -O1 millrace/table/*.cc millrace/table/internal/*.cc)
 millrace_fuzzed(gnn -O0
-  millrace/gnn/arrays.cc millrace/gnn/files.cc millrace/gnn/wordnet.cc millrace/gnn/node_ids.cc
+  millrace/methods/gnn/arrays.cc millrace/methods/gnn/files.cc millrace/methods/gnn/wordnet.cc millrace/methods/gnn/node_ids.cc
   millrace/gnn/internal/*table*.cc millrace/gnn/internal/*column*.cc)
 millrace_fuzzed(data -O0
   millrace/data/internal/exif.cc millrace/data/internal/idx.cc millrace/data/internal/label_table.cc)

@@ -16,15 +16,15 @@
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/parse.h"
-#include "millrace/data/graph_batch.h"
+#include "millrace/methods/gnn/torch/data/graph_batch.h"
+#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/local_learning.h"
 #include "millrace/report/run_folder.h"
-#include "millrace/train/checkpoint_model.h"
-#include "millrace/train/identity.h"
-#include "millrace/train/init_weights.h"
-#include "millrace/train/training_loop.h"
+#include "millrace/train/loop/training_loop.h"
+#include "millrace/train/prepare/init_weights.h"
+#include "millrace/train/state/checkpoint_model.h"
+#include "millrace/train/state/identity.h"
 
 namespace millrace {
 namespace {

@@ -9,8 +9,8 @@
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/config/load.h"
+#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/local_learning.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
 

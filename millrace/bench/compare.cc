@@ -10,9 +10,9 @@
 
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
-#include "millrace/config/graph_run.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/stop_signal.h"
+#include "millrace/methods/gnn/graph_run.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/session.h"
 

@@ -3,8 +3,8 @@
 #include <fmt/format.h>
 
 #include "millrace/base/text.h"
-#include "millrace/config/kernel_machine_run.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/methods/eigenpro/kernel_machine_run.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"

@@ -8,15 +8,15 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/config/graph_run.h"
 #include "millrace/config/internal/branch_keys.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/internal/parallel_config.h"
 #include "millrace/config/internal/train_config.h"
-#include "millrace/config/kernel_machine_run.h"
 #include "millrace/config/keys.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/options.h"
+#include "millrace/methods/eigenpro/kernel_machine_run.h"
+#include "millrace/methods/gnn/graph_run.h"
 
 namespace millrace {
 namespace {

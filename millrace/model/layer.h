@@ -182,8 +182,8 @@ class Layer {
   // Whether a sample's result depends on the samples beside it, hence on how a minibatch is cut
   // into microbatches (batch norm).
   virtual bool mixes_samples() const { return false; }
-  // Whether its backward starts from a loss of its own (model/local_head.h). No gradient is then
-  // computed for its outputs.
+  // Whether its backward starts from a loss of its own (methods/ppll/torch/local_head.h). No
+  // gradient is then computed for its outputs.
   virtual bool has_local_loss() const { return false; }
   // Whether backward_weight() adds a preconditioned gradient instead of the derivative.
   virtual bool preconditions_gradient() const { return false; }

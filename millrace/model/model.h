@@ -26,7 +26,7 @@ using StateDict = std::map<std::string, at::Tensor>;
 
 // What a model that was converted from PyTorch has beside its layers (model/graph/converted.h).
 struct ConvertedParts;
-struct Diffusion;  // model/diffusion.h
+struct Diffusion;  // methods/diffusion/torch/diffusion.h
 
 // How a model wants to be trained by plain SGD.
 struct StepRule {

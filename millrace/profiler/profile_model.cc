@@ -14,13 +14,13 @@
 #include <vector>
 
 #include "millrace/base/heap.h"
+#include "millrace/methods/gnn/torch/data/graph_sample.h"
 #include "millrace/model/device.h"
 #include "millrace/model/layer_groups.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
-#include "millrace/profiler/graph_sample.h"
 #include "millrace/profiler/internal/busy_ranks.h"
 #include "millrace/profiler/internal/measure_group.h"
 #include "millrace/profiler/internal/measure_shared_update.h"

@@ -13,7 +13,7 @@
 #include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
-#include "millrace/gnn/layout.h"
+#include "millrace/methods/gnn/layout.h"
 #include "millrace/model/model.h"
 
 namespace millrace {

@@ -10,13 +10,13 @@
 
 #include "millrace/comm/communicator.h"
 #include "millrace/exchange/exchange.h"
+#include "millrace/methods/gnn/torch/runtime/halo_exchange.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
-#include "millrace/runtime/halo_exchange.h"
 #include "millrace/runtime/neighbours.h"
 #include "millrace/runtime/sharded_state.h"
-#include "millrace/runtime/shared_update.h"
 #include "millrace/runtime/stage_peers.h"
+#include "millrace/runtime/update/shared_update.h"
 #include "millrace/runtime/versions.h"
 
 namespace millrace {

@@ -11,7 +11,7 @@
 
 #include "millrace/core/trace.h"
 #include "millrace/runtime/event_window.h"
-#include "millrace/runtime/update_times.h"
+#include "millrace/runtime/update/update_times.h"
 
 namespace millrace {
 

@@ -1,5 +1,5 @@
 // ShardedState: one replica's weights and gradient sums of a ZeRO stage. It gathers and reduces
-// them unit by unit (runtime/shard_layout.h), at one of two times:
+// them unit by unit (runtime/update/shard_layout.h), at one of two times:
 // - per visit: GATHER gathers all units, FREE frees them, and REDUCE reduces all of them;
 // - layerwise: a pass gathers a unit before its first layer, while the next unit is on its way, and
 //   frees it after its last. A backward then starts the unit's reduction and goes on.
@@ -18,7 +18,7 @@
 #include "millrace/core/plan.h"
 #include "millrace/exchange/shard_group.h"
 #include "millrace/model/pass_parameters.h"
-#include "millrace/runtime/shard_layout.h"
+#include "millrace/runtime/update/shard_layout.h"
 #include "millrace/runtime/versions.h"
 
 namespace millrace {

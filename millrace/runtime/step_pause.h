@@ -8,7 +8,7 @@
 #include <map>
 #include <mutex>
 
-#include "millrace/runtime/step_overrides.h"
+#include "millrace/runtime/update/step_overrides.h"
 
 namespace millrace {
 

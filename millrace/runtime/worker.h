@@ -26,7 +26,7 @@
 #include "millrace/runtime/held_stage.h"
 #include "millrace/runtime/recorder.h"
 #include "millrace/runtime/step_pause.h"
-#include "millrace/runtime/tied_gradients.h"
+#include "millrace/runtime/update/tied_gradients.h"
 #include "millrace/schedule/interpret.h"
 
 namespace millrace {

@@ -10,9 +10,9 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/core/constraints.h"
+#include "millrace/methods/ppll/ppll.h"
 #include "millrace/schedule/halo.h"
 #include "millrace/schedule/policy.h"
-#include "millrace/schedule/ppll.h"
 #include "millrace/schedule/shard.h"
 #include "millrace/schedule/split.h"
 

@@ -16,9 +16,9 @@
 #include "millrace/core/profile.h"
 #include "millrace/core/schedule.h"
 #include "millrace/core/trace.h"
+#include "millrace/methods/dflop/sized_load.h"
+#include "millrace/methods/gnn/graph_load.h"
 #include "millrace/rule/rule.h"
-#include "millrace/sim/graph_load.h"
-#include "millrace/sim/sized_load.h"
 #include "millrace/sim/ties.h"
 
 namespace millrace {

@@ -10,10 +10,10 @@
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 #include "millrace/rule/rule.h"
-#include "millrace/train/internal/core_choice.h"
-#include "millrace/train/internal/graph_planning.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/prepare/core_choice.h"
 
 namespace millrace {
 namespace {

@@ -15,7 +15,7 @@
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
-#include "millrace/gnn/layout.h"
+#include "millrace/methods/gnn/layout.h"
 #include "millrace/sim/reductions.h"
 #include "millrace/sim/shared_cores.h"
 #include "millrace/sim/simulate.h"

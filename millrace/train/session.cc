@@ -14,16 +14,16 @@
 #include "millrace/comm/wire.h"
 #include "millrace/config/features.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/methods/gnn/torch/runtime/partition_feed.h"
 #include "millrace/model/split.h"
 #include "millrace/rule/local_clipping.h"
-#include "millrace/runtime/partition_feed.h"
 #include "millrace/runtime/pooled_tensors.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/schedule/validate.h"
-#include "millrace/train/internal/placement.h"
 #include "millrace/train/internal/session_checks.h"
+#include "millrace/train/prepare/placement.h"
 
 namespace millrace {
 

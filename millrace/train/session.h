@@ -27,21 +27,21 @@
 #include "millrace/core/trace.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
-#include "millrace/gnn/layout.h"
+#include "millrace/methods/gnn/layout.h"
 #include "millrace/model/device.h"
 #include "millrace/model/model.h"
-#include "millrace/runtime/batch_source.h"
-#include "millrace/runtime/stream_feed.h"
+#include "millrace/runtime/feed/batch_source.h"
+#include "millrace/runtime/feed/stream_feed.h"
 #include "millrace/runtime/team.h"
 #include "millrace/runtime/worker.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/emulation.h"
-#include "millrace/train/state_transfer.h"
+#include "millrace/train/state/state_transfer.h"
 
 namespace millrace {
 
-class LocalPartitions;  // runtime/partition_feed.h
-class ReplicaLoaders;   // runtime/sampled_feed.h
+class LocalPartitions;  // methods/gnn/torch/runtime/partition_feed.h
+class ReplicaLoaders;   // methods/gnn/torch/runtime/sampled_feed.h
 
 struct SessionSetup {
   const Model* model = nullptr;  // outlives the session

@@ -13,7 +13,7 @@
 #include "millrace/comm/wire.h"
 #include "millrace/rule/local_clipping.h"
 #include "millrace/runtime/dealer.h"
-#include "millrace/runtime/padded_feed.h"
+#include "millrace/runtime/feed/padded_feed.h"
 #include "millrace/schedule/steady_state.h"
 #include "millrace/sim/on_demand.h"
 #include "millrace/train/between_processes.h"

@@ -8,7 +8,7 @@
 #include "millrace/model/whole_parameter.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/train/between_processes.h"
-#include "millrace/train/training_loop.h"
+#include "millrace/train/loop/training_loop.h"
 
 namespace millrace {
 namespace {

@@ -14,10 +14,10 @@
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/data/class_notes.h"
 #include "millrace/data/description.h"
-#include "millrace/data/noised_images.h"
+#include "millrace/methods/diffusion/torch/noised_images.h"
+#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/emulated.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/local_learning.h"
 
 namespace millrace {
 namespace {

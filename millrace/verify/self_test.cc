@@ -19,7 +19,7 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/engines.h"
 #include "millrace/model/device.h"
-#include "millrace/train/checkpointing.h"
+#include "millrace/train/state/checkpointing.h"
 #include "millrace/verify/internal/self_test_models.h"
 
 namespace millrace {

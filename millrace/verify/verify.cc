@@ -8,6 +8,7 @@
 #include <sstream>
 #include <utility>
 
+#include "millrace/methods/gnn/torch/verify/graph_reference.h"
 #include "millrace/model/device.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/membership.h"
@@ -17,7 +18,6 @@
 #include "millrace/verify/internal/coverage.h"
 #include "millrace/verify/internal/faults.h"
 #include "millrace/verify/internal/gradient_check.h"
-#include "millrace/verify/internal/graph_reference.h"
 #include "millrace/verify/internal/verified_run.h"
 #include "millrace/verify/recorded_run.h"
 #include "millrace/verify/rule_oracle.h"

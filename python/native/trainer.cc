@@ -18,7 +18,7 @@
 #include "millrace/report/report.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/train/pausing_stream.h"
+#include "millrace/train/loop/pausing_stream.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

@@ -2,14 +2,14 @@
 // read again.
 #include <cmath>
 
-#include "millrace/accelerator/fpdeep.h"
-#include "millrace/accelerator/pipeorgan.h"
 #include "millrace/base/document.h"
 #include "millrace/core/checkpoint.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/pipedream_graph.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
+#include "millrace/methods/accelerator/fpdeep.h"
+#include "millrace/methods/accelerator/pipeorgan.h"
 #include "millrace/tune/features.h"
 #include "millrace/tune/record.h"
 #include "tests/fuzz/target.h"

@@ -5,9 +5,9 @@
 #include "millrace/base/error.h"
 #include "millrace/base/scratch_folder.h"
 #include "millrace/base/text.h"
-#include "millrace/gnn/arrays.h"
-#include "millrace/gnn/files.h"
-#include "millrace/gnn/wordnet.h"
+#include "millrace/methods/gnn/arrays.h"
+#include "millrace/methods/gnn/files.h"
+#include "millrace/methods/gnn/wordnet.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {

@@ -9,9 +9,9 @@
 
 #include <cmath>
 
+#include "millrace/methods/dflop/torch/packed.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/loss_kernels.h"
-#include "millrace/model/packed.h"
 #include "tests/model/reference.h"
 
 namespace millrace::testing {

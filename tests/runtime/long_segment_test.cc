@@ -8,8 +8,8 @@
 
 #include "millrace/runtime/board.h"
 #include "millrace/runtime/dealer.h"
+#include "millrace/runtime/feed/stream_feed.h"
 #include "millrace/runtime/loader.h"
-#include "millrace/runtime/stream_feed.h"
 #include "millrace/runtime/versions.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"

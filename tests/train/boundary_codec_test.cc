@@ -10,8 +10,8 @@
 #include <vector>
 
 #include "millrace/config/parse.h"
-#include "millrace/train/internal/codec_notes.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/prepare/codec_notes.h"
 #include "millrace/verify/verify.h"
 #include "tests/base/caught.h"
 #include "tests/support/torch/tiny.h"

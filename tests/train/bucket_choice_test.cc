@@ -1,4 +1,4 @@
-#include "millrace/train/internal/bucket_choice.h"
+#include "millrace/train/prepare/bucket_choice.h"
 
 #include <gmock/gmock.h>
 

@@ -3,10 +3,10 @@
 #include <gtest/gtest.h>
 
 #include "millrace/config/load.h"
-#include "millrace/planner/graph_layout.h"
-#include "millrace/train/graph_config.h"
-#include "millrace/train/internal/core_choice.h"
-#include "millrace/train/internal/placement.h"
+#include "millrace/methods/gnn/graph_layout.h"
+#include "millrace/methods/gnn/torch/prepare/graph_config.h"
+#include "millrace/train/prepare/core_choice.h"
+#include "millrace/train/prepare/placement.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 

@@ -16,10 +16,10 @@
 
 #include "millrace/model/opaque.h"
 #include "millrace/profiler/profile_model.h"
-#include "millrace/train/checkpoint_model.h"
-#include "millrace/train/checkpointing.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/session.h"
+#include "millrace/train/state/checkpoint_model.h"
+#include "millrace/train/state/checkpointing.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
 #include "tests/support/test_device.h"

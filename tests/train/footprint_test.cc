@@ -8,8 +8,8 @@
 #include <filesystem>
 #include <numeric>
 
-#include "millrace/train/checkpoint_model.h"
-#include "millrace/train/checkpointing.h"
+#include "millrace/train/state/checkpoint_model.h"
+#include "millrace/train/state/checkpointing.h"
 #include "tests/comm/joined/joined_testing.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"

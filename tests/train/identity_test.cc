@@ -1,5 +1,5 @@
 // What makes a user's model and data the same in every process.
-#include "millrace/train/identity.h"
+#include "millrace/train/state/identity.h"
 
 #include <ATen/ops/equal.h>
 #include <ATen/ops/randn.h>

@@ -9,8 +9,8 @@
 #include "millrace/base/scratch_folder.h"
 #include "millrace/base/text.h"
 #include "millrace/config/load.h"
-#include "millrace/generate/image_grid.h"
 #include "millrace/gnn/block.h"
+#include "millrace/methods/diffusion/torch/image_grid.h"
 #include "millrace/model/stage.h"
 #include "millrace/train/workload.h"
 

@@ -6,8 +6,8 @@
 
 #include "millrace/base/host_memory.h"
 #include "millrace/config/load.h"
-#include "millrace/train/identity.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/state/identity.h"
 #include "tests/base/caught.h"
 
 namespace millrace {

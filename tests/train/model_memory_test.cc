@@ -1,4 +1,4 @@
-#include "millrace/train/model_memory.h"
+#include "millrace/train/prepare/model_memory.h"
 
 #include <gtest/gtest.h>
 

@@ -13,7 +13,7 @@
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/config/parse.h"
-#include "millrace/train/training_loop.h"
+#include "millrace/train/loop/training_loop.h"
 #include "millrace/verify/comparison.h"
 
 namespace millrace {

@@ -1,5 +1,5 @@
 // Whole runs through the trainer: what a stop and a resume leave unchanged.
-#include "millrace/train/training_loop.h"
+#include "millrace/train/loop/training_loop.h"
 
 #include <ATen/ops/equal.h>
 #include <gtest/gtest.h>

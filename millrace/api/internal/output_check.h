@@ -6,7 +6,7 @@
 
 #include "millrace/core/run_config.h"
 #include "millrace/report/input_files.h"
-#include "millrace/train/checkpointing.h"
+#include "millrace/train/state/checkpointing.h"
 
 namespace millrace::internal {
 

@@ -8,11 +8,11 @@
 #include "millrace/api/internal/table_advice.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/resume.h"
+#include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/between_processes.h"
-#include "millrace/train/graph_config.h"
-#include "millrace/train/identity.h"
-#include "millrace/train/model_memory.h"
+#include "millrace/train/prepare/model_memory.h"
+#include "millrace/train/state/identity.h"
 #include "millrace/train/step_rule.h"
 
 namespace millrace::internal {

@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "millrace/api/internal/run_directory.h"
-#include "millrace/train/checkpointing.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/state/checkpointing.h"
 
 namespace millrace::internal {
 

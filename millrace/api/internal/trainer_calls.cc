@@ -4,10 +4,10 @@
 
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/trainer_impl.h"
-#include "millrace/data/graph_batch.h"
-#include "millrace/data/graph_dataset.h"
+#include "millrace/methods/gnn/torch/data/graph_batch.h"
+#include "millrace/methods/gnn/torch/data/graph_dataset.h"
+#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/local_learning.h"
 
 namespace millrace {
 

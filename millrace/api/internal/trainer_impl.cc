@@ -12,7 +12,7 @@
 #include "millrace/config/process_workers.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/threads.h"
-#include "millrace/train/graph_release.h"
+#include "millrace/methods/gnn/torch/prepare/graph_release.h"
 
 namespace millrace {
 namespace {

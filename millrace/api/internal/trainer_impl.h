@@ -16,8 +16,8 @@
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/api/trainer.h"
 #include "millrace/report/output.h"
+#include "millrace/train/loop/training_loop.h"
 #include "millrace/train/membership.h"
-#include "millrace/train/training_loop.h"
 
 namespace millrace {
 

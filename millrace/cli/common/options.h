@@ -9,10 +9,10 @@
 #include <string>
 #include <vector>
 
-#include "millrace/cli/common/cloud_args.h"
 #include "millrace/collective/boundary_codec.h"
 #include "millrace/config/command_args.h"
 #include "millrace/launch/launch_options.h"
+#include "millrace/methods/cloud/commands/cloud_args.h"
 
 namespace millrace::cli {
 

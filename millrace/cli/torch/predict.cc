@@ -14,7 +14,7 @@
 #include "millrace/cli/torch/predict_benchmark.h"
 #include "millrace/cli/torch/predictions.h"
 #include "millrace/cli/torch/warnings.h"
-#include "millrace/data/graph_dataset.h"
+#include "millrace/methods/gnn/torch/data/graph_dataset.h"
 
 namespace millrace::cli {
 namespace {

@@ -9,14 +9,14 @@
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/predicted_profile.h"
 #include "millrace/config/load.h"
-#include "millrace/profiler/graph_sample.h"
+#include "millrace/methods/gnn/torch/data/graph_sample.h"
+#include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/profiler/kernel_table.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/report/flops_text.h"
 #include "millrace/report/progress.h"
-#include "millrace/train/graph_config.h"
-#include "millrace/train/kernel_choice.h"
+#include "millrace/train/prepare/kernel_choice.h"
 #include "millrace/train/step_rule.h"
 
 namespace millrace::cli {

@@ -14,7 +14,7 @@
 #include "millrace/cli/torch/library_kernel.h"
 #include "millrace/config/load.h"
 #include "millrace/report/progress.h"
-#include "millrace/train/kernel_choice.h"
+#include "millrace/train/prepare/kernel_choice.h"
 #include "millrace/tune/report.h"
 #include "millrace/tune/tune_task.h"
 

@@ -12,10 +12,10 @@
 
 #include "millrace/base/heap.h"
 #include "millrace/kernels/matmul.h"
-#include "millrace/kernels/out_of_core/emulated_devices.h"
-#include "millrace/kernels/out_of_core/tiled_matmul.h"
 #include "millrace/kernels/parallel.h"
 #include "millrace/kernels/tuned.h"
+#include "millrace/methods/out_of_core/emulated_devices.h"
+#include "millrace/methods/out_of_core/tiled_matmul.h"
 #include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/compiled_graph.h"

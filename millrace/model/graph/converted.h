@@ -6,8 +6,8 @@
 #include <string>
 #include <vector>
 
+#include "millrace/methods/ppll/torch/local_head.h"
 #include "millrace/model/graph/signature.h"
-#include "millrace/model/local_head.h"
 #include "millrace/model/model.h"
 
 namespace millrace {

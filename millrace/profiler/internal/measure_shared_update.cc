@@ -12,8 +12,8 @@
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/optim/optimizer.h"
-#include "millrace/runtime/shared_update.h"
 #include "millrace/runtime/team.h"
+#include "millrace/runtime/update/shared_update.h"
 
 namespace millrace::internal {
 namespace {

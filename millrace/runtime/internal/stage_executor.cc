@@ -4,9 +4,9 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/runtime/internal/nonfinite.h"
 #include "millrace/runtime/internal/resumable_pass.h"
 #include "millrace/runtime/internal/slot_operations.h"
+#include "millrace/runtime/update/nonfinite.h"
 #include "millrace/schedule/pass_order.h"
 
 namespace millrace::internal {

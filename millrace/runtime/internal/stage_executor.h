@@ -12,7 +12,7 @@
 #include "millrace/runtime/batch_norm_group.h"
 #include "millrace/runtime/internal/segment_context.h"
 #include "millrace/runtime/internal/slots.h"
-#include "millrace/runtime/internal/update_strategy.h"
+#include "millrace/runtime/update/update_strategy.h"
 
 namespace millrace::internal {
 

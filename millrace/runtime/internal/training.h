@@ -6,10 +6,10 @@
 #include <vector>
 
 #include "millrace/base/clock.h"
-#include "millrace/runtime/internal/nonfinite.h"
 #include "millrace/runtime/internal/segment_context.h"
 #include "millrace/runtime/internal/stage_executor.h"
-#include "millrace/runtime/internal/update_strategy.h"
+#include "millrace/runtime/update/nonfinite.h"
+#include "millrace/runtime/update/update_strategy.h"
 #include "millrace/runtime/worker.h"
 
 namespace millrace {

@@ -14,6 +14,8 @@
 #include "millrace/config/parse.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/methods/gnn/torch/prepare/graph_planning.h"
+#include "millrace/methods/ppll/torch/ppll_planning.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/memory/fit.h"
@@ -22,11 +24,9 @@
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
 #include "millrace/sim/step_range.h"
-#include "millrace/train/internal/bucket_choice.h"
-#include "millrace/train/internal/graph_planning.h"
-#include "millrace/train/internal/memory_limits.h"
-#include "millrace/train/internal/ppll_planning.h"
 #include "millrace/train/internal/session_checks.h"
+#include "millrace/train/prepare/bucket_choice.h"
+#include "millrace/train/prepare/memory_limits.h"
 
 namespace millrace::internal {
 namespace {

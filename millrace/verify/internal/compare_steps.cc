@@ -10,8 +10,8 @@
 #include <string>
 #include <utility>
 
+#include "millrace/methods/gnn/torch/verify/graph_reference.h"
 #include "millrace/verify/internal/float32_check.h"
-#include "millrace/verify/internal/graph_reference.h"
 #include "millrace/verify/internal/oracle_parts.h"
 #include "millrace/verify/internal/run_updates.h"
 #include "millrace/verify/replay_oracle.h"

@@ -11,7 +11,7 @@
 #include <string>
 #include <utility>
 
-#include "millrace/model/local_head.h"
+#include "millrace/methods/ppll/torch/local_head.h"
 #include "millrace/model/stage.h"
 #include "millrace/verify/internal/finite_differences.h"
 #include "millrace/verify/internal/oracle_parts.h"

@@ -5,7 +5,7 @@
 #include <span>
 
 #include "millrace/core/lr_schedule.h"
-#include "millrace/runtime/balanced_feed.h"
+#include "millrace/methods/dflop/torch/balanced_feed.h"
 #include "millrace/runtime/batch_norm_group.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/split.h"

@@ -7,7 +7,7 @@
 
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/checkpoint/writer.h"
-#include "millrace/train/checkpointing.h"
+#include "millrace/train/state/checkpointing.h"
 
 namespace millrace {
 

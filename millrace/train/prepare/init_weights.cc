@@ -1,0 +1,124 @@
+#include "millrace/train/prepare/init_weights.h"
+
+#include <ATen/ops/empty.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <set>
+#include <vector>
+
+#include "millrace/base/text.h"
+#include "millrace/checkpoint/safetensors_index.h"
+#include "millrace/model/graph/converted.h"
+#include "millrace/model/mapped_tensor.h"
+
+namespace millrace {
+namespace {
+
+struct WantedTensor {
+  std::string name;
+  std::vector<std::string> keys;  // that a file may have it under
+  std::vector<int64_t> shape;
+  at::ScalarType dtype;
+  at::Tensor constant = {};
+};
+
+std::vector<WantedTensor> wanted_tensors(const Model& model) {
+  std::vector<WantedTensor> wanted;
+  if (model.converted != nullptr) {
+    for (const auto& [name, tensor] : model.converted->tensors) {
+      if (!tensor.state_names.empty()) {
+        wanted.push_back({name, tensor.state_names, tensor.value.sizes().vec(), tensor.dtype,
+                          tensor.kind == TensorKind::kConstant ? tensor.value : at::Tensor()});
+      }
+    }
+    return wanted;
+  }
+  for (const LayerPtr& layer : model.layers) {
+    for (const ParameterSpec& parameter : layer->parameters()) {
+      const std::string name = layer->tensor_name(parameter.name);
+      wanted.push_back({name, {name}, parameter.shape, model.dtype()});
+    }
+    for (const BufferSpec& buffer : layer->buffers()) {
+      const std::string name = layer->tensor_name(buffer.name);
+      wanted.push_back({name,
+                        {name},
+                        buffer.shape,
+                        buffer.initial.defined() ? buffer.initial.scalar_type() : model.dtype()});
+    }
+  }
+  return wanted;
+}
+
+// Matrices stay in the file until a rank reads its part.
+at::Tensor initial_value(const at::Tensor& mapped, at::ScalarType dtype) {
+  if (mapped.dim() > 1 && is_mapped(mapped)) {
+    return mapped;
+  }
+  at::Tensor copy = at::empty(mapped.sizes(), dtype);
+  copy_initial(copy, mapped);
+  return copy;
+}
+
+// In place, because all graphs of the model share the tensor.
+void replace_constant(const WantedTensor& tensor, const at::Tensor& mapped) {
+  if (is_mapped(tensor.constant)) {
+    tensor.constant.set_data(initial_value(mapped, tensor.dtype));
+  } else {
+    copy_initial(tensor.constant, mapped);
+  }
+}
+
+std::string first_names(std::vector<std::string> names) {
+  constexpr std::size_t kShown = 8;
+  if (const std::size_t count = names.size(); count > kShown) {
+    names.resize(kShown);
+    names.push_back(fmt::format("and {} more", count - kShown));
+  }
+  return join(names, ", ");
+}
+
+}  // namespace
+
+std::string apply_init_weights(Workload& workload, const std::string& file) {
+  const StateDict saved = map_weights(file);
+  const std::vector<WantedTensor> wanted = wanted_tensors(workload.model);
+  std::vector<std::string> kept;
+  std::set<std::string> known;
+  for (const WantedTensor& tensor : wanted) {
+    known.insert(tensor.keys.begin(), tensor.keys.end());
+    const auto key = std::ranges::find_if(
+        tensor.keys, [&](const std::string& each) { return saved.contains(each); });
+    if (key == tensor.keys.end()) {
+      kept.push_back(tensor.name + " (not in the file)");
+    } else if (const at::Tensor& value = saved.at(*key); !value.sizes().equals(tensor.shape)) {
+      kept.push_back(tensor.name + " (another shape)");
+    } else if (tensor.constant.defined()) {
+      replace_constant(tensor, value);
+    } else {
+      workload.initial[tensor.name] = initial_value(value, tensor.dtype);
+    }
+  }
+  std::vector<std::string> unused;
+  for (const auto& [name, value] : saved) {
+    if (!known.contains(name)) {
+      unused.push_back(name);
+    }
+  }
+  if (kept.size() == wanted.size()) {
+    throw Error(
+        ErrorCode::kBadFile,
+        fmt::format("no tensor fits {}, which needs {}; the file has {}", workload.model.name,
+                    first_names(kept), unused.empty() ? "no others" : first_names(unused)))
+        .in_file(file)
+        .at_key("train.init_weights");
+  }
+  std::string report = fmt::format("{} of {} tensors start from {}", wanted.size() - kept.size(),
+                                   wanted.size(), file);
+  if (!kept.empty()) {
+    report += "; newly initialized: " + first_names(kept);
+  }
+  return unused.empty() ? report : report + "; ignored in the file: " + first_names(unused);
+}
+
+}  // namespace millrace

@@ -1,0 +1,94 @@
+#include "millrace/train/prepare/kernel_choice.h"
+
+#include <fmt/format.h>
+
+#include <utility>
+
+#include "millrace/kernels/kernel.h"
+#include "millrace/profiler/measure_cluster.h"
+#include "millrace/train/coordination.h"
+
+namespace millrace {
+namespace {
+
+std::string own_instruction_set() { return kernels::name_of(kernels::instruction_sets().back()); }
+
+KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
+                                   const PrepareOptions& options) {
+  KernelChoices choices{job.config.train.kernels, own_instruction_set()};
+  const std::optional<KernelChoices>& planned = job.plan.kernels;
+  if (planned && choices.setting == CpuKernels::kAuto && planned->setting != CpuKernels::kAuto) {
+    choices.setting = planned->setting;
+    job.notes.push_back(fmt::format("the plan sets kernels = \"{}\"", to_string(choices.setting)));
+  }
+  std::optional<KernelChoices> recorded = planned;
+  if (!recorded && options.resumed) {
+    recorded = options.resumed->kernels.value_or(KernelChoices());
+  }
+  if (recorded) {
+    choices.schedules = recorded->schedules;
+  } else if (job.plan.stages.empty()) {
+    choices.schedules =
+        cached_schedules(job.config, model, options.cache_dir, options.callback.on_note);
+  }
+  if (choices.setting == CpuKernels::kLibtorch) {
+    choices.schedules.clear();
+  }
+  if (recorded && !recorded->instruction_set.empty() &&
+      recorded->instruction_set != choices.instruction_set) {
+    job.add_important_note(
+        fmt::format("the plan ran on {} kernels and now runs on {}, which may round differently",
+                    recorded->instruction_set, choices.instruction_set));
+  }
+  if (!choices.schedules.empty()) {
+    job.notes.push_back(fmt::format("tuned kernel schedules: {}, from the {}",
+                                    choices.schedules.size(), recorded ? "plan" : "cache"));
+  }
+  return choices;
+}
+
+}  // namespace
+
+bool records_kernels(const RunConfig& config, const Model& model) {
+  return config.train.device == "cpu" && !config.emulates_model() && model.dtype() == at::kFloat;
+}
+
+tune::TuningCache tuning_cache(const std::string& cache_dir,
+                               std::function<void(const std::string&)> warn) {
+  const std::string machine = machine_name();  // ends with the usable cores, which do not matter
+  return {cache_dir, machine.substr(0, machine.rfind(',')), own_instruction_set(), std::move(warn)};
+}
+
+KernelSchedules cached_schedules(const RunConfig& config, const Model& model,
+                                 const std::string& cache_dir,
+                                 std::function<void(const std::string&)> warn) {
+  if (cache_dir.empty() || !records_kernels(config, model)) {
+    return {};
+  }
+  return tuning_cache(cache_dir, std::move(warn)).used_schedules(model.name);
+}
+
+std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,
+                                            const PrepareOptions& options) {
+  if (!records_kernels(job.config, model)) {
+    return std::nullopt;
+  }
+  World* world = options.world;
+  KernelChoices choices;
+  if (world == nullptr || world->leads()) {
+    choices = kernels_of_process_0(job, model, options);
+  }
+  if (world != nullptr && world->spans_processes()) {
+    const Document shared =
+        parse_json(world->broadcast(to_json(to_value(choices), -1), kPatienceS), "kernels");
+    choices = kernel_choices_from(Reader(shared));
+  }
+  if (choices.setting != job.config.train.kernels) {
+    job.config.train.kernels = choices.setting;
+    model.kernels = choices.setting;
+  }
+  model.tuning.schedules = choices.schedules;
+  return choices;
+}
+
+}  // namespace millrace

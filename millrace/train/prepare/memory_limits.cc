@@ -1,0 +1,47 @@
+#include "millrace/train/prepare/memory_limits.h"
+
+#include <c10/util/accumulate.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "millrace/profiler/rank_memory.h"
+
+namespace millrace::internal {
+
+void set_memory_limits(ResolvedRun& job, World* world) {
+  const ParallelConfig& parallel = job.config.parallel;
+  if (parallel.memory_bytes) {
+    job.cluster.set_memory({static_cast<double>(*parallel.memory_bytes)});
+    return;
+  }
+  if (!must_fit_memory(job.config)) {
+    return;
+  }
+  std::vector<double> bytes = measure_rank_memory(world, parallel.workers, job.config.train.device);
+  for (int rank = 0; parallel.cluster != "auto" && rank < parallel.workers; ++rank) {
+    double& own = bytes[static_cast<std::size_t>(rank)];
+    own = std::min(own, job.cluster.memory_of(rank));
+  }
+  const double least = std::ranges::min(bytes);  // for the file's unused devices
+  bytes.resize(static_cast<std::size_t>(job.cluster.num_devices()), least);
+  job.cluster.set_memory(std::move(bytes));
+}
+
+bool must_fit_memory(const RunConfig& config) {
+  return config.parallel.memory_bytes || !config.emulates_model();
+}
+
+std::vector<TiedWeight> tied_weights(const Model& model) {
+  std::vector<TiedWeight> ties;
+  for (const LayerPtr& layer : model.layers) {
+    for (const BorrowedParameter& weight : layer->borrowed()) {
+      ties.push_back({weight.layer, weight.name, layer->name(),
+                      c10::multiply_integers(weight.shape) *
+                          static_cast<int64_t>(c10::elementSize(model.dtype()))});
+    }
+  }
+  return ties;
+}
+
+}  // namespace millrace::internal

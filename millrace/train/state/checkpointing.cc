@@ -1,0 +1,340 @@
+#include "millrace/train/state/checkpointing.h"
+
+#include <ATen/ops/aminmax.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <limits>
+#include <map>
+#include <set>
+#include <utility>
+
+#include "millrace/base/file.h"
+#include "millrace/base/heap.h"
+#include "millrace/base/host_name.h"
+#include "millrace/base/text.h"
+#include "millrace/checkpoint/writer.h"
+#include "millrace/model/device.h"
+#include "millrace/model/graph/converted.h"
+#include "millrace/train/between_processes.h"
+
+namespace millrace {
+namespace {
+
+constexpr int64_t kReplicaOrder = std::numeric_limits<int64_t>::max();  // after the shared state
+
+std::map<std::string, std::string> tied_aliases(const Model& model) {
+  std::map<std::string, std::string> aliases;
+  if (model.converted != nullptr) {
+    for (const auto& [name, tensor] : model.converted->tensors) {
+      for (const std::string& alias : tensor.state_names) {
+        aliases[alias] = name;
+      }
+    }
+    return aliases;
+  }
+  std::map<std::string, const Layer*> layers;
+  for (const LayerPtr& layer : model.layers) {
+    layers[layer->name()] = layer.get();
+    for (const BorrowedParameter& borrowed : layer->borrowed()) {
+      aliases[layer->tensor_name(borrowed.name)] =
+          layers.at(borrowed.layer)->tensor_name(borrowed.name);
+    }
+  }
+  return aliases;
+}
+
+// Buffers may hold infinities on purpose, as masks and minima do.
+bool has_finite_values(const at::Tensor& tensor, bool allows_infinity) {
+  if (!tensor.is_floating_point() || tensor.numel() == 0) {
+    return true;
+  }
+  const auto [least, most] = at::aminmax(tensor);
+  return std::ranges::none_of(
+      std::array{least.item<double>(), most.item<double>()},
+      [&](double value) { return std::isnan(value) || (std::isinf(value) && !allows_infinity); });
+}
+
+std::string manifest_text(const CheckpointManifest& manifest) {
+  return to_json(to_value(manifest), -1);
+}
+
+// What a process other than 0 has at `where`. Returns how that differs from `point`, if it does.
+std::string open_own_copy(const std::string& where, ResumePoint& point) {
+  try {
+    if (const std::optional<std::string> path =
+            where.empty() ? std::nullopt : find_checkpoint(where)) {
+      auto reader = std::make_shared<CheckpointReader>(*path);
+      if (reader->manifest() != point.manifest) {
+        return fmt::format("{} (step {})", *path, reader->manifest().step);
+      }
+      point.reader = std::move(reader);
+    }
+  } catch (const Error& error) {
+    return fmt::format("a damaged one ({})", error.what());
+  }
+  return "";
+}
+
+// The pieces of only those tensors, to be transferred in that order.
+std::vector<StatePiece> pieces_in_order(Session& session, const std::vector<std::string>& names) {
+  std::map<std::string, int64_t> places;
+  for (const std::string& name : names) {
+    places.emplace(name, std::ssize(places));
+  }
+  std::vector<StatePiece> pieces = session.state_pieces();
+  std::erase_if(pieces,
+                [&](const StatePiece& piece) { return !places.contains(piece.whole.name); });
+  for (StatePiece& piece : pieces) {
+    piece.order = places.at(piece.whole.name);
+  }
+  return pieces;
+}
+
+}  // namespace
+
+std::string save_session(Session& session, const Model& model, const TrainConfig& config,
+                         const std::string& dir, CheckpointManifest manifest,
+                         const StateDict& user_tensors, const StateDict& external) {
+  const TransientMemory transient;
+  World& world = session.world();
+  std::vector<StatePiece> pieces = session.state_pieces();
+  for (const auto& each : external) {
+    pieces.push_back({entry_of({each.first, model.layers.front()->name(), each.second}),
+                      std::ssize(pieces),
+                      {},
+                      [&each] { return each.second.contiguous(); }});
+  }
+  const ReplicaState replicas = session.replica_state();
+  for (const NamedTensor& each : replicas.tensors) {
+    pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});
+  }
+  StateTransfer transfer(world, std::move(pieces));
+  std::set<std::string> shared;
+  for (TensorEntry& entry : transfer.entries()) {
+    const bool of_replica = entry.layer.empty();
+    if (!of_replica) {
+      shared.insert(entry.name);
+    }
+    (of_replica ? manifest.replica_tensors : manifest.tensors).push_back(std::move(entry));
+  }
+  manifest.replica_layout = replicas.layout;
+  manifest.aliases = tied_aliases(model);
+  std::erase_if(manifest.aliases, [&shared](const auto& alias) {
+    return shared.contains(alias.first) || !shared.contains(alias.second);
+  });
+
+  const int64_t step = manifest.step;
+  std::optional<CheckpointWriter> writer;
+  std::exception_ptr failure;  // kept until the transfer is over
+  const auto attempt = [&](const std::function<void()>& write) {
+    try {
+      if (world.leads() && !failure) {
+        write();
+      }
+    } catch (const std::exception&) {
+      if (!session.recovers()) {
+        throw;
+      }
+      failure = std::current_exception();
+    }
+  };
+  attempt([&] {
+    writer.emplace(dir, std::move(manifest), config.keep_checkpoints)
+        .write_user_tensors(user_tensors);
+    writer->write_data_tensors(model.data_tensors);
+  });
+  const std::vector<std::string> names = parameter_names(model);
+  const std::set<std::string> parameters(names.begin(), names.end());
+  bool finite = true;
+  const auto write = [&](const TensorEntry& entry, const at::Tensor& tensor) {
+    const bool is_trained = parameters.contains(entry.name) ||
+                            parameters.contains(entry.name.substr(0, entry.name.rfind('/')));
+    finite = finite && (entry.layer.empty() || has_finite_values(tensor, !is_trained));
+    if (!finite && config.on_nonfinite != "continue") {
+      throw Error(
+          ErrorCode::kDiverged,
+          fmt::format("{} is not finite after step {}: training has diverged. It was not "
+                      "saved, and earlier checkpoints are intact; try a smaller lr or clip_norm",
+                      entry.name, step));
+    }
+    writer->write(tensor);
+  };
+  transfer.run([&world](const std::string& /*name*/) { return world.leads(); },
+               [&](const TensorEntry& entry, const at::Tensor& tensor) {
+                 attempt([&] { write(entry, tensor); });
+               });
+  std::string path;
+  attempt([&] { path = writer->commit(finite); });
+  in_process_0(world, [&failure] {
+    if (failure) {
+      std::rethrow_exception(failure);
+    }
+  });
+  return world.broadcast(path, kPatienceS);
+}
+
+std::optional<ResumePoint> find_resume_point(World* world, const std::string& where, bool strict) {
+  ResumePoint point;
+  if ((world == nullptr || world->leads()) && !where.empty()) {
+    point.path = resolve_checkpoint(where);
+    point.reader = std::make_shared<CheckpointReader>(point.path);
+    point.manifest = point.reader->manifest();
+  }
+  if (world != nullptr) {
+    point.path = world->broadcast(point.path, kPatienceS);
+  }
+  if (point.path.empty()) {
+    return std::nullopt;
+  }
+  if (world == nullptr) {
+    return point;
+  }
+  const std::string manifest =
+      world->broadcast(world->leads() ? manifest_text(point.manifest) : "", kPatienceS);
+  std::string conflict;
+  if (!world->leads()) {
+    point.manifest = manifest_from(parse_json(manifest, point.path));
+    if (const std::string other = open_own_copy(strict ? where : point.path, point);
+        strict && !other.empty()) {
+      conflict = fmt::format(
+          "process {} on host {} finds another checkpoint than process 0: {} instead of {} (step "
+          "{}). Remove that host's copy, so that it gets its share from process 0",
+          world->process(), own_host_name(), other, point.path, point.manifest.step);
+    }
+  }
+  for (const std::string& each : world->exchange(conflict, kPatienceS)) {
+    if (!each.empty()) {
+      throw Error(ErrorCode::kInvalidArgument, each);
+    }
+  }
+  return point;
+}
+
+bool load_session(Session& session, const ResumePoint& point) {
+  const TransientMemory transient;
+  session.keep_optimizer_state(point.manifest.tensors);
+  TensorLoaders loaders = session.loaders();
+  const CheckpointManifest& manifest = point.manifest;
+  std::vector<TensorEntry> entries = manifest.tensors;
+  ReplicaState replicas{manifest.replica_layout, {}};
+  const bool fits = replicas.layout == session.replica_layout();
+  for (const TensorEntry& entry : manifest.replica_tensors) {
+    entries.push_back(entry);
+    if (fits && session.holds_replica_of(entry.name)) {
+      loaders[entry.name] = [&replicas, name = entry.name](const at::Tensor& tensor) {
+        replicas.tensors.push_back({name, "", tensor});
+      };
+    }
+  }
+  std::vector<StatePiece> offered;
+  for (const TensorEntry& entry : entries) {
+    if (point.reader != nullptr && loaders.contains(entry.name)) {
+      loaders.at(entry.name)(point.reader->read(entry.name));
+    }
+    if (session.world().leads()) {
+      offered.push_back({{entry.name, entry.layer, entry.dtype, entry.shape},
+                         std::ssize(offered),
+                         {},
+                         [&point, &entry] { return point.reader->read(entry.name); }});
+    }
+  }
+  if (session.all_reduce_or(point.reader == nullptr)) {
+    StateTransfer(session.world(), std::move(offered))
+        .run(
+            [&](const std::string& name) {
+              return point.reader == nullptr && loaders.contains(name);
+            },
+            [&](const TensorEntry& entry, const at::Tensor& tensor) {
+              loaders.at(entry.name)(tensor);
+            });
+  }
+  return manifest.replica_tensors.empty() || (fits && session.load_replicas(replicas));
+}
+
+std::vector<StatePiece> take_state(Session& session) {
+  std::vector<StatePiece> pieces = session.state_pieces();
+  for (StatePiece& piece : pieces) {
+    piece.values = [values = on_host(piece.values())] { return values; };
+  }
+  return pieces;
+}
+
+int64_t load_pieces(Session& session, std::vector<StatePiece> offered) {
+  StateTransfer transfer(session.world(), std::move(offered));
+  session.keep_optimizer_state(transfer.entries());
+  const TensorLoaders loaders = session.loaders();
+  transfer.run(
+      [&](const std::string& name) { return loaders.contains(name); },
+      [&](const TensorEntry& entry, const at::Tensor& tensor) { loaders.at(entry.name)(tensor); });
+  return transfer.bytes_sent();
+}
+
+std::optional<Error> export_session(Session& session, const Model& model, const std::string& path,
+                                    int64_t max_shard_bytes, const RunIdentity& identity) {
+  const TransientMemory transient;
+  World& world = session.world();
+  std::optional<Error> failure;
+  const auto attempt = [&](const std::function<void()>& write) {
+    try {
+      if (world.leads() && !failure) {
+        write();
+      }
+    } catch (const Error& error) {
+      failure = error;
+    }
+  };
+  std::optional<WeightsExporter> exporter;
+  attempt(
+      [&] { exporter.emplace(model, path, max_shard_bytes, recorded_preprocessing(identity)); });
+  StateTransfer(world, pieces_in_order(session, export_order(model)))
+      .run([&](const std::string& /*name*/) { return exporter.has_value(); },
+           [&](const TensorEntry& /*entry*/, const at::Tensor& tensor) {
+             attempt([&] { exporter->write(tensor); });
+           });
+  attempt([&] { exporter->commit(); });
+  const std::string message = world.broadcast(failure ? failure->what() : "", kPatienceS);
+  if (!failure && !message.empty()) {
+    failure = Error(ErrorCode::kBadFile, "process 0 could not export the weights: " + message);
+  }
+  return failure;
+}
+
+void check_equal_weights(Session& session, const Plan& plan) {
+  World& world = session.world();
+  std::vector<std::string> lines;  // a parameter with its part, and its checksum
+  for (const int rank : world.local_ranks()) {
+    for (const int stage : plan.stages_of_rank(rank)) {
+      const std::vector<int>& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
+      const auto place = static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin());
+      const HeldStage& held =
+          session.held(stage, place / plan.split_parts, place % plan.split_parts);
+      if (held.sharded != nullptr && held.sharded->shards_weights()) {
+        continue;  // each value exists once
+      }
+      for (const ParameterSlot& slot : held.stage.slots()) {
+        const at::Tensor values =
+            on_host(held.versions.newest().narrow(0, slot.offset, slot.elements));
+        lines.push_back(fmt::format("{}\t{}\t{}", slot.name, slot.is_shard() ? held.part : 0,
+                                    crc32_of(values.data_ptr(), values.nbytes())));
+      }
+    }
+  }
+  std::map<std::string, std::string> first;
+  const std::vector<std::string> all = world.exchange(join(lines, "\n"), kPatienceS);
+  for (std::size_t process = 0; process < all.size(); ++process) {
+    for (const std::string& line : split(all[process], '\n')) {
+      if (first.try_emplace(line.substr(0, line.rfind('\t')), line).first->second != line) {
+        throw Error(
+            ErrorCode::kInvalidArgument,
+            fmt::format("process {} starts from other values of {} than another replica; call "
+                        "torch::manual_seed with one seed in all processes before making the model",
+                        process, line.substr(0, line.find('\t'))));
+      }
+    }
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,125 @@
+#include "millrace/train/state/replication.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <functional>
+#include <sstream>
+#include <string>
+#include <utility>
+
+#include "millrace/base/heap.h"
+#include "millrace/checkpoint/safetensors.h"
+#include "millrace/train/state/checkpointing.h"
+
+namespace millrace {
+namespace {
+
+// What the processes hold of one snapshot.
+struct SnapshotHolders {
+  RunPosition position;
+  LossScale loss_scale;
+  int num_shares = 0;
+  std::map<int, int> holder_of_share{};
+};
+
+std::string share_piece_name(int share, std::size_t piece) {
+  return fmt::format("{} {}", share, piece);
+}
+
+}  // namespace
+
+void Replication::replicate(Session& session, const RunPosition& position, bool global) {
+  World& world = session.world();
+  const int own = world.process();
+  const int64_t last = snapshots_.empty() ? 0 : snapshots_.rbegin()->first;
+  int64_t number = 0;
+  for (const std::string& each : world.exchange(std::to_string(last), kPatienceS)) {
+    number = std::max<int64_t>(number, std::stoll(each) + 1);
+  }
+
+  Snapshot snapshot{position, session.loss_scale(), global, world.num_processes(), own, {}};
+  const std::vector<StatePiece> pieces = session.state_pieces();
+  const std::vector<std::string> described = world.exchange(describe_pieces(pieces), kPatienceS);
+  std::map<std::string, StatePiece*> wanted;
+  for (int share = 0; share < world.num_processes(); ++share) {
+    // The run cannot regroup without process 0, so its share needs no second copy.
+    const bool follows = share != 0 && (share + 1) % world.num_processes() == own;
+    if (global ? world.leads() : share == own || follows) {
+      std::vector<StatePiece>& kept = snapshot.shares[share];
+      kept = pieces_from(described[static_cast<std::size_t>(share)]);
+      for (std::size_t i = 0; i < kept.size(); ++i) {
+        wanted[share_piece_name(share, i)] = &kept[i];
+      }
+    }
+  }
+  std::vector<StatePiece> offered;  // each piece as a whole tensor of its own
+  for (std::size_t i = 0; i < pieces.size(); ++i) {
+    offered.push_back({entry_of({share_piece_name(own, i), "", pieces[i].values()}),
+                       static_cast<int64_t>(i),
+                       {},
+                       pieces[i].values});
+  }
+  StateTransfer transfer(world, std::move(offered));
+  transfer.run([&](const std::string& name) { return wanted.contains(name); },
+               [&](const TensorEntry& entry, const at::Tensor& tensor) {
+                 wanted.at(entry.name)->values = [copy = tensor.clone()] { return copy; };
+               });
+  bytes_sent_ += transfer.bytes_sent();
+
+  snapshots_[number] = std::move(snapshot);
+  world.exchange("", kPatienceS);  // the commit
+  std::erase_if(snapshots_, [&](const auto& each) {
+    return each.first != number && each.second.global == global;
+  });
+}
+
+std::optional<RunPosition> Replication::restore(Session& session) {
+  World& world = session.world();
+  std::string held;
+  for (const auto& [number, snapshot] : snapshots_) {
+    for (const auto& share : snapshot.shares) {
+      const RunPosition& at = snapshot.position;
+      held += fmt::format("{} {} {:d} {} {} {} {} {} {} {}\n", number, share.first,
+                          share.first == snapshot.own_share, snapshot.num_shares, at.step, at.epoch,
+                          at.step_in_epoch, at.steps_per_epoch, snapshot.loss_scale.scale,
+                          snapshot.loss_scale.finite_steps);
+    }
+  }
+  std::map<int64_t, SnapshotHolders, std::greater<>> all;
+  const std::vector<std::string> lists = world.exchange(held, kPatienceS);
+  for (int process = 0; process < world.num_processes(); ++process) {
+    std::istringstream list(lists[static_cast<std::size_t>(process)]);
+    int64_t number = 0;
+    int share = 0;
+    bool took_it = false;
+    while (list >> number >> share >> took_it) {
+      SnapshotHolders& holders = all[number];
+      RunPosition& at = holders.position;
+      list >> holders.num_shares >> at.step >> at.epoch >> at.step_in_epoch >> at.steps_per_epoch >>
+          holders.loss_scale.scale >> holders.loss_scale.finite_steps;
+      if (took_it || !holders.holder_of_share.contains(share)) {
+        holders.holder_of_share[share] = process;
+      }
+    }
+  }
+  for (const auto& [number, holders] : all) {
+    if (std::ssize(holders.holder_of_share) < holders.num_shares) {
+      continue;
+    }
+    std::vector<StatePiece> offered;
+    for (const auto& [share, holder] : holders.holder_of_share) {
+      if (holder == world.process()) {
+        const std::vector<StatePiece>& pieces = snapshots_.at(number).shares.at(share);
+        offered.insert(offered.end(), pieces.begin(), pieces.end());
+      }
+    }
+    const TransientMemory transient;
+    load_pieces(session, std::move(offered));
+    session.set_loss_scale(holders.loss_scale);
+    return holders.position;
+  }
+  return std::nullopt;
+}
+
+}  // namespace millrace
