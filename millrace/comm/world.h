@@ -45,7 +45,8 @@ class World {
   virtual void abort(const Error& cause) = 0;
   virtual std::optional<Error> first_cause() const = 0;  // what the first abort() was given
 
-  // Between processes, from each process's main thread, in the same order everywhere:
+  // Between processes, from each process's main thread, in the same order everywhere. These three
+  // carry the bytes of world_collectives.h, which other code calls instead.
   //
   // Everybody's text, by process. Blocks until all have called, at most `timeout_s`: kTimeout names
   // who is missing. What is gathered this way is small; tensors go between ranks.
