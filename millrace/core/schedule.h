@@ -55,6 +55,9 @@ ActionLists unroll(const Schedule& schedule, int64_t num_steps);
 Schedule schedule_from(const Document& document);
 Value to_value(const Schedule& schedule);
 
+// Whether the replicas of a stage exchange halo rows, and when they receive them (schedule/halo.h).
+enum class HaloMode { kNothing, kBlocking, kDelayed };
+
 // What lowering makes of a schedule and a plan: complete actions per world rank. Executed by the
 // interpreter, timed by the simulator. With a flush it holds one step and is repeated, each time
 // advancing microbatches by `microbatches_per_step` and versions by one; without, it holds a whole
@@ -77,11 +80,11 @@ struct LoweredSchedule {
   int64_t round_steps = 1;
   Shard shard = Shard::kNothing;
   int split_parts = 1;  // as the plan's
-  GraphPlan graph{};    // as the plan's
+  HaloMode halo = HaloMode::kNothing;
   std::vector<ScheduleOperation> operations{};
-
   // If not, SEND_B is an acknowledgement without tensors, and its RECV_B follows the backward.
-  bool sends_gradients() const { return name != kPpllSchedule; }
+  bool sends_gradients = true;
+
   // The replica that the rank holds, or holds a part of; -1 when it does not hold the stage.
   int replica_of(int rank, int stage) const;
 };

@@ -56,7 +56,7 @@ struct PlannerTraits {
   bool yields_to_memory = false;  // other stages may replace its own if these do not fit
   bool places_branches = false;   // its plans run under schedule `branches`
   bool simulates = false;         // judges plans in the simulator, and not by a formula
-  int max_workers = 1 << 20;      // less where planning for more would take minutes
+  int max_workers = 1 << 18;      // less where planning for more would take minutes
 };
 
 struct PlannerEntry {

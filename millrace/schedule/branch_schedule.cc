@@ -9,7 +9,7 @@
 #include "millrace/base/error.h"
 #include "millrace/schedule/internal/builtins.h"
 
-namespace millrace {
+namespace millrace::schedule_builtin {
 namespace {
 
 internal::Placement branch_placement(const ScheduleConfig& config) {
@@ -48,21 +48,7 @@ StashFormula branch_peak_stash(const ScheduleConfig& config) {
   return formula;
 }
 
-}  // namespace
-
-const ScheduleEntry& branch_schedule() {
-  static const ScheduleBuiltin builtin{
-      .make = make_branch_schedule,
-      .offers = [](const ScheduleConfig&) { return std::optional<std::string>(); },
-      .policies = [] { return std::vector<std::string>{"flush"}; },
-      .formula = [](const ScheduleConfig&, double, double) { return std::optional<SlotFormula>(); },
-      .peak_stash = branch_peak_stash};
-  static const ScheduleEntry entry{
-      kBranchSchedule, "for plan = \"branches\": all forwards, then all backwards; one flush",
-      &builtin};
-  return entry;
-}
-
+// Any two stages must have either the same ranks or none in common.
 ScheduleConfig branch_schedule_config(const Plan& plan) {
   ScheduleConfig config;
   config.num_microbatches = plan.microbatches;
@@ -87,4 +73,15 @@ ScheduleConfig branch_schedule_config(const Plan& plan) {
   return config;
 }
 
-}  // namespace millrace
+}  // namespace
+
+const ScheduleBuiltin branch_schedule = {
+    .make = make_branch_schedule,
+    .offers = [](const ScheduleConfig&) { return std::optional<std::string>(); },
+    .policies = [] { return std::vector<std::string>{"flush"}; },
+    .formula = [](const ScheduleConfig&, double, double) { return std::optional<SlotFormula>(); },
+    .peak_stash = branch_peak_stash,
+    .needs_own_plan = true,
+    .config_of_plan = branch_schedule_config};
+
+}  // namespace millrace::schedule_builtin

@@ -2,8 +2,6 @@
 
 #include <algorithm>
 
-#include "millrace/base/error.h"
-
 namespace millrace {
 namespace {
 
@@ -34,12 +32,12 @@ ActionList with_halo_exchanges(const ActionList& list, const LoweredSchedule& lo
 }  // namespace
 
 bool exchanges_halo(const LoweredSchedule& lowered, int stage) {
-  return lowered.graph.is_halo_stage(stage) &&
+  return lowered.halo != HaloMode::kNothing && stage > 0 &&
          lowered.stage_ranks.at(static_cast<std::size_t>(stage)).size() > 1;
 }
 
 bool delays_halo_receives(const LoweredSchedule& lowered) {
-  return lowered.graph.delays_halo() && !lowered.policy.empty();
+  return lowered.halo == HaloMode::kDelayed && !lowered.policy.empty();
 }
 
 int64_t halo_peer_microbatch(const LoweredSchedule& lowered, int stage, int64_t microbatch,
@@ -51,13 +49,8 @@ int64_t halo_peer_microbatch(const LoweredSchedule& lowered, int stage, int64_t 
 }
 
 void add_halo_exchanges(LoweredSchedule& lowered) {
-  if (!lowered.graph.is_full_graph()) {
+  if (lowered.halo == HaloMode::kNothing) {
     return;
-  }
-  if (!lowered.policy.empty() && lowered.name != kGraphSchedule) {
-    throw Error(ErrorCode::kInvalidArgument,
-                std::string("graph method ") + to_string(lowered.graph.method) +
-                    " needs schedule " + kGraphSchedule + ", found " + lowered.name);
   }
   for (ActionList& list : lowered.ranks) {
     list = with_halo_exchanges(list, lowered);

@@ -158,11 +158,11 @@ int64_t run_list(const LoweredSchedule& lowered, const SteadyState& steady, int 
 }  // namespace
 
 void ActionHandler::send_halo(const Action& /*action*/) {
-  MILLRACE_CHECK(false, "a halo send in a run without a graph");
+  MILLRACE_CHECK(false, "a halo send in a run without halos");
 }
 
 void ActionHandler::receive_halo(const Action& /*action*/) {
-  MILLRACE_CHECK(false, "a halo receive in a run without a graph");
+  MILLRACE_CHECK(false, "a halo receive in a run without halos");
 }
 
 int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,

@@ -25,7 +25,7 @@ class ActionHandler {
   virtual void step(const Action& action) = 0;
   virtual void gather(const Action& action) = 0;  // GATHER: blocks until the replicas are there
   virtual void free(const Action& action) = 0;    // FREE
-  // Only the lists of full-graph methods have these; a handler without them throws.
+  // Only lists with halo exchanges have these; a handler without them throws.
   virtual void send_halo(const Action& action);     // SEND_HF, SEND_HB: never blocks
   virtual void receive_halo(const Action& action);  // RECV_HF, RECV_HB: blocks until its deadline
   // Asked before the first action of every step: false ends the run, drained, before that step.

@@ -9,10 +9,11 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/base/text.h"
 #include "millrace/core/constraints.h"
-#include "millrace/methods/ppll/ppll.h"
 #include "millrace/schedule/halo.h"
 #include "millrace/schedule/policy.h"
+#include "millrace/schedule/registry.h"
 #include "millrace/schedule/shard.h"
 #include "millrace/schedule/split.h"
 
@@ -23,7 +24,9 @@ namespace {
 LoweredSchedule placed(const Plan& plan) {
   LoweredSchedule lowered;
   lowered.num_stages = plan.num_stages();
-  lowered.graph = plan.graph;
+  if (plan.graph.is_full_graph()) {
+    lowered.halo = plan.graph.delays_halo() ? HaloMode::kDelayed : HaloMode::kBlocking;
+  }
   int num_ranks = std::max(plan.workers, 0);
   for (const PlanStage& stage : plan.stages) {
     for (const int rank : stage.ranks) {
@@ -148,6 +151,23 @@ Features lowering_features(const Schedule& schedule, const Plan& plan, bool clip
     }
   }
   return features;
+}
+
+// For a plan that needs halo exchanges under a schedule that has none.
+Error halo_schedule_error(const Schedule& schedule, const Plan& plan) {
+  std::vector<std::string> fitting;
+  for (const ScheduleEntry& entry : all_schedules()) {
+    if (entry.builtin->exchanges_halos) {
+      fitting.push_back(entry.name);
+    }
+  }
+  const char* method = to_string(plan.graph.method);
+  if (fitting.empty()) {
+    return {ErrorCode::kUnsupported,
+            fmt::format("graph method {} is not part of this build of Millrace", method)};
+  }
+  return {ErrorCode::kInvalidArgument, fmt::format("graph method {} needs schedule {}, found {}",
+                                                   method, join(fitting, " or "), schedule.name)};
 }
 
 // Which position runs what: runner[stage][microbatch], read off the lists.
@@ -426,10 +446,14 @@ LoweredSchedule lower(const Schedule& schedule, const Plan& plan, int64_t num_st
       }
     }
   }
-  if (schedule.name == kPpllSchedule) {
-    bound_queues(lowered.ranks, plan.queue_depth);
+  const ScheduleBuiltin* builtin = registered_schedule(schedule.name);
+  if (builtin != nullptr && builtin->lowering_pass) {
+    builtin->lowering_pass(lowered, plan);
   }
   policy.annotate(lowered.ranks);
+  if (lowered.halo != HaloMode::kNothing && (builtin == nullptr || !builtin->exchanges_halos)) {
+    throw halo_schedule_error(schedule, plan);
+  }
   add_halo_exchanges(lowered);
   if (plan.shard != Shard::kNothing) {
     shard_lists(lowered, plan.shard);

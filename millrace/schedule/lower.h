@@ -27,8 +27,9 @@ namespace millrace {
 // where all ranks learn the norm of the whole gradient. Refused (kUnsupported) without a flush on
 // more than one stage.
 //
-// With the plan's `shard` stages of several replicas are rewritten as shard.h says. Under a
-// full-graph method they get the actions of halo.h, also in evaluation.
+// With the plan's `shard` stages of several replicas are rewritten as shard.h says. If the plan
+// needs halo exchanges they get the actions of halo.h, also in evaluation. The registry's entry of
+// the schedule's name may add a pass of its own (ScheduleBuiltin::lowering_pass).
 LoweredSchedule lower(const Schedule& schedule, const Plan& plan, int64_t num_steps,
                       const std::vector<StageLink>& links, bool clips = false);
 // Stages that form a chain.

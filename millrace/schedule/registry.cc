@@ -10,19 +10,15 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
-#include "millrace/methods/gnn/graph_schedule.h"
-#include "millrace/methods/ppll/ppll.h"
-#include "millrace/schedule/branch_schedule.h"
 #include "millrace/schedule/internal/builtins.h"
 #include "millrace/schedule/language/language.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/replicate.h"
-#include "millrace/schedule/special_schedules.h"
 #include "millrace/schedule/split.h"
 
 namespace millrace {
 
-const std::vector<ScheduleEntry>& schedules() {
+const std::vector<ScheduleEntry>& all_schedules() {
   static const std::vector<ScheduleEntry> entries = {
 #define SCHEDULE(name, symbol, text) {name, text, &schedule_builtin::symbol},
 #include "millrace/schedule/builtin.def"
@@ -31,10 +27,24 @@ const std::vector<ScheduleEntry>& schedules() {
   return entries;
 }
 
-const std::vector<ScheduleEntry>& special_schedules() {
-  static const std::vector<ScheduleEntry> entries = {ppll_schedule(), branch_schedule(),
-                                                     graph_schedule()};
+const std::vector<ScheduleEntry>& schedules() {
+  static const std::vector<ScheduleEntry> entries = [] {
+    std::vector<ScheduleEntry> general = all_schedules();
+    std::erase_if(general,
+                  [](const ScheduleEntry& entry) { return entry.builtin->needs_own_plan; });
+    return general;
+  }();
   return entries;
+}
+
+const ScheduleBuiltin* registered_schedule(const std::string& name) {
+  const auto found = std::ranges::find(all_schedules(), name, &ScheduleEntry::name);
+  return found == all_schedules().end() ? nullptr : found->builtin;
+}
+
+bool schedule_has_planner(const std::string& name) {
+  const ScheduleBuiltin* builtin = registered_schedule(name);
+  return builtin != nullptr && builtin->planner != nullptr;
 }
 
 const ScheduleEntry& find_schedule(const std::string& name) {
@@ -42,13 +52,11 @@ const ScheduleEntry& find_schedule(const std::string& name) {
     return schedule_of_file(name);
   }
   std::vector<std::string> names;
-  for (const auto* entries : {&schedules(), &special_schedules()}) {
-    for (const ScheduleEntry& entry : *entries) {
-      if (entry.name == name) {
-        return entry;
-      }
-      names.push_back(entry.name);
+  for (const ScheduleEntry& entry : all_schedules()) {
+    if (entry.name == name) {
+      return entry;
     }
+    names.push_back(entry.name);
   }
   throw Error(ErrorCode::kInvalidArgument,
               fmt::format("unknown schedule `{}`{}; available: {}", name, did_you_mean(name, names),
@@ -77,13 +85,10 @@ ScheduleConfig schedule_config(const Plan& plan) {
   if (plan.split_parts > 1) {
     return schedule_config(plan_of_part(plan, 0));
   }
-  if (plan.schedule == kGraphSchedule) {
-    return graph_schedule_config(plan);
-  }
-  if (plan.schedule == kBranchSchedule) {
-    return branch_schedule_config(plan);
-  }
   const ScheduleBuiltin& builtin = *find_schedule(plan.schedule).builtin;
+  if (builtin.config_of_plan) {
+    return builtin.config_of_plan(plan);
+  }
   ScheduleConfig config;
   config.num_ranks = plan.num_used_ranks();
   config.num_microbatches = plan.microbatches;

@@ -1,8 +1,9 @@
-// The registry of schedules and what a builtin is made of. One file a schedule under builtin/, one
-// line in builtin.def; it then appears in `millrace list`, in the docs table and in the property
-// tests.
+// The registry of schedules and what a builtin is made of. A schedule is one file, and one line in
+// builtin.def or in a method's method.def; it then appears in `millrace list`, in the docs table
+// and in the property tests.
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <optional>
 #include <string>
@@ -27,9 +28,8 @@ struct ScheduleConfig {
   // Equal copies of the whole pipeline, each on num_ranks ranks of its own, that share every step;
   // made by make_schedule, builtins see 1.
   int copies = 1;
-  // Of schedule `graph`: how many consecutive stages each rank holds; empty: `chunks` each.
-  std::vector<int> group_sizes{};
-  // Of schedule `branches`: the position that holds each stage; empty: `chunks` loops over all.
+  // The position that holds each stage, for a schedule that takes its placement from the plan;
+  // empty: `chunks` stages on each.
   std::vector<int> stage_positions{};
 
   // Of a schedule that deals: one stage a rank, or a replica of one.
@@ -63,6 +63,9 @@ struct StashFormula {
   bool exact = true;  // false: upper bounds
 };
 
+// The names of a model's layers, cut after each layer that has a loss of its own.
+using LayerBlocks = std::vector<std::vector<std::string>>;
+
 // The registry's entry, or one made of a file. All functions are pure.
 struct ScheduleBuiltin {
   // Action lists, stage placement, prologue/period/epilogue. Only called when offers() is empty.
@@ -89,6 +92,21 @@ struct ScheduleBuiltin {
   int microbatches = 0;
   Recompute recompute = Recompute::kNothing;  // that a file asks for
   bool only_by_name = false;                  // planner `auto` does not choose it
+  // If positive, the schedule is delayed SGD with this multiple of PipeDream's delays.
+  int delay_factor = 0;
+
+  // It needs a particular model or plan, so schedules() leaves it out.
+  bool needs_own_plan = false;
+  bool exchanges_halos = false;  // lowering may add the actions of halo.h to it
+  // The following are optional.
+  // Makes a run's stages in place of [parallel] plan. No other planner may change them.
+  std::function<Plan(const RunConfig&, const LayerBlocks&)> planner{};
+  // Replaces the usual rules of schedule_config(), and throws as that does.
+  std::function<ScheduleConfig(const Plan&)> config_of_plan{};
+  // Changes the lists once they have their messages and updates, and before they get versions.
+  std::function<void(LoweredSchedule&, const Plan&)> lowering_pass{};
+  // The most steps by which that pass postpones an action.
+  std::function<int64_t(const Plan&)> extra_steps_in_flight{};
 };
 
 struct ScheduleEntry {
@@ -97,7 +115,12 @@ struct ScheduleEntry {
   const ScheduleBuiltin* builtin;
 };
 
+const std::vector<ScheduleEntry>& all_schedules();
+// Those that run any model, which planners and comparisons choose from.
 const std::vector<ScheduleEntry>& schedules();
+// Null for an unknown name, and for a file.
+const ScheduleBuiltin* registered_schedule(const std::string& name);
+bool schedule_has_planner(const std::string& name);
 // A name that ends in .sched is a file in the schedule language (schedule/language/language.h).
 // Throws Error(kInvalidArgument) with the nearest known name, or what is wrong with the file.
 const ScheduleEntry& find_schedule(const std::string& name);

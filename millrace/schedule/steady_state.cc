@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/schedule/lower.h"
+#include "millrace/schedule/registry.h"
 
 namespace millrace {
 namespace {
@@ -114,8 +115,11 @@ LoweredSegment lower_segment(const Schedule& schedule, const Plan& plan, int64_t
                              const std::vector<StageLink>& links, bool clips) {
   if (!schedule.flush) {
     const int64_t period = steps_of_period(schedule, plan);
-    const int64_t queued = schedule.name == kPpllSchedule ? plan.queue_depth : 0;
-    const int64_t in_flight = steps_in_flight(schedule) + queued;
+    int64_t in_flight = steps_in_flight(schedule);
+    if (const ScheduleBuiltin* builtin = registered_schedule(schedule.name);
+        builtin != nullptr && builtin->extra_steps_in_flight) {
+      in_flight += builtin->extra_steps_in_flight(plan);
+    }
     // While the repeated period runs, even the oldest weights in use must be past the warm-up.
     const int64_t first = (2 * in_flight / period + 2) * period;
     // It is followed by a period to compare it with, and by all readers of its weights.

@@ -227,7 +227,7 @@ class Borders {
       check_.add(message, fmt::format("expected peer {}, which runs {}", other.rank,
                                       internal::in_words(check_.at(other))));
     }
-    if (kind == ActionKind::kReceiveBackward && !lowered_.sends_gradients()) {
+    if (kind == ActionKind::kReceiveBackward && !lowered_.sends_gradients) {
       return;  // the backward does not wait for an acknowledgement
     }
     if (is_send(kind) ? message.index < own.index : message.index > own.index) {

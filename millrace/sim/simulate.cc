@@ -223,34 +223,19 @@ std::vector<StageCost> costs_with_ties(const Plan& plan, const Profile& profile,
   return costs;
 }
 
-// The stages' costs with the memory that they take on this rank's partition of the graph.
-std::vector<StageCost> costs_on_partition(const SimulationInput& input, const RankTrace& rank) {
-  std::vector<StageCost> costs = input.costs;
+// Sets the memory that the rank's own stages take under the load.
+void apply_replica_loads(const SimulationInput& input, const RankTrace& rank,
+                         std::vector<StageCost>& costs) {
   for (const int stage : rank.stages) {
-    const int partition = input.lowered.replica_of(rank.rank, stage);
-    const double factor = input.graph->relative_stash(partition);
-    StageCost& cost = costs[static_cast<std::size_t>(stage)];
-    for (int64_t* bytes : {&cost.stash_bytes, &cost.recomputed_bytes}) {
-      *bytes = std::llround(static_cast<double>(*bytes) * factor);
-    }
-    cost.store_bytes = input.graph->store_bytes(input.lowered.graph, stage, partition);
-  }
-  return costs;
-}
-
-// Gives each microbatch its own duration. Its saved activations are taken to grow with its time.
-void apply_sample_sizes(SimulationInput& input, const Plan& plan, const Profile& profile,
-                        const PlanSimulation& run, double samples) {
-  input.durations =
-      relative_durations(*run.sizes, plan, profile, input.lowered.microbatches_per_step, samples);
-  input.num_steps =
-      run.num_steps.value_or(std::max<int64_t>(input.num_steps, std::ssize(run.sizes->steps)));
-  for (std::size_t stage = 0; stage < input.costs.size(); ++stage) {
-    StageCost& cost = input.costs[stage];
-    const double largest = std::ranges::max(input.durations[stage]);
+    const auto s = static_cast<std::size_t>(stage);
+    const auto replica = static_cast<std::size_t>(input.lowered.replica_of(rank.rank, stage));
+    const ReplicaLoad& load = input.load.stages[s].replicas[replica];
+    StageCost& cost = costs[s];
+    cost = input.costs[s];
     for (int64_t* bytes : {&cost.stash_bytes, &cost.recomputed_bytes, &cost.kept_bytes}) {
-      *bytes = std::llround(static_cast<double>(*bytes) * largest);
+      *bytes = std::llround(static_cast<double>(*bytes) * load.stash_factor);
     }
+    cost.store_bytes = load.store_bytes;
   }
 }
 
@@ -259,7 +244,7 @@ void apply_sample_sizes(SimulationInput& input, const Plan& plan, const Profile&
 Simulation simulate(const SimulationInput& input) {
   std::vector<RankRun> runs = internal::Engine(input).run();
   const bool flush = input.lowered.flush;
-  const bool alike = !input.on_demand && input.durations.empty() &&
+  const bool alike = !input.on_demand && input.load.distinct_steps == 0 &&
                      internal::steps_are_alike(input.lowered, internal::traits_of_rule(input));
   const int64_t measured_steps = flush && alike ? 1 : input.num_steps;
   Span whole = span_of(runs, input.num_steps, false);
@@ -278,17 +263,18 @@ Simulation simulate(const SimulationInput& input) {
                             ? mean_period_on_demand_s(runs, input.lowered, input.num_steps)
                             : mean_period_s(runs, input.num_steps);
   }
+  std::vector<StageCost> costs = input.costs;
   for (RankRun& run : runs) {
     RankSimulation rank;
     rank.busy_s = busy_s(run, measured_steps);
     if (simulation.window_s > 0) {
       rank.bubble_fraction = (simulation.window_s - rank.busy_s) / simulation.window_s;
     }
-    const std::vector<StageCost> own_costs =
-        input.graph == nullptr ? std::vector<StageCost>() : costs_on_partition(input, run.trace);
+    if (!input.load.stages.empty()) {
+      apply_replica_loads(input, run.trace, costs);
+    }
     internal::RankMemory memory =
-        internal::memory_of(run, input.lowered, input.graph == nullptr ? input.costs : own_costs,
-                            input.optimizer_buffers);
+        internal::memory_of(run, input.lowered, costs, input.optimizer_buffers);
     rank.peak_stash_bytes = memory.peak.stash_bytes;
     rank.peak_in_flight = memory.peak_in_flight;
     rank.peak_weight_versions = memory.peak_weight_versions;
@@ -395,8 +381,11 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   }
   const LoweredSchedule lowered =
       lower(schedule, plan, num_steps, links, run.clips && !clips_locally(plan));
-  const double samples =
-      run.graph == nullptr ? samples_per_part(schedule, batch) : run.graph->mean_part_nodes();
+  const double even_samples = samples_per_part(schedule, batch);
+  PlanLoad load = run.load == nullptr
+                      ? PlanLoad()
+                      : run.load->of_plan({plan, profile, lowered, even_samples, run.on_demand});
+  const double samples = load.samples.value_or(even_samples);
   SimulationInput input{
       .lowered = lowered,
       .costs = costs_with_ties(plan, profile, cluster, lowered, run.ties, samples),
@@ -407,7 +396,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   if (schedule.flush) {
     const int64_t shown =
         run.on_demand ? kStepsOfUnlikeOnes : representative_steps(lowered, plan.rule);
-    input.num_steps = run.num_steps.value_or(shown);
+    input.num_steps = run.num_steps.value_or(std::max(shown, load.distinct_steps));
   }
   for (StageCost& cost : input.costs) {
     if (!run.overlaps) {
@@ -428,10 +417,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.all_reduce_s = run.all_reduce_s;
   input.on_demand = run.on_demand;
   input.slowdown = run.slowdown;
-  input.graph = run.graph.get();
-  if (run.sizes != nullptr && schedule.flush && !run.on_demand) {
-    apply_sample_sizes(input, plan, profile, run, samples);
-  }
+  input.load = std::move(load);
   return simulate(input);
 }
 

@@ -16,9 +16,8 @@
 #include "millrace/core/profile.h"
 #include "millrace/core/schedule.h"
 #include "millrace/core/trace.h"
-#include "millrace/methods/dflop/sized_load.h"
-#include "millrace/methods/gnn/graph_load.h"
 #include "millrace/rule/rule.h"
+#include "millrace/sim/microbatch_load.h"
 #include "millrace/sim/ties.h"
 
 namespace millrace {
@@ -52,7 +51,7 @@ struct StageCost {
   std::vector<int64_t> unit_bytes{};  // of each ZeRO unit (core/shard_range.h); empty: one unit
   // Of one replica, where the replicas share the update and sum in it; 0: not measured.
   double shared_update_s = 0;
-  int64_t store_bytes = 0;               // of a graph's embedding store; counts as boundary tensors
+  int64_t store_bytes = 0;               // rows kept between steps; counts as boundary tensors
   std::vector<WeightMatrix> matrices{};  // for RuleConfig; estimated from the profile
 };
 
@@ -123,11 +122,7 @@ struct SimulationInput {
   // Under `bsp` without buckets: replicas on one node each update their share of the weights,
   // and each counts its share of their one optimizer state.
   bool shares_updates = false;
-  // Under a full-graph method: each microbatch's own size, and the halo rows. `costs` are then
-  // those of its mean part. Null: all microbatches are alike, and halo actions move nothing.
-  const GraphLoad* graph = nullptr;
-  // With a flush: the relative_durations() of microbatches, repeated over the steps. Empty: all 1.
-  std::vector<std::vector<double>> durations{};
+  PlanLoad load{};  // how each microbatch differs from `costs`
 };
 
 // One world rank. Of an idle rank everything is 0 but bubble_fraction, which is 1 when there is a
@@ -245,11 +240,8 @@ struct PlanSimulation {
   bool fuses_updates = false;
   // The run will have buckets, and so no shared updates, though the plan may not say so yet.
   bool has_buckets = false;
-  // Of a full-graph plan, whose profile's samples are nodes.
-  std::shared_ptr<const GraphLoad> graph{};
-  // Of variable-length data, whose profile is that of mean samples. With a flush and a fixed deal,
-  // each microbatch then takes its own time, and every stash is as large as the largest.
-  std::shared_ptr<const SizedLoad> sizes{};
+  // Null: all microbatches are equal. Shared, because planners copy their requests.
+  std::shared_ptr<const MicrobatchLoad> load{};
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

@@ -84,7 +84,7 @@ TEST(Auto, ComparesEveryScheduleThatKeepsWeightsTogether) {
   }
   for (const ScheduleEntry& entry : schedules()) {
     const bool together = find_policy(entry.builtin->policies().front()).backward_as_forward;
-    EXPECT_EQ(seen.count(entry.name) == 1, together && entry.name != "spikepipe") << entry.name;
+    EXPECT_EQ(seen.count(entry.name) == 1, together && !entry.builtin->only_by_name) << entry.name;
   }
 }
 

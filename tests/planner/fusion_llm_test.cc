@@ -194,7 +194,8 @@ TEST(FusionLlm, CrossesTheSlowLinkBetweenTwoClustersAtMostOnce) {
   EXPECT_GT(crossed[1], 20);
 }
 
-// Not a promise of the method: a figure for docs/planners.md. It fails when the search gets worse.
+// Not a promise of the method: a figure for docs/benchmarks.md. It fails when the search gets
+// worse.
 TEST(FusionLlm, StaysNearTheBestOverAllOrdersOfDevices) {
   std::mt19937_64 random(14);
   int cases = 0;

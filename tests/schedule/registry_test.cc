@@ -408,28 +408,44 @@ TEST(Registry, NamesAreUniqueAndFound) {
     EXPECT_EQ(schedule.policy, fitting.front());
     EXPECT_EQ(entry.builtin->make(testing::with_chunks(entry, config)).policy, fitting.front());
   }
-  EXPECT_EQ(names, (std::set<std::string>{"naive",
-                                          "gpipe",
-                                          "1f1b",
-                                          "pipedream",
-                                          "1f1b-interleaved",
-                                          "breadth-first",
-                                          "bitpipe",
-                                          "bitpipe-published",
-                                          "chimera",
-                                          "2bp-naive",
-                                          "2bp-gpipe",
-                                          "2bp-1f1b-1",
-                                          "2bp-1f1b-2",
-                                          "zb-h1",
-                                          "zb-v",
-                                          "zb-interleaved",
-                                          "dualpipe-v",
-                                          "pipedream-2bw",
-                                          "timeprest",
-                                          "v-timeprest",
-                                          "i-timeprest",
-                                          "spikepipe"}));
+  const std::vector<std::string> builtins = {"naive",
+                                             "gpipe",
+                                             "1f1b",
+                                             "pipedream",
+                                             "1f1b-interleaved",
+                                             "breadth-first",
+                                             "bitpipe",
+                                             "bitpipe-published",
+                                             "chimera",
+                                             "2bp-naive",
+                                             "2bp-gpipe",
+                                             "2bp-1f1b-1",
+                                             "2bp-1f1b-2",
+                                             "zb-h1",
+                                             "zb-v",
+                                             "zb-interleaved",
+                                             "dualpipe-v",
+                                             "pipedream-2bw",
+                                             "timeprest",
+                                             "v-timeprest",
+                                             "i-timeprest"};
+  for (const std::string& name : builtins) {
+    ASSERT_TRUE(names.contains(name)) << name;
+    EXPECT_FALSE(registered_schedule(name)->only_by_name) << name;
+  }
+}
+
+TEST(Registry, AScheduleThatNeedsItsOwnPlanIsFoundButNotOffered) {
+  EXPECT_TRUE(find_schedule("branches").builtin->needs_own_plan);
+  for (const ScheduleEntry& entry : all_schedules()) {
+    SCOPED_TRACE(entry.name);
+    EXPECT_EQ(registered_schedule(entry.name), entry.builtin);
+    EXPECT_EQ(std::ranges::count(schedules(), entry.name, &ScheduleEntry::name),
+              entry.builtin->needs_own_plan ? 0 : 1);
+  }
+  EXPECT_EQ(registered_schedule("missing.sched"), nullptr);
+  EXPECT_FALSE(schedule_has_planner("missing.sched"));
+  EXPECT_FALSE(schedule_has_planner("1f1b"));
 }
 
 TEST(Registry, UnknownNameGetsTheNearest) {

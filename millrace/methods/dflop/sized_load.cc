@@ -1,5 +1,6 @@
 #include "millrace/methods/dflop/sized_load.h"
 
+#include <algorithm>
 #include <cstddef>
 #include <map>
 #include <string_view>
@@ -49,20 +50,27 @@ std::vector<LayerDuration> stage_durations(const SizedLoad& load, const Plan& pl
 
 }  // namespace
 
-std::vector<std::vector<double>> relative_durations(const SizedLoad& load, const Plan& plan,
-                                                    const Profile& profile, int64_t parts,
-                                                    double mean_samples) {
-  MILLRACE_CHECK(load.layers.size() == profile.layers.size() && !load.steps.empty());
-  const std::vector<SizeTotals> microbatches = microbatch_totals(load, parts);
-  std::vector<std::vector<double>> relative;
-  for (const LayerDuration& stage : stage_durations(load, plan, profile)) {
-    const double mean_s = stage.seconds(load.mean.times(mean_samples));
-    std::vector<double>& own = relative.emplace_back();
-    for (const SizeTotals& totals : microbatches) {
-      own.push_back(mean_s > 0 ? stage.seconds(totals) / mean_s : 1.0);
-    }
+PlanLoad SizedLoad::of_plan(const LoadRequest& request) const {
+  const LoweredSchedule& lowered = request.lowered;
+  if (!lowered.flush || request.on_demand) {
+    return {};
   }
-  return relative;
+  MILLRACE_CHECK(layers.size() == request.profile.layers.size() && !steps.empty());
+  const std::vector<SizeTotals> microbatches =
+      microbatch_totals(*this, lowered.microbatches_per_step);
+  const std::vector<LayerDuration> durations =
+      stage_durations(*this, request.plan, request.profile);
+  PlanLoad load{.distinct_steps = std::ssize(steps)};
+  for (std::size_t s = 0; s < durations.size(); ++s) {
+    const double mean_s = durations[s].seconds(mean.times(request.samples));
+    LoadOfStage& stage = load.stages.emplace_back();
+    for (const SizeTotals& totals : microbatches) {
+      stage.durations.push_back(mean_s > 0 ? durations[s].seconds(totals) / mean_s : 1.0);
+    }
+    stage.replicas.assign(lowered.stage_ranks[s].size(),
+                          ReplicaLoad{.stash_factor = std::ranges::max(stage.durations)});
+  }
+  return load;
 }
 
 }  // namespace millrace

@@ -1,12 +1,11 @@
-// SizedLoad: what the simulator needs to know of variable-length data. A plain value.
+// SizedLoad: what the simulator needs to know of variable-length data. Its profile is that of
+// mean samples.
 #pragma once
 
-#include <cstdint>
 #include <vector>
 
-#include "millrace/core/plan.h"
-#include "millrace/core/profile.h"
 #include "millrace/core/sample_size.h"
+#include "millrace/sim/microbatch_load.h"
 
 namespace millrace {
 
@@ -24,18 +23,16 @@ struct LayerDuration {
   }
 };
 
-struct SizedLoad {
+struct SizedLoad final : MicrobatchLoad {
   SizeWeights weights{};
   bool balanced = false;                         // [parallel] assignment
   std::vector<LayerDuration> layers{};           // in the profile's order
   SizeTotals mean{};                             // of one sample of the dataset
   std::vector<std::vector<SampleSize>> steps{};  // typical steps; the simulator repeats them
-};
 
-// By stage, then by step x `parts` + microbatch: the microbatch's duration relative to that of
-// `mean_samples` samples of mean size.
-std::vector<std::vector<double>> relative_durations(const SizedLoad& load, const Plan& plan,
-                                                    const Profile& profile, int64_t parts,
-                                                    double mean_samples);
+  // With a flush and a fixed deal, each microbatch takes its own time. Saved activations are taken
+  // to grow with that time, and every stash is as large as the largest.
+  PlanLoad of_plan(const LoadRequest& request) const override;
+};
 
 }  // namespace millrace

@@ -1,8 +1,13 @@
 #include "millrace/methods/gnn/graph_load.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <numeric>
 #include <span>
+
+#include "millrace/base/counted.h"
+#include "millrace/base/error.h"
 
 namespace millrace {
 namespace {
@@ -29,6 +34,35 @@ int64_t rows_sent_by(std::span<const gnn::PartSizes> parts) {
 }
 
 }  // namespace
+
+PlanLoad GraphLoad::of_plan(const LoadRequest& request) const {
+  const LoweredSchedule& lowered = request.lowered;
+  if (std::ssize(parts) != lowered.microbatches_per_step ||
+      std::ssize(stages) != lowered.num_stages) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("schedule {}: expected a graph in {} for {}, found {} for {}",
+                            lowered.name, counted(lowered.microbatches_per_step, "part"),
+                            counted(lowered.num_stages, "stage"), parts.size(), stages.size()));
+  }
+  PlanLoad load{.samples = mean_part_nodes()};
+  for (int s = 0; s < lowered.num_stages; ++s) {
+    const GraphStageRows& row = stages[static_cast<std::size_t>(s)];
+    LoadOfStage& stage = load.stages.emplace_back();
+    stage.durations = relative_work();
+    for (int partition = 0; partition < num_partitions(); ++partition) {
+      stage.replicas.push_back({.stash_factor = relative_stash(partition),
+                                .store_bytes = store_bytes(request.plan.graph, s, partition)});
+    }
+    for (const gnn::PartSizes& part : parts) {
+      stage.output_bytes.push_back(part.targets * row.output_bytes);
+      std::vector<int64_t>& sent = stage.halo_bytes.emplace_back();
+      for (const int64_t rows : part.rows_sent) {
+        sent.push_back(rows * row.halo_bytes);
+      }
+    }
+  }
+  return load;
+}
 
 int64_t GraphLoad::num_nodes() const { return sum_over_parts(parts, &gnn::PartSizes::targets); }
 

@@ -1,4 +1,5 @@
-// GraphLoad: what the simulator needs to know of a divided graph. A plain value.
+// GraphLoad: what the simulator needs to know of a divided graph. The samples of its profile are
+// nodes.
 #pragma once
 
 #include <cstdint>
@@ -6,6 +7,7 @@
 
 #include "millrace/core/plan.h"
 #include "millrace/methods/gnn/layout.h"
+#include "millrace/sim/microbatch_load.h"
 
 namespace millrace {
 
@@ -16,10 +18,12 @@ struct GraphStageRows {
 };
 
 // Parts are numbered like the microbatches of a step: partition x num_chunks + chunk.
-struct GraphLoad {
+struct GraphLoad final : MicrobatchLoad {
   int num_chunks = 1;
   std::vector<gnn::PartSizes> parts;
   std::vector<GraphStageRows> stages;
+
+  PlanLoad of_plan(const LoadRequest& request) const override;
 
   int num_partitions() const { return static_cast<int>(parts.size()) / num_chunks; }
   int64_t num_nodes() const;

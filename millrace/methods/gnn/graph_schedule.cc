@@ -1,20 +1,32 @@
-#include "millrace/methods/gnn/graph_schedule.h"
-
+// The schedule of the full-graph methods, which [parallel] graph chooses. A rank holds consecutive
+// stages. It runs their forwards chunk by chunk, then their backwards with chunks and stages
+// reversed, then a flush.
+//
+// Source: Chen et al., "GNNPipe: Scaling Deep GNN Training with Pipelined Model Parallelism",
+// arXiv:2308.10087. With one chunk and one group of stages it is plain data parallelism.
+// The delayed halo exchange (schedule/halo.h) is from Wan et al., "PipeGCN: Efficient Full-Graph
+// Training of Graph Convolutional Networks with Pipelined Feature Communication", ICLR 2022,
+// section 3.
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/core/graph_plan.h"
 #include "millrace/schedule/internal/builtins.h"
 
-namespace millrace {
+namespace millrace::schedule_builtin {
 namespace {
 
+// How many stages each position holds.
 std::vector<int> graph_group_sizes(const ScheduleConfig& config) {
-  return config.group_sizes.empty() ? std::vector<int>(static_cast<std::size_t>(config.num_ranks),
-                                                       internal::chunks_of(config, 1))
-                                    : config.group_sizes;
+  std::vector<int> sizes(static_cast<std::size_t>(config.num_ranks),
+                         config.stage_positions.empty() ? internal::chunks_of(config, 1) : 0);
+  for (const int position : config.stage_positions) {
+    ++sizes.at(static_cast<std::size_t>(position));
+  }
+  return sizes;
 }
 
 ActionList graph_rank_order(int first_stage, int num_stages, int num_chunks) {
@@ -52,44 +64,42 @@ StashFormula graph_peak_stash(const ScheduleConfig& config) {
   return formula;
 }
 
-}  // namespace
-
-const ScheduleEntry& graph_schedule() {
-  static const ScheduleBuiltin builtin{
-      .make = make_graph_schedule,
-      .offers = [](const ScheduleConfig&) { return std::optional<std::string>(); },
-      .policies = [] { return std::vector<std::string>{"flush"}; },
-      .formula = [](const ScheduleConfig&, double, double) { return std::optional<SlotFormula>(); },
-      .peak_stash = graph_peak_stash};
-  static const ScheduleEntry entry{
-      kGraphSchedule,
-      "for graph networks: all forwards by chunk, then all backwards in reverse; one flush",
-      &builtin};
-  return entry;
-}
-
+// Consecutive stages with the same ranks form a group. Groups must be of one size and share no
+// rank.
 ScheduleConfig graph_schedule_config(const Plan& plan) {
   ScheduleConfig config;
+  config.num_ranks = 0;
   config.num_microbatches = plan.microbatches;
   config.copies = plan.max_replicas();
   bool equal = true;
   for (std::size_t s = 0; s < plan.stages.size(); ++s) {
     const std::vector<int>& ranks = plan.stages[s].ranks;
     if (s == 0 || ranks != plan.stages[s - 1].ranks) {
-      config.group_sizes.push_back(0);
+      ++config.num_ranks;
     }
-    ++config.group_sizes.back();
+    config.stage_positions.push_back(config.num_ranks - 1);
     equal = equal && std::ssize(ranks) == config.copies;
   }
-  config.num_ranks = static_cast<int>(config.group_sizes.size());
   if (!equal || config.copies < 1 || config.num_ranks * config.copies != plan.num_used_ranks()) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("schedule {} needs the same number of ranks in every stage, and each "
                             "rank's stages must be consecutive; the plan is {}",
                             kGraphSchedule, describe(plan)));
   }
-  config.chunks = std::ranges::max(config.group_sizes);
+  config.chunks = std::ranges::max(graph_group_sizes(config));
   return config;
 }
 
-}  // namespace millrace
+}  // namespace
+
+const ScheduleBuiltin graph_schedule = {
+    .make = make_graph_schedule,
+    .offers = [](const ScheduleConfig&) { return std::optional<std::string>(); },
+    .policies = [] { return std::vector<std::string>{"flush"}; },
+    .formula = [](const ScheduleConfig&, double, double) { return std::optional<SlotFormula>(); },
+    .peak_stash = graph_peak_stash,
+    .needs_own_plan = true,
+    .exchanges_halos = true,
+    .config_of_plan = graph_schedule_config};
+
+}  // namespace millrace::schedule_builtin

@@ -1,14 +1,19 @@
-#include "millrace/methods/ppll/ppll.h"
-
+// The schedule of pipelined local learning. Every stage ends in a local loss, so it sends its
+// output, runs its backward pass and updates without waiting for a gradient.
+//
+// Source: Guo et al., "Faster Multi-GPU Training with PPLL: A Pipeline Parallelism Framework
+// Leveraging Local Learning", arXiv:2411.12780. Our reconstruction: the queues are bounded by
+// acknowledgements. A SEND_B carries no tensor, and says that a minibatch has left the queue.
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <deque>
 #include <utility>
 
 #include "millrace/core/local_config.h"
 #include "millrace/schedule/internal/builtins.h"
 
-namespace millrace {
+namespace millrace::schedule_builtin {
 namespace {
 
 Schedule make_ppll_schedule(const ScheduleConfig& config) {
@@ -36,28 +41,31 @@ StashFormula ppll_peak_stash(const ScheduleConfig& config) {
   return {.ranks = std::vector<int>(static_cast<std::size_t>(config.num_ranks), 1)};
 }
 
-}  // namespace
-
-const ScheduleEntry& ppll_schedule() {
-  static const ScheduleBuiltin builtin{
-      .make = make_ppll_schedule,
-      .offers = ppll_refusal,
-      .policies = [] { return std::vector<std::string>{"stash"}; },
-      .formula =
-          [](const ScheduleConfig&, double f, double b) {
-            return std::optional(SlotFormula{.window_slots = f + b, .idle_slots = 0});
-          },
-      .peak_stash = ppll_peak_stash,
-      .formula_text = "no bubble in the steady state; one stash and one weight version per stage",
-      .deals = true};
-  static const ScheduleEntry entry{
-      kPpllSchedule,
-      "for [train.local]: forward, send, backward and update; no gradient comes back", &builtin};
-  return entry;
+// Each stage gets about the same number of whole blocks, and one rank.
+Plan ppll_plan(const RunConfig& config, const LayerBlocks& blocks) {
+  const int64_t num_blocks = std::ssize(blocks);
+  const int64_t stages =
+      std::min<int64_t>(config.parallel.stages.value_or(config.parallel.workers), num_blocks);
+  Plan plan;
+  plan.planner = kPpllSchedule;
+  plan.workers = config.parallel.workers;
+  plan.queue_depth = config.train.local.value().queue_depth.value_or(kDefaultQueueDepth);
+  for (int rank = 0; rank < stages; ++rank) {
+    plan.stages.push_back({.layers = {}, .ranks = {rank}});
+  }
+  for (int64_t block = 0; block < num_blocks; ++block) {
+    const std::vector<std::string>& names = blocks[static_cast<std::size_t>(block)];
+    PlanStage& stage = plan.stages[static_cast<std::size_t>(block * stages / num_blocks)];
+    stage.layers.insert(stage.layers.end(), names.begin(), names.end());
+  }
+  return plan;
 }
 
-void bound_queues(ActionLists& lists, int depth) {
-  for (ActionList& list : lists) {
+// Moves each RECV_B of minibatch m to just before the SEND_F of minibatch m + queue_depth, or to
+// the end of its list. At most that many minibatches are then sent and not yet acknowledged.
+void bound_queues(LoweredSchedule& lowered, const Plan& plan) {
+  lowered.sends_gradients = false;
+  for (ActionList& list : lowered.ranks) {
     ActionList reordered;
     std::deque<Action> postponed;
     for (const Action& action : list) {
@@ -66,7 +74,7 @@ void bound_queues(ActionLists& lists, int depth) {
         continue;
       }
       while (action.kind == ActionKind::kSendForward && !postponed.empty() &&
-             postponed.front().first + depth <= action.first) {
+             postponed.front().first + plan.queue_depth <= action.first) {
         reordered.push_back(postponed.front());
         postponed.pop_front();
       }
@@ -77,4 +85,22 @@ void bound_queues(ActionLists& lists, int depth) {
   }
 }
 
-}  // namespace millrace
+}  // namespace
+
+const ScheduleBuiltin ppll = {
+    .make = make_ppll_schedule,
+    .offers = ppll_refusal,
+    .policies = [] { return std::vector<std::string>{"stash"}; },
+    .formula =
+        [](const ScheduleConfig&, double f, double b) {
+          return std::optional(SlotFormula{.window_slots = f + b, .idle_slots = 0});
+        },
+    .peak_stash = ppll_peak_stash,
+    .formula_text = "no bubble in the steady state; one stash and one weight version per stage",
+    .deals = true,
+    .needs_own_plan = true,
+    .planner = ppll_plan,
+    .lowering_pass = bound_queues,
+    .extra_steps_in_flight = [](const Plan& plan) { return plan.queue_depth; }};
+
+}  // namespace millrace::schedule_builtin

@@ -64,6 +64,7 @@ const ScheduleBuiltin spikepipe = {
     .formula_text =
         "no bubble in the steady state; stash and weight versions 2(P-1-r)+1 (2024, section "
         "unread)",
-    .only_by_name = true};
+    .only_by_name = true,
+    .delay_factor = 2};
 
 }  // namespace millrace::schedule_builtin

@@ -63,13 +63,15 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 }  // namespace
 
-const ScheduleBuiltin pipedream = {
-    make,
-    offers,
-    policies,
-    formula,
-    peak_stash,
-    "no bubble in the steady state; stash and weight versions S-s on stage s (SOSP'19, section 3)",
-    true};
+const ScheduleBuiltin pipedream = {.make = make,
+                                   .offers = offers,
+                                   .policies = policies,
+                                   .formula = formula,
+                                   .peak_stash = peak_stash,
+                                   .formula_text =
+                                       "no bubble in the steady state; stash and weight versions "
+                                       "S-s on stage s (SOSP'19, section 3)",
+                                   .deals = true,
+                                   .delay_factor = 1};
 
 }  // namespace millrace::schedule_builtin

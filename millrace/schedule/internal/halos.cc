@@ -20,8 +20,8 @@ void Halos::collect(Place place) {
   const std::tuple key(action.kind, action.stage, action.first);
   if (is_compute(action.kind)) {
     last_pass_[static_cast<std::size_t>(place.rank)] = place;
-  } else if (lowered_.graph.is_full_graph() && (action.kind == ActionKind::kReceiveForward ||
-                                                action.kind == ActionKind::kSendBackward)) {
+  } else if (lowered_.halo != HaloMode::kNothing && (action.kind == ActionKind::kReceiveForward ||
+                                                     action.kind == ActionKind::kSendBackward)) {
     actions_.try_emplace(key, place);
   }
   if (!is_halo(action.kind) || !check_bounds(check_, place)) {

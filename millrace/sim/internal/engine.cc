@@ -30,9 +30,9 @@ double duration_s(const StageCost& cost, const Action& action) {
   }
 }
 
-// Over the action's microbatches; see SimulationInput::durations.
+// Over the action's microbatches; see LoadOfStage::durations.
 double mean_duration(const SimulationInput& input, const Action& action, int64_t step) {
-  const std::vector<double>& durations = input.durations[action.stage];
+  const std::vector<double>& durations = input.load.stages[action.stage].durations;
   const int64_t parts = input.lowered.microbatches_per_step;
   double sum = 0;
   for (int64_t m = action.first; m <= action.last; ++m) {
@@ -46,9 +46,6 @@ double mean_duration(const SimulationInput& input, const Action& action, int64_t
 Engine::Engine(const SimulationInput& input) : input_(input), links_(input.cluster) {
   check_input(input);
   const LoweredSchedule& lowered = input.lowered;
-  if (input.graph != nullptr) {
-    graph_work_ = input.graph->relative_work();
-  }
   if (input.on_demand) {
     parts_.emplace(lowered, input.num_steps);
     keeps_order_ = true;
@@ -228,10 +225,7 @@ bool Engine::compute(int rank) {
   const Action& action = run.action;
   const double start_s = states_[rank].clock_s;
   double work_s = duration_s(input_.costs[action.stage], action) / input_.cluster.speed_of(rank);
-  if (input_.graph != nullptr) {
-    work_s *= graph_work_[graph_part_of(action.first)];
-  }
-  if (!input_.durations.empty()) {
+  if (!input_.load.stages.empty()) {
     work_s *= mean_duration(input_, action, run.step);
   }
   if (input_.slowdown) {
@@ -281,13 +275,12 @@ void Engine::send(int rank) {
 // Before compression.
 int64_t Engine::message_bytes(const Action& action) const {
   const LoweredSchedule& lowered = input_.lowered;
-  if (action.kind == ActionKind::kSendBackward && !lowered.sends_gradients()) {
+  if (action.kind == ActionKind::kSendBackward && !lowered.sends_gradients) {
     return 0;
   }
   const StageLink link = stage_link_of(action);
-  if (input_.graph != nullptr) {
-    return input_.graph->parts[graph_part_of(action.first)].targets *
-           input_.graph->stages[link.from].output_bytes;
+  if (!input_.load.stages.empty() && !input_.load.stages[link.from].output_bytes.empty()) {
+    return input_.load.stages[link.from].output_bytes[action.first % lowered.microbatches_per_step];
   }
   int64_t bytes = input_.costs[link.from].output_bytes;
   if (!input_.link_bytes.empty()) {

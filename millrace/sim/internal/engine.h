@@ -133,7 +133,6 @@ class Engine final : public PortHost {
   double announce(Held& held, double start_s, double work_s, const Action& action);
   void send(int rank);
   bool receive(int rank);
-  std::size_t graph_part_of(int64_t microbatch) const;
   std::vector<HaloMessage> halo_messages(int rank, const Action& action) const;
   void send_halo(int rank);
   bool receive_halo(int rank);
@@ -164,7 +163,6 @@ class Engine final : public PortHost {
   std::vector<RankState> states_;
   std::unordered_map<Key, Tensor, KeyHash> tensors_;
   LinkCalendar links_;
-  std::vector<double> graph_work_;  // GraphLoad::relative_work(); empty without a graph
   std::vector<std::unique_ptr<StagePorts>> stages_;  // null where a stage has no replicas
   std::vector<int> used_ranks_;
   std::vector<Norm> norms_;                                // in the order asked for

@@ -6,14 +6,10 @@
 
 namespace millrace::internal {
 
-std::size_t Engine::graph_part_of(int64_t microbatch) const {
-  return static_cast<std::size_t>(microbatch % input_.lowered.microbatches_per_step);
-}
-
 // The messages of a halo action of `rank`, without the empty ones.
 std::vector<Engine::HaloMessage> Engine::halo_messages(int rank, const Action& action) const {
   std::vector<HaloMessage> messages;
-  if (input_.graph == nullptr) {
+  if (input_.load.stages.empty() || input_.load.stages[action.stage].halo_bytes.empty()) {
     return messages;
   }
   const LoweredSchedule& lowered = input_.lowered;
@@ -24,16 +20,16 @@ std::vector<Engine::HaloMessage> Engine::halo_messages(int rank, const Action& a
   for (int other = 0; other < std::ssize(replicas); ++other) {
     const int peer = replicas[other];
     const int64_t theirs = halo_peer_microbatch(lowered, action.stage, action.first, other);
-    // Embeddings leave the rows' owner, and gradients come back to it.
+    // Rows leave their owner, and gradients come back to it.
     const bool owns_rows = sends == forward;
-    const gnn::PartSizes& part =
-        input_.graph->parts[graph_part_of(owns_rows ? action.first : theirs)];
-    const int64_t rows = part.rows_sent.at(owns_rows ? other : own);
-    if (rows > 0) {
+    const int64_t microbatch = (owns_rows ? action.first : theirs) % lowered.microbatches_per_step;
+    const int64_t bytes =
+        input_.load.stages[action.stage].halo_bytes[microbatch].at(owns_rows ? other : own);
+    if (bytes > 0) {
       // Both ends are of one stage, so the key's last member tells the direction.
       const Key key(sends ? rank : peer, sends ? peer : rank, action.stage, action.stage,
                     sends ? action.first : theirs, forward ? 1 : -1);
-      messages.push_back({key, peer, rows * input_.graph->stages[action.stage].halo_bytes});
+      messages.push_back({key, peer, bytes});
     }
   }
   return messages;

@@ -12,6 +12,17 @@
 namespace millrace::internal {
 namespace {
 
+bool load_fits(const PlanLoad& load, const LoweredSchedule& lowered) {
+  const auto covers_step = [&lowered](const auto& table) {
+    return table.empty() || std::ssize(table) == lowered.microbatches_per_step;
+  };
+  const auto fits = [&](const LoadOfStage& stage, const std::vector<int>& ranks) {
+    return !stage.durations.empty() && stage.replicas.size() == ranks.size() &&
+           covers_step(stage.output_bytes) && covers_step(stage.halo_bytes);
+  };
+  return std::ranges::equal(load.stages, lowered.stage_ranks, fits);
+}
+
 bool completes_gradient(const Action& action, int stage) {
   return action.stage == stage &&
          (action.kind == ActionKind::kBackward || action.kind == ActionKind::kWeightGradient);
@@ -80,13 +91,10 @@ void check_input(const SimulationInput& input) {
     throw refuse(fmt::format("expected the bytes of {} links, found {}", lowered.links.size(),
                              input.link_bytes.size()));
   }
-  if (const GraphLoad* graph = input.graph;
-      graph != nullptr && (std::ssize(graph->parts) != lowered.microbatches_per_step ||
-                           std::ssize(graph->stages) != lowered.num_stages)) {
-    throw refuse(fmt::format("expected a graph in {} for {}, found {} for {}",
-                             counted(lowered.microbatches_per_step, "part"),
-                             counted(lowered.num_stages, "stage"), graph->parts.size(),
-                             graph->stages.size()));
+  if (!input.load.stages.empty() && !load_fits(input.load, lowered)) {
+    throw refuse(fmt::format("expected a load for every replica of {}, with {} per step",
+                             counted(lowered.num_stages, "stage"),
+                             counted(lowered.microbatches_per_step, "microbatch")));
   }
   if (input.num_steps < 1) {
     throw refuse(fmt::format("expected at least 1 step, found {}", input.num_steps));

@@ -79,7 +79,7 @@ struct ProfiledVlm {
 
   PlanRequest request(int workers) const {
     PlanRequest asked{profile, cluster, workers, {}, {}, false};
-    asked.run.sizes = std::make_shared<SizedLoad>(load);
+    asked.run.load = std::make_shared<SizedLoad>(load);
     asked.encoder_layers = kEncoderLayers;
     return asked;
   }
@@ -136,12 +136,13 @@ TEST(SizedSimulation, AStepWaitsForTheLargestMicrobatch) {
   profile.layers[0].stash_bytes = 1200;
   Plan plan = internal::plan_of_runs(profile, {1}, {2});
   plan.workers = 2;
-  SizedLoad load{.layers = {{.per_token_s = 1}},
-                 .mean = {.samples = 1, .tokens = 3},
-                 .steps = std::vector(3, std::vector<SampleSize>{{0, 5}, {0, 3}, {0, 2}, {0, 2}})};
+  SizedLoad load;
+  load.layers = {{.per_token_s = 1}};
+  load.mean = {.samples = 1, .tokens = 3};
+  load.steps = std::vector(3, std::vector<SampleSize>{{0, 5}, {0, 3}, {0, 2}, {0, 2}});
   const auto simulated = [&] {
     return simulate_plan(plan, profile, flat(2, 1e9), 4,
-                         {.sizes = std::make_shared<SizedLoad>(load)});
+                         {.load = std::make_shared<SizedLoad>(load)});
   };
   EXPECT_NEAR(simulated().step_s, 8, 1e-9);
   EXPECT_EQ(simulated().ranks[0].peak_stash_bytes, 800);

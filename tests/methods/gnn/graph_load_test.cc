@@ -31,11 +31,12 @@ Simulation simulate_graph(const Plan& plan, const GraphLoad& load, double bytes_
                           double latency_s = 0) {
   const LoweredSchedule lowered = testing::lower_graph_plan(plan);
   const Cluster cluster = testing::network(plan.workers, bytes_per_s, latency_s);
+  const Profile profile;
   return simulate({.lowered = lowered,
                    .costs = std::vector<StageCost>(plan.stages.size(), testing::stage(1, 2)),
                    .cluster = cluster,
                    .all_reduce_s = [](const std::vector<int>&, double) { return 0.0; },
-                   .graph = &load});
+                   .load = load.of_plan({plan, profile, lowered})});
 }
 
 int64_t traced_bytes(const Simulation& simulation, bool (*counts)(ActionKind)) {

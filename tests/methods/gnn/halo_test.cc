@@ -133,7 +133,7 @@ TEST(HaloValidation, FindsAMissingARepeatedAndAStrayAction) {
 TEST(HaloValidation, FindsAReceiveAfterItsUseUnlessTheMethodDelaysIt) {
   LoweredSchedule late = lower_graph_plan(full_graph_plan(GraphMethod::kPipeGcn, {2}, 2));
   LoweredSchedule blocking = lower_graph_plan(full_graph_plan(GraphMethod::kPartition, {2}, 2));
-  std::swap(late.graph, blocking.graph);
+  std::swap(late.halo, blocking.halo);
   EXPECT_THAT(halo_findings(late), HasSubstr("expected it after 1RECV_HF0"));
   EXPECT_THAT(halo_findings(late), HasSubstr("expected it after 1RECV_HB0"));
   EXPECT_THAT(halo_findings(blocking), HasSubstr("expected it after 0B0"));

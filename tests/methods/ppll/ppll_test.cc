@@ -3,6 +3,7 @@
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/validate.h"
+#include "tests/schedule/steady_state_testing.h"
 
 namespace millrace {
 namespace {
@@ -38,6 +39,34 @@ TEST(PpllSchedule, IsValidAndFillsEachQueueToItsDepth) {
       }
     }
   }
+}
+
+TEST(PpllSchedule, SteadyStateEqualsFullLowering) {
+  for (const int ranks : {1, 2, 5}) {
+    for (const int depth : {1, 2, kQueueDepthLimit}) {
+      const Schedule schedule = make_schedule(kPpllSchedule, {.num_ranks = ranks});
+      Plan plan = plan_of_positions(schedule);
+      plan.queue_depth = depth;
+      testing::expect_same_as_full(schedule, plan);
+    }
+  }
+}
+
+TEST(PpllSchedule, ItsPlannerGivesEachStageWholeBlocks) {
+  ASSERT_TRUE(schedule_has_planner("ppll"));
+  RunConfig config;
+  config.parallel.workers = 2;
+  config.train.local = LocalConfig{.queue_depth = 3};
+  const ScheduleBuiltin& builtin = *find_schedule("ppll").builtin;
+  EXPECT_TRUE(builtin.needs_own_plan);
+  const LayerBlocks blocks = {{"a"}, {"b", "c", "d"}, {"e"}};
+  const Plan plan = builtin.planner(config, blocks);
+  ASSERT_EQ(plan.num_stages(), 2);
+  EXPECT_THAT(plan.stages[0].layers, ::testing::ElementsAre("a", "b", "c", "d"));
+  EXPECT_THAT(plan.stages[1].layers, ::testing::ElementsAre("e"));
+  EXPECT_EQ(plan.queue_depth, 3);
+  config.parallel.workers = 5;
+  EXPECT_EQ(builtin.planner(config, blocks).num_stages(), 3);
 }
 
 TEST(PpllSchedule, RejectsMicrobatchesAndReplicas) {

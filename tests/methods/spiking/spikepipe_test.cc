@@ -15,6 +15,13 @@ TEST(SpikepipeSchedule, GoldenOrder) {
   EXPECT_EQ(to_string(lists[1]), "1F0 1B0 1F1 1B1 1F2 1B2 1F3 1B3");
 }
 
+TEST(SpikepipeSchedule, IsListedButNeverChosenByAPlanner) {
+  EXPECT_EQ(std::ranges::count(schedules(), "spikepipe", &ScheduleEntry::name), 1);
+  const ScheduleBuiltin& builtin = *find_schedule("spikepipe").builtin;
+  EXPECT_TRUE(builtin.only_by_name);
+  EXPECT_FALSE(has_flush(builtin));  // the schedule search starts from those with a flush
+}
+
 TEST(SpikepipeSchedule, DelaysGradientsByTwiceTheNumberOfLaterStages) {
   constexpr int kSteps = 40;
   for (int ranks = 1; ranks <= 8; ++ranks) {

@@ -279,7 +279,7 @@ TEST(Timeprest, StagesWaitOnlyForWhatABackwardTakesLongerThanAForward) {
   }
 }
 
-// The figures of docs/schedules.md.
+// The figures of docs/methods/pipelines.md.
 TEST(Timeprest, BeatsOneFOneBOnlyIfEachMicrobatchSendsItsGradientAtOnce) {
   const ActionLists flushed = make_schedule("1f1b", {8, 16}).period;
   EXPECT_EQ(testing::window_of(testing::run_in_slots(flushed, 1, 2)).slots, 69);
