@@ -176,11 +176,6 @@ double RecordedAction::total_s() const {
                          [](double sum, const Ask& ask) { return sum + ask.after_s; });
 }
 
-double RecordedReduction::vector_bytes() const {
-  const auto members = static_cast<double>(ranks.size());
-  return members < 2 ? 0 : static_cast<double>(bytes) * members / (2 * (members - 1));
-}
-
 Recording take_apart(const Trace& trace, const Matches& matches, const Cluster* cluster) {
   Recording recording;
   recording.num_alone = matches.num_alone;

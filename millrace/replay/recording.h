@@ -61,9 +61,6 @@ struct RecordedReduction {
   double own_s = 0;      // from when the last member came and the one before it ended
   double latency_s = 0;  // of that, what no bandwidth shortens
   int number = 0;        // among its update's
-
-  // Of the vector that is summed.
-  double vector_bytes() const;
 };
 
 struct Recording {

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "millrace/schedule/branch_schedule.h"
+#include "millrace/schedule/registry.h"
 #include "millrace/schedule/validate.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"

@@ -195,7 +195,8 @@ TEST(GraphTest, AReductionStartsWhenTheLastMemberCame) {
   const Recording recording = take(replicas(3));
   ASSERT_EQ(recording.reductions.size(), 3U);
   EXPECT_DOUBLE_EQ(recording.reductions[0].own_s, 2);
-  EXPECT_DOUBLE_EQ(recording.reductions[0].vector_bytes(), 1000);
+  EXPECT_EQ(recording.reductions[0].ranks.size(), 2U);
+  EXPECT_EQ(recording.reductions[0].bytes, 1000);
   EXPECT_DOUBLE_EQ(replay(recording, 1).step_s, 8);
   const auto step_s = [&](const std::string& setting) {
     return replay(changed(recording, parse_what_if(setting)), 1).step_s;
