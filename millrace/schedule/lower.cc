@@ -128,26 +128,20 @@ std::vector<int> place_positions(const Schedule& schedule, const Plan& plan) {
 
 // The features that lowering depends on.
 Features lowering_features(const Schedule& schedule, const Plan& plan, bool clips) {
-  Features features;
+  Features features = method_features(plan);
   if (clips) {
-    features[Feature::kClipping] = "clip_norm";
+    features[feature::kClipping] = "clip_norm";
   }
   if (plan.shard != Shard::kNothing) {
-    features[Feature::kSharding] = setting_text("shard", to_string(plan.shard));
-  }
-  if (plan.graph.method != GraphMethod::kNoGraph) {
-    features[Feature::kGraphNetwork] = setting_text("graph", to_string(plan.graph.method));
-  }
-  if (plan.graph.is_full_graph()) {
-    features[Feature::kFullGraph] = features[Feature::kGraphNetwork];
+    features[feature::kSharding] = setting_text("shard", to_string(plan.shard));
   }
   if (plan.rule != "bsp") {
-    features[Feature::kRuleOtherThanBsp] = setting_text("rule", plan.rule);
+    features[feature::kRuleOtherThanBsp] = setting_text("rule", plan.rule);
   }
   if (!schedule.flush) {
-    features[Feature::kNoFlush] = setting_text("schedule", schedule.name);
+    features[feature::kNoFlush] = setting_text("schedule", schedule.name);
     if (schedule.num_stages > 1) {
-      features[Feature::kPipelineWithoutFlush] = features[Feature::kNoFlush];
+      features[feature::kPipelineWithoutFlush] = features[feature::kNoFlush];
     }
   }
   return features;
