@@ -13,20 +13,17 @@
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/schedule/special_schedules.h"
 
 namespace millrace {
 namespace {
 
 CatalogKind list_schedules() {
   CatalogKind kind{"schedules", {}};
-  for (const auto* entries : {&schedules(), &special_schedules()}) {
-    for (const ScheduleEntry& entry : *entries) {
-      kind.items.push_back({entry.name,
-                            entry.text,
-                            {{"policies", join(entry.builtin->policies(), " ")},
-                             {"formula", entry.builtin->formula_text}}});
-    }
+  for (const ScheduleEntry& entry : all_schedules()) {
+    kind.items.push_back({entry.name,
+                          entry.text,
+                          {{"policies", join(entry.builtin->policies(), " ")},
+                           {"formula", entry.builtin->formula_text}}});
   }
   return kind;
 }

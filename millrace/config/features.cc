@@ -4,7 +4,6 @@
 
 #include "millrace/base/text.h"
 #include "millrace/core/optimizer_keys.h"
-#include "millrace/methods/eigenpro/kernel_machine_run.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
@@ -42,7 +41,6 @@ bool rule_applies_sgd(const RunConfig& config) {
 }
 
 Features run_features(const RunConfig& config, const RunLayout& layout) {
-  using enum Feature;
   const ParallelConfig& parallel = config.parallel;
   const TrainConfig& train = config.train;
   const ScheduleBuiltin& schedule = *find_schedule(parallel.schedule).builtin;
@@ -52,81 +50,82 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   const bool flush = has_flush(schedule);
   const bool replicated = layout.replicas > 1;
 
-  Features features;
-  const auto add = [&features](Feature feature, bool present, const std::string& cause) {
+  Features features = method_features(config);
+  const auto add = [&features](Feature name, bool present, const std::string& cause) {
     if (present) {
-      features[feature] = cause;
+      features[name] = cause;
     }
   };
   const std::string schedule_text = setting_text("schedule", parallel.schedule);
   const std::string rule_text = setting_text("rule", rule.name);
   const std::string shard_text = setting_text("shard", to_string(parallel.shard));
-  add(kClipping, train.clip_norm.has_value(), "clip_norm");
-  add(kSkippedUpdates, train.on_nonfinite == "skip", setting_text("on_nonfinite", "skip"));
+  add(feature::kClipping, train.clip_norm.has_value(), "clip_norm");
+  add(feature::kSkippedUpdates, train.on_nonfinite == "skip", setting_text("on_nonfinite", "skip"));
   const std::string precision_text = setting_text("precision", to_string(train.precision));
-  add(kMixedPrecision, train.precision != Precision::kFull, precision_text);
-  add(kLossScaling, train.scales_loss(), precision_text);
-  add(kDeferredBatchNorm, train.batch_norm == "deferred",
+  add(feature::kMixedPrecision, train.precision != Precision::kFull, precision_text);
+  add(feature::kLossScaling, train.scales_loss(), precision_text);
+  add(feature::kDeferredBatchNorm, train.batch_norm == "deferred",
       setting_text("batch_norm", train.batch_norm));
-  add(kSharding, parallel.shard != Shard::kNothing, shard_text);
-  add(kZero3, parallel.shard == Shard::kZero3, shard_text);
-  add(kTensorParallel, layout.tensor_parallel > 1, setting_text("split", "tensor"));
-  add(kLoadBalancing, parallel.deal == "on-demand", setting_text("deal", parallel.deal));
-  add(kBalancedSamples, parallel.balances_samples(),
+  add(feature::kSharding, parallel.shard != Shard::kNothing, shard_text);
+  add(feature::kZero3, parallel.shard == Shard::kZero3, shard_text);
+  add(feature::kTensorParallel, layout.tensor_parallel > 1, setting_text("split", "tensor"));
+  add(feature::kLoadBalancing, parallel.deal == "on-demand", setting_text("deal", parallel.deal));
+  add(feature::kBalancedSamples, parallel.balances_samples(),
       setting_text("assignment", parallel.assignment));
-  add(kRecompute, parallel.recompute != Recompute::kNothing,
+  add(feature::kRecompute, parallel.recompute != Recompute::kNothing,
       setting_text("recompute", to_string(parallel.recompute)));
-  add(kReplan, parallel.replan != "never", setting_text("replan", parallel.replan));
-  add(kLinkDelay, parallel.link_delay_s > 0, "link_delay_s");
-  add(kCodecBetweenProcesses, parallel.codec != "none" && layout.several_processes,
+  add(feature::kReplan, parallel.replan != "never", setting_text("replan", parallel.replan));
+  add(feature::kLinkDelay, parallel.link_delay_s > 0, "link_delay_s");
+  add(feature::kCodecBetweenProcesses, parallel.codec != "none" && layout.several_processes,
       setting_text("codec", parallel.codec));
-  add(kBoundaryCodec, parallel.boundary_codec != "none",
+  add(feature::kBoundaryCodec, parallel.boundary_codec != "none",
       setting_text("boundary_codec", parallel.boundary_codec));
-  add(kSparseGradientFlow, rule_applies_sgd(config), rule_text + " with density below 1");
-  add(kNoFlush, !flush, schedule_text);
-  add(kPipelineWithoutFlush, !flush && layout.stages > 1, schedule_text);
-  add(kOtherBackwardWeights, !policy.backward_as_forward, setting_text("policy", policy.name));
-  add(kWeightAggregation, aggregates_weights(policy.name), setting_text("policy", policy.name));
-  add(kRuleOtherThanBsp, rule.name != "bsp", rule_text);
-  add(kRuleWithoutSum, replicated && !rule.traits.sums_gradients, rule_text);
+  add(feature::kSparseGradientFlow, rule_applies_sgd(config), rule_text + " with density below 1");
+  add(feature::kNoFlush, !flush, schedule_text);
+  add(feature::kPipelineWithoutFlush, !flush && layout.stages > 1, schedule_text);
+  add(feature::kOtherBackwardWeights, !policy.backward_as_forward,
+      setting_text("policy", policy.name));
+  add(feature::kWeightAggregation, aggregates_weights(policy.name),
+      setting_text("policy", policy.name));
+  add(feature::kRuleOtherThanBsp, rule.name != "bsp", rule_text);
+  add(feature::kRuleWithoutSum, replicated && !rule.traits.sums_gradients, rule_text);
   const bool has_local_norm =
       !rule.traits.equal_replicas && layout.stages == 1 && layout.tensor_parallel == 1;
-  add(kRuleWithoutNorm, replicated && !rule.traits.sums_gradients && !has_local_norm, rule_text);
-  add(kEqualUpdatesRule, replicated && !rule.traits.any_pace, rule_text);
-  add(kOrderDependentRule, replicated && is_order_dependent(rule, config.rule_options), rule_text);
-  add(kEmulation, config.emulate.has_value(), "[emulate]");
-  add(kPlanFile, parallel.plan_is_file(), setting_text("plan", parallel.plan));
-  add(kNativeCollective, parallel.collective == "native",
+  add(feature::kRuleWithoutNorm, replicated && !rule.traits.sums_gradients && !has_local_norm,
+      rule_text);
+  add(feature::kEqualUpdatesRule, replicated && !rule.traits.any_pace, rule_text);
+  add(feature::kOrderDependentRule, replicated && is_order_dependent(rule, config.rule_options),
+      rule_text);
+  add(feature::kEmulation, config.emulate.has_value(), "[emulate]");
+  add(feature::kPlanFile, parallel.plan_is_file(), setting_text("plan", parallel.plan));
+  add(feature::kNativeCollective, parallel.collective == "native",
       setting_text("collective", parallel.collective));
-  add(kFloat64, train.dtype == "float64", setting_text("dtype", train.dtype));
-  add(kLocalLearning, train.local.has_value(), "[train.local]");
-  add(kOutOfCore, train.out_of_core.has_value(), "[train.out_of_core]");
-  add(kGpu, train.device != "cpu", setting_text("device", train.device));
-  add(kLibtorchKernels, train.kernels == CpuKernels::kLibtorch,
+  add(feature::kFloat64, train.dtype == "float64", setting_text("dtype", train.dtype));
+  add(feature::kGpu, train.device != "cpu", setting_text("device", train.device));
+  add(feature::kLibtorchKernels, train.kernels == CpuKernels::kLibtorch,
       setting_text("kernels", to_string(train.kernels)));
-  add(kKernelMachine, is_kernel_machine(config.model), "model " + config.model.name);
-  const std::string graph_text = setting_text("graph", to_string(parallel.graph));
-  add(kGraphNetwork, parallel.graph != GraphMethod::kNoGraph, graph_text);
-  add(kFullGraph, parallel.trains_full_graph(), graph_text);
-  add(kStateReplication, parallel.replicates(),
+  add(feature::kStateReplication, parallel.replicates(),
       parallel.chain_replication_steps > 0 ? "chain_replication_steps"
                                            : "global_replication_steps");
-  add(kOptimizerOtherThanSgd, train.nesterov.value_or(false), "nesterov");
-  add(kOptimizerOtherThanSgd,
+  add(feature::kOptimizerOtherThanSgd, train.nesterov.value_or(false), "nesterov");
+  add(feature::kOptimizerOtherThanSgd,
       train.groups.size() > 1 ||
           (train.groups.size() == 1 && train.groups[0].settings != OptimizerSettings{}),
       "parameter groups");
-  add(kOptimizerOtherThanSgd, train.optimizer != "sgd", setting_text("optimizer", train.optimizer));
-  add(kMatrixOptimizer, updates_whole_matrices(train), setting_text("optimizer", train.optimizer));
-  add(kTieAcrossStages, !layout.tie_across_stages.empty(), layout.tie_across_stages);
-  add(kWholeBatchModel, !layout.whole_batch.empty(), layout.whole_batch);
+  add(feature::kOptimizerOtherThanSgd, train.optimizer != "sgd",
+      setting_text("optimizer", train.optimizer));
+  add(feature::kMatrixOptimizer, updates_whole_matrices(train),
+      setting_text("optimizer", train.optimizer));
+  add(feature::kTieAcrossStages, !layout.tie_across_stages.empty(), layout.tie_across_stages);
+  add(feature::kWholeBatchModel, !layout.whole_batch.empty(), layout.whole_batch);
   // Without a flush, each replica takes whole batches.
-  add(kDividedBatch, replicated && flush, fmt::format("{} replicas", layout.replicas));
-  add(kDividedBatch, parallel.microbatches > 1,
+  add(feature::kDividedBatch, replicated && flush, fmt::format("{} replicas", layout.replicas));
+  add(feature::kDividedBatch, parallel.microbatches > 1,
       fmt::format("{} microbatches", parallel.microbatches));
-  add(kConvertedBatchNorm, !layout.converted_batch_norm.empty(),
+  add(feature::kConvertedBatchNorm, !layout.converted_batch_norm.empty(),
       "layer " + in_quotes(layout.converted_batch_norm));
-  add(kWrappedModule, !layout.wrapped_layer.empty(), "layer " + in_quotes(layout.wrapped_layer));
+  add(feature::kWrappedModule, !layout.wrapped_layer.empty(),
+      "layer " + in_quotes(layout.wrapped_layer));
   return features;
 }
 
@@ -153,8 +152,7 @@ std::string compatibility_page() {
       "which keys to change. `plan = \"auto\"` never chooses such a pair.\n\n"
       "| option | not supported with | reason |\n| --- | --- | --- |\n";
   for (const Constraint& row : constraints()) {
-    page +=
-        fmt::format("| {} | {} | {} |\n", describe(row.first), describe(row.second), row.reason);
+    page += fmt::format("| {} | {} | {} |\n", row.first, row.second, row.reason);
   }
   page += fmt::format(
       "\nDynamic load balancing also needs a flush and the same number of replicas for every "

@@ -14,15 +14,29 @@
 namespace millrace {
 namespace {
 
-// The options of policies and codecs are keys of [parallel].
+struct KeyRow {
+  const char* path;
+  const char* default_value;
+  const char* text;
+  bool is_shared;
+};
+
+// The options of policies and codecs are keys of [parallel]. Entries may share an option.
 template <typename Entry>
 void add_method_keys(const char* kind, const std::vector<Entry>& entries,
                      std::vector<RunKey>& keys) {
   for (const Entry& entry : entries) {
     for (const auto& [name, fallback] : entry.options) {
-      keys.push_back({"parallel." + name, fmt::format("{}", fallback),
-                      fmt::format("[Option](formats.md#policy-and-codec-options) of {} `{}`.", kind,
-                                  entry.name)});
+      const RunKey key{"parallel." + name, fmt::format("{}", fallback),
+                       fmt::format("[Option](formats.md#policy-and-codec-options) of {} `{}`.",
+                                   kind, entry.name)};
+      const auto listed = std::ranges::find(keys, key.path, &RunKey::path);
+      if (listed == keys.end()) {
+        keys.push_back(key);
+      } else {
+        MILLRACE_CHECK(listed->default_value == key.default_value, key.path + " has two defaults");
+        listed->text.insert(listed->text.size() - 1, fmt::format(" and {} `{}`", kind, entry.name));
+      }
     }
   }
 }
@@ -32,7 +46,7 @@ void check_table_is_listed(const Value& table, const std::string& prefix) {
     const std::string path = prefix + name;
     if (std::ranges::count(run_keys(), path, &RunKey::path) == 0) {
       MILLRACE_CHECK(std::ranges::count(run_keys(), path, &RunKey::table) > 0,
-                     path + " needs a row in millrace/config/keys.def");
+                     path + " needs a row in millrace/config/keys.def or in its method.def");
       check_table_is_listed(value, path + ".");
     }
   }
@@ -103,14 +117,17 @@ std::string RunKey::table() const {
 
 const std::vector<RunKey>& run_keys() {
   static const std::vector<RunKey> keys = [] {
-    static constexpr const char* kRows[][3] = {
-#define KEY(path, default_value, text) {path, default_value, text},
+    static constexpr KeyRow kRows[] = {
+#define KEY(path, default_value, text) {path, default_value, text, true},
 #include "millrace/config/keys.def"
+#undef KEY
+#define KEY(path, default_value, text) {path, default_value, text, false},
+#include "millrace/methods/registered.def"
 #undef KEY
     };
     std::vector<RunKey> all;
-    for (const auto& [path, default_value, text] : kRows) {
-      all.push_back({path, default_value, text});
+    for (const KeyRow& row : kRows) {
+      all.push_back({row.path, row.default_value, row.text, row.is_shared});
     }
     add_method_keys("policy", policies(), all);
     add_method_keys("codec", codecs(), all);

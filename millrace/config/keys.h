@@ -1,5 +1,5 @@
-// The documented keys of run.toml (keys.def). The parser accepts no others, and
-// tests/config/keys_test.cc compares the defaults with the parser's.
+// The documented keys of run.toml (keys.def, and each method.def). The parser accepts no others,
+// and tests/config/keys_test.cc compares the defaults with the parser's.
 #pragma once
 
 #include <string>
@@ -13,6 +13,7 @@ struct RunKey {
   std::string path;           // "train.lr"
   std::string default_value;  // in TOML; empty if the parser leaves the key unset
   std::string text;
+  bool is_shared = true;  // false if a method.def lists it
 
   std::string table() const;  // "train"; empty at the top level
 };

@@ -15,11 +15,11 @@
 #include "millrace/config/boundary_run.h"
 #include "millrace/config/catalog.h"
 #include "millrace/config/features.h"
+#include "millrace/config/hooks.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
-#include "millrace/methods/ppll/local_run.h"
 #include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
@@ -62,7 +62,7 @@ class Checker {
     if (!parallel().policy.empty()) {
       at("parallel", "policy", [&] { find_policy(parallel().policy); });
     }
-    check_local_learning();
+    check_methods();
     settle_train();
     check_cluster();
     check_emulation();
@@ -105,6 +105,16 @@ class Checker {
     Error result(refusal.code(), refusal.message());
     result.in_file(place.file().value_or(""), place.line().value_or(0));
     return result.at_key(place.key().value_or(key));
+  }
+
+  // The same at its own key, "table.key", unless it has a place or no such key.
+  Error placed(const Error& refusal) const {
+    const std::string path = refusal.key().value_or("");
+    const std::size_t dot = path.find('.');
+    if (refusal.file() || dot == std::string::npos) {
+      return refusal;
+    }
+    return placed(refusal, path.substr(0, dot).c_str(), path.substr(dot + 1));
   }
 
   // Runs a check; what it refuses gets the key's place, unless it names a place of its own.
@@ -269,13 +279,12 @@ class Checker {
     });
   }
 
-  void check_local_learning() const {
-    const Value* table = document_.root.find("parallel");
+  void check_methods() const {
+    Reader root(document_);
     try {
-      check_local_run(config_, table != nullptr && table->find("plan") != nullptr);
+      run_config_hooks(&ConfigHooks::check, root, config_);
     } catch (const Error& refusal) {
-      const std::vector<std::string> path = split(refusal.key().value_or(""), '.');
-      throw placed(refusal, path.at(0).c_str(), path.at(1));
+      throw placed(refusal);
     }
   }
 
@@ -345,8 +354,7 @@ class Checker {
   // Planning checks the table again, when replicas, processes and the model are known.
   void check_combinations(int max_stages) const {
     if (const auto conflict = find_conflict(run_features(config_, {.stages = max_stages}))) {
-      const std::vector<std::string> path = split(conflict->key().value_or(""), '.');
-      throw placed(*conflict, path.at(0).c_str(), path.at(1));
+      throw placed(*conflict);
     }
   }
 

@@ -8,15 +8,14 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/config/hooks.h"
+#include "millrace/config/internal/absent_methods.h"
 #include "millrace/config/internal/branch_keys.h"
-#include "millrace/config/internal/choice.h"
 #include "millrace/config/internal/parallel_config.h"
 #include "millrace/config/internal/train_config.h"
 #include "millrace/config/keys.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/options.h"
-#include "millrace/methods/eigenpro/kernel_machine_run.h"
-#include "millrace/methods/gnn/graph_run.h"
 
 namespace millrace {
 namespace {
@@ -65,40 +64,6 @@ DataConfig emulated_data(int64_t batch) {
   config.options.set("height", Value::of(1));
   config.options.set("width", Value::of(16));
   return config;
-}
-
-// Empty if there is none; model_from() reports what is wrong with it.
-std::string stated_model_name(const Document& document) {
-  const Value* model = document.root.find("model");
-  const Value* name = model == nullptr ? nullptr : model->find("name");
-  return name == nullptr ? "" : name->string;
-}
-
-// After [parallel] and before [train]: the method, its options, and the defaults that it implies.
-void read_graph_run(Reader& reader, const std::string& model, RunConfig& config) {
-  ParallelConfig& parallel = config.parallel;
-  parallel.graph = graph_method_of(parallel, model);
-  try {
-    settle_graph_keys(parallel);
-  } catch (const Error& error) {  // no default is rejected, so the table is there
-    throw reader.object("parallel")
-        .error(split(error.key().value_or("parallel"), '.').back(), error.message());
-  }
-  if (reader.raw("graph") != nullptr) {
-    config.graph = graph_config_from(reader.object("graph"), parallel.graph);
-  }
-  if (parallel.graph == GraphMethod::kNoGraph) {
-    return;
-  }
-  const Value none = Value::map();
-  const Value* train = reader.raw("train");
-  config.train = graph_train_defaults(model, parallel.graph, train == nullptr ? none : *train);
-  if (parallel.trains_full_graph() && train != nullptr && train->find("batch") != nullptr) {
-    throw reader.object("train").error(
-        "batch", fmt::format("graph = \"{}\" trains on the whole graph in every step; remove this "
-                             "key, or set [parallel] graph = \"bgl\"",
-                             to_string(parallel.graph)));
-  }
 }
 
 // It becomes a folder's name.
@@ -159,9 +124,16 @@ void settle_batch(RunConfig& config, Reader& reader, bool microbatches_given) {
   }
 }
 
+bool trains_on_full_batch(const RunConfig& config) {
+  return std::ranges::any_of(config_hooks(), [&config](const ConfigHooks& method) {
+    return method.is_full_batch != nullptr && method.is_full_batch(config);
+  });
+}
+
 }  // namespace
 
 RunConfig run_config_from(const Document& document, WorkloadSource source) {
+  internal::reject_absent_methods(document);
   Reader reader(document);
   RunConfig config;
   config.name = run_name(reader, document.file);
@@ -174,7 +146,7 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
   } else {
     config.parallel = internal::parallel_without_table();
   }
-  read_graph_run(reader, stated_model_name(document), config);
+  run_config_hooks(&ConfigHooks::before_train, reader, config);
   internal::settle_branch_keys(reader, config.parallel);
   if (reader.raw("train") != nullptr) {
     Reader table = reader.object("train");
@@ -196,8 +168,8 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
   }
   if (required || reader.raw("model") != nullptr) {
     config.model = model_from(reader);
-    read_kernel_machine_run(reader, config);
   }
+  run_config_hooks(&ConfigHooks::after_model, reader, config);
   if (required || reader.raw("data") != nullptr) {
     config.data = named_from<DataConfig>(reader, "data");
   } else if (config.emulates_model()) {
@@ -205,13 +177,14 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
   }
   reader.finish();
   check_keys_are_listed(document.root);
-  if (!config.parallel.trains_full_graph()) {
+  if (!trains_on_full_batch(config)) {
     settle_batch(config, reader, microbatches_given);
   }
   return config;
 }
 
 Value to_value(const RunConfig& config) {
+  internal::reject_absent_methods(config);
   Value root = Value::map();
   root.set("name", Value::of(config.name));
   const auto add_named = [&root](const char* table, const std::string& name, const Value& options) {
@@ -235,21 +208,18 @@ Value to_value(const RunConfig& config) {
     add_named("data", config.data.name, config.data.options);
   }
 
-  const ParallelConfig& parallel = config.parallel;
-  root.set("parallel", internal::to_value(parallel));
+  root.set("parallel", internal::to_value(config.parallel));
   if (!config.rule_options.object.empty()) {
     root.set("rule", config.rule_options);
   }
-  if (Value graph = to_value(config.graph, parallel.graph); !graph.object.empty()) {
-    root.set("graph", std::move(graph));
-  }
   Value& train = root.set("train", internal::to_value(config.train));
-  if (GraphPlan{.method = graph_method_of(parallel, config.model.name)}.is_full_graph()) {
+  if (trains_on_full_batch(config)) {
     std::erase_if(train.object, [](const auto& member) { return member.first == "batch"; });
   }
   if (config.emulate) {
     root.set("emulate", to_value(*config.emulate));
   }
+  run_config_hooks(&ConfigHooks::write, config, root);
   return root;
 }
 

@@ -4,59 +4,65 @@
 
 #include <map>
 #include <optional>
+#include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "millrace/base/error.h"
 
 namespace millrace {
 
-enum class Feature {
-  kClipping,
-  kSkippedUpdates,
-  kMixedPrecision,
-  kLossScaling,
-  kDeferredBatchNorm,
-  kSharding,
-  kZero3,
-  kTensorParallel,
-  kLoadBalancing,
-  kBalancedSamples,
-  kRecompute,
-  kReplan,
-  kLinkDelay,
-  kCodecBetweenProcesses,
-  kBoundaryCodec,
-  kSparseGradientFlow,
-  kNoFlush,
-  kPipelineWithoutFlush,
-  kOtherBackwardWeights,
-  kWeightAggregation,
-  kRuleOtherThanBsp,
-  kRuleWithoutSum,
-  kRuleWithoutNorm,
-  kEqualUpdatesRule,
-  kOrderDependentRule,
-  kEmulation,
-  kPlanFile,
-  kNativeCollective,
-  kFloat64,
-  kOptimizerOtherThanSgd,
-  kMatrixOptimizer,
-  kWrappedModule,
-  kTieAcrossStages,
-  kWholeBatchModel,
-  kDividedBatch,
-  kConvertedBatchNorm,
-  kLocalLearning,
-  kOutOfCore,
-  kGpu,
-  kLibtorchKernels,
-  kKernelMachine,
-  kGraphNetwork,
-  kFullGraph,
-  kStateReplication,
-};
+struct Plan;
+struct RunConfig;
+
+// A property of a run, in the field's standard terms. The text is its identity, so a method can add
+// features, and can name those of another method without including it.
+using Feature = std::string_view;
+
+namespace feature {
+inline constexpr Feature kClipping = "gradient clipping";
+inline constexpr Feature kSkippedUpdates = "skipping non-finite updates";
+inline constexpr Feature kMixedPrecision = "mixed precision";
+inline constexpr Feature kLossScaling = "loss scaling";
+inline constexpr Feature kDeferredBatchNorm = "deferred batch norm";
+inline constexpr Feature kSharding = "ZeRO sharding";
+inline constexpr Feature kZero3 = "ZeRO-3";
+inline constexpr Feature kTensorParallel = "tensor parallelism";
+inline constexpr Feature kLoadBalancing = "dynamic load balancing";
+inline constexpr Feature kBalancedSamples = "balanced microbatches";
+inline constexpr Feature kRecompute = "activation checkpointing";
+inline constexpr Feature kReplan = "replanning";
+inline constexpr Feature kLinkDelay = "an added link delay";
+inline constexpr Feature kCodecBetweenProcesses = "gradient compression between processes";
+inline constexpr Feature kBoundaryCodec = "compression of boundary tensors";
+inline constexpr Feature kSparseGradientFlow = "sparse GradientFlow";
+inline constexpr Feature kNoFlush = "a schedule that has no flush";
+inline constexpr Feature kPipelineWithoutFlush = "a pipeline that has no flush";
+inline constexpr Feature kOtherBackwardWeights =
+    "a policy whose backward reads other weights than its forward";
+inline constexpr Feature kWeightAggregation = "weight aggregation";
+inline constexpr Feature kRuleOtherThanBsp = "a rule other than bsp";
+inline constexpr Feature kRuleWithoutSum = "a rule that does not sum gradients in every update";
+inline constexpr Feature kRuleWithoutNorm = "a rule that has no gradient norm in this layout";
+inline constexpr Feature kEqualUpdatesRule = "a rule that needs equal update counts";
+inline constexpr Feature kOrderDependentRule =
+    "a rule that depends on arrival order or selects elements";
+inline constexpr Feature kEmulation = "emulation";
+inline constexpr Feature kPlanFile = "a plan file";
+inline constexpr Feature kNativeCollective = "the backend's own all-reduce";
+inline constexpr Feature kFloat64 = "double precision";
+inline constexpr Feature kOptimizerOtherThanSgd = "an optimizer other than plain SGD";
+inline constexpr Feature kMatrixOptimizer = "an optimizer that orthogonalizes matrices";
+inline constexpr Feature kWrappedModule = "a wrapped autograd module";
+inline constexpr Feature kTieAcrossStages = "a weight that is tied across stages";
+inline constexpr Feature kWholeBatchModel = "a model that needs the whole batch";
+inline constexpr Feature kDividedBatch = "dividing the batch";
+inline constexpr Feature kConvertedBatchNorm = "batch norm in a converted model";
+inline constexpr Feature kGpu = "a GPU";
+inline constexpr Feature kLibtorchKernels = "libtorch's kernels";
+inline constexpr Feature kStateReplication = "replicating state in memory";
+}  // namespace feature
 
 // The features that a run has, each with the setting that causes it, such as `schedule = "gpipe"`.
 using Features = std::map<Feature, std::string>;
@@ -70,10 +76,19 @@ struct Constraint {
   ErrorCode code = ErrorCode::kUnsupported;
 };
 
-const std::vector<Constraint>& constraints();
+// A method's part of the table. CONSTRAINTS(symbol) in its method.def names an `extern const` one.
+struct MethodConstraints {
+  std::span<const Constraint> rows;
+  Features (*of_config)(const RunConfig& config);   // the method's features in a run
+  Features (*of_plan)(const Plan& plan) = nullptr;  // those that a plan shows, if any
+};
 
-// In the field's standard terms, such as "gradient clipping".
-std::string describe(Feature feature);
+// The shared rows, and then those of the methods.
+const std::vector<Constraint>& constraints();
+std::span<const Constraint> shared_constraints();
+
+Features method_features(const RunConfig& config);
+Features method_features(const Plan& plan);
 
 // `key = "value"`
 std::string setting_text(const std::string& key, const std::string& value);

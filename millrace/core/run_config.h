@@ -187,6 +187,8 @@ struct TrainConfig {
   // "continue".
   std::string on_nonfinite = "stop";
   bool drop_last = false;  // leave out an epoch's last batch if it is not full
+  // Methods' own tables [train.NAME], by name (config/hooks.h).
+  Value method_options = Value::map();
   bool operator==(const TrainConfig&) const = default;
 };
 

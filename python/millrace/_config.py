@@ -2,7 +2,6 @@
 
 import json
 import math
-import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,7 +16,6 @@ from ._optimizer import KEYS
 from ._plan import Plan
 
 Table = Mapping[str, Any]
-_MAX_DEFAULT_WORKERS = 8
 _MAX_MANUAL_SEED = 2**42  # without manual_seed, PyTorch starts from 64 random bits
 
 
@@ -105,11 +103,8 @@ class Config:
             return self.least_workers()
         if self._has_no_layout() and manifest["whole_batch"]:
             return 1  # with all cores as its threads; stages would only take turns
-        cores = max(1, len(os.sched_getaffinity(0)) // int(self.parallel.get("threads", 1)))
-        workers = min(cores, samples, _MAX_DEFAULT_WORKERS)
-        if self._has_no_layout() and _has_batch_norm(manifest) and samples < 2 * workers:
-            return 1  # a replica needs two samples, so some would be idle
-        return workers
+        mixes_samples = self._has_no_layout() and _has_batch_norm(manifest)
+        return _native.most_automatic_workers(samples, mixes_samples, int(self.parallel.get("threads", 1)))
 
     def _has_no_layout(self) -> bool:
         return self._processes == 1 and self.parallel.keys() <= {"threads", "pin_threads", "timeout_s"}

@@ -49,9 +49,7 @@ TEST(CatalogTest, HoldsEveryKindThatThisBuildHas) {
 }
 
 TEST(CatalogTest, ListsWhatTheRegistriesHold) {
-  std::vector<std::string> schedule_names = names_in(schedules());
-  schedule_names.insert(schedule_names.end(), {"ppll", "branches", "graph"});
-  EXPECT_THAT(names_of(find_kind("schedules")), ElementsAreArray(schedule_names));
+  EXPECT_THAT(names_of(find_kind("schedules")), ElementsAreArray(names_in(all_schedules())));
   EXPECT_THAT(names_of(find_kind("policies")), ElementsAreArray(names_in(policies())));
   EXPECT_THAT(names_of(find_kind("rules")), ElementsAreArray(names_in(rules())));
   EXPECT_THAT(names_of(find_kind("planners")), ElementsAreArray(names_in(planners())));

@@ -11,15 +11,15 @@
 #include "millrace/base/text.h"
 #include "millrace/collective/codec.h"
 #include "millrace/collective/top_k.h"
+#include "millrace/config/hooks.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/config/parse.h"
 #include "millrace/config/process_workers.h"
 #include "millrace/core/limits.h"
-#include "millrace/core/local_config.h"
 #include "millrace/core/options.h"
-#include "millrace/methods/gnn/graph_run.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/policy.h"
+#include "millrace/schedule/registry.h"
 
 namespace millrace {
 namespace {
@@ -179,34 +179,29 @@ std::optional<int> count_or_auto(Reader& reader, const char* key, int64_t most) 
   return static_cast<int>(bounded_count(reader, key, 1, most));
 }
 
+std::string settings_beside_auto_workers() {
+  std::vector<std::string> names = {"threads", "pin_threads", "timeout_s", "the recovery keys"};
+  for (const ConfigHooks& method : config_hooks()) {
+    if (method.open_settings_text != nullptr) {
+      names.emplace_back(method.open_settings_text);
+    }
+  }
+  const std::string last = names.back();
+  names.pop_back();
+  return join(names, ", ") + " and " + last;
+}
+
 // A layout without a number of workers has one.
 void settle_auto_workers(ParallelConfig& config, Reader& reader) {
   if (config.auto_workers && stated_workers(config)) {
     if (reader.has("workers")) {
       throw reader.error("workers",
-                         "\"auto\" leaves the whole layout to the planner, so only threads, "
-                         "pin_threads, timeout_s, the recovery keys and graph = \"partition\" or "
-                         "\"auto\" may be set beside it; give "
-                         "a number of workers");
+                         fmt::format("\"auto\" leaves the whole layout to the planner, so only {} "
+                                     "may be set beside it; give a number of workers",
+                                     settings_beside_auto_workers()));
     }
     config.auto_workers = false;
     bounded_count(reader, "min_workers", 1, config.workers, 1);
-  }
-}
-
-void read_graph_method(Reader& reader, ParallelConfig& config) {
-  if (reader.raw("graph") == nullptr) {
-    return;
-  }
-  std::vector<std::string> names = graph_method_names();
-  names.emplace_back("auto");
-  const std::string name = internal::choice(reader, "graph", names, "");
-  config.graph = find_graph_method(name).value_or(GraphMethod::kPartition);
-  if (name == "auto") {
-    if (reader.has("plan") && config.plan != "auto") {
-      throw reader.error("plan", "graph = \"auto\" chooses the plan; remove this key");
-    }
-    config.plan = "auto";
   }
 }
 
@@ -266,7 +261,7 @@ ParallelConfig internal::parallel_from(Reader& reader) {
   config.replan = internal::choice(reader, "replan", {"never", "once", "online"}, config.replan);
   config.link_delay_s = reader.quantity("link_delay_s", config.link_delay_s);
   read_recovery(reader, config);
-  read_graph_method(reader, config);
+  run_config_hooks(&ConfigHooks::read_parallel, reader, config);
   if (reader.raw("memory_bytes") != nullptr) {
     config.memory_bytes = memory_bytes_from(reader);
   }
@@ -277,9 +272,6 @@ ParallelConfig internal::parallel_from(Reader& reader) {
   reader.finish();
   settle_auto_workers(config, reader);
   check_ranks(config, reader);
-  if (config.graph == GraphMethod::kGnnPipe && !reader.has("microbatches")) {
-    config.microbatches = default_graph_chunks(config);
-  }
   return config;
 }
 
@@ -301,7 +293,7 @@ Value internal::to_value(const ParallelConfig& parallel) {
   }
   // A default that the other key overrides is left out, because stating it is an error.
   const ParallelConfig defaults;
-  if (parallel.schedule != kPpllSchedule || parallel.plan != defaults.plan) {
+  if (!schedule_has_planner(parallel.schedule) || parallel.plan != defaults.plan) {
     p.set("plan", Value::of(parallel.plan));
   }
   if (parallel.stages) {
@@ -373,9 +365,6 @@ Value internal::to_value(const ParallelConfig& parallel) {
   if (parallel.bucket_bytes) {
     p.set("bucket_bytes", Value::of(*parallel.bucket_bytes));
   }
-  if (parallel.graph != GraphMethod::kNoGraph) {
-    p.set("graph", Value::of(to_string(parallel.graph)));
-  }
   return p;
 }
 
@@ -396,11 +385,7 @@ bool has_open_layout(const ParallelConfig& config) {
   open.pin_threads = config.pin_threads;
   open.timeout_s = config.timeout_s;
   open.free = config.free;
-  if (config.graph == GraphMethod::kPartition) {
-    open.graph = config.graph;
-    open.plan = config.plan == "auto" ? config.plan : open.plan;  // from graph = "auto"
-    open.schedule = config.schedule == kGraphSchedule ? config.schedule : open.schedule;
-  }
+  run_config_hooks(&ConfigHooks::copy_open_settings, config, open);
   return config == open;
 }
 

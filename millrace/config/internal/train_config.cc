@@ -7,6 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/config/hooks.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/core/device_name.h"
 #include "millrace/core/limits.h"
@@ -210,12 +211,7 @@ TrainConfig train_from(Reader& reader, const TrainConfig& defaults) {
   config.dtype = choice(reader, "dtype", {"float32", "float64"}, config.dtype);
   read_precision(reader, config);
   config.kernels = read_kernels(reader);
-  if (reader.raw("out_of_core") != nullptr) {
-    config.out_of_core = out_of_core_config_from(reader.object("out_of_core"));
-  }
-  if (reader.raw("local") != nullptr) {
-    config.local = local_config_from(reader.object("local"));
-  }
+  run_config_hooks(&ConfigHooks::read_train, reader, config);
   config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
   config.batch_norm =
@@ -310,11 +306,8 @@ Value to_value(const TrainConfig& config) {
   table.set("keep_checkpoints", Value::of(config.keep_checkpoints));
   table.set("on_nonfinite", Value::of(config.on_nonfinite));
   table.set("drop_last", Value::of(config.drop_last));
-  if (config.out_of_core) {
-    table.set("out_of_core", millrace::to_value(*config.out_of_core));
-  }
-  if (config.local) {
-    table.set("local", millrace::to_value(*config.local));
+  for (const auto& [name, options] : config.method_options.object) {
+    table.set(name, options);
   }
   if (!config.groups.empty()) {
     Value& groups = table.set("groups", Value::list());

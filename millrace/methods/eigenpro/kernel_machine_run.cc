@@ -1,9 +1,13 @@
-#include "millrace/methods/eigenpro/kernel_machine_run.h"
+// The keys of run.toml in a run of a kernel machine, which chooses its own batch and step size.
+#include "millrace/config/hooks.h"
+#include "millrace/core/constraints.h"
 
 namespace millrace {
+namespace {
 
 bool is_kernel_machine(const ModelConfig& model) { return model.name == "eigenpro"; }
 
+// Leaves train.batch and train.lr to the model unless they are given.
 void read_kernel_machine_run(Reader& root, RunConfig& config) {
   if (!is_kernel_machine(config.model)) {
     return;
@@ -32,5 +36,37 @@ void read_kernel_machine_run(Reader& root, RunConfig& config) {
                "a kernel machine chooses its batch size; set microbatches instead, or train.batch");
   }
 }
+
+constexpr Feature kKernelMachine = "a kernel machine";
+
+constexpr Constraint kKernelMachineConstraints[] = {
+    {kKernelMachine, feature::kMixedPrecision, "train.precision",
+     "its distances need float32 or float64", "set precision = \"full\""},
+    {kKernelMachine, feature::kGpu, "train.device", "its centres stay in host memory",
+     "set device = \"cpu\""},
+    {kKernelMachine, "out-of-core multiplication", "train.out_of_core",
+     "it does not multiply in tiles", "remove out_of_core"},
+    {kKernelMachine, feature::kNoFlush, "parallel.schedule",
+     "its step size is for one batch per update, on the newest weights", "set schedule = \"1f1b\""},
+    {kKernelMachine, feature::kRuleOtherThanBsp, "parallel.rule",
+     "its step size is for the gradient of the whole batch", "set rule = \"bsp\""},
+    {kKernelMachine, feature::kOptimizerOtherThanSgd, "train.optimizer",
+     "its preconditioner is derived for plain SGD",
+     "set optimizer = \"sgd\", without nesterov or groups"},
+};
+
+Features kernel_machine_features(const RunConfig& config) {
+  Features features;
+  if (is_kernel_machine(config.model)) {
+    features[kKernelMachine] = "model " + config.model.name;
+  }
+  return features;
+}
+
+}  // namespace
+
+extern const ConfigHooks eigenpro_config_hooks = {.after_model = read_kernel_machine_run};
+extern const MethodConstraints eigenpro_constraints = {kKernelMachineConstraints,
+                                                       kernel_machine_features};
 
 }  // namespace millrace

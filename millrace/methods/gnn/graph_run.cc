@@ -97,9 +97,9 @@ GraphMethod graph_method_of(const ParallelConfig& parallel, const std::string& m
                                                                      : parallel.graph;
 }
 
-TrainConfig graph_train_defaults(const std::string& model, GraphMethod method, const Value& given) {
+void set_graph_train_defaults(const std::string& model, GraphMethod method, const Value& given,
+                              TrainConfig& train) {
   const GraphRecipe recipe = graph_recipe_of(model);
-  TrainConfig train;
   const Value* optimizer = given.find("optimizer");
   if (!recipe.model.empty() && (optimizer == nullptr || optimizer->string == "adam")) {
     use_recipe_optimizer(recipe, given, train);
@@ -112,7 +112,6 @@ TrainConfig graph_train_defaults(const std::string& model, GraphMethod method, c
     train.checkpoint_every_epochs = 0;
     train.checkpoint_every_s = kCheckpointIntervalS;
   }
-  return train;
 }
 
 int default_graph_chunks(const ParallelConfig& parallel) {

@@ -14,7 +14,8 @@ GraphMethod graph_method_of(const ParallelConfig& parallel, const std::string& m
 
 // What the keys of [train] are where `given`, the file's table, leaves them unset. A builtin graph
 // model has the optimizer of its paper, unless the file names another.
-TrainConfig graph_train_defaults(const std::string& model, GraphMethod method, const Value& given);
+void set_graph_train_defaults(const std::string& model, GraphMethod method, const Value& given,
+                              TrainConfig& train);
 
 // gnnpipe's microbatches where the file leaves them unset.
 int default_graph_chunks(const ParallelConfig& parallel);

@@ -1,13 +1,27 @@
-#include "millrace/methods/ppll/local_run.h"
-
+// The table [train.local] of run.toml, and what it cannot be combined with.
 #include <fmt/format.h>
 
 #include <algorithm>
 
 #include "millrace/base/error.h"
+#include "millrace/config/hooks.h"
+#include "millrace/core/constraints.h"
+#include "millrace/core/local_config.h"
 
 namespace millrace {
 namespace {
+
+void read_local_table(Reader& train, TrainConfig& config) {
+  if (train.raw("local") != nullptr) {
+    config.local = local_config_from(train.object("local"));
+  }
+}
+
+void write_local_table(const RunConfig& config, Value& root) {
+  if (config.train.local) {
+    insert_config_key(root, "train.local", to_value(*config.train.local), "drop_last");
+  }
+}
 
 void reject_local_key(bool rejected, const char* key, const std::string& message) {
   if (rejected) {
@@ -15,9 +29,7 @@ void reject_local_key(bool rejected, const char* key, const std::string& message
   }
 }
 
-}  // namespace
-
-void check_local_run(const RunConfig& config, bool states_plan) {
+void check_local_run(Reader& root, const RunConfig& config) {
   const ParallelConfig& parallel = config.parallel;
   const std::optional<LocalConfig>& local = config.train.local;
   if (parallel.schedule != kPpllSchedule) {
@@ -28,7 +40,7 @@ void check_local_run(const RunConfig& config, bool states_plan) {
   reject_local_key(!local, "parallel.schedule",
                    "schedule ppll sends no gradients, so every stage needs a loss of its own; add "
                    "the table [train.local]");
-  reject_local_key(states_plan, "parallel.plan",
+  reject_local_key(root.object("parallel").has("plan"), "parallel.plan",
                    "under schedule ppll the stages are the blocks of [train.local]; remove this "
                    "key, and choose the boundaries with train.local.after");
   reject_local_key(std::ranges::any_of(parallel.replicas, [](int count) { return count > 1; }),
@@ -43,5 +55,32 @@ void check_local_run(const RunConfig& config, bool states_plan) {
   reject_local_key(parallel.replan != "never", "parallel.replan",
                    "under schedule ppll the blocks fix the stages; set replan = \"never\"");
 }
+
+constexpr Feature kLocalLearning = "local learning";
+
+constexpr Constraint kLocalConstraints[] = {
+    {kLocalLearning, feature::kMixedPrecision, "train.precision",
+     "the auxiliary heads compute in the weights' dtype", "set precision = \"full\""},
+    {kLocalLearning, feature::kGpu, "train.device", "the auxiliary heads run on the CPU",
+     "set device = \"cpu\""},
+    {kLocalLearning, feature::kTensorParallel, "parallel.split",
+     "the auxiliary heads cannot be split", "set split = \"none\""},
+    {kLocalLearning, feature::kEmulation, "train.local",
+     "emulated layers have no features to classify", "remove [emulate] or [train.local]"},
+};
+
+Features local_run_features(const RunConfig& config) {
+  Features features;
+  if (config.train.local) {
+    features[kLocalLearning] = "[train.local]";
+  }
+  return features;
+}
+
+}  // namespace
+
+extern const ConfigHooks ppll_config_hooks = {
+    .read_train = read_local_table, .check = check_local_run, .write = write_local_table};
+extern const MethodConstraints ppll_constraints = {kLocalConstraints, local_run_features};
 
 }  // namespace millrace

@@ -5,8 +5,12 @@
 
 #include "millrace/config/parse.h"
 #include "tests/base/caught.h"
+#include "tests/config/config_testing.h"
 
 namespace millrace {
+
+extern const MethodConstraints eigenpro_constraints;
+
 namespace {
 
 RunConfig eigenpro_config(const std::vector<std::string>& settings) {
@@ -35,6 +39,18 @@ TEST(KernelMachineRun, KeysThatContradictTheChosenStepAreRejected) {
               setting.substr(0, setting.find('=')));
   }
   EXPECT_EQ(eigenpro_config({"train.momentum=0.9", "train.lr=1"}).train.momentum, 0.9);
+}
+
+TEST(KernelMachineRun, EveryConstraintRejectsItsPairAndNeitherHalf) {
+  const std::vector<ConflictCase> cases = {
+      {{"model.name=eigenpro"}, {"train.precision=bf16"}, {}, "train.precision"},
+      {{"model.name=eigenpro"}, {"train.device=cuda"}, {}, "train.device"},
+      {{"model.name=eigenpro"}, {"train.out_of_core={}"}, {}, "train.out_of_core"},
+      {{"model.name=eigenpro"}, {"parallel.schedule=pipedream"}, {}, "parallel.schedule"},
+      {{"model.name=eigenpro"}, {"parallel.rule=easgd"}, {}, "parallel.rule"},
+      {{"model.name=eigenpro"}, {"train.optimizer=adam"}, {}, "train.optimizer"},
+  };
+  expect_conflicts(eigenpro_constraints.rows, cases);
 }
 
 }  // namespace

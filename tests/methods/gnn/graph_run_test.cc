@@ -8,8 +8,12 @@
 
 #include "millrace/config/load.h"
 #include "millrace/config/parse.h"
+#include "tests/config/config_testing.h"
 
 namespace millrace {
+
+extern const MethodConstraints gnn_constraints;
+
 namespace {
 
 RunConfig graph_config_with(const std::vector<std::string>& settings) {
@@ -115,6 +119,34 @@ TEST(GraphRun, RejectsAKeyThatTheMethodDoesNotUseOrAValueOutOfRange) {
   }
   EXPECT_THROW(graph_config_with({"model.name=mlp", "parallel.schedule=graph"}), Error);
   EXPECT_THROW(graph_config_with({"model.name=mlp", "graph.gamma=0.5"}), Error);
+}
+
+TEST(GraphRun, ItsKeysMatchTheParser) {
+  expect_key_matches_parser(keys_with_prefix("parallel.graph").at(0), "model.name = 'gcn'");
+  for (const RunKey& key : keys_with_prefix("graph.")) {
+    const std::string method = key.text.substr(1, key.text.find("`:") - 1);  // "`bgl`: ..."
+    expect_key_matches_parser(key, "parallel.graph = '" + method + "'");
+  }
+}
+
+TEST(GraphRun, EveryConstraintRejectsItsPairAndNeitherHalf) {
+  const std::vector<ConflictCase> cases = {
+      {{"parallel.boundary_codec=fp16"},
+       {"parallel.graph=partition"},
+       {},
+       "parallel.boundary_codec"},
+      {{"parallel.graph=partition"}, {"train.precision=bf16"}, {}, "train.precision"},
+      {{"parallel.graph=partition"}, {"train.device=cuda"}, {}, "train.device"},
+      {{"parallel.graph=partition"}, {"train.out_of_core={}"}, {}, "train.out_of_core"},
+      {{"parallel.graph=partition"}, {}, {.tensor_parallel = 2}, "parallel.split"},
+      {{"parallel.graph=partition"}, {"parallel.shard=zero-1"}, {}, "parallel.shard"},
+      {{"parallel.graph=partition"}, {"parallel.deal=on-demand"}, {}, "parallel.deal"},
+      {{"parallel.graph=partition"}, {"parallel.replan=once"}, {}, "parallel.replan"},
+      {{"parallel.graph=partition"}, {"parallel.plan=plan.json"}, {}, "parallel.plan"},
+      {{"parallel.graph=partition"}, {"parallel.rule=easgd"}, {}, "parallel.rule"},
+      {{"parallel.graph=partition"}, {"parallel.chain_replication_steps=5"}, {}, "parallel.graph"},
+  };
+  expect_conflicts(gnn_constraints.rows, cases);
 }
 
 }  // namespace

@@ -3,8 +3,12 @@
 #include "millrace/config/load.h"
 #include "millrace/config/parse.h"
 #include "tests/base/caught.h"
+#include "tests/config/config_testing.h"
 
 namespace millrace {
+
+extern const MethodConstraints ppll_constraints;
+
 namespace {
 
 constexpr const char* kPpllExample = "examples/ppll.toml";
@@ -38,6 +42,25 @@ TEST(LocalRun, RejectsWhatPpllCannotRunAtItsKey) {
   const Error without_heads =
       caught([] { read_run_config("examples/pipeline.toml", {"parallel.schedule=ppll"}); });
   EXPECT_THAT(without_heads.message(), ::testing::HasSubstr("[train.local]"));
+}
+
+TEST(LocalRun, ItsKeysMatchTheParser) {
+  for (const RunKey& key : keys_with_prefix("train.local.")) {
+    expect_key_matches_parser(key, "[train.local]", [](RunConfig& config) {
+      std::optional<int>& depth = config.train.local->queue_depth;
+      depth = depth.value_or(kDefaultQueueDepth);
+    });
+  }
+}
+
+TEST(LocalRun, EveryConstraintRejectsItsPairAndNeitherHalf) {
+  const std::vector<ConflictCase> cases = {
+      {{"train.local={}"}, {"train.precision=bf16"}, {}, "train.precision"},
+      {{"train.local={}"}, {"train.device=cuda"}, {}, "train.device"},
+      {{"train.local={}"}, {}, {.tensor_parallel = 2}, "parallel.split"},
+      {{"train.local={}"}, {"emulate.time_scale=2"}, {}, "train.local"},
+  };
+  expect_conflicts(ppll_constraints.rows, cases);
 }
 
 }  // namespace

@@ -1,0 +1,49 @@
+// The table [train.out_of_core] of run.toml, and what it cannot be combined with.
+#include "millrace/config/hooks.h"
+#include "millrace/core/constraints.h"
+#include "millrace/core/out_of_core_config.h"
+
+namespace millrace {
+namespace {
+
+void read_out_of_core_table(Reader& train, TrainConfig& config) {
+  if (train.raw("out_of_core") != nullptr) {
+    config.out_of_core = out_of_core_config_from(train.object("out_of_core"));
+  }
+}
+
+void write_out_of_core_table(const RunConfig& config, Value& root) {
+  if (config.train.out_of_core) {
+    insert_config_key(root, "train.out_of_core", to_value(*config.train.out_of_core), "drop_last");
+  }
+}
+
+constexpr Feature kOutOfCore = "out-of-core multiplication";
+
+constexpr Constraint kOutOfCoreConstraints[] = {
+    {kOutOfCore, feature::kFloat64, "train.out_of_core", "the tiles are float32",
+     "set dtype = \"float32\", or remove out_of_core"},
+    {kOutOfCore, feature::kMixedPrecision, "train.out_of_core", "the tiles are float32",
+     "set precision = \"full\", or remove out_of_core"},
+    {kOutOfCore, feature::kGpu, "train.out_of_core", "its devices are emulated on the CPU",
+     "set device = \"cpu\", or remove out_of_core"},
+    {kOutOfCore, feature::kLibtorchKernels, "train.out_of_core",
+     "the tiles run on Millrace's kernel", "set kernels = \"auto\", or remove out_of_core"},
+};
+
+Features out_of_core_features(const RunConfig& config) {
+  Features features;
+  if (config.train.out_of_core) {
+    features[kOutOfCore] = "[train.out_of_core]";
+  }
+  return features;
+}
+
+}  // namespace
+
+extern const ConfigHooks out_of_core_config_hooks = {.read_train = read_out_of_core_table,
+                                                     .write = write_out_of_core_table};
+extern const MethodConstraints out_of_core_constraints = {kOutOfCoreConstraints,
+                                                          out_of_core_features};
+
+}  // namespace millrace
