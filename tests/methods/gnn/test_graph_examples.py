@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 
 import millrace
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT / "bench"))
 
 from graphs.datasets import write_communities, write_wordnet  # noqa: E402

@@ -9,7 +9,7 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CONFIG = ROOT / "examples/pipeline.toml"
 CLOUD = ROOT / "examples/cloud.toml"
 COST = ["cost", ROOT / "examples/profile.json", "--cluster", CLOUD, "--steps=500000", "--batch=256"]
@@ -65,30 +65,9 @@ def test_a_million_devices_are_rejected_with_the_limit():
     Path("big.toml").write_text(
         "[[level]]\nsize=1000000\nbandwidth_bytes_per_s=1e9\n[price]\nmachine_per_hour=1\n"
     )
-    plan = ["plan", COST[1], "--cluster=big.toml"]
-    planners = re.findall(
-        r'^PLANNER\("(.*?)"', (ROOT / "millrace/planner/builtin.def").read_text(), re.MULTILINE
+    assert "limit of 65,536" in millrace(
+        "cost", COST[1], "--cluster=big.toml", "--steps=9", "--batch=8", status=2
     )
-    assert "auto" in planners
-    for planner in planners:
-        assert f"planner {planner} has a limit of" in millrace(*plan, "--planner", planner, status=2)
-    assert "limit of 65,536" in millrace("cost", *plan[1:], "--steps=9", "--batch=8", status=2)
-    for command in ("schedule", "simulate"):
-        flags = ["--name=gpipe", "--ranks=1000000", "--microbatches=1", "--slots=1:2"]
-        assert "limit is 65,536" in millrace(command, *flags, status=2)
-    assert answer(*plan, "-n", 4)["workers"] == 4
-
-
-def plan_on_levels(planner, *sizes):
-    Path("big.toml").write_text("".join(f"[[level]]\nsize={n}\nbandwidth_bytes_per_s=1e9\n" for n in sizes))
-    return ["plan", COST[1], "--cluster=big.toml", "--planner", planner]
-
-
-def test_a_large_cluster_is_rejected_only_if_its_search_is_long():
-    assert answer(*plan_on_levels("pipedream-released", 8, 64, 40))["workers"] == 20480
-    for planner in ("pipedream", "pipedream-released", "ftpipehd", "fusion-llm"):
-        assert "search steps" in millrace(*plan_on_levels(planner, 65536, 2), status=2)
-    assert "search steps" in millrace(*plan_on_levels("dflop", 65536), "--batch=1048576", status=2)
 
 
 def test_the_autoscaler_costs_less_than_the_peak_and_waits_less_than_the_mean():

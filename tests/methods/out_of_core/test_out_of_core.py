@@ -4,8 +4,9 @@ import copy
 
 import pytest
 import torch
+from frozen_model import assert_trains_on_decoded_weights
 from torch.nn.functional import cross_entropy
-from training import assert_same_weights, mlp, points, sgd, train_eagerly
+from training import assert_same_weights, mlp, only_with_full, points, sgd, train_eagerly
 
 import millrace
 
@@ -30,3 +31,11 @@ def test_matches_eager_pytorch():
 def test_its_products_need_the_arena():
     with pytest.raises(millrace.Error, match="raise memory_bytes"):
         train_out_of_core(mlp().float(), tile=3, memory_bytes=100)
+
+
+@only_with_full
+@pytest.mark.usefixtures("isolated")
+@pytest.mark.filterwarnings("ignore:the last steps")
+def test_quantized_frozen_weights():
+    options = {"train": {"out_of_core": {"tile": 32, "memory_bytes": 10**5}}}
+    assert_trains_on_decoded_weights("nf4", torch.bfloat16, torch.float32, options)

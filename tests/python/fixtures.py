@@ -1,0 +1,28 @@
+"""Fixtures of tests/python and tests/methods."""
+
+import pytest
+
+
+@pytest.fixture(scope="session", autouse=True)
+def empty_cache(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MILLRACE_CACHE", str(tmp_path_factory.mktemp("cache")))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def isolated(tmp_path, monkeypatch):
+    """An empty cache, one thread and a fixed seed."""
+    import torch
+
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "cache"))
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    yield
+    torch.set_num_threads(threads)  # other files run in the same interpreter
