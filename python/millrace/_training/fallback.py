@@ -9,17 +9,7 @@ from .._errors import Error, invalid, warn
 from .._parallel.layout import Layout
 from .eager_model import EagerModel
 
-# The keys of [train] that concern the passes. The others concern the loop and the update.
-PASS_KEYS = {
-    "kernels",
-    "device",
-    "precision",
-    "batch_norm",
-    "local",
-    "out_of_core",
-    "init_weights",
-    "lr_scaling",
-}
+_PASS_KEYS = {"kernels", "device", "precision", "batch_norm", "init_weights", "lr_scaling"}
 _TUNING_KEYS = {"pin_threads", "collective", "bucket_bytes", "replan"}  # they change no result
 _DEFAULTS = {
     "precision": "full",
@@ -36,6 +26,11 @@ _CONSEQUENCES = {
     "evaluate": "is evaluated in PyTorch for such batches, without the workers",
     "predict": "predicts in PyTorch for such inputs, without the workers",
 }
+
+
+def concerns_passes(key: str, value: object) -> bool:
+    """Whether a key of [train] concerns the passes, as a method's table does, and not the loop or update."""
+    return key in _PASS_KEYS or isinstance(value, Mapping)
 
 
 def split_fallback(train: Table | None) -> tuple[Table | None, bool]:
@@ -68,7 +63,7 @@ class Fallback:
         )
         return Layout(
             {key: value for key, value in parallel.items() if key not in _TUNING_KEYS},
-            {key: value for key, value in train.items() if key in PASS_KEYS},
+            {key: value for key, value in train.items() if concerns_passes(key, value)},
             self._processes,
         )
 

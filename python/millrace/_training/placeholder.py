@@ -10,7 +10,7 @@ from .._config import Table
 from .._convert.graph import Json, torch_name
 from .._convert.manifest import state_names
 from .._convert.state import named_tensors, uncompiled
-from .fallback import PASS_KEYS
+from .fallback import concerns_passes
 
 
 def placeholder_batch() -> list[Tensor]:
@@ -19,7 +19,7 @@ def placeholder_batch() -> list[Tensor]:
 
 def placeholder_settings(model: torch.nn.Module, train: Table, samples: int, optimizer: Table) -> Json:
     """The loop's part of the configuration. ``lr_schedule`` needs the optimizer's learning rate."""
-    loop = {key: value for key, value in train.items() if key not in PASS_KEYS}
+    loop = {key: value for key, value in train.items() if not concerns_passes(key, value)}
     return {
         "name": re.sub(r"\W", "_", type(uncompiled(model)).__name__),
         "parallel": {"workers": 1, "threads": 1, "pin_threads": False},
