@@ -6,7 +6,7 @@
 #include <string_view>
 
 #include "millrace/base/error.h"
-#include "millrace/core/assignment.h"
+#include "millrace/methods/dflop/balancing.h"
 
 namespace millrace {
 namespace {
