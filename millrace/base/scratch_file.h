@@ -13,7 +13,7 @@ namespace millrace {
 // Errors are Error(kNoSpace) or Error(kBadFile).
 class ScratchFile {
  public:
-  explicit ScratchFile(std::string content);  // for errors, such as "the graph's features"
+  explicit ScratchFile(std::string content);  // for errors, such as "the table's rows"
 
   void append(const void* data, std::size_t bytes);
   void flush();                                                       // before reading

@@ -1,10 +1,4 @@
-// Assigns the unequal samples of a step to its microbatches, so that the largest encoder or
-// language model load of any microbatch is as small as possible.
-//
-// Source: the online microbatch scheduler of DFLOP (SIGMOD 2026, arXiv 2603.25120), which gives
-// this problem to CP-SAT with a time limit. Our reconstruction uses longest-first greedy, local
-// search, and branch and bound. Its limits count operations instead of seconds, so the result is a
-// pure function of the arguments.
+// Assigns the samples of a step to its microbatches by their lengths.
 #pragma once
 
 #include <cstddef>
@@ -12,33 +6,14 @@
 #include <span>
 #include <vector>
 
-#include "millrace/core/sample_size.h"
-
 namespace millrace {
-
-struct SampleLoad {
-  double encoder = 0;
-  double language = 0;
-};
-
-std::vector<SampleLoad> sample_loads(std::span<const SampleSize> sizes, const SizeWeights& weights);
 
 // Per microbatch, its samples' positions in the step, ascending. A microbatch is empty only if
 // there are fewer samples than microbatches, and the empty ones come last.
 using Assignment = std::vector<std::vector<std::size_t>>;
 
-// Consecutive samples in equal numbers, as a run without balancing has them.
-Assignment assign_in_order(std::size_t samples, int64_t microbatches);
-// The largest sample first, each to the microbatch that is then least loaded.
-Assignment assign_longest_first(std::span<const SampleLoad> loads, int64_t microbatches);
-// Never worse than assign_longest_first(), and optimal for small steps.
-Assignment assign_balanced(std::span<const SampleLoad> loads, int64_t microbatches);
-
 // For microbatches that are each padded to their longest sample: minimizes the largest product of
 // samples and length. The longest samples come first. Lengths are positive.
 Assignment assign_padded(std::span<const int64_t> lengths, int64_t microbatches);
-
-// The objective of assign_balanced(): the largest sum of either load over a microbatch.
-double peak_load(std::span<const SampleLoad> loads, const Assignment& assignment);
 
 }  // namespace millrace

@@ -9,6 +9,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -126,15 +127,6 @@ Value text_table_value(const std::map<std::string, std::string>& table) {
   return value;
 }
 
-template <typename Item>
-Value plain_list(const std::vector<Item>& items) {
-  Value list = Value::list();
-  for (const Item& item : items) {
-    list.push(Value::of(item));
-  }
-  return list;
-}
-
 Value tensor_entries_value(const std::vector<TensorEntry>& tensors) {
   Value list = Value::list();
   for (const TensorEntry& tensor : tensors) {
@@ -192,7 +184,7 @@ Value to_value(const TensorEntry& tensor) {
   item.set("name", Value::of(tensor.name));
   item.set("layer", Value::of(tensor.layer));
   item.set("dtype", Value::of(tensor.dtype));
-  item.set("shape", plain_list(tensor.shape));
+  item.set("shape", value_list(tensor.shape));
   if (tensor.slices.empty()) {
     item.set("crc32", Value::of(static_cast<int64_t>(tensor.crc32)));
     return item;
@@ -202,8 +194,8 @@ Value to_value(const TensorEntry& tensor) {
     Value one = Value::map();
     one.set("file", Value::of(slice.file));
     one.set("key", Value::of(slice.key));
-    one.set("offsets", plain_list(slice.offsets));
-    one.set("shape", plain_list(slice.shape));
+    one.set("offsets", value_list(slice.offsets));
+    one.set("shape", value_list(slice.shape));
     one.set("crc32", Value::of(static_cast<int64_t>(slice.crc32)));
     slices.push(std::move(one));
   }
@@ -219,7 +211,7 @@ RunIdentity identity_from(Reader& reader) {
 Value to_value(const RunIdentity& identity) {
   Value value = Value::map();
   value.set("values", text_table_value(identity.values));
-  value.set("classes", plain_list(identity.classes));
+  value.set("classes", value_list(identity.classes));
   return value;
 }
 

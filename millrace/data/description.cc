@@ -7,14 +7,14 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/data/internal/value_list.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
 
 Value describe_spec(const TensorSpec& spec) {
   Value value = Value::map();
-  value.set("shape", internal::value_list(spec.sample_shape));
+  value.set("shape", value_list(spec.sample_shape));
   value.set("dtype", Value::of(dtype_name(spec.dtype)));
   return value;
 }
@@ -140,8 +140,8 @@ std::string describe_dataset(const std::string& name, const Dataset& train) {
   }
   if (const PixelRange range = train.pixel_range(); !range.black.empty()) {
     Value& value = root.set("pixel_range", Value::map());
-    value.set("black", internal::value_list(range.black));
-    value.set("white", internal::value_list(range.white));
+    value.set("black", value_list(range.black));
+    value.set("white", value_list(range.white));
   }
   root.set("transform", train.preprocessor()->describe());
   return to_json(root, -1);

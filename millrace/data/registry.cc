@@ -13,23 +13,28 @@ namespace millrace {
 #include "millrace/data/builtin.def"
 #undef DATASET
 
-std::unique_ptr<Preprocessor> restore_captioned_images(Reader& description);
-std::unique_ptr<Preprocessor> restore_graph_files(Reader& description);
 std::unique_ptr<Preprocessor> restore_images(Reader& description);
 std::unique_ptr<Preprocessor> restore_numeric_csv(Reader& description);
 std::unique_ptr<Preprocessor> restore_text(Reader& description);
+
+// A method gives its dataset a DataEntry::restore with this line.
+#define PREPROCESSOR(dataset, symbol) std::unique_ptr<Preprocessor> symbol(Reader&);
+#include "millrace/methods/registered.def"
+#undef PREPROCESSOR
 
 namespace {
 
 // The other builtins fit nothing to a user's files.
 decltype(DataEntry::restore) builtin_restore(const std::string& name) {
   std::map<std::string, decltype(DataEntry::restore)> functions = {
-      {"captioned-images", restore_captioned_images},
       {"csv", restore_numeric_csv},
       {"fashion-mnist", restore_images},
-      {"graph", restore_graph_files},
       {"image-folder", restore_images},
-      {"text", restore_text}};
+      {"text", restore_text},
+#define PREPROCESSOR(dataset, symbol) {dataset, symbol},
+#include "millrace/methods/registered.def"
+#undef PREPROCESSOR
+  };
   return functions[name];
 }
 

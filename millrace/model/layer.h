@@ -133,20 +133,27 @@ struct LayerContext {
   // The next pass is this microbatch's whole backward, with the same weights, so the forward may do
   // some of its work. That may change the rounding of float32 gradients.
   bool backward_follows = false;
-  // Spiking layers output the smooth function whose derivative is their surrogate gradient, so that
-  // finite differences can check their backward.
-  bool smooth_spikes = false;
-  gnn::Blocks blocks = {};  // of a graph model: Batch::blocks
-  at::Tensor target = {};   // a stage sets it to Batch::target for a layer with a local loss
-  int64_t samples = 0;      // of the whole microbatch; a stage sets it if it has layer splits
+  bool smooth_spikes = false;  // see for_gradient_check()
+  gnn::Blocks blocks = {};     // of a graph model: Batch::blocks
+  at::Tensor target = {};      // a stage sets it to Batch::target for a layer with a local loss
+  int64_t samples = 0;         // of the whole microbatch; a stage sets it if it has layer splits
 
   at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.
   RandomKey draws(const std::string& layer) const {
     return RandomKey(seed).with("draw").with(static_cast<uint64_t>(step)).with(layer);
   }
+  // A copy for checking a backward by finite differences. A layer with a surrogate gradient then
+  // outputs the smooth function whose derivative that is.
+  LayerContext for_gradient_check() const {
+    LayerContext copy = *this;
+    copy.smooth_spikes = true;
+    return copy;
+  }
+  bool is_gradient_check() const { return smooth_spikes; }
 };
 
+// A new virtual function also belongs in ForwardingLayer (model/forwarding_layer.h).
 class Layer {
  public:
   explicit Layer(std::string name) : name_(std::move(name)) {}
@@ -182,9 +189,15 @@ class Layer {
   // Whether a sample's result depends on the samples beside it, hence on how a minibatch is cut
   // into microbatches (batch norm).
   virtual bool mixes_samples() const { return false; }
-  // Whether its backward starts from a loss of its own (methods/ppll/torch/local_head.h). No
-  // gradient is then computed for its outputs.
+  // Whether its backward starts from a loss of its own. No gradient is then computed for its
+  // outputs.
   virtual bool has_local_loss() const { return false; }
+  // That loss, summed over samples. Only `millrace verify` needs it.
+  virtual double local_loss(const LayerContext& /*context*/, at::TensorList /*inputs*/,
+                            const Tensors& /*weights*/) const {
+    throw Error(ErrorCode::kUnsupported,
+                "layer " + name_ + " must override local_loss() to be verified");
+  }
   // Whether backward_weight() adds a preconditioned gradient instead of the derivative.
   virtual bool preconditions_gradient() const { return false; }
   // Whether its backward can only read the weights that its forward read: it is then refused under

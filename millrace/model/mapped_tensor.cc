@@ -5,7 +5,6 @@
 #include <c10/util/accumulate.h>
 #include <fcntl.h>
 #include <fmt/format.h>
-#include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -19,17 +18,16 @@
 #include <tuple>
 
 #include "millrace/base/error.h"
+#include "millrace/base/file_mapping.h"
 #include "millrace/model/cpu/compact_tensor.h"
 
 namespace millrace {
 namespace {
 
 constexpr int64_t kMappedChunkBytes = 8 << 20;
-// A page fault also maps its neighbours, up to the bounds of a huge page.
-constexpr int64_t kFaultAroundBytes = 2 << 20;
 
 struct MappedRange {
-  std::span<char> bytes;
+  FileMapping file;
   // By address, number of elements and dtype.
   std::map<std::tuple<const void*, int64_t, at::ScalarType>, at::Tensor> operands{};
 };
@@ -45,7 +43,8 @@ struct MappedRanges {
     }
     const auto* first = static_cast<const char*>(tensor.const_data_ptr());
     const auto next = by_end.upper_bound(first);
-    const bool outside = next == by_end.end() || std::less<>()(first, next->second.bytes.data());
+    const bool outside =
+        next == by_end.end() || std::less<>()(first, next->second.file.bytes().data());
     return outside ? nullptr : &next->second;
   }
 };
@@ -55,24 +54,23 @@ MappedRanges& mapped_ranges() {
   return *ranges;
 }
 
-std::span<char> map_whole_file(const std::string& path) {
+FileMapping map_whole_file(const std::string& path) {
   const int descriptor = ::open(path.c_str(), O_RDONLY | O_CLOEXEC);
   struct stat status {};
-  void* address = MAP_FAILED;
+  FileMapping file;
   if (descriptor >= 0 && ::fstat(descriptor, &status) == 0) {
-    address = ::mmap(nullptr, static_cast<std::size_t>(status.st_size), PROT_READ, MAP_PRIVATE,
-                     descriptor, 0);
+    file = FileMapping(descriptor, status.st_size);
   }
   const int failure = errno;
   if (descriptor >= 0) {
     ::close(descriptor);
   }
-  if (address == MAP_FAILED) {
+  if (file.bytes().empty()) {
     throw Error(ErrorCode::kBadFile,
                 "cannot map the file into memory: " + std::generic_category().message(failure))
         .in_file(path);
   }
-  return {static_cast<char*>(address), static_cast<std::size_t>(status.st_size)};
+  return file;
 }
 
 bool has_aligned_elements(const at::Tensor& tensor) {
@@ -110,16 +108,18 @@ at::Tensor operand_copy(const at::Tensor& mapped, at::ScalarType dtype) {
 
 }  // namespace
 
+// Keeps a file in mapped_ranges().
 class MappedFile::Mapping {
  public:
-  explicit Mapping(const std::string& path) : bytes_(map_whole_file(path)) {
+  explicit Mapping(const std::string& path) {
+    const FileMapping file = map_whole_file(path);
+    bytes_ = file.bytes();
     const std::lock_guard lock(mapped_ranges().mutex);
-    mapped_ranges().by_end.emplace(bytes_.data() + bytes_.size(), MappedRange{bytes_});
+    mapped_ranges().by_end.emplace(bytes_.data() + bytes_.size(), MappedRange{file});
   }
   ~Mapping() {
     const std::lock_guard lock(mapped_ranges().mutex);
     mapped_ranges().by_end.erase(bytes_.data() + bytes_.size());
-    ::munmap(bytes_.data(), bytes_.size());
   }
   Mapping(const Mapping&) = delete;
   Mapping& operator=(const Mapping&) = delete;
@@ -195,11 +195,9 @@ at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {
 void release_pages(const at::Tensor& tensor) {
   const std::lock_guard lock(mapped_ranges().mutex);
   if (const MappedRange* range = mapped_ranges().find(tensor); range != nullptr) {
-    const int64_t first = static_cast<const char*>(tensor.const_data_ptr()) - range->bytes.data();
-    const int64_t begin = std::max<int64_t>(0, first / kFaultAroundBytes - 1) * kFaultAroundBytes;
-    const int64_t end = std::min<int64_t>(first + spanned_bytes(tensor) + kFaultAroundBytes,
-                                          std::ssize(range->bytes));
-    ::madvise(range->bytes.data() + begin, static_cast<std::size_t>(end - begin), MADV_DONTNEED);
+    const int64_t first =
+        static_cast<const char*>(tensor.const_data_ptr()) - range->file.bytes().data();
+    range->file.release_pages(first, spanned_bytes(tensor));
   }
 }
 
@@ -207,7 +205,7 @@ void release_mapped_memory() {
   const std::lock_guard lock(mapped_ranges().mutex);
   for (auto& [end, range] : mapped_ranges().by_end) {
     range.operands.clear();
-    ::madvise(range.bytes.data(), range.bytes.size(), MADV_DONTNEED);
+    range.file.release_pages(0, std::ssize(range.file.bytes()));
   }
 }
 

@@ -14,6 +14,7 @@
 #include "millrace/model/device.h"
 #include "millrace/model/graph/graph_layer.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/kernel_settings.h"
 #include "millrace/model/loss_kernels.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/whole_parameter.h"
@@ -237,13 +238,11 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.context = context;
   stash.context.buffers = {};
   stash.context.accumulators = {};
-  stash.context.kernels = kernels_;
+  set_kernel_settings(stash.context, *model_);
+  stash.context.kernels = kernels_;  // with_model() keeps the original's
   if (has_local_loss_) {
     stash.context.target = target;
   }
-  stash.context.out_of_core =
-      context.training && model_->out_of_core ? &*model_->out_of_core : nullptr;
-  stash.context.tuning = context.training && model_->tuning.is_active() ? &model_->tuning : nullptr;
   stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
 
   Tensors values(border_of_.size());

@@ -13,6 +13,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/random.h"
+#include "millrace/model/forwarding_layer.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/profiler/relay.h"
 
@@ -28,37 +29,30 @@ class Source final : public Relay {
 };
 
 // A layer on a slowed device. One thread at a time runs such layers.
-class Throttled final : public Layer {
+class Throttled final : public ForwardingLayer {
  public:
   Throttled(LayerPtr layer, const Throttle& throttle)
-      : Layer(layer->name()), layer_(std::move(layer)), throttle_(throttle) {}
-  const char* kind() const override { return layer_->kind(); }
-  TensorSpec output(const TensorSpecs& inputs) const override { return layer_->output(inputs); }
-  std::vector<ParameterSpec> parameters() const override { return layer_->parameters(); }
-  std::vector<BufferSpec> buffers() const override { return layer_->buffers(); }
-  double forward_flops(const TensorSpecs& inputs) const override {
-    return layer_->forward_flops(inputs);
-  }
-  bool mixes_samples() const override { return layer_->mixes_samples(); }
-  at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
-                     Tensors& saved) const override {
+      : ForwardingLayer(std::move(layer)), throttle_(throttle) {}
+  Tensors forward_all(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
+                      Tensors& saved) const override {
     const double start_s = monotonic_s();
-    at::Tensor output = layer_->forward(context, inputs, weights, saved);
+    Tensors made = inner().forward_all(context, inputs, weights, saved);
     slow_down(start_s);
-    return output;
+    return made;
   }
-  Tensors backward_input(const LayerContext& context, Tensors& saved, const Tensors& weights,
-                         const at::Tensor& grad, bool need_input_gradient,
-                         Tensors& kept) const override {
+  Tensors backward_input_all(const LayerContext& context, Tensors& saved, const Tensors& weights,
+                             at::TensorList grads, bool need_input_gradient,
+                             Tensors& kept) const override {
     const double start_s = monotonic_s();
-    Tensors back = layer_->backward_input(context, saved, weights, grad, need_input_gradient, kept);
+    Tensors back =
+        inner().backward_input_all(context, saved, weights, grads, need_input_gradient, kept);
     slow_down(start_s);
     return back;
   }
   void backward_weight(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const override {
     const double start_s = monotonic_s();
-    layer_->backward_weight(context, kept, sums);
+    inner().backward_weight(context, kept, sums);
     if (!sums.empty()) {
       slow_down(start_s);
     }
@@ -100,7 +94,6 @@ class Throttled final : public Layer {
     }
   }
 
-  LayerPtr layer_;
   Throttle throttle_;
   mutable volatile float result_ = 0;
 };

@@ -302,7 +302,11 @@ TEST(Synthetic, OptionsAreChecked) {
 TEST(Datasets, UnknownNameIsAnsweredWithTheNearest) {
   EXPECT_THAT(message_of([] { find_dataset("fashion_mnist"); }, ErrorCode::kInvalidArgument),
               AllOf(HasSubstr("\"fashion_mnist\""), HasSubstr("`fashion-mnist`")));
-  EXPECT_EQ(datasets().size(), 9U);
+  std::size_t expected = 5;
+#define DATASET(...) ++expected;
+#include "millrace/methods/registered.def"
+#undef DATASET
+  EXPECT_EQ(datasets().size(), expected);
 }
 
 }  // namespace

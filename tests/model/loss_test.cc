@@ -9,7 +9,6 @@
 
 #include <cmath>
 
-#include "millrace/methods/dflop/torch/packed.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/loss_kernels.h"
 #include "tests/model/reference.h"
@@ -71,25 +70,9 @@ TEST(CrossEntropy, OnLibtorchsKernelsAgreesWithMillraces) {
   target.narrow(0, 0, 2).add_(1).remainder_(37);  // two wrong predictions
   const at::Tensor masked = target.clone();
   masked.narrow(0, 4, 2).fill_(-1);
-  const auto compare = [](const Loss& own, const at::Tensor& output, const at::Tensor& classes,
-                          int64_t correct) {
-    SCOPED_TRACE(own.kind());
-    const Loss& of_libtorch = loss_for(own, CpuKernels::kLibtorch);
-    EXPECT_NE(&of_libtorch, &own);
-    EXPECT_EQ(&loss_for(own, CpuKernels::kDirect), &own);
-    at::Tensor expected_gradient;
-    at::Tensor gradient;
-    const LossSums expected = own.evaluate(output, classes, &expected_gradient);
-    const LossSums sums = of_libtorch.evaluate(output, classes, &gradient);
-    EXPECT_NEAR(sums.loss / expected.loss, 1.0, tolerance(at::kFloat));
-    EXPECT_LE(difference(gradient, expected_gradient), tolerance(at::kFloat));
-    EXPECT_EQ(sums.samples, expected.samples);
-    EXPECT_EQ(sums.correct, correct);
-  };
-  compare(*cross_entropy(), logits, target, 4);
-  compare(*cross_entropy(), logits.view({2, 3, 37}), target.view({2, 3}), 4);
-  compare(*node_cross_entropy(), logits, masked, 2);
-  compare(*masked_cross_entropy(), logits.view({3, 2, 37}), masked.view({3, 2}), 2);
+  expect_same_on_libtorch(*cross_entropy(), logits, target, 4);
+  expect_same_on_libtorch(*cross_entropy(), logits.view({2, 3, 37}), target.view({2, 3}), 4);
+  expect_same_on_libtorch(*node_cross_entropy(), logits, masked, 2);
 }
 
 // Its gradient is 1 on Millrace's kernels, and 2 on libtorch's.

@@ -3,6 +3,9 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <set>
+#include <string>
+
 #include "millrace/model/layers.h"
 #include "tests/model/reference.h"
 
@@ -111,25 +114,22 @@ TEST(CheckModel, NamesAndInput) {
 TEST(Models, EveryBuiltinChecksOutOnSeveralInputs) {
   const std::vector<TensorSpec> images = {{{1, 28, 28}}, {{3, 13, 9}}, {{2, 4, 4}, at::kDouble}};
   const std::vector<TensorSpec> tokens = {{{1}, at::kLong}, {{128}, at::kLong}};
-  const std::vector<TensorSpec> nodes = {{{1}}, {{1433}, at::kDouble}};
+  const std::set<std::string> of_methods = {
+#define MODEL(name, ...) name,
+#include "millrace/methods/registered.def"
+#undef MODEL
+  };
   for (const ModelEntry& entry : models()) {
-    if (entry.name == "dit") {
-      continue;  // no classifier; see tests/generate
+    EXPECT_FALSE(entry.text.empty());
+    if (of_methods.contains(entry.name)) {
+      continue;  // see tests/methods
     }
-    if (entry.name == "eigenpro") {
-      continue;  // built from training samples; see builtin/eigenpro_test.cc
-    }
-    if (entry.name == "vlm") {
-      continue;  // takes two inputs; see packed_test.cc
-    }
-    const bool takes_nodes = entry.text.ends_with("node classification");
     const bool takes_tokens = entry.name == "gpt" || entry.name == "lstm-lm";
-    for (const TensorSpec& input : takes_tokens ? tokens : takes_nodes ? nodes : images) {
+    for (const TensorSpec& input : takes_tokens ? tokens : images) {
       const Model model = builtin_model(entry.name, "{}", input, 7);
       EXPECT_EQ(model.name, entry.name);
-      EXPECT_FALSE(entry.text.empty());
-      const TensorSpec expected = takes_tokens ? TensorSpec{{input.sample_shape[0], 7}}
-                                               : TensorSpec{{7}, input.dtype, takes_nodes};
+      const TensorSpec expected =
+          takes_tokens ? TensorSpec{{input.sample_shape[0], 7}} : TensorSpec{{7}, input.dtype};
       EXPECT_EQ(check_model(model).back(), expected) << entry.name;
       EXPECT_EQ(model.predictions(), takes_tokens ? input.sample_shape[0] : 1) << entry.name;
     }

@@ -8,6 +8,7 @@
 #include <limits>
 #include <memory>
 
+#include "millrace/model/loss_kernels.h"
 #include "millrace/model/stage.h"
 
 namespace millrace::testing {
@@ -136,6 +137,22 @@ Model builtin_model(const std::string& name, const std::string& options, TensorS
   Model model = find_model(name).make(request);
   reader.finish();
   return model;
+}
+
+void expect_same_on_libtorch(const Loss& own, const at::Tensor& output, const at::Tensor& classes,
+                             int64_t correct) {
+  SCOPED_TRACE(own.kind());
+  const Loss& of_libtorch = loss_for(own, CpuKernels::kLibtorch);
+  EXPECT_NE(&of_libtorch, &own);
+  EXPECT_EQ(&loss_for(own, CpuKernels::kDirect), &own);
+  at::Tensor expected_gradient;
+  at::Tensor gradient;
+  const LossSums expected = own.evaluate(output, classes, &expected_gradient);
+  const LossSums sums = of_libtorch.evaluate(output, classes, &gradient);
+  EXPECT_NEAR(sums.loss / expected.loss, 1.0, tolerance(at::kFloat));
+  EXPECT_LE(difference(gradient, expected_gradient), tolerance(at::kFloat));
+  EXPECT_EQ(sums.samples, expected.samples);
+  EXPECT_EQ(sums.correct, correct);
 }
 
 }  // namespace millrace::testing

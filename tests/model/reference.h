@@ -48,4 +48,8 @@ std::map<std::string, at::Tensor> gradients_by_stages(const Model& model,
 Model builtin_model(const std::string& name, const std::string& options, TensorSpec input,
                     int64_t num_classes, at::ScalarType dtype = at::kFloat);
 
+// Compares a float32 loss with its form on libtorch's kernels, which must count `correct` samples.
+void expect_same_on_libtorch(const Loss& own, const at::Tensor& output, const at::Tensor& classes,
+                             int64_t correct);
+
 }  // namespace millrace::testing

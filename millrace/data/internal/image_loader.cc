@@ -9,8 +9,8 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/data/internal/normalization.h"
-#include "millrace/data/internal/value_list.h"
 
 namespace millrace::internal {
 namespace {

@@ -2,12 +2,10 @@
 
 #include <fcntl.h>
 #include <fmt/format.h>
-#include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include <algorithm>
 #include <cerrno>
 #include <cstdlib>
 #include <cstring>
@@ -23,8 +21,6 @@ namespace {
 
 // Pages of a larger file are released after each read, so that resident memory does not grow.
 constexpr int64_t kMaxResidentBytes = int64_t{32} << 20;
-// The most that the kernel maps around one page fault.
-constexpr int64_t kFaultSpanBytes = int64_t{2} << 20;
 
 int64_t size_of_open_file(std::FILE* file) {
   struct stat status = {};
@@ -62,12 +58,6 @@ MappedFile::MappedFile(std::string path) : path_(std::move(path)), file_(nullptr
   map();
 }
 
-MappedFile::~MappedFile() {
-  if (mapping_ != nullptr) {
-    ::munmap(mapping_, static_cast<std::size_t>(size_));
-  }
-}
-
 void MappedFile::unpack() {
   std::error_code failure;
   const std::filesystem::path folder = std::filesystem::temp_directory_path(failure);
@@ -103,12 +93,9 @@ void MappedFile::map() {
   if (::getrlimit(RLIMIT_AS, &limit) == 0 && bytes > limit.rlim_cur / 16) {
     return;
   }
-  void* address = ::mmap(nullptr, bytes, PROT_READ, MAP_SHARED, ::fileno(file_.get()), 0);
-  if (address != MAP_FAILED) {
-    mapping_ = static_cast<char*>(address);
-    if (size_ > kMaxResidentBytes) {
-      ::madvise(address, bytes, MADV_RANDOM);
-    }
+  mapping_ = FileMapping(::fileno(file_.get()), size_);
+  if (size_ > kMaxResidentBytes) {
+    mapping_.disable_read_ahead();
   }
 }
 
@@ -124,12 +111,10 @@ void MappedFile::check_size() const {
 
 void MappedFile::read(int64_t offset, int64_t count, char* out) const {
   MILLRACE_CHECK(offset >= 0 && count >= 0 && offset <= size_ - count);
-  if (mapping_ != nullptr) {
-    std::memcpy(out, mapping_ + offset, static_cast<std::size_t>(count));
+  if (!mapping_.bytes().empty()) {
+    std::memcpy(out, mapping_.bytes().data() + offset, static_cast<std::size_t>(count));
     if (size_ > kMaxResidentBytes) {
-      const int64_t begin = std::max<int64_t>(offset / kFaultSpanBytes - 1, 0) * kFaultSpanBytes;
-      const int64_t end = std::min(offset + count + kFaultSpanBytes, size_);
-      ::madvise(mapping_ + begin, static_cast<std::size_t>(end - begin), MADV_DONTNEED);
+      mapping_.release_pages(offset, count);
     }
     return;
   }

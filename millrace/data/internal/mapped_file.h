@@ -6,6 +6,8 @@
 #include <memory>
 #include <string>
 
+#include "millrace/base/file_mapping.h"
+
 namespace millrace::internal {
 
 // A regular file is memory-mapped. A gzip file or a pipe is first unpacked into a nameless file in
@@ -14,9 +16,6 @@ namespace millrace::internal {
 class MappedFile {
  public:
   explicit MappedFile(std::string path);
-  ~MappedFile();
-  MappedFile(const MappedFile&) = delete;
-  MappedFile& operator=(const MappedFile&) = delete;
 
   int64_t size() const { return size_; }
 
@@ -32,7 +31,7 @@ class MappedFile {
   std::string path_;
   std::unique_ptr<std::FILE, int (*)(std::FILE*)> file_;
   int64_t size_ = 0;
-  char* mapping_ = nullptr;
+  FileMapping mapping_;
 };
 
 }  // namespace millrace::internal

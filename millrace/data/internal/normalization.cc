@@ -2,7 +2,7 @@
 
 #include <fmt/format.h>
 
-#include "millrace/data/internal/value_list.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace::internal {
 namespace {

@@ -14,13 +14,12 @@
 #include "millrace/kernels/matmul.h"
 #include "millrace/kernels/parallel.h"
 #include "millrace/kernels/tuned.h"
-#include "millrace/methods/out_of_core/emulated_devices.h"
-#include "millrace/methods/out_of_core/tiled_matmul.h"
 #include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/kernel_settings.h"
 
 namespace millrace::internal {
 namespace {
@@ -63,18 +62,18 @@ bool has_tuned_schedule(const LayerContext& context, const at::Tensor& left,
   return context.tuning->find(kernels::kernel_task(task)) != nullptr;
 }
 
-// Batched products never run out of core.
+// Batched products never go to a hook.
 bool can_multiply(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
                   int64_t dims, const at::Tensor* sum = nullptr) {
-  const bool out_of_core = context.out_of_core != nullptr && dims == 2;
+  const bool has_hook = dims == 2 && find_matrix_product_hook(context) != nullptr;
   return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
-         (out_of_core || (own_matmul_is_faster() && suits_own_matmul(left, right)) ||
+         (has_hook || (own_matmul_is_faster() && suits_own_matmul(left, right)) ||
           has_tuned_schedule(context, left, right, sum));
 }
 
 void run_product(const LayerContext& context, const kernels::Matmul& product) {
-  if (const OutOfCoreConfig* config = context.out_of_core) {
-    kernels::tiled_matmul(product, *config, kernels::emulated_devices(*config));
+  if (const MatrixProductHook* hook = find_matrix_product_hook(context)) {
+    hook->multiply(context, product);
   } else {
     kernels::parallel_matmul(intra_op_threads(), kernels::with_schedule(product, context.tuning));
   }
@@ -122,7 +121,7 @@ void multiply_into(const LayerContext& context, const at::Tensor& left, const at
       {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
   if (!compact) {
     run_product(context, product);
-  } else if (kernels::has_wide_vectors() && context.out_of_core == nullptr) {
+  } else if (kernels::has_wide_vectors() && find_matrix_product_hook(context) == nullptr) {
     kernels::parallel_compact_matmul(intra_op_threads(), product, *compact);
   } else {
     multiply_in_decoded_blocks(context, left, *compact, addend, out);

@@ -1,5 +1,5 @@
 // Matrix products for layers without operator graphs. They choose between Millrace's kernel and
-// libtorch's as a graph's nodes do. Private to `model`.
+// libtorch's as a graph's nodes do.
 #pragma once
 
 #include <ATen/core/Tensor.h>

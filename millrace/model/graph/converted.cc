@@ -257,6 +257,12 @@ StateDict ConvertedParts::tensors_of_kind(TensorKind kind) const {
   return found;
 }
 
+void ConvertedParts::repeat_rewrites(Model& model) const {
+  for (const auto& rewrite : rewrites) {
+    rewrite(model);
+  }
+}
+
 Model converted_model(const Document& manifest, const StateDict& tensors) {
   try {
     return read_converted(manifest, tensors, nullptr);

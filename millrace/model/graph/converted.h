@@ -1,12 +1,12 @@
 // Models that were converted from PyTorch. docs/model-folder.md describes their manifest.
 #pragma once
 
+#include <functional>
 #include <map>
 #include <memory>
 #include <string>
 #include <vector>
 
-#include "millrace/methods/ppll/torch/local_head.h"
 #include "millrace/model/graph/signature.h"
 #include "millrace/model/model.h"
 
@@ -31,6 +31,8 @@ struct ConvertedParts {
   // Throws Error(kBadFile) if there is none of that name and kind.
   at::Tensor tensor(const std::string& name, TensorKind kind) const;
   StateDict tensors_of_kind(TensorKind kind) const;
+  // Applies `rewrites` to a later conversion of the same module, so that its layers match.
+  void repeat_rewrites(Model& model) const;
 
   ModelPurpose purpose;
   std::map<std::string, ConvertedTensor> tensors;
@@ -42,7 +44,8 @@ struct ConvertedParts {
   // be set between the calls of a trainer.
   mutable std::shared_ptr<const Model> evaluation;
   mutable std::shared_ptr<const Model> prediction;
-  mutable std::vector<LocalHeadSpec> local_heads;  // that those two need as well
+  // The changes that were made to the layers after conversion, in order.
+  mutable std::vector<std::function<void(Model&)>> rewrites;
 };
 
 // Throws an Error with file and key if the manifest is damaged or does not fit `tensors`.

@@ -22,6 +22,7 @@
 #include "millrace/model/graph/rematerialization.h"
 #include "millrace/model/graph/sync_batch_norm.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/kernel_settings.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace {
@@ -260,7 +261,7 @@ class GraphLayer::Program {
 
   bool should_chunk(const LayerContext& context, const Tensors& values) const {
     return chunked_ != nullptr && context.training && context.backward_follows &&
-           context.out_of_core == nullptr && chunking_applies_(values);
+           find_matrix_product_hook(context) == nullptr && chunking_applies_(values);
   }
 
   Tensors forward_by(const Program& variant, const LayerContext& context, at::TensorList inputs,

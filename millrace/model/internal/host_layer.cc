@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/model/device.h"
+#include "millrace/model/forwarding_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -32,21 +33,17 @@ LayerContext host_context(LayerContext context, at::TensorList buffers = {},
   return context;
 }
 
-class HostLayer final : public MultiOutputLayer {
+class HostLayer final : public ForwardingLayer {
  public:
-  HostLayer(const Layer& layer, at::Device device)
-      : MultiOutputLayer(layer.name()), layer_(layer), device_(device) {}
+  HostLayer(const Layer& layer, at::Device device) : ForwardingLayer(layer), device_(device) {}
 
-  const char* kind() const override { return layer_.kind(); }
-  TensorSpecs outputs(const TensorSpecs& inputs) const override { return layer_.outputs(inputs); }
-  std::vector<ParameterSpec> parameters() const override { return layer_.parameters(); }
   bool runs_on_devices() const override { return true; }
   bool reads_on_host(std::size_t /*input*/) const override { return true; }
 
   void commit(at::TensorList accumulators, at::TensorList buffers) const override {
     const Tensors host_accumulators = all_on(at::kCPU, accumulators);
     const Tensors host_buffers = all_on(at::kCPU, buffers);
-    layer_.commit(host_accumulators, host_buffers);
+    inner().commit(host_accumulators, host_buffers);
     copy_back(host_accumulators, accumulators);
     copy_back(host_buffers, buffers);
   }
@@ -56,8 +53,8 @@ class HostLayer final : public MultiOutputLayer {
     const Tensors host_accumulators = all_on(at::kCPU, context.accumulators);
     const Tensors host_buffers = all_on(at::kCPU, context.buffers);
     const Tensors made =
-        layer_.forward_all(host_context(context, host_buffers, host_accumulators),
-                           all_on(at::kCPU, inputs), all_on(at::kCPU, weights), saved);
+        inner().forward_all(host_context(context, host_buffers, host_accumulators),
+                            all_on(at::kCPU, inputs), all_on(at::kCPU, weights), saved);
     if (context.training) {
       copy_back(host_accumulators, context.accumulators);
       copy_back(host_buffers, context.buffers);
@@ -68,8 +65,8 @@ class HostLayer final : public MultiOutputLayer {
   Tensors backward_input_all(const LayerContext& context, Tensors& saved, const Tensors& weights,
                              at::TensorList grads, bool need_input_gradient,
                              Tensors& kept) const override {
-    return all_on(device_,
-                  layer_.backward_input_all(host_context(context), saved, all_on(at::kCPU, weights),
+    return all_on(
+        device_, inner().backward_input_all(host_context(context), saved, all_on(at::kCPU, weights),
                                             all_on(at::kCPU, grads), need_input_gradient, kept));
   }
 
@@ -79,14 +76,13 @@ class HostLayer final : public MultiOutputLayer {
     for (const at::Tensor& sum : sums) {
       gradients.push_back(at::zeros(sum.sizes(), sum.scalar_type()));
     }
-    layer_.backward_weight(host_context(context), kept, gradients);
+    inner().backward_weight(host_context(context), kept, gradients);
     for (std::size_t p = 0; p < sums.size(); ++p) {
       sums[p].add_(on_device(gradients[p], device_));
     }
   }
 
  private:
-  const Layer& layer_;
   at::Device device_;
 };
 

@@ -1,51 +1,33 @@
 #include "millrace/profiler/internal/marked_model.h"
 
+#include "millrace/model/forwarding_layer.h"
+#include "millrace/model/kernel_settings.h"
 #include "millrace/model/loss_kernels.h"
 #include "millrace/profiler/internal/kernel_recorder.h"
 
 namespace millrace::internal {
 namespace {
 
-class MarkedLayer final : public MultiOutputLayer {
+class MarkedLayer final : public ForwardingLayer {
  public:
-  explicit MarkedLayer(const Layer& layer) : MultiOutputLayer(layer.name()), layer_(layer) {}
-
-  const char* kind() const override { return layer_.kind(); }
-  TensorSpecs outputs(const TensorSpecs& inputs) const override { return layer_.outputs(inputs); }
-  std::vector<ParameterSpec> parameters() const override { return layer_.parameters(); }
-  double forward_flops(const TensorSpecs& inputs) const override {
-    return layer_.forward_flops(inputs);
-  }
-  std::vector<BorrowedParameter> borrowed() const override { return layer_.borrowed(); }
-  std::vector<BufferSpec> buffers() const override { return layer_.buffers(); }
-  std::vector<BufferSpec> accumulators() const override { return layer_.accumulators(); }
-  void commit(at::TensorList accumulators, at::TensorList buffers) const override {
-    layer_.commit(accumulators, buffers);
-  }
-  bool mixes_samples() const override { return layer_.mixes_samples(); }
-  bool needs_forward_weights() const override { return layer_.needs_forward_weights(); }
-  bool has_local_loss() const override { return layer_.has_local_loss(); }
-  bool joins_kept() const override { return layer_.joins_kept(); }
+  using ForwardingLayer::ForwardingLayer;
 
   Tensors forward_all(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
                       Tensors& saved) const override {
     const KernelMark mark(KernelRowKind::kLayer, kind(), name());
-    return layer_.forward_all(context, inputs, weights, saved);
+    return inner().forward_all(context, inputs, weights, saved);
   }
   Tensors backward_input_all(const LayerContext& context, Tensors& saved, const Tensors& weights,
                              at::TensorList grads, bool need_input_gradient,
                              Tensors& kept) const override {
     const KernelMark mark(KernelRowKind::kLayer, kind(), name());
-    return layer_.backward_input_all(context, saved, weights, grads, need_input_gradient, kept);
+    return inner().backward_input_all(context, saved, weights, grads, need_input_gradient, kept);
   }
   void backward_weight(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const override {
     const KernelMark mark(KernelRowKind::kLayer, kind(), name());
-    layer_.backward_weight(context, kept, sums);
+    inner().backward_weight(context, kept, sums);
   }
-
- private:
-  const Layer& layer_;
 };
 
 class MarkedLoss final : public Loss {
@@ -76,9 +58,7 @@ Model marked_model(const Model& model) {
   marked.extra_inputs = model.extra_inputs;
   marked.parameter_dtype = model.parameter_dtype;
   marked.converted = model.converted;
-  marked.kernels = model.kernels;
-  marked.out_of_core = model.out_of_core;
-  marked.tuning = model.tuning;
+  set_kernel_settings(marked, model);
   for (const LayerPtr& layer : model.layers) {
     marked.layers.push_back(std::make_unique<MarkedLayer>(*layer));
   }

@@ -74,7 +74,8 @@ class LocalHead final : public MultiOutputLayer {
     classifier_->backward_weight(context, kept, sums);
   }
 
-  double loss(const LayerContext& context, at::TensorList inputs, const Tensors& weights) const {
+  double local_loss(const LayerContext& context, at::TensorList inputs,
+                    const Tensors& weights) const override {
     Tensors saved;
     return loss_of(context, inputs[spec_.features], labels_of(context, inputs), weights, saved,
                    nullptr);
@@ -154,11 +155,6 @@ std::vector<int64_t> pooled_shape(const std::vector<int64_t>& sample_shape, int6
 
 LayerPtr local_head(LocalHeadSpec spec, std::size_t num_passed, std::size_t num_batch_inputs) {
   return std::make_unique<LocalHead>(std::move(spec), num_passed, num_batch_inputs);
-}
-
-double local_head_loss(const Layer& head, const LayerContext& context, at::TensorList inputs,
-                       const Tensors& weights) {
-  return dynamic_cast<const LocalHead&>(head).loss(context, inputs, weights);
 }
 
 }  // namespace millrace

@@ -33,8 +33,4 @@ std::vector<int64_t> pooled_shape(const std::vector<int64_t>& sample_shape, int6
 // Takes the `num_passed` outputs of the layer before it, then `num_batch_inputs` of the model's.
 LayerPtr local_head(LocalHeadSpec spec, std::size_t num_passed, std::size_t num_batch_inputs);
 
-// The loss, summed over samples, whose gradients the backward of that layer returns.
-double local_head_loss(const Layer& head, const LayerContext& context, at::TensorList inputs,
-                       const Tensors& weights);
-
 }  // namespace millrace

@@ -8,9 +8,11 @@
 #include <numeric>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/methods/ppll/torch/local_head.h"
 #include "millrace/model/graph/converted.h"
 
 namespace millrace {
@@ -185,8 +187,6 @@ void insert_head_after(Model& model, int before, LayerPtr head, std::vector<int>
   model.layers.insert(model.layers.begin() + before + 1, std::move(head));
 }
 
-}  // namespace
-
 void insert_local_heads(Model& model, const std::vector<LocalHeadSpec>& heads) {
   for (const LocalHeadSpec& head : heads) {
     const int before = local_layer_index(model, head.after);
@@ -200,6 +200,8 @@ void insert_local_heads(Model& model, const std::vector<LocalHeadSpec>& heads) {
                       std::move(inputs));
   }
 }
+
+}  // namespace
 
 void add_local_heads(Model& model, const std::optional<LocalConfig>& config) {
   if (!config) {
@@ -224,7 +226,8 @@ void add_local_heads(Model& model, const std::optional<LocalConfig>& config) {
   if (model.converted == nullptr) {
     return;
   }
-  model.converted->local_heads = heads;
+  model.converted->rewrites.emplace_back(
+      [heads](Model& later) { insert_local_heads(later, heads); });
   for (const auto& other : {model.converted->evaluation, model.converted->prediction}) {
     if (other != nullptr) {
       insert_local_heads(*std::const_pointer_cast<Model>(other), heads);

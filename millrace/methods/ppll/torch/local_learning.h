@@ -3,21 +3,15 @@
 #pragma once
 
 #include <optional>
-#include <vector>
 
 #include "millrace/core/local_config.h"
-#include "millrace/methods/ppll/torch/local_head.h"
 #include "millrace/model/model.h"
 
 namespace millrace {
 
 // Does nothing without a `config`. The blocks depend on shapes only, never on a measurement, so a
 // checkpoint fits every later run. Throws an Error with its key for a model that is no classifier
-// or cannot be cut as asked. The evaluation and prediction graphs that a converted model has at
-// this time get the heads too.
+// or cannot be cut as asked. A converted model's other graphs get the heads too.
 void add_local_heads(Model& model, const std::optional<LocalConfig>& config);
-
-// For graphs that a converted model gets later: `heads` is its ConvertedParts::local_heads.
-void insert_local_heads(Model& model, const std::vector<LocalHeadSpec>& heads);
 
 }  // namespace millrace

@@ -15,7 +15,7 @@ namespace {
 struct LifNeuron {
   double decay;
   double threshold;
-  bool smooth;  // LayerContext::smooth_spikes
+  bool smooth;  // LayerContext::is_gradient_check()
 
   // The argument of the arc tangent.
   at::Tensor excess(const at::Tensor& potential) const {
@@ -33,7 +33,7 @@ struct LifNeuron {
 // The last two arguments of both operators.
 LifNeuron lif_neuron_of(const KernelCall& call, std::size_t first) {
   return {call.arguments[first].toDouble(), call.arguments[first + 1].toDouble(),
-          call.context.smooth_spikes};
+          call.context.is_gradient_check()};
 }
 
 // Returns the spikes and the potentials before the reset.

@@ -169,5 +169,13 @@ TEST(PackedVlm, RejectsDataThatDoesNotFit) {
   EXPECT_THAT(with_second_sample_of(kPaddingToken), HasSubstr("padding only"));
 }
 
+TEST(MaskedCrossEntropy, OnLibtorchsKernelsAgreesWithMillraces) {
+  const at::Tensor logits = random_tensor({6, 37}, at::kFloat, 1).mul(3);
+  const at::Tensor masked = logits.argmax(1);
+  masked.narrow(0, 0, 2).add_(1).remainder_(37);  // two wrong predictions
+  masked.narrow(0, 4, 2).fill_(-1);
+  expect_same_on_libtorch(*masked_cross_entropy(), logits.view({3, 2, 37}), masked.view({3, 2}), 2);
+}
+
 }  // namespace
 }  // namespace millrace::testing

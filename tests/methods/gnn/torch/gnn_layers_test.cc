@@ -350,5 +350,17 @@ TEST(NodeModels, RejectImagesAndOptionsOutOfRange) {
       ::testing::HasSubstr("from 0 to 1"));
 }
 
+TEST(NodeClassifiers, AcceptAnyNumberOfFeatures) {
+  const TensorSpecs nodes = {{{1}}, {{1433}, at::kDouble}};
+  for (const char* name : {"gcn", "graphsage", "gat", "gcnii"}) {
+    for (const TensorSpec& input : nodes) {
+      const Model model = testing::builtin_model(name, "{}", input, 7);
+      EXPECT_EQ(model.name, name);
+      EXPECT_EQ(check_model(model).back(), (TensorSpec{{7}, input.dtype, true})) << name;
+      EXPECT_EQ(model.predictions(), 1) << name;
+    }
+  }
+}
+
 }  // namespace
 }  // namespace millrace

@@ -164,5 +164,15 @@ TEST(Spiking, BadOptionsAreRejected) {
   EXPECT_THAT(rejection(R"({"time_steps": 2000})"), ::testing::HasSubstr("at most 1024"));
 }
 
+TEST(SpikingModel, AcceptsImagesOfSeveralShapes) {
+  const TensorSpecs images = {{{1, 28, 28}}, {{3, 13, 9}}, {{2, 4, 4}, at::kDouble}};
+  for (const TensorSpec& input : images) {
+    const Model model = builtin_model("snn", "{}", input, 7);
+    EXPECT_EQ(model.name, "snn");
+    EXPECT_EQ(check_model(model).back(), (TensorSpec{{7}, input.dtype}));
+    EXPECT_EQ(model.predictions(), 1);
+  }
+}
+
 }  // namespace
 }  // namespace millrace::testing

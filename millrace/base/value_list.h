@@ -1,11 +1,11 @@
-// JSON lists for the descriptions of datasets.
+// A vector of numbers or strings as a JSON list.
 #pragma once
 
 #include <vector>
 
 #include "millrace/base/document.h"
 
-namespace millrace::internal {
+namespace millrace {
 
 template <typename Item>
 Value value_list(const std::vector<Item>& items) {
@@ -16,4 +16,4 @@ Value value_list(const std::vector<Item>& items) {
   return list;
 }
 
-}  // namespace millrace::internal
+}  // namespace millrace
