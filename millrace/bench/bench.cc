@@ -4,18 +4,51 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "millrace/base/text.h"
 #include "millrace/profiler/measure_cluster.h"
 
 namespace millrace::bench {
 
-double median(std::vector<double> values) {
-  MILLRACE_CHECK(!values.empty());
-  std::sort(values.begin(), values.end());
-  const std::size_t middle = values.size() / 2;
-  return values.size() % 2 == 1 ? values[middle] : 0.5 * (values[middle - 1] + values[middle]);
+#define BENCH(title, run, ...) void run(const BenchArgs& args, Output& output, Value& answer);
+#include "millrace/methods/registered.def"
+#undef BENCH
+
+namespace {
+
+struct BenchPart {
+  std::string_view name;
+  void (*run)(const BenchArgs&, Output&, Value&);
+  bool has_heading = true;
+};
+
+std::vector<BenchPart> bench_parts() {
+  std::vector<BenchPart> parts = {{"throughput", bench_throughput},
+                                  {"overhead", bench_overhead},
+                                  {"prediction", bench_prediction},
+                                  {"emulation", bench_emulation},
+                                  {"rules", bench_rules},
+                                  {"rule-overhead", bench_rule_overhead},
+                                  {"loading", bench_loading},
+                                  {"latency", bench_latency},
+                                  {"lstm", bench_lstm},
+                                  // Its second process keeps silent.
+                                  {"collectives", bench_collectives, false}};
+  const std::vector<std::pair<BenchEntry, decltype(BenchPart::run)>> added = {
+#define BENCH(title, run, ...) {BenchEntry{.name = title, __VA_ARGS__}, run},
+#include "millrace/methods/registered.def"
+#undef BENCH
+  };
+  for (const auto& [entry, run] : added) {
+    const auto previous = std::ranges::find(parts, entry.after, &BenchPart::name);
+    parts.insert(previous == parts.end() ? previous : previous + 1,
+                 BenchPart{entry.name, run, !entry.simulated});
+  }
+  return parts;
 }
+
+}  // namespace
 
 RunConfig bench_config(const std::string& model, int workers, const std::string& planner,
                        const std::string& schedule, int stages) {
@@ -43,35 +76,18 @@ RunConfig bench_config(const std::string& model, int workers, const std::string&
 }
 
 int run_bench(const BenchArgs& args, Output& output) {
-  struct Part {
-    const char* name;
-    void (*run)(const BenchArgs&, Output&, Value&);
-  };
-  const Part parts[] = {{"throughput", bench_throughput},
-                        {"overhead", bench_overhead},
-                        {"prediction", bench_prediction},
-                        {"emulation", bench_emulation},
-                        {"rules", bench_rules},
-                        {"rule-overhead", bench_rule_overhead},
-                        {"loading", bench_loading},
-                        {"latency", bench_latency},
-                        {"out-of-core", bench_out_of_core},
-                        {"lstm", bench_lstm},
-                        {"spikepipe", bench_spikepipe},
-                        {"bgl", bench_bgl},
-                        {"collectives", bench_collectives}};
+  const std::vector<BenchPart> parts = bench_parts();
   if (args.repeats < 1) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("--repeats {}: expected at least 1", args.repeats));
   }
-  for (const Part& part : parts) {
+  for (const BenchPart& part : parts) {
     if (args.what == part.name) {
       Value answer = Value::map();
-      answer.set("bench", Value::of(part.name));
+      answer.set("bench", Value::of(args.what));
       answer.set("machine", Value::of(machine_name()));
       answer.set("repeats", Value::of(args.repeats));
-      // The second process of collectives keeps silent, and spikepipe measures nothing.
-      if (args.what != "collectives" && args.what != "spikepipe") {
+      if (part.has_heading) {
         output.text(
             fmt::format("{}; median of {} alternating runs\n", machine_name(), args.repeats));
       }
@@ -82,7 +98,7 @@ int run_bench(const BenchArgs& args, Output& output) {
     }
   }
   std::vector<std::string> names;
-  for (const Part& part : parts) {
+  for (const BenchPart& part : parts) {
     names.emplace_back(part.name);
   }
   throw Error(ErrorCode::kInvalidArgument,

@@ -1,9 +1,10 @@
-// What the parts of `millrace bench` share: runs of a configuration, medians.
+// What the parts of `millrace bench` share: runs of a configuration.
 #pragma once
 
 #include <string>
 #include <vector>
 
+#include "millrace/base/median.h"
 #include "millrace/config/command_args.h"
 #include "millrace/core/run_config.h"
 #include "millrace/report/output.h"
@@ -16,8 +17,6 @@ namespace millrace::bench {
 int run_bench(const BenchArgs& args, Output& output);
 int run_compare(const CompareArgs& args, Output& output);
 
-double median(std::vector<double> values);
-
 // run.toml of a benchmark: synthetic data of Fashion-MNIST's shape, batch 128, SGD with momentum.
 // `model` is "lenet", "mlp" (width 2048) or "resnet18".
 RunConfig bench_config(const std::string& model, int workers, const std::string& planner,
@@ -26,7 +25,6 @@ RunConfig bench_config(const std::string& model, int workers, const std::string&
 void bench_throughput(const BenchArgs& args, Output& output, Value& answer);
 void bench_overhead(const BenchArgs& args, Output& output, Value& answer);
 void bench_prediction(const BenchArgs& args, Output& output, Value& answer);
-void bench_spikepipe(const BenchArgs& args, Output& output, Value& answer);
 // As one of two processes, see main.cc of `millrace`.
 void bench_collectives(const BenchArgs& args, Output& output, Value& answer);
 void bench_rules(const BenchArgs& args, Output& output, Value& answer);
@@ -34,8 +32,6 @@ void bench_rule_overhead(const BenchArgs& args, Output& output, Value& answer);
 void bench_emulation(const BenchArgs& args, Output& output, Value& answer);
 void bench_latency(const BenchArgs& args, Output& output, Value& answer);
 void bench_loading(const BenchArgs& args, Output& output, Value& answer);
-void bench_out_of_core(const BenchArgs& args, Output& output, Value& answer);
-void bench_bgl(const BenchArgs& args, Output& output, Value& answer);
 void bench_lstm(const BenchArgs& args, Output& output, Value& answer);
 
 }  // namespace millrace::bench

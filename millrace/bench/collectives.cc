@@ -20,6 +20,7 @@
 #include "millrace/bench/bench.h"
 #include "millrace/collective/program.h"
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/runtime/team.h"
@@ -156,7 +157,7 @@ void bench_collectives(const BenchArgs& args, Output& output, Value& answer) {
         threads.push_back(inproc_s(bytes));
         copies.push_back(copy_s(bytes));
       }
-      world.exchange("", kTimeoutS);  // the other process keeps still meanwhile
+      barrier(world, kTimeoutS);  // the other process keeps still meanwhile
       for (Contender& each : all) {
         each.seconds.push_back(seconds_each(*each.group, tensor, rounds_of(bytes)));
       }

@@ -1,5 +1,5 @@
-// millrace compare: schedules or graph methods side by side on one model, each predicted before it
-// runs and measured in turn with the others.
+// millrace compare: schedules or a method's variants side by side on one model, each predicted
+// before it runs and measured in turn with the others.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -10,9 +10,9 @@
 
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
+#include "millrace/config/command_hooks.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/stop_signal.h"
-#include "millrace/methods/gnn/graph_run.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/session.h"
 
@@ -51,41 +51,12 @@ std::vector<std::string> schedule_names(const std::string& list) {
   return names;
 }
 
-// The rows of a graph run are methods: by default its own, or all full-graph ones, whose steps are
-// alike.
-std::vector<std::string> method_names(const std::string& list, const ParallelConfig& parallel) {
-  if (list.empty() && !parallel.trains_full_graph()) {
-    return {to_string(parallel.graph)};
-  }
-  std::vector<std::string> names;
-  for (const std::string& part : split(list.empty() ? "partition,pipegcn,gnnpipe" : list, ',')) {
-    if (!find_graph_method(names.emplace_back(trim(part)))) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("--schedules: a graph run compares the methods {}, found {}",
-                              join(graph_method_names(), ", "), in_quotes(part)));
-    }
-  }
-  return names;
-}
-
-// Another method than the run's own gets the same workers, and its default layout and options.
-Row prepare_method_row(const std::string& name, RunConfig config, const PrepareOptions& options,
-                       const std::shared_ptr<Workload>& workload) {
+Row prepare_variant_row(const RunVariant& variant, const PrepareOptions& options,
+                        const std::shared_ptr<Workload>& workload) {
   Row row;
-  row.name = name;
-  ParallelConfig& parallel = config.parallel;
-  parallel.auto_workers = false;  // or partition alone would get more
-  if (const GraphMethod method = *find_graph_method(name); method != parallel.graph) {
-    parallel.graph = method;
-    parallel.plan = ParallelConfig().plan;
-    parallel.stages.reset();
-    parallel.replicas.clear();
-    parallel.microbatch_size.reset();
-    parallel.microbatches = method == GraphMethod::kGnnPipe ? default_graph_chunks(parallel) : 1;
-    config.graph = {};
-  }
+  row.name = variant.name;
   try {
-    row.job = prepare(config, options, workload);
+    row.job = prepare(variant.config, options, workload);
   } catch (const Error& error) {
     row.refusal = error.message();
   }
@@ -137,16 +108,16 @@ Row prepare_row(const std::string& name, const CompareArgs& args, const PrepareO
 std::vector<Row> prepare_rows(const CompareArgs& args, const PrepareOptions& options) {
   const RunConfig config = read_run_config(args.run.config, args.run.set);
   std::vector<Row> rows;
-  if (config.parallel.graph == GraphMethod::kNoGraph) {
+  const std::vector<RunVariant> variants = run_variants(config, args.schedules);
+  if (variants.empty()) {
     for (const std::string& name : schedule_names(args.schedules)) {
       rows.push_back(prepare_row(name, args, options));
     }
     return rows;
   }
-  const std::vector<std::string> names = method_names(args.schedules, config.parallel);
   const auto workload = std::make_shared<Workload>(load_workload(config));
-  for (const std::string& name : names) {
-    rows.push_back(prepare_method_row(name, config, options, workload));
+  for (const RunVariant& variant : variants) {
+    rows.push_back(prepare_variant_row(variant, options, workload));
   }
   return rows;
 }
@@ -154,11 +125,11 @@ std::vector<Row> prepare_rows(const CompareArgs& args, const PrepareOptions& opt
 void measure(Row& row) {
   const ResolvedRun& job = *row.job;
   Session session(session_setup(job));
-  const auto source = session.source(*job.data().train);
+  const auto source = session.data_mode().source(*job.data().train);
   row.steps = std::min(row.steps, source->max_steps(0));
   const Callback hooks{.on_step = [&row](const StepEvent& event) { row.loss = event.loss; }};
   session.train(*source, 0, row.steps, hooks);
-  const Trace trace = session.trace();
+  const Trace trace = session.tracer().trace();
   row.measured_s.push_back(trace.step_s);
   double bytes = 0;
   int64_t skipped = 0;
@@ -186,11 +157,11 @@ void measure_stash(Row& row) {
   setup.measures_stash = true;
   Session session(setup);
   const int64_t steps = job.plan.num_used_ranks() + 2;
-  const auto source = session.source(*job.data().train);
+  const auto source = session.data_mode().source(*job.data().train);
   session.train(*source, 0, std::min(steps, source->max_steps(0)), {});
   for (int rank = 0; rank < job.plan.workers; ++rank) {
     if (!job.plan.stages_of_rank(rank).empty()) {
-      row.stash_bytes = std::max(row.stash_bytes, session.worker(rank).peak_stash_bytes());
+      row.stash_bytes = std::max(row.stash_bytes, session.ranks().worker(rank).peak_stash_bytes());
     }
   }
 }

@@ -42,7 +42,7 @@ double emulated_step_s(const ResolvedRun& job) {
   const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
   Session session(session_setup(job));
   session.train(*job.data().train, order, 0, 0, steps_of(job), {});
-  return session.trace().step_s;
+  return session.tracer().trace().step_s;
 }
 
 struct Contender {

@@ -62,7 +62,7 @@ void bench_setting(const std::string& model, const Setting& setting, const Bench
     const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
     Session session(session_setup(job));
     session.train(*job.data().train, order, 0, 0, std::min(kSteps, order.steps_per_epoch()), {});
-    const Trace measured = session.trace();
+    const Trace measured = session.tracer().trace();
     const double difference = measured.step_s / job.predicted.step_s - 1;
     differences.push_back(std::abs(difference));
     measured_s.push_back(measured.step_s);

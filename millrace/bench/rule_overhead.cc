@@ -117,7 +117,7 @@ class PlainStep {
   }
 
   const Model& model() const { return workload_.model; }
-  const Stage& stage() { return session_->held(0).stage; }
+  const Stage& stage() { return session_->ranks().held(0).stage; }
 
   double measure() {
     const SampleOrder order(workload_.data.train->size(), train_.batch, 1);

@@ -125,9 +125,9 @@ void run(const ResolvedRun& job, Contender& contender) {
     left -= steps;
   }
   contender.train_s.push_back(train_s / (job.emulation ? job.emulation->time_scale : 1));
-  contender.times.push_back(mean_times(session.trace()));
+  contender.times.push_back(mean_times(session.tracer().trace()));
   if (!config.emulates_model()) {
-    const LossSums sums = session.evaluate(*job.data().test, config.train.batch);
+    const LossSums sums = session.evaluator().evaluate(*job.data().test, config.train.batch);
     contender.accuracies.push_back(static_cast<double>(sums.correct) /
                                    static_cast<double>(std::max<int64_t>(1, sums.predictions)));
   }

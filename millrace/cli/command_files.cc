@@ -1,5 +1,7 @@
 #include "millrace/cli/command_files.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <filesystem>
 #include <set>
@@ -7,6 +9,7 @@
 
 #include "millrace/base/paths.h"
 #include "millrace/cli/commands.h"
+#include "millrace/cli/method_command.h"
 #include "millrace/config/parse.h"
 #include "millrace/report/input_files.h"
 #include "millrace/report/run_folder.h"
@@ -17,32 +20,9 @@ namespace {
 
 namespace fs = std::filesystem;
 
-struct OutputFile {
-  std::string path;  // empty: not written
-  std::string content = "JSON";
-  std::vector<std::string> suffixes = {".json"};
-};
-
 bool has_any_suffix(const std::string& path, const std::vector<std::string>& suffixes) {
   return std::ranges::any_of(suffixes,
                              [&](const std::string& suffix) { return has_suffix(path, suffix); });
-}
-
-OutputFile drawing_file(const std::string& path, const std::string& form) {
-  if (form == "svg") {
-    return {path, "SVG", {".svg", ".xml"}};
-  }
-  if (form == "html") {
-    return {path, "HTML", {".html", ".htm"}};
-  }
-  return {path, "plain text", {".txt"}};
-}
-
-OutputFile job_file(const JobArgs& args) {
-  if (args.scheduler == "slurm") {
-    return {args.output, "a shell script", {".sh", ".sbatch", ".slurm"}};
-  }
-  return {args.output, "JSON", {".json", ".yaml", ".yml"}};  // JSON is valid YAML
 }
 
 std::vector<OutputFile> schedule_outputs(const ScheduleArgs& args, bool json) {
@@ -58,19 +38,6 @@ std::vector<OutputFile> schedule_outputs(const ScheduleArgs& args, bool json) {
 
 InputFiles& add_source(InputFiles& inputs, const ScheduleSource& given) {
   return inputs.plan(given.plan).file(given.file).schedule(given.name);
-}
-
-InputFiles& add_config(InputFiles& inputs, const std::string& path,
-                       const std::vector<std::string>& settings) {
-  Document document = peek_document(path);
-  try {
-    for (const std::string& setting : settings) {
-      apply_setting(document, setting);
-    }
-  } catch (const Error&) {
-    return inputs.file(path);  // the command reports it
-  }
-  return inputs.config(document.root).file(path);
 }
 
 // A folder that already holds a run is resumed with its own files, or else rejected.
@@ -104,15 +71,6 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
       return {OutputFile{options.simulate.trace},
               drawing_file(options.simulate.draw.empty() ? "" : options.simulate.output,
                            options.simulate.draw)};
-    case Command::kCost:
-      inputs.run(options.cost.profile).file(options.cost.cluster);
-      inputs.plan(options.cost.plan).schedule(options.cost.schedule);
-      return {OutputFile{options.cost.output}};
-    case Command::kJob:
-      add_config(inputs, options.job.config, options.job.set)
-          .plan(options.job.plan)
-          .file(options.job.program);
-      return {job_file(options.job)};
     case Command::kReplay:
       inputs.run(options.replay.dir);
       return {OutputFile{options.replay.trace}};
@@ -128,11 +86,8 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
     case Command::kTune:
       add_config(inputs, options.tune.run.config, options.tune.run.set);
       return {OutputFile{options.tune.output}};
-    case Command::kMap:
-      add_config(inputs, options.map.model, options.map.set)
-          .model(options.map.model)
-          .file(options.map.hardware);
-      return {drawing_file(options.map.output, "svg")};
+    case Command::kOfMethod:
+      return options.method.args->list_files(inputs);
     case Command::kDoctor:
       return {OutputFile{options.doctor.measure ? options.doctor.output : "", "TOML", {".toml"}}};
     default:
@@ -141,6 +96,41 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
 }
 
 }  // namespace
+
+OutputFile drawing_file(const std::string& path, const std::string& form) {
+  if (form == "svg") {
+    return {path, "SVG", {".svg", ".xml"}};
+  }
+  if (form == "html") {
+    return {path, "HTML", {".html", ".htm"}};
+  }
+  return {path, "plain text", {".txt"}};
+}
+
+InputFiles& add_config(InputFiles& inputs, const std::string& path,
+                       const std::vector<std::string>& settings) {
+  Document document = peek_document(path);
+  try {
+    for (const std::string& setting : settings) {
+      apply_setting(document, setting);
+    }
+  } catch (const Error&) {
+    return inputs.file(path);  // the command reports it
+  }
+  return inputs.config(document.root).file(path);
+}
+
+void check_exists(const std::string& path, const char* expected) {
+  std::error_code ignored;
+  if (!fs::exists(path, ignored)) {
+    throw Error(ErrorCode::kBadFile, fmt::format("expected {}, found nothing there", expected))
+        .in_file(path);
+  }
+}
+
+void check_run_exists(const std::string& path) {
+  check_exists(path, "a run folder or a checkpoint");
+}
 
 void check_outputs(const Options& options, Output& output) {
   InputFiles inputs;

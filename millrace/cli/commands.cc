@@ -4,6 +4,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/cli/command_files.h"
+#include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
 #include "millrace/config/process_workers.h"
 #include "millrace/launch/plan_launch.h"
@@ -24,8 +25,8 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
     const RunConfig config = read_run_config(options.verify.run.config, options.verify.run.set);
     return plan_launch(options.verify.launch, stated_workers(config.parallel), std::getenv);
   }
-  if (options.command == Command::kGenerate) {
-    return plan_launch(options.generate.launch, options.generate.num_workers(), std::getenv);
+  if (options.command == Command::kOfMethod) {
+    return options.method.args->processes();
   }
   if (options.command == Command::kBench && options.bench.what == "collectives" &&
       find_world({}, std::getenv).num_processes == 1) {
@@ -45,12 +46,8 @@ int run_without_torch(const Options& options, Output& output) {
       return run_schedule(options.schedule, output);
     case Command::kSimulate:
       return run_simulate(options.simulate, output);
-    case Command::kCost:
-      return run_cost(options.cost, output);
-    case Command::kAutoscale:
-      return run_autoscale(options.autoscale, output);
-    case Command::kJob:
-      return run_job(options.job, output);
+    case Command::kOfMethod:
+      return options.method.command->run(*options.method.args, output);
     case Command::kProfile:
       return run_import(options.profile, output);
     case Command::kReport:

@@ -12,9 +12,6 @@ int run_plan(const PlanArgs& args, Output& output);
 int run_schedule(const ScheduleArgs& args, Output& output);
 int run_search(const ScheduleArgs& args, Output& output);  // schedule --name auto
 int run_simulate(const SimulateArgs& args, Output& output);
-int run_cost(const CostArgs& args, Output& output);
-int run_autoscale(const AutoscaleArgs& args, Output& output);
-int run_job(const JobArgs& args, Output& output);
 int run_import(const ProfileArgs& args, Output& output);  // profile --from
 int run_report(const ReportArgs& args, Output& output);
 int run_replay(const ReplayArgs& args, Output& output);

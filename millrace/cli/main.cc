@@ -8,7 +8,9 @@
 #include <optional>
 #include <system_error>
 
+#include "millrace/cli/command_files.h"
 #include "millrace/cli/commands.h"
+#include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/launch.h"
 #include "millrace/launch/threads.h"
@@ -19,22 +21,12 @@ namespace fs = std::filesystem;
 using millrace::Error;
 using millrace::ErrorCode;
 using millrace::Output;
+using millrace::cli::check_exists;
+using millrace::cli::check_run_exists;
 using millrace::cli::Command;
 using millrace::cli::Options;
 
 constexpr const char* kTorchProgram = "millrace-torch";
-
-void check_exists(const std::string& path, const char* expected) {
-  std::error_code ignored;
-  if (!fs::exists(path, ignored)) {
-    throw Error(ErrorCode::kBadFile, fmt::format("expected {}, found nothing there", expected))
-        .in_file(path);
-  }
-}
-
-void check_run_exists(const std::string& path) {
-  check_exists(path, "a run folder or a checkpoint");
-}
 
 // What can be refused without libtorch is refused before it is loaded.
 void check_input(const Options& options) {
@@ -54,8 +46,8 @@ void check_input(const Options& options) {
     case Command::kExport:
       check_run_exists(options.export_weights.dir);
       break;
-    case Command::kGenerate:
-      check_run_exists(options.generate.dir);
+    case Command::kOfMethod:
+      options.method.args->check_input();
       break;
     case Command::kPredict:
       check_run_exists(options.predict.dir);

@@ -15,6 +15,7 @@
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/profile_source.h"
+#include "millrace/config/command_hooks.h"
 #include "millrace/core/run_config.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/planner.h"
@@ -224,8 +225,8 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
   if (!chosen.plan.layer_splits.empty()) {
     notes.push_back("layers are split as follows: " + describe_splits(chosen.plan.layer_splits));
   }
-  if (is_graph_profile(question.profile)) {
-    notes.emplace_back(kGraphProfileAdvice);
+  if (const auto warning = profile_warning(question.profile)) {
+    notes.push_back(*warning);
   }
   note_what_wins(candidates, question.cluster, notes);
   note_units(question.cluster, notes);

@@ -2,8 +2,6 @@
 
 #include <fmt/format.h>
 
-#include <algorithm>
-#include <array>
 #include <filesystem>
 #include <system_error>
 
@@ -34,13 +32,6 @@ Profile read_profile_argument(const std::string& path) {
         .at_key("artifact");
   }
   return profile_from(document);
-}
-
-bool is_graph_profile(const Profile& profile) {
-  static constexpr std::array kGraphKinds = {"gcn_conv", "sage_conv", "gat_conv", "gcnii_conv"};
-  return std::ranges::any_of(profile.layers, [](const LayerProfile& layer) {
-    return std::count(kGraphKinds.begin(), kGraphKinds.end(), layer.kind) > 0;
-  });
 }
 
 }  // namespace millrace::cli

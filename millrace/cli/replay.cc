@@ -16,6 +16,7 @@
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
+#include "millrace/config/command_hooks.h"
 #include "millrace/config/parse.h"
 #include "millrace/core/run_config.h"
 #include "millrace/replay/align.h"
@@ -160,11 +161,14 @@ std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, i
 }
 
 Answer make_answer(const Run& run, const ReplayArgs& args) {
-  if (run.plan.graph.is_full_graph()) {
-    throw Error(ErrorCode::kUnsupported,
-                "full-graph runs cannot be replayed, because a trace does not name the peers of a "
-                "halo exchange; `millrace report` shows their timeline and waits")
-        .in_file(run.dir);
+  check_analysis(run.plan, PlanAnalysis::kReplay, run.dir);
+  for (const RankTrace& rank : run.trace.ranks) {
+    if (std::ranges::any_of(rank.events, [](const TraceEvent& event) {
+          return is_halo_receive(event.action.kind);
+        })) {
+      throw Error(ErrorCode::kUnsupported, "a trace with halo exchanges cannot be replayed")
+          .in_file(run.dir);
+    }
   }
   Answer answer;
   // Before the work, so that a wrong key is told at once.

@@ -15,6 +15,7 @@
 #include "millrace/cli/picture.h"
 #include "millrace/cli/profile_source.h"
 #include "millrace/cli/schedule_source.h"
+#include "millrace/config/command_hooks.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
@@ -109,11 +110,7 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
     cluster.set_memory({args.memory.bytes});
   }
   const Plan& plan = *answer.chosen.plan;
-  if (plan.graph.is_full_graph()) {
-    throw wrong(
-        "this plan's times depend on the graph's partitions; use `millrace train --dry-run`")
-        .in_file(args.source.plan);
-  }
+  check_analysis(plan, PlanAnalysis::kSimulation, args.source.plan);
   check_plan(plan, layer_names(profile), profile.edges, args.source.plan);
   if (cluster.num_devices() < static_cast<int>(answer.chosen.lowered.ranks.size())) {
     throw wrong(fmt::format("{} for the plan's {}; use another cluster file or "

@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace millrace {
@@ -21,10 +22,9 @@ struct CompareArgs {
 };
 
 struct BenchArgs {
-  std::string what;    // throughput, overhead, prediction, emulation, rules, rule-overhead,
-                       // loading, latency, lstm, out-of-core, bgl, collectives
-  std::string config;  // emulation: a run.toml with [emulate]; rules, rule-overhead, bgl: any
-  std::vector<std::string> set;     // emulation, rules, bgl: settings over it; lstm: its own keys
+  std::string what;                 // the benchmark's name
+  std::string config;               // run.toml, for those that take one
+  std::vector<std::string> set;     // settings over it, or the benchmark's own keys
   std::vector<std::string> rules;   // rules: "NAME" or "NAME:KEY=VALUE,..."; default all
   std::vector<std::string> models;  // throughput and prediction, default lenet and mlp; latency,
                                     // default none
@@ -34,6 +34,17 @@ struct BenchArgs {
   std::string output = "latency";   // latency: the folder to write to
   std::string from;                 // latency: such a folder, whose measurements are taken
   int repeats = 5;
+};
+
+// A method adds a benchmark with BENCH("name", run, .field = value, ...) in its method.def. `run`
+// is in millrace::bench, has the signature of those in bench/bench.h, and reads its options from
+// --set.
+struct BenchEntry {
+  std::string_view name;
+  std::string_view after = "lstm";  // its place in the list of names
+  bool takes_run = false;           // it reads BenchArgs::config
+  bool simulated = false;           // it measures nothing
+  std::string_view own_keys{};      // for the help of --set
 };
 
 }  // namespace millrace

@@ -1,6 +1,7 @@
 #include "millrace/report/input_files.h"
 
 #include <algorithm>
+#include <map>
 #include <set>
 #include <system_error>
 
@@ -120,7 +121,7 @@ InputFiles& InputFiles::config(const Value& root) {
       .file(named_path(root.find("emulate"), "profile"));
 }
 
-// Its other files are named relative to its path, and a graph's tables are found beside its edges.
+// Its other files are named relative to its path, or found beside it.
 void InputFiles::dataset(const Value& data) {
   std::error_code ignored;
   const fs::path path = fs::absolute(named_path(&data, "path"), ignored);
@@ -130,9 +131,13 @@ void InputFiles::dataset(const Value& data) {
       file(value.string).file(data_folder_ / value.string);
     }
   }
-  if (named_path(&data, "name") == "graph") {
-    add_files_in(data_folder_, {".csv", ".tsv", ".txt", ".gz", ".content", ".cites", "/split"},
-                 data_);
+  static const std::map<std::string, std::vector<std::string>> suffixes = {
+#define DATA_FILES(name, ...) {name, std::initializer_list<std::string>{__VA_ARGS__}},
+#include "millrace/methods/registered.def"
+#undef DATA_FILES
+  };
+  if (const auto found = suffixes.find(named_path(&data, "name")); found != suffixes.end()) {
+    add_files_in(data_folder_, found->second, data_);
   }
 }
 

@@ -1,5 +1,8 @@
 // The files that a command reads, so that its output replaces none of them. This is the one list
 // of a run folder's files and of the files that run.toml can name.
+//
+// If a method's dataset also reads files beside data.path that no key names, its method.def has
+// DATA_FILES("dataset", "suffix", ...).
 #pragma once
 
 #include <filesystem>
@@ -42,7 +45,7 @@ class InputFiles {
   void dataset(const Value& data);
 
   std::vector<std::string> files_;
-  std::vector<std::string> data_;  // folders, and the tables found in a graph's folder
+  std::vector<std::string> data_;  // folders, and the files that a dataset finds in its folder
   std::filesystem::path data_folder_;
 };
 

@@ -14,7 +14,6 @@
 #include "millrace/core/trace.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/schedule/special_schedules.h"
 #include "tests/base/caught.h"
 #include "tests/cli/cli_testing.h"
 #include "tests/report/markup.h"
@@ -64,11 +63,10 @@ TEST(ListTest, PrintsEveryScheduleWithItsFacts) {
   const Document answer = answer_of(run_list, ListArgs{"schedules"});
   EXPECT_EQ(answer.root.object.size(), 1U);
   std::vector<Reader> items = Reader(answer).objects("schedules");
-  ASSERT_EQ(items.size(), schedules().size() + special_schedules().size());
-  EXPECT_EQ(items[schedules().size()].text("name"), "ppll");
-  for (std::size_t i = 0; i < schedules().size(); ++i) {
-    EXPECT_EQ(items[i].text("name"), schedules()[i].name);
-    EXPECT_EQ(items[i].text("text"), schedules()[i].text);
+  ASSERT_EQ(items.size(), all_schedules().size());
+  for (std::size_t i = 0; i < items.size(); ++i) {
+    EXPECT_EQ(items[i].text("name"), all_schedules()[i].name);
+    EXPECT_EQ(items[i].text("text"), all_schedules()[i].text);
     EXPECT_FALSE(items[i].text("formula").empty());
   }
   EXPECT_EQ(answer_of(run_list, ListArgs{}).root.object.size(), catalog().size());

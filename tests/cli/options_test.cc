@@ -5,6 +5,7 @@
 #include <map>
 #include <set>
 
+#include "millrace/cli/method_command.h"
 #include "tests/cli/cli_testing.h"
 
 namespace millrace::cli {
@@ -14,16 +15,23 @@ using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 using ::testing::StartsWith;
 
-const std::vector<std::string> kCommands = {
-    "list",     "plan", "schedule",  "simulate", "report", "train",   "verify",
-    "profile",  "eval", "doctor",    "bench",    "export", "predict", "tune",
-    "generate", "cost", "autoscale", "job",      "map"};
+const std::vector<std::string> kCommands = {"list",  "plan",   "schedule", "simulate", "report",
+                                            "train", "verify", "profile",  "eval",     "doctor",
+                                            "bench", "export", "predict",  "tune"};
+
+std::vector<std::string> commands_with_methods() {
+  std::vector<std::string> names = kCommands;
+  for (const MethodCommand& command : method_commands()) {
+    names.emplace_back(command.entry->name);
+  }
+  return names;
+}
 
 TEST(OptionsTest, NoArgumentsShowTheCommandsAndWhatToTryFirst) {
   const Parsed result = parsed({});
   EXPECT_EQ(result.printed.status, 0);
   EXPECT_EQ(result.printed.err, "");
-  for (const std::string& command : kCommands) {
+  for (const std::string& command : commands_with_methods()) {
     EXPECT_THAT(result.printed.out, HasSubstr("\n  " + command + " ")) << command;
   }
   EXPECT_THAT(result.printed.out, HasSubstr("Try first:  millrace schedule"));
@@ -36,7 +44,7 @@ TEST(OptionsTest, VersionIsOneLine) {
 }
 
 TEST(OptionsTest, EverySubcommandHasHelpThatEndsWithAnExampleOfItself) {
-  for (const std::string& command : kCommands) {
+  for (const std::string& command : commands_with_methods()) {
     for (const auto& words :
          {std::vector<std::string>{command, "--help"}, std::vector<std::string>{"help", command}}) {
       const Parsed result = parsed(words);
@@ -50,7 +58,7 @@ TEST(OptionsTest, EverySubcommandHasHelpThatEndsWithAnExampleOfItself) {
 }
 
 TEST(OptionsTest, ThatExampleParses) {
-  for (const std::string& command : kCommands) {
+  for (const std::string& command : commands_with_methods()) {
     const std::string help = parsed({command, "--help"}).printed.out;
     std::string example = help.substr(help.find("Example:\n  millrace ") + 20);
     example = example.substr(0, example.find('\n'));
@@ -225,18 +233,10 @@ INSTANTIATE_TEST_SUITE_P(
         Refused{{"train", "run.toml", "--engine", "glooo"}, "`glooo`; did you mean `gloo`?"}));
 
 TEST(OptionsTest, OnlyWhatComputesOnTensorsNeedsTorch) {
-  const std::set<std::string> without_torch = {"list",   "plan", "schedule",  "simulate",
-                                               "report", "cost", "autoscale", "job"};
+  const std::set<std::string> without_torch = {"list", "plan", "schedule", "simulate", "report"};
   // The other commands take one positional argument.
   const std::map<std::string, std::vector<std::string>> required = {
-      {"list", {}},
-      {"doctor", {}},
-      {"predict", {"x", "file"}},
-      {"plan", {"x", "--cluster", "c"}},
-      {"cost", {"x", "--cluster", "c", "--steps", "1", "--batch", "1"}},
-      {"map", {"x", "--hardware", "h"}},
-      {"job", {"slurm", "x", "--run-dir", "d"}},
-      {"autoscale", {"--cluster", "c", "--service-s", "1", "--load", "1"}}};
+      {"list", {}}, {"doctor", {}}, {"predict", {"x", "file"}}, {"plan", {"x", "--cluster", "c"}}};
   for (const std::string& command : kCommands) {
     const bool light = without_torch.contains(command);
     std::vector<std::string> words = {"x"};

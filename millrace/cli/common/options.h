@@ -3,8 +3,8 @@
 // parses the same way.
 #pragma once
 
-#include <algorithm>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -12,7 +12,6 @@
 #include "millrace/collective/boundary_codec.h"
 #include "millrace/config/command_args.h"
 #include "millrace/launch/launch_options.h"
-#include "millrace/methods/cloud/commands/cloud_args.h"
 
 namespace millrace::cli {
 
@@ -133,14 +132,6 @@ struct TuneArgs {
   std::string output;    // -o plan.json
 };
 
-struct MapArgs {
-  std::string model;  // run.toml, or the folder of a converted model
-  std::string hardware;
-  std::vector<std::string> set;  // of either file
-  bool verify = false;
-  std::string output;  // -o mapping.svg
-};
-
 struct EvalArgs {
   std::string dir;  // run folder or checkpoint
 };
@@ -160,26 +151,6 @@ struct PredictArgs {
   int repeats = 100;                   // timed calls per batch size
 };
 
-struct GenerateArgs {
-  std::string dir;  // run folder or checkpoint
-  std::string method = "pipefusion";
-  std::optional<int> workers;  // -n
-  std::optional<int> patches;  // default: the workers
-  int64_t images = 80;
-  int64_t steps = 50;
-  int64_t warmup_steps = 1;
-  int64_t seed = 1;
-  int threads = 1;
-  int64_t timeout_s = 60;
-  LaunchOptions launch;
-  std::string output;   // --out; empty: samples.png, or none if there are `tensors`
-  std::string tensors;  // --tensors
-
-  int num_workers() const {
-    return workers.value_or(method == "serial" ? 1 : std::max(2, launch.processes.value_or(1)));
-  }
-};
-
 struct DoctorArgs {
   bool measure = false;
   int workers = 2;
@@ -189,29 +160,33 @@ struct DoctorArgs {
   std::string check{};   // empty: all
 };
 
+// A command that a method has added (cli/method_command.h), and its arguments.
+struct CommandArgs;
+struct MethodCommand;
+struct MethodCall {
+  const MethodCommand* command = nullptr;
+  std::shared_ptr<const CommandArgs> args{};  // shared, so that Options can be copied
+};
+
 enum class Command {
   kNone,
   kList,
   kPlan,
   kSchedule,
   kSimulate,
-  kCost,
-  kAutoscale,
-  kJob,
   kReport,
   kReplay,
   kTrain,
   kVerify,
   kCompare,
   kProfile,
-  kMap,
   kEval,
   kDoctor,
   kBench,
   kExport,
   kPredict,
-  kGenerate,
-  kTune
+  kTune,
+  kOfMethod
 };
 
 struct Options {
@@ -222,23 +197,19 @@ struct Options {
   PlanArgs plan;
   ScheduleArgs schedule;
   SimulateArgs simulate;
-  CostArgs cost;
-  AutoscaleArgs autoscale;
-  JobArgs job;
   ReportArgs report;
   ReplayArgs replay;
   TrainArgs train;
   VerifyArgs verify;
   CompareArgs compare;
   ProfileArgs profile;
-  MapArgs map;
   EvalArgs eval;
   DoctorArgs doctor;
   BenchArgs bench;
   ExportArgs export_weights;
   PredictArgs predict;
-  GenerateArgs generate;
   TuneArgs tune;
+  MethodCall method;
 };
 
 // Parses the command line. When help or the version was asked for, or the arguments are wrong,

@@ -1,24 +1,16 @@
 #include "millrace/cli/common/subcommands.h"
 
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "millrace/base/text.h"
+#include "millrace/cli/method_command.h"
+#include "millrace/config/command_hooks.h"
 #include "millrace/launch/find_world.h"
 
 namespace millrace::cli {
 namespace {
-
-// A size that may have an exponent, such as 80e9.
-CLI::Validator positive_bytes() {
-  return CLI::Validator(
-      [](std::string& text) {
-        constexpr double kMaxBytes = 1e19;
-        double value = 0;
-        const bool number = CLI::detail::lexical_cast(text, value);
-        return number && value >= 1 && value <= kMaxBytes
-                   ? std::string()
-                   : fmt::format("expected a number of bytes such as 80e9, found {}",
-                                 in_quotes(text));
-      },
-      "");
-}
 
 void add_source(Subcommand& command, ScheduleSource& source) {
   command.positional("PLAN", source.plan, "plan file; alternatively use --name or --file", false)
@@ -36,30 +28,16 @@ void add_source(Subcommand& command, ScheduleSource& source) {
 }
 
 void add_boundary_codec(Subcommand& command, BoundaryCodec& codec) {
-  command.text("--boundary-codec", codec.name, "NAME",
-               "compress the messages between stages: a codec, top-k or ada-top-k");
-  command.app()
-      .add_option("--boundary-ratio", codec.ratio,
-                  "compression ratio of top-k and ada-top-k (default: 100)")
-      ->type_name("N");
-}
-
-void add_optimizer_buffers(Subcommand& command, int& buffers) {
-  constexpr int kMaxBuffers = 8;
-  command.app()
-      .add_option(
-          "--optimizer-buffers", buffers,
-          "optimizer state per weight: 0 for plain SGD, 1 with momentum (default), 2 for Adam")
-      ->type_name("N")
-      ->check(CLI::Range(0, kMaxBuffers).description(""));
+  command
+      .text("--boundary-codec", codec.name, "NAME",
+            "compress the messages between stages: a codec, top-k or ada-top-k")
+      .option("--boundary-ratio", &codec.ratio, "N",
+              "compression ratio of top-k and ada-top-k (default: 100)");
 }
 
 void add_memory(Subcommand& command, MemoryArgs& memory) {
-  command.app()
-      .add_option("--memory-bytes", memory.bytes,
-                  "memory limit per rank; default: from the cluster file")
-      ->type_name("BYTES")
-      ->check(positive_bytes());
+  command.bytes("--memory-bytes", memory.bytes,
+                "memory limit per rank; default: from the cluster file");
   add_optimizer_buffers(command, memory.optimizer_buffers);
 }
 
@@ -69,168 +47,16 @@ void add_run(Subcommand& command, RunArgs& run, bool required = true) {
       .flag("--fresh", run.fresh, "ignore cached measurements and measure again");
 }
 
-void add_launch(Subcommand& command, LaunchOptions& launch) {
-  command
-      .count("--processes", launch.processes,
-             "number of processes to divide the workers among; default: 1, or the world size set "
-             "by torchrun, mpirun or Slurm")
-      .text("--backend,--engine", launch.backend, "NAME",
-            "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
-      .text("--hosts", launch.hosts, "FILE",
-            "start the processes over ssh; one host per line, with slots=N for several processes")
-      .texts("--env", launch.env, "NAME[=VALUE]",
-             "with --hosts: pass an environment variable to every process; may be repeated");
-}
-
-void add_generate(Subcommand& command, GenerateArgs& args) {
-  constexpr int kMaxGenerateThreads = 1024;
-  command.positional("RUN", args.dir, "run directory or checkpoint")
-      .text("--method", args.method, "NAME", "pipefusion, distrifusion or serial")
-      .count("-n,--workers", args.workers,
-             "number of ranks; default: 2 or one per process, and 1 for serial")
-      .count("--patches", args.patches, "for pipefusion: patches per image; default: the workers")
-      .count("--images", args.images, "number of images; their classes take turns")
-      .count("--steps", args.steps, "denoising steps")
-      .count("--warmup-steps", args.warmup_steps, "first steps without stale keys and values")
-      .count("--seed", args.seed, "seed of the starting noise")
-      .count("--threads", args.threads, "intra-op threads per rank")
-      .count("--timeout-s", args.timeout_s, "longest wait for another rank, in seconds")
-      .text("-o,--out,--output", args.output, "FILE",
-            "PNG grid of the images; default: samples.png, or none with --tensors")
-      .text("--tensors", args.tensors, "FILE",
-            "safetensors file for the images, their noise and their labels");
-  add_launch(command, args.launch);
-  CLI::App& app = command.app();
-  app.get_option("--method")
-      ->check(CLI::IsMember({"pipefusion", "distrifusion", "serial"}).description(""));
-  for (const char* flag : {"--workers", "--threads"}) {
-    app.get_option(flag)->check(CLI::Range(1, kMaxGenerateThreads).description(""));
-  }
-}
-
-void check_generate(const Subcommand& command, const GenerateArgs& args) {
-  if (args.patches && args.method != "pipefusion") {
-    throw command.refusal("--patches requires --method pipefusion");
-  }
-  if (args.method == "serial" &&
-      (args.num_workers() > 1 || args.launch.processes.value_or(1) > 1)) {
-    throw command.refusal("--method serial runs on one worker; use --threads for more cores");
-  }
-  if (!args.launch.backend.empty()) {
-    check_engine(args.launch.backend);
-  }
-}
-
-// CLI::Range would accept nan.
-CLI::Validator number_between(double least, double most) {
-  return CLI::Validator(
-      [least, most](std::string& text) {
-        double value = 0;
-        const bool number = CLI::detail::lexical_cast(text, value);
-        return number && value >= least && value <= most
-                   ? std::string()
-                   : fmt::format("expected a number from {:g} to {:g}, found {}", least, most,
-                                 in_quotes(text));
-      },
-      "");
-}
-
-template <typename Number>
-CLI::Option* add_number(Subcommand& command, const char* flags, Number& value, double least,
-                        double most, const char* help) {
-  return command.app()
-      .add_option(flags, value, help)
-      ->type_name("X")
-      ->check(number_between(least, most));
-}
-
-void add_cost(Subcommand& command, CostArgs& args) {
-  command.positional("PROFILE", args.profile, "per-layer costs, from `millrace profile`")
-      .required("--cluster", args.cluster, "cluster file with a [price] table")
-      .count("--steps", args.steps, "steps of the whole run", false)
-      .count("--batch", args.batch, "samples per step", false)
-      .text("--plan", args.plan, "FILE", "price this plan instead of comparing numbers of machines")
-      .text("--schedule", args.schedule, "NAME", "pipeline schedule of the compared plans")
-      .text("-o,--output", args.output, "FILE", "write the cheapest plan to this file");
-  add_number(command, "--deadline-hours", args.deadline_hours, 1e-6, 1e6,
-             "time within which the run must finish; default: none");
-  add_number(command, "--startup-s", args.startup_s, 0, 1e6,
-             "seconds from a start or an interruption to the next step")
-      ->capture_default_str();
-  add_number(command, "--save-s", args.save_s, 0, 1e6, "seconds to save a checkpoint")
-      ->capture_default_str();
-  add_optimizer_buffers(command, args.optimizer_buffers);
-  CLI::App& app = command.app();
-  app.get_option("--steps")->required()->check(number_between(1, 1e10));
-  app.get_option("--batch")->required();
-  app.get_option("--plan")->excludes("--schedule");
-}
-
-void add_autoscale(Subcommand& command, AutoscaleArgs& args) {
-  command.required("--cluster", args.cluster, "cluster file with a [price] table")
-      .count("--seed", args.seed, "seed of the arrival times");
-  add_number(command, "--service-s", args.service_s, 1e-9, 1e6,
-             "seconds per request on one device, from `millrace predict --benchmark`")
-      ->required();
-  add_number(command, "--load", args.load, 0, 1e9,
-             "requests per second in each period, such as 20,200,20")
-      ->required()
-      ->delimiter(',')
-      ->allow_extra_args(false);
-  for (CLI::Option* option :
-       {add_number(command, "--period-s", args.period_s, 1e-3, 1e9, "length of a period"),
-        add_number(command, "--interval-s", args.interval_s, 1e-3, 1e9,
-                   "time between the autoscaler's decisions"),
-        add_number(command, "--startup-s", args.startup_s, 0, 1e6,
-                   "time from renting a machine to its first request"),
-        add_number(command, "--up", args.up, 0.01, 1, "add machines above this utilization"),
-        add_number(command, "--down", args.down, 0, 1,
-                   "release machines below this utilization")}) {
-    option->capture_default_str();
-  }
-}
-
-void add_job(Subcommand& command, JobArgs& args) {
-  command.positional("SCHEDULER", args.scheduler, "slurm or kubernetes")
-      .positional("RUN", args.config, "run configuration (TOML file)")
-      .texts("--set", args.set, "TABLE.KEY=VALUE",
-             "override one configuration key; may be repeated")
-      .count("-n,--workers", args.workers, "number of workers; overrides [parallel] workers")
-      .text("--plan", args.plan, "FILE", "plan file; overrides [parallel] plan")
-      .required("--run-dir", args.run_dir, "output directory, in which a restarted job resumes")
-      .text("--backend", args.backend, "NAME", "gloo (the default) or nccl")
-      .text("--program", args.program, "PATH", "the program that the job runs")
-      .text("--name", args.job.name, "NAME", "name of the job")
-      .count("--processes", args.job.processes, "number of Slurm tasks or Kubernetes pods")
-      .count("--cpus", args.job.cpus, "cores per process; default: one per thread")
-      .count("--gpus", args.job.gpus, "GPUs per process; default: none")
-      .count("--memory-gib", args.job.memory_gib, "memory per process; default: the scheduler's")
-      .count("--minutes", args.job.minutes, "time limit; default: the scheduler's")
-      .count("--nodes", args.job.nodes, "for slurm: number of nodes; default: one per process")
-      .text("--image", args.job.image, "NAME", "for kubernetes: container image with Millrace")
-      .text("--volume-claim", args.job.volume_claim, "NAME",
-            "for kubernetes: shared volume that becomes the working directory")
-      .text("-o,--output", args.output, "FILE", "write to this file instead of stdout");
-  CLI::App& app = command.app();
-  app.get_option("SCHEDULER")->check(CLI::IsMember({"slurm", "kubernetes"}).description(""));
-  app.get_option("--backend")->check(CLI::IsMember({"gloo", "nccl"}).description(""));
-  app.get_option("--run-dir")->type_name("DIR");
-}
-
 void add_predict_benchmark(Subcommand& command, PredictArgs& args) {
   command
       .flag("--benchmark", args.benchmark,
             "measure latency and throughput on the samples of one FILE instead")
-      .count("--repeats", args.repeats, "with --benchmark: timed calls per batch size");
-  CLI::App& app = command.app();
-  app.add_option("--batches", args.batches, "with --benchmark: batch sizes; default: 1,8,64")
-      ->type_name("N")
-      ->delimiter(',')
-      ->check(at_least(1))
-      ->allow_extra_args(false)
-      ->needs("--benchmark");
-  app.get_option("--repeats")->needs("--benchmark");
-  app.get_option("--benchmark")->excludes("--out");
+      .excludes("--out")
+      .count("--repeats", args.repeats, "with --benchmark: timed calls per batch size")
+      .needs("--benchmark")
+      .count("--batches", args.batches, "with --benchmark: batch sizes; default: 1,8,64")
+      .comma_separated()
+      .needs("--benchmark");
 }
 
 void check_profile(const Subcommand& command, const ProfileArgs& args) {
@@ -260,40 +86,90 @@ void check_profile(const Subcommand& command, const ProfileArgs& args) {
   }
 }
 
-}  // namespace
+// The help of the arguments of `bench` that name benchmarks.
+struct BenchHelp {
+  std::string what =
+      "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, latency, lstm";
+  std::string run = "run configuration for rules, rule-overhead";
+  std::string set;
+};
 
-CLI::Validator at_least(int64_t least) {
-  return CLI::Validator(
-      [least](std::string& text) {
-        int64_t value = 0;
-        const bool number = CLI::detail::lexical_cast(text, value);
-        return number && value >= least
-                   ? std::string()
-                   : fmt::format("expected a whole number of {} or more, found {}", least,
-                                 in_quotes(text));
-      },
-      "");
-}
-
-Subcommands::Subcommands(CLI::App& root, Options& options) : root_(root), options_(options) {
-  add_light();
-  add_torch();
-}
-
-const Subcommand* Subcommands::parsed_command() {
-  for (const auto& [command, id] : commands_) {
-    if (command.parsed()) {
-      options_.command = id;
-      return &command;
+BenchHelp bench_help() {
+  std::vector<BenchEntry> entries = {
+#define BENCH(title, run, ...) BenchEntry{.name = title, __VA_ARGS__},
+#include "millrace/methods/registered.def"
+#undef BENCH
+  };
+  std::ranges::stable_sort(entries, {}, &BenchEntry::takes_run);
+  BenchHelp help;
+  std::vector<std::string> with_run_keys = {"emulation", "rules", "rule-overhead"};
+  std::string own_keys = "For lstm: a size or an optimization, such as lstm.hidden=512";
+  for (const BenchEntry& entry : entries) {
+    help.what += fmt::format(", {}{}", entry.name, entry.simulated ? " (simulated)" : "");
+    if (entry.takes_run) {
+      help.run += fmt::format(", {}", entry.name);
+    }
+    if (!entry.own_keys.empty()) {
+      own_keys += fmt::format(". For {}: {}", entry.name, entry.own_keys);
+    } else if (entry.takes_run) {
+      with_run_keys.emplace_back(entry.name);
     }
   }
-  return nullptr;
+  help.what += " or collectives";
+  help.run += " and emulation (which needs [emulate])";
+  const std::string last = with_run_keys.back();
+  with_run_keys.pop_back();
+  help.set = fmt::format("for {} and {}: override one configuration key. {}",
+                         join(with_run_keys, ", "), last, own_keys);
+  return help;
+}
+
+}  // namespace
+
+void add_launch(Subcommand& command, LaunchOptions& launch) {
+  command
+      .count("--processes", launch.processes,
+             "number of processes to divide the workers among; default: 1, or the world size set "
+             "by torchrun, mpirun or Slurm")
+      .text("--backend,--engine", launch.backend, "NAME",
+            "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
+      .text("--hosts", launch.hosts, "FILE",
+            "start the processes over ssh; one host per line, with slots=N for several processes")
+      .texts("--env", launch.env, "NAME[=VALUE]",
+             "with --hosts: pass an environment variable to every process; may be repeated");
+}
+
+void add_optimizer_buffers(Subcommand& command, int& buffers) {
+  constexpr int kMaxBuffers = 8;
+  command
+      .option("--optimizer-buffers", &buffers, "N",
+              "optimizer state per weight: 0 for plain SGD, 1 with momentum (default), 2 for Adam")
+      .integer_between(0, kMaxBuffers);
+}
+
+Subcommands::Subcommands(CommandParser& parser, Options& options)
+    : parser_(parser), options_(options) {
+  add_list();
+  add_plan();
+  add_schedule_and_simulate();
+  add_report_and_replay();
+  add_training();
+  add_profile_and_tune();
+  add_saved_run_commands();
+  add_doctor();
+  add_bench();
+  add_methods();
 }
 
 void Subcommands::check_and_complete(const Subcommand& command) {
+  options_.command = ids_.at(&command);
+  if (options_.command == Command::kOfMethod) {
+    options_.method = calls_.at(&command);
+    options_.method.args->check_flags(command);
+  }
   if (options_.command == Command::kProfile) {
     check_profile(command, options_.profile);
-    if (options_.profile.kernels && command.count_of("--output") == 0) {
+    if (options_.profile.kernels && !command.given("--output")) {
       options_.profile.output = "kernels.json";
     }
   }
@@ -306,15 +182,11 @@ void Subcommands::check_and_complete(const Subcommand& command) {
   if (verify_workers_) {
     options_.verify.run.set.push_back(fmt::format("parallel.workers={}", *verify_workers_));
   }
-  if (options_.command == Command::kExport && command.count_of("FILE") > 0 &&
-      command.count_of("--out") > 0) {
+  if (options_.command == Command::kExport && command.given("FILE") && command.given("--out")) {
     throw command.refusal("FILE and --out both name the output file; give one");
   }
   if (options_.tune.compare && !options_.tune.output.empty()) {
     throw command.refusal("--compare and --output exclude each other; give one");
-  }
-  if (options_.command == Command::kGenerate) {
-    check_generate(command, options_.generate);
   }
   if (options_.command == Command::kPredict && options_.predict.files.empty()) {
     throw command.refusal("FILE is missing");
@@ -325,11 +197,12 @@ void Subcommands::check_and_complete(const Subcommand& command) {
 }
 
 Subcommand& Subcommands::add(Command id, const char* name, const char* text, const char* example) {
-  commands_.emplace_back(Subcommand(root_, name, text, example, options_.json), id);
-  return commands_.back().first;
+  Subcommand& command = parser_.add(name, text, example);
+  ids_[&command] = id;
+  return command;
 }
 
-void Subcommands::add_light() {
+void Subcommands::add_list() {
   add(Command::kList, "list",
       "List the available schedules, rules, planners, models and other components",
       "millrace list schedules")
@@ -339,7 +212,9 @@ void Subcommands::add_light() {
           "collectives, codecs or engines (communication backends); default: all. Or "
           "keys: the keys of run.toml. Or compatibility: the options that cannot be combined",
           false);
+}
 
+void Subcommands::add_plan() {
   PlanArgs& plan = options_.plan;
   Subcommand& plan_command =
       add(Command::kPlan, "plan",
@@ -347,8 +222,8 @@ void Subcommands::add_light() {
           "millrace plan examples/profile.json --cluster examples/cluster.toml --straight -o "
           "plan.json");
   plan_command.positional("PROFILE", plan.profile, "per-layer costs, from `millrace profile`")
-      .required("--cluster", plan.cluster,
-                "cluster file (devices and links), from `millrace doctor --measure`")
+      .required_text("--cluster", plan.cluster, "FILE",
+                     "cluster file (devices and links), from `millrace doctor --measure`")
       .text("--planner", plan.planner, "NAME", "planner to use (see `millrace list planners`)")
       .count("-n,--workers", plan.workers, "number of devices to use; default: all in the cluster",
              false)
@@ -369,17 +244,15 @@ void Subcommands::add_light() {
       .count("--microbatches", plan.microbatches,
              "microbatches per minibatch, each of the profiled size; default: 1, which the "
              "planner may split further")
-      .text("-o,--output", plan.output, "FILE", "write the plan to this file");
-  plan_command.app()
-      .add_option("--replicas", plan.replicas,
-                  "replicas per stage: one number for all stages, or one for each, such as 2,1")
-      ->type_name("N")
-      ->delimiter(',')
-      ->check(at_least(1))
-      ->allow_extra_args(false);
+      .text("-o,--output", plan.output, "FILE", "write the plan to this file")
+      .count("--replicas", plan.replicas,
+             "replicas per stage: one number for all stages, or one for each, such as 2,1")
+      .comma_separated();
   add_memory(plan_command, plan.memory);
   add_boundary_codec(plan_command, plan.boundary_codec);
+}
 
+void Subcommands::add_schedule_and_simulate() {
   ScheduleArgs& schedule = options_.schedule;
   Subcommand& schedule_command =
       add(Command::kSchedule, "schedule",
@@ -397,12 +270,9 @@ void Subcommands::add_light() {
       .text("--profile", schedule.profile, "FILE",
             "with --name auto (schedule search): per-layer costs")
       .text("--cluster", schedule.cluster, "FILE",
-            "with --name auto: cluster file (devices and links)");
-  schedule_command.app()
-      .add_option("--memory", schedule.memory_bytes,
-                  "with --name auto: memory limit per rank; default: from the cluster file")
-      ->type_name("BYTES")
-      ->check(positive_bytes());
+            "with --name auto: cluster file (devices and links)")
+      .bytes("--memory", schedule.memory_bytes,
+             "with --name auto: memory limit per rank; default: from the cluster file");
 
   SimulateArgs& simulate = options_.simulate;
   Subcommand& simulate_command =
@@ -427,22 +297,9 @@ void Subcommands::add_light() {
             "time all-reduces with this collective, or auto, and one process per rank")
       .text("--codec", simulate.codec, "NAME", "compress the messages of all-reduces");
   add_boundary_codec(simulate_command, simulate.boundary_codec);
+}
 
-  add_cost(add(Command::kCost, "cost",
-               "Simulate the cost of a run, and find the cheapest plan that meets a deadline",
-               "millrace cost examples/profile.json --cluster examples/cloud.toml --steps 500000 "
-               "--batch 256 --deadline-hours 12"),
-           options_.cost);
-  add_autoscale(add(Command::kAutoscale, "autoscale",
-                    "Simulate a threshold autoscaler that serves predictions",
-                    "millrace autoscale --cluster examples/cloud.toml --service-s 0.1 --load "
-                    "10,30,90,30,10"),
-                options_.autoscale);
-  add_job(add(Command::kJob, "job", "Write a Slurm or Kubernetes job file that trains a model",
-              "millrace job slurm examples/pipeline.toml --processes 2 --run-dir runs/job -o "
-              "job.sh"),
-          options_.job);
-
+void Subcommands::add_report_and_replay() {
   add(Command::kReport, "report", "Rebuild the HTML report of a run",
       "millrace report runs/fashion_mnist")
       .positional("DIR", options_.report.dir, "run directory")
@@ -465,7 +322,7 @@ void Subcommands::add_light() {
             "write the replayed trace to this file, with every --set applied");
 }
 
-void Subcommands::add_torch() {
+void Subcommands::add_training() {
   TrainArgs& train = options_.train;
   Subcommand& train_command =
       add(Command::kTrain, "train",
@@ -508,14 +365,21 @@ void Subcommands::add_torch() {
                             "millrace compare examples/pipeline.toml --schedules 1f1b,zb-h1 "
                             "--set parallel.microbatches=4");
   add_run(compare, options_.compare.run);
+  std::string compared = "schedules to compare";
+  for (const CommandHooks& hooks : command_hooks()) {
+    if (hooks.variants != nullptr) {
+      compared += fmt::format(", or {}", hooks.variants_help);
+    }
+  }
   compare
       .text("--schedules", options_.compare.schedules, "A,B",
-            "schedules to compare, or graph methods for a graph run; default: all in `millrace "
-            "list schedules`")
+            compared + "; default: all in `millrace list schedules`")
       .count("--steps", options_.compare.steps,
              "steps per measurement; default: enough for about one second")
       .count("--repeats", options_.compare.repeats, "measurements per schedule, interleaved");
+}
 
+void Subcommands::add_profile_and_tune() {
   Subcommand& profile =
       add(Command::kProfile, "profile", "Measure the time and memory of each layer of a model",
           "millrace profile examples/fashion_mnist.toml -o profile.json\n  "
@@ -547,17 +411,9 @@ void Subcommands::add_torch() {
             "compare the search with random and genetic search; caches no schedule")
       .text("-o,--output", options_.tune.output, "FILE",
             "also write the run's plan with the tuned schedules");
+}
 
-  add(Command::kMap, "map", "Map a model to a simulated accelerator (FPDeep, PipeOrgan)",
-      "millrace map examples/vgg16.toml --hardware examples/hardware/fpga_chain.toml -o map.svg")
-      .positional("MODEL", options_.map.model, "run configuration, or converted model folder")
-      .required("--hardware", options_.map.hardware, "hardware file: an FPGA chain or a PE array")
-      .texts("--set", options_.map.set, "TABLE.KEY=VALUE",
-             "override one key of the hardware or the configuration; may be repeated")
-      .flag("--verify", options_.map.verify,
-            "also run the divided layers on real tensors and compare with whole layers")
-      .text("-o,--output", options_.map.output, "FILE", "draw the mapping as SVG");
-
+void Subcommands::add_saved_run_commands() {
   add(Command::kEval, "eval", "Evaluate a checkpoint on its whole test set",
       "millrace eval runs/fashion_mnist")
       .positional("DIR", options_.eval.dir, "run directory or checkpoint");
@@ -583,18 +439,14 @@ void Subcommands::add_torch() {
           "millrace predict runs/fashion_mnist inputs.safetensors --out outputs.safetensors");
   predict_command.positional("RUN", predict.dir, "run directory or checkpoint")
       .text("-o,--out,--output", predict.output, "FILE",
-            "write the answers to this .csv file, or all outputs to a safetensors file");
-  predict_command.app()
-      .add_option("FILE", predict.files,
-                  "a .safetensors file with a batch of the model's inputs, or data like the "
-                  "run's: a PNG or JPEG image, a text, or rows of a CSV file")
-      ->type_name("");
+            "write the answers to this .csv file, or all outputs to a safetensors file")
+      .option("FILE", &predict.files, "",
+              "a .safetensors file with a batch of the model's inputs, or data like the "
+              "run's: a PNG or JPEG image, a text, or rows of a CSV file");
   add_predict_benchmark(predict_command, predict);
+}
 
-  add_generate(add(Command::kGenerate, "generate", "Sample images from a trained diffusion model",
-                   "millrace generate runs/dit --workers 2 --patches 4 --out samples.png"),
-               options_.generate);
-
+void Subcommands::add_doctor() {
   add(Command::kDoctor, "doctor",
       "Show this machine's communication backends, threads, BLAS and datasets",
       "millrace doctor --measure -o cluster.toml")
@@ -607,21 +459,15 @@ void Subcommands::add_torch() {
       .text("--device", options_.doctor.device, "NAME",
             "for --self-test: cuda (the default), cuda:N or cpu")
       .text("--check", options_.doctor.check, "NAME", "for --self-test: run only this check");
+}
 
+void Subcommands::add_bench() {
+  const BenchHelp help = bench_help();
   add(Command::kBench, "bench", "Run a benchmark and report medians of alternating runs",
       "millrace bench overhead")
-      .positional("WHAT", options_.bench.what,
-                  "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, "
-                  "latency, lstm, out-of-core, bgl, spikepipe (simulated) or collectives")
-      .positional(
-          "RUN", options_.bench.config,
-          "run configuration for rules, rule-overhead, bgl, spikepipe and emulation (which needs "
-          "[emulate])",
-          false)
-      .texts("--set", options_.bench.set, "TABLE.KEY=VALUE",
-             "for emulation, rules, rule-overhead and bgl: override one configuration key. For "
-             "lstm: a size or an optimization, such as lstm.hidden=512. For spikepipe: "
-             "also accelerator.processors, .rows, .columns and .extra_traffic")
+      .positional("WHAT", options_.bench.what, help.what)
+      .positional("RUN", options_.bench.config, help.run, false)
+      .texts("--set", options_.bench.set, "TABLE.KEY=VALUE", help.set)
       .texts("--rule", options_.bench.rules, "NAME[:KEY=VALUE,...]",
              "for rules and rule-overhead: a rule and its options (for rules, also lr); may be "
              "repeated; default: all")
@@ -637,6 +483,16 @@ void Subcommands::add_torch() {
       .text("--from", options_.bench.from, "FOLDER",
             "for latency: train on the measurements in this directory")
       .count("--repeats", options_.bench.repeats, "runs per configuration");
+}
+
+void Subcommands::add_methods() {
+  for (const MethodCommand& method : method_commands()) {
+    const CommandEntry& entry = *method.entry;
+    Subcommand& command = add(Command::kOfMethod, entry.name, entry.text, entry.example);
+    const std::shared_ptr<CommandArgs> args = entry.make_args();
+    args->add_flags(command);
+    calls_[&command] = {&method, args};
+  }
 }
 
 }  // namespace millrace::cli

@@ -9,13 +9,12 @@ namespace millrace::cli {
 int run_train(const TrainArgs& args, Output& output);
 int run_verify(const VerifyArgs& args, Output& output);
 int run_profile(const ProfileArgs& args, Output& output);
-int run_map(const MapArgs& args, Output& output);
 int run_tune(const TuneArgs& args, Output& output);
 int run_eval(const EvalArgs& args, Output& output);
 int run_export(const ExportArgs& args, Output& output);
 int run_predict(const PredictArgs& args, Output& output);
-int run_generate(const GenerateArgs& args, Output& output);
 int run_doctor(const DoctorArgs& args, Output& output);
 int run_self_test(const DoctorArgs& args, Output& output);
+int run_method_command(const MethodCall& call, Output& output);  // a TORCH_COMMAND
 
 }  // namespace millrace::cli

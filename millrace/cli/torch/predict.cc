@@ -2,7 +2,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <span>
 #include <utility>
 
 #include "millrace/api/saved_run.h"
@@ -14,7 +13,6 @@
 #include "millrace/cli/torch/predict_benchmark.h"
 #include "millrace/cli/torch/predictions.h"
 #include "millrace/cli/torch/warnings.h"
-#include "millrace/methods/gnn/torch/data/graph_dataset.h"
 
 namespace millrace::cli {
 namespace {
@@ -42,28 +40,18 @@ Tensors read_named_inputs(const std::string& file, const std::vector<std::string
   return inputs;
 }
 
-// The node numbers for a tensor of the user's IDs. Predictor rejects what is no list of nodes.
-at::Tensor numbered_nodes(const at::Tensor& given, const gnn::NodeIds& ids,
-                          Predictions& predictions) {
-  if (given.dim() != 1 || !at::isIntegralType(given.scalar_type(), /*includeBool=*/false)) {
-    return given;
+// Translates an input that lists the IDs of samples, and records them.
+at::Tensor resolve_input_ids(const Predictor& predictor, const at::Tensor& given,
+                             Predictions& predictions) {
+  try {
+    InputSamples samples = predictor.resolve_ids(given);
+    predictions.ids = std::move(samples.ids);
+    predictions.id_name = std::move(samples.id_name);
+    return samples.input;
+  } catch (Error& error) {
+    error.in_file(predictions.file);
+    throw;
   }
-  at::Tensor nodes = given.to(at::kLong).clone();
-  predictions.id_name = "node";
-  for (int64_t& node :
-       std::span(nodes.data_ptr<int64_t>(), static_cast<std::size_t>(nodes.numel()))) {
-    const std::string& id = predictions.ids.emplace_back(std::to_string(node));
-    if (ids.are_node_numbers()) {
-      continue;
-    }
-    const std::optional<gnn::Node> found = ids.find(id);
-    if (!found) {
-      throw Error(ErrorCode::kBadFile, "the graph has no node with the ID " + in_quotes(id))
-          .in_file(predictions.file);
-    }
-    node = *found;
-  }
-  return nodes;
 }
 
 // Reads `predictions.file`, and sets the number of samples and their IDs.
@@ -73,8 +61,8 @@ Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnin
   Tensors inputs;
   if (has_suffix(file, ".safetensors")) {
     inputs = read_named_inputs(file, predictor.input_names());
-    if (dataset != nullptr && predictor.model().num_hops() > 0) {
-      inputs[0] = numbered_nodes(inputs[0], node_ids(*dataset), predictions);
+    if (dataset != nullptr && !inputs.empty()) {
+      inputs[0] = resolve_input_ids(predictor, inputs[0], predictions);
     }
   } else if (dataset != nullptr && dataset->preprocessor() != nullptr) {
     InputSamples samples = dataset->preprocessor()->read(file);

@@ -29,8 +29,6 @@ int run_with_torch(const cli::Options& options, Output& output) {
       return bench::run_compare(options.compare, output);
     case Command::kProfile:
       return run_profile(options.profile, output);
-    case Command::kMap:
-      return run_map(options.map, output);
     case Command::kTune:
       return run_tune(options.tune, output);
     case Command::kEval:
@@ -39,8 +37,8 @@ int run_with_torch(const cli::Options& options, Output& output) {
       return run_export(options.export_weights, output);
     case Command::kPredict:
       return run_predict(options.predict, output);
-    case Command::kGenerate:
-      return run_generate(options.generate, output);
+    case Command::kOfMethod:
+      return run_method_command(options.method, output);
     case Command::kDoctor:
       return run_doctor(options.doctor, output);
     case Command::kBench:

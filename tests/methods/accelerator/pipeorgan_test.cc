@@ -156,7 +156,6 @@ TEST(Pipeorgan, LeavesWeightHeavyLayersUnpipelined) {
   EXPECT_EQ(mappings.pipeorgan.dram_bytes(), 2 * (128 * 7 * 7 + 128 * 128 * 9));
 }
 
-// The figures of docs/accelerators.md.
 TEST(Pipeorgan, BeatsItsBlockedBaselineOnFiveNetworks) {
   const std::vector<Network> networks = published_networks();
   const std::array over_blocked = {1.06, 1.04, 1.35, 2.24, 2.50};

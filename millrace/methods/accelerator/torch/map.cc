@@ -8,8 +8,8 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/torch/commands.h"
 #include "millrace/config/load.h"
+#include "millrace/methods/accelerator/map_args.h"
 #include "millrace/methods/accelerator/mapping_report.h"
 #include "millrace/methods/accelerator/torch/mapping_check.h"
 #include "millrace/methods/accelerator/torch/network_shapes.h"
@@ -104,7 +104,8 @@ void add_mapping_check(const MappingCheck& check, MappingReport& report) {
 
 }  // namespace
 
-int run_map(const MapArgs& args, Output& output) {
+int run_map(const CommandArgs& parsed, Output& output) {
+  const auto& args = dynamic_cast<const MapArgs&>(parsed);
   const accelerator::Hardware hardware = hardware_to_map(args);
   const Network network = network_to_map(args);
   MapResult result =

@@ -7,8 +7,8 @@
 
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/commands.h"
 #include "millrace/methods/cloud/autoscaler.h"
+#include "millrace/methods/cloud/commands/cloud_args.h"
 #include "millrace/methods/cloud/cost.h"
 
 namespace millrace::cli {
@@ -42,7 +42,8 @@ Value report_service(const char* name, const cloud::ServiceResult& result, TextT
 
 }  // namespace
 
-int run_autoscale(const AutoscaleArgs& args, Output& output) {
+int run_autoscale(const CommandArgs& parsed, Output& output) {
+  const auto& args = dynamic_cast<const AutoscaleArgs&>(parsed);
   const Cluster cluster = cloud::read_priced_cluster(args.cluster);
   const auto periods = static_cast<double>(args.load.size());
   const cloud::ServiceLoad load{.arrivals_s = cloud::poisson_arrivals(

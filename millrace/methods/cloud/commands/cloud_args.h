@@ -6,11 +6,12 @@
 #include <string>
 #include <vector>
 
+#include "millrace/cli/method_command.h"
 #include "millrace/methods/cloud/job_files.h"
 
 namespace millrace::cli {
 
-struct CostArgs {
+struct CostArgs : CommandArgs {
   std::string profile;
   std::string cluster;
   std::string plan;  // empty: compare numbers of machines
@@ -22,9 +23,12 @@ struct CostArgs {
   double save_s = 10;
   int optimizer_buffers = 1;
   std::string output;  // -o plan.json
+
+  void add_flags(Subcommand& command) override;
+  std::vector<OutputFile> list_files(InputFiles& inputs) const override;
 };
 
-struct AutoscaleArgs {
+struct AutoscaleArgs : CommandArgs {
   std::string cluster;
   double service_s = 0;
   std::vector<double> load;  // requests per second in each period
@@ -34,9 +38,11 @@ struct AutoscaleArgs {
   double up = 0.8;
   double down = 0.4;
   int64_t seed = 1;
+
+  void add_flags(Subcommand& command) override;
 };
 
-struct JobArgs {
+struct JobArgs : CommandArgs {
   std::string scheduler;  // slurm or kubernetes
   std::string program = "millrace";
   // As for `train`.
@@ -49,6 +55,9 @@ struct JobArgs {
 
   cloud::Job job;  // without its command
   std::string output;
+
+  void add_flags(Subcommand& command) override;
+  std::vector<OutputFile> list_files(InputFiles& inputs) const override;
 };
 
 }  // namespace millrace::cli

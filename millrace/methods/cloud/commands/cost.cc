@@ -7,9 +7,10 @@
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/commands.h"
 #include "millrace/cli/profile_source.h"
+#include "millrace/config/command_hooks.h"
 #include "millrace/core/run_config.h"
+#include "millrace/methods/cloud/commands/cloud_args.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/sim/simulate.h"
@@ -27,10 +28,7 @@ cloud::Offers offers_of_plan_file(const CostArgs& args, const Profile& profile,
   const auto plan_error = [&args](const std::string& message) {
     return Error(ErrorCode::kInvalidArgument, message).in_file(args.plan);
   };
-  if (plan.graph.is_full_graph()) {
-    throw plan_error(
-        "this plan's times depend on the graph's partitions; use `millrace train --dry-run`");
-  }
+  check_analysis(plan, PlanAnalysis::kSimulation, args.plan);
   check_plan(plan, layer_names(profile), profile.edges, args.plan);
   if (plan.workers > cluster.num_devices()) {
     throw plan_error(
@@ -60,8 +58,8 @@ cloud::Offers offers_by_planner(const CostArgs& args, const Profile& profile,
   request.rule = "bsp";
   request.run.optimizer_buffers = args.optimizer_buffers;
   cloud::Offers offers = cloud::compare_machine_counts(request, run_length(args));
-  if (is_graph_profile(profile)) {
-    offers.notes.emplace_back(kGraphProfileAdvice);
+  if (const auto warning = profile_warning(profile)) {
+    offers.notes.push_back(*warning);
   }
   return offers;
 }
@@ -118,7 +116,8 @@ std::string plan_argument(const std::string& file) {
   return is_planner ? "./" + file : path_argument(file);
 }
 
-std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const cloud::Offer& best) {
+std::string cost_text(const CostArgs& args, const Profile& profile, const cloud::Offers& offers,
+                      const cloud::Offer& best) {
   std::string text =
       fmt::format("simulated: {} of {}; a start takes {:g} s, and a save {:g} s\n\n{}\n",
                   counted(args.steps, "step"), counted(args.batch, "sample"), args.startup_s,
@@ -131,8 +130,8 @@ std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const c
       args.deadline_hours ? fmt::format(" within {:g} hours", *args.deadline_hours) : "",
       best.machines, market_of(best), best.machines == 1 ? "" : "s", best.cost,
       millrace::describe(best.plan));
-  if (std::ranges::count(offers.notes, kGraphProfileAdvice) > 0) {
-    return text;  // `train` makes its own plan for a graph
+  if (args.plan.empty() && profile_warning(profile)) {
+    return text;  // `train` makes its own plan for this model
   }
   const std::string& plan_file = args.output.empty() ? args.plan : args.output;
   if (plan_file.empty()) {
@@ -151,7 +150,8 @@ std::string cost_text(const CostArgs& args, const cloud::Offers& offers, const c
 
 }  // namespace
 
-int run_cost(const CostArgs& args, Output& output) {
+int run_cost(const CommandArgs& parsed, Output& output) {
+  const auto& args = dynamic_cast<const CostArgs&>(parsed);
   const Profile profile = read_profile_argument(args.profile);
   const Cluster cluster = cloud::read_priced_cluster(args.cluster);
   const cloud::Offers offers = args.plan.empty() ? offers_by_planner(args, profile, cluster)
@@ -165,7 +165,7 @@ int run_cost(const CostArgs& args, Output& output) {
     write_file_atomically(args.output, to_json(millrace::to_value(best.plan)) + "\n");
   }
   output.document(cost_document(offers, best));
-  output.text(cost_text(args, offers, best));
+  output.text(cost_text(args, profile, offers, best));
   return 0;
 }
 

@@ -3,9 +3,9 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
-#include "millrace/cli/commands.h"
 #include "millrace/config/load.h"
 #include "millrace/config/process_workers.h"
+#include "millrace/methods/cloud/commands/cloud_args.h"
 #include "millrace/methods/cloud/job_files.h"
 #include "millrace/methods/cloud/job_warnings.h"
 
@@ -62,7 +62,8 @@ cloud::Job checked_job(const JobArgs& args, const ParallelConfig& parallel) {
 
 }  // namespace
 
-int run_job(const JobArgs& args, Output& output) {
+int run_job(const CommandArgs& parsed, Output& output) {
+  const auto& args = dynamic_cast<const JobArgs&>(parsed);
   const RunConfig config =
       with_process_workers(read_run_config(args.config, job_settings(args)), args.job.processes);
   const cloud::Job job = checked_job(args, config.parallel);

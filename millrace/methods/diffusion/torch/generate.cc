@@ -14,10 +14,10 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
-#include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/warnings.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/methods/diffusion/generate_args.h"
 #include "millrace/methods/diffusion/torch/image_grid.h"
 #include "millrace/methods/diffusion/torch/sampling.h"
 #include "millrace/train/membership.h"
@@ -153,7 +153,8 @@ void join_and_generate(const GenerateArgs& args, Membership& membership, Output&
 
 }  // namespace
 
-int run_generate(const GenerateArgs& args, Output& output) {
+int run_generate(const CommandArgs& parsed, Output& output) {
+  const auto& args = dynamic_cast<const GenerateArgs&>(parsed);
   Membership membership(find_world({.engine = args.launch.backend}, std::getenv));
   try {
     join_and_generate(args, membership, output);

@@ -5,10 +5,10 @@
 #include <fmt/format.h>
 
 #include <map>
-#include <sstream>
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/methods/diffusion/torch/internal/sampling_rank.h"
 #include "millrace/methods/diffusion/torch/patch_schedule.h"
 #include "millrace/runtime/team.h"
@@ -73,19 +73,14 @@ at::Tensor starting_noise(const Model& model, const SamplingOptions& options) {
 
 std::vector<SamplingUsage> exchange_usage(const std::map<int, SamplingRank>& local, World& world,
                                           double timeout_s) {
-  std::string own;
+  std::map<int, SamplingUsage> own;
   for (const auto& [number, rank] : local) {
-    const SamplingUsage usage = rank.usage();
-    own += fmt::format("{} {} {} {} {}\n", number, usage.parameter_bytes, usage.cache_bytes,
-                       usage.sent_bytes, usage.received_bytes);
+    own[number] = rank.usage();
   }
   std::vector<SamplingUsage> all(static_cast<std::size_t>(world.num_ranks()));
-  for (const std::string& text : world.exchange(own, timeout_s)) {
-    std::istringstream lines(text);
-    for (std::size_t number = 0; lines >> number;) {
-      SamplingUsage& usage = all.at(number);
-      lines >> usage.parameter_bytes >> usage.cache_bytes >> usage.sent_bytes >>
-          usage.received_bytes;
+  for (const auto& of_process : all_gather(world, own, timeout_s)) {
+    for (const auto& [number, usage] : of_process) {
+      all.at(static_cast<std::size_t>(number)) = usage;
     }
   }
   return all;
@@ -118,7 +113,7 @@ SampledImages sample_images(const Model& model, const ParameterReader& read, Wor
   }
   Team team;
   team.set_threads(options.threads, {});
-  world.exchange("", options.timeout_s);  // all processes have their weights
+  barrier(world, options.timeout_s);  // all processes have their weights
   const double start_s = monotonic_s();
   team.run(
       world.local_ranks(), [&world](const Error& cause) { world.abort(cause); },

@@ -16,6 +16,7 @@
 #include "millrace/methods/gnn/sampling/placement.h"
 #include "millrace/methods/gnn/sampling/subgraph_loader.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
+#include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/transport/pause.h"
 
 namespace millrace::bench {
@@ -246,16 +247,17 @@ class BglBench {
     plan.workers = 1;
     plan.stages = {{workload_.model.layer_names(), {0}}};
     plan.graph = config.graph.plan_for(GraphMethod::kBgl);
-    SessionSetup setup = session_setup(workload_.model, plan, config);
-    setup.graph = &graph();
-    setup.graph_options.loader_threads = 0;
-    Session session(setup);
-    const std::unique_ptr<BatchSource> source = session.source(*workload_.data.train);
+    RunConfig own = config;
+    own.graph.loader_threads = 0;
+    Session session(session_setup(workload_.model, plan, own, &workload_.data));
+    const std::unique_ptr<BatchSource> source = session.data_mode().source(*workload_.data.train);
     const int64_t steps = source->steps_per_epoch();
     for (int64_t epoch = 0; epoch < config.train.epochs; ++epoch) {
       session.train(*source, epoch * steps, steps, {});
     }
-    const LossSums sums = session.evaluate_nodes({std::span(graph().test)}).front();
+    const LossSums sums = dynamic_cast<GraphMode&>(session.data_mode())
+                              .evaluate_nodes({std::span(graph().test)})
+                              .front();
     return static_cast<double>(sums.correct) / static_cast<double>(sums.samples);
   }
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `millrace bench bgl` on a small graph: its keys and its errors. No time is checked.
-source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../../../cli/torch/common.sh"
 
 "$MILLRACE" bench bgl --repeats 1 --set data.nodes=1000 --set graph.loader_threads=4 --json \
   > out 2> err || complain "bench: $(tail -n 1 err)"
