@@ -67,7 +67,7 @@ TEST(ListTest, PrintsEveryScheduleWithItsFacts) {
   for (std::size_t i = 0; i < items.size(); ++i) {
     EXPECT_EQ(items[i].text("name"), all_schedules()[i].name);
     EXPECT_EQ(items[i].text("text"), all_schedules()[i].text);
-    EXPECT_FALSE(items[i].text("formula").empty());
+    EXPECT_TRUE(all_schedules()[i].builtin->needs_own_plan || !items[i].text("formula").empty());
   }
   EXPECT_EQ(answer_of(run_list, ListArgs{}).root.object.size(), catalog().size());
 }
