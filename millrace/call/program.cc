@@ -7,7 +7,7 @@
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/pass_order.h"
 #include "millrace/schedule/registry.h"
-#include "millrace/train/session.h"
+#include "millrace/train/session/setup.h"
 
 namespace millrace {
 

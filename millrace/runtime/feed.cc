@@ -63,11 +63,6 @@ Feed::Part Feed::find(int64_t microbatch) const {
   return {step, part * base + std::min(part, larger), base + (part < larger ? 1 : 0)};
 }
 
-gnn::Blocks Feed::blocks(int64_t microbatch, const Batch& loaded) const {
-  const gnn::Chunk* nodes = chunk(microbatch);
-  return nodes == nullptr ? loaded.blocks : gnn::Blocks{nodes->block};
-}
-
 DatasetFeed::DatasetFeed(const Dataset& dataset, std::vector<int64_t> order, int64_t batch,
                          int64_t first_step, int64_t parts, at::ScalarType dtype,
                          const Model* model)

@@ -13,7 +13,6 @@
 #include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
-#include "millrace/methods/gnn/layout.h"
 #include "millrace/model/model.h"
 
 namespace millrace {
@@ -44,11 +43,8 @@ class Feed {
   virtual int64_t part_samples(int64_t microbatch) const { return find(microbatch).size; }
   // Place of the part's first sample in the minibatch of its step: what keys random draws.
   virtual int64_t first_place(int64_t microbatch) const { return find(microbatch).first; }
-  // The part's nodes under a full-graph method; else null.
-  virtual const gnn::Chunk* chunk(int64_t /*microbatch*/) const { return nullptr; }
-  // What a stage's layers aggregate over. `loaded`: the part, or an empty batch on a stage that
-  // takes neither inputs nor targets.
-  gnn::Blocks blocks(int64_t microbatch, const Batch& loaded) const;
+  // Adds what the layers of every stage need to know about a part, even if they do not load it.
+  virtual void extend_context(int64_t /*microbatch*/, LayerContext& /*context*/) const {}
 
  protected:
   struct Part {

@@ -65,10 +65,8 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
   if (worker.train.batch_norm == "deferred") {
     accumulators = stage.new_accumulators();
   }
-  if (setup.partition != nullptr) {
-    halo = std::make_unique<HaloExchange>(stage.inputs().front(), stage.store().device(),
-                                          *setup.partition, worker.graph, setup.partition_ranks,
-                                          communicator);
+  if (setup.make_halo) {
+    halo = setup.make_halo(stage, communicator);
   }
   if (setup.replicas.size() > 1 && !buffers.empty()) {
     buffer_group = communicator.group(setup.replicas);

@@ -10,9 +10,9 @@
 
 #include "millrace/comm/communicator.h"
 #include "millrace/exchange/exchange.h"
-#include "millrace/methods/gnn/torch/runtime/halo_exchange.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/runtime/halo.h"
 #include "millrace/runtime/neighbours.h"
 #include "millrace/runtime/sharded_state.h"
 #include "millrace/runtime/stage_peers.h"
@@ -37,9 +37,7 @@ struct StageSetup {
   std::vector<int> parts{};       // world ranks of the replica's parts, in order; empty: not split
   LayerSplits layer_splits{};     // as the plan's
   int64_t unit_bytes = kShardUnitBytes;  // up to which ZeRO merges layers
-  // Of a halo stage: the replica's nodes, and the stage's world ranks by partition.
-  const gnn::Partition* partition = nullptr;
-  std::vector<int> partition_ranks{};
+  HaloFactory make_halo{};               // empty unless the stage has halo actions
 };
 
 struct HeldStage {
@@ -79,7 +77,7 @@ struct HeldStage {
   std::unique_ptr<Group> buffer_group;    // of the replicas, where there are buffers; else null
   // Takes the place of `exchange` in every update, for replicas that share memory; else null.
   std::unique_ptr<SharedUpdate> shared_update;
-  std::unique_ptr<HaloExchange> halo;  // of a halo stage; else null
+  std::unique_ptr<Halo> halo;  // of a halo stage; else null
 
   // The weights that the replicas agree on; undefined where these are their own newest. Collective
   // over the replicas.

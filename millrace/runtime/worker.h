@@ -62,7 +62,6 @@ struct WorkerSetup {
   // Replaces train.clip_norm where each replica clips its own gradient (rule/local_clipping.h).
   std::optional<double> local_clip_norm;
   Recompute recompute = Recompute::kNothing;
-  GraphPlan graph{};
   uint64_t seed = 1;
   at::Device computes_on = at::kCPU;  // the rank's stages
   double trace_origin_s = 0;

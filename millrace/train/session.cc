@@ -3,195 +3,241 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cmath>
-#include <map>
-#include <optional>
-#include <utility>
+#include <exception>
+#include <thread>
+#include <vector>
 
 #include "millrace/base/clock.h"
-#include "millrace/base/counted.h"
-#include "millrace/comm/inproc/inproc.h"
+#include "millrace/base/text.h"
 #include "millrace/comm/wire.h"
-#include "millrace/config/features.h"
-#include "millrace/core/optimizer_keys.h"
-#include "millrace/methods/gnn/torch/runtime/partition_feed.h"
-#include "millrace/model/split.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/rule/local_clipping.h"
-#include "millrace/runtime/pooled_tensors.h"
-#include "millrace/schedule/policy.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/schedule/split.h"
-#include "millrace/schedule/validate.h"
+#include "millrace/runtime/dealer.h"
+#include "millrace/runtime/feed/padded_feed.h"
+#include "millrace/schedule/steady_state.h"
+#include "millrace/sim/on_demand.h"
+#include "millrace/train/between_processes.h"
 #include "millrace/train/internal/session_checks.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/session/sample_mode.h"
 
 namespace millrace {
+namespace {
 
-std::vector<std::vector<int>> stage_layers(const Plan& plan, const Model& model) {
-  std::map<std::string, int> index;
-  for (const std::string& name : model.layer_names()) {
-    index.emplace(name, static_cast<int>(index.size()));
+constexpr double kPollS = 0.1;
+// Who has waited so long for a message is told, and again after as long.
+constexpr double kLongWaitS = 10;
+// After the last step, until its report is here.
+constexpr double kReportS = 30;
+
+// Where a segment that began at `start` is after `steps` steps. A stream's segment stays in its
+// epoch, whose length is only an estimate.
+RunPosition position_after(RunPosition start, int64_t steps, bool streamed) {
+  start.step += steps;
+  start.step_in_epoch += steps;
+  if (!streamed) {
+    start.epoch += start.step_in_epoch / start.steps_per_epoch;
+    start.step_in_epoch %= start.steps_per_epoch;
   }
-  std::vector<std::vector<int>> stages;
-  for (const PlanStage& stage : plan.stages) {
-    std::vector<int> layers;
-    for (const std::string& name : stage.layers) {
-      const auto found = index.find(name);
-      if (found == index.end()) {
-        throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("the plan's layer \"{}\" is none of {}'s", name, model.name));
+  return start;
+}
+
+// Of the step that began at `start`. Advances `loss_scale` to the next step's.
+StepEvent step_event(const StepSums& sums, const RunPosition& start, double lr,
+                     const TrainConfig& config, LossScale& loss_scale) {
+  StepEvent event;
+  event.step = start.step + 1;
+  event.epoch = start.epoch;
+  event.step_in_epoch = start.step_in_epoch + 1;
+  event.steps_in_epoch = start.steps_per_epoch;
+  event.loss_sum = sums.sums.loss;
+  event.samples = sums.sums.samples;
+  event.loss = event.loss_sum / static_cast<double>(event.samples);
+  if (!sums.has_targets) {
+    event.loss_sum = 0;  // only the mean is NaN
+  }
+  event.lr = lr;
+  if (config.clip_norm) {
+    event.gradient_norm = sums.gradient_norm;
+  }
+  event.skipped = sums.gradient_norm && skips_update(config, *sums.gradient_norm);
+  if (config.scales_loss()) {
+    event.loss_scale = loss_scale.scale;
+    loss_scale.update(!event.skipped, config.loss_scale_steps);
+  }
+  return event;
+}
+
+std::unique_ptr<DataMode> make_data_mode(const DataModeFactory& factory, LocalRanks& ranks,
+                                         Evaluator& evaluator) {
+  if (factory) {
+    return factory(ranks, evaluator);
+  }
+  return std::make_unique<SampleMode>(ranks, evaluator);
+}
+
+}  // namespace
+
+// The calling thread's part of train(): it reads the stream and calls the callbacks while the ranks
+// run their steps.
+class Session::RunningSegment {
+ public:
+  // Starts the ranks.
+  RunningSegment(Session& session, const TrainSegment& segment, StepBoard& board,
+                 StreamFeed* stream, const RunPosition& position, const Callback& callback)
+      : session_(session),
+        segment_(segment),
+        board_(board),
+        stream_(stream),
+        position_(position),
+        callback_(callback),
+        team_([this] { run_team(); }) {
+    outer_ = std::exchange(session_.running_, this);
+  }
+  ~RunningSegment() { session_.running_ = outer_; }
+  RunningSegment(const RunningSegment&) = delete;
+  RunningSegment& operator=(const RunningSegment&) = delete;
+
+  // Returns the steps done. If a callback or the stream throws, the ranks stop at the next step.
+  int64_t serve() {
+    for (bool closed = false; !closed;) {
+      closed = board_.closed();
+      try {
+        poll(closed);
+      } catch (...) {
+        if (!hook_failure_) {
+          hook_failure_ = std::current_exception();
+          stop();
+        }
       }
-      layers.push_back(found->second);
     }
-    std::sort(layers.begin(), layers.end());
-    stages.push_back(std::move(layers));
+    join();
+    if (hook_failure_) {
+      std::rethrow_exception(hook_failure_);
+    }
+    return steps_done_;
   }
-  return stages;
-}
 
-SessionSetup session_setup(const Model& model, const Plan& plan, const RunConfig& config) {
-  return {.model = &model,
-          .plan = plan,
-          .policy = config.parallel.policy,
-          .policy_options = config.parallel.policy_options,
-          .train = config.train,
-          .timeout_s = config.parallel.timeout_s,
-          .on_demand = config.parallel.deal == "on-demand",
-          .balances_samples = config.parallel.balances_samples(),
-          .graph_options = config.graph};
-}
+  bool is_paused() const { return paused_; }
+
+  void stop() {
+    if (team_.joinable()) {
+      controls_pause_ ? session_.ranks_.coordination().close_pause()
+                      : session_.ranks_.coordination().request_stop();
+    }
+  }
+
+  void join() {
+    if (team_.joinable()) {
+      team_.join();
+      session_.ranks_.coordination().end();
+    }
+    if (team_failure_) {
+      std::rethrow_exception(team_failure_);
+    }
+  }
+
+ private:
+  void run_team() {
+    try {
+      steps_done_ = session_.run_segment(segment_, board_);
+    } catch (...) {
+      team_failure_ = std::current_exception();
+    }
+    board_.close();
+    if (segment_.pause != nullptr) {
+      segment_.pause->close();
+    }
+    if (stream_ != nullptr) {
+      stream_->end_segment();
+    }
+  }
+
+  void poll(bool closed) {
+    const bool leads = session_.world().leads();
+    if (stream_ != nullptr) {
+      if (session_.ranks_.used().empty()) {
+        stream_->follow(leads ? num_reported_ : stream_->num_loaded());
+      }
+      stream_->serve(controls_pause_ && segment_.pause->wait_for_ranks(0) ? 0 : kPollS);
+    }
+    const double wait_s = stream_ == nullptr ? kPollS : 0;
+    if (controls_pause_ && !hook_failure_) {
+      if (closed || segment_.pause->wait_for_ranks(wait_s)) {
+        report_paused_step();
+      }
+    } else {
+      for (auto step = board_.next(wait_s); step; step = board_.next(0)) {
+        if (report(*step)) {
+          stop();
+        }
+      }
+    }
+    if (stream_ != nullptr) {
+      stream_->forget_before(leads ? num_reported_ : stream_->num_loaded());
+    }
+    if (!hook_failure_ && !closed) {
+      if (!controls_pause_ && callback_.should_stop()) {
+        stop();
+      }
+      callback_.on_heartbeat(RunPhase::kTraining,
+                             position_.step + std::max<int64_t>(segment_.gate->furthest(), 0));
+      session_.report_stalls(callback_);
+    }
+  }
+
+  void report_paused_step() {
+    const std::optional<StepSums> step = board_.next(kPollS);
+    if (!step) {
+      return;
+    }
+    if (report(*step)) {
+      stop();
+    } else if (!board_.closed()) {
+      session_.state_.spread_aliases();
+      const StepOverrides* overrides = session_.options_.overrides;
+      session_.ranks_.coordination().resume(overrides == nullptr ? StepOverrides() : *overrides);
+    }
+  }
+
+  // Returns whether a stop is requested.
+  bool report(const StepSums& step) {
+    ++num_reported_;
+    if (hook_failure_) {
+      return false;
+    }
+    const TrainConfig& config = session_.setup_.train;
+    const double lr = step_settings(segment_, step.step, config.lr).lr;
+    const RunPosition start = position_after(position_, step.step, stream_ != nullptr);
+    paused_ = controls_pause_;
+    callback_.on_step(step_event(step, start, lr, config, loss_scale_));
+    paused_ = false;
+    return callback_.should_stop();
+  }
+
+  Session& session_;
+  RunningSegment* outer_ = nullptr;  // an ended one, whose callback has started this
+  const TrainSegment& segment_;
+  StepBoard& board_;
+  StreamFeed* stream_;
+  const RunPosition position_;
+  const Callback& callback_;
+  const bool controls_pause_ = segment_.pause != nullptr && session_.world().leads();
+  bool paused_ = false;
+  int64_t num_reported_ = 0;
+  LossScale loss_scale_ = segment_.loss_scale;  // follows the ranks' own
+  std::exception_ptr hook_failure_;
+  int64_t steps_done_ = 0;  // this and the next are read after the join
+  std::exception_ptr team_failure_;
+  std::thread team_;
+};
 
 Session::Session(const SessionSetup& setup)
-    : setup_(setup),
-      emulation_(setup.emulation == nullptr
-                     ? nullptr
-                     : std::make_unique<Emulation>(*setup.emulation, setup.plan, *setup.model)),
-      own_world_(setup.world == nullptr
-                     ? std::make_unique<InprocWorld>(
-                           setup.plan.workers,
-                           emulation_ ? emulation_->timeout_s(setup.timeout_s) : setup.timeout_s)
-                     : nullptr),
-      world_(setup.world == nullptr ? own_world_.get() : setup.world),
-      coordination_(std::make_unique<Coordination>(*world_, setup.timeout_s)),
-      communicators_(static_cast<std::size_t>(setup.plan.workers)),
-      streams_(static_cast<std::size_t>(setup.plan.workers)),
-      workers_(static_cast<std::size_t>(setup.plan.workers)) {
-  check_plan(setup.plan, setup.model->layer_names(), setup.model->edges());
-  schedule_ = make_schedule(setup.plan.schedule, schedule_config(setup.plan), setup.policy);
-  RunConfig config;
-  config.parallel.policy = schedule_.policy;
-  config.parallel.deal = setup.on_demand ? "on-demand" : "fixed";
-  config.train = setup.train;
-  check_constraints(
-      run_features(config, internal::layout_of(*setup.model, world_, &setup.plan), setup.plan));
-  MILLRACE_CHECK(world_->num_ranks() == setup.plan.workers,
-                 fmt::format("a world of {} for {}", counted(world_->num_ranks(), "rank"),
-                             counted(setup.plan.workers, "worker")));
-  std::vector<int> used_ranks;
-  for (int rank = 0; rank < setup.plan.workers; ++rank) {
-    if (!setup.plan.stages_of_rank(rank).empty()) {
-      used_ranks.push_back(rank);
-      if (is_here(rank)) {
-        ranks_.push_back(rank);
-        streams_[static_cast<std::size_t>(rank)] =
-            DeviceStream(compute_device(setup.train.device, world_->device_place(rank)));
-      }
-    }
-  }
-  const std::vector<std::vector<int>> stages = stage_layers(setup.plan, *setup.model);
-  links_ = stage_links(setup.plan, setup.model->edges());
-  validate(schedule_, plan_of_part(setup.plan, 0), links_);  // holds of each part alike
-  stage_of_layer_.resize(setup.model->layers.size());
-  for (std::size_t s = 0; s < stages.size(); ++s) {
-    for (const int layer : stages[s]) {
-      stage_of_layer_[static_cast<std::size_t>(layer)] = static_cast<int>(s);
-    }
-  }
-  team_.set_threads(setup.plan.threads,
-                    setup.pins_threads
-                        ? internal::cpus_of_ranks(*world_, used_ranks, setup.plan.threads)
-                        : std::map<int, std::vector<int>>());
-  if (setup.plan.graph.is_full_graph()) {
-    load_partitions();
-  } else if (setup.plan.graph.method == GraphMethod::kBgl) {
-    make_loaders();
-  }
-  world_->exchange("", kPatienceS);  // clocks of several machines start as one
-  const double origin_s = monotonic_s();
-  run([&](int rank) {
-    WorkerSetup worker;
-    worker.model = setup_.model;
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      StageSetup held;
-      held.stage = stage;
-      held.layers = stages[static_cast<std::size_t>(stage)];
-      const std::vector<int>& ranks = setup_.plan.stages[static_cast<std::size_t>(stage)].ranks;
-      const auto place = std::find(ranks.begin(), ranks.end(), rank) - ranks.begin();
-      const int parts = setup_.plan.split_parts;
-      held.replica = static_cast<int>(place) / parts;
-      held.part = static_cast<int>(place) % parts;
-      held.replicas =
-          plan_of_part(setup_.plan, held.part).stages[static_cast<std::size_t>(stage)].ranks;
-      if (parts > 1) {
-        held.parts.assign(ranks.begin() + place - held.part,
-                          ranks.begin() + place - held.part + parts);
-      }
-      std::sort(held.replicas.begin(), held.replicas.end());
-      held.layer_splits = setup_.plan.layer_splits;
-      held.shard = setup_.plan.shard;
-      if (setup_.plan.graph.is_halo_stage(stage)) {
-        held.partition = &partitions_->partition(held.replica);
-        held.partition_ranks = ranks;
-      }
-      if (emulation_) {
-        held.unit_bytes = std::llround(kShardUnitBytes *
-                                       emulation_->parameter_scale(stage, setup_.model->dtype()));
-      }
-      worker.stages.push_back(std::move(held));
-    }
-    worker.stage_of_layer = stage_of_layer_;
-    for (PlanStage& stage : plan_of_part(setup_.plan, worker.stages.front().part).stages) {
-      std::ranges::sort(stage.ranks);
-      worker.stage_replicas.push_back(std::move(stage.ranks));
-    }
-    worker.recompute = setup_.plan.recompute;
-    worker.recovers = recovers();
-    worker.measures_stash = setup_.measures_stash;
-    if (setup_.before_action) {
-      worker.before_action = [this, rank](const Action& action) {
-        setup_.before_action(rank, action);
-      };
-    }
-    worker.used_ranks = used_ranks;
-    worker.policy_options = setup_.policy_options;
-    worker.rule = setup_.plan.rule;
-    worker.rule_options = setup_.plan.rule_options;
-    worker.link_codecs = setup_.link_codecs;
-    // NCCL's operations run one at a time.
-    worker.buckets = {.bytes = setup_.plan.bucket_bytes, .concurrent = world_->engine() != "nccl"};
-    for (int other = 0; other < setup_.plan.workers; ++other) {
-      worker.node_of_rank.push_back(world_->process_of(other));
-    }
-    worker.train = setup_.train;
-    if (clips_locally(setup_.plan)) {
-      worker.local_clip_norm = std::exchange(worker.train.clip_norm, std::nullopt);
-    }
-    worker.graph = setup_.plan.graph;
-    worker.seed = setup_.train.seed;
-    const auto r = static_cast<std::size_t>(rank);
-    worker.computes_on = streams_[r].device();
-    worker.fuses_updates =
-        worker.computes_on.is_cpu() && !emulation_ && !updates_whole_matrices(setup_.train);
-    worker.trace_origin_s = origin_s;
-    worker.max_trace_events = trace_events_per_rank(setup_.plan.num_used_ranks());
-    worker.divide_twice = setup_.divide_twice;
-    communicators_[r] = world_->communicator(rank);
-    if (emulation_) {
-      communicators_[r] = emulation_->shape(std::move(communicators_[r]));
-      worker.device = emulation_->device(rank);
-    }
-    workers_[r] = std::make_unique<Worker>(worker, *communicators_[r]);
-  });
+    : ranks_(setup),
+      data_mode_(make_data_mode(setup.data_mode, ranks_, evaluator_)),
+      replicas_(ranks_, data_mode_->traits().stale_halos) {
+  ranks_.start(*data_mode_);
 }
 
 Session::~Session() = default;
@@ -200,7 +246,7 @@ void Session::use_model(const Model& model) {
   const auto same_slot = [](const ParameterSlot& one, const ParameterSlot& other) {
     return one.name == other.name && one.shape == other.shape && one.in_whole == other.in_whole;
   };
-  const std::vector<HeldStage*> held = held_stages();
+  const std::vector<HeldStage*> held = ranks_.held_stages();
   std::vector<Stage> stages;
   bool fits = model.layer_names() == setup_.model->layer_names();
   for (std::size_t s = 0; fits && s < held.size(); ++s) {
@@ -210,75 +256,200 @@ void Session::use_model(const Model& model) {
            std::ranges::equal(before.buffer_slots(), after.buffer_slots(), {}, &BufferSlot::name,
                               &BufferSlot::name);
   }
-  if (all_reduce_or(!fits)) {
+  if (any_process(world(), !fits, kPatienceS)) {
     throw RecoverableError(Error(ErrorCode::kUnsupported,
                                  "the graphs for this batch need another layout of the weights"));
   }
+  const std::vector<int> stage_of_layer = stages_of_layers(setup_.plan, model);
   for (std::size_t s = 0; s < held.size(); ++s) {
     held[s]->stage = std::move(stages[s]);
-    held[s]->borders = StageBorders(model, held[s]->stage, stage_of_layer_);
+    held[s]->borders = StageBorders(model, held[s]->stage, stage_of_layer);
   }
   trained_ = &model;
 }
 
-void Session::run(const std::function<void(int)>& work) {
-  team_.run(
-      ranks_,
-      [this](const Error& cause) {
-        world_->abort(cause);
-        if (emulation_) {
-          emulation_->abort(cause);
-        }
-      },
-      [&](int rank) {
-        // A graph's few, huge tensors would leave gaps as large as themselves.
-        const PooledTensors pooled(
-            setup_.plan.graph.method == GraphMethod::kNoGraph ? pool_of_rank() : nullptr);
-        streams_[static_cast<std::size_t>(rank)].run([&] { work(rank); });
-      });
+bool Session::can_pause() const {
+  const RuleTraits& traits = find_rule(setup_.plan.rule).traits;
+  return has_flush() && !setup_.on_demand && !(has_rule() && (traits.serves || traits.ordered));
 }
 
-int Session::num_replicas(int stage) const {
-  return static_cast<int>(setup_.plan.stages.at(static_cast<std::size_t>(stage)).ranks.size()) /
-         setup_.plan.split_parts;
-}
+bool Session::is_computing() const { return running_ != nullptr && !running_->is_paused(); }
 
-int Session::rank_of(int stage, int replica, int part) const {
-  const int place = replica * setup_.plan.split_parts + part;
-  return setup_.plan.stages.at(static_cast<std::size_t>(stage))
-      .ranks.at(static_cast<std::size_t>(place));
-}
-
-bool Session::is_here(int rank) const { return world_->process_of(rank) == world_->process(); }
-
-bool Session::all_reduce_or(bool flag) {
-  bool any = false;
-  for (const std::string& each : world_->exchange(flag ? "yes" : "no", kPatienceS)) {
-    any = any || each == "yes";
+void Session::end_paused_segment() {
+  if (running_ != nullptr) {
+    MILLRACE_CHECK(running_->is_paused());
+    running_->stop();
+    running_->join();
   }
-  return any;
 }
 
-HeldStage& Session::held(int stage, int replica, int part) {
-  return workers_[static_cast<std::size_t>(rank_of(stage, replica, part))]->held(stage);
+// Most rules exist to avoid a meeting in every step, so they get one only where the ranks wait for
+// each other anyway. An overlapping rule has taken a part of the gradient before the vote.
+bool Session::is_atomic(int64_t num_steps) const {
+  const bool waits = num_steps == 1 || (options_.pauses && can_pause());
+  return recovers() && has_flush() && !setup_.on_demand &&
+         (!has_rule() || (waits && !find_rule(setup_.plan.rule).traits.overlaps));
 }
 
-const Worker& Session::worker(int rank) const {
-  return *workers_.at(static_cast<std::size_t>(rank));
+int64_t Session::train(const BatchSource& source, int64_t first_step, int64_t num_steps,
+                       const Callback& callback, UpdateObserver* observer) {
+  if (num_steps <= 0) {
+    return 0;
+  }
+  const std::shared_ptr<const Feed> feed = source.feed(first_step, num_parts());
+  const int64_t steps_per_epoch = source.steps_per_epoch();
+  return train_steps(*feed, nullptr,
+                     position_after({.steps_per_epoch = steps_per_epoch}, first_step, false),
+                     num_steps, LrSchedule(setup_.train, steps_per_epoch), callback, observer);
 }
 
-bool Session::recovers() const {
-  return setup_.recovers && !emulation_ && setup_.plan.graph.method == GraphMethod::kNoGraph;
+int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t epoch,
+                       int64_t first_step, int64_t num_steps, const Callback& callback,
+                       UpdateObserver* observer) {
+  const std::unique_ptr<BatchSource> source = data_mode_->source_in_order(dataset, order);
+  if (first_step >= order.steps_per_epoch()) {
+    return 0;
+  }
+  return train(*source, epoch * order.steps_per_epoch() + first_step, num_steps, callback,
+               observer);
 }
 
-std::vector<HeldStage*> Session::held_stages() {
-  std::vector<HeldStage*> all;
-  for (const int rank : ranks_) {
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      all.push_back(&workers_[static_cast<std::size_t>(rank)]->held(stage));
+int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
+                       const LrSchedule& lr, const Callback& callback, UpdateObserver* observer) {
+  const std::size_t num_readers = ranks_.held_stages().size();
+  // Without a flush, a rank of another process may be a whole pipeline ahead of those here.
+  const int64_t steps_ahead = has_flush() ? 2 : 2 * (setup_.plan.workers + 1);
+  // Elsewhere, the sizes of the microbatches would change the updates, or dead rows are computed.
+  const bool balances_rows =
+      has_flush() && !has_rule() && setup_.plan.split_parts == 1 && setup_.train.device == "cpu";
+  feed.begin_segment(setup_.balances_samples ? 1 : num_parts(), num_readers, steps_ahead,
+                     balances_rows);
+  const auto train_on = [&](const Feed& parts) {
+    return train_steps(parts, &feed, position, num_steps, lr, callback, observer);
+  };
+  const int64_t steps =
+      setup_.balances_samples ? train_on(PaddedFeed(feed, num_parts(), *trained_)) : train_on(feed);
+  feed.advance(steps);
+  return steps;
+}
+
+// `stream`: the feed or its source, if this thread must read its batches.
+int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosition& position,
+                             int64_t num_steps, const LrSchedule& lr, const Callback& callback,
+                             UpdateObserver* observer) {
+  const Plan& plan = setup_.plan;
+  const bool norms = needs_gradient_norm(setup_.train) && !clips_locally(plan);
+  const LoweredSegment schedule =
+      lower_segment(ranks_.schedule(), plan, num_steps, ranks_.links(), norms);
+  const LoweredSchedule& lowered = schedule.lowered;
+  internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
+  const auto broken = [this] { return world().first_cause().has_value(); };
+  StepGate gate(lowered.round_steps, broken);
+  // Another process may report a step that this one has not read yet. The board must not wait for
+  // it, because the thread that reads the stream also reads the board.
+  const auto step_samples = [&feed, stream](int64_t step) {
+    return stream == nullptr ? feed.step_samples(step) : stream->poll_samples(step).value_or(-1);
+  };
+  TrainSegment segment;
+  segment.atomic = is_atomic(num_steps);
+  StepBoard board(step_samples, ranks_.num_replicas(plan.num_stages() - 1),
+                  norms || segment.atomic);
+  segment.schedule = &schedule;
+  segment.feed = &feed;
+  segment.num_steps = num_steps;
+  segment.lr = &lr;
+  segment.first_step = position.step;
+  segment.loss_scale = loss_scale_;
+  segment.gate = &gate;
+  std::optional<Dealer> dealer;
+  if (setup_.on_demand) {
+    check_on_demand(lowered);
+    dealer.emplace(num_steps, static_cast<int>(plan.stages.front().ranks.size()));
+  }
+  segment.observer = observer;
+  segment.keeps_gradients = options_.keeps_gradients;
+  segment.overrides = options_.overrides == nullptr ? StepOverrides() : *options_.overrides;
+  StepPause pause(ranks_.used().size(), broken, [stream] {
+    if (stream != nullptr) {
+      stream->wake();
     }
+  });
+  pause.resume(segment.overrides);
+  segment.pause = options_.pauses && can_pause() ? &pause : nullptr;
+  FailureLog failures([this, &segment] {
+    if (!segment.atomic) {
+      ranks_.coordination().request_stop();
+    }
+  });
+  segment.failures = recovers() ? &failures : nullptr;
+  state_.spread_aliases();
+  ranks_.coordination().begin(gate, board, dealer ? &*dealer : nullptr, &pause);
+  segment.dealer = ranks_.coordination().part_source();
+  segment.board = &ranks_.coordination().reporter();
+  return RunningSegment(*this, segment, board, stream, position, callback).serve();
+}
+
+// The ranks' part of train(): their steps, which all processes then know, and in the leading one
+// every report.
+int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
+  std::atomic<int64_t> own_steps{0};
+  ranks_.run([&](int rank) {
+    const int64_t done = ranks_.worker(rank).train(segment);
+    if (rank == ranks_.used().front()) {
+      own_steps = done;
+    }
+  });
+  if (segment.dealer != nullptr) {
+    own_steps = segment.gate->furthest() + 1;  // replicas do different numbers of their own
   }
-  return all;
+  while (!segment.atomic && own_steps > 0 && segment.feed->step_samples(own_steps - 1) == 0) {
+    --own_steps;  // empty steps that completed a round
+  }
+  // A process all of whose ranks are idle knows of none.
+  const int64_t steps = std::max<int64_t>(0, all_reduce_max(world(), own_steps.load(), kPatienceS));
+  if (segment.failures != nullptr) {
+    failure_ = first_failure(world(), *segment.failures);
+  }
+  if (setup_.train.scales_loss()) {
+    share_loss_scale();
+  }
+  if (world().leads() && !board.wait_complete(steps, kReportS)) {
+    throw Error(ErrorCode::kTimeout,
+                fmt::format("{} steps are done, and the losses of some were not reported within "
+                            "{:g} s",
+                            steps, kReportS));
+  }
+  return steps;
+}
+
+// A process whose ranks are all idle has seen no gradient.
+void Session::share_loss_scale() {
+  std::optional<LossScale> own;
+  if (!ranks_.used().empty()) {
+    own = ranks_.worker(ranks_.used().front()).loss_scale();
+  }
+  for (const std::optional<LossScale>& scale : all_gather(world(), own, kPatienceS)) {
+    loss_scale_ = scale.value_or(loss_scale_);
+  }
+}
+
+void Session::report_stalls(const Callback& callback) {
+  if (monotonic_s() - waits_told_s_ < kLongWaitS) {
+    return;
+  }
+  for (const RankWait& wait : world().waits()) {
+    if (wait.waited_s < kLongWaitS) {
+      continue;
+    }
+    waits_told_s_ = monotonic_s();
+    callback.on_stall(fmt::format(
+        "rank {} ({}) has waited {:.0f} s for {} from rank {}{}", wait.rank,
+        describe_stages(setup_.plan.stages_of_rank(wait.rank)), wait.waited_s, to_string(wait.tag),
+        wait.from,
+        wait.last_heard_s < 0
+            ? ""
+            : fmt::format(", whose process was last heard {:.0f} s ago", wait.last_heard_s)));
+  }
 }
 
 }  // namespace millrace

@@ -1,17 +1,14 @@
-// A session's tensors by name: the pieces that this process holds, and where values are loaded.
+#include "millrace/train/session_state.h"
+
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
-#include <map>
-#include <set>
-#include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/whole_parameter.h"
 #include "millrace/schedule/policy.h"
-#include "millrace/train/session.h"
 
 namespace millrace {
 namespace {
@@ -166,41 +163,41 @@ std::map<std::string, std::vector<HeldTensor>> places_by_name(
 
 }  // namespace
 
-std::vector<StatePiece> Session::state_pieces() {
-  average_buffers();
-  std::map<std::pair<int, int>, at::Tensor> settled = settle();
-  std::vector<StatePiece> pieces;
-  const auto offer = [&pieces](int64_t section, std::vector<HeldTensor> tensors) {
+std::vector<StatePiece> SessionState::pieces() {
+  ranks_.average_buffers();
+  ConsensusWeights settled = ranks_.settle();
+  std::vector<StatePiece> offered;
+  const auto offer = [&offered](int64_t section, std::vector<HeldTensor> tensors) {
     for (HeldTensor& tensor : tensors) {
       if (tensor.is_offered) {
-        pieces.push_back({std::move(tensor.whole), section << 32 | tensor.place,
-                          std::move(tensor.ranges), [values = tensor.values] { return values; }});
+        offered.push_back({std::move(tensor.whole), section << 32 | tensor.place,
+                           std::move(tensor.ranges), [values = tensor.values] { return values; }});
       }
     }
   };
-  for (const int rank : ranks_) {
-    for (const int stage : setup_.plan.stages_of_rank(rank)) {
-      HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
-      offer(stage, ParameterLister(*setup_.model, held).list(settled[{rank, stage}]));
-      offer(setup_.plan.num_stages() + stage, held_buffers(held));
+  for (const int rank : ranks_.used()) {
+    for (const int stage : ranks_.plan().stages_of_rank(rank)) {
+      HeldStage& held = ranks_.worker(rank).held(stage);
+      offer(stage, ParameterLister(ranks_.model(), held).list(settled[{rank, stage}]));
+      offer(ranks_.plan().num_stages() + stage, held_buffers(held));
     }
   }
-  return pieces;
+  return offered;
 }
 
-std::vector<NamedTensor> Session::state() {
+std::vector<NamedTensor> SessionState::gather() {
   std::vector<NamedTensor> tensors;
-  StateTransfer(*world_, state_pieces())
-      .run([this](const std::string& /*name*/) { return world_->leads(); },
+  StateTransfer(ranks_.world(), pieces())
+      .run([this](const std::string& /*name*/) { return ranks_.world().leads(); },
            [&](const TensorEntry& entry, const at::Tensor& tensor) {
              tensors.push_back({entry.name, entry.layer, tensor});
            });
   return tensors;
 }
 
-std::vector<NamedTensor> Session::state_everywhere(const std::set<std::string>& names) {
+std::vector<NamedTensor> SessionState::gather_everywhere(const std::set<std::string>& names) {
   std::vector<NamedTensor> tensors;
-  StateTransfer(*world_, state_pieces())
+  StateTransfer(ranks_.world(), pieces())
       .run([&](const std::string& name) { return names.empty() || names.contains(name); },
            [&](const TensorEntry& entry, const at::Tensor& tensor) {
              tensors.push_back({entry.name, entry.layer, tensor});
@@ -208,9 +205,9 @@ std::vector<NamedTensor> Session::state_everywhere(const std::set<std::string>& 
   return tensors;
 }
 
-TensorLoaders Session::loaders() {
+TensorLoaders SessionState::loaders() {
   TensorLoaders all;
-  for (auto& entry : places_by_name(*setup_.model, held_stages())) {
+  for (auto& entry : places_by_name(ranks_.model(), ranks_.held_stages())) {
     all[entry.first] = [places = std::move(entry.second)](const at::Tensor& value) {
       for (const HeldTensor& place : places) {
         copy_into(place, value);
@@ -220,7 +217,7 @@ TensorLoaders Session::loaders() {
   return all;
 }
 
-std::size_t Session::load(const StateDict& values) {
+std::size_t SessionState::load(const StateDict& values) {
   std::vector<TensorEntry> entries;
   for (const auto& [name, value] : values) {
     entries.emplace_back().name = name;
@@ -236,35 +233,33 @@ std::size_t Session::load(const StateDict& values) {
   return found;
 }
 
-void Session::keep_optimizer_state(const std::vector<TensorEntry>& tensors) {
-  for (const std::string& name : optimizer_state(setup_.train).omitted) {
+void SessionState::keep_optimizer_state(const std::vector<TensorEntry>& tensors) {
+  for (const std::string& name : optimizer_state(ranks_.setup().train).omitted) {
     if (std::ranges::none_of(
             tensors, [&](const TensorEntry& entry) { return entry.name.ends_with("/" + name); })) {
       continue;
     }
-    run([&](int rank) {
-      for (const int stage : setup_.plan.stages_of_rank(rank)) {
-        HeldStage& held = workers_[static_cast<std::size_t>(rank)]->held(stage);
-        held.optimizer->keep_state(name);
-        if (held.shared_update != nullptr) {
-          held.shared_update->share_state();
-        }
+    ranks_.run_stages([&](int /*rank*/, HeldStage& held) {
+      held.optimizer->keep_state(name);
+      if (held.shared_update != nullptr) {
+        held.shared_update->share_state();
       }
     });
   }
 }
 
-StateDict Session::aliases() {
-  const std::vector<HeldStage*> stages = held_stages();
+StateDict SessionState::aliases() {
+  const std::vector<HeldStage*> stages = ranks_.held_stages();
   const auto updates_in_place = [this](const HeldStage* held) {
     return held->sharded == nullptr && held->stage.store().device().is_cpu() &&
-           aggregated_versions(schedule_.policy, schedule_.num_stages, held->index) == 1;
+           aggregated_versions(ranks_.schedule().policy, ranks_.schedule().num_stages,
+                               held->index) == 1;
   };
-  if (world_->spans_processes() || !has_flush() || has_rule() ||
+  if (ranks_.world().spans_processes() || !ranks_.schedule().flush || ranks_.setup().has_rule() ||
       !std::ranges::all_of(stages, updates_in_place)) {
     return {};
   }
-  auto all = places_by_name(*setup_.model, stages);
+  auto all = places_by_name(ranks_.model(), stages);
   for (const HeldStage* held : stages) {
     for (const BufferSlot& slot : held->stage.buffer_slots()) {
       if (held->replica > 0) {
@@ -296,35 +291,35 @@ StateDict Session::aliases() {
 }
 
 // Writes through an alias cannot be detected.
-void Session::spread_aliases() {
+void SessionState::spread_aliases() {
   for (const auto& [alias, copy] : alias_copies_) {
     copy.copy_(alias);
   }
 }
 
-StateDict Session::gradients() {
-  std::vector<StatePiece> pieces;
-  for (const HeldStage* held : held_stages()) {
+StateDict SessionState::gradients() {
+  std::vector<StatePiece> offered;
+  for (const HeldStage* held : ranks_.held_stages()) {
     for (const ParameterSlot& slot : held->stage.slots()) {
       if (held->replica == 0 && !slot.is_copy && (held->part == 0 || slot.is_shard())) {
-        HeldTensor tensor =
-            held_part(*setup_.model, slot, 0, held->gradient.narrow(0, slot.offset, slot.elements));
-        pieces.push_back({std::move(tensor.whole), held->index, std::move(tensor.ranges),
-                          [values = tensor.values] { return values; }});
+        HeldTensor tensor = held_part(ranks_.model(), slot, 0,
+                                      held->gradient.narrow(0, slot.offset, slot.elements));
+        offered.push_back({std::move(tensor.whole), held->index, std::move(tensor.ranges),
+                           [values = tensor.values] { return values; }});
       }
     }
   }
   StateDict all;
-  StateTransfer(*world_, std::move(pieces))
+  StateTransfer(ranks_.world(), std::move(offered))
       .run(
-          [this](const std::string& /*name*/) { return world_->leads(); },
+          [this](const std::string& /*name*/) { return ranks_.world().leads(); },
           [&all](const TensorEntry& entry, const at::Tensor& tensor) { all[entry.name] = tensor; });
   return all;
 }
 
-std::function<void()> Session::back_up_buffers() {
+std::function<void()> SessionState::back_up_buffers() {
   std::vector<std::pair<at::Tensor, at::Tensor>> saved;
-  for (const HeldStage* held : held_stages()) {
+  for (const HeldStage* held : ranks_.held_stages()) {
     for (const at::Tensor& buffer : held->buffers) {
       saved.emplace_back(
           buffer, buffer.to(at::kCPU, buffer.scalar_type(), /*non_blocking=*/false, /*copy=*/true));

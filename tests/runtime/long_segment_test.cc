@@ -139,7 +139,7 @@ TEST(LongSegment, TrainsBitForBitAsTheUnrolledSchedule) {
                          order.step_size(step), step);
     }
     for (int stage = 0; stage < 3; ++stage) {
-      HeldStage& held = session.held(stage);
+      HeldStage& held = session.ranks().held(stage);
       EXPECT_TRUE(at::equal(held.versions.newest_views().front().front(),
                             last.stages.at(stage).weights.front()));
     }
@@ -181,8 +181,8 @@ TEST(LongSegment, AStopWithRecomputationGivesTheWeightsOfAShorterSegment) {
   Session shorter(setup);
   shorter.train(data, order, 0, 0, steps, {});
   for (int stage = 0; stage < 3; ++stage) {
-    EXPECT_TRUE(
-        at::equal(stopped.held(stage).versions.newest(), shorter.held(stage).versions.newest()));
+    EXPECT_TRUE(at::equal(stopped.ranks().held(stage).versions.newest(),
+                          shorter.ranks().held(stage).versions.newest()));
   }
 }
 
@@ -215,8 +215,8 @@ TEST(LongSegment, AStreamOfUnknownLengthRunsInOneSegmentAndOldStepsAreForgotten)
     Session indexed(setup);
     indexed.train(data, order, 0, 0, kSteps, {});
     for (int stage = 0; stage < 3; ++stage) {
-      EXPECT_TRUE(
-          at::equal(streamed.held(stage).versions.newest(), indexed.held(stage).versions.newest()));
+      EXPECT_TRUE(at::equal(streamed.ranks().held(stage).versions.newest(),
+                            indexed.ranks().held(stage).versions.newest()));
     }
   }
 }

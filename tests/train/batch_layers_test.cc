@@ -73,7 +73,7 @@ TEST(BatchLayers, EveryLayoutEqualsTheOracleCutAlike) {
     WholeBatchOracle oracle(model, config, replicas * microbatches);
     std::vector<at::Tensor> weights;
     std::vector<std::string> names;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       if (tensor.name.find("running") == std::string::npos) {
         weights.push_back(tensor.tensor.clone());
         names.push_back(tensor.name);
@@ -207,11 +207,11 @@ TEST(BatchLayers, BuffersAreSavedAndLoadedByName) {
   Session trained(setup({8}, 1));
   trained.train(data, order, 0, 0, 1, {});
   Session loaded(setup({2, 6}, 2));
-  for (const NamedTensor& tensor : trained.state()) {
-    EXPECT_EQ(loaded.load({{tensor.name, tensor.tensor}}), 1U) << tensor.name;
+  for (const NamedTensor& tensor : trained.state().gather()) {
+    EXPECT_EQ(loaded.state().load({{tensor.name, tensor.tensor}}), 1U) << tensor.name;
   }
-  const LossSums a = trained.evaluate(data, 3);
-  const LossSums b = loaded.evaluate(data, 3);
+  const LossSums a = trained.evaluator().evaluate(data, 3);
+  const LossSums b = loaded.evaluator().evaluate(data, 3);
   EXPECT_NEAR(a.loss, b.loss, 1e-12);
   EXPECT_EQ(a.samples, 8);
 }
@@ -291,13 +291,13 @@ TEST(BatchLayers, SkipEdgesInsideAStage) {
                    .train = config});
   WholeBatchOracle oracle(model, config);
   std::vector<at::Tensor> weights;
-  for (const NamedTensor& tensor : session.state()) {
+  for (const NamedTensor& tensor : session.state().gather()) {
     weights.push_back(tensor.tensor.clone());
   }
   session.train(data, order, 0, 0, 1, {});
   weights = oracle.step(weights, data, order.epoch(0).data(), 6).stages.at(0).weights;
   std::size_t p = 0;
-  for (const NamedTensor& tensor : session.state()) {
+  for (const NamedTensor& tensor : session.state().gather()) {
     EXPECT_LE(relative_difference(tensor.tensor, weights[p++]), 1e-9) << tensor.name;
   }
 }

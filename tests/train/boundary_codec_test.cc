@@ -45,7 +45,8 @@ std::pair<double, double> gradients_through(const BoundaryCodec& codec) {
   setup.link_codecs[{0, 1}] = make_link_codec(codec);
   Session session(setup);
   // Half of 1.875^2 + 3.25^2 + 4.5^2 + 0.5^2.
-  EXPECT_EQ(session.evaluate(data, 1).loss, 17.2890625) << "evaluation is not compressed";
+  EXPECT_EQ(session.evaluator().evaluate(data, 1).loss, 17.2890625)
+      << "evaluation is not compressed";
   session.train(data, SampleOrder(1, 1, 1), 0, 0, 1, {});
   const std::map<std::string, at::Tensor> state = testing::state_of(session);
   return {1 - state.at("a.w").item<double>(), 1 - state.at("b.w").item<double>()};
@@ -118,7 +119,7 @@ TEST(BoundaryCodecRun, SendsExactlyThePredictedBytes) {
     EXPECT_EQ(message_bytes_by_link(job.predicted.trace), bytes) << codec;
     Session session(session_setup(job));
     session.train(*job.data().train, SampleOrder(32, 8, 1), 0, 0, 2, {});
-    EXPECT_EQ(message_bytes_by_link(session.trace()), bytes) << codec;
+    EXPECT_EQ(message_bytes_by_link(session.tracer().trace()), bytes) << codec;
   }
 }
 

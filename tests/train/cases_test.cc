@@ -79,7 +79,7 @@ TEST(SmallLastParts, TheLastSmallerBatchIsUsedAndEqualsTheOracle) {
         const SampleOrder order(13, 5, 1);
         WholeBatchOracle oracle(model, config);
         std::vector<at::Tensor> weights;
-        for (const NamedTensor& tensor : session.state()) {
+        for (const NamedTensor& tensor : session.state().gather()) {
           weights.push_back(tensor.tensor.clone());
         }
         for (int64_t epoch = 0; epoch < 2; ++epoch) {
@@ -100,7 +100,7 @@ TEST(SmallLastParts, TheLastSmallerBatchIsUsedAndEqualsTheOracle) {
           }
         }
         std::size_t p = 0;
-        for (const NamedTensor& tensor : session.state()) {
+        for (const NamedTensor& tensor : session.state().gather()) {
           EXPECT_LE(testing::relative_difference(tensor.tensor, weights[p]), 1e-9)
               << schedule << " " << tensor.name;
           ++p;
@@ -136,7 +136,7 @@ TEST(FewMicrobatches, AnyNumberFromOneWorksOnFourStages) {
       const Plan plan = plan_of(model, {2, 2, 2, 1}, 1, entry.name, microbatches);
       Session session({.model = &model, .plan = plan, .policy = "", .train = config});
       std::vector<at::Tensor> weights;
-      for (const NamedTensor& tensor : session.state()) {
+      for (const NamedTensor& tensor : session.state().gather()) {
         weights.push_back(tensor.tensor.clone());
       }
       const SampleOrder order(12, 6, 1);
@@ -151,7 +151,7 @@ TEST(FewMicrobatches, AnyNumberFromOneWorksOnFourStages) {
                         : weights_of(delayed.step(data, indices, 6, step == 1));
       }
       std::size_t p = 0;
-      for (const NamedTensor& tensor : session.state()) {
+      for (const NamedTensor& tensor : session.state().gather()) {
         EXPECT_LE(testing::relative_difference(tensor.tensor, weights[p]), flush ? 1e-9 : 0)
             << entry.name << " M=" << microbatches << " " << tensor.name;
         ++p;
@@ -220,7 +220,7 @@ TEST(WeightStashing, EqualsDelayedSgdBitForBitOn200Minibatches) {
     }
     const std::vector<at::Tensor> expected = weights_of(facts);
     std::size_t p = 0;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       if (tensor.name.find('/') == std::string::npos) {
         EXPECT_TRUE(at::equal(tensor.tensor, expected[p])) << tensor.name;
         ++p;
@@ -228,7 +228,7 @@ TEST(WeightStashing, EqualsDelayedSgdBitForBitOn200Minibatches) {
     }
     EXPECT_EQ(p, expected.size());
     for (int rank = 0; rank < plan.workers; ++rank) {
-      EXPECT_EQ(session.worker(rank).held(rank).versions.peak_live(), plan.workers - rank);
+      EXPECT_EQ(session.ranks().worker(rank).held(rank).versions.peak_live(), plan.workers - rank);
     }
   }
 }
@@ -247,7 +247,7 @@ TEST(UnevenSplit, EveryParameterIsTrainedWhateverTheCut) {
                      .policy = "",
                      .train = config_of(4)});
     int64_t elements = 0;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       elements += tensor.tensor.numel();
     }
     EXPECT_EQ(elements, model.num_parameters());
@@ -281,12 +281,12 @@ TEST(Evaluation, CountsEverySampleOnceWhateverTheLayout) {
                          .plan = plan_of(model, stages, replicas, "1f1b"),
                          .policy = "",
                          .train = config_of(8)});
-        const LossSums sums = session.evaluate(data, batch);
+        const LossSums sums = session.evaluator().evaluate(data, batch);
         EXPECT_EQ(sums.samples, 21);
         EXPECT_EQ(sums.correct, 7);
         EXPECT_NEAR(static_cast<double>(sums.correct) / static_cast<double>(sums.samples), 1.0 / 3,
                     1e-15);
-        const LossSums again = session.evaluate(data, 5);
+        const LossSums again = session.evaluator().evaluate(data, 5);
         EXPECT_NEAR(again.loss, sums.loss, 1e-12);
       }
     }
@@ -303,11 +303,11 @@ TEST(Replicas, HoldTheSameBitsAfterTraining) {
   Session session({.model = &model, .plan = plan, .policy = "", .train = config});
   session.train(data, SampleOrder(50, 10, 1), 0, 0, 5, {});
   for (int stage = 0; stage < plan.num_stages(); ++stage) {
-    EXPECT_TRUE(at::equal(session.held(stage, 0).versions.newest(),
-                          session.held(stage, 1).versions.newest()));
+    EXPECT_TRUE(at::equal(session.ranks().held(stage, 0).versions.newest(),
+                          session.ranks().held(stage, 1).versions.newest()));
   }
   // One reduction a step and stage, no more.
-  for (const RankTrace& rank : session.trace().ranks) {
+  for (const RankTrace& rank : session.tracer().trace().ranks) {
     int reductions = 0;
     for (const TraceEvent& event : rank.events) {
       reductions += event.action.kind == ActionKind::kReduce ? 1 : 0;

@@ -93,7 +93,7 @@ TEST(Clipping, ThreeAndFourOnTwoStagesAreOneVectorOfNormFive) {
     session.train(data, SampleOrder(8, 8, 1), 0, 0, 1, hooks);
     EXPECT_EQ(norms, std::vector<double>{5}) << "the norm before clipping";
     std::map<std::string, double> weights;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       weights[tensor.name] = tensor.tensor.item<double>();
     }
     EXPECT_NEAR(weights["three.w"], 1 - 0.6, 1e-15) << layout.schedule;
@@ -109,8 +109,8 @@ TEST(Clipping, ReplicasThatDifferClipTheirOwnGradientsWithoutCommunication) {
   plan.rule = "local-sgd";
   Session session({.model = &model, .plan = plan, .policy = "", .train = config_of(2, 2.0)});
   session.train(testing::count_to(2), SampleOrder(2, 2, 1), 0, 0, 1, {});
-  EXPECT_NEAR(session.held(0).versions.newest()[0].item<double>(), 1 - 1.5, 1e-15);
-  for (const RankTrace& rank : session.trace().ranks) {
+  EXPECT_NEAR(session.ranks().held(0).versions.newest()[0].item<double>(), 1 - 1.5, 1e-15);
+  for (const RankTrace& rank : session.tracer().trace().ranks) {
     for (const TraceEvent& event : rank.events) {
       EXPECT_TRUE(event.action.kind != ActionKind::kNorm);
     }
@@ -130,7 +130,7 @@ TEST(Clipping, ANormBelowTheLimitChangesNoBit) {
                      .train = config});
     session.train(data, SampleOrder(40, 8, 1), 0, 0, 5, {});
     std::vector<at::Tensor> all;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       all.push_back(tensor.tensor.clone());
     }
     return all;
@@ -158,7 +158,7 @@ TEST(Clipping, AgreesWithOneProcessInEveryLayout) {
     const Plan plan = plan_of(model, stages, replicas, "1f1b", microbatches);
     Session session({.model = &model, .plan = plan, .policy = "", .train = config});
     std::vector<at::Tensor> weights;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       if (tensor.name.find('/') == std::string::npos) {
         weights.push_back(tensor.tensor.clone());
       }
@@ -170,7 +170,7 @@ TEST(Clipping, AgreesWithOneProcessInEveryLayout) {
           oracle.step(weights, data, all.data() + order.step_begin(step), 8).stages.at(0).weights;
     }
     std::size_t p = 0;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       if (tensor.name.find('/') == std::string::npos) {
         EXPECT_LE(testing::relative_difference(tensor.tensor, weights[p]), 1e-9) << tensor.name;
         ++p;
@@ -180,8 +180,8 @@ TEST(Clipping, AgreesWithOneProcessInEveryLayout) {
     for (int stage = 0; stage < plan.num_stages(); ++stage) {
       const auto& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
       for (int replica = 1; replica < static_cast<int>(ranks.size()); ++replica) {
-        EXPECT_TRUE(at::equal(session.held(stage, replica).versions.newest(),
-                              session.held(stage).versions.newest()));
+        EXPECT_TRUE(at::equal(session.ranks().held(stage, replica).versions.newest(),
+                              session.ranks().held(stage).versions.newest()));
       }
     }
   }

@@ -62,7 +62,7 @@ Trained train_on(const std::string& device, DeviceRun run) {
   Trained trained;
   EXPECT_EQ(session.train(run.data, order, 0, 0, kSteps, {}), kSteps);
   trained.traffic = testing::take_device_traffic();
-  trained.evaluated = session.evaluate(run.data, run.train.batch).loss;
+  trained.evaluated = session.evaluator().evaluate(run.data, run.train.batch).loss;
   trained.state = testing::state_of(session);
   return trained;
 }
@@ -325,8 +325,8 @@ TEST(ComputeDevice, ACheckpointIsEvaluatedThereGroupByGroup) {
   manifest.optimizer = config.optimizer;
   CheckpointReader reader(save_session(session, model, config, folder.path("saved"), manifest));
   CheckpointModel saved(model, reader, plan, testing::test_device(1), /*weight_budget=*/2000);
-  EXPECT_NEAR(saved.evaluate(data, config.batch).loss, session.evaluate(data, config.batch).loss,
-              1e-10);
+  EXPECT_NEAR(saved.evaluate(data, config.batch).loss,
+              session.evaluator().evaluate(data, config.batch).loss, 1e-10);
 }
 
 TEST(ComputeDevice, ARunNamesItsDevicesAndCachesProfilesByTheirName) {

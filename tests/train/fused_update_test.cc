@@ -60,8 +60,8 @@ FusedState state_after_training(const SessionSetup& setup, UpdateObserver* obser
   session.train(data, order, 0, 2, 4, {}, observer);
   for (int stage = 0; stage < setup.plan.num_stages(); ++stage) {
     for (int replica = 1; replica < setup.plan.max_replicas(); ++replica) {
-      EXPECT_TRUE(at::equal(session.held(stage, replica).versions.newest(),
-                            session.held(stage, 0).versions.newest()));
+      EXPECT_TRUE(at::equal(session.ranks().held(stage, replica).versions.newest(),
+                            session.ranks().held(stage, 0).versions.newest()));
     }
   }
   return testing::state_of(session);
@@ -126,7 +126,7 @@ TEST(SharedUpdates, KeepOneCopyOfTheOptimizerState) {
   const Model model = wide_fused_model(at::kFloat);
   Session session(fused_setup(model, testing::plan_of(model, {5}, 2, "1f1b"), "adam"));
   const auto memory = [&](int replica, std::size_t buffer) {
-    return session.held(0, replica).optimizer->state().at(buffer).tensor.const_data_ptr();
+    return session.ranks().held(0, replica).optimizer->state().at(buffer).tensor.const_data_ptr();
   };
   EXPECT_EQ(memory(0, 0), memory(1, 0));
   EXPECT_EQ(memory(0, 1), memory(1, 1));

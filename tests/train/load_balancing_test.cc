@@ -64,7 +64,7 @@ DealtOutcome train_dealt(const Model& model, const DealtRun& run) {
     for (const int64_t steps : run.segments) {
       outcome.steps[p] += session.train(data, order, 0, outcome.steps[p], steps, hooks);
     }
-    EXPECT_FALSE(session.trace().ranks.empty());
+    EXPECT_FALSE(session.tracer().trace().ranks.empty());
     if (!worlds.empty()) {
       worlds[p]->close(30);
     }

@@ -249,7 +249,7 @@ TEST(Loading, WaitingForSamplesIsNoComputing) {
                    .policy = "",
                    .train = config_with("parallel", 8)});
   session.train(data, order, 0, 0, 5, {});
-  const Trace trace = session.trace();
+  const Trace trace = session.tracer().trace();
   double wait_s = 0;
   for (const TraceEvent& event : trace.ranks[0].events) {
     EXPECT_LE(event.wait_s, event.end_s - event.start_s);

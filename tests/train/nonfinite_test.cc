@@ -131,9 +131,9 @@ void expect_stop(const SessionSetup& setup, int stage) {
   EXPECT_THAT(error.message(), HasSubstr("\"spoiler.b\" in stage " + std::to_string(stage) +
                                          " is NaN or infinite at step 3:"));
   EXPECT_THAT(error.message(), HasSubstr("on_nonfinite"));
-  EXPECT_TRUE(at::isfinite(session.held(stage).sharded != nullptr
-                               ? session.held(stage).sharded->weights()
-                               : session.held(stage).versions.newest())
+  EXPECT_TRUE(at::isfinite(session.ranks().held(stage).sharded != nullptr
+                               ? session.ranks().held(stage).sharded->weights()
+                               : session.ranks().held(stage).versions.newest())
                   .all()
                   .item<bool>());
 }

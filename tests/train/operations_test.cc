@@ -48,7 +48,7 @@ class CustomOperations : public ::testing::Test {
     setup.measures_stash = true;
     Session session(setup);
     session.train(*job_.data().train, SampleOrder(job_.data().train->size(), 12, 1), 0, 0, 2, {});
-    return {testing::state_of(session), session.worker(0).peak_stash_bytes()};
+    return {testing::state_of(session), session.ranks().worker(0).peak_stash_bytes()};
   }
 
   ScratchFolder folder_;

@@ -59,9 +59,9 @@ Outcome run(const Model& model, const Plan& plan, const TrainConfig& config,
     };
     outcome.steps[static_cast<std::size_t>(process)] =
         session.train(data, order, 0, 0, num_steps, hooks);
-    const LossSums evaluated = session.evaluate(data, 7);
+    const LossSums evaluated = session.evaluator().evaluate(data, 7);
     std::map<std::string, at::Tensor> state = state_of(session);
-    const Trace trace = session.trace();
+    const Trace trace = session.tracer().trace();
     if (process == 0) {
       outcome.state = std::move(state);
       outcome.evaluated = evaluated;
@@ -84,7 +84,7 @@ Outcome run_alone(const Model& model, const Plan& plan, const TrainConfig& confi
   session.train(data, order, 0, 0, num_steps, {.on_step = [&](const StepEvent& event) {
                   outcome.losses.push_back(event.loss_sum);
                 }});
-  outcome.evaluated = session.evaluate(data, 7);
+  outcome.evaluated = session.evaluator().evaluate(data, 7);
   outcome.state = state_of(session);
   return outcome;
 }
@@ -174,14 +174,14 @@ TEST(Processes, FirstStepsAreGathered) {
     Session session(
         {.model = &model, .world = &world, .plan = plan, .policy = "", .train = config_of(8)});
     session.train(data, order, 0, 0, 10, {});
-    EXPECT_FALSE(session.recent_steps());
-    EXPECT_FALSE(session.all_recent_steps());
+    EXPECT_FALSE(session.tracer().recent_steps());
+    EXPECT_FALSE(session.tracer().all_recent_steps());
     session.train(data, order, 0, 10, 12, {});
-    const Trace own = session.recent_steps().value();
+    const Trace own = session.tracer().recent_steps().value();
     ASSERT_EQ(own.ranks.size(), 1U);
     EXPECT_EQ(own.ranks[0].rank, process);
     EXPECT_EQ(own.step_s > 0, process == 0) << "of the first stage";
-    const Trace all = session.all_recent_steps().value();
+    const Trace all = session.tracer().all_recent_steps().value();
     ASSERT_EQ(all.ranks.size(), 2U);
     EXPECT_EQ(all.ranks[static_cast<std::size_t>(process)], own.ranks[0]);
     EXPECT_GT(all.ranks[0].compute_s, 0);
@@ -229,8 +229,8 @@ std::map<std::string, at::Tensor> run_segments(const Model& model, const Plan& p
       session.train(data, order, 0, step, end - step, {});
       step = end;
     }
-    const std::vector<NamedTensor> state = session.state();
-    const std::vector<NamedTensor> replicas = all_gather(world, session.replica_state().tensors);
+    const std::vector<NamedTensor> state = session.state().gather();
+    const std::vector<NamedTensor> replicas = all_gather(world, session.replicas().save().tensors);
     if (process == 0) {
       for (const std::vector<NamedTensor>* tensors : {&state, &replicas}) {
         for (const NamedTensor& tensor : *tensors) {
@@ -279,7 +279,7 @@ TEST(Processes, ReplicasThatStartFromOtherWeightsAreRejected) {
     Session session(
         {.model = &model, .world = &world, .plan = plan, .policy = "", .train = config_of(6)});
     EXPECT_NO_THROW(check_equal_weights(session, plan));
-    session.held(0, process).versions.newest()[0].add_(process);
+    session.ranks().held(0, process).versions.newest()[0].add_(process);
     check_equal_weights(session, plan);
   });
   for (const auto& error : errors) {

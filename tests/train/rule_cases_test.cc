@@ -79,10 +79,10 @@ TEST(WhenToReduce, AfterTheLastPartOfAStep) {
                      .train = config_of(4)});
     session.train(data, SampleOrder(4, 4, 1), 0, 0, 1, {});
     for (const int replica : {0, 1}) {
-      EXPECT_NEAR(session.held(0, replica).versions.newest()[0].item<double>(), 0.25, 1e-15)
+      EXPECT_NEAR(session.ranks().held(0, replica).versions.newest()[0].item<double>(), 0.25, 1e-15)
           << rule << " on worker " << replica;
     }
-    for (const RankTrace& rank : session.trace().ranks) {
+    for (const RankTrace& rank : session.tracer().trace().ranks) {
       int reductions = 0;
       for (const TraceEvent& event : rank.events) {
         reductions += event.action.kind == ActionKind::kReduce ? 1 : 0;

@@ -326,7 +326,7 @@ TEST(Schedules, MeasuredStashIsThePredictedOne) {
     for (int rank = 0; rank < 4; ++rank) {
       const auto predicted =
           static_cast<double>(job.predicted.ranks[static_cast<std::size_t>(rank)].peak_stash_bytes);
-      EXPECT_NEAR(static_cast<double>(session.worker(rank).peak_stash_bytes()), predicted,
+      EXPECT_NEAR(static_cast<double>(session.ranks().worker(rank).peak_stash_bytes()), predicted,
                   0.1 * predicted)
           << "rank " << rank;
     }

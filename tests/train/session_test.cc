@@ -9,6 +9,7 @@
 #include <thread>
 
 #include "millrace/base/clock.h"
+#include "millrace/train/session/worker_setup.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -46,8 +47,8 @@ TEST(Stop, DrainsAndEqualsARunOfThatLength) {
       EXPECT_EQ(reported, done) << "every step that was done is told";
       Session reference({.model = &model, .plan = plan, .policy = "", .train = config_of(4)});
       ASSERT_EQ(reference.train(data, order, 0, 0, done, {}), done);
-      const std::vector<NamedTensor> a = session.state();
-      const std::vector<NamedTensor> b = reference.state();
+      const std::vector<NamedTensor> a = session.state().gather();
+      const std::vector<NamedTensor> b = reference.state().gather();
       ASSERT_EQ(a.size(), b.size());
       for (std::size_t i = 0; i < a.size(); ++i) {
         EXPECT_TRUE(at::equal(a[i].tensor, b[i].tensor)) << schedule << " " << a[i].name;
@@ -225,7 +226,7 @@ TEST(Trace, HoldsEveryActionInOrderWithCausesBeforeEffects) {
                    .policy = "",
                    .train = config_of(4)});
   session.train(data, SampleOrder(40, 4, 1), 0, 0, 10, {});
-  const Trace trace = session.trace();
+  const Trace trace = session.tracer().trace();
   EXPECT_EQ(trace.num_steps, 10);
   EXPECT_TRUE(trace.complete);
   ASSERT_EQ(trace.ranks.size(), 2U);
@@ -265,6 +266,23 @@ TEST(SessionSetup, HasEveryOptionOfTheConfiguration) {
   EXPECT_TRUE(setup.on_demand);
   EXPECT_EQ(setup.timeout_s, 7);
   EXPECT_EQ(setup.train, config.train);
+}
+
+TEST(WorkerSetup, NumbersReplicasInThePlansOrderAndGroupsThemByRank) {
+  const Model model = testing::mlp4();
+  Plan plan = plan_of(model, {3, 4}, 2, "1f1b");
+  plan.workers = 5;
+  plan.stages[0].ranks = {0, 1};
+  plan.stages[1].ranks = {4, 2};
+  const SessionSetup setup = session_setup(model, plan, RunConfig());
+  const WorkerSetup worker = worker_setup(setup, 2, {.reduces_concurrently = false});
+  ASSERT_EQ(worker.stages.size(), 1U);
+  EXPECT_EQ(worker.stages[0].layers, (std::vector<int>{3, 4, 5, 6}));
+  EXPECT_EQ(worker.stages[0].replica, 1);
+  EXPECT_EQ(worker.stages[0].replicas, (std::vector<int>{2, 4}));
+  EXPECT_EQ(worker.used_ranks, (std::vector<int>{0, 1, 2, 4}));
+  EXPECT_EQ(worker.stage_of_layer, (std::vector<int>{0, 0, 0, 1, 1, 1, 1}));
+  EXPECT_FALSE(worker.buckets.concurrent);
 }
 
 }  // namespace

@@ -97,7 +97,7 @@ TEST(LayerwiseSharding, EveryLayoutTrainsEvaluatesAndResumesLikeOneRank) {
   const testing::TensorData data = testing::mlp4_data(kUnitSamples);
   Session single = session_of(testing::plan_of(model, {12}, 1, "1f1b"));
   train_unit_steps(single, 0, 1);
-  const double loss = single.evaluate(data, 4).loss;
+  const double loss = single.evaluator().evaluate(data, 4).loss;
   StateDict handed;
   for (const auto& [name, tensor] : testing::state_of(single)) {
     handed[name] = tensor;
@@ -109,10 +109,10 @@ TEST(LayerwiseSharding, EveryLayoutTrainsEvaluatesAndResumesLikeOneRank) {
     SCOPED_TRACE(layout);
     Session session = session_of(plan);
     train_unit_steps(session, 0, 1);
-    EXPECT_NEAR(session.evaluate(data, 4).loss, loss, 1e-9 * loss);
+    EXPECT_NEAR(session.evaluator().evaluate(data, 4).loss, loss, 1e-9 * loss);
     const std::map<std::string, at::Tensor> own = testing::state_of(session);
     train_unit_steps(session, 2, 1);  // which loading must undo
-    ASSERT_EQ(session.load(handed), expected.size());
+    ASSERT_EQ(session.state().load(handed), expected.size());
     train_unit_steps(session, 1, 2);
     for (const auto& [name, tensor] : testing::state_of(session)) {
       EXPECT_LE(testing::relative_difference(tensor, expected.at(name)), 1e-9) << name;
@@ -147,16 +147,16 @@ TEST(LayerwiseSharding, HoldsOneUnitOfWeightsAndTwoOfGradientsAndSendsThreeTimes
   const auto expect_bytes = [&](int64_t found, double expected) {
     EXPECT_NEAR(static_cast<double>(found), expected, 0.001 * whole);
   };
-  expect_bytes(session.held(0).memory().weight_bytes, whole / 4);
+  expect_bytes(session.ranks().held(0).memory().weight_bytes, whole / 4);
   train_unit_steps(session, 0, 1);
-  const Trace trace = session.trace();
-  session.evaluate(testing::mlp4_data(kUnitSamples), 4);
+  const Trace trace = session.tracer().trace();
+  session.evaluator().evaluate(testing::mlp4_data(kUnitSamples), 4);
   for (int rank = 0; rank < 4; ++rank) {
-    const MemoryUse& peak = session.worker(rank).peak_memory();
+    const MemoryUse& peak = session.ranks().worker(rank).peak_memory();
     expect_bytes(peak.weight_bytes, whole / 4 + kWideLayerBytes);
     expect_bytes(peak.gradient_bytes, whole / 4 + 2 * kWideLayerBytes);
     expect_bytes(peak.optimizer_bytes, 2 * whole / 4);
-    expect_bytes(session.held(0, rank).memory().total(), whole);
+    expect_bytes(session.ranks().held(0, rank).memory().total(), whole);
     int64_t sent = 0;
     for (const TraceEvent& event : trace.ranks[static_cast<std::size_t>(rank)].events) {
       sent += event.bytes;

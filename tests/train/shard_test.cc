@@ -69,7 +69,7 @@ Trained train(const Model& model, const Plan& plan, const TrainConfig& config) {
   Callback hooks;
   hooks.on_step = [&](const StepEvent& event) { trained.loss += event.loss_sum; };
   EXPECT_EQ(session.train(data, order, 0, 0, 30, hooks), 30);
-  trained.evaluated = session.evaluate(data, 16).loss;
+  trained.evaluated = session.evaluator().evaluate(data, 16).loss;
   // Training goes on as if nothing had been evaluated or saved.
   testing::state_of(session);
   EXPECT_EQ(session.train(data, order, 0, 30, 21, hooks), 21);
@@ -156,10 +156,10 @@ TEST(ShardedTraining, GoesOnFromAnyLayoutBitForBit) {
     first.train(data, order, 0, 0, 10, {});
     Session second = session_of(to);
     for (const auto& [name, tensor] : testing::state_of(first)) {
-      ASSERT_EQ(second.load({{name, tensor}}), 1U) << name;
+      ASSERT_EQ(second.state().load({{name, tensor}}), 1U) << name;
     }
-    EXPECT_EQ(second.load({{"linear9.weight", expected.begin()->second}}), 0U);
-    EXPECT_THROW(second.load({{"linear2.weight/m", at::zeros({3}, at::kDouble)}}), Error);
+    EXPECT_EQ(second.state().load({{"linear9.weight", expected.begin()->second}}), 0U);
+    EXPECT_THROW(second.state().load({{"linear2.weight/m", at::zeros({3}, at::kDouble)}}), Error);
     second.train(data, order, 0, 10, 10, {});
     for (const auto& [name, tensor] : testing::state_of(second)) {
       EXPECT_TRUE(at::equal(tensor, expected.at(name))) << name;
@@ -253,13 +253,13 @@ TEST(ShardedTraining, HoldsTheBytesOfTheFormulas) {
           for (int rank = 0; rank < replicas; ++rank) {
             SCOPED_TRACE(std::string(to_string(shard)) + " " + optimizer + " rank " +
                          std::to_string(rank) + " of " + std::to_string(replicas));
-            const MemoryUse& use = session.worker(rank).peak_memory();
+            const MemoryUse& use = session.ranks().worker(rank).peak_memory();
             EXPECT_NEAR(static_cast<double>(use.weight_bytes), formula[0], 0.1 * formula[0]);
             EXPECT_NEAR(static_cast<double>(use.gradient_bytes), formula[1], 0.1 * formula[1]);
             EXPECT_NEAR(static_cast<double>(use.optimizer_bytes), formula[2], 0.1 * formula[2]);
           }
           // Between steps, what is kept.
-          const double kept = static_cast<double>(session.held(0).memory().weight_bytes);
+          const double kept = static_cast<double>(session.ranks().held(0).memory().weight_bytes);
           EXPECT_NEAR(kept, shard == Shard::kZero3 ? unit / p : unit, 0.1 * unit / p);
         }
       }

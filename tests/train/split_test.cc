@@ -102,7 +102,7 @@ Outcome train(const ResolvedRun& job, const Plan& plan, int64_t epochs, int64_t 
         *job.data().train, order, epoch, 0, steps,
         {.on_step = [&](const StepEvent& event) { outcome.losses.push_back(event.loss); }});
   }
-  outcome.evaluated = session.evaluate(*job.data().test, 8);
+  outcome.evaluated = session.evaluator().evaluate(*job.data().test, 8);
   outcome.state = state_of(session);
   return outcome;
 }
@@ -191,7 +191,7 @@ TEST_F(SplitRuns, CheckpointsGoFromSplitToWholeAndBack) {
       checkpoint.tensors.push_back({name, "", tensor});
     }
     Session second({.model = &job.model(), .plan = *to, .policy = "", .train = job.config.train});
-    second.load(by_name(checkpoint.tensors));
+    second.state().load(by_name(checkpoint.tensors));
     for (const NamedTensor& saved : checkpoint.tensors) {
       EXPECT_EQ(testing::max_difference(state_of(second).at(saved.name), saved.tensor), 0)
           << saved.name;
@@ -231,7 +231,7 @@ TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
       session.train(data, SampleOrder(40, batch, 1), 0, 0, 2, {});
       const int64_t gathered = batch * 4 * 8 / parts * (parts - 1);
       const int64_t summed = batch * 64 * 8 * 2 / parts * (parts - 1);
-      const Trace trace = session.trace();
+      const Trace trace = session.tracer().trace();
       for (const RankTrace& rank : trace.ranks) {
         int64_t forward = 0;
         int64_t backward = 0;
@@ -243,8 +243,8 @@ TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
       }
       int64_t elements = 0;
       for (int part = 0; part < parts; ++part) {
-        elements += session.held(0, 0, part).gradient.numel();
-        EXPECT_NEAR(static_cast<double>(session.held(0, 0, part).gradient.numel()) * parts,
+        elements += session.ranks().held(0, 0, part).gradient.numel();
+        EXPECT_NEAR(static_cast<double>(session.ranks().held(0, 0, part).gradient.numel()) * parts,
                     static_cast<double>(model.num_parameters()),
                     0.05 * static_cast<double>(model.num_parameters()));
       }

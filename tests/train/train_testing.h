@@ -22,7 +22,7 @@ inline TrainConfig config_of(int64_t batch, double lr = 0.1) {
 // Copies of all tensors by name.
 inline std::map<std::string, at::Tensor> state_of(Session& session) {
   std::map<std::string, at::Tensor> state;
-  for (const NamedTensor& tensor : session.state()) {
+  for (const NamedTensor& tensor : session.state().gather()) {
     state[tensor.name] = tensor.tensor.clone();
   }
   return state;

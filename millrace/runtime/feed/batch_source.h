@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <vector>
 
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
@@ -28,24 +29,35 @@ class BatchSource {
 };
 
 // Independent samples in a SampleOrder.
-class DatasetSource final : public BatchSource {
+class DatasetSource : public BatchSource {
  public:
-  // The dataset and the model outlive the source. `batch` is that of the order. `balanced`: its
-  // feeds are BalancedFeeds.
+  // The dataset and the model outlive the source. `batch` is that of the order.
   DatasetSource(const Dataset& dataset, SampleOrder order, int64_t batch, uint64_t seed,
-                const Model& model, bool balanced = false);
+                const Model& model);
 
   int64_t steps_per_epoch() const override { return order_.steps_per_epoch(); }
   int64_t samples_before(int64_t step) const override;
   std::shared_ptr<const Feed> feed(int64_t first_step, int64_t parts) const override;
 
+ protected:
+  struct Epoch {
+    const Dataset& dataset;
+    const Dataset& augmented;  // the same, or its Dataset::in_epoch()
+    std::shared_ptr<const std::vector<int64_t>> order;
+    int64_t batch;
+    const Model& model;
+  };
+
  private:
+  // Cuts the epoch's steps into microbatches. By default, a DatasetFeed.
+  virtual std::unique_ptr<const Feed> epoch_feed(const Epoch& epoch, int64_t first_step,
+                                                 int64_t parts) const;
+
   const Dataset& dataset_;
   SampleOrder order_;
   int64_t batch_;
   uint64_t seed_;
   const Model& model_;
-  bool balanced_;
 };
 
 }  // namespace millrace

@@ -26,7 +26,7 @@ Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, c
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
     Lane& own = lanes_.try_emplace(held->index, worker, *held, model).first->second;
     if (held->halo != nullptr) {
-      own.halo = held->halo->for_evaluation(*feed.chunk(held->replica));
+      own.halo = held->halo->for_evaluation(feed);
     }
     if (held->sharded != nullptr) {
       held->sharded->begin_segment(/*layerwise=*/true);
@@ -119,15 +119,16 @@ void Worker::Evaluation::run_layers(Lane& own, int64_t microbatch, Tensors& take
   }
   stage.set_data(batch, taken);
   if (own.halo) {
-    taken.front() = own.halo->store().sources(*feed_.chunk(microbatch), taken.front());
+    taken.front() = own.halo->extend(feed_, microbatch, taken.front());
   }
   Stash stash;
   LossSums sums;
-  own.outputs = stage.forward(LayerContext{.training = false,
-                                           .buffers = own.held->buffers,
-                                           .peers = own.held->layer_peers(),
-                                           .blocks = feed_.blocks(microbatch, batch)},
-                              taken, parameters, batch.target, stash, sums);
+  LayerContext context{.training = false,
+                       .buffers = own.held->buffers,
+                       .peers = own.held->layer_peers(),
+                       .blocks = batch.blocks};
+  feed_.extend_context(microbatch, context);
+  own.outputs = stage.forward(context, taken, parameters, batch.target, stash, sums);
   if (own.held->part == 0) {  // all parts see the same samples
     sums_ += sums;
     if (model_outputs_ != nullptr && stage.is_last()) {
@@ -147,12 +148,11 @@ void Worker::Evaluation::receive(const Action& action) {
 }
 
 void Worker::Evaluation::send_halo(const Action& action) {
-  lane(action).halo->send_rows(action, *feed_.chunk(action.first),
-                               inputs(action.stage, action.first).front());
+  lane(action).halo->send_rows(feed_, action, inputs(action.stage, action.first).front());
 }
 
 void Worker::Evaluation::receive_halo(const Action& action) {
-  lane(action).halo->receive(action, *feed_.chunk(action.first));
+  lane(action).halo->receive(feed_, action);
 }
 
 void Worker::Evaluation::refuse(const Action& action) {

@@ -2,7 +2,7 @@
 #pragma once
 
 #include <map>
-#include <optional>
+#include <memory>
 #include <set>
 #include <utility>
 #include <vector>
@@ -43,9 +43,9 @@ class Worker::Evaluation final : public ActionHandler {
     Stage stage;  // the held one's layers of the model that is evaluated
     StageBorders borders;
     Neighbours neighbours;
-    std::optional<HaloExchange> halo;  // of a halo stage
-    Tensors outputs;                   // of the forward that ran last
-    int64_t passes_left = 0;           // of as many as the stage's busiest replica runs
+    std::unique_ptr<Halo> halo;  // of a halo stage
+    Tensors outputs;             // of the forward that ran last
+    int64_t passes_left = 0;     // of as many as the stage's busiest replica runs
   };
   [[noreturn]] static void refuse(const Action& action);
   Lane& lane(const Action& action);

@@ -96,7 +96,7 @@ int64_t StageExecutor::backward(const Action& action) {
     }
     operations_after(action.kind, held_.index, slot, context_);
     if (stores_gradients()) {
-      held_.halo->store().add_gradients(chunk(m), std::move(slot.input_gradients.front()));
+      held_.halo->add_gradients(feed(), m, std::move(slot.input_gradients.front()));
     } else {
       pass_gradients(slot);
     }
@@ -163,7 +163,7 @@ void StageExecutor::send(const Action& action) {
 
 void StageExecutor::receive(const Action& action) {
   if (action.kind == ActionKind::kReceiveBackward &&
-      !context_.segment().schedule->lowered.sends_gradients()) {
+      !context_.segment().schedule->lowered.sends_gradients) {
     // An acknowledgement. The microbatch's slot and samples have been released already.
     std::vector<BorderGradient> none;
     neighbours_.receive_gradients(action, 0, none);
@@ -184,22 +184,19 @@ void StageExecutor::receive(const Action& action) {
 }
 
 Transfer StageExecutor::send_halo(const Action& action) {
-  const gnn::Chunk& nodes = chunk(action.first);
   return is_forward_halo(action.kind)
-             ? held_.halo->send_rows(action, nodes, slots_.at(action.first).inputs.front())
-             : held_.halo->send_gradients(action, nodes);
+             ? held_.halo->send_rows(feed(), action, slots_.at(action.first).inputs.front())
+             : held_.halo->send_gradients(feed(), action);
 }
 
 Transfer StageExecutor::receive_halo(const Action& action) {
-  return held_.halo->receive(action, chunk(action.first));
+  return held_.halo->receive(feed(), action);
 }
 
-const gnn::Chunk& StageExecutor::chunk(int64_t microbatch) const {
-  return *context_.segment().feed->chunk(microbatch);
-}
+const Feed& StageExecutor::feed() const { return *context_.segment().feed; }
 
 void StageExecutor::take_stored_gradient(Slot& slot) {
-  slot.input_gradients.front() = held_.halo->store().take_gradients(chunk(slot.microbatch));
+  slot.input_gradients.front() = held_.halo->take_gradients(feed(), slot.microbatch);
 }
 
 // Gets the output gradients from a halo stage on this rank.
@@ -241,8 +238,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   LossSums sums;
   const auto compute = [&](PassParameters& parameters) {
     if (held_.halo != nullptr) {
-      slot.inputs.front() =
-          held_.halo->store().sources(chunk(slot.microbatch), slot.inputs.front());
+      slot.inputs.front() = held_.halo->extend(feed(), slot.microbatch, slot.inputs.front());
     }
     slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
     slot.outputs = run_layers(slot, parameters, held_.buffers, held_.accumulators,
@@ -312,15 +308,16 @@ Tensors StageExecutor::run_layers(Slot& slot, PassParameters& parameters, at::Te
   const int64_t index = context_.feed_index(held_.index, slot.microbatch);
   const Batch batch = context_.load(stage, index);
   stage.set_data(batch, slot.inputs);
-  const LayerContext layer_context{.training = true,
-                                   .seed = context_.setup().seed,
-                                   .step = context_.segment().first_step + context_.step_of(index),
-                                   .first_place = context_.segment().feed->first_place(index),
-                                   .buffers = buffers,
-                                   .accumulators = accumulators,
-                                   .peers = held_.layer_peers(),
-                                   .backward_follows = backward_follows,
-                                   .blocks = context_.segment().feed->blocks(index, batch)};
+  LayerContext layer_context{.training = true,
+                             .seed = context_.setup().seed,
+                             .step = context_.segment().first_step + context_.step_of(index),
+                             .first_place = feed().first_place(index),
+                             .buffers = buffers,
+                             .accumulators = accumulators,
+                             .peers = held_.layer_peers(),
+                             .backward_follows = backward_follows,
+                             .blocks = batch.blocks};
+  feed().extend_context(index, layer_context);
   return stage.forward(layer_context, slot.inputs, parameters, batch.target, slot.stash, sums);
 }
 

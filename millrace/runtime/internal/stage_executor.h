@@ -60,10 +60,12 @@ class StageExecutor {
   void prepare_backward(Slot& slot, PassParameters& parameters);
   void pass_outputs(Slot& slot);
   void pass_gradients(Slot& slot);
-  const gnn::Chunk& chunk(int64_t microbatch) const;
-  // Whether the first input's gradient goes through the embedding store. It is then taken out only
-  // when the previous stage needs it, so that it includes what peers have sent by then.
-  bool stores_gradients() const { return held_.halo != nullptr && held_.halo->has_gradients(); }
+  const Feed& feed() const;
+  // Whether the first input's gradient goes through the halo. It is then taken out only when the
+  // previous stage needs it, so that it includes what peers have sent by then.
+  bool stores_gradients() const {
+    return held_.halo != nullptr && held_.stage.inputs().front().needs_gradient;
+  }
   void take_stored_gradient(Slot& slot);
   void fetch_stored_gradients(int64_t microbatch);
 

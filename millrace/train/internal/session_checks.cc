@@ -11,7 +11,7 @@
 #include "millrace/base/error.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/schedule/policy.h"
-#include "millrace/train/session.h"
+#include "millrace/train/session/setup.h"
 
 namespace millrace::internal {
 

@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/core/assignment.h"
+#include "millrace/methods/dflop/balancing.h"
 
 namespace millrace {
 

@@ -1,5 +1,5 @@
 // BalancedFeed: the steps of a DatasetFeed, with each step's samples assigned to its microbatches
-// by their sizes (core/assignment.h). A step is solved when it is first asked for, usually by a
+// by their sizes (balancing.h). A step is solved when it is first asked for, usually by a
 // loader thread ahead of training. Every process finds the same assignment without a message.
 #pragma once
 

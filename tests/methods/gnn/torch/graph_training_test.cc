@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <any>
 #include <cmath>
 #include <cstdlib>
 #include <filesystem>
@@ -20,6 +21,7 @@
 #include "millrace/config/parse.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/methods/gnn/torch/prepare/graph_release.h"
+#include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/train/loop/training_loop.h"
 #include "tests/base/caught.h"
 #include "tests/support/torch/tiny.h"
@@ -107,9 +109,13 @@ ResolvedRun graph_run(RunConfig config, const GraphCase& layout) {
     std::iota(ranks.begin(), ranks.end(),
               stage * layout.groups / plan.num_stages() * layout.partitions);
   }
-  run.division = std::make_shared<const gnn::Division>(
+  run.prepared_data = std::make_shared<const gnn::Division>(
       gnn::divide(run.data().train->graph()->neighbours, layout.partitions, layout.chunks, 1));
   return run;
+}
+
+std::shared_ptr<const gnn::Division> division_in(const ResolvedRun& run) {
+  return std::any_cast<std::shared_ptr<const gnn::Division>>(run.prepared_data);
 }
 
 // Pairs of a node and another partition in which it has a neighbour.
@@ -117,9 +123,9 @@ int64_t count_halo_rows(const ResolvedRun& run) {
   const gnn::Adjacency& edges = run.data().train->graph()->neighbours;
   int64_t rows = 0;
   for (gnn::Node node = 0; node < edges.num_rows(); ++node) {
-    std::set<int> partitions = {run.division->partition(node)};
+    std::set<int> partitions = {division_in(run)->partition(node)};
     for (const gnn::Node other : edges.row(node)) {
-      partitions.insert(run.division->partition(other));
+      partitions.insert(division_in(run)->partition(other));
     }
     rows += std::ssize(partitions) - 1;
   }
@@ -210,7 +216,8 @@ class GraphTraining : public ::testing::Test {
     outcome.trace = loop.fit(dir_ + "/" + name).measured;
     outcome.state = testing::state_of(loop.session());
     outcome.predicted =
-        loop.session().predict_nodes(at::tensor(std::vector<int64_t>{95, 0, 40, 0}, at::kLong));
+        dynamic_cast<GraphMode&>(loop.session().data_mode())
+            .predict_nodes(at::tensor(std::vector<int64_t>{95, 0, 40, 0}, at::kLong));
     return outcome;
   }
 
@@ -234,12 +241,12 @@ TEST_F(GraphTraining, PartitionsTrainAsOneWorker) {
 
 TEST_F(GraphTraining, TheHybridTrainsAsGnnPipeOnJoinedChunks) {
   const ResolvedRun hybrid = graph_run(graph_config("gcnii"), kHybridCase);
-  gnn::Division joined{1, kHybridCase.chunks, hybrid.division->part};
+  gnn::Division joined{1, kHybridCase.chunks, division_in(hybrid)->part};
   for (int32_t& part : joined.part) {
     part %= kHybridCase.chunks;
   }
   ResolvedRun plain = graph_run(graph_config("gcnii"), kGnnPipeCase);
-  plain.division = std::make_shared<const gnn::Division>(joined);
+  plain.prepared_data = std::make_shared<const gnn::Division>(joined);
   expect_same_training(train(hybrid), train(plain));
 }
 
@@ -372,7 +379,7 @@ TEST_F(GraphTraining, APartitionMayLackTrainingNodes) {
   for (const gnn::Node node : run.data().train->graph()->train) {
     division.part[static_cast<std::size_t>(node)] = 1;
   }
-  run.division = std::make_shared<const gnn::Division>(division);
+  run.prepared_data = std::make_shared<const gnn::Division>(division);
   expect_same_training(train(run), train(graph_run(graph_config("gcn"), {})));
 }
 
@@ -380,7 +387,7 @@ TEST_F(GraphTraining, APartitionMayLackTrainingNodes) {
 TEST_F(GraphTraining, PartitionsWithoutAHaloAreNeverStale) {
   const RunConfig config = graph_config("gcn", {"data.mixing=0"});
   ResolvedRun run = graph_run(config, {.method = GraphMethod::kPipeGcn, .partitions = 4});
-  run.division =
+  run.prepared_data =
       std::make_shared<const gnn::Division>(gnn::Division{4, 1, run.data().train->graph()->labels});
   ASSERT_EQ(count_halo_rows(run), 0);
   const GraphOutcome found = train(run);
@@ -399,7 +406,7 @@ TEST_F(GraphTraining, ReorderedPartitionsTrainAsOthers) {
     for (int32_t& part : division.part) {
       part %= partitions;
     }
-    run.division = std::make_shared<const gnn::Division>(std::move(division));
+    run.prepared_data = std::make_shared<const gnn::Division>(std::move(division));
     return run;
   };
   const GraphOutcome expected = train(by_class(4));
@@ -536,12 +543,12 @@ TEST_F(GraphTraining, AProcessReadsOnlyItsPartitionAndHaloOnce) {
     const auto features = std::make_shared<CountedFeatures>(whole.features);
     graph.features = features;
     SessionSetup setup = session_setup(run, &world);
-    setup.graph = &graph;
+    setup.data_mode = full_graph_mode(run.data(), graph, division_in(run));
     Session session(setup);
-    session.train(*session.source(*run.data().train), 0, 3, {});
-    session.evaluate_nodes({std::span(whole.test)});
+    session.train(*session.data_mode().source(*run.data().train), 0, 3, {});
+    dynamic_cast<GraphMode&>(session.data_mode()).evaluate_nodes({std::span(whole.test)});
     EXPECT_EQ(features->rows(),
-              std::ssize(gnn::partition_of(whole.neighbours, *run.division, process).nodes));
+              std::ssize(gnn::partition_of(whole.neighbours, *division_in(run), process).nodes));
     world.close(30);
   });
   EXPECT_EQ(thrown(errors), "");

@@ -13,6 +13,7 @@
 #include "millrace/api/saved_run.h"
 #include "millrace/api/trainer.h"
 #include "millrace/config/parse.h"
+#include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/train/loop/training_loop.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
@@ -138,7 +139,8 @@ class SampledTraining : public ::testing::Test {
     outcome.evaluation = loop.fit(dir_ + "/" + name).evaluation.value();
     outcome.state = testing::state_of(loop.session());
     outcome.predicted =
-        loop.session().predict_nodes(at::tensor(std::vector<int64_t>{99, 0, 40, 0}, at::kLong));
+        dynamic_cast<GraphMode&>(loop.session().data_mode())
+            .predict_nodes(at::tensor(std::vector<int64_t>{99, 0, 40, 0}, at::kLong));
     return outcome;
   }
 

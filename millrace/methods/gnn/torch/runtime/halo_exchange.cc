@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <utility>
 
+#include "millrace/methods/gnn/torch/runtime/partition_feed.h"
 #include "millrace/model/device.h"
 
 namespace millrace {
@@ -16,28 +17,53 @@ MessageTag halo_tag(ActionKind sent, int32_t stage, int64_t senders_microbatch) 
           .to_stage = stage};
 }
 
+const gnn::Chunk& chunk_in_feed(const Feed& feed, int64_t microbatch) {
+  return dynamic_cast<const PartitionFeed&>(feed).chunk(microbatch);
+}
+
+StoreFormat first_input_format(const Stage& stage) {
+  const TensorSpec& spec = stage.inputs().front().spec;
+  return {spec.sample_elements(), spec.dtype, stage.store().device()};
+}
+
 }  // namespace
 
-HaloExchange::HaloExchange(const Border& input, at::Device device, const gnn::Partition& partition,
+HaloExchange::HaloExchange(const Stage& stage, const gnn::Partition& partition,
                            const GraphPlan& plan, std::vector<int> ranks,
                            Communicator& communicator)
-    : format_{input.spec.sample_elements(), input.spec.dtype, device},
-      has_gradients_(input.needs_gradient),
+    : format_(first_input_format(stage)),
+      has_gradients_(stage.inputs().front().needs_gradient),
       num_chunks_(static_cast<int>(partition.chunks.size())),
       ranks_(std::move(ranks)),
       partition_(static_cast<int>(std::ranges::find(ranks_, communicator.rank()) - ranks_.begin())),
       communicator_(&communicator),
       store_(make_embedding_store(partition, format_, plan)) {}
 
-HaloExchange HaloExchange::for_evaluation(const gnn::Chunk& chunk) const {
-  HaloExchange exact = *this;
-  exact.num_chunks_ = 1;
-  exact.store_ = make_embedding_store(chunk, format_, GraphPlan());
+std::unique_ptr<Halo> HaloExchange::for_evaluation(const Feed& feed) const {
+  auto exact = std::make_unique<HaloExchange>(*this);
+  exact->num_chunks_ = 1;
+  exact->store_ = make_embedding_store(chunk_in_feed(feed, partition_), format_, GraphPlan());
   return exact;
 }
 
-Transfer HaloExchange::send_rows(const Action& action, const gnn::Chunk& chunk,
-                                 const at::Tensor& rows) const {
+std::vector<std::pair<std::string, at::Tensor>> HaloExchange::state() const {
+  return store_->state();
+}
+
+at::Tensor HaloExchange::extend(const Feed& feed, int64_t microbatch, const at::Tensor& rows) {
+  return store_->sources(chunk_in_feed(feed, microbatch), rows);
+}
+
+void HaloExchange::add_gradients(const Feed& feed, int64_t microbatch, at::Tensor gradients) {
+  store_->add_gradients(chunk_in_feed(feed, microbatch), std::move(gradients));
+}
+
+at::Tensor HaloExchange::take_gradients(const Feed& feed, int64_t microbatch) {
+  return store_->take_gradients(chunk_in_feed(feed, microbatch));
+}
+
+Transfer HaloExchange::send_rows(const Feed& feed, const Action& action, const at::Tensor& rows) {
+  const gnn::Chunk& chunk = chunk_in_feed(feed, action.first);
   Transfer total;
   for (const gnn::HaloRows& link : chunk.halo) {
     if (!link.sent.empty()) {
@@ -47,7 +73,8 @@ Transfer HaloExchange::send_rows(const Action& action, const gnn::Chunk& chunk,
   return total;
 }
 
-Transfer HaloExchange::send_gradients(const Action& action, const gnn::Chunk& chunk) const {
+Transfer HaloExchange::send_gradients(const Feed& feed, const Action& action) {
+  const gnn::Chunk& chunk = chunk_in_feed(feed, action.first);
   Transfer total;
   for (const gnn::HaloRows& link : chunk.halo) {
     if (has_gradients_ && !link.received.empty()) {
@@ -58,7 +85,8 @@ Transfer HaloExchange::send_gradients(const Action& action, const gnn::Chunk& ch
 }
 
 // In the order of the peers, so that sums do not depend on timing.
-Transfer HaloExchange::receive(const Action& action, const gnn::Chunk& chunk) const {
+Transfer HaloExchange::receive(const Feed& feed, const Action& action) {
+  const gnn::Chunk& chunk = chunk_in_feed(feed, action.first);
   const bool forward = is_forward_halo(action.kind);
   Transfer total;
   for (const gnn::HaloRows& link : chunk.halo) {

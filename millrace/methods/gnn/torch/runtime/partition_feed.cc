@@ -87,9 +87,9 @@ Batch PartitionFeed::part(int64_t microbatch) const {
   return batch;
 }
 
-const gnn::Chunk* PartitionFeed::chunk(int64_t microbatch) const {
-  return &partitions_.partition(partition_index(microbatch))
-              .chunks.at(static_cast<std::size_t>(chunk_index(microbatch)));
+const gnn::Chunk& PartitionFeed::chunk(int64_t microbatch) const {
+  return partitions_.partition(partition_index(microbatch))
+      .chunks.at(static_cast<std::size_t>(chunk_index(microbatch)));
 }
 
 int PartitionFeed::partition_index(int64_t microbatch) const {

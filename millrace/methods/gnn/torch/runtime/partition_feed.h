@@ -71,10 +71,13 @@ class PartitionFeed final : public Feed {
   Batch part(int64_t microbatch) const override;
   bool is_prefetched() const override { return true; }
   int64_t part_samples(int64_t microbatch) const override {
-    return chunk(microbatch)->block->num_targets();
+    return chunk(microbatch).block->num_targets();
   }
   int64_t first_place(int64_t /*microbatch*/) const override { return 0; }
-  const gnn::Chunk* chunk(int64_t microbatch) const override;
+  void extend_context(int64_t microbatch, LayerContext& context) const override {
+    context.blocks = gnn::Blocks{chunk(microbatch).block};
+  }
+  const gnn::Chunk& chunk(int64_t microbatch) const;
 
  private:
   int partition_index(int64_t microbatch) const;

@@ -1,15 +1,14 @@
-// Moves the state that replicas have of their own into and out of a Session.
+#include "millrace/train/session/replica_states.h"
+
 #include <ATen/ops/equal.h>
 #include <fmt/format.h>
 
 #include <map>
-#include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/exchange/kept_memory.h"
 #include "millrace/rule/rule.h"
-#include "millrace/train/session.h"
 
 namespace millrace {
 namespace {
@@ -35,12 +34,12 @@ std::vector<std::pair<std::string, at::Tensor>> own_tensors(HeldStage& held) {
   return own;
 }
 
-// Likewise of its embedding store; nothing if it has none.
+// Likewise of its halo; nothing if it has none.
 std::vector<std::pair<std::string, at::Tensor>> store_tensors(const HeldStage& held) {
   if (held.halo == nullptr) {
     return {};
   }
-  std::vector<std::pair<std::string, at::Tensor>> all = held.halo->store().state();
+  std::vector<std::pair<std::string, at::Tensor>> all = held.halo->state();
   for (auto& entry : all) {
     entry.first.insert(0, kStore);
   }
@@ -67,16 +66,16 @@ void load_saved(const std::map<std::string, at::Tensor>& saved, const std::strin
 
 }  // namespace
 
-Value Session::replica_layout() const {
-  const Plan& plan = setup_.plan;
-  Value layout = Value::map();
-  layout.set("rule", Value::of(plan.rule));
-  layout.set("options", settle_rule(find_rule(plan.rule), plan.rule_options).values());
-  layout.set("parts", Value::of(plan.split_parts));
+Value ReplicaStates::layout() const {
+  const Plan& plan = ranks_.plan();
+  Value result = Value::map();
+  result.set("rule", Value::of(plan.rule));
+  result.set("options", settle_rule(find_rule(plan.rule), plan.rule_options).values());
+  result.set("parts", Value::of(plan.split_parts));
   if (!plan.layer_splits.empty()) {
-    layout.set("layer_splits", layer_splits_value(plan.layer_splits));
+    result.set("layer_splits", layer_splits_value(plan.layer_splits));
   }
-  Value& stages = layout.set("stages", Value::list());
+  Value& stages = result.set("stages", Value::list());
   for (const PlanStage& stage : plan.stages) {
     Value layers = Value::list();
     for (const std::string& layer : stage.layers) {
@@ -86,7 +85,7 @@ Value Session::replica_layout() const {
     Value processes = Value::list();
     for (const int rank : stage.ranks) {
       ranks.push(Value::of(rank));
-      processes.push(Value::of(world_->process_of(rank)));
+      processes.push(Value::of(ranks_.world().process_of(rank)));
     }
     Value one = Value::map();
     one.set("layers", std::move(layers));
@@ -94,23 +93,23 @@ Value Session::replica_layout() const {
     one.set("processes", std::move(processes));
     stages.push(std::move(one));
   }
-  if (keeps_stale_rows()) {
-    layout.set("stores", Value::of(store_layout()));
+  if (stale_halos_) {
+    result.set("stores", Value::of(stale_halos_->layout));
   }
-  return layout;
+  return result;
 }
 
-// Replicas with an exchange or an embedding store that are here.
-void Session::visit_replicas(const std::function<void(const std::string& prefix, int rank,
-                                                      int stage, HeldStage& held)>& visit) {
-  for (int stage = 0; stage < setup_.plan.num_stages(); ++stage) {
-    for (int replica = 0; replica < num_replicas(stage); ++replica) {
-      for (int part = 0; part < setup_.plan.split_parts; ++part) {
-        const int rank = rank_of(stage, replica, part);
-        if (is_here(rank) && (held(stage, replica, part).exchange != nullptr ||
-                              held(stage, replica, part).halo != nullptr)) {
-          streams_[static_cast<std::size_t>(rank)].run([&] {
-            visit(prefix_of(stage, replica, part), rank, stage, held(stage, replica, part));
+// Replicas with an exchange or a halo that are here.
+void ReplicaStates::visit_replicas(const std::function<void(const std::string& prefix, int rank,
+                                                            int stage, HeldStage& held)>& visit) {
+  for (int stage = 0; stage < ranks_.plan().num_stages(); ++stage) {
+    for (int replica = 0; replica < ranks_.num_replicas(stage); ++replica) {
+      for (int part = 0; part < ranks_.plan().split_parts; ++part) {
+        const int rank = ranks_.rank_of(stage, replica, part);
+        if (ranks_.is_here(rank) && (ranks_.held(stage, replica, part).exchange != nullptr ||
+                                     ranks_.held(stage, replica, part).halo != nullptr)) {
+          ranks_.on_stream(rank, [&] {
+            visit(prefix_of(stage, replica, part), rank, stage, ranks_.held(stage, replica, part));
           });
         }
       }
@@ -118,11 +117,11 @@ void Session::visit_replicas(const std::function<void(const std::string& prefix,
   }
 }
 
-ReplicaState Session::replica_state() {
-  const std::map<std::pair<int, int>, at::Tensor> settled = settle();
+ReplicaState ReplicaStates::save() {
+  const ConsensusWeights settled = ranks_.settle();
   std::vector<NamedTensor> own;
   visit_replicas([&](const std::string& prefix, int rank, int stage, HeldStage& held) {
-    if (keeps_stale_rows()) {
+    if (stale_halos_) {
       for (const auto& [name, tensor] : store_tensors(held)) {
         own.push_back({prefix + name, "", tensor});
       }
@@ -146,10 +145,10 @@ ReplicaState Session::replica_state() {
       own.push_back({fmt::format("{}{}{}", prefix, kRule, name), "", tensor});
     }
   });
-  return {replica_layout(), std::move(own)};
+  return {layout(), std::move(own)};
 }
 
-bool Session::holds_replica_of(const std::string& name) {
+bool ReplicaStates::holds(const std::string& name) {
   bool found = false;
   visit_replicas([&](const std::string& prefix, int /*rank*/, int /*stage*/, HeldStage& /*held*/) {
     found = found || name.starts_with(prefix);
@@ -157,8 +156,8 @@ bool Session::holds_replica_of(const std::string& name) {
   return found;
 }
 
-bool Session::load_replicas(const ReplicaState& state) {
-  if (to_json(state.layout, -1) != to_json(replica_layout(), -1)) {
+bool ReplicaStates::load(const ReplicaState& state) {
+  if (to_json(state.layout, -1) != to_json(layout(), -1)) {
     return false;
   }
   std::map<std::string, at::Tensor> saved;
@@ -187,8 +186,8 @@ bool Session::load_replicas(const ReplicaState& state) {
   return true;
 }
 
-void Session::restart_rules() {
-  run([this](int rank) { workers_[static_cast<std::size_t>(rank)]->restart_rules(); });
+void ReplicaStates::restart_rules() {
+  ranks_.run([this](int rank) { ranks_.worker(rank).restart_rules(); });
 }
 
 }  // namespace millrace

@@ -1,0 +1,168 @@
+#include "millrace/train/session/local_ranks.h"
+
+#include <fmt/format.h>
+
+#include <cstddef>
+#include <mutex>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/counted.h"
+#include "millrace/comm/inproc/inproc.h"
+#include "millrace/comm/world_collectives.h"
+#include "millrace/config/features.h"
+#include "millrace/runtime/pooled_tensors.h"
+#include "millrace/schedule/registry.h"
+#include "millrace/schedule/split.h"
+#include "millrace/schedule/validate.h"
+#include "millrace/train/internal/session_checks.h"
+#include "millrace/train/prepare/placement.h"
+#include "millrace/train/session/worker_setup.h"
+
+namespace millrace {
+
+LocalRanks::LocalRanks(const SessionSetup& setup)
+    : setup_(setup),
+      emulation_(setup.emulation == nullptr
+                     ? nullptr
+                     : std::make_unique<Emulation>(*setup.emulation, setup.plan, *setup.model)),
+      own_world_(setup.world == nullptr
+                     ? std::make_unique<InprocWorld>(
+                           setup.plan.workers,
+                           emulation_ ? emulation_->timeout_s(setup.timeout_s) : setup.timeout_s)
+                     : nullptr),
+      world_(setup.world == nullptr ? own_world_.get() : setup.world),
+      coordination_(*world_, setup.timeout_s),
+      communicators_(static_cast<std::size_t>(setup.plan.workers)),
+      streams_(static_cast<std::size_t>(setup.plan.workers)),
+      workers_(static_cast<std::size_t>(setup.plan.workers)) {
+  setup_.data_mode = nullptr;  // it may hold data that the run frees
+  check_plan(setup.plan, setup.model->layer_names(), setup.model->edges());
+  schedule_ = make_schedule(setup.plan.schedule, schedule_config(setup.plan), setup.policy);
+  check_constraints(execution_features(setup.train,
+                                       internal::layout_of(*setup.model, world_, &setup.plan),
+                                       setup.plan, schedule_.policy, setup.on_demand));
+  MILLRACE_CHECK(world_->num_ranks() == setup.plan.workers,
+                 fmt::format("a world of {} for {}", counted(world_->num_ranks(), "rank"),
+                             counted(setup.plan.workers, "worker")));
+  const std::vector<int> used_ranks = ranks_with_stages(setup.plan);
+  for (const int rank : used_ranks) {
+    if (is_here(rank)) {
+      used_.push_back(rank);
+      streams_[static_cast<std::size_t>(rank)] =
+          DeviceStream(compute_device(setup.train.device, world_->device_place(rank)));
+    }
+  }
+  links_ = stage_links(setup.plan, setup.model->edges());
+  validate(schedule_, plan_of_part(setup.plan, 0), links_);  // holds of each part alike
+  team_.set_threads(setup.plan.threads,
+                    setup.pins_threads
+                        ? internal::cpus_of_ranks(*world_, used_ranks, setup.plan.threads)
+                        : std::map<int, std::vector<int>>());
+}
+
+LocalRanks::~LocalRanks() = default;
+
+void LocalRanks::start(const DataMode& mode) {
+  const DataModeTraits traits = mode.traits();
+  recovers_ = setup_.recovers && !emulation_ && traits.recovers;
+  pools_tensors_ = traits.pools_tensors;
+  std::vector<int> processes;
+  for (int rank = 0; rank < setup_.plan.workers; ++rank) {
+    processes.push_back(world_->process_of(rank));
+  }
+  barrier(world_, kPatienceS);  // clocks of several machines start as one
+  const double origin_s = monotonic_s();
+  run([&](int rank) {
+    const auto r = static_cast<std::size_t>(rank);
+    WorkerSetup own = worker_setup(setup_, rank,
+                                   {.process_of_rank = processes,
+                                    .reduces_concurrently = world_->engine() != "nccl",
+                                    .device = streams_[r].device(),
+                                    .emulation = emulation_.get(),
+                                    .recovers = recovers_,
+                                    .trace_origin_s = origin_s});
+    for (StageSetup& stage : own.stages) {
+      mode.set_up(stage);
+    }
+    communicators_[r] = world_->communicator(rank);
+    if (emulation_) {
+      communicators_[r] = emulation_->shape(std::move(communicators_[r]));
+    }
+    workers_[r] = std::make_unique<Worker>(own, *communicators_[r]);
+  });
+}
+
+int LocalRanks::num_replicas(int stage) const {
+  return static_cast<int>(setup_.plan.stages.at(static_cast<std::size_t>(stage)).ranks.size()) /
+         setup_.plan.split_parts;
+}
+
+int LocalRanks::rank_of(int stage, int replica, int part) const {
+  const int place = replica * setup_.plan.split_parts + part;
+  return setup_.plan.stages.at(static_cast<std::size_t>(stage))
+      .ranks.at(static_cast<std::size_t>(place));
+}
+
+bool LocalRanks::is_here(int rank) const { return world_->process_of(rank) == world_->process(); }
+
+Worker& LocalRanks::worker(int rank) const { return *workers_.at(static_cast<std::size_t>(rank)); }
+
+HeldStage& LocalRanks::held(int stage, int replica, int part) const {
+  return worker(rank_of(stage, replica, part)).held(stage);
+}
+
+std::vector<HeldStage*> LocalRanks::held_stages() const {
+  std::vector<HeldStage*> all;
+  for (const int rank : used_) {
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      all.push_back(&worker(rank).held(stage));
+    }
+  }
+  return all;
+}
+
+void LocalRanks::run(const std::function<void(int)>& work) {
+  team_.run(
+      used_,
+      [this](const Error& cause) {
+        world_->abort(cause);
+        if (emulation_) {
+          emulation_->abort(cause);
+        }
+      },
+      [&](int rank) {
+        const PooledTensors pooled(pools_tensors_ ? pool_of_rank() : nullptr);
+        on_stream(rank, [&] { work(rank); });
+      });
+}
+
+void LocalRanks::run_stages(const std::function<void(int, HeldStage&)>& work) {
+  run([&](int rank) {
+    for (const int stage : setup_.plan.stages_of_rank(rank)) {
+      work(rank, worker(rank).held(stage));
+    }
+  });
+}
+
+void LocalRanks::on_stream(int rank, const std::function<void()>& work) {
+  streams_[static_cast<std::size_t>(rank)].run(work);
+}
+
+ConsensusWeights LocalRanks::settle() {
+  ConsensusWeights settled;
+  std::mutex mutex;
+  run_stages([&](int rank, HeldStage& stage) {
+    at::Tensor weights = stage.settled();
+    if (weights.defined()) {
+      const std::lock_guard<std::mutex> lock(mutex);
+      settled[{rank, stage.index}] = std::move(weights);
+    }
+  });
+  return settled;
+}
+
+void LocalRanks::average_buffers() {
+  run_stages([](int /*rank*/, HeldStage& stage) { stage.average_buffers(); });
+}
+
+}  // namespace millrace
