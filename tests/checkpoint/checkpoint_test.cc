@@ -125,7 +125,7 @@ TEST_F(CheckpointOnDisk, WhatDoesNotFitTheModelIsListed) {
                    .plan = testing::plan_of(model, {3, 4}, 1, "1f1b"),
                    .policy = "",
                    .train = config});
-  std::vector<NamedTensor> state = session.state();
+  std::vector<NamedTensor> state = session.state().gather();
   state.pop_back();
   save_checkpoint(dir_, manifest(1), state);
   try {
@@ -178,7 +178,7 @@ TEST_F(CheckpointOnDisk, MissingExtraAndMisshapenTensorsAreAllListed) {
                    .policy = "",
                    .train = config});
   std::vector<NamedTensor> state;
-  for (const NamedTensor& tensor : session.state()) {
+  for (const NamedTensor& tensor : session.state().gather()) {
     state.push_back({tensor.name, tensor.layer, tensor.tensor.clone().add_(1)});
   }
   state[0].tensor = state[0].tensor.slice(0, 1).clone();
@@ -272,10 +272,10 @@ TEST_F(CheckpointOnDisk, AnyStagesAndReplicasGoOnFromATwoByTwoCheckpoint) {
     };
     Session whole = session_of({3, 4}, 2);
     whole.train(data, order, 0, 0, 20, {});
-    const std::vector<NamedTensor> expected = whole.state();
+    const std::vector<NamedTensor> expected = whole.state().gather();
     Session first = session_of({3, 4}, 2);
     first.train(data, order, 0, 0, 10, {});
-    save_checkpoint(dir_, manifest(10), first.state());
+    save_checkpoint(dir_, manifest(10), first.state().gather());
     for (const auto& [stages, replicas] :
          {std::pair(std::vector<int>{7}, 1), std::pair(std::vector<int>{2, 2, 2, 1}, 1),
           std::pair(std::vector<int>{7}, 4), std::pair(std::vector<int>{3, 4}, 1),
@@ -283,7 +283,7 @@ TEST_F(CheckpointOnDisk, AnyStagesAndReplicasGoOnFromATwoByTwoCheckpoint) {
       Session second = session_of(stages, replicas);
       load_checkpoint(dir_, second);
       second.train(data, order, 0, 10, 10, {});
-      const std::vector<NamedTensor> own = second.state();
+      const std::vector<NamedTensor> own = second.state().gather();
       ASSERT_EQ(own.size(), expected.size());
       for (std::size_t i = 0; i < own.size(); ++i) {
         ASSERT_EQ(own[i].name, expected[i].name) << "names do not depend on the layout";
@@ -313,7 +313,7 @@ TEST_F(CheckpointOnDisk, ResumedStepsEqualUninterruptedOnes) {
     whole.train(data, order, 0, 0, 10, {});
     whole.train(data, order, 0, 10, 10, {});
     first.train(data, order, 0, 0, 10, {});
-    save_checkpoint(dir_, manifest(10), first.state());
+    save_checkpoint(dir_, manifest(10), first.state().gather());
     for (const std::vector<int>& stages : {std::vector<int>{3, 4}, {7}, {2, 2, 3}}) {
       if (schedule == "pipedream" && stages.size() != 2) {
         continue;  // another depth has another staleness: not the same training
@@ -324,8 +324,8 @@ TEST_F(CheckpointOnDisk, ResumedStepsEqualUninterruptedOnes) {
                       .train = config});
       load_checkpoint(dir_, second);
       second.train(data, order, 0, 10, 10, {});
-      const std::vector<NamedTensor> a = whole.state();
-      const std::vector<NamedTensor> b = second.state();
+      const std::vector<NamedTensor> a = whole.state().gather();
+      const std::vector<NamedTensor> b = second.state().gather();
       for (std::size_t i = 0; i < a.size(); ++i) {
         EXPECT_TRUE(at::equal(a[i].tensor, b[i].tensor)) << schedule << " " << a[i].name;
       }

@@ -110,15 +110,15 @@ TEST_P(Resumed, GoesOnBitForBitAsTheUninterruptedRun) {
   const auto second = session_of(each);
   EXPECT_TRUE(load_checkpoint(path, *second));
   second->train(data_, order_, 0, 11, 13, {});
-  EXPECT_TRUE(are_equal(second->state(), whole->state()));
-  EXPECT_TRUE(are_equal(second->replica_state().tensors, whole->replica_state().tensors));
+  EXPECT_TRUE(are_equal(second->state().gather(), whole->state().gather()));
+  EXPECT_TRUE(are_equal(second->replicas().save().tensors, whole->replicas().save().tensors));
 
   // Without it the run is another one: so it was needed.
   if (each.has_own_state) {
     const auto third = session_of(each);
     load_checkpoint(path, *third, false);
     third->train(data_, order_, 0, 11, 13, {});
-    EXPECT_FALSE(are_equal(third->state(), whole->state()));
+    EXPECT_FALSE(are_equal(third->state().gather(), whole->state().gather()));
   }
 }
 
@@ -170,8 +170,8 @@ TEST_F(Kept, IsTheSameAfterSavingAndLoadingUnderEveryRule) {
     const std::string path = save(*first);
     const auto second = session_of(each);
     EXPECT_TRUE(load_checkpoint(path, *second)) << entry.name;
-    EXPECT_TRUE(are_equal(second->state(), first->state())) << entry.name;
-    EXPECT_TRUE(are_equal(second->replica_state().tensors, first->replica_state().tensors))
+    EXPECT_TRUE(are_equal(second->state().gather(), first->state().gather())) << entry.name;
+    EXPECT_TRUE(are_equal(second->replicas().save().tensors, first->replicas().save().tensors))
         << entry.name;
     second->train(data_, order_, 0, 11, 13, {});
     fs::remove_all(dir_);
@@ -184,13 +184,13 @@ TEST_F(Kept, HoldsReplicasAndServer) {
   const auto session = session_of(each);
   session->train(data_, order_, 0, 0, 11, {});
   std::map<std::string, at::Tensor> saved;
-  for (const NamedTensor& tensor : session->replica_state().tensors) {
+  for (const NamedTensor& tensor : session->replicas().save().tensors) {
     saved[tensor.name] = tensor.tensor;
   }
   for (int replica = 0; replica < 4; ++replica) {
     const std::string name = "stage1.replica" + std::to_string(replica) + ".part0/weights";
     ASSERT_TRUE(saved.contains(name));
-    EXPECT_TRUE(at::equal(saved[name], session->held(1, replica).versions.newest()));
+    EXPECT_TRUE(at::equal(saved[name], session->ranks().held(1, replica).versions.newest()));
   }
   ASSERT_TRUE(saved.contains("stage1.replica0.part0/rule/server"));
   EXPECT_FALSE(at::equal(saved["stage1.replica0.part0/rule/server"],
@@ -203,24 +203,24 @@ TEST_F(Kept, IsLeftOutWhereRuleOrLayoutDiffer) {
   const RuleCase easgd{.rule = "easgd", .options = {{"tau", Value::of(3)}}};
   const auto session = session_of(easgd);
   session->train(data_, order_, 0, 0, 11, {});
-  const ReplicaState state = session->replica_state();
-  EXPECT_TRUE(session_of(easgd)->load_replicas(state));
-  EXPECT_FALSE(session_of({.rule = "asgd"})->load_replicas(state));
-  EXPECT_FALSE(session_of({.rule = "easgd"})->load_replicas(state)) << "another tau";
-  EXPECT_FALSE(session_of(easgd, {2, 5})->load_replicas(state)) << "another cut";
+  const ReplicaState state = session->replicas().save();
+  EXPECT_TRUE(session_of(easgd)->replicas().load(state));
+  EXPECT_FALSE(session_of({.rule = "asgd"})->replicas().load(state));
+  EXPECT_FALSE(session_of({.rule = "easgd"})->replicas().load(state)) << "another tau";
+  EXPECT_FALSE(session_of(easgd, {2, 5})->replicas().load(state)) << "another cut";
   const auto fewer = session_of(easgd, {3, 4}, 2);
-  const at::Tensor before = fewer->held(0).versions.newest().clone();
-  EXPECT_FALSE(fewer->load_replicas(state));
-  EXPECT_TRUE(at::equal(fewer->held(0).versions.newest(), before));
+  const at::Tensor before = fewer->ranks().held(0).versions.newest().clone();
+  EXPECT_FALSE(fewer->replicas().load(state));
+  EXPECT_TRUE(at::equal(fewer->ranks().held(0).versions.newest(), before));
 }
 
 // The warm start of GPU A-SGD. A server that began anywhere else would move the replicas away from
 // the checkpoint at their first fetch; steps at this learning rate change nothing visible.
 TEST_F(Kept, DownpourStartsFromACheckpointOfOneReplica) {
   const auto single = session_of({.rule = "bsp"}, {7}, 1);
-  const at::Tensor initial = single->held(0).versions.newest().clone();
+  const at::Tensor initial = single->ranks().held(0).versions.newest().clone();
   single->train(data_, order_, 0, 0, 10, {});
-  const at::Tensor warm = single->held(0).versions.newest();
+  const at::Tensor warm = single->ranks().held(0).versions.newest();
   ASSERT_GT(warm.sub(initial).abs().max().item<double>(), 1e-4);
 
   Plan plan = testing::plan_of(model_, {7}, 4, "1f1b");
@@ -231,7 +231,7 @@ TEST_F(Kept, DownpourStartsFromACheckpointOfOneReplica) {
   load_checkpoint(save(*single), clients);
   clients.train(data_, order_, 0, 10, 2, {});
   for (int replica = 0; replica < 4; ++replica) {
-    const at::Tensor moved = clients.held(0, replica).versions.newest().sub(warm);
+    const at::Tensor moved = clients.ranks().held(0, replica).versions.newest().sub(warm);
     EXPECT_LT(moved.abs().max().item<double>(), 1e-8) << replica;
   }
 }

@@ -36,7 +36,7 @@ class Resume : public ::testing::Test {
     manifest.samples = kSamples;
     manifest.seed = config.seed;
     manifest.optimizer = config.optimizer;
-    for (const NamedTensor& tensor : session.state()) {
+    for (const NamedTensor& tensor : session.state().gather()) {
       manifest.tensors.push_back(
           {tensor.name, tensor.layer, "float64", tensor.tensor.sizes().vec(), 0});
     }
