@@ -33,16 +33,12 @@ std::string names_where(const std::vector<Entry>& entries, const Predicate& pred
   return join(names, ", ");
 }
 
-}  // namespace
-
-bool rule_applies_sgd(const RunConfig& config) {
-  return config.parallel.rule == "gradient-flow" &&
-         is_sparse(find_rule(config.parallel.rule), config.rule_options);
+bool is_sparse_gradient_flow(const std::string& rule, const Value& options) {
+  return rule == "gradient-flow" && is_sparse(find_rule(rule), options);
 }
 
-Features run_features(const RunConfig& config, const RunLayout& layout) {
-  const ParallelConfig& parallel = config.parallel;
-  const TrainConfig& train = config.train;
+Features shared_features(const ParallelConfig& parallel, const Value& rule_options,
+                         const TrainConfig& train, const RunLayout& layout) {
   const ScheduleBuiltin& schedule = *find_schedule(parallel.schedule).builtin;
   const PolicyEntry& policy =
       find_policy(parallel.policy.empty() ? schedule.policies().front() : parallel.policy);
@@ -50,7 +46,7 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   const bool flush = has_flush(schedule);
   const bool replicated = layout.replicas > 1;
 
-  Features features = method_features(config);
+  Features features;
   const auto add = [&features](Feature name, bool present, const std::string& cause) {
     if (present) {
       features[name] = cause;
@@ -80,7 +76,8 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
       setting_text("codec", parallel.codec));
   add(feature::kBoundaryCodec, parallel.boundary_codec != "none",
       setting_text("boundary_codec", parallel.boundary_codec));
-  add(feature::kSparseGradientFlow, rule_applies_sgd(config), rule_text + " with density below 1");
+  add(feature::kSparseGradientFlow, is_sparse_gradient_flow(parallel.rule, rule_options),
+      rule_text + " with density below 1");
   add(feature::kNoFlush, !flush, schedule_text);
   add(feature::kPipelineWithoutFlush, !flush && layout.stages > 1, schedule_text);
   add(feature::kOtherBackwardWeights, !policy.backward_as_forward,
@@ -94,9 +91,8 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   add(feature::kRuleWithoutNorm, replicated && !rule.traits.sums_gradients && !has_local_norm,
       rule_text);
   add(feature::kEqualUpdatesRule, replicated && !rule.traits.any_pace, rule_text);
-  add(feature::kOrderDependentRule, replicated && is_order_dependent(rule, config.rule_options),
+  add(feature::kOrderDependentRule, replicated && is_order_dependent(rule, rule_options),
       rule_text);
-  add(feature::kEmulation, config.emulate.has_value(), "[emulate]");
   add(feature::kPlanFile, parallel.plan_is_file(), setting_text("plan", parallel.plan));
   add(feature::kNativeCollective, parallel.collective == "native",
       setting_text("collective", parallel.collective));
@@ -129,17 +125,45 @@ Features run_features(const RunConfig& config, const RunLayout& layout) {
   return features;
 }
 
-Features run_features(RunConfig config, RunLayout layout, const Plan& plan) {
-  config.parallel.schedule = plan.schedule;
-  config.parallel.rule = plan.rule;
-  config.parallel.microbatches = plan.microbatches;
-  config.parallel.recompute = plan.recompute;
-  config.parallel.shard = plan.shard;
-  config.rule_options = plan.rule_options;
+void take_plan_choices(const Plan& plan, ParallelConfig& parallel, RunLayout& layout) {
+  parallel.schedule = plan.schedule;
+  parallel.rule = plan.rule;
+  parallel.microbatches = plan.microbatches;
+  parallel.recompute = plan.recompute;
+  parallel.shard = plan.shard;
   layout.stages = plan.num_stages();
   layout.tensor_parallel = plan.split_parts;
   layout.replicas = plan.max_replicas();
+}
+
+}  // namespace
+
+bool rule_applies_sgd(const RunConfig& config) {
+  return is_sparse_gradient_flow(config.parallel.rule, config.rule_options);
+}
+
+Features run_features(const RunConfig& config, const RunLayout& layout) {
+  Features features = shared_features(config.parallel, config.rule_options, config.train, layout);
+  if (config.emulate) {
+    features[feature::kEmulation] = "[emulate]";
+  }
+  features.merge(method_features(config));
+  return features;
+}
+
+Features run_features(RunConfig config, RunLayout layout, const Plan& plan) {
+  take_plan_choices(plan, config.parallel, layout);
+  config.rule_options = plan.rule_options;
   return run_features(config, layout);
+}
+
+Features execution_features(const TrainConfig& train, RunLayout layout, const Plan& plan,
+                            const std::string& policy, bool on_demand) {
+  ParallelConfig parallel;
+  parallel.policy = policy;
+  parallel.deal = on_demand ? "on-demand" : "fixed";
+  take_plan_choices(plan, parallel, layout);
+  return shared_features(parallel, plan.rule_options, train, layout);
 }
 
 std::string compatibility_page() {

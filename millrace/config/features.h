@@ -29,6 +29,10 @@ Features run_features(const RunConfig& config, const RunLayout& layout);
 // The same under a plan, whose methods and layout replace those of `config` and `layout`.
 Features run_features(RunConfig config, RunLayout layout, const Plan& plan);
 
+// Those of run_features() that decide whether workers can execute a plan.
+Features execution_features(const TrainConfig& train, RunLayout layout, const Plan& plan,
+                            const std::string& policy, bool on_demand);
+
 // Whether the rule takes the optimizer's step itself, and so needs its momentum and weight decay.
 bool rule_applies_sgd(const RunConfig& config);
 
