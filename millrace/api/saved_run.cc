@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <filesystem>
-#include <span>
 #include <string_view>
 #include <utility>
 
@@ -16,12 +15,12 @@
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/parse.h"
-#include "millrace/methods/gnn/torch/data/graph_batch.h"
 #include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/report/run_folder.h"
-#include "millrace/train/loop/training_loop.h"
+#include "millrace/train/indexed_input.h"
+#include "millrace/train/loop/run_evaluator.h"
 #include "millrace/train/prepare/init_weights.h"
 #include "millrace/train/state/checkpoint_model.h"
 #include "millrace/train/state/identity.h"
@@ -206,11 +205,6 @@ struct SavedRun {
 
   internal::OutputCheck output_check() const { return {dir, config, checkpoint}; }
 
-  // Null unless the model is a graph model.
-  const gnn::Graph* graph() const {
-    return workload.model.num_hops() > 0 ? workload.data.train->graph() : nullptr;
-  }
-
   void check_weights() const {
     check_tensors(checkpoint.manifest, workload.model, config.train, checkpoint.path);
   }
@@ -233,9 +227,9 @@ struct SavedRun {
 
 CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
   const SavedRun run(path, SampleUse::kNeeded);
-  const gnn::Graph* graph = run.graph();
-  if (graph != nullptr && graph->test.empty()) {
-    throw Error(ErrorCode::kUnsupported, "this run's graph has no test nodes").in_file(run.dir);
+  const IndexedInput* indexed = find_indexed_input(run.workload.model);
+  if (indexed != nullptr) {
+    indexed->check_test_set(*run.workload.data.train, run.dir);
   }
   if (run.workload.data.test == nullptr) {
     throw Error(ErrorCode::kUnsupported,
@@ -244,14 +238,12 @@ CheckpointEvaluation evaluate_checkpoint(const std::string& path) {
   }
   std::vector<std::string> notes = run.data_changes();
   CheckpointModel model = run.open(ModelPurpose::kEvaluate);
-  std::vector<LossSums> sums(2);  // of the test and the validation set
-  if (graph != nullptr) {
-    sums = model.evaluate_nodes(*graph, {std::span(graph->test), std::span(graph->validation)});
-  } else {
-    sums[0] = model.evaluate(*run.workload.data.test, run.config.train.batch);
-  }
+  const DatasetSums sums =
+      indexed != nullptr
+          ? indexed->evaluate(model, *run.workload.data.train)
+          : DatasetSums{model.evaluate(*run.workload.data.test, run.config.train.batch)};
   const CheckpointManifest& manifest = run.checkpoint.manifest;
-  const EvalEvent event = eval_event(sums[0], sums[1], manifest.epoch, manifest.step);
+  const EvalEvent event = eval_event(sums, manifest.epoch, manifest.step);
   return {run.checkpoint.path, with_rmse(event, run.workload.model, *run.workload.data.test),
           std::move(notes)};
 }
@@ -326,16 +318,22 @@ std::vector<std::string> Predictor::input_names() const {
   if (model.converted != nullptr) {
     return model.converted->signature.input_names();
   }
-  std::vector<std::string> names = {model.num_hops() > 0 ? "nodes" : "input"};
+  const IndexedInput* indexed = find_indexed_input(model);
+  std::vector<std::string> names = {indexed != nullptr ? indexed->name : "input"};
   for (std::size_t i = 0; i < model.extra_inputs.size(); ++i) {
     names.push_back(fmt::format("extra{}", i));
   }
   return names;
 }
 
+InputSamples Predictor::resolve_ids(const at::Tensor& input) const {
+  const IndexedInput* indexed = find_indexed_input(model());
+  return indexed != nullptr ? indexed->resolve_ids(*dataset(), input) : InputSamples{input};
+}
+
 std::vector<at::Tensor> Predictor::predict(const std::vector<at::Tensor>& inputs) {
-  if (const gnn::Graph* graph = impl_->run.graph()) {
-    return {impl_->model.predict_nodes(*graph, checked_nodes(graph->num_nodes(), inputs))};
+  if (const IndexedInput* indexed = find_indexed_input(model())) {
+    return indexed->predict(impl_->model, *dataset(), inputs);
   }
   BatchList batches =
       internal::prediction_batches(inputs, impl_->run.workload.model, config().train.batch);

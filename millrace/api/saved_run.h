@@ -52,6 +52,9 @@ class Predictor {
   // Throws Error(kInvalidArgument) if `path` is a file of the run or its data.
   void check_output(const std::string& path) const;
 
+  // If the model's input lists samples, translates their IDs in the user's files for predict().
+  // Any other input is returned as it is.
+  InputSamples resolve_ids(const at::Tensor& input) const;
   // The model's outputs for a batch of any size. Dimension 0 is the batch. The input of a graph
   // model is a list of node numbers.
   std::vector<at::Tensor> predict(const std::vector<at::Tensor>& inputs);

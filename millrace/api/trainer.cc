@@ -13,6 +13,7 @@
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/train/indexed_input.h"
 
 namespace millrace {
 namespace {
@@ -34,17 +35,14 @@ RunConfig config_of_given(RunConfig config, const Model& model) {
   return checked_config(config, WorkloadSource::kCaller);
 }
 
-void refuse_graph_model(const Model& model, const char* what) {
-  if (model.num_hops() > 0) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("a graph model cannot take {}; give the trainer a graph dataset, and "
-                            "call fit() and evaluate() without arguments",
-                            what));
+void check_model_takes(const Model& model, const char* what) {
+  if (const IndexedInput* indexed = find_indexed_input(model)) {
+    throw indexed->refusal(what);
   }
 }
 
 Batch training_batch(const Batch& batch, const Model& model) {
-  refuse_graph_model(model, "single batches");
+  check_model_takes(model, "single batches");
   if (!batch.target.defined() && model.converted == nullptr) {
     throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
   }
@@ -61,7 +59,7 @@ EvalEvent unless_interrupted(const std::optional<EvalEvent>& event) {
 // Also makes `config` that of this model.
 std::shared_ptr<Workload> streamed_workload(RunConfig& config, Model model, const Batch& example) {
   check_model(model);
-  refuse_graph_model(model, "batches or streams");
+  check_model_takes(model, "batches or streams");
   config = config_of_given(config, model);
   model.kernels = config.train.kernels;
   model.out_of_core = config.train.out_of_core;
@@ -154,7 +152,7 @@ void Trainer::set_pausing(bool pausing) {
 }
 
 bool Trainer::pauses() {
-  return impl_->guarded([this] { return impl_->loop().pauses(); });
+  return impl_->guarded([this] { return impl_->loop().runner().pauses(); });
 }
 
 void Trainer::request_stop() { impl_->control().stops_early = true; }
@@ -174,7 +172,7 @@ void Trainer::set_group_settings(const std::vector<OptimizerSettings>& groups) {
   const auto lock = impl_->lock();
   steps_done();
   impl_->check_allowed("set_group_settings");
-  impl_->loop().check_settings(groups);
+  impl_->loop().runner().check_settings(groups);
   impl_->control().overrides.groups = groups;
 }
 
@@ -191,11 +189,11 @@ Trace Trainer::prediction() {
 }
 
 int64_t Trainer::steps_done() {
-  return impl_->guarded([this] { return impl_->loop().steps_done(); });
+  return impl_->guarded([this] { return impl_->loop().active().step(); });
 }
 
 TrainerPosition Trainer::position() {
-  const RunPosition now = impl_->guarded([this] { return impl_->loop().position(); });
+  const RunPosition now = impl_->guarded([this] { return impl_->loop().active().position(); });
   return {now.step, now.epoch, now.step_in_epoch};
 }
 
@@ -240,7 +238,7 @@ TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSetti
   const auto lock = impl_->lock_outside_callbacks("try_step");
   plan();
   const StepInput input{training_batch(batch, impl_->trained_model()), groups};
-  return impl_->guarded([&] { return impl_->loop().try_step(input); });
+  return impl_->guarded([&] { return impl_->loop().runner().try_step(input); });
 }
 
 StepGradients Trainer::compute_gradients(const Batch& batch) {
@@ -249,7 +247,7 @@ StepGradients Trainer::compute_gradients(const Batch& batch) {
   const Batch checked = training_batch(batch, impl_->trained_model());
   auto [loss, gradients] =
       impl_->collective({"compute_gradients", {}, internal::numbered(tensors_of(checked))},
-                        [&] { return impl_->loop().compute_gradients(checked); });
+                        [&] { return impl_->loop().runner().compute_gradients(checked); });
   return {loss, std::move(gradients)};
 }
 
@@ -269,7 +267,7 @@ EvalEvent Trainer::evaluate(const Dataset& dataset) {
   const DataSplits& own = impl_->run().data();
   const bool is_own = &dataset == own.test.get() || &dataset == own.train.get();
   if (!is_own) {
-    refuse_graph_model(impl_->run().model(), "another data set than its own");
+    check_model_takes(impl_->run().model(), "another data set than its own");
   }
   internal::check_dataset(&dataset, impl_->run().model(), "the data set");
   const Model& model = model_for(impl_->run().model(), ModelPurpose::kEvaluate);
@@ -278,15 +276,15 @@ EvalEvent Trainer::evaluate(const Dataset& dataset) {
   }
   const ForwardedCall call{"evaluate", {&dataset == own.test.get() ? "test" : "train"}};
   return unless_interrupted(
-      impl_->collective(call, [&] { return impl_->loop().evaluate(dataset); }));
+      impl_->collective(call, [&] { return impl_->loop().evaluator().evaluate(dataset); }));
 }
 
 EvalEvent Trainer::evaluate(BatchStream& stream) {
   const auto lock = impl_->lock();
   plan();
-  refuse_graph_model(impl_->run().model(), "a stream");
+  check_model_takes(impl_->run().model(), "a stream");
   return unless_interrupted(
-      impl_->collective({"evaluate"}, [&] { return impl_->loop().evaluate(stream); }));
+      impl_->collective({"evaluate"}, [&] { return impl_->loop().evaluator().evaluate(stream); }));
 }
 
 at::Tensor Trainer::predict(const at::Tensor& inputs) { return predict_all({inputs}).front(); }
@@ -326,13 +324,13 @@ StateDict Trainer::read_state(const std::vector<std::string>& names) {
 }
 
 void Trainer::load_state(const StateDict& values) {
-  impl_->collective({"load_state"}, [&] { impl_->loop().load(values); });
+  impl_->collective({"load_state"}, [&] { impl_->loop().runner().load(values); });
 }
 
 StateDict Trainer::aliases() {
   const auto lock = impl_->lock();
   impl_->check_allowed("aliases");
-  return impl_->guarded([this] { return impl_->loop().session().aliases(); });
+  return impl_->guarded([this] { return impl_->loop().session().state().aliases(); });
 }
 
 void Trainer::replace_model(const RunConfig& config, Model model, const Batch& example,
@@ -361,7 +359,8 @@ void Trainer::set_training_graphs(const std::string& manifest, const StateDict& 
   std::erase_if(call.tensors, [&own = impl_->converted().tensors](const auto& entry) {
     return own.contains(entry.first);
   });
-  impl_->collective(call, [&] { impl_->loop().set_training_graphs(manifest, call.tensors); });
+  impl_->collective(call,
+                    [&] { impl_->loop().active().set_training_graphs(manifest, call.tensors); });
 }
 
 void Trainer::set_external_model(ExternalModel model) {
@@ -382,7 +381,8 @@ void Trainer::set_user_state(std::function<std::string()> text,
 }
 
 UserState Trainer::take_user_state() {
-  auto [text, tensors] = impl_->guarded([this] { return impl_->loop().take_user_state(); });
+  auto [text, tensors] =
+      impl_->guarded([this] { return impl_->loop().caller_state().take_user_state(); });
   return {std::move(text), std::move(tensors)};
 }
 

@@ -13,6 +13,7 @@
 #include "millrace/base/error_text.h"
 #include "millrace/base/file.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
@@ -66,11 +67,6 @@ StepInput decode_step(const at::Tensor& message) {
   return input;
 }
 
-bool same_text_everywhere(World& world, const std::string& own) {
-  const std::vector<std::string> all = world.exchange(own, kPatienceS);
-  return std::ranges::count(all, own) == std::ssize(all);
-}
-
 }  // namespace
 
 int first_rank_of(const World& world, int process) {
@@ -85,11 +81,11 @@ std::vector<NamedTensor> all_gather(World& world, const std::vector<NamedTensor>
   if (!world.spans_processes()) {
     return own;
   }
-  Value names = Value::map();
+  std::vector<std::pair<std::string, std::string>> names;  // with their layers
   for (const NamedTensor& tensor : own) {
-    names.set(tensor.name, Value::of(tensor.layer));
+    names.emplace_back(tensor.name, tensor.layer);
   }
-  const std::vector<std::string> all_names = world.exchange(to_json(names, -1), kPatienceS);
+  const auto all_names = all_gather(world, names, kPatienceS);
   const std::unique_ptr<Communicator> communicator =
       world.communicator(world.local_ranks().front());
   int64_t number = 0;
@@ -108,11 +104,9 @@ std::vector<NamedTensor> all_gather(World& world, const std::vector<NamedTensor>
       all.insert(all.end(), own.begin(), own.end());
       continue;
     }
-    const Document listed =
-        parse_json(all_names[static_cast<std::size_t>(process)], "tensor names");
     number = 0;
-    for (const auto& [name, layer] : listed.root.object) {
-      all.push_back({name, layer.string,
+    for (const auto& [name, layer] : all_names[static_cast<std::size_t>(process)]) {
+      all.push_back({name, layer,
                      communicator->receive(first_rank_of(world, process),
                                            {kGatherMessage, 0, number++}, nullptr, nullptr)});
     }
@@ -134,22 +128,24 @@ void in_process_0(World& world, const std::function<void()>& work) {
       work();
     }
   } catch (...) {
-    world.broadcast(to_text(error_of(std::current_exception()), kMostErrorBytes), kPatienceS);
+    broadcast(world, to_text(error_of(std::current_exception()), kMostErrorBytes), kPatienceS);
     throw RecoverableError(std::current_exception());
   }
-  if (const std::string text = world.broadcast("", kPatienceS); !text.empty()) {
+  if (const std::string text = broadcast(world, std::string(), kPatienceS); !text.empty()) {
     throw RecoverableError(error_from_text(text));
   }
 }
 
 std::optional<Error> first_failure(World& world, const FailureLog& log) {
   const std::optional<FailureLog::Entry> own = log.first();
+  std::optional<std::pair<int64_t, std::string>> sent;  // step and error
+  if (own) {
+    sent.emplace(own->step, to_text(own->error, kMostErrorBytes));
+  }
   FailureLog all;
-  for (const std::string& text : world.exchange(
-           own ? fmt::format("{} {}", own->step, to_text(own->error, kMostErrorBytes)) : "",
-           kPatienceS)) {
-    if (!text.empty()) {
-      all.add(std::stoll(text), error_from_text(text.substr(text.find(' ') + 1)));
+  for (const auto& failure : all_gather(world, sent, kPatienceS)) {
+    if (failure) {
+      all.add(failure->first, error_from_text(failure->second));
     }
   }
   return all.first() ? std::optional(all.first()->error) : std::nullopt;
@@ -167,7 +163,7 @@ bool equal_everywhere(World& world, const Tensors& tensors) {
       sum = crc32_of(dense.data_ptr(), dense.nbytes(), sum);
     }
   }
-  return same_text_everywhere(world, std::to_string(sum));
+  return all_equal(world, sum, kPatienceS);
 }
 
 void broadcast_initial_weights(World& world, const Model& model) {
@@ -186,7 +182,7 @@ void broadcast_initial_weights(World& world, const Model& model) {
     shapes += fmt::format("{} {} {}\n", name, static_cast<int>(tensor.kind),
                           fmt::join(tensor.value.sizes(), " "));
   }
-  if (!same_text_everywhere(world, std::to_string(crc32_of(shapes.data(), shapes.size())))) {
+  if (!all_equal(world, crc32_of(shapes.data(), shapes.size()), kPatienceS)) {
     throw Error(ErrorCode::kInvalidArgument,
                 "the processes were given models with different parameters; build the same model "
                 "in every process, from the same weight files");
@@ -211,7 +207,7 @@ SharedEpoch::SharedEpoch(BatchStream& stream, World* world, Use use,
       check_(std::move(check)),
       length_(stream.length()) {
   if (world_ != nullptr) {
-    length_ = std::stoll(world_->broadcast(std::to_string(length_), kPatienceS));
+    length_ = broadcast(world_, length_, kPatienceS);
     communicator_ = world_->communicator(world_->local_ranks().front())->on_lane(lane_);
   }
 }

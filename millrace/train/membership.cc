@@ -12,6 +12,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/engines.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/mpirun.h"
 #include "millrace/train/coordination.h"
@@ -95,7 +96,7 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
   }
   control_ = meet_processes(place, options, timeout_s);
   enter_world(num_ranks);
-  const std::string leading = world_->broadcast(config, kPatienceS);
+  const std::string leading = broadcast(*world_, config, kPatienceS);
   if (leading != config) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("process {} was given another configuration than process 0: {}; start "

@@ -2,10 +2,9 @@
 
 #include <fmt/format.h>
 
-#include <bit>
-#include <cstdint>
 #include <utility>
 
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
@@ -21,11 +20,7 @@ std::optional<std::string> apply_step_rule(TrainConfig& train, const Model& mode
     train.batch = rule.batch;
   }
   if (train.auto_lr) {
-    train.lr = rule.lr(train.batch);
-    if (world != nullptr && world->spans_processes()) {
-      const std::string bits = std::to_string(std::bit_cast<uint64_t>(train.lr));
-      train.lr = std::bit_cast<double, uint64_t>(std::stoull(world->broadcast(bits, kPatienceS)));
-    }
+    train.lr = broadcast(world, rule.lr(train.batch), kPatienceS);
   }
   return fmt::format("{} trains with batch {} and lr {:.6g}: {}", model.name, train.batch, train.lr,
                      rule.reason);

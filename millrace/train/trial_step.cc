@@ -8,7 +8,7 @@
 #include "millrace/model/whole_parameter.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/train/between_processes.h"
-#include "millrace/train/loop/training_loop.h"
+#include "millrace/train/loop/step_runner.h"
 
 namespace millrace {
 namespace {
@@ -33,7 +33,7 @@ class GradientRecorder final : public UpdateObserver {
     std::vector<StatePiece> pieces;
     for (const auto& [place, flat] : gradients_) {
       const auto [stage, part] = place;
-      for (const ParameterSlot& slot : session.held(stage, 0, part).stage.slots()) {
+      for (const ParameterSlot& slot : session.ranks().held(stage, 0, part).stage.slots()) {
         if (!slot.is_copy && (part == 0 || slot.is_shard())) {
           pieces.push_back(
               {{slot.name, slot.layer, dtype_name(model.dtype()), whole_shape(model, slot)},
@@ -60,22 +60,22 @@ class GradientRecorder final : public UpdateObserver {
 
 }  // namespace
 
-TrialStep TrainingLoop::try_step(const StepInput& input) {
-  const std::vector<StatePiece> state = take_state(*session_);
-  const ReplicaState replicas = session_->replica_state();
-  SessionSetup setup = session_setup(run_, world_);
+TrialStep StepRunner::try_step(const StepInput& input) {
+  const std::vector<StatePiece> state = take_state(active_.session());
+  const ReplicaState replicas = active_.session().replicas().save();
+  SessionSetup setup = session_setup(active_.run(), active_.processes());
   setup.plan.rule = "bsp";
   setup.plan.rule_options = Value::map();
   setup.on_demand = false;
   setup.balances_samples = false;
   setup.link_codecs.clear();
   setup.train.precision = Precision::kFull;
-  restart_session(setup, state);
+  active_.restart_session(setup, state);
 
-  GradientRecorder recorder(run_.plan.split_parts);
+  GradientRecorder recorder(active_.run().plan.split_parts);
   const auto restore = [&] {
-    restart_session(session_setup(run_, world_), state);
-    session_->load_replicas(replicas);
+    active_.restart_session(session_setup(active_.run(), active_.processes()), state);
+    active_.session().replicas().load(replicas);
   };
   TrialStep trial;
   try {
@@ -84,14 +84,15 @@ TrialStep TrainingLoop::try_step(const StepInput& input) {
     restore();
     throw;
   }
-  trial.lr_scale = lr_schedule().at(position_.step) / run_.config.train.lr;
-  trial.gradients = recorder.whole(*session_, run_.model());
+  trial.lr_scale = active_.progress().lr_schedule().at(active_.step()) / active_.config().train.lr;
+  trial.gradients = recorder.whole(active_.session(), active_.run().model());
   std::set<std::string> names;
   for (const auto& [name, gradient] : trial.gradients) {
     names.insert(name);
   }
-  trial.weights = by_name(session_->state_everywhere(names));
-  trial.part_sizes = microbatch_sizes(model(), input.batch.samples(), session_->num_parts());
+  trial.weights = by_name(active_.session().state().gather_everywhere(names));
+  trial.part_sizes =
+      microbatch_sizes(active_.model(), input.batch.samples(), active_.session().num_parts());
   std::erase(trial.part_sizes, 0);
 
   restore();

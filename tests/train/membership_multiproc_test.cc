@@ -25,6 +25,7 @@
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/engines.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/membership.h"
 #include "tests/transport/threads.h"
@@ -136,7 +137,7 @@ int sum_step(World& world) {
       throw Error(*error);
     }
   }
-  world.exchange("", kPatienceS);
+  barrier(world, kPatienceS);
   return sums.front();
 }
 
@@ -278,7 +279,7 @@ TEST(MembershipRegroup, AProcessThatEndsAfterItWasChosenIsLostToo) {
       options.num_ranks = 4;
       options.timeout_s = kNeverS;
       const auto world = join_world(place, control, options);
-      world->broadcast("", kNeverS);
+      broadcast(*world, std::string(), kNeverS);
       EXPECT_THROW(
           {
             sum_step(*world);
@@ -371,7 +372,8 @@ TEST(MembershipLiveness, ASlowProcessIsWaitedFor) {
     Membership membership(place);
     membership.join(3, kShortS, "");
     sleep_s(place.process == 2 ? 1.3 * kShortS : 0);
-    const std::string texts = join(membership.world()->exchange("a", kPatienceS), "");
+    const std::string texts =
+        join(all_gather(membership.world(), std::string("a"), kPatienceS), "");
     sleep_s(place.process == 0 ? 1.3 * kShortS : 0);
     membership.leave();
     return texts + (membership.world()->first_cause() ? " failed" : "");
@@ -390,7 +392,7 @@ TEST(MembershipLiveness, AFrozenProcessEndsAnExchangeOrACloseAndIsNamed) {
         ::raise(SIGSTOP);
       }
       if (exchanges) {
-        membership.world()->exchange("", kPatienceS);
+        barrier(membership.world(), kPatienceS);
       }
       membership.leave();
       return std::string("done");
@@ -469,9 +471,10 @@ TEST(MembershipNetwork, AProcessConnectsOnlyToWhomItTalks) {
     Membership membership(place);
     membership.join(8, kNeverS, "");
     sum_step(*membership.world());
-    membership.world()->exchange("text", kPatienceS);  // through process 0, not all to all
+    all_gather(membership.world(), std::string("text"),
+               kPatienceS);  // through process 0, not all to all
     const std::size_t sockets = own_sockets().size() - inherited;
-    membership.world()->exchange("", kPatienceS);
+    barrier(membership.world(), kPatienceS);
     membership.leave();
     return std::to_string(sockets);
   });

@@ -1,7 +1,7 @@
 #include "millrace/api/internal/arguments.h"
 
 #include <ATen/ops/cat.h>
-#include <ATen/ops/from_blob.h>
+#include <ATen/ops/tensor.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -31,7 +31,7 @@ class BatchDataset final : public Dataset {
   }
   int64_t num_classes() const override { return 0; }
   Batch get(const int64_t* indices, int64_t count, at::ScalarType /*dtype*/) const override {
-    const at::Tensor rows = at::from_blob(const_cast<int64_t*>(indices), {count}, at::kLong);
+    const at::Tensor rows = at::tensor(at::IntArrayRef(indices, indices + count), at::kLong);
     Tensors tensors = {batch_.input, batch_.target};
     tensors.insert(tensors.end(), batch_.extra.begin(), batch_.extra.end());
     for (std::size_t i = 0; i < tensors.size(); ++i) {

@@ -8,6 +8,7 @@
 #include "millrace/api/internal/table_advice.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/resume.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/between_processes.h"
@@ -17,10 +18,6 @@
 
 namespace millrace::internal {
 namespace {
-
-std::string from_process_0(World* world, const std::string& text) {
-  return world == nullptr ? text : world->broadcast(text, kPatienceS);
-}
 
 void check_replication(const RunSetup& setup, bool streamed) {
   const ParallelConfig& parallel = setup.config.parallel;
@@ -53,9 +50,10 @@ void keep_stored_plan(RunSetup& setup, const RunIdentity& identity) {
   const bool stored =
       setup.directory != nullptr && setup.directory->has_plan_for(settings_digest(identity));
   const auto shared = [&](const char* file) {
-    return from_process_0(
+    return broadcast(
         setup.options.world,
-        stored ? to_json(read_document(setup.directory->path() + "/" + file).root, -1) : "");
+        stored ? to_json(read_document(setup.directory->path() + "/" + file).root, -1) : "",
+        kPatienceS);
   };
   if (const std::string plan = shared(kPlanFile); !plan.empty()) {
     setup.options.plan = plan_from(parse_json(plan, kPlanFile));
@@ -79,7 +77,7 @@ std::optional<Plan> resumed_plan(const ResumePoint& point, const PrepareOptions&
           fmt::format("the run's threads and kernels are chosen again: {}", error.what()));
     }
   }
-  text = from_process_0(options.world, text);
+  text = broadcast(options.world, text, kPatienceS);
   return text.empty() ? std::nullopt : std::optional(plan_from(parse_json(text, kPlanFile)));
 }
 
@@ -129,8 +127,7 @@ PreparedRun set_up_run(RunSetup setup) {
   setup.options.callback.on_note.append(
       [&notes](const std::string& note) { notes.push_back(note); });
   const bool repeats =
-      !from_process_0(world, setup.directory != nullptr && setup.directory->repeats() ? "yes" : "")
-           .empty();
+      broadcast(world, setup.directory != nullptr && setup.directory->repeats(), kPatienceS);
   const std::string where = setup.directory != nullptr ? setup.directory->resume() : setup.resume;
   std::optional<ResumePoint> point = find_resume_point(world, where, !repeats);
   if (point) {
@@ -181,7 +178,7 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   const std::string plan =
       describe(run.plan) + digest_of(to_json(*to_value(run.plan).find("stages"), -1));
-  if (from_process_0(world, plan) != plan) {
+  if (broadcast(world, plan, kPatienceS) != plan) {
     throw Error(
         ErrorCode::kInvalidArgument,
         "this process made another plan than process 0; use one version of Millrace on all hosts");

@@ -1,13 +1,12 @@
 // The calls that a callback may make, as every process runs them. Trainer has checked the
 // arguments.
 #include <set>
+#include <utility>
 
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/trainer_impl.h"
-#include "millrace/methods/gnn/torch/data/graph_batch.h"
-#include "millrace/methods/gnn/torch/data/graph_dataset.h"
-#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/train/indexed_input.h"
 
 namespace millrace {
 
@@ -16,23 +15,24 @@ void Trainer::Impl::serve(const ForwardedCall& call) {
   if (method == "state_dict" || method == "optimizer_state" || method == "read_state") {
     read_state({});
   } else if (method == "load_state") {
-    loop().load({});
+    loop().runner().load({});
   } else if (method == "evaluate" && call.words.empty()) {
     BatchList unread({});
-    loop().evaluate(unread);
+    loop().evaluator().evaluate(unread);
   } else if (method == "evaluate") {
-    loop().evaluate(call.words.front() == "test" ? *run().data().test : *run().data().train);
+    loop().evaluator().evaluate(call.words.front() == "test" ? *run().data().test
+                                                             : *run().data().train);
   } else if (method == "predict") {
     prediction_of(internal::in_order(call.tensors))();
   } else if (method == "compute_gradients") {
-    loop().compute_gradients(batch_of(internal::in_order(call.tensors)));
+    loop().runner().compute_gradients(batch_of(internal::in_order(call.tensors)));
   } else if (method == "set_update") {
     set_update(call.words.front().empty() ? Update()
                                           : [](const StepGradients&) { return StateDict(); });
   } else if (method == "set_graphs") {
     set_graphs(call.words.front(), call.tensors);
   } else if (method == "set_training_graphs") {
-    loop().set_training_graphs(call.words.front(), call.tensors);
+    loop().active().set_training_graphs(call.words.front(), call.tensors);
   } else if (method == "save_checkpoint") {
     save(call.words.front());
   } else {
@@ -45,21 +45,21 @@ StateDict Trainer::Impl::read_state(const std::vector<std::string>& names) {
   const std::set<std::string> wanted(names.begin(), names.end());
   Session& session = loop().session();
   StateDict state;
-  StateTransfer(session.world(), session.state_pieces())
+  StateTransfer(session.world(), session.state().pieces())
       .run([&](const std::string& name) { return wanted.contains(name); },
            [&](const TensorEntry& entry, const at::Tensor& tensor) { state[entry.name] = tensor; });
   return state;
 }
 
 std::function<Tensors()> Trainer::Impl::prediction_of(const Tensors& inputs) {
-  if (run().plan.graph.method != GraphMethod::kNoGraph) {
-    return [this, nodes = checked_nodes(node_splits(*run().data().train).num_nodes, inputs)] {
-      return Tensors{loop().session().predict_nodes(nodes)};
-    };
-  }
-  return [this, batches = internal::prediction_batches(inputs, run().model(),
-                                                       run().config.train.batch)]() mutable {
-    const std::vector<Tensors> outputs = loop().predict(batches);
+  const IndexedInput* indexed = find_indexed_input(run().model());
+  BatchList checked =
+      indexed != nullptr
+          ? BatchList(
+                {StepInput{batch_of({indexed->checked_indices(*run().data().train, inputs)})}})
+          : internal::prediction_batches(inputs, run().model(), run().config.train.batch);
+  return [this, batches = std::move(checked)]() mutable {
+    const std::vector<Tensors> outputs = loop().evaluator().predict(batches);
     if (outputs.empty()) {
       throw RecoverableError(Error(ErrorCode::kInterrupted, "the prediction was interrupted"));
     }
@@ -72,7 +72,7 @@ void Trainer::Impl::set_update(const Update& update) {
     control_.update = nullptr;
     return;
   }
-  loop().check_custom_update();
+  loop().runner().check_custom_update();
   control_.update = [update](const StateDict& gradients, double loss) {
     return update({loss, gradients});
   };
@@ -92,7 +92,7 @@ void Trainer::Impl::set_graphs(const std::string& manifest, StateDict tensors) c
   }
   auto model = std::make_shared<Model>(
       converted_model(parse_json(manifest, "the converted model"), tensors));
-  insert_local_heads(*model, parts.local_heads);
+  parts.repeat_rewrites(*model);
   const bool evaluates = model->converted->purpose == ModelPurpose::kEvaluate;
   (evaluates ? parts.evaluation : parts.prediction) = std::move(model);
 }

@@ -44,7 +44,7 @@ void Trainer::Impl::start(const std::function<bool()>& is_finished) {
     last_logged = open_folder(is_finished);
   }
   started_ = true;
-  loop_->run_callbacks([&] {
+  loop_->relay().run_callbacks([&] {
     callback_.on_start({run_dir_, start_notes_});
     if (place_.attempt.restarts > 0) {
       callback_.on_recovery({"restart", place_.attempt.cause, first_step_,
@@ -129,8 +129,8 @@ void Trainer::Impl::save(const std::string& run_dir) {
     make_directories(run_dir);
     lock.emplace(run_dir);
   });
-  loop().save(run_dir.empty() ? run_dir_ : run_dir,
-              loop().session().all_reduce_or(lock.has_value()));
+  loop().checkpointer().save(run_dir.empty() ? run_dir_ : run_dir,
+                             loop().active().in_any_process(lock.has_value()));
 }
 
 }  // namespace millrace

@@ -90,7 +90,7 @@ std::unique_lock<std::recursive_mutex> Trainer::Impl::lock_outside_callbacks(con
 }
 
 void Trainer::Impl::check_allowed(const std::string& method) const {
-  if (loop_ && loop_->is_computing()) {
+  if (loop_ && loop_->active().is_computing()) {
     throw Error(
         ErrorCode::kUnsupported,
         fmt::format(
@@ -121,7 +121,7 @@ void Trainer::Impl::run_guarded(const std::function<void()>& work) {
   }
   events_.rethrow_fatal();
   if (depth_ == 0 && loop_) {
-    loop_->seal_checkpoints();
+    loop_->caller_state().seal_checkpoints();
   }
   std::exception_ptr failure;
   try {
@@ -191,7 +191,7 @@ TrainingLoop& Trainer::Impl::loop() {
     } else if (membership_.world() != nullptr && run().model().converted == nullptr) {
       check_equal_weights(loop_->session(), run().plan);
     }
-    first_step_ = loop_->steps_done();
+    first_step_ = loop_->active().step();
     if (options_.recover_from_errors) {
       events_.defer_exceptions();
     }
@@ -204,12 +204,12 @@ double Trainer::Impl::step(const StepInput& input) {
   if (run().workload->streamed && !options_.run_dir.empty()) {
     start();
   }
-  return loop().step(input);
+  return loop().runner().step(input);
 }
 
 DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
   control_.stops_early = false;
-  start([&] { return loop().is_finished(streams); });
+  start([&] { return loop().active().progress().is_finished(streams); });
   const TrainResult result = loop().fit(run_dir_, streams);
   finish(result);
   return result.done;
@@ -217,7 +217,7 @@ DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
 
 void Trainer::Impl::finish(const TrainResult& result) {
   try {
-    loop().run_callbacks(
+    loop().relay().run_callbacks(
         [&] { internal::finish_run(run(), result, callback_, control_.has_external_model()); });
   } catch (const Error& error) {
     // The work is done, and such a run does not end for a lost process.

@@ -64,7 +64,7 @@ class Trainer::Impl {
     check_allowed(call.method);
     return guarded([&] {
       if (in_callback) {
-        loop().forward(call);
+        loop().relay().forward(call);
       }
       return work();
     });
@@ -74,7 +74,7 @@ class Trainer::Impl {
 
   const ResolvedRun& run();
   TrainingLoop& loop();
-  const Model& trained_model() { return loop_ ? loop_->model() : run().model(); }
+  const Model& trained_model() { return loop_ ? loop_->active().model() : run().model(); }
   double step(const StepInput& input);
   DoneEvent fit(const EpochStreams* streams);
   void replace_model(RunConfig config, std::shared_ptr<Workload> workload,

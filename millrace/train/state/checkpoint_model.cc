@@ -5,7 +5,6 @@
 #include <utility>
 
 #include "millrace/base/heap.h"
-#include "millrace/methods/gnn/torch/data/graph_batch.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/runtime/team.h"
@@ -78,22 +77,6 @@ std::vector<Tensors> CheckpointModel::predict(BatchStream& stream) {
   return outputs;
 }
 
-std::vector<LossSums> CheckpointModel::evaluate_nodes(
-    const gnn::Graph& graph, const std::vector<std::span<const gnn::Node>>& splits) {
-  const Batch batch = whole_graph_batch(graph, model_);
-  const Tensors outputs = outputs_of(batch);
-  std::vector<LossSums> sums;
-  for (const std::span<const gnn::Node> nodes : splits) {
-    sums.push_back(split_loss(graph, *batch.blocks.front(), model_, outputs, nodes));
-  }
-  return sums;
-}
-
-at::Tensor CheckpointModel::predict_nodes(const gnn::Graph& graph, const at::Tensor& nodes) {
-  return outputs_of(whole_graph_batch(graph, model_)).front().index_select(0, nodes);
-}
-
-// Of one microbatch without a target.
 Tensors CheckpointModel::outputs_of(const Batch& batch) {
   std::optional<Batch> left = batch;
   std::vector<Tensors> outputs;

@@ -5,7 +5,6 @@
 
 #include <functional>
 #include <optional>
-#include <span>
 #include <vector>
 
 #include "millrace/checkpoint/checkpoint.h"
@@ -30,10 +29,9 @@ class CheckpointModel {
   LossSums evaluate(const Dataset& dataset, int64_t batch);
   // The model's outputs for each microbatch of a stream without targets.
   std::vector<Tensors> predict(BatchStream& stream);
-  // Of a graph model, as in Session: each is one pass over the whole graph.
-  std::vector<LossSums> evaluate_nodes(const gnn::Graph& graph,
-                                       const std::vector<std::span<const gnn::Node>>& splits);
-  at::Tensor predict_nodes(const gnn::Graph& graph, const at::Tensor& nodes);
+  // The same for one microbatch, which is not cut.
+  Tensors outputs_of(const Batch& batch);
+  const Model& model() const { return model_; }
 
  private:
   struct LoadedGroup {
@@ -44,7 +42,6 @@ class CheckpointModel {
   using NextMicrobatch = std::function<std::optional<Batch>()>;
 
   LossSums run(const NextMicrobatch& next, std::vector<Tensors>* outputs);
-  Tensors outputs_of(const Batch& batch);
   std::vector<Activations> next_window(const NextMicrobatch& next) const;
   const LoadedGroup& load(const Stage& stage);
 

@@ -9,6 +9,7 @@
 #include <limits>
 #include <map>
 #include <set>
+#include <tuple>
 #include <utility>
 
 #include "millrace/base/file.h"
@@ -16,6 +17,7 @@
 #include "millrace/base/host_name.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/writer.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/train/between_processes.h"
@@ -84,7 +86,7 @@ std::vector<StatePiece> pieces_in_order(Session& session, const std::vector<std:
   for (const std::string& name : names) {
     places.emplace(name, std::ssize(places));
   }
-  std::vector<StatePiece> pieces = session.state_pieces();
+  std::vector<StatePiece> pieces = session.state().pieces();
   std::erase_if(pieces,
                 [&](const StatePiece& piece) { return !places.contains(piece.whole.name); });
   for (StatePiece& piece : pieces) {
@@ -100,14 +102,14 @@ std::string save_session(Session& session, const Model& model, const TrainConfig
                          const StateDict& user_tensors, const StateDict& external) {
   const TransientMemory transient;
   World& world = session.world();
-  std::vector<StatePiece> pieces = session.state_pieces();
+  std::vector<StatePiece> pieces = session.state().pieces();
   for (const auto& each : external) {
     pieces.push_back({entry_of({each.first, model.layers.front()->name(), each.second}),
                       std::ssize(pieces),
                       {},
                       [&each] { return each.second.contiguous(); }});
   }
-  const ReplicaState replicas = session.replica_state();
+  const ReplicaState replicas = session.replicas().save();
   for (const NamedTensor& each : replicas.tensors) {
     pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});
   }
@@ -173,7 +175,7 @@ std::string save_session(Session& session, const Model& model, const TrainConfig
       std::rethrow_exception(failure);
     }
   });
-  return world.broadcast(path, kPatienceS);
+  return broadcast(world, path, kPatienceS);
 }
 
 std::optional<ResumePoint> find_resume_point(World* world, const std::string& where, bool strict) {
@@ -183,9 +185,7 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
     point.reader = std::make_shared<CheckpointReader>(point.path);
     point.manifest = point.reader->manifest();
   }
-  if (world != nullptr) {
-    point.path = world->broadcast(point.path, kPatienceS);
-  }
+  point.path = broadcast(world, point.path, kPatienceS);
   if (point.path.empty()) {
     return std::nullopt;
   }
@@ -193,7 +193,7 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
     return point;
   }
   const std::string manifest =
-      world->broadcast(world->leads() ? manifest_text(point.manifest) : "", kPatienceS);
+      broadcast(world, world->leads() ? manifest_text(point.manifest) : "", kPatienceS);
   std::string conflict;
   if (!world->leads()) {
     point.manifest = manifest_from(parse_json(manifest, point.path));
@@ -205,7 +205,7 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
           world->process(), own_host_name(), other, point.path, point.manifest.step);
     }
   }
-  for (const std::string& each : world->exchange(conflict, kPatienceS)) {
+  for (const std::string& each : all_gather(world, conflict, kPatienceS)) {
     if (!each.empty()) {
       throw Error(ErrorCode::kInvalidArgument, each);
     }
@@ -215,15 +215,15 @@ std::optional<ResumePoint> find_resume_point(World* world, const std::string& wh
 
 bool load_session(Session& session, const ResumePoint& point) {
   const TransientMemory transient;
-  session.keep_optimizer_state(point.manifest.tensors);
-  TensorLoaders loaders = session.loaders();
+  session.state().keep_optimizer_state(point.manifest.tensors);
+  TensorLoaders loaders = session.state().loaders();
   const CheckpointManifest& manifest = point.manifest;
   std::vector<TensorEntry> entries = manifest.tensors;
   ReplicaState replicas{manifest.replica_layout, {}};
-  const bool fits = replicas.layout == session.replica_layout();
+  const bool fits = replicas.layout == session.replicas().layout();
   for (const TensorEntry& entry : manifest.replica_tensors) {
     entries.push_back(entry);
-    if (fits && session.holds_replica_of(entry.name)) {
+    if (fits && session.replicas().holds(entry.name)) {
       loaders[entry.name] = [&replicas, name = entry.name](const at::Tensor& tensor) {
         replicas.tensors.push_back({name, "", tensor});
       };
@@ -241,7 +241,7 @@ bool load_session(Session& session, const ResumePoint& point) {
                          [&point, &entry] { return point.reader->read(entry.name); }});
     }
   }
-  if (session.all_reduce_or(point.reader == nullptr)) {
+  if (any_process(session.world(), point.reader == nullptr, kPatienceS)) {
     StateTransfer(session.world(), std::move(offered))
         .run(
             [&](const std::string& name) {
@@ -251,11 +251,11 @@ bool load_session(Session& session, const ResumePoint& point) {
               loaders.at(entry.name)(tensor);
             });
   }
-  return manifest.replica_tensors.empty() || (fits && session.load_replicas(replicas));
+  return manifest.replica_tensors.empty() || (fits && session.replicas().load(replicas));
 }
 
 std::vector<StatePiece> take_state(Session& session) {
-  std::vector<StatePiece> pieces = session.state_pieces();
+  std::vector<StatePiece> pieces = session.state().pieces();
   for (StatePiece& piece : pieces) {
     piece.values = [values = on_host(piece.values())] { return values; };
   }
@@ -264,8 +264,8 @@ std::vector<StatePiece> take_state(Session& session) {
 
 int64_t load_pieces(Session& session, std::vector<StatePiece> offered) {
   StateTransfer transfer(session.world(), std::move(offered));
-  session.keep_optimizer_state(transfer.entries());
-  const TensorLoaders loaders = session.loaders();
+  session.state().keep_optimizer_state(transfer.entries());
+  const TensorLoaders loaders = session.state().loaders();
   transfer.run(
       [&](const std::string& name) { return loaders.contains(name); },
       [&](const TensorEntry& entry, const at::Tensor& tensor) { loaders.at(entry.name)(tensor); });
@@ -295,7 +295,8 @@ std::optional<Error> export_session(Session& session, const Model& model, const 
              attempt([&] { exporter->write(tensor); });
            });
   attempt([&] { exporter->commit(); });
-  const std::string message = world.broadcast(failure ? failure->what() : "", kPatienceS);
+  const std::string message =
+      broadcast(world, std::string(failure ? failure->what() : ""), kPatienceS);
   if (!failure && !message.empty()) {
     failure = Error(ErrorCode::kBadFile, "process 0 could not export the weights: " + message);
   }
@@ -304,34 +305,34 @@ std::optional<Error> export_session(Session& session, const Model& model, const 
 
 void check_equal_weights(Session& session, const Plan& plan) {
   World& world = session.world();
-  std::vector<std::string> lines;  // a parameter with its part, and its checksum
+  std::vector<std::tuple<std::string, int, uint32_t>> own;  // parameter, part and checksum
   for (const int rank : world.local_ranks()) {
     for (const int stage : plan.stages_of_rank(rank)) {
       const std::vector<int>& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
       const auto place = static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin());
       const HeldStage& held =
-          session.held(stage, place / plan.split_parts, place % plan.split_parts);
+          session.ranks().held(stage, place / plan.split_parts, place % plan.split_parts);
       if (held.sharded != nullptr && held.sharded->shards_weights()) {
         continue;  // each value exists once
       }
       for (const ParameterSlot& slot : held.stage.slots()) {
         const at::Tensor values =
             on_host(held.versions.newest().narrow(0, slot.offset, slot.elements));
-        lines.push_back(fmt::format("{}\t{}\t{}", slot.name, slot.is_shard() ? held.part : 0,
-                                    crc32_of(values.data_ptr(), values.nbytes())));
+        own.emplace_back(slot.name, slot.is_shard() ? held.part : 0,
+                         crc32_of(values.data_ptr(), values.nbytes()));
       }
     }
   }
-  std::map<std::string, std::string> first;
-  const std::vector<std::string> all = world.exchange(join(lines, "\n"), kPatienceS);
+  std::map<std::pair<std::string, int>, uint32_t> first;
+  const auto all = all_gather(world, own, kPatienceS);
   for (std::size_t process = 0; process < all.size(); ++process) {
-    for (const std::string& line : split(all[process], '\n')) {
-      if (first.try_emplace(line.substr(0, line.rfind('\t')), line).first->second != line) {
+    for (const auto& [name, part, checksum] : all[process]) {
+      if (first.try_emplace(std::pair(name, part), checksum).first->second != checksum) {
         throw Error(
             ErrorCode::kInvalidArgument,
             fmt::format("process {} starts from other values of {} than another replica; call "
                         "torch::manual_seed with one seed in all processes before making the model",
-                        process, line.substr(0, line.find('\t'))));
+                        process, name));
       }
     }
   }

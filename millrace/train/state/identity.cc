@@ -17,6 +17,7 @@
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/checkpoint/resume.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/config/parse.h"
 #include "millrace/data/description.h"
 #include "millrace/model/graph/converted.h"
@@ -223,7 +224,7 @@ RunIdentity run_identity(const RunConfig& config, const Workload& workload) {
 
 void check_same_identity(World& world, const RunIdentity& identity) {
   const Document first =
-      parse_json(world.broadcast(to_json(to_value(identity), -1), kPatienceS), "process 0");
+      parse_json(broadcast(world, to_json(to_value(identity), -1), kPatienceS), "process 0");
   Reader reader(first);
   std::vector<std::string> parts;
   bool of_data = false;
@@ -243,7 +244,7 @@ void check_same_identity(World& world, const RunIdentity& identity) {
                 "process {} on host {} would train another run than process 0: {}; give all hosts "
                 "the same files",
                 world.process(), own_host_name(), join(parts, "; "));
-  for (const std::string& each : world.exchange(conflict, kPatienceS)) {
+  for (const std::string& each : all_gather(world, conflict, kPatienceS)) {
     if (!each.empty()) {
       throw Error(ErrorCode::kInvalidArgument, each);
     }

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/between_processes.h"
@@ -59,7 +60,7 @@ std::map<std::string, WritableTensor> writable_tensors(const Model& model,
 bool load_state(Session& session, const Model& model, const TrainConfig& config,
                 const StateDict& values) {
   World& world = session.world();
-  if (!session.all_reduce_or(world.leads() && !values.empty())) {
+  if (!any_process(session.world(), world.leads() && !values.empty(), kPatienceS)) {
     return false;
   }
   std::vector<StatePiece> pieces;
@@ -90,8 +91,8 @@ bool load_state(Session& session, const Model& model, const TrainConfig& config,
     }
   });
   // A rule's own copies of the weights would pull the new ones back.
-  if (session.has_rule() && session.all_reduce_or(has_parameters)) {
-    session.restart_rules();
+  if (session.has_rule() && any_process(session.world(), has_parameters, kPatienceS)) {
+    session.replicas().restart_rules();
   }
   load_pieces(session, std::move(pieces));
   for (const auto& [name, value] : broadcast_tensors(world, constants)) {

@@ -2,18 +2,27 @@
 
 #include <fmt/format.h>
 
-#include <algorithm>
 #include <functional>
-#include <sstream>
 #include <string>
 #include <utility>
 
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/state/checkpointing.h"
 
 namespace millrace {
 namespace {
+
+// A share that one process holds.
+struct HeldShare {
+  int64_t snapshot = 0;
+  int share = 0;
+  bool took_it = false;
+  int num_shares = 0;
+  RunPosition position;
+  LossScale loss_scale;
+};
 
 // What the processes hold of one snapshot.
 struct SnapshotHolders {
@@ -33,14 +42,11 @@ void Replication::replicate(Session& session, const RunPosition& position, bool 
   World& world = session.world();
   const int own = world.process();
   const int64_t last = snapshots_.empty() ? 0 : snapshots_.rbegin()->first;
-  int64_t number = 0;
-  for (const std::string& each : world.exchange(std::to_string(last), kPatienceS)) {
-    number = std::max<int64_t>(number, std::stoll(each) + 1);
-  }
+  const int64_t number = all_reduce_max(world, last, kPatienceS) + 1;
 
   Snapshot snapshot{position, session.loss_scale(), global, world.num_processes(), own, {}};
-  const std::vector<StatePiece> pieces = session.state_pieces();
-  const std::vector<std::string> described = world.exchange(describe_pieces(pieces), kPatienceS);
+  const std::vector<StatePiece> pieces = session.state().pieces();
+  const std::vector<std::string> described = all_gather(world, describe_pieces(pieces), kPatienceS);
   std::map<std::string, StatePiece*> wanted;
   for (int share = 0; share < world.num_processes(); ++share) {
     // The run cannot regroup without process 0, so its share needs no second copy.
@@ -68,7 +74,7 @@ void Replication::replicate(Session& session, const RunPosition& position, bool 
   bytes_sent_ += transfer.bytes_sent();
 
   snapshots_[number] = std::move(snapshot);
-  world.exchange("", kPatienceS);  // the commit
+  barrier(world, kPatienceS);  // the commit
   std::erase_if(snapshots_, [&](const auto& each) {
     return each.first != number && each.second.global == global;
   });
@@ -76,30 +82,23 @@ void Replication::replicate(Session& session, const RunPosition& position, bool 
 
 std::optional<RunPosition> Replication::restore(Session& session) {
   World& world = session.world();
-  std::string held;
+  std::vector<HeldShare> held;
   for (const auto& [number, snapshot] : snapshots_) {
     for (const auto& share : snapshot.shares) {
-      const RunPosition& at = snapshot.position;
-      held += fmt::format("{} {} {:d} {} {} {} {} {} {} {}\n", number, share.first,
-                          share.first == snapshot.own_share, snapshot.num_shares, at.step, at.epoch,
-                          at.step_in_epoch, at.steps_per_epoch, snapshot.loss_scale.scale,
-                          snapshot.loss_scale.finite_steps);
+      held.push_back({number, share.first, share.first == snapshot.own_share, snapshot.num_shares,
+                      snapshot.position, snapshot.loss_scale});
     }
   }
   std::map<int64_t, SnapshotHolders, std::greater<>> all;
-  const std::vector<std::string> lists = world.exchange(held, kPatienceS);
+  const std::vector<std::vector<HeldShare>> lists = all_gather(world, held, kPatienceS);
   for (int process = 0; process < world.num_processes(); ++process) {
-    std::istringstream list(lists[static_cast<std::size_t>(process)]);
-    int64_t number = 0;
-    int share = 0;
-    bool took_it = false;
-    while (list >> number >> share >> took_it) {
-      SnapshotHolders& holders = all[number];
-      RunPosition& at = holders.position;
-      list >> holders.num_shares >> at.step >> at.epoch >> at.step_in_epoch >> at.steps_per_epoch >>
-          holders.loss_scale.scale >> holders.loss_scale.finite_steps;
-      if (took_it || !holders.holder_of_share.contains(share)) {
-        holders.holder_of_share[share] = process;
+    for (const HeldShare& each : lists[static_cast<std::size_t>(process)]) {
+      SnapshotHolders& holders = all[each.snapshot];
+      holders.position = each.position;
+      holders.loss_scale = each.loss_scale;
+      holders.num_shares = each.num_shares;
+      if (each.took_it || !holders.holder_of_share.contains(each.share)) {
+        holders.holder_of_share[each.share] = process;
       }
     }
   }

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
 #include "millrace/model/whole_parameter.h"
 #include "millrace/train/between_processes.h"
@@ -75,8 +76,8 @@ std::vector<StatePiece> pieces_from(const std::string& text) {
 
 StateTransfer::StateTransfer(World& world, std::vector<StatePiece> offered) : world_(world) {
   std::vector<std::vector<StatePiece>> all;
-  for (const std::string& text : world.exchange(
-           describe_pieces(world.spans_processes() ? offered : std::vector<StatePiece>()),
+  for (const std::string& text : all_gather(
+           world, describe_pieces(world.spans_processes() ? offered : std::vector<StatePiece>()),
            kPatienceS)) {
     all.push_back(pieces_from(text));
   }
@@ -110,16 +111,16 @@ std::vector<TensorEntry> StateTransfer::entries() const {
 }
 
 bool StateTransfer::is_wanted(std::size_t tensor, int process) const {
-  return wanted_[static_cast<std::size_t>(process)].at(tensor) == '1';
+  return wanted_[static_cast<std::size_t>(process)].at(tensor) != 0;
 }
 
 void StateTransfer::run(const std::function<bool(const std::string& name)>& wants,
                         const std::function<void(const TensorEntry&, const at::Tensor&)>& take) {
-  std::string own;
+  std::vector<uint8_t> own;
   for (const Sources& sources : tensors_) {
-    own += wants(sources.front().piece.whole.name) ? '1' : '0';
+    own.push_back(wants(sources.front().piece.whole.name) ? 1 : 0);
   }
-  wanted_ = world_.exchange(own, kPatienceS);
+  wanted_ = all_gather(world_, own, kPatienceS);
   const std::unique_ptr<Communicator> communicator =
       world_.communicator(world_.local_ranks().front());
   for (std::size_t begin = 0, end = 0; begin < tensors_.size(); begin = end) {
@@ -131,7 +132,7 @@ void StateTransfer::run(const std::function<bool(const std::string& name)>& want
       prepare(end);
     }
     // Slow work lies before this meeting or after the sends, so no receive waits for a disk.
-    world_.exchange("", kPatienceS);
+    barrier(world_, kPatienceS);
     for (std::size_t tensor = begin; tensor < end; ++tensor) {
       send(tensor, *communicator);
     }
@@ -144,7 +145,7 @@ void StateTransfer::run(const std::function<bool(const std::string& name)>& want
       }
     }
   }
-  world_.exchange("", kPatienceS);  // now the offered tensors may change
+  barrier(world_, kPatienceS);  // now the offered tensors may change
 }
 
 void StateTransfer::prepare(std::size_t tensor) {

@@ -62,7 +62,7 @@ class StateTransfer {
 
   World& world_;
   std::vector<Sources> tensors_;
-  std::vector<std::string> wanted_;  // by process: '1' or '0' for each tensor
+  std::vector<std::vector<uint8_t>> wanted_;  // by process: 1 or 0 for each tensor
   int64_t bytes_sent_ = 0;
 };
 

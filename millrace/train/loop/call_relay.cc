@@ -1,0 +1,67 @@
+#include "millrace/train/loop/call_relay.h"
+
+#include <utility>
+
+#include "millrace/comm/world_collectives.h"
+#include "millrace/train/between_processes.h"
+#include "millrace/train/coordination.h"
+#include "millrace/train/loop/pausing_stream.h"
+
+namespace millrace {
+namespace {
+
+constexpr const char* kCallbacksDone = "done";
+
+// Process 0's method and words, in every process.
+ForwardedCall broadcast_call(World& world, const ForwardedCall& own) {
+  auto [method, words] = broadcast(world, std::pair(own.method, own.words), kPatienceS);
+  return {std::move(method), std::move(words)};
+}
+
+}  // namespace
+
+void CallRelay::run_callbacks(const std::function<void()>& callbacks) {
+  if (active_.world().leads()) {
+    const ScopedValue allowed(control_.allows_calls, true);
+    callbacks();
+  }
+  finish_callbacks();
+}
+
+void CallRelay::finish_callbacks() {
+  caller_state_.update_unsealed();
+  while (active_.processes() != nullptr) {
+    ForwardedCall call = broadcast_call(
+        *active_.processes(),
+        {kCallbacksDone, {encode_overrides(control_.overrides), control_.pauses ? "pauses" : ""}});
+    if (call.method == kCallbacksDone) {
+      control_.overrides = decode_overrides(call.words.at(0));
+      control_.pauses = !call.words.at(1).empty();
+      return;
+    }
+    call.tensors = broadcast_tensors(*active_.processes(), {});
+    try {
+      control_.serve(call);
+    } catch (const RecoverableError&) {  // NOLINT(bugprone-empty-catch): the callback gets it
+    }
+  }
+}
+
+void CallRelay::forward(const ForwardedCall& call) {
+  active_.session().end_paused_segment();
+  if (active_.processes() != nullptr) {
+    broadcast_call(*active_.processes(), call);
+    broadcast_tensors(*active_.processes(), call.tensors);
+  }
+}
+
+bool CallRelay::proceeds(BatchStream& stream) {
+  bool goes_on = false;
+  if (auto* pausing = dynamic_cast<PausingStream*>(&stream);
+      active_.in_any_process(pausing != nullptr)) {
+    run_callbacks([&] { goes_on = pausing != nullptr && pausing->proceed(); });
+  }
+  return active_.in_any_process(goes_on);
+}
+
+}  // namespace millrace

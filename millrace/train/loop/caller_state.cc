@@ -1,0 +1,119 @@
+#include "millrace/train/loop/caller_state.h"
+
+#include <fmt/format.h>
+
+#include <exception>
+#include <filesystem>
+
+#include "millrace/base/text.h"
+#include "millrace/checkpoint/writer.h"
+#include "millrace/train/between_processes.h"
+
+namespace millrace {
+namespace {
+
+constexpr const char* kOverridesKey = "run.optimizer_settings";
+
+}  // namespace
+
+void CallerState::restore(const ResumePoint& point) {
+  const CheckpointManifest& manifest = point.manifest;
+  stream_state_ = manifest.stream_state;
+  resumed_identity_ = manifest.identity;
+  for (const auto& [key, value] : manifest.identity.values) {
+    if (key.starts_with("stream.")) {
+      active_.identity().values[key] = value;
+    } else if (key == kUserTextKey) {
+      user_state_.first = value;
+    } else if (key == kUserChecksumKey) {
+      World& world = active_.world();
+      user_state_.second = broadcast_tensors(
+          world, world.leads() ? by_name(point.reader->read_user_tensors()) : StateDict());
+    } else if (key == kOverridesKey) {
+      control_.overrides = decode_overrides(value);
+    }
+  }
+  if (control_.overrides.groups.size() != active_.config().train.groups.size()) {
+    control_.overrides.groups.clear();
+  }
+}
+
+void CallerState::check_stream(BatchStream& stream) {
+  const std::string id = active_.identity().values["stream.id"] = stream.id();
+  const std::string length = active_.identity().values["stream.batches"] =
+      std::to_string(stream.length());
+  std::optional<RunIdentity> saved = std::exchange(resumed_identity_, std::nullopt);
+  if (!saved) {
+    return;
+  }
+  const std::string saved_id = saved->values["stream.id"];
+  const std::string saved_length = saved->values["stream.batches"];
+  std::string difference;
+  if (!id.empty() && !saved_id.empty() && id != saved_id) {
+    difference = fmt::format("data_id {}, and this run has {}", in_quotes(saved_id), in_quotes(id));
+  } else if (!saved_length.empty() && length != saved_length) {
+    difference = fmt::format("{} batches per epoch, and this run has {}", saved_length, length);
+  }
+  if (!difference.empty() && active_.position().step_in_epoch > 0) {
+    active_.identity().values["stream.id"] = saved_id;
+    active_.identity().values["stream.batches"] = saved_length;
+    resumed_identity_ = std::move(saved);
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("the checkpoint is in the middle of an epoch of data with {}; resume with "
+                    "the same data",
+                    difference));
+  }
+  if (!difference.empty()) {
+    callback_.on_note("the data has changed: the checkpoint was made with " + difference);
+    return;
+  }
+  if (id.empty() || saved_id.empty()) {
+    callback_.on_note(
+        fmt::format("the data's content {} not compared with the checkpoint's; a data_id lets a "
+                    "resumed run check it",
+                    stream.length() > 0 ? "was" : "and length were"));
+  }
+  stream.restore(stream_state_);
+}
+
+void CallerState::record(CheckpointManifest& manifest) {
+  if (stream_ != nullptr) {
+    stream_state_ = stream_->state(active_.position().epoch, active_.position().step_in_epoch);
+  }
+  manifest.stream_state = stream_state_;
+  if (control_.user_text) {
+    manifest.identity.values[kUserTextKey] = control_.user_text();
+  }
+  if (control_.overrides != StepOverrides()) {
+    manifest.identity.values[kOverridesKey] = encode_overrides(control_.overrides);
+  }
+}
+
+// Reading the test data may draw from the generator that orders the next epoch, and a callback may
+// change the learning rate. A run that resumes from this step repeats neither.
+void CallerState::update_unsealed() {
+  if (unsealed_.empty()) {
+    return;
+  }
+  try {
+    CheckpointManifest now;
+    record(now);
+    for (auto& [path, recorded] : unsealed_) {
+      if (std::exchange(recorded, now) != now && std::filesystem::exists(path)) {
+        edit_manifest(path, [&now](CheckpointManifest& manifest) {
+          manifest.stream_state = now.stream_state;
+          manifest.identity.values.erase(kOverridesKey);
+          for (const auto& [key, value] : now.identity.values) {
+            manifest.identity.values[key] = value;
+          }
+        });
+      }
+    }
+  } catch (const std::exception& error) {
+    callback_.on_note(fmt::format(
+        "the checkpoint lacks the last changes to settings and generators: {}", error.what()));
+  }
+}
+
+}  // namespace millrace

@@ -1,0 +1,54 @@
+// CallerState: what a checkpoint holds for the trainer's caller: the training stream's state,
+// optimizer settings changed during the run, and the caller's own text and tensors.
+#pragma once
+
+#include <map>
+#include <optional>
+#include <string>
+#include <utility>
+
+#include "millrace/train/loop/active_run.h"
+#include "millrace/train/state/checkpointing.h"
+
+namespace millrace {
+
+class CallerState {
+ public:
+  CallerState(ActiveRun& active, RunControl& control, const Callback& callback)
+      : active_(active), control_(control), callback_(callback) {}
+
+  // Collective. Also restores RunControl::overrides.
+  void restore(const ResumePoint& point);
+  // The resumed checkpoint's text and tensors of the caller. Training discards them.
+  std::pair<std::string, StateDict> take_user_state() { return std::exchange(user_state_, {}); }
+  void discard_user_state() { user_state_ = {}; }
+
+  // In process 0. Adds the stream to the run's identity. After a resume, restores its state, or
+  // throws if it cannot continue the checkpoint's epoch.
+  void check_stream(BatchStream& stream);
+  // While the result lives, the state of `stream` is recorded. It may be null.
+  ScopedValue<BatchStream*> follow(BatchStream* stream) { return {stream_, stream}; }
+  // In process 0. Adds all but the tensors.
+  void record(CheckpointManifest& manifest);
+
+  // A checkpoint is unsealed until the next step or call of the trainer. Meanwhile
+  // update_unsealed() writes into it what callbacks do to settings and generators.
+  void add_unsealed(const std::string& path, const CheckpointManifest& recorded) {
+    unsealed_[path] = recorded;
+  }
+  void update_unsealed();
+  void seal_checkpoints() { unsealed_.clear(); }
+
+ private:
+  ActiveRun& active_;
+  RunControl& control_;
+  const Callback& callback_;
+  std::map<std::string, CheckpointManifest> unsealed_;  // by path: only what record() wrote
+  std::pair<std::string, StateDict> user_state_;
+  BatchStream* stream_ = nullptr;
+  std::string stream_state_;  // as last recorded or restored
+  // The resumed checkpoint's identity, until a stream has been compared with it.
+  std::optional<RunIdentity> resumed_identity_;
+};
+
+}  // namespace millrace

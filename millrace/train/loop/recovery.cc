@@ -1,0 +1,96 @@
+#include "millrace/train/loop/recovery.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <optional>
+
+namespace millrace {
+namespace {
+
+bool is_loss_of_a_process(const Error& error) {
+  return error.code() == ErrorCode::kPeerLost || error.code() == ErrorCode::kTimeout;
+}
+
+}  // namespace
+
+void Recovery::replicate(bool all) {
+  const ParallelConfig& parallel = active_.config().parallel;
+  for (const bool global : {false, true}) {
+    const int64_t interval =
+        global ? parallel.global_replication_steps : parallel.chain_replication_steps;
+    if (replicates() && interval > 0 && (all || active_.step() % interval == 0)) {
+      replication_.replicate(active_.session(), active_.position(), global);
+    }
+  }
+}
+
+int64_t Recovery::limit_segment(int64_t steps) const {
+  const ParallelConfig& parallel = active_.config().parallel;
+  for (const int64_t interval :
+       {parallel.chain_replication_steps, parallel.global_replication_steps}) {
+    if (replicates() && interval > 0) {
+      steps = std::min(steps, interval - active_.step() % interval);
+    }
+  }
+  return steps;
+}
+
+// A process that failed with an error of its own, such as a divergence, ends the run.
+bool Recovery::can_recover_from(const Error& failure) const {
+  return hooks_.regroup && replicates() && is_loss_of_a_process(failure) &&
+         is_loss_of_a_process(active_.processes()->first_cause().value_or(failure));
+}
+
+void Recovery::recover(const Error& failure,
+                       const std::function<void(const RecoveryEvent&)>& on_restored) {
+  Error latest = failure;
+  for (int attempts = active_.processes()->num_processes();; --attempts) {
+    active_.end_session();
+    try {
+      on_restored(continue_on(hooks_.regroup(latest, active_.run()), failure));
+      return;
+    } catch (const Error& error) {
+      // Another process may be lost while the survivors plan or load. Snapshots are still intact.
+      World* world = hooks_.world();
+      active_.set_processes(world);
+      const bool lost_again = world != nullptr && world->first_cause().has_value();
+      if (attempts == 1 || !lost_again || !can_recover_from(error)) {
+        throw;
+      }
+      latest = error;
+    }
+  }
+}
+
+RecoveryEvent Recovery::continue_on(Survivors survivors, const Error& failure) {
+  const int64_t reached = std::max(monitor_.reported_step(), active_.step());
+  const bool lost_nobody =
+      survivors.run.config.parallel.workers == active_.config().parallel.workers;
+  active_.set_processes(survivors.world);
+  survivors.run.identity = active_.identity();
+  active_.set_run(std::move(survivors.run));
+  active_.start_session(session_setup(active_.run(), active_.processes()));
+  // A timeout that comes back at the same step would come back for ever.
+  if (active_.in_any_process(active_.world().leads() && lost_nobody && reached <= recovered_at_)) {
+    throw Error(failure);
+  }
+  const std::optional<RunPosition> restored = replication_.restore(active_.session());
+  if (!restored) {
+    throw Error(ErrorCode::kPeerLost,
+                fmt::format("{}, and no complete replica of its layers is left; set "
+                            "global_replication_steps, or resume from the last checkpoint",
+                            survivors.cause));
+  }
+  const int64_t lost_samples = active_.world().leads()
+                                   ? active_.source().samples_before(reached) -
+                                         active_.source().samples_before(restored->step)
+                                   : 0;
+  active_.progress().move_to(*restored);
+  monitor_.continue_here(lost_samples);
+  recovered_at_ = reached;
+  return {"regroup", survivors.cause, restored->step, reached - restored->step,
+          active_.config().parallel.workers};
+}
+
+}  // namespace millrace

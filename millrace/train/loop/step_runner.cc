@@ -1,0 +1,196 @@
+#include "millrace/train/loop/step_runner.h"
+
+#include <cmath>
+#include <exception>
+#include <string>
+#include <tuple>
+
+#include "millrace/comm/world_collectives.h"
+#include "millrace/model/graph/signature.h"
+#include "millrace/optim/optimizer.h"
+#include "millrace/train/between_processes.h"
+#include "millrace/train/coordination.h"
+#include "millrace/train/state/load_state.h"
+
+namespace millrace {
+
+void StepRunner::check_settings(const std::vector<OptimizerSettings>& groups) const {
+  if (!groups.empty()) {
+    make_optimizer(active_.config().train, {})->keep_state_for(groups);
+  }
+}
+
+void StepRunner::check_custom_update() const {
+  const auto refuse_if = [](bool condition, const std::string& what, const char* key) {
+    if (condition) {
+      throw RecoverableError(
+          Error(ErrorCode::kUnsupported, what + " needs Millrace's own update; change this "
+                                                "setting, or use a builtin optimizer without hooks")
+              .at_key(key));
+    }
+  };
+  const TrainConfig& train = active_.config().train;
+  refuse_if(!active_.session().has_flush(), "schedule " + active_.run().plan.schedule,
+            "parallel.schedule");
+  refuse_if(active_.session().has_rule(), "rule " + active_.run().plan.rule, "parallel.rule");
+  refuse_if(!active_.can_pause(), "dynamic load balancing", "parallel.deal");
+  refuse_if(active_.run().plan.shard != Shard::kNothing && active_.run().plan.max_replicas() > 1,
+            "ZeRO", "parallel.shard");
+  refuse_if(train.lr_schedule != "constant", "lr_schedule", "train.lr_schedule");
+  refuse_if(train.lr_scaling != "none", "lr_scaling", "train.lr_scaling");
+  refuse_if(train.warmup_steps > 0, "warmup_steps", "train.warmup_steps");
+}
+
+void StepRunner::load(const StateDict& values) {
+  if (control_.has_external_model() ||
+      load_state(active_.session(), active_.run().model(), active_.config().train, values)) {
+    checkpointer_.forget_last();
+    caller_state_.seal_checkpoints();
+  }
+}
+
+// Runs a segment of one step. Outside process 0 the event has only the loss and `skipped`.
+StepEvent StepRunner::run_unreported(const TrainSteps& train, const SegmentOptions& options) {
+  StepEvent event;
+  active_.session().set_options(options);
+  train(active_.position(), {.on_step = [&event](const StepEvent& own) { event = own; },
+                             .on_stall = callback_.on_stall,
+                             .on_heartbeat = callback_.on_heartbeat});
+  active_.session().set_options({});
+  monitor_.throw_failure();
+  std::tie(event.loss, event.skipped) =
+      broadcast(active_.processes(), std::pair(event.loss, event.skipped), kPatienceS);
+  return event;
+}
+
+StepEvent StepRunner::run_step(const StepInput& input, bool keeps_gradients,
+                               UpdateObserver* observer) {
+  StepOverrides overrides{control_.overrides.lr,
+                          input.groups.empty() ? control_.overrides.groups : input.groups};
+  if (active_.processes() != nullptr) {
+    if (!equal_everywhere(*active_.processes(), tensors_of(input.batch))) {
+      throw RecoverableError(
+          Error(ErrorCode::kInvalidArgument,
+                "the processes were given different batches; pass the same global batch in every "
+                "process, and Millrace divides it"));
+    }
+    overrides =
+        decode_overrides(broadcast(active_.processes(), encode_overrides(overrides), kPatienceS));
+  }
+  try {
+    check_settings(overrides.groups);
+  } catch (const Error& error) {
+    throw RecoverableError(error);
+  }
+  const LrSchedule lr = active_.progress().lr_schedule();
+  BatchList batches({StepInput{input.batch}});
+  StreamFeed feed(batches, active_.model());
+  feed.load(1);
+  return run_unreported(
+      [&](const RunPosition& start, const Callback& callback) {
+        return active_.session().train(feed, start, 1, lr, callback, observer);
+      },
+      {.overrides = &overrides, .keeps_gradients = keeps_gradients});
+}
+
+// `run` computes the gradients for the caller's update.
+StepEvent StepRunner::with_update(const std::function<StepEvent()>& run) {
+  check_custom_update();
+  const std::function<void()> restore_buffers = active_.session().state().back_up_buffers();
+  const StepEvent event = run();
+  if (event.skipped) {
+    return event;
+  }
+  const StateDict gradients = active_.session().state().gradients();
+  StateDict weights;
+  std::exception_ptr failure;
+  relay_.run_callbacks([&, update = control_.update] {
+    try {
+      weights = update(gradients, event.loss);
+    } catch (...) {
+      if (active_.world().first_cause()) {
+        throw;
+      }
+      failure = std::current_exception();
+    }
+  });
+  try {
+    in_process_0(active_.world(), [&failure] {
+      if (failure) {
+        std::rethrow_exception(failure);
+      }
+    });
+    load(weights);
+  } catch (const RecoverableError&) {
+    restore_buffers();
+    throw;
+  }
+  return event;
+}
+
+StepEvent StepRunner::run_external_step() {
+  caller_state_.seal_checkpoints();
+  const double lr_scale =
+      active_.progress().lr_schedule().at(active_.step()) / active_.config().train.lr;
+  StepEvent event;
+  in_process_0(active_.world(), [&] { event = control_.external.step(lr_scale); });
+  event.step = active_.step() + 1;
+  event.epoch = active_.position().epoch;
+  event.step_in_epoch = active_.position().step_in_epoch + 1;
+  event.steps_in_epoch = active_.position().steps_per_epoch;
+  // The mean over no targets is NaN, which is no divergence.
+  event.loss_sum = std::isnan(event.loss) ? 0 : event.loss * static_cast<double>(event.samples);
+  return event;
+}
+
+double StepRunner::step(const StepInput& input) {
+  caller_state_.discard_user_state();
+  const StepEvent event = control_.has_external_model() ? run_external_step()
+                          : control_.update
+                              ? with_update([&] { return run_step(input, true, nullptr); })
+                              : run_step(input, false, nullptr);
+  active_.progress().count_single_step();
+  relay_.run_callbacks([&] { monitor_.report_step(event); });
+  monitor_.throw_failure();
+  return event.loss;
+}
+
+std::pair<double, StateDict> StepRunner::compute_gradients(const Batch& batch) {
+  check_custom_update();
+  const double loss = run_step({batch}, true, nullptr).loss;
+  return {loss, active_.session().state().gradients()};
+}
+
+void StepRunner::run_segment(const TrainSteps& train) {
+  caller_state_.seal_checkpoints();
+  if (control_.update || control_.has_external_model()) {
+    const StepEvent event = control_.has_external_model() ? run_external_step() : with_update([&] {
+      return run_unreported(train, {.overrides = &control_.overrides, .keeps_gradients = true});
+    });
+    active_.progress().advance(1);
+    relay_.run_callbacks([&] { monitor_.report_step(event); });
+    monitor_.throw_failure();
+    return;
+  }
+  const RunPosition start = active_.position();
+  const auto move_to_step = [&](int64_t step) {
+    active_.progress().move_to(start);
+    active_.progress().advance(step - start.step);
+  };
+  Callback callback = callback_;
+  callback.on_step = [&](const StepEvent& event) {
+    move_to_step(event.step);
+    const ScopedValue allowed(control_.allows_calls, !active_.session().is_computing());
+    monitor_.report_step(event);
+  };
+  callback.stop_requested = [&] {
+    return callback_.should_stop() || control_.stops_early || monitor_.has_diverged() ||
+           (monitor_.reported_step() > start.step && checkpointer_.save_time_has_come());
+  };
+  active_.session().set_options({.overrides = &control_.overrides, .pauses = control_.pauses});
+  move_to_step(start.step + train(start, callback));
+  relay_.finish_callbacks();
+  monitor_.throw_failure();
+}
+
+}  // namespace millrace
