@@ -49,4 +49,5 @@ def test_what_is_given_in_place_of_a_profile():
     profile = json.loads(Path("p.json").read_text())
     profile["layers"][0]["kind"] = "gcn_conv"
     Path("p.json").write_text(json.dumps(profile))
-    assert "graph network" in millrace(COST).stdout
+    has_graph_networks = "gcnii" in millrace("list models").stdout
+    assert ("graph network" in millrace(COST).stdout) == has_graph_networks
