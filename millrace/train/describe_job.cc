@@ -10,10 +10,10 @@
 #include "millrace/base/text.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
-#include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 #include "millrace/rule/rule.h"
 #include "millrace/train/prepare.h"
 #include "millrace/train/prepare/core_choice.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
@@ -91,10 +91,9 @@ std::string describe_model_and_data(const ResolvedRun& job) {
 }
 
 // "2 stages, schedule 1f1b, 8 microbatches". Leaves out what has no effect.
-std::vector<std::string> parallel_methods(const Plan& plan) {
-  if (plan.graph.is_full_graph()) {
-    return {fmt::format("graph method {}", to_string(plan.graph.method)),
-            counted(plan.max_replicas(), "partition")};
+std::vector<std::string> parallel_methods(const Plan& plan, const PlanningMode* mode) {
+  if (mode != nullptr && mode->full_batch != nullptr) {
+    return {mode->full_batch->describe_briefly(plan)};
   }
   std::vector<std::string> methods;
   const auto add_if = [&methods](bool applies, std::string text) {
@@ -104,7 +103,9 @@ std::vector<std::string> parallel_methods(const Plan& plan) {
   };
   const bool has_stages = plan.num_stages() > 1;
   const bool has_replicas = plan.max_replicas() > 1;
-  add_if(plan.graph.method != GraphMethod::kNoGraph, "neighbour sampling");
+  if (mode != nullptr) {
+    methods.emplace_back(mode->name);
+  }
   add_if(has_stages, fmt::format("{} stages, schedule {}", plan.num_stages(), plan.schedule));
   add_if(has_replicas, fmt::format("data parallel, rule {}", plan.rule));
   add_if(plan.microbatches > 1, counted(plan.microbatches, "microbatch"));
@@ -123,7 +124,9 @@ std::string describe_chosen_plan(const ResolvedRun& job, int num_processes) {
   if (job.config.train.device != "cpu") {
     text += " on " + job.config.train.device;
   }
-  if (const std::string methods = join(parallel_methods(job.plan), ", "); !methods.empty()) {
+  if (const std::string methods =
+          join(parallel_methods(job.plan, find_planning_mode(job.config)), ", ");
+      !methods.empty()) {
     text += text.size() + 2 + methods.size() <= kPlanColumns ? ": " : ":\n          ";
     text += methods;
   }
@@ -133,7 +136,7 @@ std::string describe_chosen_plan(const ResolvedRun& job, int num_processes) {
 std::string describe_predicted_step(const ResolvedRun& job) {
   const double step_s = job.predicted.step_s;
   std::string text = fmt::format("predicted {} per step", format_seconds(step_s));
-  if (step_s > 0 && !job.plan.graph.is_full_graph()) {
+  if (step_s > 0 && find_full_batch_planner(job.config) == nullptr) {
     const int64_t batch = job.config.train.batch;
     text += fmt::format(" of {}, {} samples/s", counted(batch, "sample"),
                         format_rate(static_cast<double>(batch) / step_s));
@@ -156,7 +159,8 @@ std::string describe_briefly(const ResolvedRun& job, int num_processes) {
 std::string describe(const ResolvedRun& job) {
   const RunConfig& config = job.config;
   std::string text = describe_model_and_data(job);
-  text += job.plan.graph.is_full_graph() ? internal::describe_full_graph(job) : describe_batch(job);
+  const FullBatchPlanner* full_batch = find_full_batch_planner(config);
+  text += full_batch != nullptr ? full_batch->describe(job) : describe_batch(job);
   text += fmt::format("optimizer {}\n", describe_optimizer(config.train));
   text += fmt::format("schedule  {}, rule {}", job.plan.schedule, describe_rule(job));
   text += job.plan.shard == Shard::kNothing

@@ -14,14 +14,13 @@
 #include "millrace/base/text.h"
 #include "millrace/config/boundary_run.h"
 #include "millrace/core/world_place.h"
-#include "millrace/methods/dflop/torch/sized_data.h"
-#include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/model/device.h"
 #include "millrace/train/internal/measurements.h"
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare/codec_notes.h"
 #include "millrace/train/prepare/core_choice.h"
+#include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/init_weights.h"
 #include "millrace/train/prepare/kernel_choice.h"
 #include "millrace/train/prepare/memory_limits.h"
@@ -55,8 +54,8 @@ std::string device_note(const RunConfig& config, const World* world) {
   return fmt::format("{}: {}", rule, join(choices, ", "));
 }
 
-// The configuration, the model and the data.
-ResolvedRun loaded_run(const RunConfig& config, World* world, std::shared_ptr<Workload> workload) {
+// The configuration, the model and the data. Loads `workload` if it is null.
+ResolvedRun loaded_run(const RunConfig& config, World* world, std::shared_ptr<Workload>& workload) {
   ResolvedRun job;
   job.config = config;
   internal::check_names(job.config);
@@ -72,11 +71,11 @@ ResolvedRun loaded_run(const RunConfig& config, World* world, std::shared_ptr<Wo
     job.add_important_note(apply_init_weights(*workload, config.train.init_weights));
   }
   job.config.train.dtype = dtype_name(workload->model.dtype());
-  settle_graph_config(job.config, *workload);
+  settle_config(job.config, *workload);
   if (const auto note = apply_step_rule(job.config.train, workload->model, world)) {
     job.add_important_note(*note);
   }
-  job.workload = std::move(workload);
+  job.workload = workload;
   internal::check_assignment(job);
   return job;
 }
@@ -92,12 +91,12 @@ class Preparation {
             job_, options_.world, [this](int64_t samples) { return profile_for(samples); }, tell(),
             options_.callback.on_detail) {}
 
-  ResolvedRun run() {
+  // `model` is the draft's, and gets the chosen kernels.
+  ResolvedRun run(Model& model) {
     if (options_.plan) {
       planning_.keep(*options_.plan);
     }
     planning_.check();
-    Model& model = std::const_pointer_cast<Workload>(job_.workload)->model;
     const std::optional<KernelChoices> choices = choose_kernels(job_, model, options_);
     note_slow_precision();
     make_cluster();
@@ -109,8 +108,7 @@ class Preparation {
       job_.cores = measurements_.shared_cores();
     }
     if (!options_.profile && options_.profile_file.empty()) {
-      sized_ = internal::profile_sizes(job_, measurements_);
-      job_.sizes = sized_.load;
+      measure_load();
     }
     planning_.plan();
     job_.plan.kernels = choices;
@@ -144,12 +142,24 @@ class Preparation {
 
   internal::TellNote tell() const { return options_.callback.on_note; }
 
+  void measure_load() {
+    const ProbeSamples probe = [this](const std::vector<int64_t>& indices, const std::string& key) {
+      return measurements_.probe(indices, key);
+    };
+    for (const PreparationHooks& method : preparation_hooks()) {
+      if (method.measure_load != nullptr && measured_.load == nullptr) {
+        measured_ = method.measure_load(job_, probe);
+      }
+    }
+    job_.load = measured_.load;
+  }
+
   Profile profile_for(int64_t samples) {
     if (options_.profile) {
       return with_samples(*options_.profile, samples);
     }
-    if (sized_.load != nullptr) {
-      return mean_profile(sized_.probes, *sized_.load, samples);
+    if (measured_.profile_of) {
+      return measured_.profile_of(samples);
     }
     // Times are scaled by samples wherever a profile is used.
     return job_.emulation && job_.emulation->profile ? *job_.emulation->profile
@@ -238,12 +248,12 @@ class Preparation {
   ResolvedRun job_;
   internal::Measurements measurements_;
   internal::Planning planning_;
-  internal::SizedData sized_;
+  MeasuredLoad measured_;
 };
 
 // Leaves out a choice that cannot run, for lack of memory for example, unless none can. One
 // worker is planned first, since its speed may show that the others are not worth a profile.
-std::vector<ResolvedRun> prepare_each(std::vector<ResolvedRun> drafts,
+std::vector<ResolvedRun> prepare_each(std::vector<ResolvedRun> drafts, Model& model,
                                       const PrepareOptions& options) {
   std::vector<ResolvedRun> runs;
   std::exception_ptr failure;  // of the choice with the most workers
@@ -257,7 +267,7 @@ std::vector<ResolvedRun> prepare_each(std::vector<ResolvedRun> drafts,
       continue;
     }
     try {
-      runs.push_back(Preparation(std::move(draft), options).run());
+      runs.push_back(Preparation(std::move(draft), options).run(model));
     } catch (const Error& error) {
       if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
         throw;
@@ -304,8 +314,9 @@ std::string default_cache_dir() {
 
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload) {
-  ResolvedRun draft = loaded_run(config, options.world, std::move(workload));
-  return fastest_run(prepare_each(internal::core_choices(std::move(draft), options), options));
+  ResolvedRun draft = loaded_run(config, options.world, workload);
+  return fastest_run(
+      prepare_each(internal::core_choices(std::move(draft), options), workload->model, options));
 }
 
 RunConfig with_fewer_workers(RunConfig config, int workers) {
@@ -337,14 +348,11 @@ RunConfig with_fewer_workers(RunConfig config, int workers) {
 }
 
 SessionSetup session_setup(const ResolvedRun& run, World* world) {
-  SessionSetup setup = session_setup(run.model(), run.plan, run.config);
+  SessionSetup setup =
+      session_setup(run.model(), run.plan, run.config, &run.data(), run.prepared_data);
   setup.world = world;
   setup.pins_threads = run.pins_threads;
   setup.link_codecs = run.predicted.link_codecs;
-  if (run.plan.graph.method != GraphMethod::kNoGraph) {
-    setup.graph = run.data().train->graph();
-    setup.division = run.division;
-  }
   setup.emulation = run.emulation ? &*run.emulation : nullptr;
   return setup;
 }

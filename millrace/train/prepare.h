@@ -3,6 +3,7 @@
 // touched.
 #pragma once
 
+#include <any>
 #include <memory>
 #include <optional>
 #include <string>
@@ -15,7 +16,6 @@
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
-#include "millrace/methods/gnn/layout.h"
 #include "millrace/sim/reductions.h"
 #include "millrace/sim/shared_cores.h"
 #include "millrace/sim/simulate.h"
@@ -72,10 +72,9 @@ struct ResolvedRun {
   std::optional<EmulationConfig> emulation;  // of a run on devices that are not there
   // How gradients are summed between processes; null: there is one process.
   std::shared_ptr<const Reductions> reductions;
-  // Of a full-graph method: the nodes' partitions and chunks.
-  std::shared_ptr<const gnn::Division> division{};
-  std::shared_ptr<const SizedLoad> sizes{};  // of variable-length data that was profiled
-  RunIdentity identity{};                    // for checkpoints; set by whoever trains the run
+  std::any prepared_data{};  // what a method derived from the data while planning, for its DataMode
+  std::shared_ptr<const MicrobatchLoad> load{};  // null: all microbatches are equal
+  RunIdentity identity{};                        // for checkpoints; set by whoever trains the run
   int threads = 1;  // of each rank; decided before the profile and the plan, which record it
   bool pins_threads = false;
   std::vector<std::string> important_notes{};  // those of `notes` that brief output shows too
@@ -93,7 +92,8 @@ struct ResolvedRun {
 std::string default_cache_dir();
 
 // Measures, plans and predicts. Errors come before the first measurement where they can. Without a
-// `workload`, the one that `config` names is loaded. [train] init_weights is applied to it.
+// `workload`, the one that `config` names is loaded. [train] init_weights and the choice of kernels
+// are applied to it. The result only reads it; a caller that will change it keeps the pointer.
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload = nullptr);
 

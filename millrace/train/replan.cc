@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/comm/world_collectives.h"
 #include "millrace/planner/cost_model/measured_speeds.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/lower.h"
@@ -152,15 +153,6 @@ bool is_worth_it(const ResolvedRun& before, const Replan& answer) {
          (flush || replicas_of(job.plan) == replicas_of(before.plan));
 }
 
-// Whether all processes have come to the same.
-bool all_agree(World* world, const std::string& own) {
-  if (world == nullptr || !world->spans_processes()) {
-    return true;
-  }
-  const std::vector<std::string> all = world->exchange(own, kPatienceS);
-  return std::all_of(all.begin(), all.end(), [&](const std::string& each) { return each == own; });
-}
-
 }  // namespace
 
 std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world) {
@@ -180,7 +172,8 @@ std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, Worl
     answer.reset();
     failure = std::current_exception();
   }
-  if (!all_agree(world, answer ? to_json(to_value(answer->run.plan), -1) : "")) {
+  if (!all_equal(world, answer ? to_json(to_value(answer->run.plan), -1) : std::string(),
+                 kPatienceS)) {
     answer.reset();
   }
   if (failure) {

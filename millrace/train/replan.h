@@ -17,7 +17,7 @@ struct Replan {
 };
 
 // Runs the planner again, with times corrected by what each rank computed in `measured`
-// (Session::all_recent_steps()): those of its layers or, for a planner that handles heterogeneous
+// (Tracer::all_recent_steps()): those of its layers or, for a planner that handles heterogeneous
 // devices, its speed. Schedule, rule, microbatches and learning rate stay; without a flush, so do
 // the numbers of replicas. Returns the new run if its steps are at least 5% faster and it fits in
 // memory. Collective over `world` (null: one process); returns nothing if the processes disagree.

@@ -14,10 +14,9 @@
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/data/class_notes.h"
 #include "millrace/data/description.h"
-#include "millrace/methods/diffusion/torch/noised_images.h"
-#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/emulated.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
@@ -109,8 +108,7 @@ Workload with_model(const RunConfig& config, DataSplits data, StateDict data_ten
   }
   if (!config.model.path.empty()) {
     workload.model = read_model_folder(config.model.path, config.train.kernels);
-    workload.model.out_of_core = config.train.out_of_core;
-    add_local_heads(workload.model, config.train.local);
+    set_up_model(workload.model, config);
     return workload;
   }
   const SeededLibtorch seeded(config.train.seed);
@@ -141,14 +139,9 @@ Workload with_model(const RunConfig& config, DataSplits data, StateDict data_ten
   request.seed = config.train.seed;
   workload.model = model.make(request);
   workload.model.data_tensors.merge(data_tensors);
-  workload.model.kernels = config.train.kernels;
-  workload.model.out_of_core = config.train.out_of_core;
   model_reader.finish();
-  add_local_heads(workload.model, config.train.local);
-  if (workload.model.diffusion != nullptr) {
-    workload.data =
-        with_noise(std::move(workload.data), *workload.model.diffusion, config.train.seed);
-  }
+  set_up_model(workload.model, config);
+  set_up_data(workload, config);
   return workload;
 }
 

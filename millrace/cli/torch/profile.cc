@@ -9,13 +9,12 @@
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/predicted_profile.h"
 #include "millrace/config/load.h"
-#include "millrace/methods/gnn/torch/data/graph_sample.h"
-#include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/profiler/kernel_table.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/report/flops_text.h"
 #include "millrace/report/progress.h"
+#include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/kernel_choice.h"
 #include "millrace/train/step_rule.h"
 
@@ -99,20 +98,23 @@ int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload&
   return 0;
 }
 
-// A graph is profiled on a bounded sample of its nodes unless --samples asks for more.
+// A full batch is profiled on a bounded sample of its rows unless --samples asks for more.
 int64_t samples_to_profile(const ProfileArgs& args, const RunConfig& config,
                            const Workload& workload) {
-  if (workload.model.num_hops() > 0 && !args.predict.empty()) {
-    throw Error(ErrorCode::kUnsupported,
-                "a latency model cannot predict the layers of a graph model; profile without "
-                "--predict");
+  if (const PlanningMode* mode = find_planning_mode(config);
+      mode != nullptr && !args.predict.empty()) {
+    throw Error(
+        ErrorCode::kUnsupported,
+        fmt::format("a latency model cannot predict the layers of {}; profile without --predict",
+                    mode->model_kind));
   }
-  if (!config.parallel.trains_full_graph()) {
+  const FullBatchPlanner* full_batch = find_full_batch_planner(config);
+  if (full_batch == nullptr) {
     return args.samples.value_or(
         split_evenly(config.train.batch, config.parallel.microbatches).front());
   }
-  const gnn::Graph& graph = *workload.data.train->graph();
-  return std::min(args.samples.value_or(kMostProfiledNodes), graph.num_nodes());
+  return std::min(args.samples.value_or(full_batch->most_profiled_rows),
+                  full_batch->num_rows(workload));
 }
 
 }  // namespace
@@ -128,7 +130,7 @@ int run_profile(const ProfileArgs& args, Output& output) {
         .at_key("emulate.profile");
   }
   Workload workload = load_workload(config);
-  settle_graph_config(config, workload);
+  settle_config(config, workload);
   apply_step_rule(config.train, workload.model);
   const int64_t samples = samples_to_profile(args, config, workload);
   if (samples < 1) {

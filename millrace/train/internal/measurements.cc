@@ -13,7 +13,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/text.h"
-#include "millrace/methods/gnn/torch/data/graph_sample.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
@@ -22,6 +22,7 @@
 #include "millrace/profiler/profile_model.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/coordination.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace::internal {
 namespace {
@@ -134,11 +135,11 @@ Document Measurements::shared(const std::function<std::optional<Value>()>& find,
   if (!spans_processes()) {
     return parse_json(to_json(own ? *own : make(), -1), kFile);
   }
-  std::string text = options_.world->exchange(own ? to_json(*own, -1) : "", kPatienceS)[0];
+  std::string text = broadcast(options_.world, own ? to_json(*own, -1) : std::string(), kPatienceS);
   if (text.empty()) {
     const Value made = make();
     return_freed_memory();
-    text = options_.world->exchange(leads() ? to_json(made, -1) : "", kPatienceS)[0];
+    text = broadcast(options_.world, leads() ? to_json(made, -1) : std::string(), kPatienceS);
   }
   return parse_json(text, kFile);
 }
@@ -178,12 +179,10 @@ std::vector<CollectiveFit> Measurements::collectives() {
 }
 
 SharedCores Measurements::shared_cores() const {
-  std::vector<std::string> of_process{fmt::format("{} {}", num_usable_cores(), usable_cores_id())};
-  if (spans_processes()) {
-    of_process = options_.world->exchange(of_process.front(), kPatienceS);
-  }
+  const std::pair<int, std::string> own(num_usable_cores(), usable_cores_id());
+  const auto of_process = all_gather(options_.world, own, kPatienceS);
   SharedCores cores;
-  cores.num_cores = std::stoi(of_process.front());
+  cores.num_cores = of_process.front().first;
   for (int rank = 0; rank < job_.config.parallel.workers; ++rank) {
     const int process = spans_processes() ? options_.world->process_of(rank) : 0;
     if (of_process[static_cast<std::size_t>(process)] == of_process.front()) {
@@ -235,16 +234,13 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks,
     others += fmt::format(" tuned {:08x}",
                           crc32_of(to_json(to_value(KernelChoices{.schedules = tuned}), -1)));
   }
-  if (config.train.out_of_core) {
-    others += fmt::format(" out of core {:08x}",
-                          crc32_of(to_json(to_value(*config.train.out_of_core), -1)));
+  for (const PreparationHooks& method : preparation_hooks()) {
+    if (method.profile_key != nullptr) {
+      others += method.profile_key(config, *job_.workload);
+    }
   }
-  if (job_.model().num_hops() > 0) {
-    others += fmt::format(" graph {:08x}", crc32_of(job_.data().train->graph()->fingerprint));
-  }
-  if (sampling_of(config)) {
-    others += fmt::format(" sampled {:08x}",
-                          crc32_of(to_json(to_value(config.graph, GraphMethod::kBgl), -1)));
+  if (!config.train.method_options.object.empty()) {
+    others += fmt::format(" methods {:08x}", crc32_of(to_json(config.train.method_options, -1)));
   }
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
@@ -288,9 +284,10 @@ Profile Measurements::profile(int64_t samples) {
   if (!options_.profile_file.empty()) {
     return with_samples(given_profile(), samples);
   }
-  if (job_.model().num_hops() > 0 && !sampling_of(job_.config)) {
-    return with_samples(measured_profile(profiled_nodes(*job_.data().train->graph(), samples)),
-                        samples);
+  if (const FullBatchPlanner* full_batch = find_full_batch_planner(job_.config)) {
+    const int64_t rows =
+        std::min({samples, full_batch->num_rows(*job_.workload), full_batch->most_profiled_rows});
+    return with_samples(measured_profile(rows), samples);
   }
   const int64_t wanted = std::min(samples, samples_of_a_rank());
   const int64_t measured = affordable_samples(job_.model(), wanted, job_.threads);
@@ -317,10 +314,8 @@ Profile Measurements::measured_profile(int64_t samples) {
   return profiles_[key] = shared_profile(samples, "", {});
 }
 
-Profile Measurements::probe(const std::vector<int64_t>& indices, const SizeTotals& totals) {
-  return shared_profile(
-      std::ssize(indices),
-      fmt::format(" sizes {} {} {}", totals.images, totals.tokens, totals.token_pairs), indices);
+Profile Measurements::probe(const std::vector<int64_t>& indices, const std::string& key) {
+  return shared_profile(std::ssize(indices), " " + key, indices);
 }
 
 Profile Measurements::shared_profile(int64_t samples, const std::string& sizes,

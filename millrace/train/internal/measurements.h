@@ -36,8 +36,8 @@ class Measurements {
   // Of the model at so many samples at a time, as many ranks busy here as the plan uses. It is
   // measured at no more samples than a rank will run, as far as that is known, and scaled.
   Profile profile(int64_t samples);
-  // Of one microbatch of variable-length samples, whose sizes add up to `totals`.
-  Profile probe(const std::vector<int64_t>& indices, const SizeTotals& totals);
+  // Of one microbatch of these samples; `key` names it in the cache.
+  Profile probe(const std::vector<int64_t>& indices, const std::string& key);
 
  private:
   bool spans_processes() const {

@@ -14,8 +14,6 @@
 #include "millrace/config/parse.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
-#include "millrace/methods/gnn/torch/prepare/graph_planning.h"
-#include "millrace/methods/ppll/torch/ppll_planning.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/memory/fit.h"
@@ -75,6 +73,17 @@ std::optional<std::string> why_rule_is_unverifiable(const Plan& plan, const std:
   return "verify has no reference for this rule in this run";
 }
 
+LayerBlocks blocks_between_losses(const Model& model) {
+  LayerBlocks blocks(1);
+  for (const LayerPtr& layer : model.layers) {
+    blocks.back().push_back(layer->name());
+    if (layer->has_local_loss()) {
+      blocks.emplace_back();
+    }
+  }
+  return blocks;
+}
+
 }  // namespace
 
 Planning::Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note,
@@ -87,7 +96,7 @@ Planning::Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNot
 
 bool Planning::deals() const { return find_schedule(parallel().schedule).builtin->deals; }
 
-bool Planning::is_ppll() const { return parallel().schedule == kPpllSchedule; }
+bool Planning::schedule_plans() const { return schedule_has_planner(parallel().schedule); }
 
 bool Planning::is_open(const char* key) const { return std::ranges::count(open_, key) > 0; }
 
@@ -297,9 +306,10 @@ void Planning::weigh_sizes() {
 }
 
 void Planning::plan() {
-  if (parallel().trains_full_graph()) {
+  if (const FullBatchPlanner* full_batch = find_full_batch_planner(job_.config)) {
     job_.simulated_as = of_this_run();
-    plan_full_graph(job_, world_, profile_of_, keeps_plan_);
+    full_batch->plan(job_, world_, profile_of_, keeps_plan_);
+    job_.simulated_as.load = job_.load;
     job_.plan.threads = job_.threads;
     predict();
     share_cores();
@@ -370,11 +380,12 @@ void Planning::make_stages(const PlanRequest& whole) {
       return of_ranks(ranks, bytes);
     };
   }
-  if (is_ppll()) {
-    job_.plan = ppll_plan(job_.model(), job_.config);
+  if (schedule_plans()) {
+    job_.plan = find_schedule(parallel().schedule)
+                    .builtin->planner(job_.config, blocks_between_losses(job_.model()));
     apply_config(job_.plan);
   }
-  if (parallel().plan_is_file() || is_ppll()) {
+  if (parallel().plan_is_file() || schedule_plans()) {
     const PlanRequest free{.profile = whole.profile,
                            .cluster = job_.cluster,
                            .workers = parallel().workers,
@@ -421,7 +432,7 @@ void Planning::fit_to_memory() {
   if (is_open("shard")) {
     request.shard.reset();
   }
-  Plan plan = fit_memory(job_.plan, request, planner.yields_to_memory && !is_ppll());
+  Plan plan = fit_memory(job_.plan, request, planner.yields_to_memory && !schedule_plans());
   if (plan != job_.plan) {
     for (const std::string& note : plan.notes) {
       job_.add_important_note(note);
@@ -464,9 +475,10 @@ void Planning::share_cores() {
 // The plan fits by the first profile. The one taken at its own microbatch size may differ.
 void Planning::note_memory() {
   if (const auto shortage = memory_shortage(job_.plan.memory, job_.cluster)) {
+    const FullBatchPlanner* full_batch = find_full_batch_planner(job_.config);
     job_.add_important_note(fmt::format("memory may run out: {}; {}", *shortage,
-                                        parallel().trains_full_graph()
-                                            ? "use more workers, or graph = \"bgl\""
+                                        full_batch != nullptr
+                                            ? full_batch->memory_remedy
                                             : "set more microbatches, recompute or shard"));
   }
 }
@@ -532,8 +544,9 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
       std::find(policies.begin(), policies.end(), parallel().policy) == policies.end()) {
     return "the schedule does not support the weight policy";
   }
-  if (parallel().graph == GraphMethod::kBgl && plan.num_stages() > 1) {
-    return "neighbour sampling runs on one stage";
+  if (const PlanningMode* mode = find_planning_mode(job_.config);
+      mode != nullptr && plan.num_stages() > 1) {
+    return fmt::format("{} runs on one stage", mode->name);
   }
   try {
     check_constraints(features_of(plan));
@@ -567,7 +580,7 @@ PlanSimulation Planning::of_this_run() const {
   // A cluster file describes other devices than this machine's threads.
   run.fuses_updates = train().device.starts_with("cpu") && !job_.emulation &&
                       parallel().cluster == "auto" && !updates_whole_matrices(train());
-  run.sizes = job_.sizes;
+  run.load = job_.load;
   run.has_buckets = parallel().bucket_bytes.value_or(0) > 0;
   run.boundary_codec = boundary_codec_of(parallel());
   for (int rank = 0; rank < parallel().workers; ++rank) {
@@ -628,7 +641,7 @@ void Planning::add_alternatives() {
   job_.alternatives.insert(
       job_.alternatives.begin(),
       Alternative{"this plan", describe(job_.plan), job_.predicted.step_s, job_.plan.minibatch_s});
-  if (parallel().graph != GraphMethod::kNoGraph || is_ppll()) {
+  if (find_planning_mode(job_.config) != nullptr || schedule_plans()) {
     note_idle_workers();
     return;  // the other planners do not apply
   }

@@ -14,14 +14,12 @@
 #include "millrace/planner/planner.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace::internal {
 
 class Planning {
  public:
-  // Times of all layers at so many samples, or at others near them.
-  using ProfileOf = std::function<Profile(int64_t samples)>;
-
   // Fills in `job`, the draft of prepare() or replan(), which outlives this. `world`: null: this
   // process alone.
   Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNote note, TellNote detail);
@@ -42,7 +40,7 @@ class Planning {
   const TrainConfig& train() const { return job_.config.train; }
   bool deals() const;
   bool chooses_run() const { return !keeps_plan_ && planner_traits(parallel().plan).chooses_run; }
-  bool is_ppll() const;
+  bool schedule_plans() const;
   bool is_open(const char* key) const;
   std::optional<Error> conflict_at(int tensor_parallel) const;
   Features features_of(const Plan& plan) const;

@@ -11,6 +11,7 @@
 #include "millrace/base/error.h"
 #include "millrace/config/features.h"
 #include "millrace/core/lr_schedule.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
@@ -255,6 +256,40 @@ void check_rule(const ResolvedRun& job, const TellNote& note) {
     if (train.clip_norm) {
       note("each replica clips its own gradient; no gradient norm is reported");
     }
+  }
+}
+
+std::string why_not_sized(const ResolvedRun& job) {
+  if (const ConvertedParts* converted = job.model().converted.get(); converted != nullptr) {
+    if (!job.workload->streamed || !converted->signature.has_padding_mask()) {
+      return "a converted model needs batches with an input `attention_mask` of shape [batch, "
+             "length], and must accept any length";
+    }
+    if (!converted->whole_batch.empty()) {
+      return converted->whole_batch;
+    }
+    if (job.config.train.local) {
+      return "the auxiliary heads of [train.local] do not ignore padding";
+    }
+  } else if (job.workload->streamed || !job.data().train->sample_size(0)) {
+    return "the dataset gives no sample sizes (Dataset::sample_size)";
+  }
+  if (job.model().mixes_samples()) {
+    return "batch norm would make the result depend on the assignment";
+  }
+  return "";
+}
+
+void check_assignment(const ResolvedRun& job) {
+  if (!job.config.parallel.balances_samples()) {
+    return;
+  }
+  if (const std::string reason = why_not_sized(job); !reason.empty()) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("samples cannot be balanced over microbatches: {}; set assignment = "
+                            "\"in-order\"",
+                            reason))
+        .at_key("parallel.assignment");
   }
 }
 

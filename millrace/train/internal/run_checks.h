@@ -21,6 +21,11 @@ ParallelConfig parallel_of_part(const ResolvedRun& job);
 // [parallel] split and split_parts beside plan file, model and other keys.
 void check_split(const ResolvedRun& job);
 
+// Why the samples cannot be assigned to microbatches by their sizes; empty if they can.
+std::string why_not_sized(const ResolvedRun& job);
+// Rejects assignment = "balanced" for such a run.
+void check_assignment(const ResolvedRun& job);
+
 // Rejects unknown custom operations in the plan's schedule, and adds a note on the others.
 void note_operations(ResolvedRun& job);
 // Says when running statistics move, where that depends on the microbatches.

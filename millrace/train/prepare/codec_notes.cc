@@ -7,6 +7,7 @@
 #include "millrace/base/text.h"
 #include "millrace/collective/boundary_codec.h"
 #include "millrace/schedule/split.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace::internal {
 namespace {
@@ -68,7 +69,7 @@ std::vector<std::string> codec_notes(const ResolvedRun& run) {
   if (const std::string reason = config.codec == "none" ? "" : why_no_gradient_is_encoded(run);
       !reason.empty()) {
     const bool could_compress = run.plan.num_stages() > 1 && !compresses_boundaries &&
-                                config.graph == GraphMethod::kNoGraph;
+                                find_planning_mode(run.config) == nullptr;
     notes.push_back(fmt::format(
         "codec {} has no effect: {}{}", config.codec, reason,
         could_compress ? "; to compress what stages send each other, set boundary_codec" : ""));

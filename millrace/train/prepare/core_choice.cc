@@ -10,6 +10,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/config/parse.h"
 #include "millrace/profiler/padded_samples.h"
+#include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/placement.h"
 
 namespace millrace::internal {
@@ -28,15 +29,19 @@ double training_step_flops(const ResolvedRun& run) {
   for (int l = 0; l < std::ssize(model.layers); ++l) {
     forward += model.layers[l]->forward_flops(layer_inputs(model, outputs, l));
   }
-  const int64_t rows = run.config.parallel.trains_full_graph()
-                           ? run.data().train->graph()->num_nodes()
-                           : run.config.train.batch;
+  const FullBatchPlanner* full_batch = find_full_batch_planner(run.config);
+  const int64_t rows =
+      full_batch != nullptr ? full_batch->num_rows(*run.workload) : run.config.train.batch;
   return 3 * forward * static_cast<double>(rows);
 }
 
 bool keeps_cores_busy(const ResolvedRun& run) {
   const RunConfig& config = run.config;
-  return config.train.device == "cpu" && !config.emulate && !config.train.out_of_core &&
+  const auto has_own_threads = [&config](const PreparationHooks& method) {
+    return method.has_own_threads != nullptr && method.has_own_threads(config);
+  };
+  return config.train.device == "cpu" && !config.emulate &&
+         std::ranges::none_of(preparation_hooks(), has_own_threads) &&
          training_step_flops(run) >= kMinThreadedStepFlops;
 }
 
@@ -55,9 +60,9 @@ bool may_drop_workers(const ParallelConfig& parallel, const Model& model) {
 // Where no layout was given, the keys that stay closed keep the run synchronous: 1f1b and bsp.
 ResolvedRun with_core_choice(ResolvedRun run, int workers, int threads) {
   ParallelConfig& parallel = run.config.parallel;
-  if (has_open_layout(parallel) && parallel.trains_full_graph()) {
-    // One partition per worker: the choices already differ in their number, and a search within
-    // each would partition the graph again.
+  if (has_open_layout(parallel) && find_full_batch_planner(run.config) != nullptr) {
+    // One replica per worker: the choices already differ in their number, and a search within
+    // each would divide the data again.
     parallel.plan = ParallelConfig().plan;
   } else if (has_open_layout(parallel) && workers > 1) {
     parallel.plan = "auto";
@@ -90,13 +95,13 @@ std::optional<int> decided_threads(const ParallelConfig& parallel, const Prepare
   return std::nullopt;
 }
 
-int most_automatic_workers(const ResolvedRun& run, int cores) {
-  const int64_t least_samples = run.model().mixes_samples() ? 2 : 1;
-  return static_cast<int>(std::clamp<int64_t>(run.config.train.batch / least_samples, 1,
-                                              std::clamp(cores, 1, kMaxAutomaticWorkers)));
-}
-
 }  // namespace
+
+int most_automatic_workers(int64_t batch, bool mixes_samples, int cores) {
+  const int64_t least_samples = mixes_samples ? 2 : 1;
+  return static_cast<int>(
+      std::clamp<int64_t>(batch / least_samples, 1, std::clamp(cores, 1, kMaxAutomaticWorkers)));
+}
 
 std::vector<int> worker_counts(int most, int cores) {
   std::vector<int> divisors;
@@ -143,11 +148,16 @@ std::vector<ResolvedRun> core_choices(ResolvedRun draft, const PrepareOptions& o
     return only(parallel.workers, cores_per_rank(options.world, parallel.workers));
   }
   if (threads) {
-    return only(most_automatic_workers(draft, cores / *threads), 1);
+    return only(most_automatic_workers(draft.config.train.batch, draft.model().mixes_samples(),
+                                       cores / *threads),
+                1);
   }
   std::vector<ResolvedRun> choices;
   for (const int workers :
-       worker_counts(is_open ? most_automatic_workers(draft, cores) : parallel.workers, cores)) {
+       worker_counts(is_open ? most_automatic_workers(draft.config.train.batch,
+                                                      draft.model().mixes_samples(), cores)
+                             : parallel.workers,
+                     cores)) {
     choices.push_back(with_core_choice(draft, workers, std::max(1, cores / workers)));
   }
   return choices;

@@ -4,6 +4,7 @@
 
 #include <utility>
 
+#include "millrace/comm/world_collectives.h"
 #include "millrace/kernels/kernel.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/train/coordination.h"
@@ -80,7 +81,7 @@ std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,
   }
   if (world != nullptr && world->spans_processes()) {
     const Document shared =
-        parse_json(world->broadcast(to_json(to_value(choices), -1), kPatienceS), "kernels");
+        parse_json(broadcast(world, to_json(to_value(choices), -1), kPatienceS), "kernels");
     choices = kernel_choices_from(Reader(shared));
   }
   if (choices.setting != job.config.train.kernels) {

@@ -1,9 +1,9 @@
 #include "millrace/train/prepare/model_memory.h"
 
-#include <algorithm>
 #include <cstdlib>
 #include <string>
 
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
@@ -14,13 +14,8 @@ constexpr const char* kModelMemoryKey = "run.model_memory_bytes";
 }  // namespace
 
 int64_t agree_on_model_memory(const RunConfig& config, double host_bytes, World* world) {
-  int64_t least = config.parallel.memory_bytes.value_or(static_cast<int64_t>(host_bytes));
-  if (world != nullptr && world->spans_processes()) {
-    for (const std::string& text : world->exchange(std::to_string(least), kPatienceS)) {
-      least = std::min<int64_t>(least, std::stoll(text));
-    }
-  }
-  return least;
+  const int64_t own = config.parallel.memory_bytes.value_or(static_cast<int64_t>(host_bytes));
+  return all_reduce_min(world, own, kPatienceS);
 }
 
 Workload load_sized_workload(RunConfig config, int64_t memory_bytes) {

@@ -1,4 +1,4 @@
-// The memory that a model sizes itself for (ModelRequest::memory_bytes). A kernel machine takes its
+// The memory that a model sizes itself for (ModelRequest::memory_bytes). A model may take its
 // batch size, step size and preconditioner from it, so it is one number for all processes of a run
 // and for every resumed part of it.
 #pragma once

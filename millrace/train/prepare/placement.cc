@@ -5,6 +5,7 @@
 
 #include "millrace/base/cores.h"
 #include "millrace/base/topology.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace::internal {
@@ -15,23 +16,18 @@ int cores_per_rank(World* world, int num_ranks) {
     return std::max(1, cores / num_ranks);
   }
   const std::string own = usable_cores_id();
-  const std::vector<std::string> ids = world->exchange(own, kPatienceS);
+  const std::vector<std::string> ids = all_gather(world, own, kPatienceS);
   int sharing = 0;
   for (int rank = 0; rank < num_ranks; ++rank) {
     sharing += cores_overlap(ids.at(world->process_of(rank)), own) ? 1 : 0;
   }
-  int fewest = cores;
-  for (const std::string& each :
-       world->exchange(std::to_string(cores / std::max(1, sharing)), kPatienceS)) {
-    fewest = std::min(fewest, std::stoi(each));
-  }
-  return std::max(1, fewest);
+  return std::max(1, all_reduce_min(world, cores / std::max(1, sharing), kPatienceS));
 }
 
 std::map<int, std::vector<int>> cpus_of_ranks(World& world, const std::vector<int>& ranks,
                                               int threads) {
   const std::string own = usable_cores_id();
-  const std::vector<std::string> ids = world.exchange(own, kPatienceS);
+  const std::vector<std::string> ids = all_gather(world, own, kPatienceS);
   std::vector<int> sharing;
   for (const int rank : ranks) {
     if (const std::string& id = ids.at(world.process_of(rank)); id == own) {

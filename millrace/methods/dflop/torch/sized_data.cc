@@ -1,62 +1,28 @@
-#include "millrace/methods/dflop/torch/sized_data.h"
-
+// Prepares a run on variable-length data, whose Dataset has sample_size().
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <memory>
 #include <string>
-#include <utility>
+#include <vector>
 
-#include "millrace/base/error.h"
 #include "millrace/base/random.h"
+#include "millrace/methods/dflop/size_profile.h"
 #include "millrace/methods/dflop/torch/balanced_feed.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/train/internal/run_checks.h"
+#include "millrace/train/prepare/hooks.h"
 
-namespace millrace::internal {
+namespace millrace {
 namespace {
 
 // Samples are drawn for so many simulated steps, and at least so many for the distribution.
 constexpr int64_t kSizedSteps = 24;
 constexpr int64_t kSizedSamples = 8192;
 
-// Why the samples cannot be assigned to microbatches by their sizes; empty if they can.
-std::string why_not_sized(const ResolvedRun& job) {
-  if (const ConvertedParts* converted = job.model().converted.get(); converted != nullptr) {
-    if (!job.workload->streamed || !converted->signature.has_padding_mask()) {
-      return "a converted model needs batches with an input `attention_mask` of shape [batch, "
-             "length], and must accept any length";
-    }
-    if (!converted->whole_batch.empty()) {
-      return converted->whole_batch;
-    }
-    if (job.config.train.local) {
-      return "the auxiliary heads of [train.local] do not ignore padding";
-    }
-  } else if (job.workload->streamed || !job.data().train->sample_size(0)) {
-    return "the dataset gives no sample sizes (Dataset::sample_size)";
-  }
-  if (job.model().mixes_samples()) {
-    return "batch norm would make the result depend on the assignment";
-  }
-  return "";
-}
-
-}  // namespace
-
-void check_assignment(const ResolvedRun& job) {
-  if (!job.config.parallel.balances_samples()) {
-    return;
-  }
-  if (const std::string reason = why_not_sized(job); !reason.empty()) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("samples cannot be balanced over microbatches: {}; set assignment = "
-                            "\"in-order\"",
-                            reason))
-        .at_key("parallel.assignment");
-  }
-}
-
-SizedData profile_sizes(const ResolvedRun& job, Measurements& measurements) {
-  if (job.config.emulate || job.workload->streamed || !why_not_sized(job).empty()) {
+// Collects the distribution of sizes and profiles a few microbatches, unless the samples have no
+// sizes or the run's times do not follow them.
+MeasuredLoad profile_sizes(const ResolvedRun& job, const ProbeSamples& probe) {
+  if (job.config.emulate || job.workload->streamed || !internal::why_not_sized(job).empty()) {
     return {};
   }
   const Dataset& train = *job.data().train;
@@ -69,8 +35,10 @@ SizedData profile_sizes(const ResolvedRun& job, Measurements& measurements) {
   }
   const std::vector<SampleSize> sizes = sample_sizes(train, indices);
 
-  SizedLoad load{.weights = job.model().size_weights,
-                 .balanced = job.config.parallel.balances_samples()};
+  const auto shared = std::make_shared<SizedLoad>();
+  SizedLoad& load = *shared;
+  load.weights = job.model().size_weights;
+  load.balanced = job.config.parallel.balances_samples();
   for (const SampleSize& size : sizes) {
     load.mean.add(size);
   }
@@ -79,7 +47,7 @@ SizedData profile_sizes(const ResolvedRun& job, Measurements& measurements) {
     load.steps.emplace_back(sizes.begin() + step * batch, sizes.begin() + (step + 1) * batch);
   }
 
-  SizedData data;
+  std::vector<SizeProbe> probes;
   for (const std::vector<std::size_t>& chosen : choose_probes(sizes, batch)) {
     SizeTotals totals;
     std::vector<int64_t> samples;
@@ -87,11 +55,17 @@ SizedData profile_sizes(const ResolvedRun& job, Measurements& measurements) {
       totals.add(sizes[i]);
       samples.push_back(indices[i]);
     }
-    data.probes.push_back({totals, measurements.probe(samples, totals)});
+    const std::string name =
+        fmt::format("sizes {} {} {}", totals.images, totals.tokens, totals.token_pairs);
+    probes.push_back({totals, probe(samples, name)});
   }
-  load.layers = fit_durations(data.probes, load.weights.encoder_layers);
-  data.load = std::make_shared<const SizedLoad>(std::move(load));
-  return data;
+  load.layers = fit_durations(probes, load.weights.encoder_layers);
+  return {shared,
+          [shared, probes](int64_t samples) { return mean_profile(probes, *shared, samples); }};
 }
 
-}  // namespace millrace::internal
+}  // namespace
+
+extern const PreparationHooks dflop_preparation = {.measure_load = profile_sizes};
+
+}  // namespace millrace

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <any>
 #include <map>
 #include <memory>
 #include <utility>
@@ -45,10 +46,10 @@ DividedGraph divide_graph_of(const ResolvedRun& job, World* world, int partition
   const int chunks = job.config.parallel.microbatches;
   auto division = std::make_shared<const gnn::Division>(
       shared_division(world, neighbours, partitions, chunks, job.config.train.seed));
-  auto load =
-      std::make_shared<const GraphLoad>(GraphLoad{.num_chunks = chunks,
-                                                  .parts = gnn::part_sizes(neighbours, *division),
-                                                  .stages = graph_stage_rows(job.model())});
+  auto load = std::make_shared<GraphLoad>();
+  load->num_chunks = chunks;
+  load->parts = gnn::part_sizes(neighbours, *division);
+  load->stages = graph_stage_rows(job.model());
   return {std::move(division), std::move(load)};
 }
 
@@ -79,7 +80,7 @@ struct GraphCandidate {
 
 GraphCandidate simulated_graph_candidate(const ResolvedRun& job, Plan plan, DividedGraph graph) {
   PlanSimulation run = job.simulated_as;
-  run.graph = graph.load;
+  run.load = graph.load;
   const int64_t batch = job.config.train.batch;
   Simulation simulation = simulate_plan(plan, job.profile, job.cluster, batch, run);
   if (job.cores.too_few()) {
@@ -162,8 +163,7 @@ std::vector<std::vector<std::string>> graph_stages(const Model& model) {
   return stages;
 }
 
-void plan_full_graph(ResolvedRun& job, World* world,
-                     const std::function<Profile(int64_t nodes)>& profile_of, bool keeps_plan) {
+void plan_full_graph(ResolvedRun& job, World* world, const ProfileOf& profile_of, bool keeps_plan) {
   const auto profile_for = [&](int partitions) {
     const int64_t parts = int64_t{partitions} * job.config.parallel.microbatches;
     return profile_of((graph_of_job(job).num_nodes() + parts - 1) / parts);
@@ -183,14 +183,22 @@ void plan_full_graph(ResolvedRun& job, World* world,
       job.alternatives.push_back(graph_alternative(candidates[i]));
     }
   }
-  job.division = graph.division;
-  job.simulated_as.graph = graph.load;
+  job.prepared_data = graph.division;
+  job.load = graph.load;
   job.num_split_replicas = job.plan.max_replicas();
   job.config.train.lr_replicas = job.plan.max_replicas();
 }
 
+const gnn::Division& division_of(const ResolvedRun& job) {
+  return *std::any_cast<const std::shared_ptr<const gnn::Division>&>(job.prepared_data);
+}
+
+const GraphLoad& graph_load_of(const ResolvedRun& job) {
+  return dynamic_cast<const GraphLoad&>(*job.load);
+}
+
 std::string describe_full_graph(const ResolvedRun& job) {
-  const GraphLoad& load = *job.simulated_as.graph;
+  const GraphLoad& load = graph_load_of(job);
   std::string text = "graph     " + counted(load.num_nodes(), "node");
   if (const gnn::Graph* graph = job.data().train->graph()) {  // null after release_whole_graph()
     text += ", " + counted(std::ssize(graph->neighbours.columns) / 2, "edge");

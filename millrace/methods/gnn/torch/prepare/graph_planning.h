@@ -2,12 +2,13 @@
 // describes it. Deterministic, so that all processes come to one plan.
 #pragma once
 
-#include <cstdint>
-#include <functional>
 #include <string>
 #include <vector>
 
+#include "millrace/methods/gnn/graph_load.h"
+#include "millrace/methods/gnn/layout.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace::internal {
 
@@ -15,11 +16,13 @@ namespace millrace::internal {
 // Error(kUnsupported) unless the model is a chain.
 std::vector<std::vector<std::string>> graph_stages(const Model& model);
 
-// Fills in the job's plan (unless it `keeps_plan`), division, profile and `simulated_as.graph`, and
-// lists the layouts that it did not choose as alternatives. The rest of `simulated_as` must be set.
-// Collective; `world` is null for one process.
-void plan_full_graph(ResolvedRun& job, World* world,
-                     const std::function<Profile(int64_t nodes)>& profile_of, bool keeps_plan);
+// See FullBatchPlanner::plan. Lists the layouts that it did not choose as alternatives.
+// `simulated_as` must be set.
+void plan_full_graph(ResolvedRun& job, World* world, const ProfileOf& profile_of, bool keeps_plan);
+
+// What plan_full_graph() has left in the job. The division is gone after release_whole_graph().
+const gnn::Division& division_of(const ResolvedRun& job);
+const GraphLoad& graph_load_of(const ResolvedRun& job);
 
 // Lines of describe(): the method, the partitions and the bytes of a step.
 std::string describe_full_graph(const ResolvedRun& job);

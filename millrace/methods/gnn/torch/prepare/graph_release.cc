@@ -1,15 +1,15 @@
 #include "millrace/methods/gnn/torch/prepare/graph_release.h"
 
 #include <cstddef>
-#include <memory>
 #include <vector>
 
 #include "millrace/base/heap.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
+#include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 
 namespace millrace {
 
-void release_whole_graph(ResolvedRun& run, const World& world) {
+void release_whole_graph(ResolvedRun& run, Workload& workload, const World& world) {
   if (!run.plan.graph.is_full_graph() || run.plan.microbatches > 1) {
     return;
   }
@@ -17,10 +17,11 @@ void release_whole_graph(ResolvedRun& run, const World& world) {
   for (const int rank : run.plan.stages.back().ranks) {
     is_evaluated_here.push_back(world.process_of(rank) == world.process());
   }
-  release_graph(std::const_pointer_cast<Workload>(run.workload)->data, [&](gnn::Node node) -> bool {
-    return is_evaluated_here[static_cast<std::size_t>(run.division->partition(node))];
+  const gnn::Division& division = internal::division_of(run);
+  release_graph(workload.data, [&](gnn::Node node) -> bool {
+    return is_evaluated_here[static_cast<std::size_t>(division.partition(node))];
   });
-  run.division.reset();
+  run.prepared_data.reset();
   return_freed_memory();
 }
 

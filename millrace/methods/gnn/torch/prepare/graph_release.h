@@ -9,6 +9,6 @@ namespace millrace {
 // Drops the graph of the run's workload and the run's division, and returns their memory to the
 // system. The splits keep this process's nodes. No further session can be made of the run or its
 // copies. Does nothing under bgl or with several chunks, whose sessions go on reading the graph.
-void release_whole_graph(ResolvedRun& run, const World& world);
+void release_whole_graph(ResolvedRun& run, Workload& workload, const World& world);
 
 }  // namespace millrace

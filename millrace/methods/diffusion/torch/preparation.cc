@@ -1,0 +1,21 @@
+// A diffusion model trains on noised images.
+#include <utility>
+
+#include "millrace/methods/diffusion/torch/noised_images.h"
+#include "millrace/train/prepare/hooks.h"
+
+namespace millrace {
+namespace {
+
+void noise_workload(Workload& workload, const RunConfig& config) {
+  if (workload.model.diffusion != nullptr) {
+    workload.data =
+        with_noise(std::move(workload.data), *workload.model.diffusion, config.train.seed);
+  }
+}
+
+}  // namespace
+
+extern const PreparationHooks diffusion_preparation = {.adjust_data = noise_workload};
+
+}  // namespace millrace
