@@ -15,12 +15,12 @@
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/parse.h"
-#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/indexed_input.h"
 #include "millrace/train/loop/run_evaluator.h"
+#include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/init_weights.h"
 #include "millrace/train/state/checkpoint_model.h"
 #include "millrace/train/state/identity.h"
@@ -96,7 +96,7 @@ struct SavedRun {
     inherit_data_options(checkpoint.manifest, config);
     if (std::filesystem::exists(dir / kModelFolder)) {
       workload.model = read_model_folder(dir / kModelFolder, config.train.kernels);
-      add_local_heads(workload.model, config.train.local);
+      set_up_model(workload.model, config);
     } else if (config.data.name.empty()) {
       throw Error(ErrorCode::kUnsupported,
                   "this run's model was passed in code; load it there with TrainerOptions::resume")

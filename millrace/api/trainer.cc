@@ -9,11 +9,11 @@
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/config/load.h"
-#include "millrace/methods/ppll/torch/local_learning.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/indexed_input.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
@@ -61,9 +61,7 @@ std::shared_ptr<Workload> streamed_workload(RunConfig& config, Model model, cons
   check_model(model);
   check_model_takes(model, "batches or streams");
   config = config_of_given(config, model);
-  model.kernels = config.train.kernels;
-  model.out_of_core = config.train.out_of_core;
-  add_local_heads(model, config.train.local);
+  set_up_model(model, config);
   DataSplits data{internal::dataset_of(example, model), nullptr};
   return std::make_shared<Workload>(Workload{std::move(data), std::move(model), true});
 }
@@ -106,9 +104,7 @@ Trainer::Trainer(const RunConfig& config, Model model, DataSplits data, TrainerO
     internal::check_dataset(data.test.get(), model, "the test set");
   }
   RunConfig own = config_of_given(config, model);
-  model.kernels = own.train.kernels;
-  model.out_of_core = own.train.out_of_core;
-  add_local_heads(model, own.train.local);
+  set_up_model(model, own);
   impl_ = std::make_unique<Impl>(
       std::move(own), std::make_shared<Workload>(Workload{std::move(data), std::move(model)}),
       std::move(options));

@@ -9,9 +9,9 @@
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/between_processes.h"
+#include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/model_memory.h"
 #include "millrace/train/state/identity.h"
 #include "millrace/train/step_rule.h"
@@ -139,7 +139,7 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   Workload& workload = *setup.workload;
   setup.config.train.dtype = dtype_name(workload.model.dtype());
-  settle_graph_config(setup.config, workload);
+  settle_config(setup.config, workload);
   apply_step_rule(setup.config.train, workload.model);
   workload.initial = std::move(setup.optimizer_state);
   check_replication(setup, workload.streamed);
@@ -183,11 +183,11 @@ PreparedRun set_up_run(RunSetup setup) {
         ErrorCode::kInvalidArgument,
         "this process made another plan than process 0; use one version of Millrace on all hosts");
   }
-  return {std::move(run), std::move(point), std::move(notes)};
+  return {std::move(run), setup.workload, std::move(point), std::move(notes)};
 }
 
-ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<int>& ranks,
-                                 JoinedWorld* world) {
+ResolvedRun replan_for_survivors(const ResolvedRun& before, std::shared_ptr<Workload> workload,
+                                 const std::vector<int>& ranks, JoinedWorld* world) {
   PrepareOptions options{
       .world = world, .profile = before.profile, .cluster = before.cluster, .resumed = before.plan};
   if (std::ssize(ranks) == before.config.parallel.workers) {
@@ -205,7 +205,7 @@ ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<in
   }
   RunConfig config = with_fewer_workers(before.config, static_cast<int>(ranks.size()));
   config.train.init_weights.clear();
-  ResolvedRun run = prepare(config, options, std::const_pointer_cast<Workload>(before.workload));
+  ResolvedRun run = prepare(config, options, std::move(workload));
   run.config.train =
       before.config.train;  // the learning rate follows the replicas that the run began with
   return run;

@@ -25,6 +25,7 @@ struct RunSetup {
 
 struct PreparedRun {
   ResolvedRun run;
+  std::shared_ptr<Workload> workload;  // the run's, which only its owner may change
   std::optional<ResumePoint> resume;
   std::vector<std::string> notes;  // about the data and the checkpoint; the callback has had them
 };
@@ -36,8 +37,9 @@ PreparedRun set_up_run(RunSetup setup);
 std::string settings_digest(const RunIdentity& identity);
 
 // The plan for the survivors of a failure, from the measurements of `before`. Reads no file that
-// `before` has read, except a schedule's. `ranks`: their numbers in `before`.
-ResolvedRun replan_for_survivors(const ResolvedRun& before, const std::vector<int>& ranks,
-                                 JoinedWorld* world);
+// `before` has read, except a schedule's. `workload` is that of `before`. `ranks`: their numbers in
+// `before`.
+ResolvedRun replan_for_survivors(const ResolvedRun& before, std::shared_ptr<Workload> workload,
+                                 const std::vector<int>& ranks, JoinedWorld* world);
 
 }  // namespace millrace::internal

@@ -12,7 +12,7 @@
 #include "millrace/config/process_workers.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/threads.h"
-#include "millrace/methods/gnn/torch/prepare/graph_release.h"
+#include "millrace/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
@@ -183,7 +183,7 @@ TrainingLoop& Trainer::Impl::loop() {
     }
     membership_.planned(prepared_->plan, prepared_->reductions);
     loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks(), &control_);
-    release_whole_graph(*prepared_, loop_->session().world());
+    release_unused_data(*prepared_, *prepared_workload_, loop_->session().world());
     if (resume_) {
       for (const std::string& note : loop_->resume(*std::exchange(resume_, std::nullopt))) {
         callback_.on_note(start_notes_.emplace_back(note));
@@ -245,7 +245,7 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
       membership_.continue_alone();
     }
     config_ = std::move(config);
-    workload_ = std::move(workload);
+    prepared_workload_ = workload_ = std::move(workload);
     prepared_ = internal::set_up_run({.config = config_,
                                       .workload = workload_,
                                       .optimizer_state = optimizer_state,
@@ -337,6 +337,7 @@ void Trainer::Impl::prepare_run() {
                             .directory = directory_ ? &*directory_ : nullptr,
                             .resume = options_.resume,
                             .has_external_model = control_.has_external_model()});
+  prepared_workload_ = std::move(prepared.workload);
   resume_ = std::move(prepared.resume);
   start_notes_ = std::move(prepared.notes);
   internal::announce_plan(prepared_.emplace(std::move(prepared.run)), place_.num_processes,
@@ -356,8 +357,8 @@ RecoveryHooks Trainer::Impl::recovery_hooks() {
                       ranks_of_process(before.config.parallel.workers, num_processes, process);
                   ranks.insert(ranks.end(), own.begin(), own.end());
                 }
-                ResolvedRun after =
-                    internal::replan_for_survivors(before, ranks, membership_.joined());
+                ResolvedRun after = internal::replan_for_survivors(before, prepared_workload_,
+                                                                   ranks, membership_.joined());
                 membership_.planned(after.plan, after.reductions);
                 return Survivors{membership_.world(), std::move(after), regrouping.cause};
               },

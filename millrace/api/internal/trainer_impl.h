@@ -115,7 +115,7 @@ class Trainer::Impl {
   int64_t start_logs(int64_t step, bool rewinds);
   void adopt_new_plan();
 
-  std::shared_ptr<Workload> workload_;
+  std::shared_ptr<Workload> workload_;  // the caller's; null if the configuration names it
   const TrainerOptions options_;
   const WorldPlace place_;
   RunConfig config_;
@@ -129,6 +129,7 @@ class Trainer::Impl {
   std::optional<internal::RunDirectory> directory_;  // in process 0
   std::optional<ResumePoint> resume_;                // until it is loaded
   std::optional<ResolvedRun> prepared_;
+  std::shared_ptr<Workload> prepared_workload_;  // of `prepared_`
   std::optional<TrainingLoop> loop_;
   std::vector<std::string> start_notes_;  // printed before the log began
   int64_t first_step_ = 0;

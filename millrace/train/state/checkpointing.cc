@@ -15,7 +15,6 @@
 #include "millrace/base/file.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/host_name.h"
-#include "millrace/base/text.h"
 #include "millrace/checkpoint/writer.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
