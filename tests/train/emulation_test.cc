@@ -61,7 +61,7 @@ Trace run(const ResolvedRun& job, int64_t steps) {
   const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
   Session session(session_setup(job));
   session.train(*job.data().train, order, 0, 0, steps, {});
-  return session.trace();
+  return session.tracer().trace();
 }
 
 // The prediction is the profile's and the cluster's, nothing is measured; and since every emulated
