@@ -65,13 +65,14 @@ TEST(GraphPlanning, PartitionSendsEachHaloRowTwicePerAggregatingLayer) {
   std::set<gnn::Node> halo;  // of either partition
   for (gnn::Node node = 0; node < neighbours.num_rows(); ++node) {
     for (int64_t e = neighbours.offsets[node]; e < neighbours.offsets[node + 1]; ++e) {
-      if (run.division->part[node] != run.division->part[neighbours.columns[e]]) {
+      if (internal::division_of(run).part[node] !=
+          internal::division_of(run).part[neighbours.columns[e]]) {
         halo.insert(node);
       }
     }
   }
   ASSERT_FALSE(halo.empty());
-  EXPECT_EQ(graph_traffic(run.plan, *run.simulated_as.graph),
+  EXPECT_EQ(graph_traffic(run.plan, internal::graph_load_of(run)),
             (GraphTraffic{.halo_bytes = std::ssize(halo) * 2 * 4 * 8 * 4}));
   EXPECT_THAT(describe(run), HasSubstr("replication factor"));
 }
@@ -79,15 +80,15 @@ TEST(GraphPlanning, PartitionSendsEachHaloRowTwicePerAggregatingLayer) {
 TEST(GraphPlanning, GcniiSendsItsFirstLayersOutputAcrossACutToo) {
   const ResolvedRun run = planned_graph_run({"parallel.graph=gnnpipe"});
   EXPECT_EQ(describe(run.plan), "projection..conv2 -> rank 0 | conv3..classifier -> rank 1");
-  EXPECT_EQ(run.division->num_chunks, 8);
-  EXPECT_EQ(graph_traffic(run.plan, *run.simulated_as.graph),
+  EXPECT_EQ(internal::division_of(run).num_chunks, 8);
+  EXPECT_EQ(graph_traffic(run.plan, internal::graph_load_of(run)),
             (GraphTraffic{.boundary_bytes = int64_t{200} * 2 * 2 * 8 * 4}));
 }
 
 TEST(GraphPlanning, AutoKeepsTheGraphWholeOnASlowLink) {
   const ResolvedRun run = planned_graph_run({"parallel.graph=auto"}, 1);
   EXPECT_EQ(run.plan.max_replicas(), 1);
-  EXPECT_EQ(run.division->num_partitions, 1);
+  EXPECT_EQ(internal::division_of(run).num_partitions, 1);
   ASSERT_EQ(run.alternatives.size(), 2U);
   EXPECT_EQ(run.alternatives[1].name, "2 partitions");
   EXPECT_GT(run.alternatives[1].predicted_s, run.predicted.step_s);

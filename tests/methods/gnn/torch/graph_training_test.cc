@@ -87,9 +87,10 @@ dtype = "float64"
 }
 
 // Without profiling: the groups get equal numbers of stages.
-ResolvedRun graph_run(RunConfig config, const GraphCase& layout) {
+ResolvedRun graph_run(RunConfig config, const GraphCase& layout,
+                      const std::shared_ptr<Workload>& workload = nullptr) {
   ResolvedRun run;
-  run.workload = std::make_shared<Workload>(load_workload(config));
+  run.workload = workload != nullptr ? workload : std::make_shared<Workload>(load_workload(config));
   settle_graph_config(config, *run.workload);
   run.config = config;
   Plan& plan = run.plan;
@@ -475,12 +476,14 @@ TEST_F(GraphTraining, TwoProcessesTrainAndResumeAsThreads) {
 class ReleasingProcesses {
  public:
   ReleasingProcesses(const RunConfig& config, const GraphCase& layout)
-      : runs_{graph_run(config, layout), graph_run(config, layout)},
+      : workloads_{std::make_shared<Workload>(load_workload(config)),
+                   std::make_shared<Workload>(load_workload(config))},
+        runs_{graph_run(config, layout, workloads_[0]), graph_run(config, layout, workloads_[1])},
         worlds_(joined_worlds(layout.partitions, 2, 60)) {
     each([this](std::size_t process) {
       loops_[process] =
           std::make_unique<TrainingLoop>(runs_[process], worlds_[process].get(), callback_);
-      release_whole_graph(runs_[process], *worlds_[process]);
+      release_whole_graph(runs_[process], *workloads_[process], *worlds_[process]);
     });
   }
   ~ReleasingProcesses() {
@@ -501,6 +504,7 @@ class ReleasingProcesses {
     EXPECT_EQ(thrown(errors), "");
   }
 
+  std::vector<std::shared_ptr<Workload>> workloads_;
   std::vector<ResolvedRun> runs_;
   Worlds worlds_;
   Callback callback_;
