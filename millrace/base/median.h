@@ -22,4 +22,14 @@ inline double quantile(std::vector<double> values, double share) {
 // The upper of two middles; 0 of none.
 inline double median(std::vector<double> values) { return quantile(std::move(values), 0.5); }
 
+// The mean of the two middle values, which is unbiased for a few runs; 0 of none.
+inline double interpolated_median(std::vector<double> values) {
+  const double upper = median(values);
+  for (double& value : values) {
+    value = -value;
+  }
+  const double lower = -median(std::move(values));
+  return 0.5 * (lower + upper);
+}
+
 }  // namespace millrace

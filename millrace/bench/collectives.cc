@@ -115,7 +115,7 @@ std::vector<Contender> contenders(JoinedWorld& world, Communicator& comm) {
 double best_s(const std::vector<Contender>& all, std::string& name) {
   double best = 0;
   for (const Contender& each : all) {
-    const double seconds = median(each.seconds);
+    const double seconds = interpolated_median(each.seconds);
     if (each.name != "native" && (name.empty() || seconds < best)) {
       best = seconds;
       name = each.name;
@@ -167,11 +167,12 @@ void bench_collectives(const BenchArgs& args, Output& output, Value& answer) {
     }
     std::string name;
     const double program_s = best_s(all, name);
-    const double native_s = median(std::find_if(all.begin(), all.end(), [](const Contender& c) {
-                                     return c.name == "native";
-                                   })->seconds);
-    const double threads_s = median(threads);
-    const double copy = median(copies);
+    const double native_s =
+        interpolated_median(std::find_if(all.begin(), all.end(), [](const Contender& c) {
+                              return c.name == "native";
+                            })->seconds);
+    const double threads_s = interpolated_median(threads);
+    const double copy = interpolated_median(copies);
     table.row({format_bytes(static_cast<double>(bytes)), format_seconds(threads_s),
                fmt::format("{:.2f}", copy / threads_s), format_seconds(program_s), name,
                format_seconds(native_s), fmt::format("{:.2f}x", native_s / program_s),
@@ -182,7 +183,7 @@ void bench_collectives(const BenchArgs& args, Output& output, Value& answer) {
     row.set("copy_s", Value::of(copy));
     row.set("native_s", Value::of(native_s));
     for (const Contender& each : all) {
-      row.set(each.name + "_s", Value::of(median(each.seconds)));
+      row.set(each.name + "_s", Value::of(interpolated_median(each.seconds)));
     }
     rows.push(std::move(row));
   }

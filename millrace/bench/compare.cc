@@ -207,11 +207,11 @@ Value to_value(const Row& row) {
   value.set("microbatches", Value::of(job.plan.microbatches));
   value.set("num_stages", Value::of(job.plan.num_stages()));
   value.set("predicted_s", Value::of(job.predicted.step_s));
-  value.set("measured_s", Value::of(median(row.measured_s)));
+  value.set("measured_s", Value::of(interpolated_median(row.measured_s)));
   const auto [least, largest] = std::minmax_element(row.measured_s.begin(), row.measured_s.end());
   value.set("measured_spread", Value::of(*largest / *least - 1));
   value.set("predicted_bubble_fraction", Value::of(bubble_of(row)));
-  value.set("measured_bubble_fraction", Value::of(median(row.bubbles)));
+  value.set("measured_bubble_fraction", Value::of(interpolated_median(row.bubbles)));
   const auto& ranks = job.predicted.ranks;
   value.set("predicted_memory_bytes",
             Value::of(most(ranks, [](const auto& rank) { return rank.memory.total(); })));
@@ -234,7 +234,7 @@ std::string table_of(const std::vector<Row>& rows) {
       continue;
     }
     const Simulation& predicted = row.job->predicted;
-    const double measured_s = median(row.measured_s);
+    const double measured_s = interpolated_median(row.measured_s);
     const auto [least, largest] = std::minmax_element(row.measured_s.begin(), row.measured_s.end());
     const double difference = measured_s / predicted.step_s - 1;
     const auto bytes = [](double count) { return format_bytes(count); };
@@ -246,7 +246,7 @@ std::string table_of(const std::vector<Row>& rows) {
                fmt::format("{:+.1f}%", 100 * difference),
                fmt::format("{:.1f}%", 100 * (*largest / *least - 1)),
                fmt::format("{:.1f}%", 100 * bubble_of(row)),
-               fmt::format("{:.1f}%", 100 * median(row.bubbles)),
+               fmt::format("{:.1f}%", 100 * interpolated_median(row.bubbles)),
                peak([](const auto& rank) { return rank.memory.total(); }),
                peak([](const auto& rank) { return rank.peak_stash_bytes; }),
                bytes(static_cast<double>(row.stash_bytes)), bytes(row.bytes),

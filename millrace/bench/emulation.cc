@@ -51,7 +51,7 @@ struct Contender {
   std::vector<double> steps_s = {};
 
   double simulated_s() const { return job.predicted.step_s; }
-  double emulated_s() const { return median(steps_s); }
+  double emulated_s() const { return interpolated_median(steps_s); }
   double difference() const { return emulated_s() / simulated_s() - 1; }
 };
 

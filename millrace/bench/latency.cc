@@ -74,7 +74,7 @@ LayerProfile joined(const std::vector<LayerProfile>& rounds) {
       seconds.push_back(round.*time);
     }
     std::sort(seconds.begin(), seconds.end());
-    layer.*time = median(seconds);
+    layer.*time = interpolated_median(seconds);
     const std::size_t quarter = seconds.size() / 4;
     layer.*spread = 0.5 * (seconds[seconds.size() - 1 - quarter] - seconds[quarter]);
   };

@@ -130,14 +130,16 @@ struct Setting {
     const Epoch plain = run_epoch("inline", num_parts, load_s);
     inline_way.add(plain.epoch_s, n * (plain.load_s + plain.compute_s));
   }
-  double gain() const { return median(inline_way.epochs_s) / median(parallel.epochs_s); }
+  double gain() const {
+    return interpolated_median(inline_way.epochs_s) / interpolated_median(parallel.epochs_s);
+  }
 };
 
 Value to_value(const Way& way) {
   Value value = Value::map();
-  value.set("expected_s", Value::of(median(way.expected_s)));
-  value.set("epoch_s", Value::of(median(way.epochs_s)));
-  value.set("ratio", Value::of(median(way.ratios)));
+  value.set("expected_s", Value::of(interpolated_median(way.expected_s)));
+  value.set("epoch_s", Value::of(interpolated_median(way.epochs_s)));
+  value.set("ratio", Value::of(interpolated_median(way.ratios)));
   Value& runs = value.set("ratios", Value::list());
   for (const double ratio : way.ratios) {
     runs.push(Value::of(ratio));
@@ -167,15 +169,16 @@ void bench_loading(const BenchArgs& args, Output& output, Value& answer) {
   for (const Setting& setting : settings) {
     const auto [lowest, highest] =
         std::minmax_element(setting.parallel.ratios.begin(), setting.parallel.ratios.end());
-    table.row(
-        {fmt::format("{}", setting.num_parts), fmt::format("{:g}", setting.load_s / kComputeS),
-         format_seconds(median(setting.parallel.expected_s)),
-         format_seconds(median(setting.parallel.epochs_s)),
-         fmt::format("{:.3f}", median(setting.parallel.ratios)), fmt::format("{:.3f}", *lowest),
-         fmt::format("{:.3f}", *highest), format_seconds(median(setting.inline_way.expected_s)),
-         format_seconds(median(setting.inline_way.epochs_s)),
-         fmt::format("{:.3f}", median(setting.inline_way.ratios)),
-         fmt::format("{:.2f}x", setting.gain())});
+    table.row({fmt::format("{}", setting.num_parts),
+               fmt::format("{:g}", setting.load_s / kComputeS),
+               format_seconds(interpolated_median(setting.parallel.expected_s)),
+               format_seconds(interpolated_median(setting.parallel.epochs_s)),
+               fmt::format("{:.3f}", interpolated_median(setting.parallel.ratios)),
+               fmt::format("{:.3f}", *lowest), fmt::format("{:.3f}", *highest),
+               format_seconds(interpolated_median(setting.inline_way.expected_s)),
+               format_seconds(interpolated_median(setting.inline_way.epochs_s)),
+               fmt::format("{:.3f}", interpolated_median(setting.inline_way.ratios)),
+               fmt::format("{:.2f}x", setting.gain())});
     Value row = Value::map();
     row.set("parts", Value::of(setting.num_parts));
     row.set("load_s", Value::of(setting.load_s));

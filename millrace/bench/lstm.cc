@@ -153,13 +153,14 @@ void report_lstm_rows(const kernels::LstmSize& size, const std::vector<LstmRow>&
         std::min(row.options.wavefront_threads, size.layers) * (row.options.input_thread ? 2 : 1);
     const double products =
         static_cast<double>(row.products) / static_cast<double>(size.layers * size.steps);
-    const double forward_s = median(row.forward_s);
-    const double backward_s = median(row.backward_s);
-    table.row({row.name, fmt::format("{}", threads), fmt::format("{:.2f}", products),
-               fmt::format("{:.1f}", 1e3 * forward_s),
-               fmt::format("{:.2f}x", median(rows[kLstmBaseline].forward_s) / forward_s),
-               fmt::format("{:.1f}", 1e3 * backward_s),
-               fmt::format("{:.2f}x", median(rows[kLstmBaseline].backward_s) / backward_s)});
+    const double forward_s = interpolated_median(row.forward_s);
+    const double backward_s = interpolated_median(row.backward_s);
+    table.row(
+        {row.name, fmt::format("{}", threads), fmt::format("{:.2f}", products),
+         fmt::format("{:.1f}", 1e3 * forward_s),
+         fmt::format("{:.2f}x", interpolated_median(rows[kLstmBaseline].forward_s) / forward_s),
+         fmt::format("{:.1f}", 1e3 * backward_s),
+         fmt::format("{:.2f}x", interpolated_median(rows[kLstmBaseline].backward_s) / backward_s)});
     Value setting = Value::map();
     setting.set("setting", Value::of(row.name));
     setting.set("threads", Value::of(threads));
@@ -177,13 +178,15 @@ void report_lstm_ratios(const std::vector<LstmRow>& rows, Output& output, Value&
     output.text(fmt::format("{}: {:.2f}x (target {:.1f}x)\n", text, ratio, target));
     answer.set(key, Value::of(ratio));
   };
-  const double forward_s = median(rows[kLstmOneThread].forward_s);
+  const double forward_s = interpolated_median(rows[kLstmOneThread].forward_s);
   report("one_thread_speedup", "training's setting against the baseline, forward",
-         median(rows[kLstmBaseline].forward_s) / forward_s, 2);
+         interpolated_median(rows[kLstmBaseline].forward_s) / forward_s, 2);
   report("wavefront_speedup", "wavefront on two threads against one thread, forward",
-         forward_s / median(rows[kLstmWavefront].forward_s), 1.3);
+         forward_s / interpolated_median(rows[kLstmWavefront].forward_s), 1.3);
   report("weight_gradient_speedup", "batched weight gradients, whole backward pass",
-         median(rows[kLstmUnbatched].backward_s) / median(rows[kLstmOneThread].backward_s), 1.2);
+         interpolated_median(rows[kLstmUnbatched].backward_s) /
+             interpolated_median(rows[kLstmOneThread].backward_s),
+         1.2);
 }
 
 }  // namespace

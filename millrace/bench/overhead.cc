@@ -81,14 +81,14 @@ void bench_overhead(const BenchArgs& args, Output& output, Value& answer) {
       }
     }
     std::sort(action_s.begin(), action_s.end());
-    table.row({name, fmt::format("{}", actions), format_seconds(median(step_s)),
-               format_seconds(median(action_s)), format_seconds(action_s.front()),
+    table.row({name, fmt::format("{}", actions), format_seconds(interpolated_median(step_s)),
+               format_seconds(interpolated_median(action_s)), format_seconds(action_s.front()),
                format_seconds(action_s.back())});
     Value row = Value::map();
     row.set("schedule", Value::of(name));
     row.set("actions_per_step", Value::of(actions));
-    row.set("step_s", Value::of(median(step_s)));
-    row.set("action_s", Value::of(median(action_s)));
+    row.set("step_s", Value::of(interpolated_median(step_s)));
+    row.set("action_s", Value::of(interpolated_median(action_s)));
     rows.push(row);
   }
   output.text(table.str());

@@ -91,12 +91,13 @@ void bench_setting(const std::string& model, const Setting& setting, const Bench
   output.text(
       fmt::format("median difference {:.1f}%, contention-free {:.1f}%; spread of the measured "
                   "times {:.1f}%; largest residual of the worst pair: {}\n\n",
-                  100 * median(differences), 100 * median(undisturbed), 100 * spread, residual));
+                  100 * interpolated_median(differences), 100 * interpolated_median(undisturbed),
+                  100 * spread, residual));
   Value row = Value::map();
   row.set("model", Value::of(model));
   row.set("setting", Value::of(setting.title));
-  row.set("median_difference", Value::of(median(differences)));
-  row.set("median_undisturbed_difference", Value::of(median(undisturbed)));
+  row.set("median_difference", Value::of(interpolated_median(differences)));
+  row.set("median_undisturbed_difference", Value::of(interpolated_median(undisturbed)));
   row.set("measured_spread", Value::of(spread));
   row.set("largest_residual", Value::of(residual));
   row.set("pairs", pairs);

@@ -37,7 +37,7 @@ struct Contender {
     for (const RuleCosts& run : runs) {
       values.push_back(run.*part);
     }
-    return median(std::move(values));
+    return interpolated_median(std::move(values));
   }
   double own_s() const { return median_of(&RuleCosts::own_s); }
 };
@@ -171,8 +171,8 @@ void bench_config_of(const RunConfig& config, const BenchArgs& args, Output& out
   }
   output.end_progress();
 
-  const double step_s = median(plain_s);
-  const double one_pass_s = median(passes_s);
+  const double step_s = interpolated_median(plain_s);
+  const double one_pass_s = interpolated_median(passes_s);
   const auto elements = static_cast<double>(subject.layout.elements);
   output.text(fmt::format(
       "{}, {}, {}: a step of {} on one worker takes {}; one pass over "

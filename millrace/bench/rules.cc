@@ -150,7 +150,7 @@ double median_of(const std::vector<StageTimes>& times, double StageTimes::*part)
   for (const StageTimes& each : times) {
     values.push_back(each.*part);
   }
-  return median(std::move(values));
+  return interpolated_median(std::move(values));
 }
 
 // Adds the seeds that diverged to the contender's row, and returns a line about them, if any.
@@ -209,7 +209,7 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
       rows.push(row);
       continue;
     }
-    const double took_s = median(contender.train_s);
+    const double took_s = interpolated_median(contender.train_s);
     const double predicted_s = predict_run_s(contender.job);
     const auto part = [&](double StageTimes::*which) { return median_of(contender.times, which); };
     const bool judged = !contender.accuracies.empty();

@@ -146,14 +146,14 @@ void bench_model(const std::string& model, const BenchArgs& args, Output& output
     independent_halves.push_back(run_together(half_single, half_single_too) / whole_base);
   }
   output.end_progress();
-  const double two_workers = median(independent);
-  const double two_halves = median(independent_halves);
+  const double two_workers = interpolated_median(independent);
+  const double two_halves = interpolated_median(independent_halves);
   const double balance = balance_limit(pipeline);
   // Two independent workers show what the machine's cores, caches and memory give to two threads; a
   // pipeline cannot have more, and its slower stage bounds it besides.
   const double pipedream_limit = balance * two_workers / 2;
-  const double pipedream = median(pipedream_gain);
-  const double replicas = median(bsp_gain);
+  const double pipedream = interpolated_median(pipedream_gain);
+  const double replicas = interpolated_median(bsp_gain);
   TextTable table({model, "minibatch", "speedup", "allowed", "of allowed"});
   table.row({"pipedream, 2 stages", fmt::format("{}", batches.pipeline),
              fmt::format("{:.2f}x", pipedream), fmt::format("{:.2f}x", pipedream_limit),
@@ -165,7 +165,7 @@ void bench_model(const std::string& model, const BenchArgs& args, Output& output
       fmt::format("one worker {} samples/s; stage balance allows {:.2f}x; two independent "
                   "concurrent workers reach {:.2f}x (spread {:.2f} to {:.2f}) with a whole "
                   "minibatch each and {:.2f}x with half a minibatch each, as in bsp; plan {}\n\n",
-                  format_rate(median(single_speed)), balance, two_workers,
+                  format_rate(interpolated_median(single_speed)), balance, two_workers,
                   *std::min_element(independent.begin(), independent.end()),
                   *std::max_element(independent.begin(), independent.end()), two_halves,
                   describe(pipeline.plan)));

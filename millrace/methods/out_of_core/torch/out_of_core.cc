@@ -54,21 +54,24 @@ struct CacheRuns {
   std::vector<std::string> cells() const {
     const auto with_range = [](const std::vector<double>& values) {
       const auto [lowest, highest] = std::ranges::minmax(values);
-      return fmt::format("{:.2f} ({:.2f} to {:.2f})", median(values), lowest, highest);
+      return fmt::format("{:.2f} ({:.2f} to {:.2f})", interpolated_median(values), lowest, highest);
     };
-    return {to_string(config.cache),          format_seconds(median(times_s)),
-            with_range(efficiencies),         with_range(task_ratios),
-            format_bytes(median(host_bytes)), format_bytes(median(peer_bytes))};
+    return {to_string(config.cache),
+            format_seconds(interpolated_median(times_s)),
+            with_range(efficiencies),
+            with_range(task_ratios),
+            format_bytes(interpolated_median(host_bytes)),
+            format_bytes(interpolated_median(peer_bytes))};
   }
 
   Value medians() const {
     Value row = Value::map();
     row.set("config", millrace::to_value(config));
-    row.set("time_s", Value::of(median(times_s)));
-    row.set("efficiency", Value::of(median(efficiencies)));
-    row.set("task_ratio", Value::of(median(task_ratios)));
-    row.set("host_bytes", Value::of(median(host_bytes)));
-    row.set("peer_bytes", Value::of(median(peer_bytes)));
+    row.set("time_s", Value::of(interpolated_median(times_s)));
+    row.set("efficiency", Value::of(interpolated_median(efficiencies)));
+    row.set("task_ratio", Value::of(interpolated_median(task_ratios)));
+    row.set("host_bytes", Value::of(interpolated_median(host_bytes)));
+    row.set("peer_bytes", Value::of(interpolated_median(peer_bytes)));
     return row;
   }
 };
@@ -111,9 +114,9 @@ void bench_out_of_core(const BenchArgs& args, Output& output, Value& answer) {
       "matrices of {0} x {0} on emulated devices of speeds 0.4 and 0.2; efficiency is the ideal "
       "time "
       "over the measured one, and the ideal time is that of one core without tiles ({1}) / 0.6\n",
-      kSize, format_seconds(median(in_core_s))));
+      kSize, format_seconds(interpolated_median(in_core_s))));
   answer.set("size", Value::of(kSize));
-  answer.set("in_core_s", Value::of(median(in_core_s)));
+  answer.set("in_core_s", Value::of(interpolated_median(in_core_s)));
   answer.set("settings", rows);
 }
 

@@ -174,11 +174,11 @@ class BglBench {
         found.push_back(trained_accuracy(config));
         ++config.train.seed;
       }
-      table.row({ordering, bgl_percent(median(found)), bgl_percent(std::ranges::min(found)),
-                 bgl_percent(std::ranges::max(found))});
+      table.row({ordering, bgl_percent(interpolated_median(found)),
+                 bgl_percent(std::ranges::min(found)), bgl_percent(std::ranges::max(found))});
       Value row = Value::map();
       row.set("ordering", Value::of(ordering));
-      row.set("accuracy", Value::of(median(found)));
+      row.set("accuracy", Value::of(interpolated_median(found)));
       rows.push(row);
     }
     print(fmt::format("one worker, {}, {}", counted(config_.train.epochs, "epoch"),
@@ -213,10 +213,10 @@ class BglBench {
     for (std::size_t way = 0; way < threads.size(); ++way) {
       const char* name = way == 0 ? "even" : "brute force";
       const double predicted_s = gnn::bottleneck_s(work_s, threads[way]);
-      const double item_s = median(items_s[way]);
+      const double item_s = interpolated_median(items_s[way]);
       table.row({name, fmt::format("{}", fmt::join(threads[way], ", ")),
                  format_seconds(predicted_s), format_seconds(item_s),
-                 fmt::format("{:.2f}x", median(items_s[0]) / item_s)});
+                 fmt::format("{:.2f}x", interpolated_median(items_s[0]) / item_s)});
       Value row = Value::map();
       row.set("allocation", Value::of(name));
       row.set("predicted_s", Value::of(predicted_s));
