@@ -42,6 +42,7 @@ class ForwardingLayer : public MultiOutputLayer {
   bool preconditions_gradient() const override { return inner_.preconditions_gradient(); }
   bool needs_forward_weights() const override { return inner_.needs_forward_weights(); }
   bool joins_kept() const override { return inner_.joins_kept(); }
+  bool has_known_cost() const override { return inner_.has_known_cost(); }
   int hop() const override { return inner_.hop(); }
 
   Tensors forward_all(const LayerContext& context, at::TensorList inputs, const Tensors& weights,

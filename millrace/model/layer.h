@@ -206,6 +206,9 @@ class Layer {
   // Whether what it keeps for W has samples first in every tensor, so that the kept of several
   // microbatches, one behind the other, is that of all their samples.
   virtual bool joins_kept() const { return false; }
+  // Whether shapes and libtorch's operators decide its cost, so that identical layers are profiled
+  // once. The profiler assumes so for the standard kinds.
+  virtual bool has_known_cost() const { return false; }
   // Its index among the model's layers that aggregate over a graph, which selects its Block; -1 if
   // it does not aggregate. Input 0 of such a layer has one row per source, its outputs one per
   // target.

@@ -13,7 +13,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/base/median.h"
-#include "millrace/methods/gnn/torch/data/graph_sample.h"
+#include "millrace/model/kernel_settings.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/internal/busy_ranks.h"
@@ -47,9 +47,8 @@ class Steps {
         weights_(stage_.new_flat()),
         sums_(stage_.new_flat()),
         indices_(static_cast<std::size_t>(request.samples)) {
-    if (request.model->num_hops() > 0) {
-      graph_batch_ = graph_sample(*request.dataset->graph(), *request.model, request.samples,
-                                  request.sampling);
+    if (request.make_batch) {
+      made_batch_ = request.make_batch(request.samples);
     }
     stage_.initialize(weights_, 1);
     weight_views_ = stage_.views(weights_);
@@ -61,8 +60,8 @@ class Steps {
 
   void run() {
     for (int m = 0; m < request_.microbatches; ++m) {
-      Batch batch = graph_batch_;
-      if (batch.blocks.empty()) {
+      Batch batch = made_batch_;
+      if (!request_.make_batch) {
         const KernelMark mark(KernelRowKind::kLoading, "loading", "loading");
         for (int64_t& index : indices_) {
           index = next_++ % request_.dataset->size();
@@ -96,7 +95,7 @@ class Steps {
   std::unique_ptr<Optimizer> optimizer_;  // null for a model without parameters
   std::vector<int64_t> indices_;
   int64_t next_ = 0;
-  Batch graph_batch_;  // of a graph model, which loads nothing in its steps
+  Batch made_batch_;  // from make_batch; the steps then load nothing
 };
 
 struct Recording {
@@ -166,10 +165,8 @@ void run_alone(const KernelRequest& request, KernelProfile& profile,
                const std::vector<OperatorCall>& calls) {
   std::thread([&] {
     at::set_num_threads(1);
-    const Model& model = *request.model;
-    const LayerContext context{.kernels = model.kernels,
-                               .out_of_core = model.out_of_core ? &*model.out_of_core : nullptr,
-                               .tuning = &model.tuning};
+    LayerContext context;
+    set_kernel_settings(context, *request.model);
     for (std::size_t r = 0; r < profile.rows.size(); ++r) {
       KernelRow& row = profile.rows[r];
       if (row.kind == KernelRowKind::kOperator && row.self_s >= kShareRunAlone * profile.step_s) {

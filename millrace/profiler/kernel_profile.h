@@ -110,7 +110,8 @@ struct KernelRequest {
   double alone_s = 0.03;  // spent on each primitive alone, at least; 0: none is run alone
   std::string machine;
   std::function<void(double fraction)> progress;  // may be empty; called from one thread
-  std::optional<GraphConfig> sampling{};          // of a graph model; see graph_sample()
+  // If set, it makes the microbatch, and the dataset is not read.
+  std::function<Batch(int64_t samples)> make_batch{};
 };
 
 // Trains one rank's copy of the whole model, no communication, on one thread while the other ranks

@@ -16,6 +16,7 @@
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/profiler/internal/process_pair.h"
 #include "millrace/profiler/rank_memory.h"
 #include "millrace/runtime/team.h"
@@ -133,7 +134,7 @@ NetworkLevel measure_links(World& world, const std::vector<int>& others) {
   level.bandwidth_bytes_per_s = std::numeric_limits<double>::infinity();
   const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
   for (const int process : others) {
-    world.broadcast("", kTurnS);  // one pair at a time
+    barrier(world, kTurnS);  // one pair at a time
     if (world.leads() || world.process() == process) {
       internal::ProcessPair pair(*comm, first_rank_of(world, world.leads() ? process : 0),
                                  world.leads());
@@ -250,7 +251,7 @@ Cluster measure_cluster(World& world, const std::string& machine) {
     cluster.levels.push_back(level);
   }
   const std::string text =
-      world.broadcast(world.leads() ? to_json(to_value(cluster), -1) : "", kTurnS);
+      broadcast(world, world.leads() ? to_json(to_value(cluster), -1) : "", kTurnS);
   return cluster_from(parse_json(text, "measured cluster"));
 }
 

@@ -10,6 +10,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/median.h"
 #include "millrace/collective/program.h"
+#include "millrace/comm/world_collectives.h"
 
 namespace millrace {
 namespace {
@@ -125,7 +126,7 @@ std::vector<CollectiveFit> measure_collectives(JoinedWorld& world, const std::st
     fits.push_back(fit);
   }
   world.reduce_by({});
-  world.exchange("", kPatienceS);
+  barrier(world, kPatienceS);
   return fits;
 }
 

@@ -14,7 +14,6 @@
 #include <vector>
 
 #include "millrace/base/heap.h"
-#include "millrace/methods/gnn/torch/data/graph_sample.h"
 #include "millrace/model/device.h"
 #include "millrace/model/layer_groups.h"
 #include "millrace/model/layer_splits.h"
@@ -39,8 +38,8 @@ bool has_known_cost(const Layer& layer) {
       "add",        "attention", "batch_norm2d", "conv2d",     "converted",
       "dropout",    "embedding", "flatten",      "gelu",       "global_average_pool",
       "layer_norm", "linear",    "lstm",         "max_pool2d", "position_embedding",
-      "relu",       "tanh",      "gcnii_conv",   "subtract"};
-  return kKinds.contains(layer.kind());
+      "relu",       "tanh",      "subtract"};
+  return layer.has_known_cost() || kKinds.contains(layer.kind());
 }
 
 // All that measure_group() fills in.
@@ -56,9 +55,8 @@ void copy_measured(const LayerProfile& from, LayerProfile& to) {
 }
 
 Batch profiled_samples(const ProfileRequest& request) {
-  if (request.model->num_hops() > 0) {
-    return graph_sample(*request.dataset->graph(), *request.model, request.samples,
-                        request.sampling);
+  if (request.make_batch) {
+    return request.make_batch(request.samples);
   }
   std::vector<int64_t> indices(static_cast<std::size_t>(request.samples));
   for (std::size_t i = 0; i < indices.size(); ++i) {

@@ -8,7 +8,6 @@
 #include <cstdint>
 #include <functional>
 #include <limits>
-#include <optional>
 #include <string>
 #include <vector>
 
@@ -22,7 +21,7 @@ namespace millrace {
 struct ProfileRequest {
   const Model* model = nullptr;
   const Dataset* dataset = nullptr;  // real samples
-  int64_t samples = 1;   // a microbatch on one replica; of a graph model, see graph_sample.h
+  int64_t samples = 1;               // a microbatch on one replica
   int busy_ranks = 1;    // threads that run the same work meanwhile, the measured one included
   int other_ranks = 0;   // of other processes, on the same cores
   TrainConfig train;     // its optimizer, for update_s, and its device
@@ -38,8 +37,9 @@ struct ProfileRequest {
   // Of weights, gradients, optimizer state and outputs that a rank holds at once; see group_layers.
   // More than a core's caches, so that repeated passes find the weights as cold as a run does.
   int64_t group_bytes = 64 << 20;
-  int threads = 1;                        // intra-op threads of each busy rank
-  std::optional<GraphConfig> sampling{};  // of a graph model; see graph_sample()
+  int threads = 1;  // intra-op threads of each busy rank
+  // If set, it makes the microbatch, and the dataset is not read.
+  std::function<Batch(int64_t samples)> make_batch{};
   std::vector<int64_t> indices{};  // of the `samples` samples; empty: the dataset's first ones
 };
 

@@ -3,16 +3,15 @@
 #include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/DeviceGuard.h>
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <cstdlib>
 #include <optional>
+#include <tuple>
 #include <utility>
 
 #include "millrace/base/cores.h"
-#include "millrace/base/document.h"
 #include "millrace/base/host_memory.h"
-#include "millrace/base/text.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
 
 namespace millrace {
@@ -54,29 +53,24 @@ PoolsOfRanks local_pools(const std::vector<int>& places, const std::string& devi
   return pools;
 }
 
-std::string pools_text(const std::vector<int>& ranks, const PoolsOfRanks& pools) {
-  Value root = Value::map();
-  Value& list = root.set("pools", Value::list());
+// Rank, id, bytes and used bytes.
+using PoolRows = std::vector<std::tuple<int, std::string, double, double>>;
+
+PoolRows pool_rows(const std::vector<int>& ranks, const PoolsOfRanks& pools) {
+  PoolRows rows;
   for (std::size_t i = 0; i < ranks.size(); ++i) {
     for (const MemoryPool& pool : pools[i]) {
-      Value item = Value::map();
-      item.set("rank", Value::of(ranks[i]));
-      item.set("id", Value::of(pool.id));
-      item.set("bytes", Value::of(pool.bytes));
-      item.set("used_bytes", Value::of(pool.used_bytes));
-      list.push(std::move(item));
+      rows.emplace_back(ranks[i], pool.id, pool.bytes, pool.used_bytes);
     }
   }
-  return to_json(root, -1);
+  return rows;
 }
 
-PoolsOfRanks pools_from(const std::vector<std::string>& texts, int workers) {
+PoolsOfRanks pools_from(const std::vector<PoolRows>& of_processes, int workers) {
   PoolsOfRanks pools(static_cast<std::size_t>(workers));
-  for (const std::string& text : texts) {
-    const Document document = parse_json(text, "the memory of another process");
-    for (Reader& item : Reader(document).objects("pools")) {
-      pools.at(static_cast<std::size_t>(item.integer("rank")))
-          .push_back({item.text("id"), item.number("bytes"), item.number("used_bytes")});
+  for (const PoolRows& rows : of_processes) {
+    for (const auto& [rank, id, bytes, used_bytes] : rows) {
+      pools.at(static_cast<std::size_t>(rank)).push_back({id, bytes, used_bytes});
     }
   }
   return pools;
@@ -95,17 +89,11 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
   for (const int rank : world->local_ranks()) {
     places.push_back(world->device_place(rank));
   }
-  const std::vector<std::string> texts = world->gather(
-      pools_text(world->local_ranks(), local_pools(places, device)), kMemoryExchangeS);
-  const std::string text = world->broadcast(
-      world->leads() ? fmt::format("{}", fmt::join(memory_shares(pools_from(texts, workers)), " "))
-                     : "",
+  const std::vector<PoolRows> rows =
+      gather(world, pool_rows(world->local_ranks(), local_pools(places, device)), kMemoryExchangeS);
+  return broadcast(
+      world, world->leads() ? memory_shares(pools_from(rows, workers)) : std::vector<double>(),
       kMemoryExchangeS);
-  std::vector<double> shares;
-  for (const std::string& share : split(text, ' ')) {
-    shares.push_back(std::stod(share));
-  }
-  return shares;
 }
 
 }  // namespace millrace

@@ -28,7 +28,7 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& 
   request.model = &workload.model;
   request.dataset = workload.data.train.get();
   request.samples = samples;
-  request.sampling = sampling_of(config);
+  request.make_batch = profiled_batch_maker(config, workload);
   request.busy_ranks = config.parallel.workers;
   request.threads = config.parallel.threads.value_or(1);
   request.train = config.train;
@@ -80,7 +80,7 @@ int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload&
   request.model = &workload.model;
   request.dataset = workload.data.train.get();
   request.samples = samples;
-  request.sampling = sampling_of(config);
+  request.make_batch = profiled_batch_maker(config, workload);
   request.microbatches = config.parallel.microbatches;
   request.busy_ranks = config.parallel.workers;
   request.train = config.train;

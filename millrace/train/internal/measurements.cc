@@ -352,7 +352,7 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.model = &job_.model();
   request.dataset = job_.data().train.get();
   request.samples = samples;
-  request.sampling = sampling_of(job_.config);
+  request.make_batch = profiled_batch_maker(job_.config, *job_.workload);
   request.busy_ranks = busy_ranks;
   request.threads = job_.threads;
   request.train = job_.config.train;

@@ -67,6 +67,17 @@ const FullBatchPlanner* find_full_batch_planner(const RunConfig& config) {
   return mode == nullptr ? nullptr : mode->full_batch;
 }
 
+std::function<Batch(int64_t)> profiled_batch_maker(const RunConfig& config,
+                                                   const Workload& workload) {
+  const PlanningMode* mode = find_planning_mode(config);
+  if (mode == nullptr) {
+    return {};
+  }
+  return [mode, &config, &workload](int64_t samples) {
+    return mode->profiled_batch(config, workload, samples);
+  };
+}
+
 void release_unused_data(ResolvedRun& run, Workload& workload, const World& world) {
   MILLRACE_CHECK(&workload == run.workload.get(), "the run's own workload");
   if (const FullBatchPlanner* planner = find_full_batch_planner(run.config)) {

@@ -47,8 +47,9 @@ struct FullBatchPlanner {
 // Of a run whose samples depend on each other, so that the usual pipelines, boundary codecs and
 // latency models do not apply.
 struct PlanningMode {
-  const char* name;                              // for messages
-  const char* model_kind;                        // likewise, with its article
+  const char* name;        // for messages
+  const char* model_kind;  // likewise, with its article
+  Batch (*profiled_batch)(const RunConfig& config, const Workload& workload, int64_t samples);
   const FullBatchPlanner* full_batch = nullptr;  // null: the usual planners, with one stage
 };
 
@@ -83,6 +84,9 @@ void settle_config(RunConfig& config, const Workload& workload);
 // Of a settled configuration; null if it has none.
 const PlanningMode* find_planning_mode(const RunConfig& config);
 const FullBatchPlanner* find_full_batch_planner(const RunConfig& config);
+// For ProfileRequest::make_batch; empty without a planning mode. It refers to both arguments.
+std::function<Batch(int64_t)> profiled_batch_maker(const RunConfig& config,
+                                                   const Workload& workload);
 
 // Frees the data that the run's session has copied. No further session can then be made of a
 // full-batch run. `workload` is the run's, which only its owner may change.

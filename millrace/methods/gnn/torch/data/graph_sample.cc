@@ -1,6 +1,5 @@
 #include "millrace/methods/gnn/torch/data/graph_sample.h"
 
-#include <algorithm>
 #include <cstddef>
 #include <memory>
 #include <utility>
@@ -12,19 +11,12 @@
 
 namespace millrace {
 
-int64_t profiled_nodes(const gnn::Graph& graph, int64_t nodes) {
-  return std::min({nodes, graph.num_nodes(), kMostProfiledNodes});
-}
-
-std::optional<GraphConfig> sampling_of(const RunConfig& config) {
-  return config.parallel.graph == GraphMethod::kBgl ? std::optional(config.graph) : std::nullopt;
-}
-
-Batch graph_sample(const gnn::Graph& graph, const Model& model, int64_t nodes,
-                   const std::optional<GraphConfig>& sampling) {
-  if (sampling) {
-    const gnn::TrainingOrder order(graph, sampling->ordering, nodes, /*seed=*/0);
-    const gnn::NeighbourSampler sampler(graph.neighbours, model.num_hops(), sampling->fanouts,
+Batch graph_sample(const RunConfig& config, const Workload& workload, int64_t nodes) {
+  const gnn::Graph& graph = *workload.data.train->graph();
+  const Model& model = workload.model;
+  if (config.parallel.graph == GraphMethod::kBgl) {
+    const gnn::TrainingOrder order(graph, config.graph.ordering, nodes, /*seed=*/0);
+    const gnn::NeighbourSampler sampler(graph.neighbours, model.num_hops(), config.graph.fanouts,
                                         /*seed=*/0);
     return sampled_batch(graph, model, sampler.blocks(order.step(0), 0), graph.train);
   }

@@ -51,6 +51,7 @@ class NodeLayer : public MultiOutputLayer {
   const NodeLayerSpec& spec() const { return spec_; }
 
   const char* kind() const final;
+  bool has_known_cost() const final { return spec_.kind == NodeLayerKind::kGcnii; }
   int hop() const final { return spec_.kind == NodeLayerKind::kLinear ? -1 : spec_.hop; }
   TensorSpecs outputs(const TensorSpecs& inputs) const final;
   // Per target, without the aggregation.

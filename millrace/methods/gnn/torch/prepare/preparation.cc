@@ -32,9 +32,10 @@ constexpr FullBatchPlanner kFullGraphPlanner = {
     .memory_remedy = "use more workers, or graph = \"bgl\"",
     .release = release_whole_graph};
 
-constexpr PlanningMode kFullGraphPlanning = {"full-graph training", "a graph model",
+constexpr PlanningMode kFullGraphPlanning = {"full-graph training", "a graph model", graph_sample,
                                              &kFullGraphPlanner};
-constexpr PlanningMode kSampledGraphPlanning = {"neighbour sampling", "a graph model"};
+constexpr PlanningMode kSampledGraphPlanning = {"neighbour sampling", "a graph model",
+                                                graph_sample};
 
 const PlanningMode* graph_planning_mode(const RunConfig& config) {
   if (config.parallel.graph == GraphMethod::kNoGraph) {
