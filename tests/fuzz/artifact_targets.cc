@@ -8,8 +8,6 @@
 #include "millrace/core/pipedream_graph.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
-#include "millrace/methods/accelerator/fpdeep.h"
-#include "millrace/methods/accelerator/pipeorgan.h"
 #include "millrace/tune/features.h"
 #include "millrace/tune/record.h"
 #include "tests/fuzz/target.h"
@@ -75,19 +73,6 @@ std::vector<std::string> cluster_seeds() {
     "price": {"machine_devices": 2, "machine_per_hour": [3, 4.5],
               "spot": {"fraction": 0.3, "interruptions_per_hour": 0.1}}})");
   return seeds;
-}
-
-void parse_hardware(const std::string& input) {
-  const accelerator::Hardware hardware = accelerator::hardware_from(parse_toml(input, "a.toml"));
-  const accelerator::FeatureMap map{2, 8, 8};
-  const accelerator::Network network{"pair",
-                                     {{.name = "a", .input = map, .output = map},
-                                      {.name = "b", .input = map, .output = map, .source = 0}}};
-  const auto* chain = std::get_if<accelerator::FpgaChain>(&hardware);
-  const double time =
-      chain != nullptr ? map_fpdeep(network, *chain).period_s()
-                       : map_pipeorgan(network, std::get<accelerator::PeArray>(hardware)).cycles();
-  MILLRACE_CHECK(std::isfinite(time) && time > 0);
 }
 
 void parse_plan(const std::string& input) {
@@ -158,7 +143,6 @@ std::vector<FuzzTarget> artifact_targets() {
   return {{"graph_txt", parse_graph_txt, graph_txt_seeds, {" -- ", "Linear(", "inplace=False"}},
           {"profile", parse_profile, [] { return released_files("profile.json"); }},
           {"cluster", parse_cluster, cluster_seeds},
-          {"hardware", parse_hardware, [] { return files_below("examples/hardware"); }},
           {"plan", parse_plan, plan_seeds, {R"("idle_ranks":[1],)"}},
           {"tuning_record", parse_tuning_record, tuning_record_seeds},
           {"manifest", parse_manifest, manifest_seeds}};

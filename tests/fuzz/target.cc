@@ -9,10 +9,15 @@
 namespace millrace::testing {
 
 std::vector<FuzzTarget> fuzz_targets() {
+  const std::vector<std::vector<FuzzTarget>> groups = {
+      artifact_targets(), file_targets(),   schedule_targets(),
+      table_targets(),    tensor_targets(), wire_targets(),
+#define FUZZ_TARGETS(function) function(),
+#include "millrace/methods/registered.def"
+#undef FUZZ_TARGETS
+  };
   std::vector<FuzzTarget> all;
-  for (const std::vector<FuzzTarget>& group :
-       {artifact_targets(), file_targets(), graph_targets(), schedule_targets(), table_targets(),
-        tensor_targets(), wire_targets()}) {
+  for (const std::vector<FuzzTarget>& group : groups) {
     all.insert(all.end(), group.begin(), group.end());
   }
   return all;

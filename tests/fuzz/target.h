@@ -19,11 +19,14 @@ struct FuzzTarget {
 
 std::vector<FuzzTarget> artifact_targets();
 std::vector<FuzzTarget> file_targets();
-std::vector<FuzzTarget> graph_targets();
 std::vector<FuzzTarget> schedule_targets();
 std::vector<FuzzTarget> table_targets();
 std::vector<FuzzTarget> tensor_targets();
 std::vector<FuzzTarget> wire_targets();
+// A method defines such a function in tests/methods/NAME/fuzz, and lists it in its method.def.
+#define FUZZ_TARGETS(function) std::vector<FuzzTarget> function();
+#include "millrace/methods/registered.def"
+#undef FUZZ_TARGETS
 std::vector<FuzzTarget> fuzz_targets();  // all of the above
 
 // False if the parser rejects the input as bad. Any other exception is a bug and is passed on.

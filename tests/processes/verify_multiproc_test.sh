@@ -2,17 +2,7 @@
 # verify over two processes: each kind of reference, float32, codecs, and a difference's status.
 set -uo pipefail
 source "$(dirname "$0")/common.sh"
-
-# ends NAME STATUS PATTERN ARGUMENTS...
-ends() {
-  local name=$1 expected=$2 pattern=$3 status
-  shift 3
-  "$MILLRACE" verify "$config" --processes 2 --backend "$engine" --steps 4 "$@" > "$work/out" 2>&1
-  status=$?
-  [[ $status == "$expected" && $(grep -c "$pattern" "$work/out") == 1 ]] ||
-    complain "$name over $engine: status $status: $(cat "$work/out")"
-  check_nobody_left "$name"
-}
+source tests/processes/verifying.sh
 
 replicas=(--set parallel.stages=1 --set parallel.replicas=3)
 for engine in $(engines); do
@@ -32,25 +22,6 @@ for engine in $(engines); do
   ends "a codec on weights" 2 'does not support rule local-sgd with a codec' "${replicas[@]}" \
     --as-configured --set parallel.codec=bf16 --set parallel.rule=local-sgd
 done
-
-config=$work/graph.toml
-cat > "$config" << 'END'
-[model]
-name = "gcnii"
-layers = 4
-width = 8
-[data]
-name = "communities"
-nodes = 200
-features = 6
-[parallel]
-workers = 4
-END
-engine=gloo
-ends "partition" 0 '^equal'
-ends "pipegcn" 0 '^equal' --set parallel.graph=pipegcn --set graph.smoothing=both
-ends "the hybrid" 0 '^equal' --set parallel.graph=gnnpipe --set parallel.stages=2 \
-  --set parallel.microbatches=3
 
 ((failed == 0)) || { echo "$failed checks failed" >&2; exit 1; }
 echo "verify works across processes"

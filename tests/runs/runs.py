@@ -1,7 +1,9 @@
 """Starts `millrace train` on a tiny model, alone or as processes with folders of their own."""
 
+import csv
 import json
 import os
+import re
 import socket
 import subprocess
 import time
@@ -47,6 +49,16 @@ def finish(process, status=0):
     return output
 
 
+def answer(*words):
+    output = finish(start(*words, "--json"))
+    return json.JSONDecoder().raw_decode(output, output.index("{"))[0]
+
+
+def read_column(name):
+    with Path("out.csv").open(newline="", encoding="utf-8-sig") as file:
+        return [row[name] for row in csv.DictReader(file)]
+
+
 def train_command(*words):
     """A word with = is a setting."""
     parts = [["--set", word] if "=" in word else [word] for word in words]
@@ -69,6 +81,16 @@ def start_hosts(folders, *words):
             (folder / "run.toml").write_text(TINY)
         processes.append(start(*train_command(*words), cwd=folder, RANK=rank, **world))
     return processes
+
+
+def labels(output):
+    assert max(map(len, output.splitlines())) <= 100, output
+    assert not re.search(r"\b1 (worker|thread|stage|microbatche|processe|step)s|\b0 samples/s", output)
+    words = [line.split()[0] for line in output.splitlines()]
+    return [word for word in words if word not in ("epoch", "profiling", "note:")]
+
+
+LABELS = ["model", "data", "plan", "predicted", "trained", "result", "report"]
 
 
 def events(run, kind):

@@ -3,21 +3,10 @@
 import contextlib
 import json
 import os
-import re
 import subprocess
 from pathlib import Path
 
-from runs import MILLRACE, TWO_STAGES, events, finish, start_hosts, train, train_command
-
-
-def labels(output):
-    assert max(map(len, output.splitlines())) <= 100, output
-    assert not re.search(r"\b1 (worker|thread|stage|microbatche|processe|step)s|\b0 samples/s", output)
-    words = [line.split()[0] for line in output.splitlines()]
-    return [word for word in words if word not in ("epoch", "profiling", "note:")]
-
-
-LABELS = ["model", "data", "plan", "predicted", "trained", "result", "report"]
+from runs import LABELS, MILLRACE, TWO_STAGES, events, finish, labels, start_hosts, train, train_command
 
 
 def test_a_log_is_short_and_the_report_has_the_rest():
@@ -43,16 +32,6 @@ def test_a_terminal_gets_one_line_of_progress():
     rows = [row.split("\r")[-1].replace("\x1b[K", "") for row in shown.decode().split("\r\n")]
     assert labels("\n".join(rows)) == LABELS
     assert [row[:25] for row in rows if row.startswith(("epoch", "profil"))] == ["epoch 3 [##########] 100%"]
-
-
-def test_an_open_layout_has_a_worker_per_process():
-    Path("run.toml").write_text(
-        'model.name = "gcn"\ndata = {name = "communities", nodes = 200}\ntrain.epochs = 2'
-    )
-    output = train("--processes", "2", "--run-dir", "run")
-    assert labels(output) == LABELS
-    assert "2 workers x 1 thread in 2 processes" in output
-    assert "halo nodes" in Path("run/report.html").read_text()
 
 
 def test_recovery_keys_leave_the_workers_to_the_processes():

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from PIL import Image
-from runs import FULL, contents, events, finish, latest, start, train
+from runs import FULL, answer, contents, events, finish, latest, read_column, start, train
 from safetensors.torch import load_file, save_file
 
 PAGE = Path(__file__).parents[2] / "docs" / "predict.md"
@@ -22,11 +22,6 @@ full_only = pytest.mark.skipif(not FULL, reason="runs with MILLRACE_FULL=1")
 
 def run(*words, status=0):
     return finish(start(*words), status)
-
-
-def answer(*words):
-    output = run(*words, "--json")
-    return json.JSONDecoder().raw_decode(output, output.index("{"))[0]
 
 
 def train_on(dataset, path, *settings):
@@ -48,11 +43,6 @@ def write_table(label, shift=0):
     with Path("table.csv").open("w", newline="", encoding="utf-8") as file:
         csv.writer(file).writerows([["id", "mass", "port", "age", "label"], *rows])
     return [row[-1] for row in rows]
-
-
-def read_column(name):
-    with Path("out.csv").open(newline="", encoding="utf-8-sig") as file:
-        return [row[name] for row in csv.DictReader(file)]
 
 
 def in_pytorch(reader, path):
@@ -87,25 +77,6 @@ def test_a_regression_keeps_its_scaling_when_the_table_changes():
     changed = answer("eval", "run")  # a new fit would hide the shift
     assert changed["rmse"] == pytest.approx(5000, abs=50)
     assert "has changed" in changed["notes"][0]
-
-
-def test_a_graph_keeps_its_encoding_when_it_grows():
-    Path("graph").mkdir()
-    Path("graph/edges.csv").write_text("".join(f"{i:03},{i + 2:03}\n" for i in range(2, 18)))
-    rows = "".join(f"{i:03},{i % 7 or 'NA'},{'SC'[i % 2]},{'uv'[i % 2]}\n" for i in range(2, 20))
-    nodes = Path("graph/nodes.csv")
-    nodes.write_text("id,age,port,label\n" + rows)
-    Path("run.toml").write_text('[model]\nname = "gcn"\n[data]\nname = "graph"\npath = "graph"\n')
-    train("--run-dir", "run", "parallel.workers=1", "train.epochs=2")
-    Path("new.csv").write_text("007\n014\n")
-    before = answer("predict", "run", "new.csv")
-    assert not before.get("notes")
-    nodes.write_text(nodes.read_text() + "001,900,A,a\n")  # isolated, so it changes no other answer
-    after = answer("predict", "run", "new.csv", "-o", "out.csv")
-    assert after["predictions"] == before["predictions"]
-    assert read_column("node") == ["007", "014"]
-    for cause in ("has changed", "(`A`, line 20)", "classes: `a`", "`007`"):
-        assert cause in " ".join(after["notes"])
 
 
 @pytest.mark.parametrize(("resize", "channels"), [("crop", 3), pytest.param("stretch", 1, marks=full_only)])

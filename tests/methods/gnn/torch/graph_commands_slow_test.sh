@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # The commands beside `train` on a graph run.
 set -uo pipefail
-source "$(dirname "$0")/common.sh"
-config=tests/processes/graph.toml
+source "$(dirname "$0")/../../../processes/common.sh"
+config=tests/methods/gnn/torch/graph.toml
 
 # Runs a command, which must end with that status and print that text.
 expect() {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from runs import events, finish, saved_steps, start, train, weights
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "dit.toml"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "dit.toml"
 SMALL = ["model.layers=2", "model.width=8", "model.heads=2", "model.token_size=7", "train.batch=8"]
 
 

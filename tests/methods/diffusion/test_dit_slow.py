@@ -6,7 +6,7 @@ from pathlib import Path
 from runs import finish, start
 from safetensors.torch import load_file
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "dit.toml"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "dit.toml"
 
 
 def images(*flags):

@@ -5,11 +5,11 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import torch
-from runs import finish, start
+from runs import TINY, finish, start
 
 import millrace
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 CHAIN = f"--hardware={EXAMPLES}/hardware/fpga_chain.toml"
 ARRAY = f"--hardware={EXAMPLES}/hardware/pe_array.toml"
 
@@ -69,5 +69,6 @@ def test_a_converted_model_is_mapped_and_verified():
 
 
 def test_a_wrong_setting_is_named():
+    Path("run.toml").write_text(TINY)
     output = finish(start("map", "run.toml", ARRAY, "--set=pe_array.rows=0"), status=2)
     assert "pe_array.rows" in output

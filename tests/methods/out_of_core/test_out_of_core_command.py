@@ -1,11 +1,18 @@
 """`millrace train` with the out-of-core matrix product."""
 
+from pathlib import Path
+
 import pytest
-from runs import TWO_STAGES, events, train, weights
+from runs import TINY, TWO_STAGES, events, train, weights
 
 # No size is a multiple of the tile, and a device holds 16 tiles of a weight's 36.
 MLP = ["model.width=44", "train.batch=12", "train.epochs=8", "train.eval_every_epochs=0", *TWO_STAGES]
 TILES = ["train.out_of_core.tile=8", "train.out_of_core.memory_bytes=4096"]
+
+
+@pytest.fixture(autouse=True)
+def tiny_run(in_empty_folder):
+    Path("run.toml").write_text(TINY)
 
 
 def losses(run):

@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 from runs import events, finish, saved_steps, start, train
 
-EXAMPLE = Path(__file__).parents[2] / "examples/spikepipe.toml"
+EXAMPLE = Path(__file__).parents[3] / "examples/spikepipe.toml"
 SYNTHETIC = 'name = "synthetic"\nsamples = 48\ntest_samples = 8\nheight = 8\nwidth = 8'
 SMALL = ["train.batch=8", "model.hidden=16"]
 
 
 @pytest.fixture(autouse=True)
-def example(work_folder):
+def example(in_empty_folder):
     Path("run.toml").write_text(EXAMPLE.read_text().replace('name = "fashion-mnist"', SYNTHETIC))
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from runs import events, finish, start, train, weights
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "eigenpro.toml"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "eigenpro.toml"
 TABLE = ["data.name=csv", "data.path=table.csv", "model.subsample=30", "train.batch=20"]
 
 
 @pytest.fixture(autouse=True)
-def example(work_folder):
+def example(in_empty_folder):
     shutil.copy(EXAMPLE, "run.toml")
 
 

@@ -20,8 +20,8 @@ SMALL = [
 
 
 @pytest.fixture(autouse=True)
-def example(work_folder):
-    shutil.copy(Path(__file__).parents[2] / "examples" / "ppll.toml", "run.toml")
+def example(in_empty_folder):
+    shutil.copy(Path(__file__).parents[3] / "examples" / "ppll.toml", "run.toml")
 
 
 def test_verify_finds_the_bits_of_serial_local_learning():

@@ -2,8 +2,8 @@
 # A graph run over two processes ends with the weights of the same run over threads, and its output
 # does not grow by a line per epoch.
 set -uo pipefail
-source "$(dirname "$0")/common.sh"
-config=tests/processes/graph.toml
+source "$(dirname "$0")/../../../processes/common.sh"
+config=tests/methods/gnn/torch/graph.toml
 
 "$MILLRACE" train "$config" --run-dir "$work/threads" > "$work/out" 2>&1 ||
   complain "threads: $(cat "$work/out")"

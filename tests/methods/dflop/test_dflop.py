@@ -8,7 +8,7 @@ import numpy as np
 from runs import events, finish, latest, start, train, weights
 from safetensors.numpy import load_file
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "dflop.toml"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "dflop.toml"
 SMALL = [
     "model.layers=1",
     "model.width=16",
