@@ -42,8 +42,8 @@ struct ConvertedParts {
 
   // Of a model for training: the same layers in evaluation mode. Null where not converted. They may
   // be set between the calls of a trainer.
-  mutable std::shared_ptr<const Model> evaluation;
-  mutable std::shared_ptr<const Model> prediction;
+  mutable std::shared_ptr<Model> evaluation;
+  mutable std::shared_ptr<Model> prediction;
   // The changes that were made to the layers after conversion, in order.
   mutable std::vector<std::function<void(Model&)>> rewrites;
 };

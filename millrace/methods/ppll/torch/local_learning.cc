@@ -230,7 +230,7 @@ void add_local_heads(Model& model, const std::optional<LocalConfig>& config) {
       [heads](Model& later) { insert_local_heads(later, heads); });
   for (const auto& other : {model.converted->evaluation, model.converted->prediction}) {
     if (other != nullptr) {
-      insert_local_heads(*std::const_pointer_cast<Model>(other), heads);
+      insert_local_heads(*other, heads);
     }
   }
 }
