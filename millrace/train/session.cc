@@ -240,6 +240,7 @@ Session::Session(const SessionSetup& setup)
   ranks_.start(*data_mode_);
 }
 
+// The data mode ends before the workers, so a Halo's destructor must not use it.
 Session::~Session() = default;
 
 void Session::use_model(const Model& model) {

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <utility>
 
+#include "millrace/base/error.h"
 #include "millrace/methods/gnn/torch/runtime/partition_feed.h"
 #include "millrace/model/device.h"
 
@@ -18,7 +19,9 @@ MessageTag halo_tag(ActionKind sent, int32_t stage, int64_t senders_microbatch) 
 }
 
 const gnn::Chunk& chunk_in_feed(const Feed& feed, int64_t microbatch) {
-  return dynamic_cast<const PartitionFeed&>(feed).chunk(microbatch);
+  const auto* partitioned = dynamic_cast<const PartitionFeed*>(&feed);
+  MILLRACE_CHECK(partitioned != nullptr, "a full graph takes its batches from its data mode");
+  return partitioned->chunk(microbatch);
 }
 
 StoreFormat first_input_format(const Stage& stage) {
