@@ -184,7 +184,7 @@ Model read_model_folder(const std::string& folder, CpuKernels kernels) {
     model.kernels = kernels;
     return model;
   };
-  const auto read_optional = [&](const char* name) -> std::shared_ptr<const Model> {
+  const auto read_optional = [&](const char* name) -> std::shared_ptr<Model> {
     const std::string file = fmt::format("{}/{}", folder, name);
     return std::filesystem::exists(file) ? std::make_shared<Model>(model_of(read_document(file)))
                                          : nullptr;
