@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/runtime/feed.h"
+#include "millrace/schedule/registry.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/internal/oracle_parts.h"
 
@@ -75,6 +76,8 @@ DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool ve
   for (const PlanStage& stage : plan.stages) {
     all_rounds = std::lcm(all_rounds, static_cast<int64_t>(stage.ranks.size()));
   }
+  const ScheduleBuiltin* builtin = registered_schedule(plan.schedule);
+  const int delay_factor = builtin != nullptr ? std::max(builtin->delay_factor, 1) : 1;
   const std::vector<std::vector<int>> stages = stage_layers(plan, model);
   for (std::size_t s = 0; s < stages.size(); ++s) {
     Stage stage(model, stages[s]);
@@ -84,7 +87,7 @@ DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool ve
     Part part(std::move(stage), std::move(optimizer));
     part.replicas = static_cast<int64_t>(plan.stages[s].ranks.size());
     part.warm_up = (ranks_from_here + part.replicas - 1) / part.replicas - 1;
-    part.warm_up *= plan.schedule == "spikepipe" ? 2 : 1;
+    part.warm_up *= delay_factor;
     part.round = plan.update == UpdateRule::kStep ? all_rounds : part.replicas;
     part.versions.push_back(std::move(initial));
     part.buffers = part.stage.new_buffers();

@@ -74,7 +74,7 @@ class WholeBatchOracle {
 // = step) the sum of the replicas' gradients, in the order of replicas, makes the next version.
 // With vertical sync all stages use the version of stage 0. On a straight pipeline: version max(0,
 // b-(S-1-s)). PipeDream, SOSP'19, sections 3.2 and 3.3. Keeps every version: memory grows with
-// steps. Schedule spikepipe, only without replicas, doubles the delay.
+// steps. A schedule's delay_factor above 1, only without replicas, multiplies the delay.
 class DelayedSgdOracle {
  public:
   // `lr` gives the rate of the update whose last minibatch is b; empty: config.lr always.

@@ -6,6 +6,7 @@
 #include <deque>
 #include <string>
 
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace::internal {
@@ -65,7 +66,7 @@ SentRecord decode_record(const std::string& bytes) {
 
 }  // namespace
 
-// An exchange reaches every process. One record per exchange bounds the memory that this takes.
+// An all-gather reaches every process. One record per call bounds the memory that this takes.
 void RecordedRun::gather(World& world) {
   std::deque<SentRecord> outgoing;
   const auto add = [&](RecordKind kind, const std::pair<int, int>& key, int64_t step,
@@ -111,7 +112,7 @@ void RecordedRun::gather(World& world) {
       outgoing.pop_front();
     }
     more = false;
-    for (const std::string& bytes : world.exchange(own, kPatienceS)) {
+    for (const std::string& bytes : all_gather(world, own, kPatienceS)) {
       more = more || !bytes.empty();
       if (world.leads() && !bytes.empty()) {
         store(decode_record(bytes));

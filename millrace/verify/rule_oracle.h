@@ -24,7 +24,8 @@ class RuleOracle {
 
   std::string text() const;
 
-  // `recorded` holds all ranks and outlives the oracle; `state` is Session::state() at the end.
+  // `recorded` holds all ranks and outlives the oracle; `state` is SessionState::gather() at the
+  // end.
   void record(const internal::RecordedRun& recorded, const std::vector<NamedTensor>& state);
   // `losses`: the run's, by step.
   void check(const std::vector<LossSums>& losses, internal::Comparison& compare,

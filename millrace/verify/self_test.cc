@@ -75,9 +75,9 @@ class SelfTestRun {
       session = reloaded(*session, first);
     }
     session->train(*data_, order_, 0, first, kSelfTestSteps - first, {});
-    const LossSums sums = session->evaluate(*data_, kSelfTestBatch);
+    const LossSums sums = session->evaluator().evaluate(*data_, kSelfTestBatch);
     StateDict state = {{"loss", at::full({}, sums.loss / sums.weight, at::kDouble)}};
-    for (const NamedTensor& each : session->state_everywhere()) {
+    for (const NamedTensor& each : session->state().gather_everywhere()) {
       state[each.name] = each.tensor.clone();
     }
     return state;

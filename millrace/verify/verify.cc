@@ -5,12 +5,12 @@
 
 #include <algorithm>
 #include <future>
-#include <sstream>
 #include <utility>
 
-#include "millrace/methods/gnn/torch/verify/graph_reference.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/train/coordination.h"
 #include "millrace/train/membership.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/comparison.h"
@@ -29,7 +29,9 @@ using internal::VerifiedRun;
 
 void check_supported(const VerifiedRun& run) {
   const ResolvedRun& job = run.job;
-  internal::check_graph_supported(run);
+  if (run.hooks.check_supported != nullptr) {
+    run.hooks.check_supported(run);
+  }
   if (job.config.parallel.deal == "on-demand") {
     throw Error(ErrorCode::kUnsupported,
                 "verify does not support dynamic load balancing (deal = \"on-demand\"); set deal "
@@ -55,21 +57,23 @@ void check_supported(const VerifiedRun& run) {
 // Collective: the peak memory of every rank that holds a stage.
 std::vector<VerifiedMemory> gather_memory(const VerifiedRun& run, const Session& session) {
   const Plan& plan = run.job.plan;
-  std::string own;
+  std::vector<VerifiedMemory> own;
   for (const int rank : session.world().local_ranks()) {
-    if (!plan.stages_of_rank(rank).empty()) {
-      const MemoryUse peak = session.worker(rank).peak_memory();
-      own += fmt::format("{} {} {} {} {}\n", rank, peak.weight_bytes, peak.gradient_bytes,
-                         peak.optimizer_bytes, session.worker(rank).peak_stash_bytes());
+    if (plan.stages_of_rank(rank).empty()) {
+      continue;
     }
+    const MemoryUse peak = session.ranks().worker(rank).peak_memory();
+    VerifiedMemory memory{};
+    memory.rank = rank;
+    memory.measured.weight_bytes = peak.weight_bytes;
+    memory.measured.gradient_bytes = peak.gradient_bytes;
+    memory.measured.optimizer_bytes = peak.optimizer_bytes;
+    memory.measured.stash_bytes = session.ranks().worker(rank).peak_stash_bytes();
+    own.push_back(memory);
   }
   std::vector<VerifiedMemory> all;
-  for (const std::string& text : run.exchange(own)) {
-    std::istringstream lines(text);
-    VerifiedMemory memory{};
-    MemoryUse& peak = memory.measured;
-    while (lines >> memory.rank >> peak.weight_bytes >> peak.gradient_bytes >>
-           peak.optimizer_bytes >> peak.stash_bytes) {
+  for (const std::vector<VerifiedMemory>& of_process : all_gather(run.world, own, kPatienceS)) {
+    for (VerifiedMemory memory : of_process) {
       memory.predicted = run.job.predicted.ranks.at(static_cast<std::size_t>(memory.rank)).memory;
       memory.predicted.border_bytes = 0;  // these two are not measured
       memory.predicted.workspace_bytes = 0;
@@ -101,13 +105,13 @@ class Verification {
             },
         .on_stall = callback.on_stall,
         .on_heartbeat = callback.on_heartbeat};
-    const int64_t done = session.train(*session.source(*run_.job.data().train), run_.first_step,
-                                       run_.num_steps, hooks, &recording_);
+    const int64_t done = session.train(*session.data_mode().source(*run_.job.data().train),
+                                       run_.first_step, run_.num_steps, hooks, &recording_);
     MILLRACE_CHECK(done == run_.num_steps, "the run did fewer steps than requested");
     result_.memory = gather_memory(run_, session);
     std::vector<NamedTensor> state;
     if (rule_oracle_) {
-      state = session.state();
+      state = session.state().gather();
       record_last_weights(session);
     }
     if (run_.world != nullptr) {
@@ -134,8 +138,8 @@ class Verification {
  private:
   const char* scale_text() const {
     if (run_.is_float64()) {
-      return run_.is_graph() ? "a layer's largest gradient or a tensor's largest weight"
-                             : "the largest value of a tensor";
+      return run_.has_own_reference() ? "a layer's largest gradient or a tensor's largest weight"
+                                      : "the largest value of a tensor";
     }
     return rule_oracle_ ? "a layer's largest gradient or weight"
                         : "a layer's largest gradient or update";
@@ -147,7 +151,8 @@ class Verification {
       for (int replica = 0; replica < std::ssize(ranks); ++replica) {
         const int rank = ranks[static_cast<std::size_t>(replica)];
         if (session.world().process_of(rank) == session.world().process()) {
-          recording_.set_last(s, replica, on_host(session.held(s, replica).versions.newest()));
+          recording_.set_last(s, replica,
+                              on_host(session.ranks().held(s, replica).versions.newest()));
         }
       }
     }
@@ -173,8 +178,8 @@ void check_backward(const VerifiedRun& run, bool may_reload, VerifyResult& resul
     const int64_t count = std::min(run.step_size(0), internal::kGradientCheckSamples);
     Batch batch =
         microbatch_of(model, run.data().get(run.indices(0), count, at::kDouble), 0, count);
-    if (run.is_graph()) {
-      batch.blocks = {internal::path_block(count)};
+    if (run.hooks.complete_batch != nullptr) {
+      run.hooks.complete_batch(batch, count);
     }
     internal::check_gradients(model, batch, run.job.config.train.seed, run.layers, result);
   };
@@ -261,7 +266,7 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
       }
     }).get();
   }
-  result.equal = run.exchange(result.first_difference ? "differs" : "equal").front() == "equal";
+  result.equal = broadcast(run.world, !result.first_difference.has_value(), kPatienceS);
   return result;
 }
 

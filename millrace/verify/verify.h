@@ -25,8 +25,8 @@ enum class Break {
 Break parse_break(const std::string& name);
 
 struct VerifyOptions {
-  // The last ones of the first epoch, so that a smaller last batch is among them. Under a
-  // full-graph method, the first epochs.
+  // The last ones of the first epoch, so that a smaller last batch is among them. Where a step
+  // is an epoch, the first epochs.
   int64_t steps = 8;
   Break fault = Break::kNothing;
   // [rule] keys of the run that the oracle is not told of, in place of the configuration's: a fault

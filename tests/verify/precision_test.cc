@@ -44,8 +44,8 @@ PrecisionRun run_steps(const Model& model, const Dataset& data, const Plan& plan
                   std::min(order.steps_per_epoch(), steps - std::ssize(run.steps)), record);
   }
   run.state = state_of(session);
-  run.stash_bytes = session.worker(0).peak_stash_bytes();
-  const Trace trace = session.trace();
+  run.stash_bytes = session.ranks().worker(0).peak_stash_bytes();
+  const Trace trace = session.tracer().trace();
   for (const TraceEvent& event : trace.ranks.front().events) {
     run.boundary_bytes += event.action.kind == ActionKind::kSendForward ? event.bytes : 0;
   }

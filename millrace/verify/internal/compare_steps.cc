@@ -10,7 +10,8 @@
 #include <string>
 #include <utility>
 
-#include "millrace/methods/gnn/torch/verify/graph_reference.h"
+#include "millrace/schedule/registry.h"
+#include "millrace/verify/hooks.h"
 #include "millrace/verify/internal/float32_check.h"
 #include "millrace/verify/internal/oracle_parts.h"
 #include "millrace/verify/internal/run_updates.h"
@@ -29,11 +30,7 @@ LrOfStep rates_of(const VerifiedRun& run) {
   return [&run](int64_t step) { return run.lr(step); };
 }
 
-// A step from all the model's weights, in model order. Its facts have one stage, which holds all.
-using WholeModelStep = std::function<StepFacts(int64_t step, const Tensors& weights)>;
-
-StepReference whole_model_reference(const VerifiedRun& run, std::string text,
-                                    const WholeModelStep& whole_step) {
+StepReference split_by_stage(const VerifiedRun& run, const WholeModelReference& reference) {
   const Model& model = run.job.model();
   // By name: a stage's layers need not be consecutive, and it may hold copies of tied weights.
   const Stage whole(model, 0, static_cast<int>(model.layers.size()));
@@ -41,8 +38,8 @@ StepReference whole_model_reference(const VerifiedRun& run, std::string text,
   for (const ParameterSlot& slot : whole.slots()) {
     places.emplace(slot.name, places.size());
   }
-  return {std::move(text),
-          [&run, whole_step, places](int64_t step, const std::vector<RunUpdate>& updates) {
+  return {reference.text, [&run, whole_step = reference.step, places](
+                              int64_t step, const std::vector<RunUpdate>& updates) {
             Tensors before(places.size());
             for (const RunUpdate& update : updates) {
               for (const ParameterSlot& slot : run.stage(update.stage).slots()) {
@@ -65,23 +62,15 @@ StepReference whole_model_reference(const VerifiedRun& run, std::string text,
           }};
 }
 
-StepReference whole_batch_reference(const VerifiedRun& run) {
+WholeModelReference whole_batch_reference(const VerifiedRun& run) {
   const auto oracle = std::make_shared<WholeBatchOracle>(
       run.job.model(), run.job.config.train,
       run.shares_batch_statistics() ? 1 : run.schedule.num_microbatches, rates_of(run));
-  return whole_model_reference(run,
-                               "one process, whole batches, started from equal weights each step",
-                               [&run, oracle](int64_t step, const Tensors& weights) {
-                                 return oracle->step(weights, run.data(), run.indices(step),
-                                                     run.step_size(step), run.first_step + step);
-                               });
-}
-
-StepReference graph_reference(const VerifiedRun& run) {
-  const auto reference = std::make_shared<GraphReference>(run);
-  return whole_model_reference(
-      run, reference->text(),
-      [reference](int64_t step, const Tensors& weights) { return reference->step(step, weights); });
+  return {"one process, whole batches, started from equal weights each step",
+          [&run, oracle](int64_t step, const Tensors& weights) {
+            return oracle->step(weights, run.data(), run.indices(step), run.step_size(step),
+                                run.first_step + step);
+          }};
 }
 
 StepReference microbatch_reference(const VerifiedRun& run) {
@@ -105,9 +94,11 @@ void follow_run(const VerifiedRun& run, const std::vector<RunUpdate>& updates, O
   }
 }
 
-const char* delayed_sgd_text(bool vertical_sync, bool doubled) {
-  if (doubled) {
-    return "one thread, delayed SGD: stage s of S runs minibatch b on version max(0, b-2(S-1-s))";
+std::string delayed_sgd_text(bool vertical_sync, int delay_factor) {
+  if (delay_factor > 1) {
+    return fmt::format(
+        "one thread, delayed SGD: stage s of S runs minibatch b on version max(0, b-{}(S-1-s))",
+        delay_factor);
   }
   return vertical_sync
              ? "one thread, delayed SGD: all stages run a minibatch on the version that stage 0 "
@@ -122,11 +113,14 @@ StepReference delayed_reference(const VerifiedRun& run) {
   const Schedule& schedule = run.schedule;
   const RunConfig& config = run.job.config;
   const bool vertical_sync = schedule.policy == "vertical_sync";
-  const bool doubled = run.shard_plan.schedule == "spikepipe" && run.shard_plan.max_replicas() == 1;
-  if ((schedule.name == "pipedream" || doubled) && (vertical_sync || schedule.policy == "stash")) {
+  const ScheduleBuiltin* builtin = registered_schedule(run.shard_plan.schedule);
+  const int delay_factor =
+      builtin != nullptr && run.shard_plan.max_replicas() == 1 ? builtin->delay_factor : 0;
+  if ((schedule.name == "pipedream" || delay_factor > 0) &&
+      (vertical_sync || schedule.policy == "stash")) {
     const auto oracle = std::make_shared<DelayedSgdOracle>(
         run.job.model(), run.shard_plan, vertical_sync, config.train, rates_of(run));
-    return {delayed_sgd_text(vertical_sync, doubled),
+    return {delayed_sgd_text(vertical_sync, delay_factor),
             [&run, oracle](int64_t step, const std::vector<RunUpdate>& updates) {
               StepFacts facts = oracle->step(run.data(), run.indices(step), run.step_size(step),
                                              step + 1 == run.num_steps, run.first_step + step);
@@ -149,13 +143,14 @@ StepReference delayed_reference(const VerifiedRun& run) {
 }
 
 StepReference reference_for(const VerifiedRun& run) {
-  if (run.is_graph()) {
-    return graph_reference(run);
+  if (run.has_own_reference()) {
+    return split_by_stage(run, run.hooks.reference(run));
   }
   if (!run.schedule.flush) {
     return delayed_reference(run);
   }
-  return run.is_float64() ? whole_batch_reference(run) : microbatch_reference(run);
+  return run.is_float64() ? split_by_stage(run, whole_batch_reference(run))
+                          : microbatch_reference(run);
 }
 
 // Whether the run adds the same numbers in the same order as its reference. Tensor shards and GPUs
@@ -186,8 +181,7 @@ void compare_float64(const VerifiedRun& run, const RunUpdate& update, const Stag
                      Comparison& compare) {
   const Stage& stage = run.stage(update.stage);
   const at::Tensor gradient = flat_of(stage, facts.gradients);
-  if (run.is_graph()) {
-    // A GAT layer's target_attention has a true gradient of zero if all logits have one sign.
+  if (run.has_own_reference()) {
     compare.by_layer(update.call.step, update.stage, stage.slots(), "gradient of ", "",
                      update.call.mean_gradient, gradient, gradient);
   } else {

@@ -33,7 +33,7 @@ void describe_dtype(const VerifiedRun& run, const RunConfig& configured,
       result.not_covered.push_back(fmt::format(
           "dtype {}: the run was in float64; add --as-configured", configured.train.dtype));
     }
-  } else if (run.schedule.flush && run.schedule.num_microbatches > 1 && !run.is_graph()) {
+  } else if (run.schedule.flush && run.schedule.num_microbatches > 1 && !run.has_own_reference()) {
     result.not_covered.emplace_back(
         "that microbatches add up to the whole batch: in float32 the reference uses them too");
   }
@@ -103,11 +103,8 @@ void describe_coverage(const VerifiedRun& run, const RunConfig& configured,
         "agreement with eager PyTorch: the reference runs the same converted graphs; use "
         "Trainer.verify in Python");
   }
-  result.not_covered.emplace_back(
-      run.is_graph()
-          ? "the optimizer's formula and the division or sampling of nodes, which the reference "
-            "shares"
-          : "the layers' forward passes and the optimizer's formula, which the reference shares");
+  result.not_covered.push_back(
+      fmt::format("{}, which the reference shares", run.hooks.shared_with_run));
   result.not_covered.emplace_back("buffers such as running statistics, evaluation and checkpoints");
   if (!options.check_backward) {
     result.not_covered.emplace_back("backward passes by finite differences: not requested");

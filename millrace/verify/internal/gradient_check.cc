@@ -11,7 +11,6 @@
 #include <string>
 #include <utility>
 
-#include "millrace/methods/ppll/torch/local_head.h"
 #include "millrace/model/stage.h"
 #include "millrace/verify/internal/finite_differences.h"
 #include "millrace/verify/internal/oracle_parts.h"
@@ -43,8 +42,9 @@ class GradientCheck {
   }
 
   void run(const Batch& batch) {
-    blocks_ = batch.blocks;
-    target_ = batch.target;
+    const LayerContext training{
+        .training = true, .seed = seed_, .blocks = batch.blocks, .target = batch.target};
+    context_ = training.for_gradient_check();
     const std::vector<TensorSpecs> specs = layer_outputs(model_);
     const at::AutoDispatchBelowADInplaceOrView guard;  // as in a stage
     std::map<int, LayerValues> values;
@@ -71,14 +71,6 @@ class GradientCheck {
   }
 
  private:
-  LayerContext context() const {
-    return {.training = true,
-            .seed = seed_,
-            .smooth_spikes = true,
-            .blocks = blocks_,
-            .target = target_};
-  }
-
   // `arguments`: the inputs, then the weights. Leaves the layer's buffers as they are.
   Tensors forward(const Layer& layer, const Tensors& arguments, std::size_t num_inputs,
                   Tensors& saved) {
@@ -86,7 +78,7 @@ class GradientCheck {
     for (const at::Tensor& buffer : buffers_[layer.name()]) {
       scratch.push_back(buffer.clone());
     }
-    LayerContext own = context();
+    LayerContext own = context_;
     own.buffers = scratch;
     const at::TensorList all(arguments);
     return layer.forward_all(own, all.slice(0, num_inputs), all.slice(num_inputs).vec(), saved);
@@ -99,7 +91,7 @@ class GradientCheck {
     forward(layer, arguments, num_inputs, saved);
     const Tensors weights = at::TensorList(arguments).slice(num_inputs).vec();
     Tensors kept;
-    Tensors gradients = layer.backward_input_all(context(), saved, weights, output_gradients,
+    Tensors gradients = layer.backward_input_all(context_, saved, weights, output_gradients,
                                                  need_input_gradient, kept);
     gradients.resize(num_inputs);
     // The sums start at one, to find a backward that overwrites them instead of adding.
@@ -107,7 +99,7 @@ class GradientCheck {
     for (const at::Tensor& weight : weights) {
       sums.push_back(at::ones_like(weight));
     }
-    layer.backward_weight(context(), kept, sums);
+    layer.backward_weight(context_, kept, sums);
     for (const at::Tensor& sum : sums) {
       gradients.push_back(sum.sub(1));
     }
@@ -120,7 +112,7 @@ class GradientCheck {
     function.forward = [this, &head, num_inputs](const Tensors& point) {
       const at::TensorList all(point);
       const double loss =
-          local_head_loss(head, context(), all.slice(0, num_inputs), all.slice(num_inputs).vec());
+          head.local_loss(context_, all.slice(0, num_inputs), all.slice(num_inputs).vec());
       return Tensors{at::scalar_tensor(loss, at::kDouble)};
     };
     function.backward = [this, &head, num_inputs, need_input_gradient](const Tensors& point,
@@ -264,8 +256,7 @@ class GradientCheck {
   FiniteDifferences differences_;
   std::map<std::pair<std::string, std::string>, at::Tensor> parameters_;  // by layer and name
   std::map<std::string, Tensors> buffers_;                                // by layer
-  gnn::Blocks blocks_;
-  at::Tensor target_;
+  LayerContext context_;
   int num_checked_ = 0;
   bool reported_ = false;
 };

@@ -5,50 +5,34 @@
 #include <span>
 
 #include "millrace/core/lr_schedule.h"
-#include "millrace/methods/dflop/torch/balanced_feed.h"
 #include "millrace/runtime/batch_norm_group.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/split.h"
 
 namespace millrace::internal {
-namespace {
-
-// Puts a step's samples in the run's order, because dropout is keyed by a sample's position.
-void order_as_balanced(const VerifiedRun& run, std::span<int64_t> indices) {
-  const BalancedStep step = balance_step(*run.job.data().train, run.job.model().size_weights,
-                                         indices, run.schedule.num_microbatches);
-  MILLRACE_CHECK(std::ranges::is_permutation(step.indices, indices),
-                 "the balanced microbatches do not hold the step's samples");
-  std::ranges::copy(step.indices, indices.begin());
-}
-
-}  // namespace
 
 VerifiedRun::VerifiedRun(const ResolvedRun& resolved, const Schedule& its_schedule, int64_t steps,
                          World* joined)
     : job(resolved),
       schedule(its_schedule),
       world(joined),
+      hooks(find_verify_hooks(job)),
       shard_plan(plan_of_part(job.plan, 0)),
       layers(stage_layers(job.plan, job.model())),
       order(job.data().train->size(), job.config.train.batch, job.config.train.seed,
             job.config.train.drop_last),
       num_steps(std::min<int64_t>(
-          steps, is_full_graph() ? job.config.train.epochs : order.steps_per_epoch())),
-      first_step(is_full_graph() ? 0 : order.steps_per_epoch() - num_steps),
+          steps, step_is_epoch() ? job.config.train.epochs : order.steps_per_epoch())),
+      first_step(step_is_epoch() ? 0 : order.steps_per_epoch() - num_steps),
       epoch_(order.epoch(0)),
       augmented_(job.data().train->in_epoch(job.config.train.seed, 0)) {
   for (const std::vector<int>& own : layers) {
     stages_.emplace_back(job.model(), own);
   }
-  for (int64_t step = 0; job.config.parallel.balances_samples() && step < num_steps; ++step) {
-    order_as_balanced(*this, {epoch_.data() + order.step_begin(first_step + step),
-                              static_cast<std::size_t>(step_size(step))});
+  for (int64_t step = 0; hooks.order_samples != nullptr && step < num_steps; ++step) {
+    hooks.order_samples(*this, {epoch_.data() + order.step_begin(first_step + step),
+                                static_cast<std::size_t>(step_size(step))});
   }
-}
-
-std::vector<std::string> VerifiedRun::exchange(const std::string& own) const {
-  return world == nullptr ? std::vector<std::string>{own} : world->exchange(own, kPatienceS);
 }
 
 bool VerifiedRun::shares_batch_statistics() const {

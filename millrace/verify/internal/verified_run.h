@@ -4,13 +4,13 @@
 
 #include <cstdint>
 #include <memory>
-#include <string>
 #include <vector>
 
 #include "millrace/comm/world.h"
 #include "millrace/core/schedule.h"
 #include "millrace/data/order.h"
 #include "millrace/train/prepare.h"
+#include "millrace/verify/hooks.h"
 #include "millrace/verify/internal/codec_error.h"
 
 namespace millrace::internal {
@@ -21,17 +21,13 @@ constexpr double kFloat32Tolerance = 1e-4;
 
 class VerifiedRun {
  public:
-  // The last `steps` steps of epoch 0; under a full-graph method, the first `steps` epochs. The
+  // The last `steps` steps of epoch 0; where a step is an epoch, the first `steps` epochs. The
   // arguments outlive it. `joined`: null for one process.
   VerifiedRun(const ResolvedRun& resolved, const Schedule& its_schedule, int64_t steps,
               World* joined);
 
   bool leads() const { return world == nullptr || world->leads(); }
-  // World::exchange, also for one process.
-  std::vector<std::string> exchange(const std::string& own) const;
-
-  bool is_graph() const { return job.plan.graph.method != GraphMethod::kNoGraph; }
-  bool is_full_graph() const { return job.plan.graph.is_full_graph(); }
+  bool has_own_reference() const { return hooks.reference != nullptr; }
   bool is_float64() const { return job.model().dtype() == at::kDouble; }
   double tolerance() const { return is_float64() ? kFloat64Tolerance : kFloat32Tolerance; }
   // Whether replicas exchange anything but sums of gradients.
@@ -55,6 +51,7 @@ class VerifiedRun {
   const ResolvedRun& job;
   const Schedule& schedule;
   World* const world;
+  const VerifyHooks hooks;
   const Plan shard_plan;                       // as the ranks of tensor shard 0 see it
   const std::vector<std::vector<int>> layers;  // by stage
   const SampleOrder order;
@@ -62,6 +59,8 @@ class VerifiedRun {
   const int64_t first_step;
 
  private:
+  bool step_is_epoch() const { return hooks.step_is_epoch != nullptr && hooks.step_is_epoch(job); }
+
   std::vector<Stage> stages_;
   std::vector<int64_t> epoch_;          // sample indices, in order
   std::unique_ptr<Dataset> augmented_;  // null: the training set as it is

@@ -71,7 +71,7 @@ struct GraphHistory {
     internal::RecordedRun recorded;
     const Callback hooks{
         .on_step = [this](const StepEvent& event) { losses.push_back(event.loss_sum); }};
-    session.train(*session.source(*run.data().train), 0, kGraphSteps, hooks, &recorded);
+    session.train(*session.data_mode().source(*run.data().train), 0, kGraphSteps, hooks, &recorded);
     for (int s = 0; s < run.plan.num_stages(); ++s) {
       for (const internal::RecordedRun::OptimizerCall& call : recorded.calls(s, 0)) {
         gradients.at(call.step).push_back(call.mean_gradient);

@@ -1,16 +1,25 @@
-#include "millrace/methods/gnn/torch/verify/graph_reference.h"
-
+// How `millrace verify` uses the GraphOracle.
 #include <fmt/format.h>
 
-#include "millrace/methods/gnn/sampling/sampler.h"
-#include "millrace/verify/internal/oracle_parts.h"
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
 
-namespace millrace::internal {
+#include "millrace/methods/gnn/sampling/order.h"
+#include "millrace/methods/gnn/sampling/sampler.h"
+#include "millrace/methods/gnn/torch/prepare/graph_planning.h"
+#include "millrace/methods/gnn/torch/verify/graph_oracle.h"
+#include "millrace/verify/hooks.h"
+#include "millrace/verify/internal/oracle_parts.h"
+#include "millrace/verify/internal/verified_run.h"
+#include "millrace/verify/oracle.h"
+
+namespace millrace {
+namespace internal {
+namespace {
 
 void check_graph_supported(const VerifiedRun& run) {
-  if (!run.is_graph()) {
-    return;
-  }
   if (run.needs_rule_oracle()) {
     throw Error(ErrorCode::kUnsupported,
                 "verify supports graph networks only with rule bsp; set rule = \"bsp\"")
@@ -33,14 +42,33 @@ void check_graph_supported(const VerifiedRun& run) {
   }
 }
 
+// The oracle's gradients, and the updates that an optimizer of its own makes of them.
+class GraphReference {
+ public:
+  explicit GraphReference(const VerifiedRun& run);
+
+  std::string text() const;
+  // Called for every step in order, with all weights in model order. The facts have one stage.
+  StepFacts step(int64_t step, const Tensors& weights);
+
+ private:
+  GraphGradients sampled_step(int64_t step, const Tensors& weights);
+
+  const VerifiedRun& run_;
+  std::optional<GraphOracle> oracle_;        // of a full-graph method
+  std::optional<gnn::TrainingOrder> order_;  // under sampling
+  Stage whole_;
+  std::unique_ptr<Optimizer> optimizer_;
+};
+
 GraphReference::GraphReference(const VerifiedRun& run)
     : run_(run),
       whole_(run.job.model(), 0, static_cast<int>(run.job.model().layers.size())),
       optimizer_(make_optimizer(run.job.config.train, flat_layout(whole_))) {
   const gnn::Graph& graph = *run.job.data().train->graph();
   const TrainConfig& train = run.job.config.train;
-  if (run.is_full_graph()) {
-    oracle_.emplace(run.job.model(), graph, run.job.plan.graph, *run.job.division, train.seed);
+  if (run.job.plan.graph.is_full_graph()) {
+    oracle_.emplace(run.job.model(), graph, run.job.plan.graph, division_of(run.job), train.seed);
   } else {
     order_.emplace(graph, run.job.config.graph.ordering, train.batch, train.seed, train.drop_last);
   }
@@ -55,7 +83,7 @@ std::string GraphReference::text() const {
   if (plan.method == GraphMethod::kPipeGcn) {
     text += fmt::format(", boundary rows and their gradients one step old, smoothing {}",
                         to_string(plan.smoothing));
-  } else if (run_.job.division->num_chunks > 1) {
+  } else if (division_of(run_.job).num_chunks > 1) {
     text += ", rows of later chunks and their gradients one step old";
   }
   return text;
@@ -85,7 +113,15 @@ StepFacts GraphReference::step(int64_t step, const Tensors& weights) {
   return facts;
 }
 
-std::shared_ptr<const gnn::Block> path_block(int64_t nodes) {
+WholeModelReference graph_reference(const VerifiedRun& run) {
+  const auto reference = std::make_shared<GraphReference>(run);
+  return {reference->text(), [reference](int64_t step, const Tensors& weights) {
+            return reference->step(step, weights);
+          }};
+}
+
+// Joins the batch's nodes in a row.
+void add_path_block(Batch& batch, int64_t nodes) {
   auto block = std::make_shared<gnn::Block>();
   for (gnn::Node node = 0; node < nodes; ++node) {
     for (const gnn::Node neighbour : {node - 1, node + 1}) {
@@ -98,7 +134,19 @@ std::shared_ptr<const gnn::Block> path_block(int64_t nodes) {
     block->degrees.push_back(static_cast<gnn::Node>(block->neighbours.degree(node)));
   }
   block->transposed = block->neighbours;
-  return block;
+  batch.blocks = {block};
 }
 
-}  // namespace millrace::internal
+}  // namespace
+}  // namespace internal
+
+extern const VerifyHooks kGraphVerifyHooks = {
+    .applies =
+        [](const ResolvedRun& job) { return job.plan.graph.method != GraphMethod::kNoGraph; },
+    .step_is_epoch = [](const ResolvedRun& job) { return job.plan.graph.is_full_graph(); },
+    .check_supported = internal::check_graph_supported,
+    .reference = internal::graph_reference,
+    .shared_with_run = "the optimizer's formula and the division or sampling of nodes",
+    .complete_batch = internal::add_path_block};
+
+}  // namespace millrace
