@@ -14,7 +14,10 @@ endif()
 
 add_library(millrace_asan SHARED EXCLUDE_FROM_ALL)
 get_target_property(objects millrace_library SOURCES)
-foreach(folder IN ITEMS comm exchange runtime)
+foreach(folder IN ITEMS comm exchange runtime methods_vectorized)
+  if(NOT TARGET millrace_folder_${folder})
+    continue()
+  endif()
   list(REMOVE_ITEM objects "$<TARGET_OBJECTS:millrace_folder_${folder}>")
   get_target_property(sources millrace_folder_${folder} SOURCES)
   add_library(millrace_asan_${folder} OBJECT EXCLUDE_FROM_ALL ${sources})
@@ -37,6 +40,8 @@ execute_process(COMMAND "${CMAKE_CXX_COMPILER}" -print-file-name=libasan.so
 set(tests "${PROJECT_SOURCE_DIR}/tests")
 file(GLOB sources CONFIGURE_DEPENDS "${tests}/runtime/*_test.cc" "${tests}/exchange/*_test.cc"
      "${tests}/comm/inproc/*_test.cc" "${tests}/comm/joined/device_test.cc")
+millrace_method_test_files(method_tests "torch/*_test.cc")
+list(APPEND sources ${method_tests})
 list(FILTER sources EXCLUDE REGEX "_(slow|multiproc|mpirun)_test\\.cc$")
 foreach(source IN LISTS sources ITEMS "${tests}/train/session_test.cc" "${tests}/train/schedules_test.cc"
         "${tests}/train/rule_cases_test.cc" "${tests}/train/shard_test.cc")
@@ -44,7 +49,8 @@ foreach(source IN LISTS sources ITEMS "${tests}/train/session_test.cc" "${tests}
   string(REGEX MATCH "^[a-z]+" folder "${test}")
   string(REGEX REPLACE "^${folder}/(.*)\\.cc$" "asan.${folder}.\\1" test "${test}")
   millrace_suites_filter("${source}" filter)
-  add_test(NAME ${test} CONFIGURATIONS asan COMMAND millrace_${folder}_test --gtest_filter=${filter}
+  string(REPLACE methods methods_torch program millrace_${folder}_test)
+  add_test(NAME ${test} CONFIGURATIONS asan COMMAND ${program} --gtest_filter=${filter}
            "--gtest_output=xml:${MILLRACE_TEST_RESULTS}/${test}.xml")
   millrace_test_properties(${test} "${source}" LABELS asan
     ENVIRONMENT OMP_NUM_THREADS=1 "LD_PRELOAD=${asan_runtime}:$<TARGET_FILE:millrace_asan>")

@@ -1,7 +1,7 @@
 # The two shared libraries, and the functions that add a folder's sources to them.
 
 add_library(millrace_core SHARED)
-target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${METIS_LIBRARY} ${CMAKE_DL_LIBS})
+target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${CMAKE_DL_LIBS})
 if(MILLRACE_HAVE_TORCH)
   add_library(millrace_library SHARED)
   add_library(millrace::millrace ALIAS millrace_library)
@@ -64,11 +64,11 @@ endfunction()
 # Takes the sources that build and rewrite a model out of the list `var`, and compiles them at -Og. They
 # are linked last, so that the linker keeps the -O3 copy of an inline function.
 function(millrace_model_setup_objects var)
-  set(passes autocast converted graph_reader layer_reader product_finder rematerialization
+  set(passes autocast converted graph_reader layer_reader rematerialization
              sharded_blocks sharded_graphs sharding_rules value_shapes)
   list(JOIN passes "|" passes)
   set(setup ${${var}})
-  list(FILTER setup INCLUDE REGEX "/millrace/model/(builtin/.*|graph/(${passes})|network_shapes|registry)\\.cc$")
+  list(FILTER setup INCLUDE REGEX "/millrace/model/(builtin/.*|graph/(${passes})|registry)\\.cc$")
   list(REMOVE_ITEM ${var} ${setup})
   set(${var} ${${var}} PARENT_SCOPE)
   add_library(millrace_model_setup OBJECT ${setup})

@@ -14,7 +14,7 @@ target_link_libraries(millrace_fuzz PRIVATE
 function(millrace_fuzzed name optimization)
   set(sources)
   foreach(pattern IN LISTS ARGN)
-    file(GLOB found CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/${pattern}")
+    file(GLOB found CONFIGURE_DEPENDS "${pattern}")
     if(NOT found)
       message(SEND_ERROR "${pattern} matches no file; update cmake/MillraceFuzz.cmake")
     endif()
@@ -32,7 +32,6 @@ millrace_fuzzed(core -O1
   millrace/core/action.cc millrace/core/checkpoint.cc millrace/core/cluster.cc millrace/core/limits.cc
   millrace/core/pipedream_graph.cc millrace/core/plan.cc millrace/core/profile.cc
   millrace/core/schedule.cc millrace/core/kernel_choices.cc millrace/core/layer_split.cc)
-millrace_fuzzed(accelerator -O0 millrace/methods/accelerator/hardware.cc)
 millrace_fuzzed(tune -O0 millrace/tune/record.cc)
 millrace_fuzzed(schedule -O1
   millrace/schedule/language/*.cc millrace/schedule/validate.cc millrace/schedule/internal/places.cc
@@ -41,9 +40,6 @@ millrace_fuzzed(base -O0
   millrace/base/gz_file.cc millrace/base/line_reader.cc
   millrace/base/safetensors_header.cc millrace/base/text_file.cc)
 millrace_fuzzed(table -O1 millrace/table/*.cc millrace/table/internal/*.cc)
-millrace_fuzzed(gnn -O0
-  millrace/methods/gnn/arrays.cc millrace/methods/gnn/files.cc millrace/methods/gnn/wordnet.cc millrace/methods/gnn/node_ids.cc
-  millrace/gnn/internal/*table*.cc millrace/gnn/internal/*column*.cc)
 millrace_fuzzed(data -O0
   millrace/data/internal/exif.cc millrace/data/internal/idx.cc millrace/data/internal/label_table.cc)
 millrace_fuzzed(launch -O0 millrace/launch/hosts.cc)
@@ -52,4 +48,8 @@ millrace_fuzzed(model -O0
   millrace/model/graph/arguments.cc millrace/model/graph/co*.cc millrace/model/graph/*_reader.cc
   millrace/model/graph/graph.cc millrace/model/graph/si*.cc)
 millrace_fuzzed(checkpoint -O0 millrace/checkpoint/safetensors*.cc)
-millrace_fuzzed(targets -O0 tests/fuzz/*target*.cc tests/fuzz/libfuzzer_main.cc)
+if(MILLRACE_METHOD_FUZZED)
+  millrace_fuzzed(methods -O0 ${MILLRACE_METHOD_FUZZED})
+endif()
+millrace_method_test_files(fuzz_targets "fuzz/*.cc")
+millrace_fuzzed(targets -O0 tests/fuzz/*target*.cc tests/fuzz/libfuzzer_main.cc ${fuzz_targets})

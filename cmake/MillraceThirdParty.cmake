@@ -10,9 +10,7 @@ find_package(CLI11 REQUIRED)
 # would force the shared library on everybody.
 find_path(TOMLPLUSPLUS_INCLUDE_DIR toml++/toml.h REQUIRED)
 find_path(FMT_INCLUDE_DIR fmt/format.h REQUIRED HINTS "${fmt_DIR}/../../../include" NO_CMAKE_PATH)
-find_path(METIS_INCLUDE_DIR metis.h REQUIRED)
-find_library(METIS_LIBRARY metis REQUIRED)
-mark_as_advanced(TOMLPLUSPLUS_INCLUDE_DIR FMT_INCLUDE_DIR METIS_INCLUDE_DIR METIS_LIBRARY)
+mark_as_advanced(TOMLPLUSPLUS_INCLUDE_DIR FMT_INCLUDE_DIR)
 
 # libtorch's include folder holds another version of fmt, which would hide the one that is linked.
 # This folder, with a link to ours, comes first.

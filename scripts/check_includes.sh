@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Holds every #include to the table that the millrace_folder() lines of CMakeLists.txt form. Needed
 # because a header of an undeclared folder compiles and, if nothing of it has a body, even links.
+# A method may include any shared folder, but only its own sources and tests may include a method.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -name '*.def' \) -print0 2> /dev/null |
@@ -30,8 +31,10 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       split(FILENAME, part, "/"); top = part[1]; folder = part[2]
       ours = top == "millrace"
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
-      free = folder == "cli" || !ours
+      free = folder == "cli" || folder == "methods" || !ours
       with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || folder == "fuzz" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/test_device\./
+      method = folder == "methods" ? part[3] : ""
+      if (method != "") with_torch = part[4] == "torch" || part[4] == "fuzz"
       if (ours && !free && !(folder in known)) report("the folder has no millrace_folder() line in CMakeLists.txt")
     }
 
@@ -39,11 +42,16 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
 
     /^ *# *include *"/ {
       split($0, quoted, "\""); n = split(quoted[2], part, "/"); target = part[2]
+      if (target == "methods") {
+        if (n > 3 && part[3] != method && method != "methods.def") report("private to the method " part[3] ": " $0)
+        else if (part[4] == "torch" && !with_torch) report("needs libtorch: " $0)
+        next
+      }
       if (part[1] == "tests" && !ours) next
       if (part[1] == "python" && top == "python") next
       if (part[1] != "millrace" || n < 3) { report("name it from the repository root: " $0); next }
       if (folder == "config" && quoted[2] ~ /\.def$/) next  # names and text only: config lists them without libtorch
-      if (part[3] == "internal" && target != folder && folder != "fuzz") report("private to " target ": " $0)
+      if (part[3] == "internal" && target != folder && folder != "fuzz" && method == "") report("private to " target ": " $0)
       if ((target in torch) && !with_torch) report(target " needs libtorch: " $0)
       else if (ours && !free && !((folder, target) in may)) report(folder " may not include " target ": " $0)
     }

@@ -70,9 +70,9 @@ logged_build() (
 )
 
 # install_millrace [NAME=VALUE...]: builds in build/release with these CMake options, and installs the
-# package into .venv.
+# package into .venv. With methods=OFF before it, leaves out millrace/methods.
 install_millrace() {
-  set -- MILLRACE_TORCH=ON "$@"  # ./quickstart first configures the folder without libtorch
+  set -- MILLRACE_TORCH=ON "MILLRACE_METHODS=${methods:-ON}" "$@"  # the folder may be configured without them
   logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
     --config-settings=build-dir=build/release "${@/#/--config-settings=cmake.define.}" .
 }

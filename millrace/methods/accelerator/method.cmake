@@ -1,0 +1,2 @@
+set(SETUP map_args.cc *_report.cc mapping_svg.cc)
+set(FUZZED hardware.cc)

@@ -1,0 +1,1 @@
+set(VECTORIZE torch/diffusion.cc torch/noised_images.cc)

@@ -1,0 +1,1 @@
+set(VECTORIZE torch/matrix_product.cc)

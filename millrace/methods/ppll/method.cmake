@@ -1,0 +1,1 @@
+set(VECTORIZE torch/local_head.cc)

@@ -1,0 +1,1 @@
+set(VECTORIZE torch/lif.cc torch/time_steps.cc)
