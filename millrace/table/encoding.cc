@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace::table {
 namespace {
@@ -13,15 +14,6 @@ namespace {
 // In the order of ColumnRole.
 constexpr std::array<std::string_view, 5> kRoleNames = {"number", "category", "label", "id",
                                                         "ignored"};
-
-template <typename Item>
-Value value_list(const std::vector<Item>& items) {
-  Value list = Value::list();
-  for (const Item& item : items) {
-    list.push(Value::of(item));
-  }
-  return list;
-}
 
 Value column_to_value(const Column& column) {
   Value value = Value::map();
