@@ -1,6 +1,33 @@
 // World: all ranks of a run, and those of them that live in this process. Ranks of one process meet
 // through `inproc`; where a world spans processes (`joined`), an engine carries the rest. Whoever
 // makes a session chooses the world; ranks see only their Communicator.
+//
+// - comm/control keeps one TCP connection from process 0 to every other, for rendezvous,
+//   heartbeats, Gloo's key store and regrouping. It outlives a world. One thread serves these
+//   connections. They also carry barriers and failures, and some batches and state
+//   (comm/control/control_frames). Most Gloo pairs connect on first use.
+// - A backend implements Wire, which carries ordered frames between processes and knows no ranks.
+//   comm/joined delivers them to the ranks' mailboxes, so matching, timeouts and aborts work as
+//   within one process. A reduction's payload is received directly into its destination if that was
+//   posted in advance. comm/joined/delayed_wire adds `link_delay_s` between the two layers.
+// - Gloo is libtorch's ProcessGroupGloo. PyTorch ships no Gloo headers, so
+//   comm/c10d/gloo_declarations declares the names that its header needs. Linking a second Gloo
+//   corrupts the heap, because both copies export the same symbols.
+// - Each direction has its own Gloo connection, so that no request waits behind a payload. Between
+//   hosts, the MPI backend sends 60 KB pieces, because a large message's handshake could queue
+//   behind the receiver's outgoing data.
+// - An all-reduce first sums within each process, in place. One rank per process then runs a
+//   collective program or the backend's own all-reduce. The same Reductions object (sim/reductions)
+//   selects the algorithm and predicts its time.
+// - A Wire carries host memory, and comm/joined stages device tensors for it. With a DeviceBackend
+//   (NCCL), only their headers take the wire. NCCL matches by order and its kernels block, so
+//   transport/ordered_queue runs a process's operations one at a time, in a total order. No thread
+//   may call the device while it owes another process a proposal for that order.
+// - `comm` accepts tensors on any device. A send waits for the sender's stream, a receive records
+//   the memory on the receiver's stream, and the receiver moves the tensor to its own device.
+// - A failing process sends its error as its last frame. A connection that closes without one means
+//   a lost process. Backends have no timeouts of their own, because Gloo closes all connections
+//   when one expires.
 #pragma once
 
 #include <functional>

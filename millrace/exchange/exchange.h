@@ -3,6 +3,18 @@
 //
 // One object a replica, used from its rank's thread. Calls come in the order of Rule: begin(), for
 // each update ready(), reduce() and step(), then finish(); settle() between segments.
+//
+// - A replica uses up to three threads. The worker runs the tasks, and exchange/background runs
+//   asynchronous reductions in order. On replica 0 a third runs the parameter server, whose failure
+//   aborts all waits.
+// - A rule's vectors are on the stage's device, where exchange/tensor_vector does their arithmetic
+//   with the CPU's roundings. Rules reach single elements through rule/host_copy. The background
+//   and server threads have streams of their own.
+// - Each thread has its own mailbox channel (`lane`): channel 0 is the schedule's, and each stage's
+//   rule has four. Barriers are per channel too, so a background reduction never matches one of the
+//   worker's.
+// - Evaluation and checkpoints use the rule's consensus weights (`settle`). These temporarily
+//   replace the newest version and change no other state.
 #pragma once
 
 #include <ATen/core/Tensor.h>

@@ -3,6 +3,11 @@
 // calls the version for the widest set that the processor has.
 //
 // Equal arguments give equal bits on one instruction set.
+//
+// - All multiplications run in one register tile (simd/tile.h).
+// - train/prepare/kernel_choice puts tuned schedules into the Model before it is profiled, and into
+//   the plan. Operators look them up by shape and layout (kernels/tuned). `millrace tune` finds its
+//   tasks by watching these lookups during a step.
 #pragma once
 
 #include <array>

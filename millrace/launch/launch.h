@@ -9,6 +9,12 @@
 // Nothing stays behind: a process that ends takes along what it started within its process group;
 // it dies with the launcher, however that ends; descriptors close on exec but for the board; there
 // is no file.
+//
+// - launch/find_world identifies the process. train/membership joins the world and reports its
+//   status to the launcher. Only comm/engines knows which backends exist.
+// - launch/attempt monitors one start of the processes, and launch/restart decides on the next.
+// - The launcher restarts a command without knowing its folder. `run.json` holds the launch's id,
+//   by which process 0 finds it again.
 #pragma once
 
 #include <optional>

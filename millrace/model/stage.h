@@ -12,6 +12,31 @@
 // and output gradients may come from anywhere. Targets and predictions are on the host.
 //
 // Thread rule: one thread at a time; different Stage objects of one Model may run at once.
+//
+// - A Stage rewrites its layers, first for tensor parallelism and then for mixed precision
+//   (model/graph/autocast). The Model never changes, so references and checkpoints see whole
+//   float32 layers.
+// - A plan's `layer_splits` replace that choice (model/layer_splits). A layer that is split by
+//   samples or rows runs unchanged on its window of the input (model/internal/tiled_layer). Tiles
+//   never cross a stage boundary.
+// - Passes get each layer's weights and gradient sums from PassParameters. In the stages that
+//   schedule/layerwise selects, ZeRO gathers and reduces there, unit by unit. A replica with an
+//   empty microbatch therefore still walks through the pass (Stage::skip).
+// - Code that loops over pointers on the CPU has a form in tensor operators beside it for devices:
+//   optimizers, losses and internal operators. A DeviceKernel replaces a CPU-only operator of a
+//   converted graph. model/internal/host_layer runs all other layers on host copies.
+// - A wrapped autograd module has one copy per microbatch in flight. Its backward must use the
+//   forward's weights, so policies that supply others are rejected.
+// - Tokens stay int64. A sequence's loss is the mean over its positions, so samples have equal
+//   weight. Accuracy counts positions. A converted model has its own loss, and multiplies its mean
+//   by the step's samples.
+// - Batch norm statistics are not versioned, and are averaged over replicas before evaluation and
+//   checkpoints. Dropout saves no mask: its backward regenerates it from seed, step, layer and
+//   position.
+// - Initial weights from files are read-only mappings (model/mapped_tensor,
+//   checkpoint/safetensors_index). `copy_initial` reads them in chunks and releases their pages;
+//   other code that reads one calls `release_pages`. Frozen weights stay mapped. Nothing may write
+//   into a mapped tensor.
 #pragma once
 
 #include <ATen/core/Tensor.h>

@@ -4,6 +4,9 @@
 //
 // One object a rank and stage, used from that rank's thread. Its state is keyed like the weights,
 // so a checkpoint stores it per parameter and any other layout can load it.
+//
+// Optimizers work element by element, so an update can be divided among replicas, buckets and
+// shards. Muon needs whole matrices (`updates_whole_matrices`), and gets none of these divisions.
 #pragma once
 
 #include <ATen/core/Tensor.h>

@@ -3,6 +3,10 @@
 //
 // All ranks that will share the machine are busy while it measures, since cores share memory
 // bandwidth and caches; the numbers are those of rank 0's thread.
+//
+// - Holds one group of layers at a time (model/layer_groups.h).
+// - The profiler runs every group forward once, which gives the next group real inputs and records
+//   each layer's operators. Only a group with a new computation is timed.
 #pragma once
 
 #include <cstdint>

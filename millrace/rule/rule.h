@@ -4,6 +4,12 @@
 // Rules act where the schedule updates a stage: REDUCE calls gradients_ready(), STEP calls step(),
 // which makes the next version of the weights. So they compose with pipelines: a rule knows only
 // the replicas of one stage.
+//
+// - Tasks are coroutines. Unlike a state machine, a coroutine keeps its state across waits and
+//   reads like the paper's algorithm.
+// - Under a plan with `bucket_bytes`, `bsp` runs as rule/buckets, whose all-reduces take turns on
+//   two background threads. train/prepare/bucket_choice picks the size. runtime/update/early_update
+//   applies each bucket during REDUCE, as it arrives.
 #pragma once
 
 #include <cstdint>

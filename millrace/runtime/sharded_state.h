@@ -6,6 +6,9 @@
 //
 // Part of a HeldStage; used from the rank's thread only. Source: "ZeRO: Memory Optimizations Toward
 // Training Trillion Parameter Models" (SC'20), sections 5 and 7.
+//
+// No barrier is needed: a shared buffer is overwritten only after receiving data that its readers
+// sent after reading it.
 #pragma once
 
 #include <ATen/core/Tensor.h>

@@ -4,6 +4,37 @@
 //
 // One object a rank, used from one thread at a time; segments (an epoch, an evaluation) run one
 // after another.
+//
+// - A rank may hold several stages (runtime/held_stage), each with its own state. They pass tensors
+//   without messages, and still sum gradients in consumer order.
+// - A rank whose pass fails sends failure markers in place of tensors and finishes its actions
+//   without computing, so no connection closes. With a flush and `bsp`, all ranks vote before any
+//   updates. All processes then throw RecoverableError.
+// - runtime/step_pause holds the ranks between steps while `on_step` runs. The segment ends only if
+//   the callback uses the workers. Meanwhile the other processes repeat the calls that process 0
+//   forwards.
+// - Without buckets, `bsp` replicas that are threads of one process on the CPU bypass the rule. In
+//   runtime/update/shared_update each sums, checks and updates its share, in one copy of the
+//   optimizer state, and writes the result into the others' weights.
+// - A tied weight has one place in the flat buffer of each stage that uses it, so optimizers and
+//   versions need no special case. After the reductions, runtime/update/tied_gradients adds the
+//   stages' gradients in stage order, so the copies stay bitwise equal. The clipping norm and
+//   checkpoints count only the owner's.
+// - With dynamic load balancing, runtime/dealer assigns microbatches in order to the replica that
+//   asks first. All ranks of that replica get the same one. Data, metrics and stopping then follow
+//   the microbatch's step, not the rank's own count. Process 0 holds the dealer, and other
+//   processes reach it through train/remote_dealer. sim/on_demand decides for both the simulator
+//   and the session which schedules allow it.
+// - The simulator chooses each link's boundary codec (sim/link_codecs), and a run uses those of its
+//   prediction. runtime/neighbours encodes and decodes, so stages, backends and checkpoints know
+//   nothing of them.
+// - A schedule's custom operations are not actions. StageExecutor calls them from the registry
+//   runtime/operations within a pass, so validation and simulation do not see them.
+// - Ranks, the profiler and a conversion's check take large CPU tensors from a BlockPool
+//   (runtime/pooled_tensors). Sizes depend on the live rows, so buffers are not planned per shape.
+//   _training/initial_weights keeps the module's idle weights in a private file mapping.
+// - Team pins each rank to the CPUs from train/prepare/placement. A helper thread that a rank may
+//   start calls `unpin_thread` first.
 #pragma once
 
 #include <functional>

@@ -1,5 +1,17 @@
 // Lowering: a schedule's bare actions become complete per-rank programs: communication, weight
 // versions, reductions and updates. A pure function; runtime and simulator both execute its result.
+//
+// - The action lists determine which rank runs a microbatch. A schedule either assigns microbatches
+//   to unequal replicas itself (`deals`), or schedule/replicate copies it and gives copy k the k-th
+//   block of a step.
+// - With a flush, a list ends with the reductions in stage order, one NORM if gradients are clipped
+//   or non-finite updates skipped, and then the updates. Ranks that share several stages therefore
+//   synchronize in the same order.
+// - Without a flush, schedule/steady_state lowers a short segment, and the interpreter repeats one
+//   period of it.
+// - schedule/split copies the action lists of shard 0 to the others. Shards run in lockstep, so
+//   validation and simulation examine only one. sim/split gives its cost to the simulator and the
+//   planners.
 #pragma once
 
 #include "millrace/core/plan.h"

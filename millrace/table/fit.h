@@ -1,4 +1,9 @@
 // Fits an Encoding to a table in two passes, without holding its rows.
+//
+// - `table` reads in layers. RowReader splits rows, and TableReader finds titles, header and
+//   decimal mark. `fit_table` makes an Encoding from the training rows, and RowEncoder applies it
+//   to the training file and to new files alike.
+// - Runs of earlier releases use the same reader with `data.detect = false`.
 #pragma once
 
 #include <cstdint>

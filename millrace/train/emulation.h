@@ -2,6 +2,15 @@
 // what the prediction is made from, so that both speak of the same times and bytes.
 //
 // Immutable but for abort(), which any thread may call; shared by all ranks of a process.
+//
+// - Emulation has three hooks. model/emulated builds a model from a profile's shapes,
+//   runtime/emulated_device delays actions, and comm/shaped delays messages and reductions. They
+//   use the simulator's stage costs, cluster and link reservations (core/links).
+// - A rule reports its compute cost to the port, which delays the result by that time. The worker
+//   sleeps once per action, not per layer, because every sleep overshoots by tens of microseconds.
+//   A message's arrival time travels as a second message, so emulation works with any backend.
+//   Transient slowdowns are a pure function of the device and its step, shared with the simulator.
+//   They affect only the passes.
 #pragma once
 
 #include <map>

@@ -1,6 +1,13 @@
 // Prepare: from a checked run.toml to everything a run needs: data, model, cluster, profile, plan
 // and its prediction. The prediction comes from a profile and a cluster that no step of the run has
 // touched.
+//
+// - train/prepare/core_choice lists the divisions of the cores into workers and threads. `prepare`
+//   plans one worker first, and profiles the others if they could win by `required_speedup`. A
+//   profile is measured with the rank's threads, so planners and the simulator know nothing of
+//   them.
+// - planner/memory fits a plan into memory. Estimates from small simulations order the search, and
+//   every answer is simulated.
 #pragma once
 
 #include <any>

@@ -1,6 +1,14 @@
 // Verify: runs some steps of a configuration on the real runtime and compares the loss, every
 // gradient and every weight with a sequential reference implementation. Reports the first
 // difference, and what the comparison did and did not cover.
+//
+// - The references share layers and optimizers with the runtime, so finite differences check the
+//   backward passes, and unit tests compare the rest with libtorch.
+// - Without a flush, replay_oracle.h counts the updates before each action, and shares no code with
+//   lowering.
+// - `pipedream` is delayed SGD in closed form: stage s of S runs minibatch b on version max(0,
+//   b-(S-1-s)). With r replicas, a replica's minibatch k uses max(0, k-w), where w = ceil(n/r) - 1
+//   and n counts the ranks of this and later stages.
 #pragma once
 
 #include <cstdint>

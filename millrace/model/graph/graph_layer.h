@@ -2,6 +2,35 @@
 // definition. Any other Layer is opaque to passes.
 //
 // A pass copies definition(), replaces `graphs` and what else it changes, and makes a new layer.
+//
+// - A definition has three graphs: forward, input gradient and weight gradient. They are compiled
+//   at the first pass.
+// - Nodes call libtorch's dispatcher or internal operators (model/graph/operator_table.h):
+//   collectives and Millrace's own kernels. A model folder cannot call internal operators.
+// - The executor frees each value at its last use, and adds weight gradients into their sums in
+//   place (model/graph/accumulation.h).
+// - A CpuKernel (model/cpu) replaces an operator of libtorch for the arguments that it accepts, in
+//   builtin and converted layers alike. The choice depends on arguments, plan and processor, never
+//   on a measurement of the run, so a resumed run makes the same one.
+// - With these kernels a layer runs a second program. It fuses cross-entropy, recomputes cheap
+//   values instead of saving them (rematerialization.h) and omits redundant copies
+//   (layout_copies.h). All passes of a microbatch must therefore agree on device and kernels.
+// - A layer that ends in a vocabulary projection and its loss has a third program
+//   (model/cpu/chunked_loss), whose forward pass computes the projection's gradients. StageExecutor
+//   allows it through LayerContext::backward_follows, the forward pass chooses it by size, and a
+//   tag among the saved tensors tells the backward pass. The profiler and the references never use
+//   it.
+// - A layer with dead rows is stored in its packed form, from which model/graph/packed_rows derives
+//   the form on all rows. The forward pass finds the live rows, chooses between the two, and leaves
+//   a tag likewise. Tensor parallelism and devices see only the second form.
+// - model/graph/frozen_weights gives products and embeddings their frozen matrices in 16, 8 or 4
+//   bits, and kernels/compact decodes them while packing. A quantized matrix is a cached copy of a
+//   mapped tensor, with an opaque dtype.
+// - Converted layers keep images channels-last within a stage (model/graph/channels_last), unless
+//   an operator depends on its traced strides. model/graph/image_fusion joins each norm with its
+//   residual and activation.
+// - model/graph/product_sums folds additions into products. It runs after every pass that looks for
+//   `aten::mm`.
 #pragma once
 
 #include <atomic>

@@ -1,4 +1,23 @@
-"""``millrace.parallelize``: a module whose calls run on Millrace's workers, in the user's own loop."""
+"""``millrace.parallelize``: a module whose calls run on Millrace's workers, in the user's own loop.
+
+- ``attachment``, ``dispatch``, ``conversions`` and ``timing`` intercept a call, and choose an earlier
+  conversion, a new one, or Python. The converter's guards notice when what a trace has read changes.
+- ``python_call``, ``chain`` and ``placeholders`` run a module in Python. The calls of its blocks return
+  placeholders, and are collected into pipelines.
+- ``invocation`` reads a call's tensors from the module, and writes its effects back.
+- ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
+  connect it to autograd.
+- ``workers``, ``followers`` and ``distributed`` manage threads and local processes, and average gradients
+  under torchrun.
+- Layers take weights as arguments, so each call passes the module's own tensors, and replicas share them.
+  With no flat buffer there is nothing to keep in step with `p.data = x`, and every conversion may have its
+  own plan.
+- A call is a pure function. New values of buffers are outputs, which Python stores after it has succeeded.
+  Repeating it needs only its trace, inputs and seed, whatever has happened to the module since.
+- Beside a loss, the program of a `parallelize` call leaves out per-token outputs (_parallel/deferred).
+  Reading one repeats the forward pass. call/snapshot keeps that call's weights, by copying each just before
+  libtorch writes to it.
+"""
 
 from typing import Any, TypeVar
 
