@@ -71,7 +71,7 @@ millrace_folder(train TORCH DEPS kernels tune collective schedule rule sim plann
 millrace_folder(call TORCH DEPS schedule model comm runtime train)
 millrace_folder(verify TORCH DEPS collective schedule rule model data optim comm runtime checkpoint train)
 millrace_folder(bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
-millrace_folder(api TORCH DEPS schedule replay report config launch model data optim checkpoint train)
+millrace_folder(api TORCH DEPS schedule replay report config launch model data optim comm checkpoint train)
 
 include(MillracePrograms)
 include(MillraceAsanLibrary)
