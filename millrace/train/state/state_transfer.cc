@@ -150,7 +150,7 @@ void StateTransfer::run(const std::function<bool(const std::string& name)>& want
 
 void StateTransfer::prepare(std::size_t tensor) {
   const bool wanted = std::ranges::any_of(
-      wanted_, [tensor](const std::string& each) { return each.at(tensor) == '1'; });
+      wanted_, [tensor](const std::vector<uint8_t>& each) { return each.at(tensor) != 0; });
   for (Source& source : tensors_[tensor]) {
     if (wanted && source.process == world_.process()) {
       source.values = on_host(source.piece.values()).contiguous();
