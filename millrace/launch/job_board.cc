@@ -10,7 +10,6 @@
 #include <array>
 #include <atomic>
 #include <cerrno>
-#include <cstring>
 #include <system_error>
 
 #include "millrace/base/error_text.h"
@@ -34,8 +33,7 @@ class OnceText {
     if (!state_.compare_exchange_strong(expected, kTaken, std::memory_order_relaxed)) {
       return false;
     }
-    size_ = static_cast<uint32_t>(std::min(text.size(), kBytes));
-    std::memcpy(bytes_.data(), text.data(), size_);
+    size_ = static_cast<uint32_t>(text.copy(bytes_.data(), kBytes));
     state_.store(kReady, std::memory_order_release);
     return true;
   }

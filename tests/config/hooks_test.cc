@@ -36,8 +36,9 @@ TEST(ConfigHooksTest, AReleasedFieldIsKeptOrRejectedButNeverDropped) {
       EXPECT_TRUE(read.train.out_of_core == config.train.out_of_core);
       return;
     }
+    const std::string setting = key + "=" + value;
     for (const Error& error : {caught([&] { checked_config(config, WorkloadSource::kCaller); }),
-                               caught([&] { config_of_settings({key + "=" + value}); })}) {
+                               caught([&] { config_of_settings({setting}); })}) {
       EXPECT_EQ(error.key(), key);
       EXPECT_THAT(error.message(), ::testing::HasSubstr("not part of this build"));
     }

@@ -78,7 +78,7 @@ TEST(SampleOrder, RefusesNothingness) {
   for (const auto& [samples, batch] :
        {std::pair<int64_t, int64_t>{0, 1}, {1, 0}, {-1, 1}, {1, -3}}) {
     try {
-      SampleOrder(samples, batch, kSeed);
+      const SampleOrder order(samples, batch, kSeed);
       ADD_FAILURE() << samples << " samples, batch " << batch;
     } catch (const Error& error) {
       EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);

@@ -20,7 +20,7 @@ def git(*arguments):
 
 def append(name, text):
     Path(name).parent.mkdir(parents=True, exist_ok=True)
-    with open(name, "a") as file:
+    with Path(name).open("a") as file:
         file.write(text)
 
 

@@ -21,10 +21,10 @@ double largest_dividend(double limit, int divisor) {
   while (x / divisor > limit) {
     x = std::nextafter(x, 0.0);
   }
-  for (double next = std::nextafter(x, PartitionCosts::kNever);
-       next / divisor <= limit && next < PartitionCosts::kNever;
-       next = std::nextafter(x, PartitionCosts::kNever)) {
+  double next = std::nextafter(x, PartitionCosts::kNever);
+  while (next / divisor <= limit && next < PartitionCosts::kNever) {
     x = next;
+    next = std::nextafter(x, PartitionCosts::kNever);
   }
   return x;
 }

@@ -126,8 +126,10 @@ TEST(FlopsOnly, IsTheBestOfAllConstants) {
     return sum;
   };
   const double best = fit_seconds_per_flop(observed);
-  for (double c = 1e-12; c < 1e-8; c *= 1.01) {
+  double c = 1e-12;
+  while (c < 1e-8) {
     EXPECT_GE(error(c), error(best) - 1e-12);
+    c *= 1.01;
   }
   EXPECT_EQ(fit_seconds_per_flop({}), 0);
 }
