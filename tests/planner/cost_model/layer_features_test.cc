@@ -30,9 +30,9 @@ LayerProfile max_pool2d(int64_t extent, int64_t size) {
   LayerProfile layer;
   layer.kind = "max_pool2d";
   layer.input_shape = {8, extent, extent};
-  layer.output_shape = {8, extent / size, extent / size};
-  layer.forward_flops =
-      static_cast<double>(kSamples * 8 * (extent / size) * (extent / size) * size * size);
+  const int64_t side = extent / size;
+  layer.output_shape = {8, side, side};
+  layer.forward_flops = static_cast<double>(kSamples * 8 * side * side * size * size);
   return layer;
 }
 
