@@ -62,7 +62,8 @@ if grep -E '/lib(torch|c10|mpi|gomp)' contents; then
 fi
 python3 -m venv env
 env/bin/pip install --quiet --no-compile dist/*.whl
-ldd env/lib/python*/site-packages/millrace/bin/millrace-torch | grep -q "$work/env/.*libtorch_cpu"
+ldd env/lib/python*/site-packages/millrace/bin/millrace-torch > libraries  # no pipe: ldd fails if grep ends first
+grep -q "$work/env/.*libtorch_cpu" libraries
 try_python wheel
 
 # The last commit, built in pip's isolated environment.
