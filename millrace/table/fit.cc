@@ -179,6 +179,11 @@ FittedTable fit_table(const Source& source, const FitOptions& options, const Hol
   if (static_cast<int64_t>(index) != fitted.num_rows) {
     throw changed();
   }
+  if (labels && labels->counted_missing_labels()) {
+    FitOptions regression = options;
+    regression.task = Task::kRegression;
+    return fit_table(source, regression, hold_out);
+  }
   features.finish(fitted.notes);
   if (labels) {
     labels->finish(encoding, fitted.notes);

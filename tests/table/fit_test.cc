@@ -99,6 +99,13 @@ TEST(FitTable, ManyWholeNumbersAreClassesOnlyIfTheyRepeatOrLeaveNoGaps) {
   EXPECT_TRUE(is_regression(400, 1));
 }
 
+TEST(FitTable, APlaceholderIsNoLabelWhereTheLabelTurnsOutContinuous) {
+  const auto table = load_table("x,y\n7,0.5\n2,1.5\n5,-\n3,0.5\n9,1.5\n");
+  EXPECT_TRUE(table.encoding.is_regression());
+  EXPECT_EQ(table.targets.size(), 4U);
+  EXPECT_EQ(table.encoding.target_mean, 1.0);
+}
+
 TEST(FitTable, SkippedRowsAndDoubtfulColumnsAreReported) {
   const std::vector<std::array<std::string, 2>> cases = {
       {"1,a\n2,b\n", "t.csv:1: no header"},

@@ -99,6 +99,11 @@ bool LabelFitter::is_continuous() const {
          (10 * distinct > rows || distinct > 200);
 }
 
+bool LabelFitter::counted_missing_labels() const {
+  return options_.task == Task::kAuto && !among_numbers_ && survey_.placeholders > 0 &&
+         is_continuous();
+}
+
 // Text in byte order, then numbers by value.
 std::vector<std::string> LabelFitter::sorted_classes() const {
   std::vector<std::string> classes;

@@ -26,6 +26,9 @@ class LabelFitter {
   int64_t num_labeled_rows() const { return num_labeled_rows_; }
   bool has_label(const Row& row) const;
   void add(const Row& row, bool is_training);  // of a row with a label
+  // After all rows: whether the label turned out continuous, so that a placeholder such as "-",
+  // which was counted as a class, is a missing label.
+  bool counted_missing_labels() const;
   void finish(Encoding& encoding, std::vector<std::string>& notes);
 
  private:
