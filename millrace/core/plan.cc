@@ -471,7 +471,7 @@ Value to_value(const Plan& plan) {
   if (!plan.layer_splits.empty()) {
     root.set("layer_splits", layer_splits_value(plan.layer_splits));
   }
-  if (plan.schedule == kPpllSchedule) {
+  if (plan.schedule == kPpllSchedule || plan.queue_depth != kDefaultQueueDepth) {
     root.set("queue_depth", Value::of(plan.queue_depth));
   }
   if (plan.bucket_bytes > 0) {
