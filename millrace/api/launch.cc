@@ -5,6 +5,7 @@
 
 #include "millrace/config/process_workers.h"
 #include "millrace/launch/child.h"
+#include "millrace/launch/gpu_defaults.h"
 #include "millrace/launch/plan_launch.h"
 #include "millrace/launch/restart.h"
 
@@ -12,8 +13,9 @@ namespace millrace {
 
 std::optional<int> launch_processes(const RunConfig& config, const LaunchOptions& options, int argc,
                                     char** argv) {
-  const std::optional<LaunchPlan> plan = plan_launch(options, stated_workers(config.parallel),
-                                                     std::getenv, restart_policy(config.parallel));
+  const std::optional<LaunchPlan> plan =
+      plan_launch(with_gpu_defaults(options, config), stated_workers(config.parallel), std::getenv,
+                  restart_policy(config.parallel));
   if (!plan) {
     const std::string note = foreign_launcher_note(
         find_world({.engine = options.backend}, std::getenv), config.parallel);
