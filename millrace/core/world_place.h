@@ -28,9 +28,13 @@ struct WorldPlace {
   // Somebody serves the store already (torchrun's agent does): process 0 joins it as all others do.
   bool store_served = false;
   std::string job_id;      // two jobs never talk to each other: compared at join
-  std::string started_by;  // "millrace", "torchrun", "mpirun", "slurm"; "": by hand. For messages
+  std::string started_by;  // "millrace", "python", "torchrun", "mpirun", "slurm"; "": by hand
   int board_fd = -1;       // the launcher's JobBoard, see launch/job_board.h; -1: there is none
   LaunchAttempt attempt{};
+  // A process must know it to join. Never print, store or send it. Empty: anybody may join.
+  std::string secret{};
+  double join_timeout_s = 0;  // for all processes to start; parallel.timeout_s if that is longer
+  int listener_fd = -1;  // in process 0: a borrowed non-blocking socket that listens at store_port
 };
 
 // Which ranks a process hosts: blocks as even as possible, in order, the larger ones first (10

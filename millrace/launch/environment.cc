@@ -44,7 +44,8 @@ std::vector<std::string> environment_with(const std::vector<std::string>& variab
 std::vector<std::string> forwarded_variables(const std::vector<std::string>& chosen) {
   return with_inherited(chosen, [](std::string_view name) {
     return name.starts_with("GLOO_") || name.starts_with("NCCL_") ||
-           name.starts_with("TORCH_NCCL_") || is_thread_variable(name);
+           name.starts_with("TORCH_NCCL_") || is_thread_variable(name) ||
+           name == kJoinTimeoutVariable;
   });
 }
 

@@ -49,6 +49,12 @@ class Finder {
       check_engine(request_.engine);
     }
     WorldPlace place = find_place();
+    if (place.num_processes > 1) {
+      place.secret = secret();
+      if (has(kJoinTimeoutVariable)) {
+        place.join_timeout_s = count(kJoinTimeoutVariable, "seconds");
+      }
+    }
     if (has(kLaunchIdVariable)) {
       place.attempt = {.launch_id = text(kLaunchIdVariable),
                        .restarts = count(kRestartsVariable, "the number of restarts"),
@@ -160,6 +166,18 @@ class Finder {
                : 0;
   }
 
+  // A short one could be guessed from a recorded handshake.
+  std::string secret() const {
+    constexpr std::size_t kMinLength = 16;
+    if (has(kSecretVariable) && text(kSecretVariable).size() < kMinLength) {
+      throw wrong(
+          kSecretVariable,
+          fmt::format("expected at least {} characters; `openssl rand -hex 32` makes a secret",
+                      kMinLength));
+    }
+    return text(kSecretVariable);
+  }
+
   // Process, number of processes and local process; one process, and nothing else of the place is
   // to be filled.
   WorldPlace place_of(const Names& names) const {
@@ -248,6 +266,7 @@ class Finder {
       // The agent's store outlives the processes that it starts anew.
       place.store_served = text("TORCHELASTIC_USE_AGENT_STORE") == "True";
       place.job_id = text("TORCHELASTIC_RUN_ID") + "." + text("TORCHELASTIC_RESTART_COUNT");
+      place.join_timeout_s = kClusterJoinTimeoutS;
     }
     return place;
   }

@@ -27,6 +27,9 @@ inline constexpr const char* kBoardVariable = "MILLRACE_BOARD_FD";
 inline constexpr const char* kJobVariable = "MILLRACE_JOB";
 inline constexpr const char* kStoreVariable = "MILLRACE_STORE";  // host:port
 inline constexpr const char* kEngineVariable = "MILLRACE_ENGINE";
+// Read under every launcher.
+inline constexpr const char* kSecretVariable = "MILLRACE_SECRET";
+inline constexpr const char* kJoinTimeoutVariable = "MILLRACE_JOIN_TIMEOUT_S";
 // The fields of LaunchAttempt.
 inline constexpr const char* kLaunchIdVariable = "MILLRACE_LAUNCH_ID";
 inline constexpr const char* kRestartsVariable = "MILLRACE_RESTARTS";
@@ -37,6 +40,9 @@ inline constexpr const char* kWorkersLeftVariable = "MILLRACE_WORKERS_LEFT";
 // connections.
 inline constexpr int kFirstStorePort = 20000;
 inline constexpr int kLastStorePort = 31999;
+
+// Under torchrun and in job files, where a replacement host may be slow to start.
+inline constexpr int kClusterJoinTimeoutS = 600;
 
 using GetVariable = std::function<const char*(const char*)>;  // std::getenv
 

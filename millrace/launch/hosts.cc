@@ -27,6 +27,8 @@ constexpr int kMaxTotalSlots = 1 << 20;  // the limit of parallel.workers
 constexpr const char* kWatch =
     R"(report() { echo "millrace-remote $1" >&2; (echo "millrace-remote $1") 2>/dev/null; }
 report started
+read -r MILLRACE_SECRET
+export MILLRACE_SECRET
 exec 3<&0
 "$@" </dev/null 3<&- &
 program=$!

@@ -52,6 +52,12 @@ std::string chosen_variable(const std::string& argument, const GetVariable& get)
       !std::all_of(name.begin(), name.end(), is_letter)) {
     throw wrong(fmt::format("--env: expected NAME or NAME=VALUE, found {}", in_quotes(argument)));
   }
+  if (name == kSecretVariable) {
+    throw wrong(
+        fmt::format("--env would show {} in the process list; remove it, because Millrace gives "
+                    "its processes a new secret",
+                    name));
+  }
   if (name != argument) {
     return argument;
   }

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/host_name.h"
+#include "millrace/base/secure_random.h"
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/environment.h"
 #include "millrace/launch/find_world.h"
@@ -31,7 +32,10 @@ std::string random_launch_id() {
 
 ProcessStarter::ProcessStarter(const LaunchPlan& plan, const LaunchAttempt& attempt,
                                JobBoard& board)
-    : plan_(plan), board_(board), job_variables_{assignment(kJobVariable, random_launch_id())} {
+    : plan_(plan),
+      board_(board),
+      secret_(random_token()),
+      job_variables_{assignment(kJobVariable, random_launch_id())} {
   if (!plan.hosts.empty()) {
     places_ = place_on_hosts(plan.hosts, plan.num_processes);
     remote_variables_ = forwarded_variables(plan.variables);
@@ -80,11 +84,16 @@ LaunchedChild ProcessStarter::start(int process) const {
     request.environment = environment_with({});
     commands = make_pipe();
     set_nonblocking(commands.write);
+    const std::string line = secret_ + "\n";
+    const ssize_t written = ::write(commands.write.get(), line.data(), line.size());
+    MILLRACE_CHECK(written == std::ssize(line));  // the pipe is empty
     request.input_fd = commands.read.get();
   } else {
     request.program = plan_.program;
     request.argv = plan_.argv;
-    request.environment = environment_with(variables_of(process));
+    std::vector<std::string> variables = variables_of(process);
+    variables.push_back(assignment(kSecretVariable, secret_));
+    request.environment = environment_with(variables);
     request.inherited_fd = board_.fd();
   }
   std::vector<Descriptor> theirs;
@@ -92,11 +101,14 @@ LaunchedChild ProcessStarter::start(int process) const {
     Pipe pipe = make_pipe();
     fd = pipe.write.get();
     theirs.push_back(std::move(pipe.write));
-    child.lines.emplace_back(
-        std::move(pipe.read), target, process > 0 ? fmt::format("process {}: ", process) : "",
-        [board = &board_, report = child.report.get(), process](std::string_view& line) {
-          return report->take(line) || take_board_line(line, *board, process);
-        });
+    child.lines.emplace_back(std::move(pipe.read), target,
+                             process > 0 ? fmt::format("process {}: ", process) : "",
+                             [board = &board_, report = child.report.get(), process,
+                              secret = secret_](std::string_view& line) {
+                               // A remote shell with a terminal echoes its input.
+                               return line.starts_with(secret) || report->take(line) ||
+                                      take_board_line(line, *board, process);
+                             });
   };
   if (process > 0 || remote) {
     forward(request.output_fd, process == 0 ? STDOUT_FILENO : STDERR_FILENO);

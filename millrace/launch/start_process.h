@@ -27,7 +27,8 @@ struct LaunchedChild {
 // 16 hexadecimal digits, so that a process of another job is never taken for one of this.
 std::string random_launch_id();
 
-// Each attempt has its own, with a new job ID. `plan` and `board` must outlive the children.
+// Each attempt has its own, with a new job ID and secret. `plan` and `board` must outlive the
+// children.
 class ProcessStarter {
  public:
   ProcessStarter(const LaunchPlan& plan, const LaunchAttempt& attempt, JobBoard& board);
@@ -41,6 +42,7 @@ class ProcessStarter {
 
   const LaunchPlan& plan_;
   JobBoard& board_;
+  std::string secret_;
   std::vector<HostPlace> places_;              // empty: all are local
   std::vector<std::string> job_variables_;     // the launcher's own, equal in all processes
   std::vector<std::string> remote_variables_;  // the user's, for other hosts

@@ -14,7 +14,9 @@
 #include "millrace/comm/engines.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/launch/board_line.h"
+#include "millrace/launch/child.h"
 #include "millrace/launch/mpirun.h"
+#include "millrace/launch/torchrun_secret.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
@@ -59,6 +61,20 @@ std::optional<bool> runs_on_one_host(const WorldPlace& place) {
   return place.started_by == "slurm" ? equals("SLURM_STEP_NUM_NODES", 1) : std::nullopt;
 }
 
+// Warns if there is none. MPI admits its processes itself.
+std::string secret_of(const WorldPlace& place) {
+  std::string secret = place.secret;
+  if (secret.empty() && place.started_by == "torchrun" && runs_on_one_host(place).value_or(false)) {
+    secret = torchrun_secret(variable_or_empty("TORCHELASTIC_ERROR_FILE"));
+  }
+  if (secret.empty() && place.process == 0 && place.engine != "mpi") {
+    print_launcher_line(
+        fmt::format("warning: anybody can join this job; give all its processes one random {}",
+                    kSecretVariable));
+  }
+  return secret;
+}
+
 }  // namespace
 
 Membership::Membership(const WorldPlace& place)
@@ -88,6 +104,7 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
   }
   options.interfaces = variable_or_empty("GLOO_SOCKET_IFNAME");
   WorldPlace place = place_;
+  place.secret = secret_of(place_);
   if (const std::optional<bool> one_host = runs_on_one_host(place_)) {
     options.several_hosts = !*one_host;
     if (*one_host && !is_loopback(place.store_host)) {

@@ -301,5 +301,16 @@ TEST(SlurmPortTest, JobsThatFollowEachOtherHaveOtherPortsBelowTheSystemsOwn) {
   EXPECT_EQ(ports.size(), 100U);
 }
 
+TEST(FindWorld, ReadsTheSecretAndTheJoinTimeout) {
+  const std::string secret(16, 's');
+  EXPECT_EQ(find(with(kSrun, {{"MILLRACE_SECRET", secret}})).secret, secret);
+  const Variables weak = with(kSrun, {{"MILLRACE_SECRET", "hunter2"}});
+  EXPECT_THAT([&] { find(weak); },
+              ::testing::ThrowsMessage<Error>(::testing::AllOf(
+                  HasSubstr("at least 16"), ::testing::Not(HasSubstr("hunter2")))));
+  EXPECT_EQ(find(kTorchrun).join_timeout_s, 600);
+  EXPECT_EQ(find(with(kTorchrun, {{"MILLRACE_JOIN_TIMEOUT_S", "90"}})).join_timeout_s, 90);
+}
+
 }  // namespace
 }  // namespace millrace

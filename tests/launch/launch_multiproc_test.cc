@@ -402,6 +402,26 @@ TEST_F(LaunchOverSshTest, AShellThatNeverStartsTheProgramTimesOut) {
   EXPECT_THAT(printed.err, HasSubstr("did not start the program within 0.1 s"));
 }
 
+TEST_F(LaunchOverSshTest, EveryProcessGetsTheSecretButNoCommandLineHasIt) {
+  for (const bool remote : {true, false}) {
+    LaunchPlan plan = remote ? remote_plan({}) : plan_of(3, {});
+    plan.program = "/bin/sh";
+    plan.argv = {"sh", "-c", "echo \"is $MILLRACE_SECRET\""};
+    if (remote) {
+      std::ofstream(plan.remote_shell) << "#!/bin/sh\necho \"$4\" >&2\nexec sh -c \"$4\"\n";
+    }
+    const Printed printed = run_and_reap(plan);
+    ASSERT_THAT(printed.out, ::testing::MatchesRegex("is [0-9a-f]{64}\n"));
+    std::string rest = printed.err;
+    for (const char* prefix : {"process 1: ", "process 2: "}) {
+      const std::string line = prefix + printed.out;
+      ASSERT_THAT(rest, HasSubstr(line));
+      rest.erase(rest.find(line), line.size());
+    }
+    EXPECT_EQ(rest.find(printed.out.substr(3, 64)), std::string::npos);
+  }
+}
+
 TEST_F(LaunchOverSshTest, SignalsArePassedOn) {
   for (int signal : {SIGTERM, SIGINT}) {
     start(remote_plan({"*:drain:" + ready() + ":await_signal"}));

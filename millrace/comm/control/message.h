@@ -17,10 +17,10 @@ struct ControlMessage {
   enum class Kind : uint8_t {
     kHeartbeat,
     // Rendezvous.
-    kHello,  // number: the process; texts: job, number of processes, frame layout, host
-    kAccepted,
-    kRefused,  // texts: an error
-    kStart,    // texts: the address to use (empty: that of this connection), then all hosts
+    kHello,     // number: the process; texts: job, number of processes, frame layout, host
+    kAccepted,  // texts: process 0's proof of the secret
+    kRefused,   // texts: an error
+    kStart,     // texts: the address to use (empty: that of this connection), then all hosts
     // While a world lasts.
     kConnect,  // number: the process at the other end of the connection that is wanted
     kRequest,  // number: chosen by the sender; texts: see KeyValueStore
@@ -34,6 +34,9 @@ struct ControlMessage {
     kExcluded,   // texts: why the receiver is no longer a member
     // While a world lasts.
     kData,  // texts: the next bytes of what ControlPlane::send() was given
+    // Rendezvous, between kHello and kAccepted.
+    kChallenge,  // texts: process 0's nonce
+    kProof,      // texts: the sender's nonce, and its proof of the secret
   };
 
   Kind kind = Kind::kHeartbeat;

@@ -1,6 +1,8 @@
 #include "millrace/comm/control/rendezvous.h"
 
+#include <fcntl.h>
 #include <fmt/format.h>
+#include <sys/socket.h>
 
 #include <algorithm>
 #include <deque>
@@ -11,7 +13,9 @@
 #include "millrace/base/error.h"
 #include "millrace/base/error_text.h"
 #include "millrace/base/host_name.h"
+#include "millrace/base/secure_random.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/control/proof.h"
 #include "millrace/comm/frame.h"
 
 namespace millrace {
@@ -23,13 +27,35 @@ ControlMessage refusal(const Error& error) {
   return {.kind = ControlMessage::Kind::kRefused, .texts = {to_text(error, 4096)}};
 }
 
+Error other_secret(const std::string& host, int port) {
+  return {ErrorCode::kInvalidArgument,
+          fmt::format("the job on {}:{} has another secret; give all processes the same "
+                      "MILLRACE_SECRET, and each job a port of its own",
+                      host, port)};
+}
+
+struct JoinHandshake {
+  ControlMessage hello{};
+  std::string server_nonce{};
+  std::string client_nonce{};
+
+  // What the proof in a message of this kind covers, so that neither side's serves as the other's.
+  std::string statement(ControlMessage::Kind kind) const {
+    return to_bytes(hello) + to_bytes({.kind = kind, .texts = {server_nonce, client_nonce}});
+  }
+};
+
+bool is_nonce(const std::string& text) { return text.size() == kRandomTokenLength; }
+
 // Process 0's side.
 class RendezvousServer {
  public:
   RendezvousServer(const WorldPlace& place, const RendezvousOptions& options)
       : place_(place),
         loopback_only_(is_loopback(place.store_host) && !options.several_hosts),
-        listener_(TcpSocket::listen(loopback_only_ ? place.store_host : "", place.store_port)) {
+        listener_(place.listener_fd >= 0 ? TcpSocket(::fcntl(place.listener_fd, F_DUPFD_CLOEXEC, 0))
+                                         : TcpSocket::listen(loopback_only_ ? place.store_host : "",
+                                                             place.store_port)) {
     result_.hosts.resize(static_cast<std::size_t>(place.num_processes));
     result_.hosts[0] = own_host_name();
     if (options.publish_port) {
@@ -46,16 +72,23 @@ class RendezvousServer {
       drop_departed();
       accept_and_admit();
     }
-    listener_ = {};  // before anybody can go on to another rendezvous at this port
+    // Before anybody can go on to another rendezvous at this port. The socket may have duplicates.
+    ::shutdown(listener_.fd(), SHUT_RDWR);
+    listener_ = {};
     start();
     return std::move(result_);
   }
 
  private:
+  struct Applicant {
+    ControlConnection connection;
+    JoinHandshake handshake;
+  };
+
   void wait(double deadline_s) const {
     std::vector<pollfd> descriptors = {{listener_.fd(), POLLIN, 0}};
-    for (const ControlConnection& connection : unknown_) {
-      descriptors.push_back(connection.descriptor());
+    for (const Applicant& applicant : applicants_) {
+      descriptors.push_back(applicant.connection.descriptor());
     }
     for (const auto& [process, connection] : result_.connections) {
       descriptors.push_back(connection.descriptor());
@@ -82,28 +115,52 @@ class RendezvousServer {
 
   void accept_and_admit() {
     if (TcpSocket socket = listener_.accept(); socket.is_open()) {
-      unknown_.emplace_back(std::move(socket));
+      applicants_.push_back({ControlConnection(std::move(socket)), JoinHandshake()});
     }
-    for (ControlConnection& connection : unknown_) {
-      if (const std::optional<ControlMessage> hello = next_message(connection)) {
-        admit(std::exchange(connection, {}), *hello);
+    for (Applicant& applicant : applicants_) {
+      if (const std::optional<ControlMessage> message = next_message(applicant.connection)) {
+        answer(applicant, *message);
       }
     }
-    std::erase_if(unknown_, [](const ControlConnection& each) { return !each.is_open(); });
-    if (std::ssize(unknown_) > place_.num_processes) {
-      unknown_.pop_front();  // a process of the job would connect again
+    std::erase_if(applicants_, [](const Applicant& each) { return !each.connection.is_open(); });
+    if (std::ssize(applicants_) > place_.num_processes) {
+      applicants_.pop_front();  // a process of the job would connect again
     }
   }
 
-  void admit(ControlConnection connection, const ControlMessage& hello) {
-    if (hello.kind != ControlMessage::Kind::kHello || hello.texts.size() != 4) {
+  void answer(Applicant& applicant, const ControlMessage& message) {
+    JoinHandshake& handshake = applicant.handshake;
+    const bool challenged = !handshake.server_nonce.empty();
+    if (!challenged && message.kind == ControlMessage::Kind::kHello && message.texts.size() == 4) {
+      handshake.hello = message;
+      handshake.server_nonce = random_token();
+      applicant.connection.send(
+          {.kind = ControlMessage::Kind::kChallenge, .texts = {handshake.server_nonce}});
+    } else if (challenged && message.kind == ControlMessage::Kind::kProof &&
+               message.texts.size() == 2 && is_nonce(message.texts[0])) {
+      handshake.client_nonce = message.texts[0];
+      admit(std::exchange(applicant.connection, {}), handshake, message.texts[1]);
+    } else {
+      applicant.connection.close();
+    }
+  }
+
+  void admit(ControlConnection connection, const JoinHandshake& handshake,
+             const std::string& proof) {
+    // This comes first, because the other refusals describe the job.
+    if (!is_secret_proof(proof, place_.secret, handshake.statement(ControlMessage::Kind::kProof))) {
+      connection.send(refusal(other_secret(place_.store_host, listener_.local_port())));
+      refused_secret_ = true;
       return;
     }
+    const ControlMessage& hello = handshake.hello;
     if (const std::optional<Error> error = objection(hello)) {
       connection.send(refusal(*error));
       return;
     }
-    connection.send({.kind = ControlMessage::Kind::kAccepted});
+    connection.send({.kind = ControlMessage::Kind::kAccepted,
+                     .texts = {secret_proof(
+                         place_.secret, handshake.statement(ControlMessage::Kind::kAccepted))}});
     result_.hosts[hello.number] = hello.texts[3];
     result_.connections[static_cast<int>(hello.number)] = std::move(connection);
   }
@@ -140,9 +197,12 @@ class RendezvousServer {
         missing.push_back(std::to_string(process));
       }
     }
-    const std::string hint =
-        loopback_only_ ? fmt::format(" Other hosts cannot reach process 0 at {}", place_.store_host)
-                       : "";
+    std::string hint;
+    if (refused_secret_) {
+      hint = " A process with another MILLRACE_SECRET was refused";
+    } else if (loopback_only_) {
+      hint = fmt::format(" Other hosts cannot reach process 0 at {}", place_.store_host);
+    }
     const Error error(ErrorCode::kTimeout,
                       fmt::format("expected {} processes, but process {} has not joined in time; "
                                   "was it started, with the same address and port?{}",
@@ -181,7 +241,8 @@ class RendezvousServer {
   const WorldPlace& place_;
   const bool loopback_only_;
   TcpSocket listener_;
-  std::deque<ControlConnection> unknown_;  // accepted, and without a hello so far
+  std::deque<Applicant> applicants_;  // connected, and not yet admitted
+  bool refused_secret_ = false;
   Rendezvous result_;
 };
 
@@ -197,13 +258,13 @@ class RendezvousClient {
         connect(deadline_s);
       }
       if (const std::optional<ControlMessage> message = next_message()) {
-        if (message->kind == ControlMessage::Kind::kStart) {
+        if (accepted_ && message->kind == ControlMessage::Kind::kStart) {
           return result_of(*message);
         }
         if (message->kind == ControlMessage::Kind::kRefused && !message->texts.empty()) {
           throw error_from_text(message->texts[0]);
         }
-        accepted_ = message->kind == ControlMessage::Kind::kAccepted;
+        continue_handshake(*message);
       } else if (accepted_ && !connection_.is_open()) {
         throw Error(ErrorCode::kPeerLost,
                     fmt::format("process 0 on {} ended before all processes had joined",
@@ -229,10 +290,33 @@ class RendezvousClient {
         place_.store_host, port, std::min(kAttemptS, deadline_s - monotonic_s()), problem_));
     if (connection_.is_open()) {
       problem_ = "the connection is accepted, but process 0 does not answer";
-      connection_.send({.kind = ControlMessage::Kind::kHello,
-                        .number = static_cast<uint32_t>(place_.process),
-                        .texts = {place_.job_id, std::to_string(place_.num_processes),
-                                  frame_layout(), own_host_name()}});
+      handshake_ = JoinHandshake();
+      handshake_.hello = {.kind = ControlMessage::Kind::kHello,
+                          .number = static_cast<uint32_t>(place_.process),
+                          .texts = {place_.job_id, std::to_string(place_.num_processes),
+                                    frame_layout(), own_host_name()}};
+      connection_.send(handshake_.hello);
+    }
+  }
+
+  void continue_handshake(const ControlMessage& message) {
+    using Kind = ControlMessage::Kind;
+    const bool challenged = !handshake_.server_nonce.empty();
+    if (message.kind != (challenged ? Kind::kAccepted : Kind::kChallenge) ||
+        message.texts.size() != 1 || !(challenged || is_nonce(message.texts[0]))) {
+      throw foreign_answer();
+    }
+    if (!challenged) {
+      handshake_.server_nonce = message.texts[0];
+      handshake_.client_nonce = random_token();
+      const std::string proof = secret_proof(place_.secret, handshake_.statement(Kind::kProof));
+      connection_.send({.kind = Kind::kProof, .texts = {handshake_.client_nonce, proof}});
+      return;
+    }
+    accepted_ =
+        is_secret_proof(message.texts[0], place_.secret, handshake_.statement(Kind::kAccepted));
+    if (!accepted_) {
+      throw other_secret(place_.store_host, port_);
     }
   }
 
@@ -258,7 +342,8 @@ class RendezvousClient {
 
   Error foreign_answer() const {
     return {ErrorCode::kInvalidArgument,
-            fmt::format("another program answers on {}:{}; set MASTER_PORT to a free port",
+            fmt::format("another program answers on {}:{}, or another version of Millrace; set "
+                        "MASTER_PORT to a free port",
                         place_.store_host, port_)};
   }
 
@@ -281,6 +366,7 @@ class RendezvousClient {
   const WorldPlace& place_;
   const RendezvousOptions& options_;
   ControlConnection connection_;
+  JoinHandshake handshake_;
   int port_ = 0;
   bool accepted_ = false;
   std::string problem_;  // of the last attempt
@@ -289,7 +375,7 @@ class RendezvousClient {
 }  // namespace
 
 Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s) {
-  const double deadline_s = monotonic_s() + timeout_s;
+  const double deadline_s = monotonic_s() + std::max(timeout_s, place.join_timeout_s);
   const std::string address =
       options.interfaces.empty() ? "" : interface_address(options.interfaces);
   // Process 0 has a control connection and two for tensors to every other process. The others need

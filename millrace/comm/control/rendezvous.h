@@ -1,5 +1,8 @@
 // How the processes of a job find each other: process 0 listens, the others connect to it, and it
 // checks that they belong together. It stops listening once all are there.
+//
+// Both ends of a connection prove that they know the job's secret, by an HMAC of the greeting and a
+// nonce from each. Later messages are neither authenticated nor encrypted.
 #pragma once
 
 #include <functional>
@@ -30,10 +33,11 @@ struct Rendezvous {
   std::map<int, ControlConnection> connections;
 };
 
-// Blocks until all processes of `place` are there, at most `timeout_s`. Throws kInvalidArgument for
-// a port that is in use or where another job answers, for two processes of one number, an unknown
-// interface and too low a limit on open files; kUnsupported for an incompatible build of Millrace;
-// kTimeout naming who is missing; kPeerLost if process 0 ends.
+// Blocks until all processes of `place` are there, at most the longer of `timeout_s` and its join
+// timeout. Throws kInvalidArgument for a port that is in use or where another job answers, another
+// secret, two processes of one number, an unknown interface and too low a limit on open files;
+// kUnsupported for an incompatible build of Millrace; kTimeout naming who is missing; kPeerLost if
+// process 0 ends.
 Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s);
 
 }  // namespace millrace

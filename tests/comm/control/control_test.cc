@@ -1,11 +1,14 @@
 // The rendezvous and the control plane, with a thread for each process.
+#include <fmt/format.h>
 #include <gmock/gmock.h>
 #include <unistd.h>
 
 #include <atomic>
 #include <torch/csrc/distributed/c10d/TCPStore.hpp>
 
+#include "millrace/base/secure_random.h"
 #include "millrace/comm/c10d/store.h"
+#include "millrace/comm/control/proof.h"
 #include "millrace/comm/engines.h"
 #include "tests/comm/joined/joined_testing.h"
 
@@ -46,6 +49,72 @@ TEST(Rendezvous, AnotherJobOnThePortIsRefused) {
       place = loopback_place(process, 2);
     }
     EXPECT_EQ(rendezvous(place, shared_port(port), kLongS).hosts.size(), 2U);
+  });
+  EXPECT_EQ(thrown(errors), "");
+}
+
+TEST(SecretProof, MatchesRfc4231) {
+  std::string digits;
+  for (const char byte : secret_proof("Jefe", "what do ya want for nothing?")) {
+    digits += fmt::format("{:02x}", static_cast<unsigned char>(byte));
+  }
+  EXPECT_EQ(digits, "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843");
+  EXPECT_FALSE(is_secret_proof("", "Jefe", ""));
+}
+
+TEST(Rendezvous, AProcessWithoutTheSecretTakesNoPlaceAndLearnsNoJobId) {
+  std::atomic<int> port{0};
+  const std::string secret = random_token();
+  const auto errors = run_ranks(2, [&](int process) {
+    WorldPlace place = loopback_place(process, 2);
+    for (int attempt = 0; process == 1 && attempt < 2; ++attempt) {
+      EXPECT_THAT([&] { rendezvous(place, shared_port(port), kLongS); },
+                  testing::ThrowsMessage<Error>(testing::AllOf(HasSubstr("another secret"),
+                                                               testing::Not(HasSubstr("job-7")))));
+      place.job_id = "job-7";
+      place.secret = random_token();
+    }
+    place.job_id = "job-7";
+    place.secret = secret;
+    EXPECT_EQ(rendezvous(place, shared_port(port), kLongS).hosts.size(), 2U);
+  });
+  EXPECT_EQ(thrown(errors), "");
+}
+
+ControlMessage await_control_message(ControlConnection& connection) {
+  std::vector<pollfd> descriptors = {connection.descriptor()};
+  await_descriptors(descriptors, kLongS);
+  return connection.receive().value_or(ControlMessage());
+}
+
+TEST(Rendezvous, AProcess0WithoutTheSecretIsRefusedAndDoesNotReceiveIt) {
+  const TcpSocket listener = TcpSocket::listen("127.0.0.1", 0);
+  WorldPlace place = loopback_place(1, 2);
+  place.store_port = listener.local_port();
+  place.secret = random_token();
+  const auto errors = run_ranks(2, [&](int process) {
+    if (process == 1) {
+      rendezvous(place, {}, kLongS);
+      return;
+    }
+    std::vector<pollfd> descriptors = {{listener.fd(), POLLIN, 0}};
+    await_descriptors(descriptors, kLongS);
+    ControlConnection connection(listener.accept());
+    const ControlMessage hello = await_control_message(connection);
+    connection.send({.kind = ControlMessage::Kind::kChallenge, .texts = {random_token()}});
+    const ControlMessage proof = await_control_message(connection);
+    EXPECT_THAT(to_bytes(hello) + to_bytes(proof), testing::Not(HasSubstr(place.secret)));
+    connection.send({.kind = ControlMessage::Kind::kAccepted, .texts = {proof.texts.at(1)}});
+  });
+  EXPECT_THAT(thrown(errors), HasSubstr("another secret"));
+}
+
+TEST(Rendezvous, TheJoinTimeoutOutlastsThatOfSteps) {
+  std::atomic<int> port{0};
+  const auto errors = run_ranks(2, [&](int process) {
+    WorldPlace place = loopback_place(process, 2);
+    place.join_timeout_s = kLongS;
+    rendezvous(place, shared_port(port), 0);
   });
   EXPECT_EQ(thrown(errors), "");
 }
