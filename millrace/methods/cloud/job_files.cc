@@ -5,21 +5,46 @@
 #include <algorithm>
 #include <cstdint>
 #include <initializer_list>
+#include <limits>
 #include <string_view>
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/base/secure_random.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
+#include "millrace/launch/find_world.h"
 
 namespace millrace::cloud {
 namespace {
 
 constexpr int kStopSeconds = 120;  // to drain the pipeline and save after a signal
 constexpr int kRendezvousPort = 29500;
-constexpr int kPodRestarts = 3;
+constexpr int kStoppedStatus = 143;  // the run has saved after SIGTERM
 constexpr int kBadInputStatus = 2;
 constexpr int kMaxPods = 100'000;  // of an indexed Job
+
+constexpr const char* kSecretKey = "secret";
+
+constexpr const char* kDrawSecret =
+    R"sh($(command -p od -An -N32 -tx1 /dev/urandom | command -p tr -d ' \n'))sh";
+
+// Runs a pod's processes and passes SIGTERM on. Unlike torchrun, it keeps the exit status that the
+// failure policy reads: 2 before any other failure, and that before 143.
+constexpr const char* kPodScript = R"sh(pids= index=0 result=0
+trap 'kill -s TERM $pids 2>/dev/null' TERM
+while [ $index -lt $LOCAL_WORLD_SIZE ]; do
+  RANK=$((NODE_RANK * LOCAL_WORLD_SIZE + index)) LOCAL_RANK=$index "$@" &
+  pids="$pids $!" index=$((index + 1))
+done
+for pid in $pids; do
+  while wait $pid; status=$?; kill -0 $pid 2>/dev/null; do :; done
+  case $result,$status in *,0) ;; 0,* | 143,* | *,2) result=$status ;; esac
+done
+exit $result)sh";
+
+int num_nodes(const Job& job) { return job.nodes.value_or(job.processes); }
+int64_t processes_per_node(const Job& job) { return job.processes / num_nodes(job); }
 
 Error job_error(std::string message) { return {ErrorCode::kInvalidArgument, std::move(message)}; }
 
@@ -42,14 +67,18 @@ void check_job_name(const std::string& name) {
   }
 }
 
+void check_job_nodes(const Job& job) {
+  if (job.processes % num_nodes(job) != 0) {
+    throw job_error(fmt::format("--nodes: expected a divisor of --processes {}, found {}",
+                                job.processes, num_nodes(job)));
+  }
+}
+
 void check_slurm_job(const Job& job) {
   check_job_name(job.name);
+  check_job_nodes(job);
   if (!job.image.empty() || !job.volume_claim.empty()) {
     throw job_error("--image and --volume-claim apply to kubernetes only; remove them");
-  }
-  if (job.nodes && job.processes % *job.nodes != 0) {
-    throw job_error(fmt::format("--nodes: expected a divisor of --processes {}, found {}",
-                                job.processes, *job.nodes));
   }
   if (job.minutes && *job.minutes <= kStopSeconds / 60) {
     throw job_error(
@@ -78,12 +107,10 @@ void check_utf8(const std::string& word) {
 void check_kubernetes_job(const Job& job) {
   constexpr std::size_t kMaxClaimLength = 253;
   check_job_name(job.name);
-  if (job.nodes) {
-    throw job_error("--nodes applies to slurm only, because Kubernetes places the pods; remove it");
-  }
-  if (job.processes > kMaxPods) {
+  check_job_nodes(job);
+  if (num_nodes(job) > kMaxPods) {
     throw job_error(
-        fmt::format("--processes: expected at most {} pods, found {}", kMaxPods, job.processes));
+        fmt::format("--processes: expected at most {} pods, found {}", kMaxPods, num_nodes(job)));
   }
   if (job.image.empty() ||
       !std::ranges::all_of(job.image, [](char c) { return c > ' ' && c <= '~'; })) {
@@ -128,54 +155,86 @@ Value pod_variables(const Job& job) {
   const Value index =
       fields({{"fieldPath",
                Value::of("metadata.annotations['batch.kubernetes.io/job-completion-index']")}});
-  return Value::list(
-      {fields({{"name", Value::of("RANK")}, {"valueFrom", fields({{"fieldRef", index}})}}),
-       variable("WORLD_SIZE", std::to_string(job.processes)),
-       variable("MASTER_ADDR", fmt::format("{0}-0.{0}", job.name)),
-       variable("MASTER_PORT", std::to_string(kRendezvousPort))});
+  const Value secret = fields({{"name", Value::of(job.name)}, {"key", Value::of(kSecretKey)}});
+  const bool shares_pod = processes_per_node(job) > 1;
+  Value variables =
+      Value::list({fields({{"name", Value::of(shares_pod ? "NODE_RANK" : "RANK")},
+                           {"valueFrom", fields({{"fieldRef", index}})}}),
+                   variable("WORLD_SIZE", std::to_string(job.processes)),
+                   variable("MASTER_ADDR", fmt::format("{0}-0.{0}", job.name)),
+                   variable("MASTER_PORT", std::to_string(kRendezvousPort)),
+                   variable(kJoinTimeoutVariable, std::to_string(kClusterJoinTimeoutS)),
+                   fields({{"name", Value::of(kSecretVariable)},
+                           {"valueFrom", fields({{"secretKeyRef", secret}})}})});
+  if (shares_pod) {
+    variables.push(variable("LOCAL_WORLD_SIZE", std::to_string(processes_per_node(job))));
+  }
+  return variables;
 }
 
 Value pod_container(const Job& job) {
+  const int64_t processes = processes_per_node(job);
   Value limits = Value::map();  // requests default to these
   if (job.cpus) {
-    limits.set("cpu", Value::of(std::to_string(*job.cpus)));
+    limits.set("cpu", Value::of(std::to_string(processes * *job.cpus)));
   }
   if (job.memory_gib) {
-    limits.set("memory", Value::of(fmt::format("{}Gi", *job.memory_gib)));
+    limits.set("memory", Value::of(fmt::format("{}Gi", processes * *job.memory_gib)));
   }
   if (job.gpus) {
-    limits.set("nvidia.com/gpu", Value::of(std::to_string(*job.gpus)));
+    limits.set("nvidia.com/gpu", Value::of(std::to_string(processes * *job.gpus)));
   }
-  const Value mount =
-      fields({{"name", Value::of("work")}, {"mountPath", Value::of(kWorkingDirectory)}});
+  std::vector<std::string> command = job.command;
+  if (processes > 1) {
+    command.insert(command.begin(), {"sh", "-c", kPodScript, "sh"});
+  }
+  const auto mount = [](const char* name, const char* path) {
+    return fields({{"name", Value::of(name)}, {"mountPath", Value::of(path)}});
+  };
   return fields({{"name", Value::of("train")},
                  {"image", Value::of(job.image)},
-                 {"command", unexpanded_command(job.command)},
+                 {"command", unexpanded_command(command)},
                  {"workingDir", Value::of(kWorkingDirectory)},
                  {"env", pod_variables(job)},
                  {"resources", fields({{"limits", limits}})},
-                 {"volumeMounts", Value::list({mount})}});
+                 {"volumeMounts",
+                  Value::list({mount("work", kWorkingDirectory), mount("shm", "/dev/shm")})}});
+}
+
+// A preempted pod is replaced without counting as a failure. So are the others, which stop with it.
+Value pod_failure_rules() {
+  const auto on_status = [](const char* action, int status) {
+    return fields({{"action", Value::of(action)},
+                   {"onExitCodes", fields({{"operator", Value::of("In")},
+                                           {"values", Value::list({Value::of(status)})}})}});
+  };
+  const Value disrupted =
+      fields({{"type", Value::of("DisruptionTarget")}, {"status", Value::of("True")}});
+  return Value::list(
+      {on_status("FailJob", kBadInputStatus), on_status("Ignore", kStoppedStatus),
+       fields({{"action", Value::of("Ignore")}, {"onPodConditions", Value::list({disrupted})}})});
 }
 
 Value indexed_job_spec(const Job& job) {
   const Value volume =
       fields({{"name", Value::of("work")},
               {"persistentVolumeClaim", fields({{"claimName", Value::of(job.volume_claim)}})}});
+  // NCCL needs more than a container's default of 64 MB.
+  const Value shared_memory =
+      fields({{"name", Value::of("shm")}, {"emptyDir", fields({{"medium", Value::of("Memory")}})}});
   const Value pod = fields({{"subdomain", Value::of(job.name)},
                             {"restartPolicy", Value::of("Never")},
                             {"terminationGracePeriodSeconds", Value::of(kStopSeconds)},
                             {"containers", Value::list({pod_container(job)})},
-                            {"volumes", Value::list({volume})}});
-  const Value bad_input =
-      fields({{"action", Value::of("FailJob")},
-              {"onExitCodes", fields({{"operator", Value::of("In")},
-                                      {"values", Value::list({Value::of(kBadInputStatus)})}})}});
+                            {"volumes", Value::list({volume, shared_memory})}});
   // One lost process fails all pods, and each of them counts against backoffLimit.
+  const int64_t failures = std::min<int64_t>(int64_t{job.restarts} * num_nodes(job),
+                                             std::numeric_limits<int32_t>::max());
   Value spec = fields({{"completionMode", Value::of("Indexed")},
-                       {"completions", Value::of(job.processes)},
-                       {"parallelism", Value::of(job.processes)},
-                       {"backoffLimit", Value::of(kPodRestarts * job.processes)},
-                       {"podFailurePolicy", fields({{"rules", Value::list({bad_input})}})},
+                       {"completions", Value::of(num_nodes(job))},
+                       {"parallelism", Value::of(num_nodes(job))},
+                       {"backoffLimit", Value::of(failures)},
+                       {"podFailurePolicy", fields({{"rules", pod_failure_rules()}})},
                        {"template", fields({{"spec", pod}})}});
   if (job.minutes) {
     spec.set("activeDeadlineSeconds", Value::of(int64_t{60} * *job.minutes));
@@ -187,12 +246,11 @@ Value indexed_job_spec(const Job& job) {
 
 std::string slurm_script(const Job& job) {
   check_slurm_job(job);
-  const int nodes = job.nodes.value_or(job.processes);
-  const int64_t per_node = job.processes / nodes;
+  const int64_t per_node = processes_per_node(job);
   // srun does not inherit this option from sbatch in all versions of Slurm.
   const std::string cpus = fmt::format("--cpus-per-task={}", job.cpus.value_or(1));
   std::vector<std::string> options = {"--job-name=" + job.name,
-                                      fmt::format("--nodes={}", nodes),
+                                      fmt::format("--nodes={}", num_nodes(job)),
                                       fmt::format("--ntasks={}", job.processes),
                                       fmt::format("--ntasks-per-node={}", per_node),
                                       cpus,
@@ -212,24 +270,29 @@ std::string slurm_script(const Job& job) {
   for (const std::string& option : options) {
     script += "#SBATCH " + option + "\n";
   }
-  return script + fmt::format("\nexec srun {} {}\n", cpus, shell_command(job.command));
+  script += fmt::format("\nexport {}=\"{}\"\nexport {}={}\n", kSecretVariable, kDrawSecret,
+                        kJoinTimeoutVariable, kClusterJoinTimeoutS);
+  return script + fmt::format("exec srun {} {}\n", cpus, shell_command(job.command));
 }
 
 Value kubernetes_manifest(const Job& job) {
   check_kubernetes_job(job);
-  const auto resource = [&job](const char* version, const char* kind, const Value& spec) {
+  const auto resource = [&job](const char* version, const char* kind, const char* key,
+                               const Value& body) {
     return fields({{"apiVersion", Value::of(version)},
                    {"kind", Value::of(kind)},
                    {"metadata", fields({{"name", Value::of(job.name)}})},
-                   {"spec", spec}});
+                   {key, body}});
   };
+  const Value secret = fields({{kSecretKey, Value::of(random_token())}});
   const Value service = fields({{"clusterIP", Value::of("None")},
                                 {"publishNotReadyAddresses", Value::of(true)},
                                 {"selector", fields({{"job-name", Value::of(job.name)}})}});
   return fields({{"apiVersion", Value::of("v1")},
                  {"kind", Value::of("List")},
-                 {"items", Value::list({resource("v1", "Service", service),
-                                        resource("batch/v1", "Job", indexed_job_spec(job))})}});
+                 {"items", Value::list({resource("v1", "Service", "spec", service),
+                                        resource("batch/v1", "Job", "spec", indexed_job_spec(job)),
+                                        resource("v1", "Secret", "stringData", secret)})}});
 }
 
 }  // namespace millrace::cloud

@@ -25,15 +25,16 @@ struct Job {
   std::optional<int> memory_gib;
 
   std::optional<int> minutes;  // time limit
-  std::optional<int> nodes;    // Slurm only; default: one per process
+  std::optional<int> nodes;    // or pods; default: one per process
+  int restarts = 3;            // Kubernetes only: after failures, not preemptions
   std::string image;           // Kubernetes only
   std::string volume_claim;    // Kubernetes only
 };
 
-// A script for sbatch.
+// A script for sbatch. It draws a new secret whenever it runs.
 std::string slurm_script(const Job& job);
 
-// A List of an indexed Job, with one pod per process, and the headless Service that names its pods.
+// A List of a headless Service, the indexed Job whose pods it names, and a new Secret for them.
 Value kubernetes_manifest(const Job& job);
 
 }  // namespace millrace::cloud

@@ -110,13 +110,18 @@ std::vector<std::string> job_warnings(const Job& job, const RunConfig& config,
     warnings.emplace_back(
         "--backend nccl needs GPUs, but train.device is `cpu`; use `--backend gloo`");
   }
-  if (config.parallel.max_restarts > 0 && job.processes > 1) {
+  if (config.parallel.max_restarts > 0 && job.processes > 1 && job.volume_claim.empty()) {
     warnings.emplace_back(
         "parallel.max_restarts has no effect, because the scheduler starts the processes; remove "
         "it");
   }
   if (!job.volume_claim.empty()) {
     add_volume_warnings(config, run_dir, warnings);
+    if (job.gpus && job.processes > 1 && !job.nodes) {
+      warnings.emplace_back(
+          "each process gets its own pod, and GPUs of different pods use neither NVLink nor shared "
+          "memory; add `--nodes N` for one pod per node");
+    }
   }
   return warnings;
 }

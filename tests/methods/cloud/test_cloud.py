@@ -111,6 +111,7 @@ def test_a_slurm_script_requests_resources_by_node():
         ([*SLURM, "--memory-gib=1", "--set=parallel.memory_bytes=1e9"], "raise --memory-gib"),
         ([*SLURM, "--processes=2", "--set=parallel.max_restarts=1"], "no effect"),
         ([*SLURM, "--processes=2", "--backend=nccl"], "needs GPUs"),
+        ([*KUBERNETES, "--processes=2", "--gpus=1", "--set=train.device=cuda"], "one pod per node"),
         ([*KUBERNETES, "--set=data.path=/data"], "the image must contain it"),
         (with_run_dir(KUBERNETES, "/workspace"), "checkpoints are lost"),
         (with_run_dir(KUBERNETES, "../run"), "checkpoints are lost"),
@@ -129,8 +130,8 @@ def container_of(job):
 @pytest.mark.parametrize("version", ["1.31", "1.37"])
 def test_a_kubernetes_manifest_follows_the_schema(version):
     flags = ["--processes=2", "--gpus=1", "--memory-gib=8", "--minutes=60", "--name=lenet"]
-    service, job = json.loads(millrace(*KUBERNETES, *flags))["items"]
-    for resource in (service, job):
+    service, job, secret = json.loads(millrace(*KUBERNETES, *flags))["items"]
+    for resource in (service, job, secret):
         assert kubernetes_validate.validate(resource, version, strict=True) == version
 
     assert job["spec"]["completions"] == job["spec"]["parallelism"] == 2
@@ -141,6 +142,8 @@ def test_a_kubernetes_manifest_follows_the_schema(version):
         "WORLD_SIZE": "2",
         "MASTER_ADDR": "lenet-0.lenet",
         "MASTER_PORT": "29500",
+        "MILLRACE_JOIN_TIMEOUT_S": "600",
+        "MILLRACE_SECRET": None,
     }
 
     container_of(job)["workingDirectory"] = "/work"
@@ -148,15 +151,57 @@ def test_a_kubernetes_manifest_follows_the_schema(version):
         kubernetes_validate.validate(job, version, strict=True)
 
 
-@pytest.mark.parametrize("text", TEXTS)
-def test_a_kubernetes_manifest_passes_text_unchanged(text):
-    _, job = json.loads(millrace(*with_run_dir(KUBERNETES, text)))["items"]
-    # The kubelet reduces $$ to $, and replaces $(NAME) by a variable.
-    words = [
+def command_of(job):
+    """The kubelet reduces $$ to $, and replaces $(NAME) by a variable."""
+    return [
         re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "EXPANDED", word)
         for word in container_of(job)["command"]
     ]
-    assert words == ["millrace", "train", str(CONFIG), f"--run-dir={text}", "--resume=auto"]
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_a_kubernetes_manifest_passes_text_unchanged(text):
+    job = json.loads(millrace(*with_run_dir(KUBERNETES, text)))["items"][1]
+    assert command_of(job) == ["millrace", "train", str(CONFIG), f"--run-dir={text}", "--resume=auto"]
+
+
+def write_program(name, body):
+    Path(name).write_text(f"#!/bin/sh\n{body}\n")
+    Path(name).chmod(0o755)
+
+
+@pytest.mark.parametrize(("first", "second", "status"), [(0, 0, 0), (1, 2, 2), (143, 1, 1), (143, 0, 143)])
+def test_a_pod_runs_the_processes_of_a_node(first, second, status):
+    write_program("program", f"echo $RANK,$LOCAL_RANK; exit $((LOCAL_RANK ? {second} : {first}))")
+    flags = ["-n", 4, "--processes=4", "--nodes=2", "--gpus=1", "--program=./program"]
+    job = json.loads(millrace(*KUBERNETES, *flags))["items"][1]
+    assert job["spec"]["completions"] == 2
+    assert container_of(job)["resources"]["limits"] == {"cpu": "6", "nvidia.com/gpu": "2"}
+    assert {"name": "shm", "mountPath": "/dev/shm"} in container_of(job)["volumeMounts"]
+    variables = {each["name"]: each.get("value", "1") for each in container_of(job)["env"]}
+    done = subprocess.run(command_of(job), env=variables, capture_output=True, text=True, timeout=60)
+    assert (sorted(done.stdout.split()), done.returncode) == (["2,0", "3,1"], status)
+
+
+def test_only_failures_use_up_the_restarts_of_a_kubernetes_job():
+    job = json.loads(millrace(*KUBERNETES, "--processes=2", "--set=parallel.max_restarts=7"))["items"][1]
+    assert job["spec"]["backoffLimit"] == 14
+    stopped, preempted = (rule for rule in job["spec"]["podFailurePolicy"]["rules"] if rule["action"] == "Ignore")
+    assert 143 in stopped["onExitCodes"]["values"]
+    assert preempted["onPodConditions"][0]["type"] == "DisruptionTarget"
+
+
+def test_every_job_gets_a_new_secret():
+    write_program("srun", 'printf %s "$MILLRACE_SECRET"')
+    millrace(*SLURM, "-o", "job.sh")
+    secrets = set()
+    Path("job.json").touch(0o644)
+    for _ in range(2):
+        secrets.add(subprocess.check_output(["/bin/sh", "job.sh"], env={"PATH": "."}, text=True, timeout=60))
+        millrace(*KUBERNETES, "-o", "job.json")
+        assert Path("job.json").stat().st_mode & 0o077 == 0
+        secrets.add(json.loads(Path("job.json").read_text())["items"][2]["stringData"]["secret"])
+    assert len(secrets) == 4 and all(re.fullmatch("[0-9a-f]{64}", each) for each in secrets)
 
 
 @pytest.mark.parametrize(
@@ -173,7 +218,7 @@ def test_a_kubernetes_manifest_passes_text_unchanged(text):
         ([*SLURM, "--processes=2", "--nodes=3"], "--nodes"),
         ([*SLURM, "--image=millrace:1"], "kubernetes only"),
         (with_run_dir(SLURM, "a\r\nb"), "line break"),
-        ([*KUBERNETES, "--nodes=1"], "slurm only"),
+        ([*KUBERNETES, "--processes=2", "--nodes=3"], "--nodes"),
         (KUBERNETES[:-1], "--volume-claim"),
         (with_run_dir(KUBERNETES, os.fsdecode(b"\xff")), "UTF-8"),
     ],

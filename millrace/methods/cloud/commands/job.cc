@@ -1,5 +1,8 @@
 // millrace job: a Slurm or Kubernetes job file that runs `millrace train`.
 #include <fmt/format.h>
+#include <sys/stat.h>
+
+#include <algorithm>
 
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
@@ -55,8 +58,14 @@ cloud::Job checked_job(const JobArgs& args, const ParallelConfig& parallel) {
   if (args.program.empty()) {
     throw Error(ErrorCode::kInvalidArgument, "--program is empty; give a name or a path");
   }
-  job.cpus = job.cpus.value_or(cloud::cores_per_process(job, parallel));
+  // A GPU's worker is served by a loader thread and by NCCL's proxy thread, which polls.
+  job.cpus = job.cpus.value_or(cloud::cores_per_process(job, parallel) +
+                               2 * std::min(job.gpus.value_or(0), workers));
   job.command = job_command(args);
+  if (args.scheduler != "slurm" && parallel.max_restarts > 0 && job.processes > 1) {
+    job.restarts = parallel.max_restarts;
+    job.command.emplace_back("--set=parallel.max_restarts=0");  // Kubernetes makes them
+  }
   return job;
 }
 
@@ -79,6 +88,9 @@ int run_job(const CommandArgs& parsed, Output& output) {
     warnings.push(Value::of(warning));
   }
   if (!args.output.empty()) {
+    if (!slurm) {
+      ::umask(S_IRWXG | S_IRWXO);  // the file holds the job's secret
+    }
     write_file_atomically(args.output, text);
     document.set("path", Value::of(args.output));
     output.text(fmt::format("written to {}; next: {} {}\n", args.output,
