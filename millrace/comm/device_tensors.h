@@ -1,25 +1,20 @@
-// What communication needs of tensors that may be on a device: handing them from one thread's
-// stream to another's, staging them in host memory, and summing them. Any thread.
+// What communication needs of tensors that may be on a device: staging them in host memory, and
+// summing them. Any thread.
 #pragma once
 
 #include <ATen/core/Tensor.h>
-#include <c10/core/Stream.h>
 
 #include <vector>
 
-namespace millrace {
+#include "millrace/device/copies.h"
+#include "millrace/device/streams.h"
 
-// A stream for a background thread, which sets it and its device with a c10::StreamGuard.
-c10::Stream background_stream(at::Device device);
+namespace millrace {
 
 // Waits for this thread's stream on `device`, so that other threads may use its results.
 void finish_stream(at::Device device);
 
-// For a tensor that another thread allocated: once freed, its memory is not reused until this
-// thread's stream has run. Does nothing for an undefined tensor.
-void record_on_stream(const at::Tensor& tensor);
-
-// A contiguous copy in host memory, pinned where libtorch can. A host tensor is returned as it is.
+// start_download(), for which the host waits.
 at::Tensor staged_on_host(const at::Tensor& tensor);
 
 // float32 for float16 and bfloat16; other dtypes are summed as they are.

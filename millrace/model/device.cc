@@ -118,7 +118,9 @@ DeviceStream::DeviceStream(at::Device device) {
 }
 
 void DeviceStream::run(const std::function<void()>& work) const {
+  const DeviceEvent earlier = DeviceEvent::record(device());
   const c10::OptionalStreamGuard guard(stream_);  // sets the device too
+  earlier.wait();
   work();
   synchronize(device());
 }
@@ -129,13 +131,6 @@ void release_cached_memory(at::Device device) {
                         : dynamic_cast<c10::DeviceAllocator*>(c10::GetAllocator(device.type()));
   if (allocator != nullptr) {
     allocator->emptyCache();
-  }
-}
-
-void synchronize(at::Device device) {
-  if (!device.is_cpu()) {
-    const c10::impl::VirtualGuardImpl guard(device.type());
-    guard.synchronizeStream(guard.getStream(device));
   }
 }
 

@@ -14,6 +14,8 @@
 
 #include "millrace/core/device_window.h"
 #include "millrace/core/precision.h"
+#include "millrace/device/copies.h"
+#include "millrace/device/streams.h"
 
 namespace millrace {
 
@@ -40,7 +42,8 @@ class DeviceStream {
   explicit DeviceStream(at::Device device = at::kCPU);
 
   at::Device device() const { return stream_ ? stream_->device() : at::Device(at::kCPU); }
-  // Makes them this thread's current ones for `work`, and then waits for the stream.
+  // Makes them this thread's current ones for `work`, and then waits for the stream. The work runs
+  // after what this thread has queued on the device before.
   void run(const std::function<void()>& work) const;
 
  private:
@@ -49,23 +52,5 @@ class DeviceStream {
 
 // Returns what libtorch's allocator has cached on the device, for any stream, to the driver.
 void release_cached_memory(at::Device device);
-
-// Waits for this thread's current stream on the device. The CPU has nothing to wait for.
-void synchronize(at::Device device);
-
-// Brings a tensor there; one that is there, or undefined, stays as it is.
-inline void move_to(at::Tensor& tensor, at::Device device) {
-  if (tensor.defined() && tensor.device() != device) {
-    tensor = tensor.to(device);
-  }
-}
-inline at::Tensor on_device(at::Tensor tensor, at::Device device) {
-  move_to(tensor, device);
-  return tensor;
-}
-inline at::Tensor on_host(at::Tensor tensor) {
-  move_to(tensor, at::kCPU);
-  return tensor;
-}
 
 }  // namespace millrace
