@@ -11,11 +11,33 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/comm/device_tensors.h"
 #include "millrace/comm/inproc/group.h"
 #include "millrace/comm/notes.h"
+#include "millrace/device/streams.h"
 
 namespace millrace {
+
+namespace {
+
+// A message's payload. The sender's stream may still be computing it.
+struct SentTensor {
+  static SentTensor of(at::Tensor sent) {
+    DeviceEvent event = DeviceEvent::record(sent);
+    return {std::move(sent), std::move(event)};
+  }
+
+  // For the calling thread's stream.
+  at::Tensor take() {
+    ready.wait();
+    record_on_stream(tensor);
+    return std::move(tensor);
+  }
+
+  at::Tensor tensor;
+  DeviceEvent ready;
+};
+
+}  // namespace
 
 // Lock order: `mutex`, then those inside mailboxes and meetings.
 struct InprocWorld::State {
@@ -36,7 +58,7 @@ struct InprocWorld::State {
 
   const double timeout_s;
   const double spin_s;  // by the whole world: its other ranks want the cores, too
-  Mailboxes<at::Tensor> boxes;
+  Mailboxes<SentTensor> boxes;
   std::vector<int> all_ranks;
   std::mutex mutex;
   // By lane, stage and ranks: how often each rank called, and the groups that not all have joined
@@ -95,10 +117,7 @@ class InprocWorld::Member final : public Communicator {
   Transfer send(int to, const MessageTag& tag, at::Tensor tensor) override {
     const Transfer transfer = transfer_of(tensor, 0);
     const Fingerprint fingerprint = fingerprint_of(tensor);
-    if (tensor.defined()) {
-      finish_stream(tensor.device());
-    }
-    world_.boxes.send(rank_, to, tag, fingerprint, std::move(tensor));
+    world_.boxes.send(rank_, to, tag, fingerprint, SentTensor::of(std::move(tensor)));
     return transfer;
   }
 
@@ -107,8 +126,7 @@ class InprocWorld::Member final : public Communicator {
   at::Tensor receive(int from, const MessageTag& tag, const Fingerprint* expected,
                      Transfer* transfer) override {
     double wait_s = 0;
-    at::Tensor tensor = world_.boxes.receive(rank_, from, tag, expected, &wait_s);
-    record_on_stream(tensor);
+    at::Tensor tensor = world_.boxes.receive(rank_, from, tag, expected, &wait_s).take();
     if (transfer != nullptr) {
       *transfer = transfer_of(tensor, wait_s);
     }
@@ -116,16 +134,15 @@ class InprocWorld::Member final : public Communicator {
   }
 
   bool receive_any(uint16_t lane, double wait_s, Arrived& arrived, Transfer* transfer) override {
-    Mailboxes<at::Tensor>::Arrival arrival;
+    Mailboxes<SentTensor>::Arrival arrival;
     double waited_s = 0;
     const bool found = world_.boxes.receive_any(rank_, lane, wait_s, arrival, &waited_s);
     if (transfer != nullptr) {
       transfer->wait_s += waited_s;
-      transfer->bytes += transfer_of(arrival.payload, 0).bytes;
+      transfer->bytes += transfer_of(arrival.payload.tensor, 0).bytes;
     }
     if (found) {
-      record_on_stream(arrival.payload);
-      arrived = {arrival.from, arrival.tag, std::move(arrival.payload)};
+      arrived = {arrival.from, arrival.tag, arrival.payload.take()};
     }
     return found;
   }
@@ -195,7 +212,7 @@ std::vector<RankWait> InprocWorld::waits() const {
   std::vector<RankWait> waits;
   for (const int rank : state_->all_ranks) {
     for (const auto& wait : state_->boxes.waiting(rank)) {
-      if (wait.from != Mailboxes<at::Tensor>::kAnybody) {
+      if (wait.from != Mailboxes<SentTensor>::kAnybody) {
         waits.push_back(
             {.rank = rank, .from = wait.from, .tag = wait.tag, .waited_s = wait.waited_s});
       }
@@ -206,7 +223,7 @@ std::vector<RankWait> InprocWorld::waits() const {
 
 void InprocWorld::deliver(int from, int to, const MessageTag& tag, const Fingerprint& fingerprint,
                           at::Tensor tensor) {
-  state_->boxes.send(from, to, tag, fingerprint, std::move(tensor));
+  state_->boxes.send(from, to, tag, fingerprint, SentTensor::of(std::move(tensor)));
 }
 
 const AbortFlag& InprocWorld::abort_flag() const { return state_->boxes.abort_flag(); }
