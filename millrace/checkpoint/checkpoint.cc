@@ -4,12 +4,14 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <filesystem>
 #include <set>
 #include <utility>
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/checkpoint/slices.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
@@ -28,6 +30,24 @@ const StoredTensor& stored_tensor(const SafetensorsFile& file, const std::string
     throw damaged_checkpoint(file, fmt::format("tensor {} is missing", in_quotes(key)));
   }
   return *stored;
+}
+
+void check_contents(const SafetensorsFile& file, const std::vector<TensorEntry>& expected) {
+  std::set<std::string> names;
+  for (const TensorEntry& entry : expected) {
+    const StoredTensor& stored = stored_tensor(file, entry.name);
+    if (dtype_name(stored.dtype) != entry.dtype || stored.shape != entry.shape) {
+      throw damaged_checkpoint(
+          file, fmt::format("tensor {}: expected {} [{}], found {} [{}]", entry.name, entry.dtype,
+                            fmt::join(entry.shape, ", "), dtype_name(stored.dtype),
+                            fmt::join(stored.shape, ", ")));
+    }
+    names.insert(entry.name);
+  }
+  if (names.size() != file.tensors().size()) {
+    throw damaged_checkpoint(file, fmt::format("it holds {} tensors, but the manifest names {}",
+                                               file.tensors().size(), names.size()));
+  }
 }
 
 }  // namespace
@@ -70,16 +90,10 @@ CheckpointReader::CheckpointReader(const std::string& path)
   for (const TensorEntry& entry : manifest_.replica_tensors) {
     add(entry, kReplicaTensorsFile);
   }
-  std::map<std::string, std::set<std::string>> listed;
-  for (const auto& [name, entry] : entries_) {
-    for (const TensorSlice& slice : entry.slices) {
-      listed[slice.file].insert(slice.key);
-    }
-  }
-  for (const auto& [name, file] : files_) {
-    if (listed[name].size() != file.tensors().size()) {
-      throw damaged_checkpoint(file, fmt::format("it holds {} tensors, but the manifest names {}",
-                                                 file.tensors().size(), listed[name].size()));
+  std::error_code ignored;
+  for (const auto& [file, tensors] : expected_) {
+    if (expected_.size() <= kMostOpenFiles || !fs::exists(fs::path(path_) / file, ignored)) {
+      open(file);
     }
   }
 }
@@ -98,7 +112,7 @@ std::vector<NamedTensor> CheckpointReader::read_extra_file(const char* name,
   if (expected == manifest_.identity.values.end()) {
     return {};
   }
-  SafetensorsFile& file = open(name);
+  SafetensorsFile file((fs::path(path_) / name).string());
   std::vector<NamedTensor> tensors;
   uint32_t checksum = 0;
   for (const StoredTensor& stored : file.tensors()) {
@@ -113,7 +127,15 @@ std::vector<NamedTensor> CheckpointReader::read_extra_file(const char* name,
 }
 
 SafetensorsFile& CheckpointReader::open(const std::string& file) {
-  return files_.try_emplace(file, (fs::path(path_) / file).string()).first->second;
+  if (const auto found = files_.find(file); found != files_.end()) {
+    return found->second;
+  }
+  if (files_.size() == kMostOpenFiles) {
+    files_.erase(files_.begin());
+  }
+  SafetensorsFile opened((fs::path(path_) / file).string());
+  check_contents(opened, expected_.at(file));
+  return files_.emplace(file, std::move(opened)).first->second;
 }
 
 // Version 1 lists them in a file of their own, without shapes.
@@ -127,8 +149,12 @@ void CheckpointReader::add_replicas_of_version_1() {
   expect_artifact(reader, "replicas", 1);
   reader.object("layout");  // must be an object
   manifest_.replica_layout = *reader.raw("layout");
+  std::optional<SafetensorsFile> file;
   for (Reader& item : reader.objects("tensors")) {
-    const StoredTensor& stored = stored_tensor(open(kReplicaTensorsFile), item.text("name"));
+    if (!file) {
+      file.emplace((fs::path(path_) / kReplicaTensorsFile).string());
+    }
+    const StoredTensor& stored = stored_tensor(*file, item.text("name"));
     manifest_.replica_tensors.push_back({stored.name, "", dtype_name(stored.dtype), stored.shape,
                                          static_cast<uint32_t>(item.count("crc32", 0))});
     item.finish();
@@ -143,41 +169,41 @@ void CheckpointReader::add(const TensorEntry& entry, const char* file) {
         {file, entry.name, std::vector<int64_t>(entry.shape.size()), entry.shape, entry.crc32});
   }
   for (const TensorSlice& slice : slices) {
-    const SafetensorsFile& holder = open(slice.file);
-    const StoredTensor& stored = stored_tensor(holder, slice.key);
-    if (dtype_name(stored.dtype) != entry.dtype || stored.shape != slice.shape) {
-      throw damaged_checkpoint(
-          holder, fmt::format("tensor {}: expected {} [{}], found {} [{}]", slice.key, entry.dtype,
-                              fmt::join(slice.shape, ", "), dtype_name(stored.dtype),
-                              fmt::join(stored.shape, ", ")));
-    }
+    expected_[slice.file].push_back({slice.key, "", entry.dtype, slice.shape});
   }
 }
 
-at::Tensor CheckpointReader::read_slice(const TensorSlice& slice) {
+void CheckpointReader::read_slice(const TensorSlice& slice, const at::Tensor& target) {
   SafetensorsFile& file = open(slice.file);
-  at::Tensor tensor = file.read(stored_tensor(file, slice.key));
+  const at::Tensor tensor =
+      target.is_contiguous() ? target : at::empty(slice.shape, target.options());
+  file.read_into(stored_tensor(file, slice.key), tensor);
   const uint32_t found = crc32_of(tensor.data_ptr(), tensor.nbytes());
   if (found != slice.crc32) {
     throw damaged_checkpoint(file, fmt::format("tensor {}: expected checksum {:08x}, found {:08x}",
                                                slice.key, slice.crc32, found));
   }
-  return tensor;
+  if (!tensor.is_same(target)) {
+    target.copy_(tensor);
+  }
 }
 
-at::Tensor CheckpointReader::read(const std::string& name) {
+at::Tensor CheckpointReader::read(const std::string& name,
+                                  const std::vector<StridedRange>& ranges) {
   const auto alias = manifest_.aliases.find(name);
   const TensorEntry& entry = entries_.at(alias == manifest_.aliases.end() ? name : alias->second);
-  if (entry.slices.size() == 1) {
-    return read_slice(entry.slices.front());
-  }
+  const std::vector<RangeSlice> wanted = slices_of_ranges(entry.shape, ranges);
   at::Tensor whole = at::empty(entry.shape, dtype_of(entry));
   for (const TensorSlice& slice : entry.slices) {
+    if (std::ranges::none_of(
+            wanted, [&](const RangeSlice& each) { return slices_overlap(each.slice, slice); })) {
+      continue;
+    }
     at::Tensor block = whole;
     for (std::size_t axis = 0; axis < slice.shape.size(); ++axis) {
       block = block.narrow(static_cast<int64_t>(axis), slice.offsets[axis], slice.shape[axis]);
     }
-    block.copy_(read_slice(slice));
+    read_slice(slice, block);
   }
   return whole;
 }

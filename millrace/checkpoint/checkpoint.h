@@ -9,6 +9,7 @@
 #include "millrace/checkpoint/named_tensor.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/core/checkpoint.h"
+#include "millrace/core/shard_range.h"
 
 namespace millrace {
 
@@ -35,15 +36,20 @@ std::optional<std::string> find_checkpoint(const std::string& path);
 // The same, but throws Error(kBadFile) if there is none.
 std::string resolve_checkpoint(const std::string& path);
 
-// Keeps the files open, so that the checkpoint may be deleted meanwhile.
+// Keeps the files open, so that the checkpoint may be deleted meanwhile. If there are more than
+// kMostOpenFiles, each is opened and checked only when it is needed.
 class CheckpointReader {
  public:
+  static constexpr std::size_t kMostOpenFiles = 128;
+
   // Checks that the files hold the tensors of the manifest, and no others. Reads none of them.
   explicit CheckpointReader(const std::string& path);
 
   const CheckpointManifest& manifest() const { return manifest_; }
-  // A tensor of the manifest, also a replica's or by an alias. Verifies its checksum.
-  at::Tensor read(const std::string& name);
+  // A tensor of the manifest, also a replica's or by an alias. Verifies its checksum. With
+  // `ranges` of its flattened elements, reads only the slices that hold these, and leaves the other
+  // elements uninitialized.
+  at::Tensor read(const std::string& name, const std::vector<StridedRange>& ranges = {});
   // Those of the caller's state, if it saved any.
   std::vector<NamedTensor> read_user_tensors();
   std::vector<NamedTensor> read_data_tensors();
@@ -53,12 +59,13 @@ class CheckpointReader {
   SafetensorsFile& open(const std::string& file);
   void add_replicas_of_version_1();
   void add(const TensorEntry& entry, const char* file);
-  at::Tensor read_slice(const TensorSlice& slice);
+  void read_slice(const TensorSlice& slice, const at::Tensor& target);
 
   std::string path_;
   CheckpointManifest manifest_;
   std::map<std::string, SafetensorsFile> files_;
   std::map<std::string, TensorEntry> entries_;  // a tensor that is stored whole has one slice here
+  std::map<std::string, std::vector<TensorEntry>> expected_;  // by file: its slices, named by key
 };
 
 struct LoadedCheckpoint {

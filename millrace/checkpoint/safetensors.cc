@@ -15,6 +15,7 @@
 #include <utility>
 
 #include "millrace/base/document.h"
+#include "millrace/base/file.h"
 #include "millrace/base/safetensors_header.h"
 #include "millrace/base/text.h"
 #include "millrace/model/layer.h"
@@ -181,6 +182,15 @@ at::Tensor SafetensorsFile::read(const StoredTensor& stored) {
   return read_stored(stored, std::bind_front(&SafetensorsFile::read_bytes, this));
 }
 
+void SafetensorsFile::read_into(const StoredTensor& stored, const at::Tensor& target) {
+  MILLRACE_CHECK(
+      target.is_contiguous() && static_cast<int64_t>(target.nbytes()) == stored.end - stored.begin,
+      stored.name);
+  if (target.numel() > 0) {
+    read_bytes(static_cast<uint64_t>(stored.begin), target.nbytes(), target.data_ptr());
+  }
+}
+
 void SafetensorsFile::read_bytes(uint64_t offset, std::size_t bytes, void* destination) {
   stream_.seekg(static_cast<std::streamoff>(offset));
   if (!stream_.read(static_cast<char*>(destination), static_cast<std::streamsize>(bytes))) {
@@ -188,6 +198,27 @@ void SafetensorsFile::read_bytes(uint64_t offset, std::size_t bytes, void* desti
                 fmt::format("cannot read {} bytes at offset {}", bytes, offset))
         .in_file(path_);
   }
+}
+
+SafetensorsWriter::SafetensorsWriter(const std::string& path, std::vector<TensorEntry> tensors)
+    : tensors_(std::move(tensors)), file_(path) {
+  file_.append(safetensors_header(tensors_));
+}
+
+uint32_t SafetensorsWriter::write(const at::Tensor& values) {
+  const TensorEntry& entry = tensors_.at(checksums_.size());
+  const at::Tensor dense = values.cpu().contiguous();
+  MILLRACE_CHECK(dense.numel() == c10::multiply_integers(entry.shape) &&
+                     dense.scalar_type() == dtype_of(entry),
+                 entry.name);
+  file_.append({static_cast<const char*>(dense.data_ptr()), dense.nbytes()});
+  return checksums_[entry.name] = crc32_of(dense.data_ptr(), dense.nbytes());
+}
+
+TensorChecksums SafetensorsWriter::finish() {
+  MILLRACE_CHECK(checksums_.size() == tensors_.size());
+  file_.finish();
+  return checksums_;
 }
 
 }  // namespace millrace

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/base/file_writer.h"
 #include "millrace/checkpoint/named_tensor.h"
 #include "millrace/core/checkpoint.h"
 
@@ -48,6 +49,8 @@ class SafetensorsFile {
   const std::vector<StoredTensor>& tensors() const { return tensors_; }
   const StoredTensor* find(const std::string& name) const;  // null if there is none
   at::Tensor read(const StoredTensor& stored);
+  // `target` is contiguous, on the host, and of the stored size.
+  void read_into(const StoredTensor& stored, const at::Tensor& target);
 
  private:
   void read_bytes(uint64_t offset, std::size_t bytes, void* destination);
@@ -56,6 +59,24 @@ class SafetensorsFile {
   std::ifstream stream_;
   std::vector<StoredTensor> tensors_;
   std::map<std::string, std::size_t> index_;
+};
+
+using TensorChecksums = std::map<std::string, uint32_t>;  // CRC-32 by name
+
+// Writes a new file tensor by tensor. Errors are those of FileWriter.
+class SafetensorsWriter {
+ public:
+  SafetensorsWriter(const std::string& path, std::vector<TensorEntry> tensors);
+
+  // The next tensor's elements, in any shape and on any device. Returns their checksum.
+  uint32_t write(const at::Tensor& values);
+  // After the last tensor. Flushes the file to disk.
+  TensorChecksums finish();
+
+ private:
+  std::vector<TensorEntry> tensors_;
+  FileWriter file_;
+  TensorChecksums checksums_;
 };
 
 // Name, layer, dtype and shape; no checksum.

@@ -2,12 +2,12 @@
 
 #include <fcntl.h>
 #include <fmt/format.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
 #include <cstdio>
 #include <cstring>
+#include <random>
 #include <tuple>
 #include <utility>
 
@@ -117,11 +117,12 @@ void put_in_place(const fs::path& aside, const fs::path& target) {
 
 CheckpointWriter::CheckpointWriter(const std::string& dir, CheckpointManifest manifest,
                                    int64_t keep)
-    : dir_(dir),
+    : given_dir_(dir),
+      dir_(fs::absolute(dir)),
       manifest_(std::move(manifest)),
       keep_(keep),
       name_(fmt::format("{}{:08d}", kPrefix, manifest_.step)),
-      aside_(dir_ / fmt::format(".{}.{}", name_, ::getpid())) {
+      aside_(dir_ / fmt::format(".{}.{:08x}", name_, std::random_device()())) {
   make_directories(dir);
   remove_leftovers(dir_);
   std::error_code ignored;
@@ -129,6 +130,7 @@ CheckpointWriter::CheckpointWriter(const std::string& dir, CheckpointManifest ma
     // Also before the save: repeated kills between a save and its cleanup would fill the disk.
     remove_old(dir_, trim(read_file(dir_ / kLatestFile)), keep_);
   }
+  make_directories(aside_);
 }
 
 CheckpointWriter::~CheckpointWriter() {
@@ -137,12 +139,20 @@ CheckpointWriter::~CheckpointWriter() {
   fs::remove_all(aside_, ignored);
 }
 
+void CheckpointWriter::edit(const ManifestEdit& change) {
+  const std::lock_guard lock(manifest_mutex_);
+  if (in_place_) {
+    edit_manifest(dir_ / name_, change);
+  } else {
+    change(manifest_);
+  }
+}
+
 void CheckpointWriter::start_file(const char* name, const std::vector<TensorEntry>& tensors) {
   if (file_) {
     file_->finish();
   }
-  make_directories(aside_);
-  file_.emplace(aside_ / name).append(safetensors_header(tensors));
+  file_.emplace((aside_ / name).string(), tensors);
 }
 
 void CheckpointWriter::write(const at::Tensor& tensor) {
@@ -155,11 +165,7 @@ void CheckpointWriter::write(const at::Tensor& tensor) {
   }
   TensorEntry& entry = written_ < num_shared ? manifest_.tensors[written_]
                                              : manifest_.replica_tensors.at(written_ - num_shared);
-  const at::Tensor dense = tensor.cpu().contiguous();
-  MILLRACE_CHECK(dense.sizes().equals(entry.shape) && dense.scalar_type() == dtype_of(entry),
-                 entry.name);
-  entry.crc32 = crc32_of(dense.data_ptr(), dense.nbytes());
-  file_->append({static_cast<const char*>(dense.data_ptr()), dense.nbytes()});
+  entry.crc32 = file_->write(tensor);
   ++written_;
 }
 
@@ -180,37 +186,40 @@ void CheckpointWriter::write_extra_file(const char* file_name, const char* check
   for (const auto& [name, tensor] : tensors) {
     entries.push_back(entry_of({name, "", tensor}));
   }
-  make_directories(aside_);
-  FileWriter file(aside_ / file_name);
-  file.append(safetensors_header(entries));
+  SafetensorsWriter file((aside_ / file_name).string(), std::move(entries));
   uint32_t checksum = 0;
   for (const auto& [name, tensor] : tensors) {
-    const at::Tensor dense = tensor.cpu().contiguous();
-    checksum += crc32_of(dense.data_ptr(), dense.nbytes());
-    file.append({static_cast<const char*>(dense.data_ptr()), dense.nbytes()});
+    checksum += file.write(tensor);
   }
   file.finish();
+  const std::lock_guard lock(manifest_mutex_);
   manifest_.identity.values[checksum_key] = std::to_string(checksum);
 }
 
 std::string CheckpointWriter::commit(bool finite) {
-  MILLRACE_CHECK(written_ == manifest_.tensors.size() + manifest_.replica_tensors.size());
-  if (!file_) {
-    start_file(kTensorsFile, {});
+  if (manifest_.tensors.empty() || manifest_.tensors.front().slices.empty()) {
+    MILLRACE_CHECK(written_ == manifest_.tensors.size() + manifest_.replica_tensors.size());
+    if (!file_) {
+      start_file(kTensorsFile, {});
+    }
+    file_->finish();
   }
-  file_->finish();
-  manifest_.finite = finite;
-  write_file_atomically(aside_ / kManifestFile, to_json(to_value(manifest_)) + "\n");
-  put_in_place(aside_, dir_ / name_);
+  {
+    const std::lock_guard lock(manifest_mutex_);
+    manifest_.finite = finite;
+    write_file_atomically(aside_ / kManifestFile, to_json(to_value(manifest_)) + "\n");
+    put_in_place(aside_, dir_ / name_);
+    in_place_ = true;
+  }
   sync_directory(dir_);
   write_file_atomically(dir_ / kLatestFile, name_ + "\n");
   if (keep_ > 0) {
     remove_old(dir_, name_, keep_);
   }
-  return dir_ / name_;
+  return path();
 }
 
-void edit_manifest(const std::string& path, const std::function<void(CheckpointManifest&)>& edit) {
+void edit_manifest(const std::string& path, const ManifestEdit& edit) {
   const fs::path file = fs::path(path) / kManifestFile;
   CheckpointManifest manifest = manifest_from(read_document(file));
   edit(manifest);

@@ -7,23 +7,35 @@
 #include <filesystem>
 #include <functional>
 #include <map>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <vector>
 
-#include "millrace/base/file_writer.h"
+#include "millrace/checkpoint/safetensors.h"
 #include "millrace/core/checkpoint.h"
 
 namespace millrace {
 
+using ManifestEdit = std::function<void(CheckpointManifest&)>;
+
 // One writer at a time per folder. Throws kNoSpace or kBadFile; earlier checkpoints stay intact.
 class CheckpointWriter {
  public:
-  // `manifest` lists the tensors, without checksums. `keep`: see commit().
+  // `manifest` lists the tensors. Either write() gets them all, or they are all in slices, whose
+  // files others put into the hidden folder. `keep`: see commit().
   CheckpointWriter(const std::string& dir, CheckpointManifest manifest, int64_t keep);
   ~CheckpointWriter();  // removes what was not committed
   CheckpointWriter(const CheckpointWriter&) = delete;
   CheckpointWriter& operator=(const CheckpointWriter&) = delete;
+
+  // Below `dir` as it was given: the checkpoint after commit(), and its new folder before.
+  std::string path() const { return given_dir_ / name_; }
+  std::string hidden_path() const { return given_dir_ / aside_.filename(); }
+
+  // Changes the manifest, also after commit(). Another thread may call it meanwhile, if it leaves
+  // the lists of tensors alone.
+  void edit(const ManifestEdit& change);
 
   // The next of the manifest's `tensors`, and after those the next of its `replica_tensors`.
   void write(const at::Tensor& tensor);
@@ -41,16 +53,19 @@ class CheckpointWriter {
                         const std::map<std::string, at::Tensor>& tensors);
   void start_file(const char* name, const std::vector<TensorEntry>& tensors);
 
-  std::filesystem::path dir_;
+  std::filesystem::path given_dir_;
+  std::filesystem::path dir_;  // absolute, in case the working directory changes
   CheckpointManifest manifest_;
   int64_t keep_;
   std::string name_;
   std::filesystem::path aside_;
-  std::optional<FileWriter> file_;
+  std::optional<SafetensorsWriter> file_;
   std::size_t written_ = 0;
+  std::mutex manifest_mutex_;
+  bool in_place_ = false;  // guarded by it
 };
 
 // Changes the manifest of the checkpoint at `path`, atomically.
-void edit_manifest(const std::string& path, const std::function<void(CheckpointManifest&)>& edit);
+void edit_manifest(const std::string& path, const ManifestEdit& edit);
 
 }  // namespace millrace

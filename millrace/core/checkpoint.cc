@@ -14,8 +14,6 @@
 namespace millrace {
 namespace {
 
-constexpr std::size_t kMaxSlices = 16384;  // of one tensor; all pairs are checked for overlap
-
 std::string nonempty_text(Reader& reader, const char* key) {
   std::string text = reader.text(key);
   if (text.empty()) {
@@ -63,21 +61,11 @@ TensorSlice slice_from(Reader& reader, const std::vector<int64_t>& whole) {
   return slice;
 }
 
-bool slices_overlap(const TensorSlice& a, const TensorSlice& b) {
-  for (std::size_t axis = 0; axis < a.shape.size(); ++axis) {
-    if (std::max(a.offsets[axis], b.offsets[axis]) >=
-        std::min(a.offsets[axis] + a.shape[axis], b.offsets[axis] + b.shape[axis])) {
-      return false;
-    }
-  }
-  return true;
-}
-
 std::vector<TensorSlice> slices_from(Reader& reader, const std::vector<int64_t>& whole) {
   std::vector<Reader> items = reader.objects("slices");
-  if (items.empty() || items.size() > kMaxSlices) {
-    throw reader.error("slices",
-                       fmt::format("expected 1 to {} slices, found {}", kMaxSlices, items.size()));
+  if (items.empty() || items.size() > kMaxTensorSlices) {
+    throw reader.error(
+        "slices", fmt::format("expected 1 to {} slices, found {}", kMaxTensorSlices, items.size()));
   }
   std::vector<TensorSlice> slices;
   int64_t uncovered = checked_elements(reader, whole);
@@ -165,6 +153,16 @@ void read_version_2_keys(Reader& reader, std::set<std::string>& names,
 }
 
 }  // namespace
+
+bool slices_overlap(const TensorSlice& a, const TensorSlice& b) {
+  for (std::size_t axis = 0; axis < a.shape.size(); ++axis) {
+    if (std::max(a.offsets[axis], b.offsets[axis]) >=
+        std::min(a.offsets[axis] + a.shape[axis], b.offsets[axis] + b.shape[axis])) {
+      return false;
+    }
+  }
+  return true;
+}
 
 TensorEntry tensor_entry_from(Reader& reader) {
   TensorEntry tensor{nonempty_text(reader, "name"), reader.text("layer"),

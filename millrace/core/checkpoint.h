@@ -23,6 +23,11 @@ struct TensorSlice {
   bool operator==(const TensorSlice&) const = default;
 };
 
+inline constexpr std::size_t kMaxTensorSlices = 16384;  // all pairs are checked for overlap
+
+// Whether two slices of one tensor have an element in common.
+bool slices_overlap(const TensorSlice& a, const TensorSlice& b);
+
 struct TensorEntry {
   std::string name;  // "conv1.weight"; optimizer state: "conv1.weight/velocity"
   std::string layer;

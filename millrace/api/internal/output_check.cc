@@ -3,6 +3,7 @@
 #include <fstream>
 
 #include "millrace/base/paths.h"
+#include "millrace/checkpoint/part_files.h"
 #include "millrace/config/parse.h"
 #include "millrace/report/run_folder.h"
 
@@ -52,6 +53,12 @@ void OutputCheck::add_checkpoint(const std::filesystem::path& folder) {
   for (const char* name : {kManifestFile, kTensorsFile, kReplicaTensorsFile, kUserTensorsFile,
                            kDataTensorsFile, "replicas.json"}) {
     inputs_.file(folder / name);
+  }
+  std::error_code ignored;
+  for (const auto& entry : std::filesystem::directory_iterator(folder, ignored)) {
+    if (is_part_file_name(entry.path().filename().string())) {
+      inputs_.file(entry.path());
+    }
   }
 }
 
