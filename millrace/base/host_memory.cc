@@ -37,6 +37,17 @@ std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root
   return pools;
 }
 
+MemoryPool available_memory_pool(const std::string& root) {
+  MemoryPool pool{machine_id() + " available", std::numeric_limits<double>::max()};
+  std::ifstream file(root + "/proc/meminfo");
+  for (std::string word; file >> word;) {
+    if (double kib = 0; word == "MemAvailable:" && file >> kib) {
+      pool.bytes = kib * 1024;
+    }
+  }
+  return pool;
+}
+
 double host_memory_bytes(const std::string& root) {
   const std::vector<MemoryPool> pools = host_memory_pools(1, root);
   return std::ranges::min_element(pools, {}, &MemoryPool::bytes)->bytes;

@@ -18,6 +18,10 @@ struct MemoryPool {
 // shares and reclaims them. `root` is prepended to all paths.
 std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root = "");
 
+// What the host can still give out without swapping, after all programs' use. Unlimited if the
+// kernel does not say.
+MemoryPool available_memory_pool(const std::string& root = "");
+
 // The least of the host's RAM and the cgroup limits.
 double host_memory_bytes(const std::string& root = "");
 

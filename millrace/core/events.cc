@@ -18,6 +18,7 @@ void Callback::append(const Callback& other) {
   on_heartbeat.append(other.on_heartbeat);
   on_detail.append(other.on_detail);
   on_brief.append(other.on_brief);
+  on_state_taken.append(other.on_state_taken);
   if (other.stop_requested) {
     stop_requested = [first = stop_requested, second = other.stop_requested] {
       return (first && first()) || second();

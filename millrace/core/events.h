@@ -130,6 +130,9 @@ struct Callback {
 
   Handlers<const std::string&> on_detail{};  // a note for verbose output; if unset, on_note gets it
   Handlers<const std::string&> on_brief{};   // the plan or the result, in place of on_summary
+  // At the step that a checkpoint holds. on_checkpoint follows once it is on disk, which is some
+  // steps later if it is written in the background.
+  Handlers<const CheckpointEvent&> on_state_taken{};
 
   bool should_stop() const { return stop_requested && stop_requested(); }
   // Adds the handlers of `other` after these.

@@ -189,6 +189,9 @@ struct TrainConfig {
   bool drop_last = false;  // leave out an epoch's last batch if it is not full
   // Methods' own tables [train.NAME], by name (config/hooks.h).
   Value method_options = Value::map();
+  // Whether periodic checkpoints are written while training goes on, if a copy fits into memory.
+  // Unset: only large ones.
+  std::optional<bool> checkpoint_in_background{};
   bool operator==(const TrainConfig&) const = default;
 };
 

@@ -36,6 +36,7 @@ EventDispatch::EventDispatch(Callback own) : own_(std::move(own)) {
   connect(&Callback::on_heartbeat);
   connect(&Callback::on_detail);
   connect(&Callback::on_brief);
+  connect(&Callback::on_state_taken);
   callback_.stop_requested = [this] {
     bool stops = false;
     call([&stops, added = added_] { stops = added->should_stop(); });

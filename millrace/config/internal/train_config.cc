@@ -223,6 +223,9 @@ TrainConfig train_from(Reader& reader, const TrainConfig& defaults) {
   config.checkpoint_every_steps =
       reader.count("checkpoint_every_steps", 0, config.checkpoint_every_steps);
   config.checkpoint_every_s = reader.quantity("checkpoint_every_s", config.checkpoint_every_s);
+  if (reader.has("checkpoint_in_background")) {
+    config.checkpoint_in_background = reader.boolean("checkpoint_in_background");
+  }
   config.on_nonfinite =
       choice(reader, "on_nonfinite", {"stop", "skip", "continue"}, config.on_nonfinite);
   config.drop_last = reader.boolean("drop_last", config.drop_last);
@@ -303,6 +306,9 @@ Value to_value(const TrainConfig& config) {
   table.set("checkpoint_every_epochs", Value::of(config.checkpoint_every_epochs));
   table.set("checkpoint_every_steps", Value::of(config.checkpoint_every_steps));
   table.set("checkpoint_every_s", Value::of(config.checkpoint_every_s));
+  if (config.checkpoint_in_background) {
+    table.set("checkpoint_in_background", Value::of(*config.checkpoint_in_background));
+  }
   table.set("keep_checkpoints", Value::of(config.keep_checkpoints));
   table.set("on_nonfinite", Value::of(config.on_nonfinite));
   table.set("drop_last", Value::of(config.drop_last));
