@@ -8,7 +8,9 @@
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/whole_parameter.h"
+#include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
+#include "millrace/train/state/state_parts.h"
 
 namespace millrace {
 namespace {
@@ -20,6 +22,7 @@ struct HeldTensor {
   std::vector<StridedRange> ranges{};  // as in StatePiece
   int64_t place = 0;                   // within its stage, the same on all replicas and parts
   bool is_offered = false;             // whether this replica supplies it to checkpoints
+  bool is_replicated = false;          // whether any equal replica could supply it
 };
 
 // `values` are the slot's elements from `first` on.
@@ -70,8 +73,9 @@ class ParameterLister {
     HeldTensor tensor = held_part(model_, slot, own.begin - slot.offset, values);
     tensor.whole.name += suffix;
     tensor.place = place;
-    tensor.is_offered =
-        !slot.is_copy && (in_shards || held_.replica == 0) && (held_.part == 0 || slot.is_shard());
+    const bool is_original = !slot.is_copy && (held_.part == 0 || slot.is_shard());
+    tensor.is_offered = is_original && (in_shards || held_.replica == 0);
+    tensor.is_replicated = is_original && layout == nullptr;
     tensors_.push_back(std::move(tensor));
   }
 
@@ -161,25 +165,61 @@ std::map<std::string, std::vector<HeldTensor>> places_by_name(
   return places;
 }
 
+// The replicas that divide a stage's state: the first in each process, if they are all equal.
+std::vector<int> supplying_replicas(const LocalRanks& ranks, const HeldStage& held) {
+  if (ranks.setup().has_rule()) {
+    const RuleTraits traits = find_rule(ranks.plan().rule).traits;
+    if (!traits.equal_replicas || traits.own_steps || traits.serves) {
+      return {0};
+    }
+  }
+  std::vector<int> replicas;
+  std::set<int> processes;
+  for (int replica = 0; replica < ranks.num_replicas(held.index); ++replica) {
+    const int rank = ranks.rank_of(held.index, replica, held.part);
+    if (processes.insert(ranks.world().process_of(rank)).second) {
+      replicas.push_back(replica);
+    }
+  }
+  return replicas;
+}
+
+// Adds what `replica` supplies of these tensors.
+void offer_tensors(std::vector<HeldTensor> tensors, int64_t section, int replica,
+                   const std::vector<int>& suppliers, std::vector<StatePiece>& offered) {
+  std::vector<StatePiece> replicated;
+  for (HeldTensor& tensor : tensors) {
+    const bool is_divided = tensor.is_replicated && suppliers.size() > 1;
+    if (is_divided || tensor.is_offered) {
+      (is_divided ? replicated : offered)
+          .push_back({std::move(tensor.whole), section << 32 | tensor.place,
+                      std::move(tensor.ranges), [values = tensor.values] { return values; }});
+    }
+  }
+  if (const auto own = std::ranges::find(suppliers, replica); own != suppliers.end()) {
+    for (StatePiece& piece :
+         share_of_pieces(std::move(replicated), static_cast<int>(own - suppliers.begin()),
+                         static_cast<int>(suppliers.size()))) {
+      offered.push_back(std::move(piece));
+    }
+  }
+}
+
 }  // namespace
 
-std::vector<StatePiece> SessionState::pieces() {
+std::vector<StatePiece> SessionState::pieces(bool divides) {
   ranks_.average_buffers();
   ConsensusWeights settled = ranks_.settle();
   std::vector<StatePiece> offered;
-  const auto offer = [&offered](int64_t section, std::vector<HeldTensor> tensors) {
-    for (HeldTensor& tensor : tensors) {
-      if (tensor.is_offered) {
-        offered.push_back({std::move(tensor.whole), section << 32 | tensor.place,
-                           std::move(tensor.ranges), [values = tensor.values] { return values; }});
-      }
-    }
-  };
   for (const int rank : ranks_.used()) {
     for (const int stage : ranks_.plan().stages_of_rank(rank)) {
       HeldStage& held = ranks_.worker(rank).held(stage);
-      offer(stage, ParameterLister(ranks_.model(), held).list(settled[{rank, stage}]));
-      offer(ranks_.plan().num_stages() + stage, held_buffers(held));
+      const std::vector<int> suppliers =
+          divides ? supplying_replicas(ranks_, held) : std::vector<int>{0};
+      offer_tensors(ParameterLister(ranks_.model(), held).list(settled[{rank, stage}]), stage,
+                    held.replica, suppliers, offered);
+      offer_tensors(held_buffers(held), ranks_.plan().num_stages() + stage, held.replica, suppliers,
+                    offered);
     }
   }
   return offered;
@@ -213,6 +253,20 @@ TensorLoaders SessionState::loaders() {
         copy_into(place, value);
       }
     };
+  }
+  return all;
+}
+
+std::map<std::string, std::vector<StridedRange>> SessionState::held_ranges() {
+  std::map<std::string, std::vector<StridedRange>> all;
+  for (const auto& [name, places] : places_by_name(ranks_.model(), ranks_.held_stages())) {
+    if (std::ranges::none_of(places,
+                             [](const HeldTensor& place) { return place.ranges.empty(); })) {
+      std::vector<StridedRange>& ranges = all[name];
+      for (const HeldTensor& place : places) {
+        ranges.insert(ranges.end(), place.ranges.begin(), place.ranges.end());
+      }
+    }
   }
   return all;
 }

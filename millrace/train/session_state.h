@@ -26,14 +26,17 @@ class SessionState {
   // This process's share of the state: all weights, as the replicas agree on them, and what the
   // optimizer keeps for each, then all buffers, from replica 0 of each stage. Collective; replicas
   // hold the average of their buffers afterwards. The values are views of the session's memory,
-  // on its devices.
-  std::vector<StatePiece> pieces();
+  // on its devices. With `divides`, the processes that hold equal replicas of a stage each supply
+  // an equal share of its weights and optimizer state.
+  std::vector<StatePiece> pieces(bool divides = false);
   // The whole state on the host in process 0, and nothing in the others. Collective.
   std::vector<NamedTensor> gather();
   // The same in every process; with `names`, only those tensors.
   std::vector<NamedTensor> gather_everywhere(const std::set<std::string>& names = {});
   // Only for the tensors of which this process holds a part. Shapes and dtypes must fit.
   TensorLoaders loaders();
+  // The elements that the loaders read, for the tensors of which they read only a part.
+  std::map<std::string, std::vector<StridedRange>> held_ranges();
   // Calls the loaders that have a value, and returns their number.
   std::size_t load(const StateDict& values);
   // Makes the optimizers keep the buffers that these tensors need, such as "fc.weight/velocity".

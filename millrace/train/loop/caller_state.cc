@@ -3,10 +3,8 @@
 #include <fmt/format.h>
 
 #include <exception>
-#include <filesystem>
 
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/writer.h"
 #include "millrace/train/between_processes.h"
 
 namespace millrace {
@@ -99,9 +97,9 @@ void CallerState::update_unsealed() {
   try {
     CheckpointManifest now;
     record(now);
-    for (auto& [path, recorded] : unsealed_) {
-      if (std::exchange(recorded, now) != now && std::filesystem::exists(path)) {
-        edit_manifest(path, [&now](CheckpointManifest& manifest) {
+    for (auto& [path, checkpoint] : unsealed_) {
+      if (std::exchange(checkpoint.recorded, now) != now) {
+        checkpoint.edit([&now](CheckpointManifest& manifest) {
           manifest.stream_state = now.stream_state;
           manifest.identity.values.erase(kOverridesKey);
           for (const auto& [key, value] : now.identity.values) {

@@ -2,11 +2,13 @@
 // optimizer settings changed during the run, and the caller's own text and tensors.
 #pragma once
 
+#include <functional>
 #include <map>
 #include <optional>
 #include <string>
 #include <utility>
 
+#include "millrace/checkpoint/writer.h"
 #include "millrace/train/loop/active_run.h"
 #include "millrace/train/state/checkpointing.h"
 
@@ -21,6 +23,9 @@ class CallerState {
   void restore(const ResumePoint& point);
   // The resumed checkpoint's text and tensors of the caller. Training discards them.
   std::pair<std::string, StateDict> take_user_state() { return std::exchange(user_state_, {}); }
+  void offer_user_state(std::string text, StateDict tensors) {
+    user_state_ = {std::move(text), std::move(tensors)};
+  }
   void discard_user_state() { user_state_ = {}; }
 
   // In process 0. Adds the stream to the run's identity. After a resume, restores its state, or
@@ -33,8 +38,12 @@ class CallerState {
 
   // A checkpoint is unsealed until the next step or call of the trainer. Meanwhile
   // update_unsealed() writes into it what callbacks do to settings and generators.
-  void add_unsealed(const std::string& path, const CheckpointManifest& recorded) {
-    unsealed_[path] = recorded;
+  struct Unsealed {
+    CheckpointManifest recorded;                    // only what record() wrote
+    std::function<void(const ManifestEdit&)> edit;  // changes its manifest
+  };
+  void add_unsealed(const std::string& path, Unsealed checkpoint) {
+    unsealed_[path] = std::move(checkpoint);
   }
   void update_unsealed();
   void seal_checkpoints() { unsealed_.clear(); }
@@ -43,7 +52,7 @@ class CallerState {
   ActiveRun& active_;
   RunControl& control_;
   const Callback& callback_;
-  std::map<std::string, CheckpointManifest> unsealed_;  // by path: only what record() wrote
+  std::map<std::string, Unsealed> unsealed_;  // by path
   std::pair<std::string, StateDict> user_state_;
   BatchStream* stream_ = nullptr;
   std::string stream_state_;  // as last recorded or restored

@@ -1,62 +1,22 @@
 #include "millrace/train/state/checkpointing.h"
 
-#include <ATen/ops/aminmax.h>
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
-#include <cmath>
-#include <limits>
 #include <map>
-#include <set>
 #include <tuple>
 #include <utility>
 
 #include "millrace/base/file.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/host_name.h"
-#include "millrace/checkpoint/writer.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
-#include "millrace/model/graph/converted.h"
 #include "millrace/train/between_processes.h"
+#include "millrace/train/state/session_save.h"
 
 namespace millrace {
 namespace {
-
-constexpr int64_t kReplicaOrder = std::numeric_limits<int64_t>::max();  // after the shared state
-
-std::map<std::string, std::string> tied_aliases(const Model& model) {
-  std::map<std::string, std::string> aliases;
-  if (model.converted != nullptr) {
-    for (const auto& [name, tensor] : model.converted->tensors) {
-      for (const std::string& alias : tensor.state_names) {
-        aliases[alias] = name;
-      }
-    }
-    return aliases;
-  }
-  std::map<std::string, const Layer*> layers;
-  for (const LayerPtr& layer : model.layers) {
-    layers[layer->name()] = layer.get();
-    for (const BorrowedParameter& borrowed : layer->borrowed()) {
-      aliases[layer->tensor_name(borrowed.name)] =
-          layers.at(borrowed.layer)->tensor_name(borrowed.name);
-    }
-  }
-  return aliases;
-}
-
-// Buffers may hold infinities on purpose, as masks and minima do.
-bool has_finite_values(const at::Tensor& tensor, bool allows_infinity) {
-  if (!tensor.is_floating_point() || tensor.numel() == 0) {
-    return true;
-  }
-  const auto [least, most] = at::aminmax(tensor);
-  return std::ranges::none_of(
-      std::array{least.item<double>(), most.item<double>()},
-      [&](double value) { return std::isnan(value) || (std::isinf(value) && !allows_infinity); });
-}
 
 std::string manifest_text(const CheckpointManifest& manifest) {
   return to_json(to_value(manifest), -1);
@@ -97,84 +57,10 @@ std::vector<StatePiece> pieces_in_order(Session& session, const std::vector<std:
 }  // namespace
 
 std::string save_session(Session& session, const Model& model, const TrainConfig& config,
-                         const std::string& dir, CheckpointManifest manifest,
-                         const StateDict& user_tensors, const StateDict& external) {
-  const TransientMemory transient;
-  World& world = session.world();
-  std::vector<StatePiece> pieces = session.state().pieces();
-  for (const auto& each : external) {
-    pieces.push_back({entry_of({each.first, model.layers.front()->name(), each.second}),
-                      std::ssize(pieces),
-                      {},
-                      [&each] { return each.second.contiguous(); }});
-  }
-  const ReplicaState replicas = session.replicas().save();
-  for (const NamedTensor& each : replicas.tensors) {
-    pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});
-  }
-  StateTransfer transfer(world, std::move(pieces));
-  std::set<std::string> shared;
-  for (TensorEntry& entry : transfer.entries()) {
-    const bool of_replica = entry.layer.empty();
-    if (!of_replica) {
-      shared.insert(entry.name);
-    }
-    (of_replica ? manifest.replica_tensors : manifest.tensors).push_back(std::move(entry));
-  }
-  manifest.replica_layout = replicas.layout;
-  manifest.aliases = tied_aliases(model);
-  std::erase_if(manifest.aliases, [&shared](const auto& alias) {
-    return shared.contains(alias.first) || !shared.contains(alias.second);
-  });
-
-  const int64_t step = manifest.step;
-  std::optional<CheckpointWriter> writer;
-  std::exception_ptr failure;  // kept until the transfer is over
-  const auto attempt = [&](const std::function<void()>& write) {
-    try {
-      if (world.leads() && !failure) {
-        write();
-      }
-    } catch (const std::exception&) {
-      if (!session.recovers()) {
-        throw;
-      }
-      failure = std::current_exception();
-    }
-  };
-  attempt([&] {
-    writer.emplace(dir, std::move(manifest), config.keep_checkpoints)
-        .write_user_tensors(user_tensors);
-    writer->write_data_tensors(model.data_tensors);
-  });
-  const std::vector<std::string> names = parameter_names(model);
-  const std::set<std::string> parameters(names.begin(), names.end());
-  bool finite = true;
-  const auto write = [&](const TensorEntry& entry, const at::Tensor& tensor) {
-    const bool is_trained = parameters.contains(entry.name) ||
-                            parameters.contains(entry.name.substr(0, entry.name.rfind('/')));
-    finite = finite && (entry.layer.empty() || has_finite_values(tensor, !is_trained));
-    if (!finite && config.on_nonfinite != "continue") {
-      throw Error(
-          ErrorCode::kDiverged,
-          fmt::format("{} is not finite after step {}: training has diverged. It was not "
-                      "saved, and earlier checkpoints are intact; try a smaller lr or clip_norm",
-                      entry.name, step));
-    }
-    writer->write(tensor);
-  };
-  transfer.run([&world](const std::string& /*name*/) { return world.leads(); },
-               [&](const TensorEntry& entry, const at::Tensor& tensor) {
-                 attempt([&] { write(entry, tensor); });
-               });
-  std::string path;
-  attempt([&] { path = writer->commit(finite); });
-  in_process_0(world, [&failure] {
-    if (failure) {
-      std::rethrow_exception(failure);
-    }
-  });
-  return broadcast(world, path, kPatienceS);
+                         const std::string& dir, CheckpointManifest manifest) {
+  SessionSave save(session, model, config, {.dir = dir, .manifest = std::move(manifest)});
+  save.finish(session.world());
+  return save.path();
 }
 
 std::optional<ResumePoint> find_resume_point(World* world, const std::string& where, bool strict) {
@@ -228,10 +114,11 @@ bool load_session(Session& session, const ResumePoint& point) {
       };
     }
   }
+  auto ranges = session.state().held_ranges();
   std::vector<StatePiece> offered;
   for (const TensorEntry& entry : entries) {
     if (point.reader != nullptr && loaders.contains(entry.name)) {
-      loaders.at(entry.name)(point.reader->read(entry.name));
+      loaders.at(entry.name)(point.reader->read(entry.name, ranges[entry.name]));
     }
     if (session.world().leads()) {
       offered.push_back({{entry.name, entry.layer, entry.dtype, entry.shape},

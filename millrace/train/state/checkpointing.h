@@ -13,13 +13,9 @@
 
 namespace millrace {
 
-// Process 0 writes it into `dir` while the others wait, however long that takes. Returns its path.
-// Fills in the manifest's tensors and aliases. Unless config.on_nonfinite is "continue", a state
-// that is not finite is not saved: Error(kDiverged). If the session recovers(), this and a failure
-// to write are a RecoverableError. `external` is the state of an ExternalModel.
+// Writes it into `dir` without a copy, and returns its path once it is on disk. See SessionSave.
 std::string save_session(Session& session, const Model& model, const TrainConfig& config,
-                         const std::string& dir, CheckpointManifest manifest,
-                         const StateDict& user_tensors = {}, const StateDict& external = {});
+                         const std::string& dir, CheckpointManifest manifest);
 
 // The checkpoint that process 0 found.
 struct ResumePoint {

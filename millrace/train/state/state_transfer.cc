@@ -22,18 +22,8 @@ constexpr uint8_t kStateMessage = kFirstProcessKind + 2;
 // Processes meet after at most so many bytes, or one larger tensor. That bounds what is in flight.
 constexpr int64_t kRoundBytes = 8 << 20;
 
-std::vector<StridedRange> piece_ranges(const StatePiece& piece) {
-  return piece.ranges.empty()
-             ? std::vector<StridedRange>{{0, c10::multiply_integers(piece.whole.shape)}}
-             : piece.ranges;
-}
-
 int64_t piece_bytes(const StatePiece& piece) {
-  int64_t elements = 0;
-  for (const StridedRange& range : piece_ranges(piece)) {
-    elements += range.elements();
-  }
-  return elements * static_cast<int64_t>(c10::elementSize(dtype_of(piece.whole)));
+  return piece_elements(piece) * static_cast<int64_t>(c10::elementSize(dtype_of(piece.whole)));
 }
 
 MessageTag state_tag(std::size_t tensor, std::size_t source) {
@@ -41,6 +31,20 @@ MessageTag state_tag(std::size_t tensor, std::size_t source) {
 }
 
 }  // namespace
+
+std::vector<StridedRange> piece_ranges(const StatePiece& piece) {
+  return piece.ranges.empty()
+             ? std::vector<StridedRange>{{0, c10::multiply_integers(piece.whole.shape)}}
+             : piece.ranges;
+}
+
+int64_t piece_elements(const StatePiece& piece) {
+  int64_t elements = 0;
+  for (const StridedRange& range : piece_ranges(piece)) {
+    elements += range.elements();
+  }
+  return elements;
+}
 
 std::string describe_pieces(const std::vector<StatePiece>& pieces) {
   Value root = Value::map();

@@ -25,6 +25,10 @@ struct StatePiece {
   std::function<at::Tensor()> values{};
 };
 
+// Its ranges; one range if it is the whole tensor.
+std::vector<StridedRange> piece_ranges(const StatePiece& piece);
+int64_t piece_elements(const StatePiece& piece);
+
 // Everything about the pieces but their values, as JSON, and back.
 std::string describe_pieces(const std::vector<StatePiece>& pieces);
 std::vector<StatePiece> pieces_from(const std::string& text);

@@ -1,0 +1,17 @@
+// Whether a run should copy its state to host memory, to write a checkpoint in the background.
+#pragma once
+
+#include <cstdint>
+
+#include "millrace/comm/world.h"
+#include "millrace/train/prepare.h"
+
+namespace millrace {
+
+// Collective; the answer is for this process, whose copy would take `bytes`. The copy may take half
+// of the process's share of free host memory. On the CPU it must also fit into half of what the
+// plan leaves of the ranks' memory limits. Unless train.checkpoint_in_background is set, a small
+// checkpoint is not worth it.
+bool should_copy_state(const ResolvedRun& run, World& world, int64_t bytes);
+
+}  // namespace millrace
