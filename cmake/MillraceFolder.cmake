@@ -11,7 +11,7 @@ if(MILLRACE_HAVE_TORCH)
   target_compile_features(millrace_library PUBLIC cxx_std_20)
   target_link_libraries(millrace_library
     PUBLIC millrace_core millrace::torch
-    PRIVATE millrace_common PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
+    PRIVATE millrace_common OpenSSL::Crypto PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
 endif()
 
 # millrace_objects(NAME [TORCH] [VECTORIZE] [SETUP] SOURCES file...)
@@ -99,8 +99,8 @@ function(millrace_simd_objects)
   endforeach()
 endfunction()
 
-# MPI is a library of its own that comm/engines.cc loads on demand, so that Millrace starts on
-# machines without MPI.
+# MPI and NCCL are libraries of their own that comm/engines.cc loads on demand, so that Millrace
+# starts without them.
 function(millrace_optional_backends)
   set(comm "${PROJECT_SOURCE_DIR}/millrace/comm")
   if(MPI_CXX_FOUND)
@@ -111,19 +111,14 @@ function(millrace_optional_backends)
     millrace_precompiled(millrace_mpi TORCH VECTORIZE)
     target_link_libraries(millrace_mpi PRIVATE millrace_library MPI::MPI_CXX)
   endif()
+  if(TARGET millrace_cuda)
+    file(GLOB sources CONFIGURE_DEPENDS "${comm}/c10d/nccl_*.cc")
+    add_library(millrace_nccl SHARED ${sources})
+    target_compile_definitions(millrace_nccl PRIVATE USE_C10D_NCCL)
+    target_compile_options(millrace_nccl PRIVATE $<$<CONFIG:Release>:-Og>)
+    target_link_libraries(millrace_nccl PRIVATE millrace_torch millrace_library millrace_cuda)
+  endif()
   if(MILLRACE_CUDA)
-    add_library(millrace_nccl OBJECT "${comm}/c10d/nccl_backend.cc")
-    target_link_libraries(millrace_nccl PRIVATE millrace_torch millrace_cuda_headers)
-    target_link_libraries(millrace_library PRIVATE millrace_nccl millrace_cuda)
-    set_source_files_properties("${comm}/engines.cc" PROPERTIES COMPILE_DEFINITIONS MILLRACE_HAVE_NCCL)
-  elseif(TARGET millrace_cuda_headers)
-    # A test compiles what MILLRACE_CUDA would add.
-    add_library(millrace_nccl OBJECT EXCLUDE_FROM_ALL "${comm}/c10d/nccl_backend.cc" "${comm}/engines.cc")
-    target_link_libraries(millrace_nccl PRIVATE millrace_torch millrace_cuda_headers)
-    target_compile_definitions(millrace_nccl PRIVATE MILLRACE_HAVE_NCCL)
-    add_test(NAME comm.nccl_compiles
-             COMMAND "${CMAKE_COMMAND}" --build "${PROJECT_BINARY_DIR}" --target millrace_nccl)
-    millrace_test_properties(comm.nccl_compiles "${comm}/c10d/nccl_backend.cc" LABELS full torch)
-    set_property(TEST comm.nccl_compiles PROPERTY RUN_SERIAL ON)  # it builds in this folder
+    target_link_libraries(millrace_library PRIVATE millrace_cuda)
   endif()
 endfunction()

@@ -6,6 +6,7 @@ file(GLOB cli_sources CONFIGURE_DEPENDS "${cli}/*.cc" "${cli}/common/*.cc")
 list(REMOVE_ITEM cli_sources "${cli}/main.cc")
 millrace_objects(cli SETUP SOURCES ${cli_sources})
 millrace_tests(cli LABEL upper)
+millrace_mock_cuda_driver()
 
 add_executable(millrace "${cli}/main.cc")
 millrace_precompiled(millrace SETUP)
@@ -28,9 +29,11 @@ add_executable(millrace-torch "${cli}/torch/main.cc")
 millrace_precompiled(millrace-torch TORCH)
 target_link_libraries(millrace-torch PRIVATE millrace::millrace)
 add_dependencies(millrace_shipped millrace-torch)
-if(TARGET millrace_mpi)
-  add_dependencies(millrace-torch millrace_mpi)
-endif()
+foreach(backend millrace_mpi millrace_nccl)
+  if(TARGET ${backend})
+    add_dependencies(millrace-torch ${backend})
+  endif()
+endforeach()
 
 if(MILLRACE_PYTHON)
   # pybind11's headers come with libtorch.
@@ -68,10 +71,9 @@ millrace_doc_tests()
 millrace_python_tests()
 
 # The flags with which scripts/tidy.py reads any one file.
-file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
 set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${MPI_CXX_INCLUDE_DIRS}
-             ${Python_INCLUDE_DIRS} ${nvidia_includes})
-set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS>)
+             ${Python_INCLUDE_DIRS} ${cuda_includes})
+set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS> USE_C10D_NCCL)
 file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++20\n-Wshadow\n-I.
 -isystem$<JOIN:$<FILTER:${includes},EXCLUDE,^(${PROJECT_SOURCE_DIR}|/usr/include)$>,\n-isystem>
 -D$<JOIN:${definitions},\n-D>\n")

@@ -27,6 +27,7 @@ set(MILLRACE_UNBATCHED_TESTS
   config/emulate_config_test.cc
   exchange/device_test.cc
   model/emulated_test.cc
+  profiler/device_links_test.cc
   sim/reductions_test.cc
   train/membership_multiproc_test.cc)
 list(TRANSFORM MILLRACE_UNBATCHED_TESTS PREPEND "${PROJECT_SOURCE_DIR}/tests/")
@@ -93,11 +94,21 @@ endfunction()
 # Gives a test program the mock device. It is static, so only programs that call it contain it.
 function(millrace_link_test_device target)
   if(NOT TARGET millrace_test_device)
-    file(GLOB_RECURSE source CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/support/test_device.cc")
+    file(GLOB_RECURSE source CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/support/test_device*.cc")
     add_library(millrace_test_device STATIC ${source})
     millrace_precompiled(millrace_test_device TORCH TESTS)
   endif()
   target_link_libraries(${target} PRIVATE millrace_test_device)
+endfunction()
+
+# A libcuda.so.1 in a folder that no library path names.
+function(millrace_mock_cuda_driver)
+  if(MILLRACE_TESTS)
+    add_library(millrace_mock_driver SHARED "${PROJECT_SOURCE_DIR}/tests/support/mock_cuda_driver.cc")
+    set_target_properties(millrace_mock_driver PROPERTIES OUTPUT_NAME cuda SOVERSION 1
+      LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests/mock_driver")
+    add_dependencies(millrace_base_test millrace_mock_driver)
+  endif()
 endfunction()
 
 # millrace_tests(NAME LABEL label): tests/NAME/**/*_test.cc as one program, millrace_NAME_test. With

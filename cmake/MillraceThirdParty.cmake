@@ -48,14 +48,13 @@ if(MILLRACE_PYTHON AND torch_of_python)
 endif()
 include(MillraceTorch)
 millrace_find_torch(${torch_of_python})
-if(NOT MILLRACE_TORCH_DIR OR MILLRACE_TORCH_VERSION VERSION_LESS 2.13)
+if(NOT MILLRACE_TORCH_DIR OR MILLRACE_TORCH_VERSION VERSION_LESS 2.16)
   if(MILLRACE_TORCH STREQUAL "AUTO")
-    message(STATUS "Millrace: no libtorch 2.13 or newer; building the planning commands only")
+    message(STATUS "Millrace: no libtorch 2.16; building the planning commands only")
     return()
   endif()
   message(FATAL_ERROR
-    "Millrace needs libtorch: 2.16 is tested, and versions before 2.13 are rejected "
-    "(found: '${MILLRACE_TORCH_VERSION}'). Install PyTorch "
+    "Millrace needs libtorch 2.16 (found: '${MILLRACE_TORCH_VERSION}'). Install PyTorch "
     "with `pip install torch`, or add a stand-alone libtorch to CMAKE_PREFIX_PATH. "
     "-DMILLRACE_TORCH=OFF builds the planning commands only.")
 endif()
@@ -72,42 +71,34 @@ target_include_directories(millrace_torch SYSTEM INTERFACE
   "${PROJECT_SOURCE_DIR}/millrace/comm/c10d/gloo_declarations")
 target_compile_definitions(millrace_torch INTERFACE USE_C10D_GLOO USE_DISTRIBUTED)
 
+find_package(OpenSSL REQUIRED COMPONENTS Crypto)
 find_package(PNG REQUIRED)
 find_package(JPEG REQUIRED)
 set(MPI_CXX_SKIP_MPICXX ON)
 find_package(MPI QUIET COMPONENTS CXX)
 
-# Defines millrace_cuda_headers if CUDA's and NCCL's headers are there, and millrace_cuda, which links
-# too. PyPI's PyTorch installs them beside itself, except CUDA's crt/, which Triton has.
-if(NOT MILLRACE_CUDA AND NOT MILLRACE_TESTS)
-  return()
-endif()
+# Defines millrace_cuda for a CUDA build of PyTorch, if CUDA's and NCCL's headers are there. PyPI's
+# PyTorch installs them beside itself, except CUDA's crt/, which Triton has.
 file(GLOB nvidia_includes "${MILLRACE_TORCH_DIR}/../nvidia/*/include")
 if(MILLRACE_CUDA)
   find_package(CUDAToolkit QUIET)
   set(cuda_required REQUIRED)
 endif()
 find_path(CUDA_INCLUDE_DIR crt/host_defines.h ${cuda_required}
-          HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS}
-          PATHS /usr/local/cuda/include "${MILLRACE_TORCH_DIR}/../triton/backends/nvidia/include")
+          HINTS ${nvidia_includes} "${MILLRACE_TORCH_DIR}/../triton/backends/nvidia/include"
+                ${CUDAToolkit_INCLUDE_DIRS}
+          PATHS /usr/local/cuda/include)
 find_path(NCCL_INCLUDE_DIR nccl.h ${cuda_required} HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
 if(CUDA_INCLUDE_DIR AND NCCL_INCLUDE_DIR AND EXISTS "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
-  add_library(millrace_cuda_headers INTERFACE)
-  target_include_directories(millrace_cuda_headers SYSTEM INTERFACE
-    ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR} ${nvidia_includes})
+  add_library(millrace_cuda INTERFACE)
+  set(cuda_includes ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR} ${nvidia_includes})
+  target_include_directories(millrace_cuda SYSTEM INTERFACE ${cuda_includes})
+  # libtorch_cuda registers its kernels when it is loaded, and brings PyTorch's own NCCL.
+  target_link_libraries(millrace_cuda INTERFACE
+    "-Wl,--push-state,--no-as-needed,${MILLRACE_TORCH_DIR}/lib/libtorch_cuda.so,--pop-state"
+    "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
 elseif(MILLRACE_CUDA)
   message(FATAL_ERROR "MILLRACE_CUDA needs a CUDA build of PyTorch, and ${MILLRACE_TORCH_DIR} is none.")
 else()
-  message(STATUS "Millrace: no CUDA build of PyTorch with headers; no test compiles the NCCL backend")
-endif()
-
-if(MILLRACE_CUDA)
-  find_library(NCCL_LIBRARY NAMES libnccl.so.2 nccl NAMES_PER_DIR REQUIRED
-               HINTS "${MILLRACE_TORCH_DIR}/../nvidia/nccl/lib" "${MILLRACE_TORCH_DIR}/lib"
-                     ${CUDAToolkit_LIBRARY_DIR})
-  add_library(millrace_cuda INTERFACE)
-  # libtorch_cuda registers its kernels when it is loaded, and no symbol of it is used.
-  target_link_libraries(millrace_cuda INTERFACE
-    "-Wl,--push-state,--no-as-needed,${MILLRACE_TORCH_DIR}/lib/libtorch_cuda.so,--pop-state"
-    "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so" "${NCCL_LIBRARY}")
+  message(STATUS "Millrace: no CUDA build of PyTorch with headers; leaving out the NCCL backend")
 endif()
