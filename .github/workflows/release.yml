@@ -1,7 +1,7 @@
 # Builds a manylinux wheel per Python version, installs it on a system without the build's libraries,
 # and attaches the wheels of a version tag to a draft release.
 #
-# NOT YET RUN: this workflow has only been checked with actionlint.
+# NOT YET RUN.
 name: release
 
 on:
@@ -21,8 +21,9 @@ jobs:
       matrix:
         python: ["3.11", "3.12", "3.13"]
     env:
-      # Debian 12 has the compiler and libraries that ./check uses. auditwheel chooses the manylinux tag.
-      BUILD_IMAGE: python:${{ matrix.python }}-bookworm
+      # PyTorch's own platform. The image tells auditwheel to reject a wheel that needs a newer glibc.
+      BUILD_IMAGE: quay.io/pypa/manylinux_2_28_x86_64
+      PYTHON: python${{ matrix.python }}
       TEST_IMAGE: python:${{ matrix.python }}-slim-bookworm
     steps:
       - uses: actions/checkout@v5
@@ -33,9 +34,20 @@ jobs:
         run: grep -F "project(millrace VERSION ${GITHUB_REF_NAME#v} " CMakeLists.txt
       - name: Build
         run: |
-          docker run --rm -v "$PWD:/source" -w /source "$BUILD_IMAGE" bash -euc '
+          docker run --rm -e PYTHON -v "$PWD:/source" -w /source "$BUILD_IMAGE" bash -euc '
             source scripts/packages.sh
-            install_packages "${build_packages[@]}" libopenmpi-dev
+            dnf install -y epel-release
+            dnf install -y openssl-devel zlib-devel libpng-devel libjpeg-turbo-devel metis-devel openmpi-devel
+            # The versions of Debian 12; those of this system are too old.
+            for library in fmtlib/fmt@9.1.0 nlohmann/json@v3.11.2 CLIUtils/CLI11@v2.1.2 marzer/tomlplusplus@v3.3.0; do
+              git clone --depth 1 --branch "${library#*@}" "https://github.com/${library%@*}" "/tmp/$library"
+              cmake -S "/tmp/$library" -B "/tmp/$library/build" -DCMAKE_BUILD_TYPE=Release \
+                -DCMAKE_POLICY_VERSION_MINIMUM=3.5 -DCMAKE_POSITION_INDEPENDENT_CODE=ON -DFMT_TEST=OFF \
+                -DJSON_BuildTests=OFF -DCLI11_BUILD_TESTS=OFF -DCLI11_BUILD_EXAMPLES=OFF
+              cmake --build "/tmp/$library/build" --target install
+            done
+            "$PYTHON" -m venv /tmp/venv
+            export PATH=/tmp/venv/bin:/usr/lib64/openmpi/bin:$PATH
             pip install --no-cache-dir -r requirements/build.txt -c requirements/check.txt auditwheel patchelf
             CMAKE_BUILD_PARALLEL_LEVEL=$(num_build_jobs) scripts/build_wheel.sh dist'
       - name: Install and train

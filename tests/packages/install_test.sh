@@ -28,6 +28,10 @@ try_installation() {  # NAME MILLRACE CMAKE_PREFIX
   "$2" train fashion_mnist.toml --set train.max_steps=20 --run-dir "$1-two" -n 2 --processes 2
   expect_two_processes "$1-two"
   "$2" train own_layer.toml --set model.name=mlp --run-dir "$1-mpi" --processes 2 --backend mpi
+  CUDA_VISIBLE_DEVICES='' "$2" train fashion_mnist.toml --set train.device=cuda 2> refusal || true
+  grep -q 'no GPU is visible' refusal
+  "$2" doctor > doctor
+  grep -q '^backends.*nccl' doctor
   cmake -S . -B "$1-build" -DCMAKE_PREFIX_PATH="$3"
   cmake --build "$1-build"
   "$1-build/own_layer" train own_layer.toml --run-dir "$1-own" --processes 2
@@ -56,8 +60,8 @@ try_installation cmake prefix/bin/millrace "$work/prefix"
 
 python3 -m zipfile -l dist/*.whl > contents
 grep -q 'millrace.libs/libfmt' contents
-if grep -E '/lib(torch|c10|mpi|gomp)' contents; then
-  echo "the wheel bundles libtorch or MPI" >&2
+if grep -E '/lib(torch|c10|mpi|gomp|nccl|cu)' contents; then
+  echo "the wheel bundles libtorch, CUDA, NCCL or MPI" >&2
   exit 1
 fi
 python3 -m venv env
