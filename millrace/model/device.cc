@@ -4,54 +4,37 @@
 #include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
-#include <dlfcn.h>
 #include <fmt/format.h>
 
-#include <array>
 #include <fstream>
 #include <mutex>
 #include <set>
 
+#include "millrace/base/cores.h"
+#include "millrace/base/cuda.h"
 #include "millrace/base/error.h"
 
 namespace millrace {
 namespace {
-
-// Layers that are whole on all parts stay equal, and a recomputed forward is the first, only if
-// equal inputs give equal bits; and float32 is to mean 24 bits.
-void ask_for_exact_kernels() {
-  at::globalContext().setDeterministicCuDNN(true);
-  at::globalContext().setAllowTF32CuDNN(false);
-  at::globalContext().setAllowTF32CuBLAS(false);
-}
 
 [[noreturn]] void refuse(const std::string& name, const std::string& why) {
   throw Error(ErrorCode::kUnsupported, fmt::format("device `{}`: {}", name, why))
       .at_key("train.device");
 }
 
-// From the driver's C interface, which needs no CUDA header. Empty if it does not answer.
-std::string cuda_product_name(int index) {
-  static void* const driver = ::dlopen("libcuda.so.1", RTLD_NOW);
-  if (driver == nullptr) {
-    return "";
-  }
-  const auto init = reinterpret_cast<int (*)(unsigned)>(::dlsym(driver, "cuInit"));
-  const auto find = reinterpret_cast<int (*)(int*, int)>(::dlsym(driver, "cuDeviceGet"));
-  const auto get_name =
-      reinterpret_cast<int (*)(char*, int, int)>(::dlsym(driver, "cuDeviceGetName"));
-  std::array<char, 256> name{};
-  int handle = 0;
-  const bool known = init != nullptr && find != nullptr && get_name != nullptr && init(0) == 0 &&
-                     find(&handle, index) == 0 &&
-                     get_name(name.data(), static_cast<int>(name.size()) - 1, handle) == 0;
-  return known ? name.data() : "";
+// Empty for a device that NVIDIA's driver does not know.
+Gpu gpu_of(at::Device device) {
+  const std::size_t index = static_cast<unsigned char>(device.index());
+  return device.is_cuda() && index < cuda_driver().gpus.size() ? cuda_driver().gpus[index] : Gpu();
 }
 
 }  // namespace
 
 int count_devices(at::DeviceType type) {
   if (type == at::kCUDA) {
+    if (!cuda_driver().gpus.empty()) {
+      load_torch_cuda();
+    }
     // Without a GPU, tracing in Python installs a CUDA device guard that claims to have one.
     return static_cast<int>(at::getNumGPUs());
   }
@@ -63,6 +46,13 @@ at::Device compute_device(const std::string& name, int place) {
   if (device.is_cpu()) {
     return device;
   }
+  if (device.is_cuda()) {
+    load_torch_cuda();
+    if (count_devices(at::kCUDA) == 0) {
+      refuse(name, why_no_gpu());
+    }
+    at::globalContext().lazyInitDevice(at::kCUDA);
+  }
   if (!c10::impl::hasDeviceGuardImpl(device.type())) {
     refuse(name,
            "this libtorch was built without support for this device type; use `cpu`, or build "
@@ -70,17 +60,16 @@ at::Device compute_device(const std::string& name, int place) {
   }
   const int count = count_devices(device.type());
   if (count == 0) {
-    refuse(name,
-           "no device of this type is visible; use `cpu`, or check the driver and "
-           "CUDA_VISIBLE_DEVICES");
+    refuse(name, "no device of this type is visible; use `cpu`, or check the driver");
   }
   if (device.index() >= count) {
     refuse(name, fmt::format("the index is out of range; the number of visible devices is {}, and "
                              "indices start at 0",
                              count));
   }
+  // Layers that are whole on all parts stay equal only if equal inputs give equal bits.
   static std::once_flag asked;
-  std::call_once(asked, ask_for_exact_kernels);
+  std::call_once(asked, [] { at::globalContext().setDeterministicCuDNN(true); });
   return {device.type(),
           device.has_index() ? device.index() : static_cast<at::DeviceIndex>(place % count)};
 }
@@ -107,8 +96,13 @@ std::vector<std::string> compute_devices() {
 }
 
 std::string device_name(at::Device device) {
-  const std::string product = device.is_cuda() ? cuda_product_name(device.index()) : "";
+  const std::string product = gpu_of(device).name;
   return product.empty() ? device.str() : product;
+}
+
+std::string device_identity(at::Device device) {
+  const std::string uuid = gpu_of(device).uuid;
+  return uuid.empty() ? fmt::format("{} {}", machine_id(), device.str()) : uuid;
 }
 
 DeviceStream::DeviceStream(at::Device device) {

@@ -33,6 +33,10 @@ std::vector<std::string> compute_devices();
 // A GPU's product name, such as "NVIDIA H100 PCIe". Without one, libtorch's name: "cuda:0".
 std::string device_name(at::Device device);
 
+// Equal where processes use the same device. For a GPU it is the UUID, because containers on one
+// host may each call another GPU cuda:0.
+std::string device_identity(at::Device device);
+
 // Whether this CPU has instructions for matrix multiplications in that precision.
 bool cpu_computes_in(Precision precision);
 

@@ -2,14 +2,11 @@
 
 #include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/DeviceGuard.h>
-#include <fmt/format.h>
 
-#include <cstdlib>
 #include <optional>
 #include <tuple>
 #include <utility>
 
-#include "millrace/base/cores.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
@@ -29,14 +26,11 @@ std::optional<MemoryPool> device_pool(at::Device device) {
   if (allocator == nullptr) {
     return std::nullopt;
   }
-  // A launcher may give each process its own GPU, which all of them then call cuda:0.
-  const char* visible = std::getenv("CUDA_VISIBLE_DEVICES");
   try {
     const c10::DeviceGuard guard(device);
     allocator->emptyCache();  // what an earlier session has freed counts as free
-    return MemoryPool{
-        .id = fmt::format("{} {} of {}", machine_id(), device.str(), visible ? visible : "all"),
-        .bytes = static_cast<double>(allocator->getMemoryInfo(device.index()).first)};
+    return MemoryPool{.id = device_identity(device),
+                      .bytes = static_cast<double>(allocator->getMemoryInfo(device.index()).first)};
   } catch (const c10::NotImplementedError&) {
     return std::nullopt;
   }

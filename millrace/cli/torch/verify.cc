@@ -14,6 +14,7 @@
 #include "millrace/config/parse.h"
 #include "millrace/config/process_workers.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/model/device.h"
 #include "millrace/report/progress.h"
 #include "millrace/train/membership.h"
 
@@ -126,6 +127,7 @@ bool join_and_verify(const VerifyArgs& args, int num_processes, Membership& memb
                      Output& output) {
   const RunConfig config =
       with_process_workers(read_run_config(args.run.config, args.run.set), num_processes);
+  compute_device(config.train.device, 0);  // loads CUDA before the processes connect
   const VerifyOptions options{
       .steps = args.steps,
       .fault = args.fault.empty() ? Break::kNothing : parse_break(args.fault),
