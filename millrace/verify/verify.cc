@@ -9,6 +9,7 @@
 
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
+#include "millrace/model/float32_mode.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/membership.h"
@@ -226,6 +227,7 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
     throw Error(ErrorCode::kInvalidArgument,
                 "--break stash takes effect from the second step on; use --steps 2 or more");
   }
+  const ExactFloat32 exact;
   RunConfig verified = config;
   verified.train.precision = Precision::kFull;
   // The error of a compressed activation has no useful bound after the layers that follow.

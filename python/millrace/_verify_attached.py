@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from . import _native
 from ._convert import state
 from ._training.attached_model import AttachedModel
 from ._training.eager_model import EagerModel
@@ -37,6 +38,11 @@ class _Draws(TorchDispatchMode):
 
 
 def verify_attached(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
+    result: Verification = _native.call_exactly(lambda: _compare(attached, eager, batch, step))
+    return result
+
+
+def _compare(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
     draws, turned_off = _Draws(), set[torch.nn.Module]()
     with eager.in_evaluation_mode(turned_off):
         while True:  # without these draws, LayerDrop skips other layers
