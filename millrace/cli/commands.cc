@@ -7,6 +7,7 @@
 #include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
 #include "millrace/config/process_workers.h"
+#include "millrace/launch/gpu_defaults.h"
 #include "millrace/launch/plan_launch.h"
 #include "millrace/launch/restart.h"
 
@@ -18,7 +19,8 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
   }
   if (options.command == Command::kTrain) {
     const RunConfig config = read_run_config(options.train.run.config, all_settings(options.train));
-    return plan_launch(options.train.launch, stated_workers(config.parallel), std::getenv,
+    return plan_launch(with_gpu_defaults(options.train.launch, config),
+                       stated_workers(config.parallel), std::getenv,
                        options.train.dry_run ? RestartPolicy() : restart_policy(config.parallel));
   }
   if (options.command == Command::kVerify) {

@@ -44,12 +44,6 @@ class Config:
         _native.check_config(
             json.dumps({"parallel": parallel, "rule": self.rule, "train": {"batch": 1 << 30} | self.train})
         )
-        if self.parallel.get("max_restarts"):
-            raise invalid(
-                "Millrace cannot start your script again; use torchrun --max-restarts, with run_dir and "
-                'resume="auto"',
-                "parallel.max_restarts",
-            )
         if parallel["workers"] < processes:
             raise invalid(f"{processes} processes need at least as many workers", "parallel.workers")
 
@@ -100,6 +94,8 @@ class Config:
 
     def _default_workers(self, samples: int, manifest: Table) -> int:
         if self._processes > 1 or self.parallel.keys() & {"stages", "replicas"}:
+            return self.least_workers()
+        if self.train.get("device", "cpu") != "cpu":  # workers would only share the one GPU
             return self.least_workers()
         if self._has_no_layout() and manifest["whole_batch"]:
             return 1  # with all cores as its threads; stages would only take turns
@@ -181,4 +177,4 @@ def _table(table: Table | None, name: str) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    return str(value) if isinstance(value, Path) else value.tolist()
+    return str(value) if isinstance(value, Path | torch.device) else value.tolist()

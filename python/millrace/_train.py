@@ -78,8 +78,7 @@ def train(
     settings = [f"{key}={_toml_value(value)}" for key, value in values.items()]
     sys.stdout.flush()
     with _config_file(config) as file:
-        if processes is None and hosts is None:
-            importlib.import_module("torch")  # loads libtorch for the extension module
+        if processes is None and hosts is None and _runs_in_this_process(file, settings):
             from . import _native
 
             answer: dict[str, Any] = json.loads(
@@ -101,6 +100,17 @@ def train(
             raise native_error(answer["error"], from_toml=True)
     del answer["event"]
     return answer
+
+
+def _runs_in_this_process(file: str, settings: list[str]) -> bool:
+    """Whether the run has no use for a process per GPU."""
+    importlib.import_module("torch")  # loads libtorch for the extension module
+    from . import _native
+
+    try:
+        return _native.default_processes(file, settings) == 1
+    except Error:
+        return True  # training reports it, in the words of a TOML file
 
 
 def _check_config(config: object, graph: object, hosts: object) -> None:

@@ -87,6 +87,7 @@ PYBIND11_MODULE(_native, module) {
   module.def("note_lines", &millrace::note_lines);
   module.def("log_interval_s", &millrace::log_interval_s);
   millrace::bind_calls(module);
+  millrace::bind_devices(module);
   millrace::bind_model(module);
   millrace::bind_trainer(module);
 }

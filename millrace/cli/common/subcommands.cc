@@ -132,7 +132,8 @@ void add_launch(Subcommand& command, LaunchOptions& launch) {
              "number of processes to divide the workers among; default: 1, or the world size set "
              "by torchrun, mpirun or Slurm")
       .text("--backend,--engine", launch.backend, "NAME",
-            "communication backend: gloo, nccl or mpi; default: gloo, or mpi under mpirun")
+            "communication backend: gloo, nccl or mpi; default: mpi under mpirun, nccl for "
+            "training on GPUs, else gloo")
       .text("--hosts", launch.hosts, "FILE",
             "start the processes over ssh; one host per line, with slots=N for several processes")
       .texts("--env", launch.env, "NAME[=VALUE]",

@@ -1,0 +1,51 @@
+"""Finds and changes the device of modules and batches. The meta device counts as the CPU."""
+
+import itertools
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeVar, cast
+
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import PackedSequence
+
+from ._convert.batch import mapping_like
+
+Tree = TypeVar("Tree")
+
+
+def device_among(tensors: Iterable[Tensor]) -> torch.device:
+    """The first GPU, or else the CPU."""
+    return next((each.device for each in tensors if not (each.is_cpu or each.is_meta)), torch.device("cpu"))
+
+
+def device_of(module: torch.nn.Module) -> torch.device:
+    return device_among(itertools.chain(module.parameters(), module.buffers()))
+
+
+def moved(tree: Tree, device: torch.device | str) -> Tree:
+    """Tensors in mappings, lists and tuples. Whatever is there already is returned itself."""
+    return cast(Tree, _moved(tree, torch.device(device)))
+
+
+def _moved(part: Any, device: torch.device) -> Any:
+    if isinstance(part, Tensor):
+        return part if part.is_meta or part.device == device else part.to(device)
+    if isinstance(part, PackedSequence):  # its sizes stay on the host
+        return part.to(device)
+    if not isinstance(part, Mapping | list | tuple):
+        return part
+    before = list(part.values() if isinstance(part, Mapping) else part)
+    after = [_moved(item, device) for item in before]
+    if all(new is old for new, old in zip(after, before, strict=True)):
+        return part
+    if isinstance(part, Mapping):
+        return mapping_like(part, dict(zip(part, after, strict=True)))
+    return type(part)(*after) if hasattr(part, "_fields") else type(part)(after)
+
+
+def idle_time(device: torch.device) -> float:
+    """``time.perf_counter`` once the device has finished its work."""
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)
+    return time.perf_counter()
