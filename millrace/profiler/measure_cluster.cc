@@ -2,6 +2,7 @@
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/ones.h>
+#include <c10/core/DeviceGuard.h>
 
 #include <algorithm>
 #include <array>
@@ -17,6 +18,7 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/model/device.h"
 #include "millrace/profiler/internal/process_pair.h"
 #include "millrace/profiler/rank_memory.h"
 #include "millrace/runtime/team.h"
@@ -95,8 +97,30 @@ double measure_bandwidth() {
   return median(results);
 }
 
+// Between the devices of the first and the last rank, which are usually the farthest apart.
+NetworkLevel measure_device_link(int workers, const std::string& device) {
+  InprocWorld world(2, kTimeoutS);
+  NetworkLevel level;
+  run_ranks(
+      first_ranks(2), [&](const Error& cause) { world.abort(cause); },
+      [&](int rank) {
+        const std::unique_ptr<Communicator> comm = world.communicator(rank);
+        const DeviceStream stream(compute_device(device, rank * (workers - 1)));
+        stream.run([&] {
+          internal::ProcessPair pair(*comm, 1 - rank, rank == 0, stream.device());
+          const double latency_s = pair.latency_s();
+          const double bandwidth = pair.bandwidth(latency_s);
+          if (rank == 0) {
+            level.latency_s = latency_s;
+            level.bandwidth_bytes_per_s = bandwidth;
+          }
+        });
+      });
+  return level;
+}
+
 // Seconds of an all-reduce of `elements` floats over `workers` ranks.
-double measure_all_reduce_s(int workers, int64_t elements, int rounds) {
+double measure_all_reduce_s(int workers, int64_t elements, int rounds, const std::string& device) {
   InprocWorld world(workers, kTimeoutS);
   std::vector<double> results;
   run_ranks(
@@ -104,18 +128,22 @@ double measure_all_reduce_s(int workers, int64_t elements, int rounds) {
       [&](int rank) {
         const std::unique_ptr<Communicator> comm = world.communicator(rank);
         const std::unique_ptr<Group> group = comm->group(first_ranks(workers));
-        at::Tensor tensor = at::ones({elements});
-        for (int repeat = 0; repeat < kRepeats; ++repeat) {
-          group->barrier();
-          const double start_s = monotonic_s();
-          for (int i = 0; i < rounds; ++i) {
-            group->all_reduce_sum(tensor);
+        const DeviceStream stream(compute_device(device, rank));
+        stream.run([&] {
+          at::Tensor tensor = at::ones({elements}, at::TensorOptions(stream.device()));
+          for (int repeat = 0; repeat < kRepeats; ++repeat) {
+            group->barrier();
+            const double start_s = monotonic_s();
+            for (int i = 0; i < rounds; ++i) {
+              group->all_reduce_sum(tensor);
+            }
+            synchronize(stream.device());
+            if (rank == 0) {
+              results.push_back((monotonic_s() - start_s) / rounds);
+            }
+            tensor.fill_(1.0F);
           }
-          if (rank == 0) {
-            results.push_back((monotonic_s() - start_s) / rounds);
-          }
-          tensor.fill_(1.0F);
-        }
+        });
       });
   return median(results);
 }
@@ -129,15 +157,18 @@ int first_rank_of(const World& world, int process) {
 }
 
 // Collective. The slowest of process 0's links to `others`, as process 0 sees it.
-NetworkLevel measure_links(World& world, const std::vector<int>& others) {
+NetworkLevel measure_links(World& world, const std::vector<int>& others,
+                           const std::string& device) {
   NetworkLevel level;
   level.bandwidth_bytes_per_s = std::numeric_limits<double>::infinity();
   const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
+  const at::Device own = compute_device(device, world.device_place(comm->rank()));
+  const c10::DeviceGuard guard(own);
   for (const int process : others) {
     barrier(world, kTurnS);  // one pair at a time
     if (world.leads() || world.process() == process) {
       internal::ProcessPair pair(*comm, first_rank_of(world, world.leads() ? process : 0),
-                                 world.leads());
+                                 world.leads(), own);
       pair.latency_s();  // connections and threads warm up
       const double latency_s = pair.latency_s();
       level.latency_s = std::max(level.latency_s, latency_s);
@@ -174,18 +205,21 @@ bool hosts_are_alike(const World& world, int num_hosts) {
 }
 
 // Collective. `even`: all processes have the same number of ranks.
-std::vector<NetworkLevel> measure_between(World& world, bool even) {
-  const std::vector<int> remote = first_of_other_hosts(world);
+std::vector<NetworkLevel> measure_between(World& world, bool even, const std::string& device) {
+  std::vector<int> remote = first_of_other_hosts(world);
   const int num_hosts = static_cast<int>(remote.size()) + 1;
+  if (remote.size() > 3) {  // each costs process 0 time and a connection
+    remote = {remote.front(), remote[remote.size() / 2], remote.back()};
+  }
   if (even && num_hosts > 1 && num_hosts < world.num_processes() &&
       hosts_are_alike(world, num_hosts)) {
-    NetworkLevel within_host = measure_links(world, {1});
+    NetworkLevel within_host = measure_links(world, {1}, device);
     within_host.size = world.num_processes() / num_hosts;
-    NetworkLevel between_hosts = measure_links(world, remote);
+    NetworkLevel between_hosts = measure_links(world, remote, device);
     between_hosts.size = num_hosts;
     return {within_host, between_hosts};
   }
-  NetworkLevel level = measure_links(world, remote.empty() ? std::vector<int>{1} : remote);
+  NetworkLevel level = measure_links(world, remote.empty() ? std::vector<int>{1} : remote, device);
   level.size = even ? world.num_processes() : world.num_ranks();
   return {level};
 }
@@ -206,19 +240,24 @@ std::string machine_name() {
 
 double machine_memory_bytes() { return host_memory_bytes(); }
 
-Cluster measure_cluster(int workers, const std::string& machine) {
+Cluster measure_cluster(int workers, const std::string& machine, const std::string& device) {
   Cluster cluster;
   cluster.measured_on = machine;
   cluster.set_memory(measure_rank_memory(nullptr, workers, "cpu"));
   NetworkLevel level;
+  if (device != "cpu" && workers > 1) {
+    level = measure_device_link(workers, device);
+  } else {
+    level.latency_s = measure_latency_s();
+    level.bandwidth_bytes_per_s = measure_bandwidth();
+  }
   level.size = workers;
-  level.latency_s = measure_latency_s();
-  level.bandwidth_bytes_per_s = measure_bandwidth();
   if (workers > 1) {
     constexpr int64_t kSmall = 256;
     constexpr int64_t kLarge = 1 << 20;
-    const double small_s = measure_all_reduce_s(workers, kSmall, 200);
-    const double large_s = measure_all_reduce_s(workers, kLarge, 4);
+    const double small_s =
+        measure_all_reduce_s(workers, kSmall, device == "cpu" ? 200 : 10, device);
+    const double large_s = measure_all_reduce_s(workers, kLarge, 4, device);
     const double moved = 2.0 * (workers - 1) / workers * 4.0 * static_cast<double>(kLarge - kSmall);
     level.all_reduce_latency_s = small_s;
     level.all_reduce_bandwidth_bytes_per_s = moved / std::max(large_s - small_s, 1e-9);
@@ -227,16 +266,17 @@ Cluster measure_cluster(int workers, const std::string& machine) {
   return cluster;
 }
 
-Cluster measure_cluster(World& world, const std::string& machine) {
+Cluster measure_cluster(World& world, const std::string& machine, const std::string& device) {
   if (!world.spans_processes()) {
-    return measure_cluster(world.num_ranks(), machine);
+    return measure_cluster(world.num_ranks(), machine, device);
   }
   const int processes = world.num_processes();
   const int inside = world.num_ranks() / processes;
   const bool even = inside * processes == world.num_ranks();
   Cluster cluster;
   if (even && inside > 1) {
-    cluster = measure_cluster(inside, machine);
+    // Threads count their devices from 0, so other processes would use those of process 0.
+    cluster = measure_cluster(inside, machine, world.leads() ? device : "cpu");
   } else {
     cluster.measured_on = machine;
     if (even && processes > 2) {
@@ -247,7 +287,7 @@ Cluster measure_cluster(World& world, const std::string& machine) {
     }
   }
   cluster.set_memory(measure_rank_memory(&world, world.num_ranks(), "cpu"));
-  for (const NetworkLevel& level : measure_between(world, even)) {
+  for (const NetworkLevel& level : measure_between(world, even, device)) {
     cluster.levels.push_back(level);
   }
   const std::string text =

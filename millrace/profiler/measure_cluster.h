@@ -11,17 +11,18 @@
 namespace millrace {
 
 // `workers` ranks as threads of this process. `machine` is recorded. Takes well under a second for
-// two.
-Cluster measure_cluster(int workers, const std::string& machine);
+// two. The timed tensors go from one rank's `device`, named as in [train], to another's.
+Cluster measure_cluster(int workers, const std::string& machine, const std::string& device = "cpu");
 
 // The ranks of a world of several processes, with a level each for the ranks of a process, the
 // processes of a host and the hosts. Between processes it measures the engine's hand-over and what
 // that costs ranks which compute meanwhile: from process 0 to process 1 within a host, and to the
-// first process of every other host, of which the slowest counts. Hosts with unequal numbers of
-// processes share one level with them, and so do processes with unequal numbers of ranks.
+// first process of up to three other hosts, of which the slowest counts. Hosts with unequal numbers
+// of processes share one level with them, and so do processes with unequal numbers of ranks.
 // Collective over the processes; all get process 0's answer.
 // Reductions between processes are not measured: their programs are timed by this.
-Cluster measure_cluster(World& world, const std::string& machine);
+Cluster measure_cluster(World& world, const std::string& machine,
+                        const std::string& device = "cpu");
 
 // Processor name, cores and memory of this machine: "AMD EPYC 7763, 2 cores".
 std::string machine_name();

@@ -9,6 +9,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/median.h"
+#include "millrace/device/copies.h"
 
 namespace millrace::internal {
 namespace {
@@ -51,13 +52,12 @@ double ProcessPair::latency_s() {
   constexpr int kFirstRounds = 5;
   constexpr double kMostRounds = 100;
   constexpr double kLongEnoughS = 0.1;
-  const double first_s =
-      agree(round_trips_s(at::ones({1}), kFirstRounds, true) / kFirstRounds, false);
+  const double first_s = agree(round_trips_s(ones(1), kFirstRounds, true) / kFirstRounds, false);
   const auto rounds =
       static_cast<int>(std::clamp(kLongEnoughS / first_s, 1.0 * kFirstRounds, kMostRounds));
   std::vector<double> results;
   for (int repeat = 0; repeat < kRepeats; ++repeat) {
-    results.push_back(round_trips_s(at::ones({1}), rounds, true) / (2 * rounds));
+    results.push_back(round_trips_s(ones(1), rounds, true) / (2 * rounds));
   }
   return median(results);
 }
@@ -66,15 +66,15 @@ double ProcessPair::bandwidth(double latency_s) {
   // Long enough that the start of a transfer does not count, and that a slow link is not kept
   // busy for seconds.
   constexpr double kLongEnoughS = 0.02;
-  constexpr int64_t kMostElements = 1 << 21;
+  const int64_t most_elements = device_.is_cuda() ? 1 << 24 : 1 << 21;
   for (int64_t elements = 1 << 16;; elements *= 4) {
-    const at::Tensor load = at::ones({elements});
+    const at::Tensor load = ones(elements);
     std::vector<double> results;
     for (int repeat = 0; repeat < kRepeats; ++repeat) {
       results.push_back(round_trips_s(load, 1, false) - 2 * latency_s);
     }
     const double seconds = agree(std::max(median(results), 1e-9), false);
-    if (seconds >= kLongEnoughS || elements >= kMostElements) {
+    if (seconds >= kLongEnoughS || elements >= most_elements) {
       return static_cast<double>(elements) * 4 / seconds;
     }
   }
@@ -86,8 +86,8 @@ ProcessPair::SendCost ProcessPair::send_cost(double bandwidth_bytes_per_s) {
   constexpr double kMostBytes = 1 << 20;
   constexpr double kLeastBytes = 1 << 14;
   const double bytes = std::clamp(bandwidth_bytes_per_s * kTransferS, kLeastBytes, kMostBytes);
-  const at::Tensor number = at::ones({1});
-  const at::Tensor load = at::ones({static_cast<int64_t>(bytes) / 4});
+  const at::Tensor number = ones(1);
+  const at::Tensor load = ones(static_cast<int64_t>(bytes) / 4);
 
   std::vector<double> calls_s;
   for (int round = 0; round < 4 * kRounds; ++round) {
@@ -122,19 +122,25 @@ ProcessPair::SendCost ProcessPair::send_cost(double bandwidth_bytes_per_s) {
   return cost;
 }
 
+at::Tensor ProcessPair::ones(int64_t elements) const {
+  return at::ones({elements}, at::TensorOptions(device_));
+}
+
 double ProcessPair::round_trips_s(const at::Tensor& load, int rounds, bool same_back) {
+  synchronize(device_);
   const double start_s = monotonic_s();
   for (int i = 0; i < rounds; ++i) {
     const MessageTag there = next_tag();
     const MessageTag back = next_tag();
     if (serves_) {
       comm_.send(other_, there, load);
-      comm_.receive(other_, back, nullptr, nullptr);
+      on_device(comm_.receive(other_, back, nullptr, nullptr), device_);
     } else {
-      comm_.receive(other_, there, nullptr, nullptr);
-      comm_.send(other_, back, same_back ? load : at::ones({1}));
+      on_device(comm_.receive(other_, there, nullptr, nullptr), device_);
+      comm_.send(other_, back, same_back ? load : ones(1));
     }
   }
+  synchronize(device_);
   return monotonic_s() - start_s;
 }
 

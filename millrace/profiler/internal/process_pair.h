@@ -1,4 +1,4 @@
-// Two ranks of two processes that measure, with messages alone, what messages between them cost.
+// Two ranks that measure, with messages alone, what messages between them cost.
 // Both call the same functions in the same order, and get the same answers. Blocks the caller; one
 // thread at a time.
 #pragma once
@@ -11,9 +11,10 @@ namespace millrace::internal {
 
 class ProcessPair {
  public:
-  // One of the two serves: it sends first, and its clock decides.
-  ProcessPair(Communicator& comm, int other, bool serves)
-      : comm_(comm), other_(other), serves_(serves) {}
+  // One of the two serves: it sends first, and its clock decides. Timed tensors start and end on
+  // `device`, which is this rank's.
+  ProcessPair(Communicator& comm, int other, bool serves, at::Device device)
+      : comm_(comm), other_(other), serves_(serves), device_(device) {}
 
   // Seconds from send to arrival of one number, from ping-pong.
   double latency_s();
@@ -32,12 +33,14 @@ class ProcessPair {
  private:
   MessageTag next_tag() { return {200, 0, number_++}; }
   double round_trips_s(const at::Tensor& load, int rounds, bool same_back);
+  at::Tensor ones(int64_t elements) const;
   void meet();
   double agree(double own, bool larger);
 
   Communicator& comm_;
   int other_;
   bool serves_;
+  at::Device device_;
   int64_t number_ = 0;
 };
 

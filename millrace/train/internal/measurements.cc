@@ -15,6 +15,7 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
+#include "millrace/model/float32_mode.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/measure_cluster.h"
@@ -146,7 +147,16 @@ Document Measurements::shared(const std::function<std::optional<Value>()>& find,
 
 Cluster Measurements::cluster() {
   const int workers = job_.config.parallel.workers;
-  const std::string file = cache_file(fmt::format("cluster {} workers {}", machine_, workers));
+  const std::string& device = job_.config.train.device;
+  std::string key = fmt::format("cluster {} workers {}", machine_, workers);
+  if (device != "cpu" && !spans_processes()) {
+    std::string devices;
+    for (int rank = 0; rank < workers; ++rank) {
+      devices += device_identity(compute_device(device, rank));
+    }
+    key += fmt::format(" on {:08x}", crc32_of(devices));
+  }
+  const std::string file = cache_file(key);
   return cluster_from(shared(
       [&] {
         Cluster found;
@@ -160,15 +170,18 @@ Cluster Measurements::cluster() {
         options_.callback.on_detail(fmt::format("measuring transfers and all-reduce between {}",
                                                 counted(workers, "worker")));
         if (spans_processes()) {
-          return to_value(measure_cluster(*options_.world, machine_));
+          return to_value(measure_cluster(*options_.world, machine_, device));
         }
-        const Cluster found = measure_cluster(workers, machine_);
+        const Cluster found = measure_cluster(workers, machine_, device);
         into_cache(file, to_value(found));
         return to_value(found);
       }));
 }
 
 std::vector<CollectiveFit> Measurements::collectives() {
+  if (options_.world->engine() == "nccl") {
+    return {};  // the fits are of host tensors, so the measured links predict better
+  }
   return collective_fits_from(shared(
       [] { return std::optional<Value>(); },
       [&] {
@@ -245,6 +258,9 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks,
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
                           device_name(compute_device(config.train.device, first_place())));
+    for (const int precision : float32_mode()) {
+      others += fmt::format(" {}", precision);
+    }
   }
   return cache_file(
       fmt::format("profile {} {:08x} {} {:08x} {} {} {} samples {} busy {}{}", job_.model().name,
