@@ -18,6 +18,7 @@ from ._convert import Conversion, eager_step, half, quantization
 from ._convert.eager import ExactSoftmax
 from ._convert.state import substituted
 from ._convert.weights import FileWeights
+from ._devices import device_of
 from ._errors import Error
 from ._training.engine import Engine
 from ._training.run import Run
@@ -205,7 +206,11 @@ class Verifier:
         try:
             for entry in changing:
                 self.training.tensors[entry["name"]].copy_(state[entry["state_names"][0]])
-            yield self.training
+            with contextlib.ExitStack() as stack:
+                if (device := device_of(self.model)).type != "cpu":  # the conversion holds copies
+                    values = {name: self.training.tensors[name].to(device) for name in saved}
+                    stack.enter_context(substituted(self.model, values))
+                yield self.training
         finally:
             for name, value in saved.items():
                 self.training.tensors[name].copy_(value)

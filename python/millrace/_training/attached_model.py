@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from .._convert import state
+from .._devices import device_of
 from .._errors import Error, invalid
 from .._parallel.attachment import Attachment
 from .._parallel.layout import Layout
@@ -147,7 +148,7 @@ class AttachedModel:
         with (
             self._eager.training_modes(),
             _without_caches(self._model),
-            _seeded(self._train["seed"], step),
+            _seeded(self._train["seed"], step, device_of(self._model)),
             state.without_compilation(),
             torch.enable_grad(),
             torch.autocast("cpu", enabled=False),
@@ -188,13 +189,16 @@ def _without_caches(model: torch.nn.Module) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _seeded(seed: int, step: int) -> Iterator[None]:
+def _seeded(seed: int, step: int, device: torch.device) -> Iterator[None]:
     """The model's draws depend on the seed and the step alone, and leave those of the data unchanged."""
     key = zlib.crc32(step.to_bytes(8, "little"), zlib.crc32(str(seed).encode()))
-    with torch.random.fork_rng(devices=[]), contextlib.ExitStack() as stack:
+    gpus = [device.index] if device.type == "cuda" else []
+    with torch.random.fork_rng(devices=gpus), contextlib.ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         stack.callback(numpy.random.set_state, numpy.random.get_state())
         torch.default_generator.manual_seed(key)
+        for gpu in gpus:
+            torch.cuda.default_generators[gpu].manual_seed(key)
         random.seed(key)
         numpy.random.seed([key, 1])  # all three are Mersenne Twisters, and must not run in step
         yield

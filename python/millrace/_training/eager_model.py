@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from .._convert import lazy, state
 from .._convert.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
 from .._convert.rejection import unsupported
+from .._devices import device_of, moved
 from .._errors import Error, invalid, warn
 from .columns import Columns
 from .serialization import pack
@@ -40,8 +41,8 @@ class EagerModel:
         self._not_training: Collection[torch.nn.Module] = ()
         self._has_loss_in_eval = True
 
-    def is_on_cpu(self) -> bool:
-        return all(tensor.is_cpu for tensor in (*self.model.parameters(), *self.model.buffers()))
+    def has_values(self) -> bool:
+        return not any(tensor.is_meta for tensor in (*self.model.parameters(), *self.model.buffers()))
 
     def samples(self, batch: Any) -> int:
         return count_samples(*split_batch(self.columns.adapt(batch), self.loss is not None))
@@ -95,15 +96,18 @@ class EagerModel:
             for path, module in root.named_modules(prefix="model" if root is self.model else "loss")
             for key, value in (vars(module) | ({} if root is self.model else module._buffers)).items()
             if type(value) in (int, float)
-            or (type(value) is Tensor and value.layout == torch.strided and value.is_cpu)
+            or (type(value) is Tensor and value.layout == torch.strided and not value.is_meta)
         }
 
     def _roots(self) -> list[torch.nn.Module]:
         return [each for each in (self.model, self.loss) if isinstance(each, torch.nn.Module)]
 
+    def _adapted(self, batch: Any) -> Any:
+        return moved(self.columns.adapt(batch), device_of(self.model))
+
     def output_on(self, batch: Any) -> tuple[Any, Any]:
         """With the target."""
-        inputs, target = split_batch(self.columns.adapt(batch), self.loss is not None)
+        inputs, target = split_batch(self._adapted(batch), self.loss is not None)
         if count_samples(inputs, target) == 0:
             raise invalid("a batch must hold at least one sample")
         return call_model(state.uncompiled(self.model), inputs), target
@@ -137,7 +141,7 @@ class EagerModel:
 
     def predict(self, inputs: Any) -> Any:
         with state.borrowed(self.model, training=False), reporting_failures():
-            return call_model(state.uncompiled(self.model), self.columns.adapt(inputs))
+            return call_model(state.uncompiled(self.model), self._adapted(inputs))
 
     def prepare_evaluation(self, batch: Any) -> None:
         """Raises for a bad batch. A detector may return its losses in training mode only."""
@@ -223,7 +227,7 @@ def _restoring(holders: list[dict[str, Any]]) -> contextlib.ExitStack:
     stack = contextlib.ExitStack()
     for holder in holders:
         for name, each in holder.items():
-            if type(each) in (Tensor, torch.nn.Parameter) and each.layout == torch.strided and each.is_cpu:
+            if type(each) in (Tensor, torch.nn.Parameter) and each.layout == torch.strided and not each.is_meta:
                 stack.callback(restore, holder, name, each, each.data, each.data.clone())
     return stack
 

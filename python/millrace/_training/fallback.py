@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .._config import Config, Table
+from .._devices import device_of
 from .._errors import Error, invalid, warn
 from .._parallel.layout import Layout
 from .eager_model import EagerModel
@@ -61,6 +62,8 @@ class Fallback:
             {key: value for key, value in table.items() if _DEFAULTS.get(key) != value}
             for table in (self._config.parallel, self._config.train)
         )
+        if self._processes == 1 and device_of(self._eager.model).type != "cpu":
+            train.pop("device", None)  # Python calls the model where it is
         return Layout(
             {key: value for key, value in parallel.items() if key not in _TUNING_KEYS},
             {key: value for key, value in train.items() if concerns_passes(key, value)},
@@ -82,7 +85,7 @@ class Fallback:
 
     def check_batch(self, purpose: str, batch: Any, objection: Error, gradients: bool = False) -> None:
         """Raises if PyTorch cannot run the batch either."""
-        if not self._eager.is_on_cpu():
+        if not self._eager.has_values():
             return
         try:
             self._eager.try_batch(purpose, batch, gradients)
@@ -121,7 +124,7 @@ class Fallback:
 
     def _obstacle(self, purpose: str) -> tuple[str, str | None] | None:
         """What needs a whole conversion, and its key."""
-        if not self._eager.is_on_cpu():
+        if not self._eager.has_values():
             return "the meta device", None
         if self._launched:
             return "Trainer under a launcher, unlike millrace.parallelize,", None

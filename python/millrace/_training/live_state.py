@@ -43,7 +43,7 @@ class LiveState:
             return
         optimizer, in_python = self._updates.optimizer, self._updates.in_python
         names = [*self._weights, *(() if in_python else optimizer.state_names())]
-        offered = self._engine.native.aliases()
+        offered = self._engine.native.aliases() if all(each.is_cpu for each in self._weights.values()) else {}
         self._share({name: offered[name] for name in names if name in offered and not _is_count(name)})
         found = {name: offered[name].clone() for name in names if name in offered and _is_count(name)}
         unread = [name for name in names if name not in offered and not self._is_known(name)]
@@ -76,7 +76,7 @@ class LiveState:
         changed = {}
         for name, copy in self._copies.items():
             tensor = self._tensor(name)
-            value = torch.zeros_like(copy) if tensor is None else tensor.detach().to(copy.dtype)
+            value = torch.zeros_like(copy) if tensor is None else tensor.detach().to(copy)
             if value.shape == copy.shape and not torch.equal(value, copy):
                 changed[name] = copy.copy_(value)
         return changed

@@ -189,7 +189,7 @@ class ModelLink:
         """After ``p.data = x`` the workers still read the old memory, which the user may want back."""
         for name, tensor in self._frozen.tensors.items() if self._state is not None else ():
             source = self._sources[name]
-            if source.data_ptr() != tensor.data_ptr() and source.shape == tensor.shape:
+            if tensor.is_cpu and source.data_ptr() != tensor.data_ptr() and source.shape == tensor.shape:
                 self._set_aside.append((source, source.clone()))
                 source.copy_(tensor.detach())
         before, self._addresses = self._addresses, [each.data_ptr() for each in self._frozen.tensors.values()]
@@ -201,16 +201,19 @@ class ModelLink:
             source.copy_(values)
 
     def _changed_frozen(self) -> dict[str, Tensor]:
-        """Workers in this process read frozen tensors in place, so they see every write."""
+        """Workers in this process read the CPU's frozen tensors in place, so they see every write."""
         tensors = self._frozen.tensors
         reads_all = self.is_live and self._engine.processes > 1
         changed = {}
         for name in self._frozen.take(
-            {name for name, t in tensors.items() if reads_all or t.numel() <= _SMALL}
+            {name for name, t in tensors.items() if reads_all or (t.is_cpu and t.numel() <= _SMALL)}
         ):
             self._modified.add(name)
             if tensors[name].shape == self._sources[name].shape:
                 changed[name] = tensors[name].detach()
+                if not tensors[name].is_cpu:  # each conversion has its own copy
+                    self._sources[name].copy_(changed[name])
+                    self.has_moved_frozen = True
             if tensors[name].numel() == 1 or not tensors[name].is_floating_point():
                 self.changed_constant = f"model.{name}"
         return changed

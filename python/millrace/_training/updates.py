@@ -84,7 +84,7 @@ class Updates:
                 parameter.grad = None
         for name, parameter in self.optimizer.named_parameters().items():
             if name in gradients:  # an optimizer may keep it, and the workers reuse its memory
-                gradient = gradients[name]
+                gradient = gradients[name].to(parameter.device)
                 parameter.grad = gradient.to_sparse(1) if id(parameter) in sparse else gradient.clone()
 
     def settings(self) -> dict[str, Any]:
