@@ -1,5 +1,6 @@
 #include "millrace/call/program.h"
 
+#include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
 
 #include "millrace/base/text.h"
@@ -22,6 +23,10 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
                 "stale weights, custom operations, ZeRO and tensor parallelism need Trainer")
         .at_key("parallel");
   }
+  for (const auto& [name, own] : model_.converted->tensors) {
+    device_ = own.value.is_cpu() ? device_ : own.value.device();
+  }
+  MILLRACE_CHECK(device_.is_cpu() || plan_.num_used_ranks() == 1);
   schedule_ = lower(schedule, plan_, 1);
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
@@ -32,8 +37,9 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   for (const int rank : local_ranks) {
     for (const int stage : plan_.stages_of_rank(rank)) {
       const ActionList& actions = schedule_.ranks[rank];
-      CallStage& own =
-          stages_[rank].try_emplace(stage, model_, layers[stage], stage_of_layer).first->second;
+      CallStage& own = stages_[rank]
+                           .try_emplace(stage, model_, layers[stage], stage_of_layer, device_)
+                           .first->second;
       own.backward_follows = backward_follows_forward(actions, stage);
       for (const Action& action : actions) {
         const bool is_own = action.kind == ActionKind::kForward && action.stage == stage;
@@ -55,7 +61,8 @@ CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tenso
   for (const auto& [name, own] : program.model_.converted->tensors) {
     const auto found = tensors.find(name);
     if (found == tensors.end() || found->second.scalar_type() != own.dtype ||
-        !found->second.is_same_size(own.value) || !found->second.is_contiguous()) {
+        found->second.device() != own.value.device() || !found->second.is_same_size(own.value) ||
+        !found->second.is_contiguous()) {
       program.unbind();
       throw Error(ErrorCode::kInvalidArgument,
                   "the tensor " + in_quotes(name) + " is missing, or is not as it was converted");
@@ -66,7 +73,15 @@ CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tenso
 
 void CallProgram::unbind() const {
   for (const auto& [name, own] : model_.converted->tensors) {
-    own.value.set_data(at::zeros({}, own.dtype).expand(own.value.sizes()));
+    const at::TensorOptions options = own.value.options().dtype(own.dtype);
+    // Nothing reads it, and on a device zeros would cost a kernel each.
+    const at::Tensor blank = own.value.is_cpu() ? at::zeros({}, options) : at::empty({}, options);
+    own.value.set_data(blank.expand(own.value.sizes()));
+  }
+  for (const auto& [rank, stages] : stages_) {
+    for (const auto& [index, own] : stages) {
+      own.stage.store().release_constants();
+    }
   }
 }
 

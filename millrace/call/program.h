@@ -16,8 +16,8 @@ namespace millrace {
 
 struct CallStage {
   CallStage(const Model& model, const std::vector<int>& layers,
-            const std::vector<int>& stage_of_layer)
-      : stage(model, layers), borders(model, stage, stage_of_layer) {}
+            const std::vector<int>& stage_of_layer, at::Device device)
+      : stage(model, layers, StagePart{}, device), borders(model, stage, stage_of_layer) {}
 
   Stage stage;
   StageBorders borders;
@@ -29,11 +29,13 @@ class CallProgram {
  public:
   // `local_ranks` are those of this process. Throws Error(kUnsupported) for a plan that needs to
   // own the weights: one without a flush, with ZeRO, or with tensor parallelism.
+  // It computes on the device of the model's tensors, where a plan must have one rank.
   CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks);
   CallProgram(const CallProgram&) = delete;
   CallProgram& operator=(const CallProgram&) = delete;
 
   const Model& model() const { return model_; }
+  at::Device device() const { return device_; }
   const Plan& plan() const { return plan_; }
   const LoweredSchedule& schedule() const { return schedule_; }
   int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
@@ -41,7 +43,8 @@ class CallProgram {
   const std::map<int, CallStage>& stages_of(int rank) const { return stages_.at(rank); }
 
   // While this lives, the graphs read their constants from `tensors`. Throws
-  // Error(kInvalidArgument) unless these are contiguous and have the manifest's shapes and dtypes.
+  // Error(kInvalidArgument) unless these are contiguous and have the manifest's shapes and dtypes,
+  // and the devices that they had at first.
   class Binding {
    public:
     Binding(const CallProgram& program, const StateDict& tensors);
@@ -58,6 +61,7 @@ class CallProgram {
 
   Model model_;
   Plan plan_;
+  at::Device device_ = at::kCPU;
   LoweredSchedule schedule_;
   std::vector<int> ranks_;
   std::map<int, std::map<int, CallStage>> stages_;  // by rank and stage

@@ -1,6 +1,8 @@
 #include "millrace/call/runner.h"
 
 #include <ATen/Parallel.h>
+#include <c10/core/StreamGuard.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
 #include <exception>
@@ -39,12 +41,20 @@ CallRunner::CallRunner(World& world) : world_(world) {
 
 void CallRunner::run_on(const std::vector<int>& ranks, const std::function<void(int)>& work) {
   team_.run(
-      ranks, [this](const Error& cause) { world_.abort(cause); }, work);
+      ranks, [this](const Error& cause) { world_.abort(cause); },
+      [&](int rank) {
+        const c10::OptionalStreamGuard guard(stream_);
+        work(rank);
+      });
 }
 
 CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensors>& gradients) {
   const CallProgram& program = *call.program;
   const CallProgram::Binding binding(program, call.tensors);
+  stream_.reset();
+  if (const at::Device device = program.device(); !device.is_cpu()) {
+    stream_ = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
+  }
   std::map<int, internal::RankPass> passes;
   for (const int rank : program.ranks()) {
     passes.try_emplace(rank, call, phase, gradients, *communicators_.at(rank));

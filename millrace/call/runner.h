@@ -2,8 +2,11 @@
 // in between. Every process of the world runs the same phases in the same order, one at a time.
 #pragma once
 
+#include <c10/core/Stream.h>
+
 #include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -30,6 +33,8 @@ class CallRunner {
 
   World& world_;
   std::map<int, std::unique_ptr<Communicator>> communicators_;  // by rank
+  // On a device the rank queues its work on the caller's stream, so neither waits for the other.
+  std::optional<c10::Stream> stream_;
   Team team_;
 };
 

@@ -42,10 +42,9 @@ StateDict read_only_views(const py::dict& tensors) {
   const py::gil_scoped_acquire gil;
   StateDict views = originals(tensors);
   for (auto& [name, tensor] : views) {
-    MILLRACE_CHECK(tensor.is_cpu());
     tensor = at::from_blob(
         const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.strides(),
-        [owner = tensor.storage()](void* /*data*/) {}, tensor.options());
+        [owner = tensor.storage()](void* /*data*/) {}, tensor.options(), tensor.device());
   }
   return views;
 }
@@ -95,7 +94,15 @@ class BoundRunner {
     return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_->local_ranks());
   }
 
-  auto run(Call& call, CallPhase phase, const std::vector<Tensors>& gradients) {
+  auto run(Call& call, CallPhase phase, const std::vector<std::vector<py::object>>& given) {
+    std::vector<Tensors> gradients;  // they stay on their device
+    for (const std::vector<py::object>& of_microbatch : given) {
+      Tensors& own = gradients.emplace_back();
+      for (const py::object& gradient : of_microbatch) {
+        own.push_back(shared_tensor(gradient));
+      }
+    }
+    const py::gil_scoped_release released;
     CallResult result = runner_->run(call, phase, gradients);
     return std::tuple(std::move(result.outputs), std::move(result.weight_gradients),
                       std::move(result.input_gradients));
@@ -145,7 +152,7 @@ void bind_calls(py::module_& module) {
         return std::make_unique<BoundRunner>(config, place);
       }))
       .def("load", &BoundRunner::load, without_gil)
-      .def("run", &BoundRunner::run, without_gil);
+      .def("run", &BoundRunner::run);
 }
 
 }  // namespace millrace

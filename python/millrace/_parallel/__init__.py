@@ -58,7 +58,7 @@ def parallelize(
     The script keeps its loop, loss and optimizer, and gets the same result up to rounding and random draws.
     The first call converts, profiles and plans. A call that does not convert runs in Python, with a warning.
     Under torchrun each process passes its own batch and gets averaged gradients, as with DDP.
-    ``torch.manual_seed`` seeds Millrace's draws.
+    ``torch.manual_seed`` seeds Millrace's draws. A module on a GPU runs there, with one worker.
 
     Args:
         model: The module. Its class, parameters and state dict stay as they are.

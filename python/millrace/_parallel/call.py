@@ -9,6 +9,7 @@ from torch import Tensor
 from .._convert import sizes
 from .._convert.calls import reference
 from .._convert.graph import Value
+from .._devices import device_among, moved
 from .._errors import Error
 from .._native import Phase
 from .._openmp import end_own_team
@@ -37,6 +38,7 @@ class Call:
     ) -> None:
         self.variant, self._own, self._symbols, self._seed = variant, tensors, symbols, seed
         self._trace = trace = variant.computation.trace
+        self._device = device_among(tensors.values())
         given = reference.given_values(trace, inputs, self._own, self._seed)
         # The script may refill its batch before the backward pass.
         self._inputs = [tensor.detach().clone(memory_format=torch.contiguous_format) for tensor in inputs]
@@ -72,14 +74,14 @@ class Call:
         graphs, self.plan = program.graphs, program.plan
         self._free_cores()
         if variant.is_loss(self._seeded) and variant.expects_backward:
-            ones = {value: torch.ones((), dtype=value.dtype, device="cpu") for value in self._seeded}
+            ones = {value: torch.ones((), dtype=value.dtype, device=self._device) for value in self._seeded}
             found, *gradients = pending.run(Phase.BOTH, graphs.split(ones, self._parts, self._symbols))
             self._unscaled = graphs.gradients(*gradients)
         else:
             found = pending.run(Phase.FORWARD, [])[0]
             self._saved = (program, pending)
         variant.expects_backward = False
-        values = graphs.join(found, self._parts, self._symbols)
+        values = moved(graphs.join(found, self._parts, self._symbols), self._device)
         if variant.is_guessing:
             self._sums = self._checksums()
         if deferred:
@@ -114,7 +116,7 @@ class Call:
             earlier = len(self._normalized) if program.plan.normalizes_parts else 0
             used = min(used, earlier or max(1, samples // 2))
         parts = [samples // used + (index < samples % used) for index in range(used)]
-        if used > 1 and program.graphs.skips_rows:
+        if used > 1 and program.graphs.skips_rows and self._device.type == "cpu":
             parts = program.loaded.native.balanced_sizes(self._tensors, self._inputs) or parts
         normalized = parts if program.plan.normalizes_parts else [samples]
         if program.graphs.mixes_samples and self._normalized not in ([], normalized):
@@ -162,9 +164,11 @@ class Call:
         variant.deferral.before_update()
         variant.expects_backward, variant.is_guessing = True, False
         if unscaled is not None:
-            (scale,) = map(float, seeds.values())
-            if scale != 1 and unscaled:
+            (scale,) = seeds.values()
+            if unscaled and not scale.is_cpu:  # reading it would wait for the GPU
                 torch._foreach_mul_(list(unscaled.values()), scale)
+            elif unscaled and float(scale) != 1:
+                torch._foreach_mul_(list(unscaled.values()), float(scale))
             return unscaled
         if saved is not None:
             (program, pending), phase = saved, Phase.BACKWARD
@@ -198,9 +202,20 @@ class Call:
                     f"operation: '{name}' changed between the call of the model and its backward pass"
                 )
 
+    def _evaluate(self, wanted: Sequence[Value], given: Values, parts: Sequence[int]) -> list[Tensor]:
+        """A trace holds the CPU's operators."""
+        found = reference.evaluate(self._trace, wanted, moved(given, "cpu"), self._symbols, parts)
+        return moved(found, self._device)
+
     def repeat_in_python(self, seeds: Values, stops: Sequence[Value], reason: str) -> Values:
         """Gradients end at the outputs in ``stops``, and the result holds those too."""
         self._check(seeds, repeats=True)
+        if self._trace.draws and self._device.type != "cpu":
+            raise Error(
+                f"{reason}, which needs the call's random draws again, and those of a GPU cannot be "
+                "repeated; call millrace.release(model) first",
+                code="unsupported",
+            )
         report, path, start = self.variant.runtime.report, self.variant.path, time.perf_counter()
         is_released = self.variant.runtime.workers.is_closed
         if not is_released:
@@ -211,11 +226,11 @@ class Call:
             ends = {value: nodes.Substitute.apply(leaf, given[value]) for value, leaf in self.leaves.items()}
             ends |= zip(
                 stops,
-                reference.evaluate(self._trace, stops, given | ends, self._symbols, parts),
+                self._evaluate(stops, given | ends, parts),
                 strict=True,
             )
             ends = {value: tensor.view_as(tensor) for value, tensor in ends.items()}
-            outputs = reference.evaluate(self._trace, list(seeds), given | ends, self._symbols, parts)
+            outputs = self._evaluate(list(seeds), given | ends, parts)
             found = torch.autograd.grad(
                 outputs,
                 list(ends.values()),

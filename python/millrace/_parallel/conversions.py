@@ -13,6 +13,7 @@ from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
 from .._convert.calls.tracing import Surroundings
 from .._convert.guards import Guards
+from .._devices import device_of
 from .._errors import Error
 from .distributed import is_in_backward
 from .invocation import OTHER_SIZE, Invocation, match
@@ -151,6 +152,8 @@ class Conversions:
         return causes
 
     def _check_worthwhile(self, module: Module, form: _Form, cause: str) -> None:
+        if self._runtime.layout.processes > 1 and device_of(module).type != "cpu":
+            raise InPython("processes=N shares weights in host memory; for a process per GPU, use torchrun")
         try:
             reject_module(module)
         except Error as error:
@@ -184,7 +187,8 @@ def has_matrices(module: Module) -> bool:
 
 
 def has_blocks(module: Module) -> bool:
-    return any(map(has_matrices, module.children()))
+    """Blocks on one GPU would gain nothing from a pipeline."""
+    return any(map(has_matrices, module.children())) and device_of(module).type == "cpu"
 
 
 def _form_of(module: Module, args: Any, kwargs: Any, around: Surroundings | None) -> _Form:

@@ -54,7 +54,9 @@ class Deferral:
             self._flops, self._symbols = flops, dict(symbols)
             self._copy_budget = self._activation_bytes()
         chosen = tuple(filter(self._pays_off, self._unread))
-        return chosen if chosen and _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
+        if not chosen or not all(tensor.is_cpu for tensor in tensors.values()):  # as a Snapshot needs
+            return ()
+        return chosen if _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
 
     def _activation_bytes(self) -> int:
         nodes = (node for node in self._computation.trace.nodes if not node.op.is_view)

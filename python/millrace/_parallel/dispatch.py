@@ -166,7 +166,7 @@ def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
 def _why_not_here() -> str:
     """The state of PyTorch in which a call has to pass through its dispatcher."""
     internal: Any = torch._C
-    if torch.is_autocast_enabled("cpu"):
+    if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
         return "autocast is on"
     if threads.has_global_hooks():
         return "a hook is registered for all modules"

@@ -21,6 +21,7 @@ from torch.nn import Module
 from torch.utils import _pytree as pytree
 
 from .._convert import state
+from .._devices import device_of
 from .._errors import invalid, warn
 
 dist: Any = torch.distributed
@@ -53,7 +54,8 @@ def join(model: Module) -> "Reducer | None":
     """Makes a group of its own, so the script may make the default group before, after or never."""
     if not world_size():
         return None
-    if world_size() > 1 and any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()):
+    is_on_cpu = device_of(model).type == "cpu"
+    if world_size() > 1 and is_on_cpu and any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()):
         warn(
             "millrace: on the CPU, SyncBatchNorm cannot span the processes of a launcher; run the script "
             "once with processes=N, whose replicas share their batch norm statistics"
@@ -63,14 +65,14 @@ def join(model: Module) -> "Reducer | None":
     else:
         store, _, _ = next(dist.rendezvous("env://", timeout=_TIMEOUT))
     prefix = f"millrace/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{next(_groups)}"
-    return Reducer(
-        model, dist.ProcessGroupGloo(dist.PrefixStore(prefix, store), rank(), world_size(), _TIMEOUT)
-    )
+    return Reducer(model, dist.PrefixStore(prefix, store))
 
 
 class Reducer:
-    def __init__(self, model: Module, group: Any) -> None:
-        self._model, self._group = weakref.ref(model), group
+    def __init__(self, model: Module, store: Any) -> None:
+        self._model, self._store = weakref.ref(model), store
+        self._group = dist.ProcessGroupGloo(store, rank(), world_size(), _TIMEOUT)
+        self._gpu_group: Any = None
         self._hooks: dict[int, tuple[Tensor, Any]] = {}
         self._suspended = False  # inside no_sync
         self._is_wrapped = False
@@ -151,8 +153,23 @@ class Reducer:
                     self._group.allreduce([gradient]).wait()
                 else:
                     dense.append(gradient)
-        _in_buckets(dense, lambda flat: self._group.allreduce([flat]))
+        _in_buckets(dense, lambda flat: self._group_for(flat).allreduce([flat]))
         self._broadcast(model.buffers())
+
+    def _group_for(self, tensor: Tensor) -> Any:
+        """NCCL if every process has its own GPU. The script may move the model there at any time."""
+        if not tensor.is_cuda:
+            return self._group
+        if self._gpu_group is None:
+            self._store.set(f"gpu/{rank()}", str(torch.cuda.get_device_properties(tensor.device).uuid))
+            gpus = {bytes(self._store.get(f"gpu/{other}")) for other in range(world_size())}
+            self._gpu_group = self._group
+            if len(gpus) == world_size() and dist.is_nccl_available():
+                options = dist.ProcessGroupNCCL.Options()
+                options._timeout = _TIMEOUT
+                store = dist.PrefixStore("nccl", self._store)
+                self._gpu_group = dist.ProcessGroupNCCL(store, rank(), world_size(), options, tensor.device)
+        return self._gpu_group
 
     def _check_equal(self, tensors: list[Tensor], what: str) -> None:
         digest = hash(tuple((*tensor.shape, tensor.itemsize) for tensor in tensors)) >> 1
@@ -162,7 +179,7 @@ class Reducer:
             raise invalid(f"the processes have models with different {what}")
 
     def _broadcast(self, tensors: Iterable[Tensor]) -> None:
-        _in_buckets(tensors, lambda flat: self._group.broadcast([flat]))
+        _in_buckets(tensors, lambda flat: self._group_for(flat).broadcast([flat]))
 
 
 def _in_buckets(tensors: Iterable[Tensor], collective: Callable[[Tensor], Any]) -> None:

@@ -99,4 +99,4 @@ def in_order(tensor: Tensor, order: list[int] | None) -> Tensor:
         return DeferredTensor(
             torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device="meta"), tensor.computed
         )
-    return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device="cpu").copy_(tensor)
+    return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device=tensor.device).copy_(tensor)

@@ -66,6 +66,8 @@ class Layout:
         self._train = {key: value for key, value in config.train.items() if (key, value) != ("device", "cpu")}
         for key in sorted(self._parallel.keys() - _KEYS):
             raise _needs_trainer(f"parallel.{key}", "this key")
+        if "device" in self._train:
+            raise _needs_trainer("train.device", "move the module to the GPU yourself, because this key")
         for key in sorted(self._train.keys() - {"kernels"}):
             raise _needs_trainer(f"train.{key}", "this key")
         if not _native.has_flush(self._parallel.get("schedule", "1f1b")):
@@ -102,6 +104,8 @@ class Layout:
     ) -> CallPlan:
         """``order`` is the schedule that suits the calls, or None if they have no backward pass."""
         manifest, samples = graphs.manifest, len(inputs[0])
+        if not all(tensor.is_cpu for tensor in tensors.values()):
+            return self._plan_for_gpu(graphs, samples, order or "gpipe", checkpoints)
         weights = [each["shape"] for each in manifest["tensors"] if not _is_constant(each["name"])]
         layers = json.dumps([[layer["name"] for layer in manifest["layers"]], sorted(weights)])
         plans = self._plans.setdefault(
@@ -138,6 +142,23 @@ class Layout:
             plan.fields["threads"] = min(threads, self._cores)
         plans[order] = plan
         return plan
+
+    def _plan_for_gpu(self, graphs: CallGraphs, samples: int, order: str, checkpoints: bool) -> CallPlan:
+        """The module keeps its weights on one GPU, where further workers would only take turns."""
+        size = self._parallel.get("microbatch_size", samples)
+        microbatches, note = self._parallel.get("microbatches", math.ceil(samples / size)), ""
+        if self._workers > 1 and self._parallel.keys() & {"workers", "stages", "replicas"}:
+            note = "a module on a GPU has one worker; for several GPUs, use torchrun or millrace.Trainer"
+        if microbatches > 1 and (reason := graphs.manifest["whole_batch"]):
+            microbatches, note = 1, f"the batch is not divided: {reason}"
+        fields = {
+            "workers": 1,
+            "stages": [{"layers": [layer["name"] for layer in graphs.manifest["layers"]], "ranks": [0]}],
+            "schedule": order,
+            "microbatches": microbatches,
+            "recompute": self._parallel.get("recompute", "layer" if checkpoints else "none"),
+        }
+        return CallPlan(fields, samples, note)
 
     def _possible_layout(self, graphs: CallGraphs, samples: int) -> tuple[dict[str, Any], str]:
         parallel, manifest, note = dict(self._parallel), graphs.manifest, ""

@@ -29,7 +29,7 @@ def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
     outputs = [values[value] for value in variant.differentiable]
     if len(outputs) == 1:
         return dict(zip(variant.differentiable, _CallNode.apply(call, outputs, *leaves), strict=True))
-    blanks = [torch.empty((), dtype=t.dtype, device="cpu").expand(t.shape) for t in outputs]
+    blanks = [torch.empty((), dtype=t.dtype, device=t.device).expand(t.shape) for t in outputs]
     ports = dict(zip(variant.differentiable, _CallNode.apply(call, blanks, *leaves), strict=True))
     connected: dict[Value, Tensor] = {}
     observers: dict[Value, Callable[[list[Any]], bool]] = {}

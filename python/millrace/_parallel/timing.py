@@ -1,7 +1,6 @@
 """Times a block or a small call on the workers and in Python, for a model without a given layout."""
 
 import os
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -11,6 +10,7 @@ from torch.nn import Module
 from .._convert import cache, state
 from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
+from .._devices import device_of, idle_time
 from .call import Call, Values
 from .invocation import Invocation
 
@@ -28,7 +28,9 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
         return True
     if not variant.is_block and invocation.flops >= _LARGE_FLOPS:
         return True
-    machine = [len(os.sched_getaffinity(0)), torch.get_num_threads()]
+    machine: list[object] = [len(os.sched_getaffinity(0)), torch.get_num_threads()]
+    if (device := device_of(module)).type == "cuda":
+        machine.append(torch.cuda.get_device_name(device))
     key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])
     if (stored := cache.load(key)) is None:
         stored = {"speedup": _speedup(module, invocation)}
@@ -38,6 +40,8 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
 
 def _speedup(module: Module, invocation: Invocation) -> float:
     conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
+
+    device = device_of(module)
 
     def on_workers(own: Invocation) -> Values:
         return Call(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
@@ -55,11 +59,11 @@ def _speedup(module: Module, invocation: Invocation) -> float:
                 tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in invocation.given
             ]
             leaves = [t for t in (*given, *tensors.values()) if t.requires_grad and t.is_leaf]
-            start = time.perf_counter()
+            start = idle_time(device)
             outputs = forward(replace(invocation, given=given))
             if leaves and (roots := [outputs[value] for value in variant.seeded]):
                 torch.autograd.grad(roots, leaves, list(map(torch.ones_like, roots)), allow_unused=True)
-            return time.perf_counter() - start
+            return idle_time(device) - start
 
     ours, theirs = [], []
     with converting(), checks.without_hooks(tensors.values()), state.patched(variant, "is_guessing", False):

@@ -13,6 +13,7 @@ from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import CallGraphs
 from .._convert.graph import Value, dependents, needed
 from .._convert.shares import carries_gradient
+from .._devices import moved
 from .._errors import Error
 from .deferred import Deferral
 from .layout import CallPlan, Layout
@@ -147,7 +148,7 @@ class Variant:
             outputs = [value for value in computation.trace.outputs if value not in deferred]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
             try:
-                self._graphs[key] = built = computation.graphs(outputs, seeded, inputs, tensors)
+                self._graphs[key] = built = computation.graphs(outputs, seeded, moved(inputs, "cpu"), moved(tensors, "cpu"))
                 if self.runtime.layout.processes > 1:
                     extensions.reject_in_other_processes(built.manifest)
             except Error as error:
