@@ -15,10 +15,13 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cuda.h"
 #include "millrace/base/scratch_folder.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/engines.h"
 #include "millrace/model/device.h"
+#include "millrace/model/float32_mode.h"
+#include "millrace/profiler/measure_cluster.h"
 #include "millrace/train/state/checkpointing.h"
 #include "millrace/verify/internal/self_test_models.h"
 
@@ -130,6 +133,7 @@ class SelfTestRun {
 }
 
 std::string compare_with_cpu(const SelfTestCase& test, const std::string& device, World* world) {
+  const ExactFloat32 exact;
   const StateDict expected = SelfTestRun(test, "cpu", nullptr).train();
   const StateDict found = SelfTestRun(test, device, world).train(test.resumes);
   double largest = 0;
@@ -160,7 +164,24 @@ std::string check_device_name(const std::string& device, World* /*world*/) {
   if (first.is_cuda() && name == first.str()) {
     fail_self_test("the driver does not name the GPU, so other GPUs would reuse its profiles");
   }
+  std::set<std::string> identities;
+  for (const Gpu& gpu : first.is_cuda() ? cuda_driver().gpus : std::vector<Gpu>()) {
+    if (gpu.uuid.empty() || !identities.insert(gpu.uuid).second) {
+      fail_self_test("a GPU has no UUID of its own, so plans may misjudge its memory");
+    }
+  }
   return name;
+}
+
+std::string check_links(const std::string& device, World* world) {
+  const Cluster cluster = world == nullptr ? measure_cluster(2, "self-test", device)
+                                           : measure_cluster(*world, "self-test", device);
+  const NetworkLevel& link = cluster.levels.back();
+  if (world == nullptr && compute_device(device, 0) == compute_device(device, 1)) {
+    return format_seconds(link.latency_s) + " between two streams of one device";
+  }
+  return fmt::format("{} and {}/s between two devices", format_seconds(link.latency_s),
+                     format_bytes(link.bandwidth_bytes_per_s));
 }
 
 std::string check_streams(const std::string& device, World* /*world*/) {
@@ -235,6 +256,7 @@ const std::vector<SelfTestCheck>& self_test_checks() {
   static const std::vector<SelfTestCheck> checks = {
       {.name = "device-name", .run = &check_device_name, .needs_device = true},
       {.name = "streams", .run = &check_streams, .needs_device = true},
+      {.name = "links", .run = &check_links, .needs_device = true},
       training_check("one-rank", {}),
       training_check("float32", {.configure = &use_float32, .tolerance = 1e-5}),
       // About twice the rounding error of each format.
@@ -256,6 +278,7 @@ const std::vector<SelfTestCheck>& self_test_checks() {
       training_check("processes-pipeline", {.stages = 2}, 2),
       training_check("processes-data-parallel", {.replicas = 2, .configure = &use_clipping}, 2),
       training_check("processes-zero-3", {.replicas = 2, .shard = Shard::kZero3}, 2),
+      {.name = "processes-links", .run = &check_links, .processes = 2, .needs_device = true},
       {.name = "processes-timeout",
        .run = &check_timeout,
        .processes = 2,

@@ -18,6 +18,7 @@ struct SelfTestCheck {
   int processes = 1;
   double timeout_s = 120;  // of that world
   bool needs_device = false;
+  bool needs_python = false;  // such a check gets no world, and starts its own processes
 };
 
 const std::vector<SelfTestCheck>& self_test_checks();

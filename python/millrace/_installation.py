@@ -3,6 +3,7 @@
 import importlib.util
 import os
 import re
+import sys
 from pathlib import Path
 
 from . import _build
@@ -35,7 +36,7 @@ TORCH = _find_torch()
 
 def program_environment() -> dict[str, str]:
     """The environment for PROGRAM, which by itself finds libtorch only in the same site-packages."""
-    environment = dict(os.environ)
+    environment = os.environ | {"MILLRACE_INTERPRETER": sys.executable}  # for the self-test
     if TORCH.parent != PREFIX.parent:
         folders = [str(TORCH / "lib"), environment.get("LD_LIBRARY_PATH", "")]
         environment["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, folders))

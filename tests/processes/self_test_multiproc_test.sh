@@ -11,6 +11,7 @@ for check in checkpoint processes-pipeline processes-data-parallel processes-zer
   grep -qE "^passed +$check " "$work/err" || complain "$check did not pass"
 done
 grep -qE "^skipped +streams +needs a GPU" "$work/err" || complain "streams was not skipped"
+grep -qE "^pytorch +2\." "$work/err" || complain "the report does not name PyTorch's version"
 tr -d ' \n' < "$work/out" | grep -q '"passed":true' || complain "JSON: $(head -c 300 "$work/out")"
 rmdir "$TMPDIR" || complain "left in the temporary folder: $(ls "$TMPDIR")"
 check_nobody_left "the self-test"
@@ -25,7 +26,7 @@ ends_with() {
 
 # Without its temporary folder the checkpoint check fails.
 TMPDIR=$work/missing ends_with 1 "^failed +checkpoint " --self-test --device cpu --check checkpoint
-CUDA_VISIBLE_DEVICES= ends_with 2 'use `cpu`' --self-test
+CUDA_VISIBLE_DEVICES= ends_with 2 '(no GPU is visible|built without CUDA).*use `cpu`' --self-test
 ends_with 2 "did you mean .dropout" --self-test --device cpu --check dropuot
 [[ $failed == 0 ]] && echo "the self-test passes on the CPU and reports failures"
 exit $((failed > 0))

@@ -18,7 +18,9 @@ TEST(SelfTest, EveryCheckOfOneProcessPassesOnTheTestDevice) {
       EXPECT_EQ(why_skipped(check, device), "");
       testing::take_device_traffic();
       EXPECT_NE(check.run(device, nullptr), "");
-      EXPECT_EQ(testing::take_device_traffic().to_device > 0, check.name != "device-name");
+      if (check.name != "links") {  // see tests/profiler/device_links_test.cc
+        EXPECT_EQ(testing::take_device_traffic().to_device > 0, check.name != "device-name");
+      }
     }
   }
 }

@@ -3,20 +3,27 @@
 #include "millrace/verify/self_test.h"
 
 #include <fmt/format.h>
+#include <torch/version.h>
 
 #include <algorithm>
-#include <csignal>
 #include <cstdlib>
 #include <filesystem>
 #include <map>
 #include <optional>
 
+#include "millrace/base/blocked_signals.h"
 #include "millrace/base/counted.h"
+#include "millrace/base/cuda.h"
 #include "millrace/base/find_entry.h"
+#include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/cli/torch/python_checks.h"
+#include "millrace/comm/engines.h"
 #include "millrace/core/device_name.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/launch.h"
+#include "millrace/model/device.h"
+#include "millrace/profiler/measure_cluster.h"
 #include "millrace/train/membership.h"
 
 namespace millrace::cli {
@@ -32,26 +39,38 @@ std::string self_test_device(const DoctorArgs& args) {
   return device;
 }
 
-const SelfTestCheck& find_self_test(const std::string& name) {
-  return find_entry(self_test_checks(), name, "a check for --check");
+std::vector<SelfTestCheck> all_self_tests() {
+  std::vector<SelfTestCheck> checks = self_test_checks();
+  for (SelfTestCheck& check : python_checks()) {
+    checks.push_back(std::move(check));
+  }
+  return checks;
 }
 
-// The launcher reads its signals from a descriptor, so no other thread may accept them. Threads
-// that CUDA starts while this lives inherit a mask that blocks them all.
-class BlockedSignals {
- public:
-  BlockedSignals() {
-    sigset_t all;
-    ::sigfillset(&all);
-    ::pthread_sigmask(SIG_SETMASK, &all, &before_);
-  }
-  ~BlockedSignals() { ::pthread_sigmask(SIG_SETMASK, &before_, nullptr); }
-  BlockedSignals(const BlockedSignals&) = delete;
-  BlockedSignals& operator=(const BlockedSignals&) = delete;
+SelfTestCheck find_self_test(const std::string& name) {
+  const std::vector<SelfTestCheck> checks = all_self_tests();
+  return find_entry(checks, name, "a check for --check");
+}
 
- private:
-  sigset_t before_{};
-};
+// The head of the report. It is meant to be sent to others, so it has no host name, path or UUID.
+Value report_system(Output& output) {
+  const CudaDriver& driver = cuda_driver();
+  std::vector<std::string> gpus(driver.gpus.size());
+  std::ranges::transform(driver.gpus, gpus.begin(), &Gpu::name);
+  Value system = Value::map();
+  const auto add = [&](const char* key, const std::string& text) {
+    system.set(key, Value::of(text));
+    output.text(fmt::format("{:8} {}\n", key, text));
+  };
+  add("millrace", MILLRACE_VERSION);
+  add("pytorch", TORCH_VERSION);
+  add("machine", machine_name());
+  add("driver", driver.version.empty() ? "none" : "for CUDA " + driver.version);
+  add("gpus", gpus.empty() ? "none" : join(gpus, ", "));
+  add("backends", join(built_engines(), ", "));
+  output.text("\n");
+  return system;
+}
 
 // In a process that launch_check() has started.
 int join_check(const DoctorArgs& args, const WorldPlace& place) {
@@ -59,9 +78,10 @@ int join_check(const DoctorArgs& args, const WorldPlace& place) {
     throw Error(ErrorCode::kInvalidArgument,
                 "--self-test starts its own processes; run it without a launcher");
   }
-  const SelfTestCheck& check = find_self_test(args.check);
+  const SelfTestCheck check = find_self_test(args.check);
   Membership membership(place);
   try {
+    compute_device(self_test_device(args), 0);  // loads CUDA before the processes connect
     membership.join(check.processes, check.timeout_s, check.name);
     check.run(self_test_device(args), membership.world());
     if (const std::optional<Error> cause = membership.world()->first_cause()) {
@@ -97,15 +117,15 @@ struct CheckOutcome {
 };
 
 CheckOutcome outcome_of(const SelfTestCheck& check, const std::string& device) {
-  {
-    const BlockedSignals blocked;
-    if (const std::string reason = why_skipped(check, device); !reason.empty()) {
-      return {"skipped", reason};
-    }
+  if (const std::string reason = why_skipped(check, device); !reason.empty()) {
+    return {"skipped", reason};
+  }
+  if (check.needs_python && !has_python_package()) {
+    return {"skipped", "needs the `millrace` command that pip installs"};
   }
   try {
-    return {"passed",
-            check.processes > 1 ? launch_check(check, device) : check.run(device, nullptr)};
+    return {"passed", check.processes > 1 && !check.needs_python ? launch_check(check, device)
+                                                                 : check.run(device, nullptr)};
   } catch (const std::exception& exception) {
     const Error error = as_error(exception);
     if (error.code() == ErrorCode::kInterrupted) {
@@ -124,10 +144,15 @@ int run_self_test(const DoctorArgs& args, Output& output) {
   }
   const std::string device = self_test_device(args);
   std::vector<SelfTestCheck> checks =
-      args.check.empty() ? self_test_checks() : std::vector{find_self_test(args.check)};
+      args.check.empty() ? all_self_tests() : std::vector{find_self_test(args.check)};
   // Processes are started before the other checks leave threads behind.
   std::stable_partition(checks.begin(), checks.end(),
                         [](const SelfTestCheck& check) { return check.processes > 1; });
+  {
+    const BlockedSignals blocked;
+    compute_device(device, 0);  // CUDA starts its threads
+  }
+  Value system = report_system(output);
   Value list = Value::list();
   std::map<std::string, int> counts;
   for (const SelfTestCheck& check : checks) {
@@ -142,7 +167,12 @@ int run_self_test(const DoctorArgs& args, Output& output) {
   }
   output.text(fmt::format("{}: {} passed, {} failed, {} skipped\n", device, counts["passed"],
                           counts["failed"], counts["skipped"]));
+  if (device != "cpu" && args.check.empty()) {
+    output.text(
+        "Millrace was developed without a GPU. Please send this report to its maintainers.\n");
+  }
   Value value = Value::map();
+  value.set("system", std::move(system));
   value.set("device", Value::of(device));
   value.set("passed", Value::of(counts["failed"] == 0));
   value.set("checks", std::move(list));

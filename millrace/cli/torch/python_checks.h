@@ -1,0 +1,14 @@
+// The checks of the self-test that need the converter, and so run in the Python package
+// (python/millrace/_self_test.py). Its `millrace` command names the interpreter.
+#pragma once
+
+#include <vector>
+
+#include "millrace/verify/self_test.h"
+
+namespace millrace::cli {
+
+std::vector<SelfTestCheck> python_checks();
+bool has_python_package();
+
+}  // namespace millrace::cli

@@ -1,0 +1,165 @@
+"""The checks of ``millrace doctor --self-test`` that convert a model. Arguments: a check and a device."""
+
+import contextlib
+import copy
+import faulthandler
+import functools
+import os
+import statistics
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from ._devices import idle_time
+from ._parallel import parallelize, release
+from ._trainer import Trainer
+
+Batch = tuple[Tensor, Tensor]
+
+_DEADLINE_S = 900
+_STEPS, _ROUNDS = 4, 5
+# Of the largest weight change. Float32 rounds a weight of 1 by about 1e-7, and changes are above 1e-2.
+_TOLERANCE = 1e-3
+_HEAD_WIDTH = 32
+
+
+class _Block(nn.Module):
+    def __init__(self, width: int, dropout: float) -> None:
+        super().__init__()
+        self.project = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width))
+        self.mix = nn.Linear(width, width)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width), nn.Dropout(dropout)
+        )
+
+    def forward(self, x: Tensor) -> Tensor:
+        query, key, value = self.project(x).unflatten(2, (-1, _HEAD_WIDTH)).transpose(1, 2).chunk(3, 1)
+        attended = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x = x + self.mix(attended.transpose(1, 2).flatten(2))
+        return x.add(self.mlp(x))
+
+
+def _transformer(device: torch.device, width: int = 64, blocks: int = 2, dropout: float = 0) -> tuple[nn.Module, Batch]:
+    words = 4 * width
+    layers = [_Block(width, dropout) for _ in range(blocks)]
+    model = nn.Sequential(nn.Embedding(words, width), *layers, nn.Linear(width, words))
+    tokens, targets = torch.randint(words, (2, 8, width // 2)).to(device)
+    return model.to(device), (tokens, targets)
+
+
+def _convolutional(device: torch.device) -> tuple[nn.Module, Batch]:
+    model = nn.Sequential(nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.SiLU(), nn.AvgPool2d(2), nn.Flatten(), nn.Linear(72, 5))
+    return model.to(device), (torch.randn(8, 3, 8, 8).to(device), torch.randint(5, (8,)).to(device))
+
+
+def _loss(scores: Tensor, target: Tensor) -> Tensor:
+    return functional.cross_entropy(scores.flatten(0, -2), target.flatten())
+
+
+def _sgd(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+
+def _step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
+    optimizer.zero_grad()
+    loss = _loss(model(batch[0]), batch[1])
+    torch.autograd.backward(loss)
+    optimizer.step()
+    return loss.item()  # as Trainer.step does
+
+
+def _trainer(model: nn.Module, optimizer: torch.optim.Optimizer, processes: int = 1) -> Trainer:
+    return Trainer(model, optimizer, loss=_loss, parallel={"replicas": processes}, train={"fallback": "error"}, processes=processes, verbose=False)
+
+
+def _weights(model: nn.Module) -> Tensor:
+    return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
+
+
+@contextlib.contextmanager
+def _compared(model: nn.Module, batch: Batch, differences: list[float]) -> Iterator[None]:
+    """The block trains the model for ``_STEPS`` steps, and must end where eager PyTorch does."""
+    torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = False
+    reference = copy.deepcopy(model)
+    optimizer = _sgd(reference)
+    for _ in range(_STEPS):
+        _step(reference, optimizer, batch)
+    change = (_weights(reference) - _weights(model)).abs().max()
+    yield
+    differences.append(float((_weights(reference) - _weights(model)).abs().max() / change))
+    if not differences[-1] <= _TOLERANCE:
+        raise ArithmeticError(f"updates differ from eager PyTorch's by {differences[-1]:.2g}; the tolerance is {_TOLERANCE:g}")
+
+
+def _check_trainer(device: torch.device, processes: int = 1) -> str:
+    differences: list[float] = []
+    for model, batch in (_transformer(device), _convolutional(device)):
+        with _compared(model, batch, differences), _trainer(model, _sgd(model), processes) as trainer:
+            for _ in range(_STEPS):
+                trainer.step(batch)
+    return f"a transformer and a CNN differ from eager PyTorch by at most {max(differences):.2g}"
+
+
+def _check_parallelize(device: torch.device) -> str:
+    differences: list[float] = []
+    model, batch = _transformer(device)
+    with _compared(model, batch, differences):
+        parallelize(model, parallel={"workers": 1, "microbatches": 2}, train={"fallback": "error"}, verbose=False)
+        optimizer = _sgd(model)
+        for _ in range(_STEPS):
+            _step(model, optimizer, batch)
+        release(model)
+    return f"a transformer differs from eager PyTorch by {differences[0]:.2g}"
+
+
+def _check_speed(device: torch.device) -> str:
+    """A measurement: being slower is no failure."""
+    width, blocks = (64, 2) if device.type == "cpu" else (512, 6)
+    model, batch = _transformer(device, width, blocks, dropout=0.1)
+    eager = copy.deepcopy(model)
+    optimizer = torch.optim.AdamW(eager.parameters(), fused=True)
+
+    def milliseconds(step: Callable[[], float]) -> float:
+        start = idle_time(device)
+        for _ in range(_STEPS):
+            step()
+        return 1000 * (idle_time(device) - start) / _STEPS
+
+    with _trainer(model, torch.optim.AdamW(model.parameters())) as trainer:
+        rounds = [
+            (milliseconds(lambda: trainer.step(batch)), milliseconds(lambda: _step(eager, optimizer, batch)))
+            for _ in range(1 + _ROUNDS)  # the first converts and warms up
+        ]
+    ours, theirs = map(statistics.median, zip(*rounds[1:], strict=True))
+    return (
+        f"{ours:.1f} ms per step, eager PyTorch {theirs:.1f} ms: {theirs / ours:.2f}x as fast "
+        f"({blocks} blocks of width {width}, {batch[0].numel()} tokens, float32, AdamW)"
+    )
+
+
+_CHECKS: dict[str, Callable[[torch.device], str]] = {
+    "converted": _check_trainer,
+    "converted-processes": functools.partial(_check_trainer, processes=2),
+    "parallelize": _check_parallelize,
+    "speed": _check_speed,
+}
+
+
+def main(check: str, device: str) -> None:
+    faulthandler.dump_traceback_later(_DEADLINE_S, exit=True)
+    torch.manual_seed(1)
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        try:
+            print(_CHECKS[check](torch.device(device)))
+        except Exception as error:
+            print(f"{type(error).__name__}: {error}".splitlines()[0])
+            raise
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,14 @@
+"""The self-test's converted models, on the CPU."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+
+@pytest.mark.parametrize("check", ["converted", "converted-processes", "parallelize"])
+def test_it_passes(check):
+    command = [sys.executable, "-m", "millrace", "doctor", "--self-test", "--device=cpu", "--json"]
+    ran = subprocess.run([*command, f"--check={check}"], capture_output=True, text=True, timeout=1000)
+    assert [each["status"] for each in json.loads(ran.stdout)["checks"]] == ["passed"], ran.stderr
