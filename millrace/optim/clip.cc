@@ -1,8 +1,11 @@
 #include "millrace/optim/clip.h"
 
+#include <ATen/ops/_foreach_norm.h>
+#include <ATen/ops/stack.h>
 #include <ATen/ops/zeros.h>
 
 #include <array>
+#include <vector>
 
 #include "millrace/base/error.h"
 #include "millrace/model/device.h"
@@ -33,22 +36,27 @@ double squares(const T* data, int64_t count) {
   return total;
 }
 
-double squares_on_device(at::TensorList parts) {
-  at::Tensor total = at::zeros({}, parts.front().options().dtype(at::kDouble));
+}  // namespace
+
+// In windows, because a device without the fused kernel converts each tensor to float64 first.
+at::Tensor squared_norm_on_device(at::TensorList parts) {
+  std::vector<at::Tensor> windows;
   for (const at::Tensor& part : parts) {
-    for (const at::Tensor& window : part.view({part.numel()}).split(kDeviceWindowElements)) {
-      const at::Tensor wide = window.to(at::kDouble);
-      total.add_(wide.dot(wide));
+    const at::Tensor flat = part.view({part.numel()});
+    for (int64_t begin = 0; begin < flat.numel(); begin += kDeviceWindowElements) {
+      windows.push_back(flat.slice(0, begin, begin + kDeviceWindowElements));
     }
   }
-  return total.item<double>();
+  if (windows.empty()) {
+    return at::zeros({}, parts.front().options().dtype(at::kDouble));
+  }
+  const at::Tensor norms = at::stack(at::_foreach_norm(windows, 2, at::kDouble));
+  return norms.dot(norms);
 }
-
-}  // namespace
 
 double squared_norm(at::TensorList parts) {
   if (!parts.empty() && !parts.front().is_cpu()) {
-    return squares_on_device(parts);
+    return squared_norm_on_device(parts).item<double>();
   }
   double total = 0;
   for (const at::Tensor& flat : parts) {

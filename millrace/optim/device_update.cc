@@ -1,8 +1,13 @@
 // The part of an update by tensor operators that all optimizers share: on a device, and of whole
 // matrices anywhere. Nothing is read back.
+#include <ATen/ops/_foreach_copy.h>
+#include <ATen/ops/_foreach_div.h>
+#include <ATen/ops/_foreach_zero.h>
 #include <ATen/ops/add.h>
+#include <ATen/ops/full.h>
 
 #include <algorithm>
+#include <optional>
 #include <vector>
 
 #include "millrace/base/error.h"
@@ -81,6 +86,64 @@ void Optimizer::update_on_device(const at::Tensor& current, at::Tensor& target,
                           [&] { return delta_on_device(range); });
     }
   }
+}
+
+Tensors FusedUpdate::parts_of(const at::Tensor& state) const {
+  Tensors parts;
+  for (std::size_t i = 0; i < offsets.size(); ++i) {
+    parts.push_back(state.narrow(0, offsets[i], weights[i].numel()));
+  }
+  return parts;
+}
+
+void Optimizer::update_fused(const at::Tensor& current, at::Tensor& target,
+                             at::Tensor& gradient_sum, const UpdateFactors& factors,
+                             at::IntArrayRef whole_offsets) {
+  const double divisor = factors.samples / factors.clip;
+  std::optional<at::Tensor> grad_scale;
+  if (layout_.store.dtype() == at::kFloat) {  // the kernels take no float64 scale
+    grad_scale = at::full({}, divisor, gradient_sum.options());
+  }
+  std::optional<at::Tensor> found_inf;
+  if (factors.found_inf.defined()) {
+    found_inf = factors.found_inf;
+  }
+  std::vector<FusedUpdate> calls;
+  Tensors sources;
+  Tensors targets;
+  Tensors gradients;
+  for (const Run& run : begin_runs(factors, whole_offsets)) {
+    if (run.count == 0) {
+      continue;
+    }
+    auto call = std::ranges::find_if(calls, [&run](const FusedUpdate& each) {
+      return each.age == run.age && each.settings == run.settings;
+    });
+    if (call == calls.end()) {
+      call = calls.insert(call, FusedUpdate{run.age, run.settings, grad_scale, found_inf});
+    }
+    const auto part_of = [&](const at::Tensor& buffer) {
+      return buffer.narrow(0, buffer.numel() > layout_.elements ? run.whole_offset : run.offset,
+                           run.count);
+    };
+    sources.push_back(part_of(current));
+    call->weights.push_back(targets.emplace_back(part_of(target)));
+    call->gradients.push_back(gradients.emplace_back(part_of(gradient_sum)));
+    call->offsets.push_back(run.offset);
+  }
+  if (calls.empty()) {
+    return;
+  }
+  if (target.const_data_ptr() != current.const_data_ptr()) {
+    at::_foreach_copy_(targets, sources);
+  }
+  if (!grad_scale) {
+    at::_foreach_div_(gradients, at::Scalar(divisor));
+  }
+  for (const FusedUpdate& call : calls) {
+    fused_kernel_(call);
+  }
+  at::_foreach_zero_(gradients);
 }
 
 at::Tensor Optimizer::delta_of_matrix(const DeviceUpdate& /*parameter*/,

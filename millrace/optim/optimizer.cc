@@ -256,9 +256,12 @@ void Optimizer::update(const at::Tensor& current, at::Tensor& target, at::Tensor
   MILLRACE_CHECK(whole_offsets.size() == layout_.offsets.size() &&
                  std::min({current.numel(), target.numel(), gradient_sum.numel()}) >=
                      layout_.elements);
+  MILLRACE_CHECK(!factors.found_inf.defined() || (skips_on_device() && !factors.delta_only));
   if (layout_.store.device().is_cpu()) {
     begin_update(factors);
     update_on_host(current, target, gradient_sum, {0, layout_.elements}, whole_offsets);
+  } else if (fused_kernel_ != nullptr && !factors.delta_only) {
+    update_fused(current, target, gradient_sum, factors, whole_offsets);
   } else {
     update_on_device(current, target, gradient_sum, factors, whole_offsets);
   }

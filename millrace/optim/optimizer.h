@@ -1,5 +1,6 @@
 // Optimizer: the update of one stage's weights. On the CPU it is one fused loop over the flat
-// buffer, and on a device tensor operators. Muon's matrices take tensor operators everywhere. The
+// buffer, and on a device PyTorch's fused kernel where there is one, or else tensor operators.
+// Muon's matrices take tensor operators everywhere. The
 // builtins are listed in builtin.def, a file each below builtin/.
 //
 // One object a rank and stage, used from that rank's thread. Its state is keyed like the weights,
@@ -12,7 +13,9 @@
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
+#include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -54,6 +57,9 @@ struct UpdateFactors {
   // Null or empty, or one entry per TrainConfig::groups. The keys that an entry sets replace its
   // group's for this update. Its `lr` is used as it is, without scaling, and may be 0.
   const std::vector<OptimizerSettings>* groups = nullptr;
+  // Undefined, or a float32 scalar on the device. If it is 1, `target` becomes `current` and the
+  // state stays, but updates() still counts. Requires skips_on_device(), and not `delta_only`.
+  at::Tensor found_inf{};
 };
 
 // The settings of one parameter in one update. Keys that the optimizer does not take are unused.
@@ -111,6 +117,19 @@ struct DeviceUpdate {
   }
 };
 
+// All ranges of an update that have the same settings and age, for one call of a fused kernel.
+struct FusedUpdate {
+  double age;  // as in ParameterUpdate
+  Hyperparameters settings;
+  std::optional<at::Tensor> grad_scale;  // divides the gradients
+  std::optional<at::Tensor> found_inf;
+  Tensors weights{};  // updated in place
+  Tensors gradients{};
+  std::vector<int64_t> offsets{};  // in the flat buffers
+
+  Tensors parts_of(const at::Tensor& state) const;
+};
+
 // A flat buffer of state by its lasting name: "velocity", "m".
 struct OptimizerBuffer {
   std::string name;
@@ -122,12 +141,12 @@ class Optimizer {
   virtual ~Optimizer() = default;
 
   // On buffers of the layout's store: g = gradient_sum / samples x clip, the state, a delta,
-  // target = current + delta (or delta alone), gradient_sum = 0. The delta is rounded before it is
-  // added: two programs that agree on it agree on the weights bit for bit. `target` may be
-  // `current` itself.
-  // Padding is zero and stays so. A group's learning rate is factors.lr x its lr / TrainConfig::lr.
-  // Throws Error(kInvalidArgument), and changes nothing, if `factors.groups` has the wrong size, is
-  // out of range or needs a state buffer that the optimizer does not keep.
+  // target = current + delta (or delta alone), gradient_sum = 0. On the CPU the delta is rounded
+  // before it is added: two programs that agree on it agree on the weights bit for bit. `target`
+  // may be `current` itself. Padding is zero and stays so. A group's learning rate is factors.lr x
+  // its lr / TrainConfig::lr. Throws Error(kInvalidArgument), and changes nothing, if
+  // `factors.groups` has the wrong size, is out of range or needs a state buffer that the optimizer
+  // does not keep.
   void update(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
               const UpdateFactors& factors);
   // The same for the optimizer of a ZeRO shard. A buffer that is larger than the layout is the
@@ -141,6 +160,9 @@ class Optimizer {
   void begin_update(const UpdateFactors& factors);
   void update_range(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
                     ShardRange range);
+
+  // Whether an update on a device takes UpdateFactors::found_inf.
+  bool skips_on_device() const { return fused_kernel_ != nullptr && is_matrix_.empty(); }
 
   // Flat like the weights; they share memory with the optimizer.
   const std::vector<OptimizerBuffer>& state() const { return state_; }
@@ -167,6 +189,10 @@ class Optimizer {
   // error messages.
   at::Tensor add_state_if(const char* name, const char* key, Condition needed);
   void count_updates();
+  // Replaces delta_on_device(), except where only the delta is wanted.
+  void fuse_on_devices(std::function<void(const FusedUpdate&)> kernel) {
+    fused_kernel_ = std::move(kernel);
+  }
   // The marked parameters are updated by delta_of_matrix() alone.
   void update_as_matrices(std::vector<bool> marked) { is_matrix_ = std::move(marked); }
 
@@ -198,6 +224,8 @@ class Optimizer {
   std::vector<Run> begin_runs(const UpdateFactors& factors, at::IntArrayRef whole_offsets);
   void update_on_device(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
                         const UpdateFactors& factors, at::IntArrayRef whole_offsets);
+  void update_fused(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
+                    const UpdateFactors& factors, at::IntArrayRef whole_offsets);
   void update_matrices(const at::Tensor& current, at::Tensor& target, at::Tensor& gradient_sum,
                        const UpdateFactors& factors);
   bool is_matrix(std::size_t index) const { return index < is_matrix_.size() && is_matrix_[index]; }
@@ -210,6 +238,7 @@ class Optimizer {
   std::vector<OptimizerBuffer> state_;
   std::vector<OmittedState> omitted_;
   at::Tensor updates_;
+  std::function<void(const FusedUpdate&)> fused_kernel_;
   // From begin_update().
   UpdateFactors factors_;  // without `groups`
   std::vector<Hyperparameters> settings_;

@@ -1,5 +1,6 @@
-// The tensor-operator form of each optimizer against its fused CPU loop.
+// Each optimizer on a device against its CPU loop.
 #include <ATen/ops/arange.h>
+#include <ATen/ops/full.h>
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -116,7 +117,56 @@ TEST(UpdateOnADevice, TakesALargeBufferInWindows) {
                   .whole_elements = elements,
                   .steps = 1};
   test.config.momentum = 0.9;
+  test.delta_only = true;  // the fused kernels need no windows
   expect_same_update(test);
+}
+
+TEST(UpdateOnADevice, TakesOneFusedCallPerGroup) {
+  for (const std::string name : {"sgd", "adam", "adamw"}) {
+    UpdateCase test{};
+    test.config.optimizer = name;
+    test.layout.store = at::kFloat;
+    ParameterGroup group;
+    group.parameters = {"b"};
+    group.settings.weight_decay = 0.5;
+    test.config.groups = {group};
+    testing::take_device_counts();
+    expect_same_update(test);
+    testing::DeviceCounts counts = testing::take_device_counts();
+    EXPECT_EQ(counts.calls["aten::_fused_" + name + "_"], 2 * test.steps) << name;
+    EXPECT_EQ(counts.calls["aten::mul"] + counts.calls["aten::div"] + counts.calls["aten::add"], 0);
+  }
+}
+
+TEST(UpdateOnADevice, AFlagOnTheDeviceSkipsIt) {
+  const at::Device device = testing::test_device();
+  const at::Tensor initial = wave(16, 0.7, at::kFloat);
+  int num_tested = 0;
+  for (const TrainConfig& config : all_variants()) {
+    const std::unique_ptr<Optimizer> optimizer =
+        make_optimizer(config, {16, {0}, ParameterStore(at::kFloat, device)});
+    if (!optimizer->skips_on_device()) {
+      continue;
+    }
+    SCOPED_TRACE(config.optimizer);
+    ++num_tested;
+    for (const bool skips : {true, false}) {
+      const at::Tensor current = initial.to(device);
+      at::Tensor target = current.neg();
+      at::Tensor gradient = wave(16, 1.3, at::kFloat).to(device);
+      const at::Tensor flag = at::full({}, skips ? 1.0 : 0.0, current.options());
+      testing::take_device_counts();
+      optimizer->update(current, target, gradient, {.samples = 3, .lr = 0.1, .found_inf = flag});
+      EXPECT_EQ(testing::take_device_counts().host_waits, 0);
+      EXPECT_TRUE(current.cpu().equal(initial));
+      EXPECT_EQ(target.cpu().equal(initial), skips);
+      EXPECT_FALSE(gradient.cpu().any().item<bool>());
+      for (const OptimizerBuffer& buffer : optimizer->state()) {
+        EXPECT_NE(buffer.tensor.cpu().any().item<bool>(), skips) << buffer.name;
+      }
+    }
+  }
+  EXPECT_EQ(num_tested, 7);  // three of sgd, and two each of adam and adamw
 }
 
 TEST(UpdateOnADevice, TheNormOfSeveralPartsIsOneScalar) {

@@ -499,8 +499,8 @@ void register_device() {
   own.impl("view", &at::native::view);
   own.impl("_reshape_alias", &at::native::_reshape_alias);
   // Convolutions look for the backend by themselves. The others are fused on CUDA.
-  for (const char* name :
-       {"convolution", "convolution_backward", "_foreach_norm.Scalar", "_foreach_copy_"}) {
+  for (const char* name : {"convolution", "convolution_backward", "_foreach_norm.Scalar",
+                           "_foreach_copy_", "_foreach_zero_"}) {
     own.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_on_test_device>());
   }
   register_fused_kernels();

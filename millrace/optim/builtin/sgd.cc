@@ -1,6 +1,8 @@
 // SGD with momentum, as in PyTorch without dampening:
 //   g = gradient_sum / samples x clip + weight_decay w,  v = momentum v + g,  w -= lr v.
 // With Nesterov momentum, w -= lr (g + momentum v). Without momentum, w -= lr g and v is not kept.
+#include <ATen/ops/_fused_sgd.h>
+
 #include <utility>
 
 #include "millrace/optim/internal/wide_loop.h"
@@ -37,11 +39,22 @@ class Sgd final : public Optimizer {
   Sgd(const TrainConfig& config, FlatLayout layout)
       : Optimizer(config, std::move(layout)),
         velocity_(add_state_if("velocity", "momentum",
-                               [](const Hyperparameters& s) { return s.momentum != 0; })) {}
+                               [](const Hyperparameters& s) { return s.momentum != 0; })) {
+    fuse_on_devices([this](const FusedUpdate& call) { run_fused(call); });
+  }
 
  private:
   void update_parameter(const ParameterUpdate<float>& parameter) override { step(parameter); }
   void update_parameter(const ParameterUpdate<double>& parameter) override { step(parameter); }
+
+  // The velocity starts at zero, so the first step needs no special case.
+  void run_fused(const FusedUpdate& call) const {
+    const Hyperparameters& s = call.settings;
+    const Tensors velocities = s.momentum != 0 ? call.parts_of(velocity_) : Tensors();
+    at::_fused_sgd_(call.weights, call.gradients, velocities, s.weight_decay, s.momentum, s.lr,
+                    /*dampening=*/0.0, s.nesterov, /*maximize=*/false, /*is_first_step=*/false,
+                    call.grad_scale, call.found_inf);
+  }
 
   at::Tensor delta_on_device(const DeviceUpdate& range) override {
     const Hyperparameters& s = range.settings;

@@ -1,5 +1,9 @@
 #include "millrace/optim/internal/adam.h"
 
+#include <ATen/ops/_fused_adam.h>
+#include <ATen/ops/_fused_adamw.h>
+#include <ATen/ops/full.h>
+
 #include <cmath>
 
 #include "millrace/optim/internal/wide_loop.h"
@@ -35,6 +39,22 @@ void Adam::step(const ParameterUpdate<T>& p) {
 
 void Adam::update_parameter(const ParameterUpdate<float>& parameter) { step(parameter); }
 void Adam::update_parameter(const ParameterUpdate<double>& parameter) { step(parameter); }
+
+void Adam::run_fused(const FusedUpdate& call, AdamDecay decay) const {
+  const Hyperparameters& s = call.settings;
+  const Tensors m = call.parts_of(first_moment());
+  const Tensors v = call.parts_of(second_moment());
+  const Tensors ages(m.size(), at::full({}, call.age, first_moment().options().dtype(at::kFloat)));
+  if (decay == AdamDecay::kOfWeights) {
+    at::_fused_adamw_(call.weights, call.gradients, m, v, {}, ages, s.lr, s.beta1, s.beta2,
+                      s.weight_decay, s.epsilon, /*amsgrad=*/false, /*maximize=*/false,
+                      call.grad_scale, call.found_inf);
+  } else {
+    at::_fused_adam_(call.weights, call.gradients, m, v, {}, ages, s.lr, s.beta1, s.beta2,
+                     s.weight_decay, s.epsilon, /*amsgrad=*/false, /*maximize=*/false,
+                     call.grad_scale, call.found_inf);
+  }
+}
 
 at::Tensor Adam::delta_on_device(const DeviceUpdate& range) {
   const AdamFactors<double> f = factors_at(range.age, range);

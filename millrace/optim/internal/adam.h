@@ -89,9 +89,12 @@ class AdamBase : public Optimizer {
 class Adam : public AdamBase {
  public:
   Adam(const TrainConfig& config, FlatLayout layout, AdamDecay decay)
-      : AdamBase(config, std::move(layout), decay) {}
+      : AdamBase(config, std::move(layout), decay) {
+    fuse_on_devices([this, decay](const FusedUpdate& call) { run_fused(call, decay); });
+  }
 
  private:
+  void run_fused(const FusedUpdate& call, AdamDecay decay) const;
   void update_parameter(const ParameterUpdate<float>& parameter) final;
   void update_parameter(const ParameterUpdate<double>& parameter) final;
   at::Tensor delta_on_device(const DeviceUpdate& range) final;
