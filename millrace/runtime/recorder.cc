@@ -12,8 +12,38 @@ Recorder::Recorder(int rank, std::vector<int> stages, double origin_s, std::size
   totals_.origin_s = origin_s;
 }
 
+void Recorder::begin_device_timing(c10::Device device) {
+  if (!device.is_cpu()) {
+    clock_.emplace(device);
+  }
+}
+
+void Recorder::end_device_timing() {
+  if (clock_) {
+    clock_->finish();
+    clock_.reset();
+  }
+}
+
 void Recorder::add(const Action& action, double start_s, double end_s, double wait_s,
                    int64_t bytes) {
+  if (!clock_) {
+    add_event(action, start_s, end_s, wait_s, bytes);
+    return;
+  }
+  clock_->mark([this, action, start_s, wait_s, bytes](double reached_s) {
+    const double began_s = std::max(start_s, device_end_s_);
+    device_end_s_ = std::max(reached_s, began_s);
+    const double took_s = device_end_s_ - began_s;
+    // A receiving stream waits for the sender's. The host's wait counts once the device is idle.
+    const double idle_s =
+        is_receive(action.kind) ? took_s : std::clamp(start_s + wait_s - began_s, 0.0, took_s);
+    add_event(action, began_s, device_end_s_, idle_s, bytes);
+  });
+}
+
+void Recorder::add_event(const Action& action, double start_s, double end_s, double wait_s,
+                         int64_t bytes) {
   totals_.count(action.kind, end_s - start_s - wait_s, wait_s);
   const TraceEvent event{action, start_s - totals_.origin_s, end_s - totals_.origin_s, wait_s,
                          bytes};
@@ -34,11 +64,25 @@ void Recorder::add(const Action& action, double start_s, double end_s, double wa
 
 void Recorder::add_beside(const Action& action, double start_s, double end_s, double wait_s,
                           int64_t bytes) {
-  events_.add({action, start_s - totals_.origin_s, end_s - totals_.origin_s, wait_s, bytes},
-              event_step_, true);
+  const TraceEvent event{action, start_s - totals_.origin_s, end_s - totals_.origin_s, wait_s,
+                         bytes};
+  if (!clock_) {
+    events_.add(event, event_step_, true);
+    return;
+  }
+  clock_->mark([this, event](double /*reached_s*/) { events_.add(event, event_step_, true); });
 }
 
 void Recorder::step_done(double end_s, int64_t num_steps) {
+  if (!clock_) {
+    add_update(end_s, num_steps);
+    return;
+  }
+  clock_->mark([this, num_steps](double /*reached_s*/) { add_update(device_end_s_, num_steps); });
+  clock_->poll();
+}
+
+void Recorder::add_update(double end_s, int64_t num_steps) {
   last_end_s_ = end_s - totals_.origin_s;
   const UpdateTime update{.number = updates_done_,
                           .segment = segment_,

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "millrace/core/trace.h"
+#include "millrace/device/clock.h"
 #include "millrace/runtime/event_window.h"
 #include "millrace/runtime/update/update_times.h"
 
@@ -31,6 +32,12 @@ class Recorder {
 
   // `origin_s`: monotonic_s() at the trace's start, the same on every rank of a process.
   Recorder(int rank, std::vector<int> stages, double origin_s, std::size_t max_events);
+
+  // Between these, callers give the times at which the host queued an action. What is recorded, a
+  // little later, is when this thread's stream ran it. The stream is idle at the beginning, and the
+  // end waits for it. On the CPU they do nothing.
+  void begin_device_timing(c10::Device device);
+  void end_device_timing();
 
   // Microbatches are numbered from 0 in each segment. So a STEP of the rank's first stage begins a
   // segment if its microbatches do not come after those of the previous one.
@@ -61,9 +68,13 @@ class Recorder {
   double last_end_s() const { return last_end_s_; }
 
  private:
+  void add_event(const Action& action, double start_s, double end_s, double wait_s, int64_t bytes);
+  void add_update(double end_s, int64_t num_steps);
   void update_recent_steps(const UpdateTime& update);
 
-  RankTrace totals_;  // without events
+  std::optional<DeviceClock> clock_;
+  double device_end_s_ = 0;  // of the last action that it timed
+  RankTrace totals_;         // without events
   EventWindow events_;
   UpdateSample sample_;
   std::optional<double> first_start_s_;

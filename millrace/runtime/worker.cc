@@ -86,6 +86,9 @@ void Worker::note_memory() {
 int64_t Worker::train(const TrainSegment& segment) {
   const int rank = communicator_->rank();
   const LoweredSchedule& lowered = segment.schedule->lowered;
+  if (!setup_.device) {
+    recorder_.begin_device_timing(setup_.computes_on);
+  }
   for (const std::unique_ptr<HeldStage>& held : stages_) {
     if (std::exchange(held->keeps_gradient, segment.keeps_gradients)) {
       held->gradient.zero_();
@@ -103,6 +106,7 @@ int64_t Worker::train(const TrainSegment& segment) {
           : segment.num_steps * static_cast<int64_t>(setup_.stages.front().replicas.size());
   const int64_t steps = interpret(*segment.schedule, rank, most_steps, handler);
   handler.finish();
+  recorder_.end_device_timing();
   note_memory();
   return handler.rejected_step() ? steps - 1 : steps;
 }
@@ -127,8 +131,8 @@ void Worker::restart_rules() {
 }
 
 void Worker::finish(const Action& action, int64_t step, int64_t samples, double start_s) const {
-  synchronize(setup_.computes_on);
   if (setup_.device) {
+    synchronize(setup_.computes_on);
     setup_.device->finish(action, step, samples, start_s);
   }
 }

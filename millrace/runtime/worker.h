@@ -183,8 +183,7 @@ class Worker {
   class Training;
   class Evaluation;
   void note_memory();
-  // Waits until the device that computes is through with the action, and until it would end on the
-  // emulated one, if there is one.
+  // Under emulation, waits until the action would end on the emulated device.
   void finish(const Action& action, int64_t step, int64_t samples, double start_s) const;
 
   WorkerSetup setup_;

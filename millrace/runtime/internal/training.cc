@@ -10,7 +10,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
-#include "millrace/model/device.h"
+#include "millrace/optim/clip.h"
 #include "millrace/schedule/layerwise.h"
 
 namespace millrace {
@@ -243,7 +243,6 @@ void Worker::Training::finish_pass(const Action& action, int64_t samples, double
 }
 
 void Worker::Training::record(const Action& action, double start_s, const Transfer& transfer) {
-  synchronize(worker_.setup_.computes_on);
   worker_.recorder_.add(action, start_s, monotonic_s(), transfer.wait_s, transfer.bytes);
 }
 
