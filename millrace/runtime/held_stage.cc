@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/optim/clip.h"
 #include "millrace/runtime/worker.h"
 
 namespace millrace {
@@ -144,13 +143,13 @@ at::Tensor HeldStage::reduced_gradient(ShardRange range) const {
                             : sharded->layout().view(sharded->gradient(), range);
 }
 
-double HeldStage::squared_gradient_norm() const {
+Tensors HeldStage::counted_gradients() const {
   Tensors counted;
   if (part == 0 && std::ranges::none_of(stage.slots(), &ParameterSlot::is_copy)) {
     for (const ShardRange range : updated_ranges()) {
       counted.push_back(reduced_gradient(range));
     }
-    return squared_norm(counted);
+    return counted;
   }
   for (const ParameterSlot& slot : stage.slots()) {
     if (!slot.is_copy && (part == 0 || slot.is_shard())) {
@@ -158,7 +157,7 @@ double HeldStage::squared_gradient_norm() const {
       counted.push_back(reduced_gradient(sharded == nullptr ? all : sharded->layout().own(slot)));
     }
   }
-  return squared_norm(counted);
+  return counted;
 }
 
 void HeldStage::average_buffers() {

@@ -51,9 +51,9 @@ struct HeldStage {
   // The ranges of the flat buffer that this rank updates, and the gradient sums of a part of one.
   std::vector<ShardRange> updated_ranges() const;
   at::Tensor reduced_gradient(ShardRange range) const;
-  // The squared norm of all of them. Part 0 counts what all parts have, and a tied parameter counts
-  // at its owner.
-  double squared_gradient_norm() const;
+  // The parts of them that count for the norm. Part 0 counts what all parts have, and a tied
+  // parameter counts at its owner.
+  Tensors counted_gradients() const;
   // Where split layers meet; null where none are.
   LayerPeers* layer_peers() const { return peers.get(); }
 

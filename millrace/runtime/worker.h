@@ -10,6 +10,9 @@
 // - A rank whose pass fails sends failure markers in place of tensors and finishes its actions
 //   without computing, so no connection closes. With a flush and `bsp`, all ranks vote before any
 //   updates. All processes then throw RecoverableError.
+// - On a device, the host waits once per step (runtime/internal/device_reads). If the ranks must
+//   agree on a norm or on the step's success, it waits before the update. Otherwise a flag on the
+//   device guards the update, and the host reads losses and checks a step late.
 // - runtime/step_pause holds the ranks between steps while `on_step` runs. The segment ends only if
 //   the callback uses the workers. Meanwhile the other processes repeat the calls that process 0
 //   forwards.

@@ -11,6 +11,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
+#include "millrace/device/copies.h"
 
 namespace millrace::internal {
 namespace {
@@ -72,7 +73,7 @@ class OffloadedStash {
     for (const OffloadedTensor& moved : tensors_) {
       const at::Tensor span = at::empty({moved.elements}, moved.options);
       if (moved.on_host.defined()) {
-        span.copy_(moved.on_host);
+        span.copy_(moved.on_host, /*non_blocking=*/true);
       } else if (!file.read(static_cast<char*>(span.data_ptr()),
                             static_cast<std::streamsize>(span.nbytes()))) {
         throw Error(ErrorCode::kBadFile,
@@ -107,7 +108,7 @@ class OffloadedStash {
     if (span.is_cpu()) {
       write(span, file);
     } else {
-      moved.on_host = span.cpu();
+      moved.on_host = start_download(span).host;  // only this stream reads it
     }
     for (at::Tensor* place : places) {
       place->reset();

@@ -105,6 +105,21 @@ bool SegmentContext::take_nonfinite_loss(int64_t last_step) {
          0;
 }
 
+void SegmentContext::read_later(const at::Tensor& value, DeviceReads::Use use) {
+  reads_.add(value, [this, action = action_, inner = std::move(use)](const at::Tensor& host) {
+    const Action current = std::exchange(action_, action);
+    try {
+      inner(host);
+    } catch (Error& error) {
+      if (!error.rank()) {
+        error.at_rank(rank_).at_action(to_string(action));
+      }
+      throw;
+    }
+    action_ = current;
+  });
+}
+
 bool SegmentContext::enter_fixed_step(int64_t step) {
   // A round of replicas is completed with empty steps if a stream ends within it.
   const bool has_data = step % lowered_.round_steps != 0 || segment_.feed->step_samples(step) > 0;
@@ -117,6 +132,9 @@ bool SegmentContext::enter_fixed_step(int64_t step) {
 }
 
 bool SegmentContext::enter_step(int replica, int64_t step) {
+  if (segment_.pause != nullptr || segment_.dealer != nullptr) {
+    finish_reads();  // this step may have to wait for the report of the last
+  }
   if (rejected_ || (segment_.pause != nullptr && !segment_.pause->enter(step))) {
     return false;
   }

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/runtime/internal/device_reads.h"
 #include "millrace/runtime/loader.h"
 #include "millrace/runtime/worker.h"
 #include "millrace/schedule/policy.h"
@@ -62,6 +63,11 @@ class SegmentContext {
   // In an atomic segment, a rank has failed: all skip the current update and stop.
   void reject() { rejected_ = skips_ = true; }
   bool rejected() const { return rejected_; }
+
+  // See DeviceReads. A failure in `use` is attributed to the current action.
+  void read_later(const at::Tensor& value, DeviceReads::Use use);
+  void finish_reads() { reads_.finish(); }
+  void end_step() { reads_.end_step(); }
 
   // Returns false if the segment ends before `step`. Under dynamic load balancing, also fetches
   // the replica's next assignment.
@@ -134,6 +140,7 @@ class SegmentContext {
   Action action_{};
   std::set<int64_t> failed_;     // steps
   std::set<int64_t> abandoned_;  // some of these
+  DeviceReads reads_{setup_.computes_on};
   LossScale loss_scale_ = segment_.loss_scale;
   double update_factor_ = 1;
   std::set<int64_t> nonfinite_losses_;  // steps

@@ -25,6 +25,7 @@ struct Slot {
   std::vector<BorderGradient> gradients;  // received for the backward
   Tensors input_gradients;                // by inputs(), to be sent back
   Stash stash;
+  Batch batch;  // kept while the stash has a loss that is still to be read
   std::vector<OperationCleanup> cleanups;  // to run before its next pass
 };
 

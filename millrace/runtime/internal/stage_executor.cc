@@ -235,6 +235,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   const int64_t samples = slot.samples = context_.samples(held_.index, slot.microbatch);
   drop_if_abandoned(slot);
   operations_before(ActionKind::kForward, held_.index, slot, context_);
+  const int64_t index = context_.feed_index(held_.index, slot.microbatch);
   LossSums sums;
   const auto compute = [&](PassParameters& parameters) {
     if (held_.halo != nullptr) {
@@ -247,11 +248,15 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
       held_.buffer_samples += slot.samples;
     }
     if (samples == 1 && held_.stage.model().converted != nullptr) {
-      check_single_sample(held_);
+      check_variances(slot.microbatch);
     }
     if (held_.stage.is_last()) {
       slot.outputs.clear();  // the model's output has no consumer
-      note_loss(slot.microbatch, sums);
+      if (slot.stash.loss.defined()) {
+        read_loss_later(slot, index, std::exchange(sums, LossSums{}));
+      } else {
+        note_loss(slot.microbatch, index, sums, nullptr);
+      }
     }
   };
   run_pass(slot, parameters_of(Pass::kForward, version), compute, [&](PassParameters& parameters) {
@@ -271,10 +276,7 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
   }
   operations_after(ActionKind::kForward, held_.index, slot, context_);
   pass_outputs(slot);
-  if (held_.stage.is_last() && sums.samples > 0 && held_.part == 0) {
-    const int64_t step = context_.step_of(context_.feed_index(held_.index, slot.microbatch));
-    context_.segment().board->report(step, held_.replica, sums);
-  }
+  report_loss(index, sums);
 }
 
 // A small batch leaves the last replicas without samples. They get the running statistics here.
@@ -286,11 +288,49 @@ void StageExecutor::update_idle_buffers(int64_t microbatch) {
   }
 }
 
-void StageExecutor::note_loss(int64_t microbatch, const LossSums& sums) {
-  const int64_t index = context_.feed_index(held_.index, microbatch);
+void StageExecutor::check_variances(int64_t microbatch) {
+  const at::Tensor variances = running_variances(held_);
+  if (!variances.defined() || variances.is_cpu()) {
+    check_single_sample(held_, variances);
+    return;
+  }
+  context_.read_later(variances, [this, microbatch](const at::Tensor& host) {
+    try {
+      check_single_sample(held_, host);
+    } catch (const Error&) {
+      context_.fail(context_.step_of(microbatch));
+    }
+  });
+}
+
+// The step's passes may have run by then, so a failure no longer abandons them.
+void StageExecutor::read_loss_later(Slot& slot, int64_t index, const LossSums& counts) {
+  const int64_t microbatch = slot.microbatch;
+  const Batch batch = std::exchange(slot.batch, Batch());
+  context_.read_later(slot.stash.loss,
+                      [this, microbatch, index, counts, batch](const at::Tensor& host) {
+                        LossSums sums = counts;
+                        sums.loss = host.item<double>();
+                        try {
+                          note_loss(microbatch, index, sums, &batch);
+                        } catch (const Error&) {
+                          context_.fail(context_.step_of(microbatch));
+                        }
+                        report_loss(index, sums);
+                      });
+}
+
+void StageExecutor::report_loss(int64_t index, const LossSums& sums) {
+  if (held_.stage.is_last() && sums.samples > 0 && held_.part == 0) {
+    context_.segment().board->report(context_.step_of(index), held_.replica, sums);
+  }
+}
+
+void StageExecutor::note_loss(int64_t microbatch, int64_t index, const LossSums& sums,
+                              const Batch* batch) {
   const Model& model = held_.stage.model();
   if (std::isnan(sums.loss) && model.converted != nullptr &&
-      has_no_targets(model, context_.segment().feed->part(index))) {
+      has_no_targets(model, batch != nullptr ? *batch : feed().part(index))) {
     if (held_.part == 0) {
       context_.segment().board->report_no_targets(context_.step_of(index));
     }
@@ -318,7 +358,13 @@ Tensors StageExecutor::run_layers(Slot& slot, PassParameters& parameters, at::Te
                              .backward_follows = backward_follows,
                              .blocks = batch.blocks};
   feed().extend_context(index, layer_context);
-  return stage.forward(layer_context, slot.inputs, parameters, batch.target, slot.stash, sums);
+  slot.stash.defers_loss = true;
+  Tensors outputs =
+      stage.forward(layer_context, slot.inputs, parameters, batch.target, slot.stash, sums);
+  if (slot.stash.loss.defined()) {
+    slot.batch = batch;
+  }
+  return outputs;
 }
 
 PassParameters& StageExecutor::parameters_of(Pass pass, int64_t version) {

@@ -49,7 +49,11 @@ class StageExecutor {
   template <typename Compute, typename Skip>
   void run_pass(Slot& slot, PassParameters& parameters, const Compute& compute, const Skip& skip);
   void drop_if_abandoned(Slot& slot) const;
-  void note_loss(int64_t microbatch, const LossSums& sums);
+  void check_variances(int64_t microbatch);
+  // `index` is the feed's number. `batch` is null while the feed still has the microbatch.
+  void note_loss(int64_t microbatch, int64_t index, const LossSums& sums, const Batch* batch);
+  void report_loss(int64_t index, const LossSums& sums);
+  void read_loss_later(Slot& slot, int64_t index, const LossSums& counts);
   void forward_microbatch(Slot& slot, int64_t version);
   void update_idle_buffers(int64_t microbatch);
   Tensors run_layers(Slot& slot, PassParameters& parameters, at::TensorList buffers,

@@ -58,6 +58,7 @@ void Worker::Training::begin() {
 }
 
 void Worker::Training::finish() {
+  context_.finish_reads();
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
     stage->executor.end_segment();
     stage->update->end_segment();
@@ -108,16 +109,15 @@ void Worker::Training::reduce(const Action& action) {
 void Worker::Training::norm(const Action& action) {
   const double start_s = start(action);
   Transfer transfer = sum_tied_gradients(action);
-  double sum = 0;
-  for (const std::unique_ptr<LocalStage>& stage : stages_) {
-    double term = stage->update->squared_gradient_norm();
-    // Only replica 0 has a term. Without a vote, the others must find a failure for themselves.
-    const bool checks = !std::isfinite(term) || (context_.recovers() && !context_.segment().atomic);
-    if (checks && context_.stops_on_nonfinite()) {
-      stage->update->check_gradient(action);
-      term = std::isfinite(term) ? term : stage->update->squared_gradient_norm();
-    }
-    sum += term;
+  // Only replica 0 has a term. Without a vote, the others must find a failure for themselves.
+  if (context_.recovers() && !context_.segment().atomic) {
+    check_gradients(action);
+  }
+  double sum = squared_gradient_norm();
+  if (!std::isfinite(sum) && context_.stops_on_nonfinite()) {
+    check_gradients(action);
+    context_.finish_reads();
+    sum = squared_gradient_norm();
   }
   const int64_t first_step = context_.step_of(action.first);
   const int64_t last_step = context_.step_of(action.last);
@@ -152,6 +152,9 @@ void Worker::Training::step(const Action& action) {
   } else if (context_.stops_on_nonfinite() && !has_norm_) {
     stage.update->check_gradient(action);
   }
+  if (!stage.update->runs_ahead()) {
+    context_.finish_reads();
+  }
   transfer += stage.update->step(action);
   const int64_t last_step = context_.step_of(action.last);
   stage.backup.finish(stage.held, last_step, context_.skips() || context_.has_failed(last_step));
@@ -165,6 +168,7 @@ void Worker::Training::step(const Action& action) {
   record_async_reductions(action);
   if (&stage == stages_.front().get()) {
     worker_.recorder_.step_done(end_s, last_step - context_.step_of(action.first) + 1);
+    context_.end_step();
   }
 }
 
@@ -177,6 +181,30 @@ void Worker::Training::free(const Action& action) {
   const double start_s = start(action);
   stage_of(action).update->free();
   record(action, start_s);
+}
+
+void Worker::Training::check_gradients(const Action& action) {
+  if (context_.stops_on_nonfinite()) {
+    for (const std::unique_ptr<LocalStage>& stage : stages_) {
+      stage->update->check_gradient(action);
+    }
+  }
+}
+
+// This rank's term. Also finishes all other reads from the device.
+double Worker::Training::squared_gradient_norm() {
+  double sum = 0;
+  for (const std::unique_ptr<LocalStage>& stage : stages_) {
+    const Tensors parts = stage->update->counted_gradients();
+    if (parts.empty() || parts.front().is_cpu()) {
+      sum += squared_norm(parts);
+    } else {
+      context_.read_later(squared_norm_on_device(parts),
+                          [&sum](const at::Tensor& host) { sum += host.item<double>(); });
+    }
+  }
+  context_.finish_reads();
+  return sum;
 }
 
 // Part of a step's first NORM or STEP, which a flush puts after all of the rank's reductions.
@@ -193,11 +221,8 @@ Transfer Worker::Training::vote(const Action& action) {
   if (voted_on_ == step) {
     return transfer;
   }
-  if (context_.stops_on_nonfinite()) {
-    for (const std::unique_ptr<LocalStage>& stage : stages_) {
-      stage->update->check_gradient(action);
-    }
-  }
+  check_gradients(action);
+  context_.finish_reads();
   sum_over_ranks(0, step, transfer);
   if (!has_norm_ && !context_.rejected() && reports_norm()) {
     context_.segment().board->report_norm(step, 0);  // completes the step

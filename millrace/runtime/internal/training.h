@@ -68,6 +68,8 @@ class Worker::Training final : public ActionHandler {
     notify(action);
     return monotonic_s();
   }
+  void check_gradients(const Action& action);
+  double squared_gradient_norm();
   Transfer sum_tied_gradients(const Action& action);
   Transfer vote(const Action& action);
   double sum_over_ranks(double term, int64_t step, Transfer& transfer);

@@ -1,5 +1,13 @@
 #include "millrace/runtime/update/nonfinite.h"
 
+#include <ATen/ops/_amp_foreach_non_finite_check_and_unscale.h>
+#include <ATen/ops/_foreach_copy.h>
+#include <ATen/ops/_foreach_norm.h>
+#include <ATen/ops/cat.h>
+#include <ATen/ops/empty_like.h>
+#include <ATen/ops/ones.h>
+#include <ATen/ops/stack.h>
+#include <ATen/ops/zeros.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -8,43 +16,71 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/model/device.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/find_nonfinite.h"
 
 namespace millrace::internal {
 namespace {
 
-constexpr int64_t kAllFinite = std::numeric_limits<int64_t>::max();
+bool is_running_variance(const BufferSlot& slot) { return slot.name.ends_with("running_var"); }
+
+// One kernel per dtype on a device.
+Tensors clone_together(const Tensors& tensors) {
+  Tensors clones;
+  std::map<at::ScalarType, std::pair<Tensors, Tensors>> by_dtype;
+  for (const at::Tensor& tensor : tensors) {
+    auto& [targets, sources] = by_dtype[tensor.scalar_type()];
+    targets.push_back(clones.emplace_back(at::empty_like(tensor)));
+    sources.push_back(tensor);
+  }
+  for (const auto& [dtype, lists] : by_dtype) {
+    at::_foreach_copy_(lists.first, lists.second);
+  }
+  return clones;
+}
 
 }  // namespace
 
-void GradientCheck::add(const at::Tensor& gradient, int64_t offset, int64_t step) {
-  if (!gradient.is_cpu()) {
-    add_on_device(gradient, offset);
-    return;
-  }
+void GradientCheck::add(const at::Tensor& gradient, int64_t offset, int64_t step) const {
   if (const std::optional<int64_t> index = find_nonfinite(gradient, {0, gradient.numel()})) {
     fail(offset + *index, step);
   }
 }
 
-// Times zero, what is not finite becomes NaN, and max() finds the first NaN.
-void GradientCheck::add_on_device(const at::Tensor& gradient, int64_t offset) {
-  for (int64_t begin = 0; begin < gradient.numel(); begin += kDeviceWindowElements) {
-    const auto [value, index] =
-        gradient.slice(0, begin, begin + kDeviceWindowElements).mul(0).max(0);
-    const at::Tensor element = index.add(offset + begin).masked_fill_(value.eq(0), kAllFinite);
-    first_ = first_.defined() ? first_.minimum(element) : element;
+GradientCheck::Scan GradientCheck::scan(const std::vector<ShardRange>& ranges,
+                                        bool sets_found_inf) {
+  Scan result;
+  Tensors pieces;
+  for (const ShardRange range : ranges) {
+    for (const ParameterSlot& slot : held_.stage.slots()) {
+      const ShardRange piece = intersection(range, {slot.offset, slot.offset + slot.elements});
+      if (piece.size() > 0) {
+        result.starts.push_back(piece.begin);
+        pieces.push_back(held_.reduced_gradient(piece));
+      }
+    }
   }
+  if (pieces.empty()) {
+    return result;
+  }
+  // This norm passes a NaN on, and cannot overflow.
+  result.maxima = at::stack(at::_foreach_norm(pieces, std::numeric_limits<double>::infinity()));
+  if (sets_found_inf) {
+    if (!found_inf_.defined()) {
+      found_inf_ = at::zeros({}, result.maxima.options().dtype(at::kFloat));
+      one_ = at::ones({}, found_inf_.options());
+    }
+    at::_amp_foreach_non_finite_check_and_unscale_(result.maxima, found_inf_, one_);
+  }
+  return result;
 }
 
-void GradientCheck::finish(int64_t step) {
-  if (first_.defined()) {
-    const auto element = std::exchange(first_, at::Tensor()).item<int64_t>();
-    if (element != kAllFinite) {
-      fail(element, step);
-    }
+void GradientCheck::inspect(const at::Tensor& maxima, const std::vector<int64_t>& starts,
+                            ShardRange range, int64_t step) const {
+  const ShardRange entries{std::ranges::lower_bound(starts, range.begin) - starts.begin(),
+                           std::ranges::lower_bound(starts, range.end) - starts.begin()};
+  if (const std::optional<int64_t> index = find_nonfinite(maxima, entries)) {
+    fail(starts[static_cast<std::size_t>(*index)], step);
   }
 }
 
@@ -75,14 +111,29 @@ bool has_no_targets(const Model& model, const Batch& microbatch) {
   return false;
 }
 
-void check_single_sample(const HeldStage& held) {
+at::Tensor running_variances(const HeldStage& held) {
+  Tensors variances;
   for (std::size_t i = 0; i < held.buffers.size(); ++i) {
-    const std::string& name = held.stage.buffer_slots()[i].name;
-    if (name.ends_with("running_var") && held.buffers[i].isnan().all().item<bool>()) {
+    if (is_running_variance(held.stage.buffer_slots()[i])) {
+      variances.push_back(held.buffers[i].flatten());
+    }
+  }
+  return variances.empty() ? at::Tensor() : at::cat(variances);
+}
+
+void check_single_sample(const HeldStage& held, const at::Tensor& variances) {
+  int64_t end = 0;
+  for (std::size_t i = 0; i < held.buffers.size(); ++i) {
+    const BufferSlot& slot = held.stage.buffer_slots()[i];
+    if (!is_running_variance(slot)) {
+      continue;
+    }
+    const int64_t begin = std::exchange(end, end + held.buffers[i].numel());
+    if (variances.slice(0, begin, end).isnan().all().item<bool>()) {
       throw Error(ErrorCode::kInvalidArgument,
                   fmt::format("a batch of one sample makes \"{}\" NaN: batch norm expects more "
                               "than one value per channel when training; use drop_last",
-                              name));
+                              slot.name));
     }
   }
 }
@@ -93,9 +144,7 @@ void BufferBackup::save(const HeldStage& held, int64_t step) {
   }
   Saved& saved = by_step_[step];
   saved.buffer_samples = held.buffer_samples;
-  for (const at::Tensor& buffer : held.buffers) {
-    saved.buffers.push_back(buffer.clone());
-  }
+  saved.buffers = clone_together(held.buffers);
 }
 
 void BufferBackup::finish(HeldStage& held, int64_t last_step, bool skipped) {

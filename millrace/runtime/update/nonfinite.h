@@ -6,37 +6,52 @@
 
 #include <cstdint>
 #include <map>
+#include <vector>
 
 #include "millrace/runtime/held_stage.h"
 
 namespace millrace::internal {
 
-// Throws the error that ends a diverged run if a part of a stage's gradient is not finite: in add()
-// on the CPU, and on a device in finish(), which reads back one scalar for all parts. `step` counts
-// the run's steps from 0.
+// Throws the error that ends a diverged run if a part of a stage's gradient is not finite. `step`
+// counts the run's steps from 0.
 class GradientCheck {
  public:
+  // Has an entry for each parameter within each range.
+  struct Scan {
+    std::vector<int64_t> starts;  // in the flat gradient, ascending
+    at::Tensor maxima;            // of the absolute values; undefined without entries
+  };
+
   explicit GradientCheck(const HeldStage& held) : held_(held) {}
 
-  // A contiguous part of the stage's flat gradient, from element `offset` on.
-  void add(const at::Tensor& gradient, int64_t offset, int64_t step);
-  void finish(int64_t step);
+  // On the CPU: a contiguous part of the stage's flat gradient, from element `offset` on.
+  void add(const at::Tensor& gradient, int64_t offset, int64_t step) const;
+
+  // On a device: scan() queues the work for ascending ranges, and inspect() checks one of them in
+  // the host's copy of the maxima.
+  Scan scan(const std::vector<ShardRange>& ranges, bool sets_found_inf);
+  void inspect(const at::Tensor& maxima, const std::vector<int64_t>& starts, ShardRange range,
+               int64_t step) const;
+  // For UpdateFactors. Once it is 1 it stays so, because the next step may be queued already.
+  const at::Tensor& found_inf() const { return found_inf_; }
+
   // Throws the error for an element of the flat gradient.
   [[noreturn]] void fail(int64_t element, int64_t step) const;
 
  private:
-  void add_on_device(const at::Tensor& gradient, int64_t offset);
-
   const HeldStage& held_;
-  at::Tensor first_;  // the first such element since finish(), or the largest int64
+  at::Tensor found_inf_;
+  at::Tensor one_;
 };
 
 // Whether the loss of a converted model's microbatch is a mean over no target, and therefore NaN.
 bool has_no_targets(const Model& model, const Batch& microbatch);
 
-// After the forward pass of a single sample: throws if it gave a converted batch norm layer a
+// The running variances of converted batch norm layers, concatenated. Undefined without any.
+at::Tensor running_variances(const HeldStage& held);
+// After the forward pass of a single sample, given those on the host: throws if it gave a layer a
 // single value per channel, whose variance is NaN.
-void check_single_sample(const HeldStage& held);
+void check_single_sample(const HeldStage& held, const at::Tensor& variances);
 
 // Copies of a stage's buffers from before each step whose update is still to come.
 class BufferBackup {

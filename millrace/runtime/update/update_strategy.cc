@@ -21,31 +21,48 @@ class UpdateBase : public UpdateStrategy {
       : held_(held), context_(context), observer_(context.segment().observer) {}
 
   // Replicas hold equal gradients, so only the first contributes.
-  double squared_gradient_norm() override {
-    return held_.replica == 0 ? held_.squared_gradient_norm() : 0.0;
+  Tensors counted_gradients() override {
+    return held_.replica == 0 ? held_.counted_gradients() : Tensors();
   }
 
   void check_gradient(const Action& action) override {
-    const int64_t step = context_.step_of(action.last);
-    for (const ShardRange range : pending_ranges()) {
-      check_range(range, step);
-    }
-    check_.finish(context_.segment().first_step + context_.feed_step(step));
+    check_ranges(pending_ranges(), context_.step_of(action.last));
+  }
+
+  bool runs_ahead() const override {
+    return !context_.recovers() &&
+           (!context_.stops_on_nonfinite() || held_.optimizer->skips_on_device());
   }
 
  protected:
-  // To be followed by check_.finish().
-  void check_range(ShardRange range, int64_t step) {
+  void check_ranges(const std::vector<ShardRange>& ranges, int64_t step) {
     const int64_t run_step = context_.segment().first_step + context_.feed_step(step);
-    const at::Tensor gradient = held_.reduced_gradient(range);
-    try {
-      check_.add(gradient, range.begin, run_step);
-      if (context_.recovers()) {
-        check_.finish(run_step);
+    if (context_.setup().computes_on.is_cpu()) {
+      for (const ShardRange range : ranges) {
+        run_check(range, step,
+                  [&] { check_.add(held_.reduced_gradient(range), range.begin, run_step); });
       }
+      return;
+    }
+    const GradientCheck::Scan scan = check_.scan(ranges, runs_ahead());
+    if (scan.starts.empty()) {
+      return;
+    }
+    context_.read_later(
+        scan.maxima, [this, ranges, starts = scan.starts, step, run_step](const at::Tensor& host) {
+          for (const ShardRange range : ranges) {
+            run_check(range, step, [&] { check_.inspect(host, starts, range, run_step); });
+          }
+        });
+  }
+
+  template <typename Check>
+  void run_check(ShardRange range, int64_t step, const Check& check) {
+    try {
+      check();
     } catch (const Error&) {
       context_.fail(step);
-      gradient.zero_();
+      held_.reduced_gradient(range).zero_();
     }
   }
 
@@ -72,7 +89,8 @@ class UpdateBase : public UpdateStrategy {
             .lr = update_.lr,
             .clip = context_.clip(),
             .delta_only = delta_only,
-            .groups = &groups_};
+            .groups = &groups_,
+            .found_inf = check_.found_inf()};
   }
 
   // Fault injection for `verify --break scale`: divides elements [begin, end) a second time.
@@ -250,6 +268,11 @@ class ReplicatedUpdate final : public UpdateBase {
     checks_own_ ? finish_own_gradient(action) : UpdateBase::check_gradient(action);
   }
 
+  // Other rules may read the loss, or change weights without the optimizer.
+  bool runs_ahead() const override {
+    return UpdateBase::runs_ahead() && context_.setup().rule == "bsp";
+  }
+
   bool updates_in_reduce() const override { return checks_own_; }
 
   bool emulates_step_time() const override {
@@ -285,7 +308,10 @@ class ReplicatedUpdate final : public UpdateBase {
   // the STEP, so the replica checks its own gradient before it hands it over.
   void check_own_gradient(int64_t begin, int64_t end) {
     if (context_.stops_on_nonfinite() && checks_own_) {
-      check_range({begin, end}, last_step_);
+      check_ranges({ShardRange{begin, end}}, last_step_);
+      if (context_.recovers()) {
+        context_.finish_reads();
+      }
     }
   }
 
@@ -308,7 +334,9 @@ class ReplicatedUpdate final : public UpdateBase {
       inject_scale_fault(held_.gradient, 0, held_.gradient.numel());
       check_own_gradient(0, held_.gradient.numel());
     }
-    check_.finish(update_.step);
+    if (checks_own_) {
+      context_.finish_reads();
+    }
   }
 
   // A rule with a state must not learn of a rejected step.
@@ -424,7 +452,7 @@ class ShardedUpdate final : public UpdateBase {
   }
 
   void free() override { state_.free(); }
-  double squared_gradient_norm() override { return held_.squared_gradient_norm(); }
+  Tensors counted_gradients() override { return held_.counted_gradients(); }
 
  private:
   at::Tensor weights() override { return state_.weights(); }

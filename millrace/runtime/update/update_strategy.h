@@ -30,12 +30,15 @@ class UpdateStrategy {
   virtual Transfer step(const Action& action) = 0;
   virtual Transfer gather();
   virtual void free();
-  // This rank's term of the squared global gradient norm.
-  virtual double squared_gradient_norm() = 0;
+  // This rank's share of the gradient, for the global norm.
+  virtual Tensors counted_gradients() = 0;
   // The step fails if the gradient that `action` is about to use is not finite. If the segment
-  // recovers from that, the gradient becomes zero.
+  // recovers from that, the gradient becomes zero. On a device, both happen when the context
+  // finishes its reads.
   virtual void check_gradient(const Action& action) = 0;
 
+  // True if step() may be queued on the device before its losses and its check have been read.
+  virtual bool runs_ahead() const = 0;
   // True if reduce() already changes weights or a rule's state.
   virtual bool updates_in_reduce() const { return false; }
   // True if step() itself waits for the emulated device.
