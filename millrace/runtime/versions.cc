@@ -133,6 +133,12 @@ void WeightVersions::aggregate() {
   mean.div_(static_cast<double>(count));
 }
 
+bool WeightVersions::holds(const at::Tensor& tensor) const {
+  return std::ranges::any_of(buffers_, [&tensor](const Buffer& buffer) {
+    return buffer.flat.defined() && buffer.flat.is_alias_of(tensor);
+  });
+}
+
 int64_t WeightVersions::bytes() const {
   int64_t sum = 0;
   for (const Buffer& buffer : buffers_) {

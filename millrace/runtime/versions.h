@@ -45,7 +45,8 @@ class WeightVersions {
   int64_t newest_version() const { return newest_version_; }
   int peak_live() const { return peak_live_; }  // versions, over all segments
 
-  int64_t bytes() const;  // of all buffers now
+  bool holds(const at::Tensor& tensor) const;  // it is a view of one of the buffers
+  int64_t bytes() const;                       // of all buffers now
 
  private:
   struct Buffer {

@@ -40,8 +40,10 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
                                      Neighbours(held->stage, held->borders, *worker.communicator_,
                                                 &worker.recorder_, &worker.setup_.link_codecs),
                                      std::move(batch_norm), [this] { measure_stash(); });
-    stages_.push_back(
-        std::make_unique<LocalStage>(LocalStage{*held, std::move(update), std::move(executor)}));
+    WeightCasts casts(
+        [versions = &held->versions](const at::Tensor& tensor) { return versions->holds(tensor); });
+    stages_.push_back(std::make_unique<LocalStage>(
+        LocalStage{*held, std::move(update), std::move(executor), std::move(casts)}));
     by_index_[static_cast<std::size_t>(held->index)] = stages_.back().get();
   }
   for (const std::unique_ptr<LocalStage>& producer : stages_) {
@@ -72,12 +74,14 @@ void Worker::Training::forward(const Action& action) {
   if (context_.skips_on_nonfinite() || context_.recovers()) {
     stage.backup.save(stage.held, context_.step_of(action.first));
   }
+  const WeightCasts::Scope casts(stage.casts);
   finish_pass(action, stage.executor.forward(action), start_s);
   measure_stash();
 }
 
 void Worker::Training::backward(const Action& action) {
   const double start_s = start(action);
+  const WeightCasts::Scope casts(stage_of(action).casts);
   finish_pass(action, stage_of(action).executor.backward(action), start_s);
 }
 
@@ -101,6 +105,7 @@ void Worker::Training::reduce(const Action& action) {
   internal::UpdateStrategy& update = *stage_of(action).update;
   Transfer transfer =
       context_.segment().atomic && update.updates_in_reduce() ? vote(action) : Transfer{};
+  stage_of(action).casts.clear();  // a rule may change the weights here
   transfer += update.reduce(action);
   record(action, start_s, transfer);
   record_async_reductions(action);
@@ -155,6 +160,7 @@ void Worker::Training::step(const Action& action) {
   if (!stage.update->runs_ahead()) {
     context_.finish_reads();
   }
+  stage.casts.clear();
   transfer += stage.update->step(action);
   const int64_t last_step = context_.step_of(action.last);
   stage.backup.finish(stage.held, last_step, context_.skips() || context_.has_failed(last_step));

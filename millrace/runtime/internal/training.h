@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/base/clock.h"
+#include "millrace/model/weight_casts.h"
 #include "millrace/runtime/internal/segment_context.h"
 #include "millrace/runtime/internal/stage_executor.h"
 #include "millrace/runtime/update/nonfinite.h"
@@ -51,6 +52,7 @@ class Worker::Training final : public ActionHandler {
     HeldStage& held;
     std::unique_ptr<internal::UpdateStrategy> update;
     internal::StageExecutor executor;
+    WeightCasts casts;
     internal::BufferBackup backup{};
   };
 
