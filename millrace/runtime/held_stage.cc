@@ -67,6 +67,9 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
   if (setup.make_halo) {
     halo = setup.make_halo(stage, communicator);
   }
+  if (worker.model->converted != nullptr && worker.model->mixes_samples()) {
+    batch_norm_rounds = BatchNormRounds::make(communicator, setup.replicas);
+  }
   if (setup.replicas.size() > 1 && !buffers.empty()) {
     buffer_group = communicator.group(setup.replicas);
   }

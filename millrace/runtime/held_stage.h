@@ -12,6 +12,7 @@
 #include "millrace/exchange/exchange.h"
 #include "millrace/model/stage.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/runtime/batch_norm_rounds.h"
 #include "millrace/runtime/halo.h"
 #include "millrace/runtime/neighbours.h"
 #include "millrace/runtime/sharded_state.h"
@@ -75,6 +76,7 @@ struct HeldStage {
   std::unique_ptr<Exchange> exchange;     // null for a single replica and for a sharded stage
   std::unique_ptr<ShardedState> sharded;  // null: all of it is here
   std::unique_ptr<Group> buffer_group;    // of the replicas, where there are buffers; else null
+  std::unique_ptr<BatchNormRounds> batch_norm_rounds;  // may be null
   // Takes the place of `exchange` in every update, for replicas that share memory; else null.
   std::unique_ptr<SharedUpdate> shared_update;
   std::unique_ptr<Halo> halo;  // of a halo stage; else null

@@ -144,7 +144,7 @@ int64_t StageExecutor::weight_gradient(const Action& action) {
   return samples;
 }
 
-void StageExecutor::send(const Action& action) {
+void StageExecutor::send(const Action& action, const std::vector<PostedReceive>* group) {
   Slot& slot = slots_.at(action.first);
   const bool is_forward = action.kind == ActionKind::kSendForward;
   if (!is_forward && stores_gradients()) {
@@ -153,8 +153,8 @@ void StageExecutor::send(const Action& action) {
   Tensors& tensors = is_forward ? slot.outputs : slot.input_gradients;
   // An empty microbatch produced no tensors and sends undefined ones.
   tensors.resize(is_forward ? held_.stage.outputs().size() : held_.stage.inputs().size());
-  context_.is_abandoned(action.first) ? neighbours_.send_failure(action)
-                                      : neighbours_.send(action, tensors);
+  context_.is_abandoned(action.first) ? neighbours_.send_failure(action, group)
+                                      : neighbours_.send(action, tensors, group);
   if (!is_forward) {
     ++slot.num_sent_back;
     SlotRing::release_when_done(slot, held_.borders.num_sources());

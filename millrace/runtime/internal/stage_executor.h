@@ -33,7 +33,7 @@ class StageExecutor {
   int64_t backward(const Action& action);  // B, or I for the input gradient only
   int64_t weight_gradient(const Action& action);
 
-  void send(const Action& action);
+  void send(const Action& action, const std::vector<PostedReceive>* group = nullptr);
   void receive(const Action& action);
   Transfer send_halo(const Action& action);
   Transfer receive_halo(const Action& action);

@@ -35,7 +35,7 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
     BatchNormGroup batch_norm(
         *worker.communicator_,
         synchronizes ? worker.setup_.stage_replicas.at(held->index) : std::vector<int>(),
-        held->index);
+        held->index, held->batch_norm_rounds.get());
     internal::StageExecutor executor(*held, context_, *update,
                                      Neighbours(held->stage, held->borders, *worker.communicator_,
                                                 &worker.recorder_, &worker.setup_.link_codecs),
@@ -88,6 +88,19 @@ void Worker::Training::backward(const Action& action) {
 void Worker::Training::weight_gradient(const Action& action) {
   const double start_s = start(action);
   finish_pass(action, stage_of(action).executor.weight_gradient(action), start_s);
+}
+
+void Worker::Training::post(const Action* sent, const ActionList& receives) {
+  std::vector<PostedReceive> group;
+  for (const Action& action : receives) {
+    add_receives(action, stage_of(action).held.borders, group);
+  }
+  if (sent == nullptr) {
+    worker_.communicator_->post({}, group);
+    return;
+  }
+  notify(*sent);
+  stage_of(*sent).executor.send(*sent, &group);
 }
 
 void Worker::Training::send_halo(const Action& action) {

@@ -39,6 +39,7 @@ class Worker::Training final : public ActionHandler {
     notify(action);
     stage_of(action).executor.receive(action);
   }
+  void post(const Action* sent, const ActionList& receives) override;
   void send_halo(const Action& action) override;
   void receive_halo(const Action& action) override;
   void reduce(const Action& action) override;
