@@ -4,6 +4,7 @@
 
 #include <fstream>
 #include <set>
+#include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
@@ -26,9 +27,8 @@ bool is_part_file_name(const std::string& name) {
   return name.starts_with("tensors-") && name.ends_with(".safetensors");
 }
 
-// Absolute, because the program may change its working directory during a save.
-PartFiles::PartFiles(const fs::path& folder, int process, int num_processes)
-    : folder_(fs::absolute(folder)), process_(process), num_processes_(num_processes) {}
+PartFiles::PartFiles(fs::path folder, int process, int num_processes)
+    : folder_(std::move(folder)), process_(process), num_processes_(num_processes) {}
 
 void PartFiles::try_to_create_own() const { const std::ofstream file(own()); }
 

@@ -15,7 +15,7 @@ bool is_part_file_name(const std::string& name);
 
 class PartFiles {
  public:
-  PartFiles(const std::filesystem::path& folder, int process, int num_processes);
+  PartFiles(std::filesystem::path folder, int process, int num_processes);
 
   std::filesystem::path own() const { return folder_ / part_file_name(process_); }
   // Creates an empty part if this process can write to the folder.

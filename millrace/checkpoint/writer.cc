@@ -117,8 +117,7 @@ void put_in_place(const fs::path& aside, const fs::path& target) {
 
 CheckpointWriter::CheckpointWriter(const std::string& dir, CheckpointManifest manifest,
                                    int64_t keep)
-    : given_dir_(dir),
-      dir_(fs::absolute(dir)),
+    : dir_(dir),
       manifest_(std::move(manifest)),
       keep_(keep),
       name_(fmt::format("{}{:08d}", kPrefix, manifest_.step)),

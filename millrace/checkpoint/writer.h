@@ -29,9 +29,9 @@ class CheckpointWriter {
   CheckpointWriter(const CheckpointWriter&) = delete;
   CheckpointWriter& operator=(const CheckpointWriter&) = delete;
 
-  // Below `dir` as it was given: the checkpoint after commit(), and its new folder before.
-  std::string path() const { return given_dir_ / name_; }
-  std::string hidden_path() const { return given_dir_ / aside_.filename(); }
+  // The checkpoint after commit(), and its folder until then, whose name is random.
+  std::string path() const { return dir_ / name_; }
+  std::string hidden_path() const { return aside_; }
 
   // Changes the manifest, also after commit(). Another thread may call it meanwhile, if it leaves
   // the lists of tensors alone.
@@ -53,8 +53,7 @@ class CheckpointWriter {
                         const std::map<std::string, at::Tensor>& tensors);
   void start_file(const char* name, const std::vector<TensorEntry>& tensors);
 
-  std::filesystem::path given_dir_;
-  std::filesystem::path dir_;  // absolute, in case the working directory changes
+  std::filesystem::path dir_;
   CheckpointManifest manifest_;
   int64_t keep_;
   std::string name_;
