@@ -223,7 +223,7 @@ TrainConfig train_from(Reader& reader, const TrainConfig& defaults) {
   config.checkpoint_every_steps =
       reader.count("checkpoint_every_steps", 0, config.checkpoint_every_steps);
   config.checkpoint_every_s = reader.quantity("checkpoint_every_s", config.checkpoint_every_s);
-  if (reader.has("checkpoint_in_background")) {
+  if (reader.raw("checkpoint_in_background") != nullptr) {
     config.checkpoint_in_background = reader.boolean("checkpoint_in_background");
   }
   config.on_nonfinite =
