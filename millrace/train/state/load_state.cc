@@ -97,6 +97,9 @@ bool load_state(Session& session, const Model& model, const TrainConfig& config,
   load_pieces(session, std::move(pieces));
   for (const auto& [name, value] : broadcast_tensors(world, constants)) {
     model.converted->tensor(name, TensorKind::kConstant).detach().copy_(value);
+    for (const HeldStage* held : session.ranks().held_stages()) {
+      held->stage.store().release_constants();  // a device's copies of the old values
+    }
   }
   return true;
 }
