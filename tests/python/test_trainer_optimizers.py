@@ -107,6 +107,26 @@ def test_a_scheduler_follows_pytorch_across_resumes(make, interval, per_epoch):
     assert_same_weights(model, expected)
 
 
+@pytest.mark.parametrize("restores", [False, True])
+def test_a_chained_scheduler_resumes_whether_or_not_the_script_restores_it(restores):
+    def make():
+        optimizer = torch.optim.SGD((model := mlp()).parameters(), 0.1)
+        parts = [ExponentialLR(optimizer, 0.9), MultiStepLR(optimizer, [3, 8])]
+        return model, optimizer, torch.optim.lr_scheduler.ChainedScheduler(parts)
+
+    expected, optimizer, scheduler = make()
+    train_eagerly(expected, optimizer, F.cross_entropy, 2 * BATCHES, scheduler)
+    for epochs in (1, 2):
+        saved = optimizer.state_dict(), scheduler.state_dict()
+        model, optimizer, scheduler = make()
+        if restores and epochs == 2:
+            optimizer.load_state_dict(saved[0])
+            scheduler.load_state_dict(saved[1])
+        with trainer_of(model, optimizer, lr_scheduler=scheduler, run_dir="run", resume="auto") as trainer:
+            trainer.fit(BATCHES, epochs=epochs)
+    assert_same_weights(model, expected)
+
+
 @pytest.mark.parametrize("stop", [None, 15])
 def test_a_restarted_loop_of_fit_calls_with_its_own_scheduler(stop):
     def run(calls, **options):

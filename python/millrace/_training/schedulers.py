@@ -61,7 +61,7 @@ class Schedulers:
         self._counts = {"step": step, "epoch": epoch}
         for interval, count in self._counts.items():
             calls = [call for call in self._calls if call.interval == interval]
-            reached = [getattr(call.scheduler, "last_epoch", 0) for call in calls]
+            reached = [_steps_made(call.scheduler) for call in calls]
             for number in range(1, count + 1):  # in turns, because two may act on one optimizer
                 _run([call for call, done in zip(calls, reached, strict=True) if done < number], number)
 
@@ -90,6 +90,13 @@ class Schedulers:
                     changes.append(f"lr = {rate} (was {group['lr']})")
                     group["lr"] = rate
         return changes
+
+
+def _steps_made(scheduler: Any) -> int:
+    """A ChainedScheduler leaves the counting to its parts."""
+    if hasattr(scheduler, "last_epoch"):
+        return int(scheduler.last_epoch)
+    return max(map(_steps_made, getattr(scheduler, "_schedulers", ())), default=0)
 
 
 def _calls_of(scheduler: Any, interval: str) -> list[_Call]:
