@@ -35,9 +35,11 @@ clean_up() {
 }
 trap clean_up EXIT
 
-# The last checkpoint of the run in $work/NAME.
+# A file with the digest of the tensors, which this writes into the last checkpoint of $work/NAME.
 weights() {
-  echo "$work/$1/checkpoints/$(ls "$work/$1/checkpoints" | grep step | tail -1)/tensors.safetensors"
+  local folder
+  folder=$work/$1/checkpoints/$(ls "$work/$1/checkpoints" | grep step | tail -1)
+  python3 tests/support/checkpoint_files.py "$folder" > "$folder/digest" && echo "$folder/digest"
 }
 
 # Until a run has done some steps.

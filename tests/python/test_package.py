@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from checkpoint_files import digest
 
 import millrace
 
@@ -33,7 +34,7 @@ def python(code, **environment):
 
 def weights(run_dir):
     checkpoints = Path(run_dir) / "checkpoints"
-    return (checkpoints / (checkpoints / "latest").read_text().strip() / "tensors.safetensors").read_bytes()
+    return digest(checkpoints / (checkpoints / "latest").read_text().strip())
 
 
 def test_versions_agree():

@@ -4,10 +4,16 @@ import csv
 import json
 import os
 import re
+import secrets
 import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[1] / "support"))
+
+from checkpoint_files import digest
 
 MILLRACE = os.environ["MILLRACE"]
 FULL = os.environ.get("MILLRACE_FULL") == "1"
@@ -74,6 +80,7 @@ def start_hosts(folders, *words):
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     world = {"WORLD_SIZE": len(folders), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+    world["MILLRACE_SECRET"] = secrets.token_hex()
     processes = []
     for rank, folder in enumerate(map(Path, folders)):
         folder.mkdir(exist_ok=True)
@@ -114,7 +121,7 @@ def latest(run):
 
 
 def weights(run):
-    return (latest(run) / "tensors.safetensors").read_bytes()
+    return digest(latest(run))
 
 
 def saved_steps(run):

@@ -5,8 +5,8 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+from checkpoint_files import load_tensors
 from runs import events, finish, latest, start, train, weights
-from safetensors.numpy import load_file
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "dflop.toml"
 SMALL = [
@@ -47,6 +47,6 @@ def test_the_example_verifies_resumes_and_trains_as_without_balancing():
 
     # Only the order of float64 sums differs, and Adam magnifies that by at most lr / epsilon = 1e5.
     train(*SMALL, "parallel.assignment=in-order", "--run-dir", "plain")
-    balanced, plain = (load_file(latest(run) / "tensors.safetensors") for run in ("whole", "plain"))
+    balanced, plain = (load_tensors(latest(run)) for run in ("whole", "plain"))
     for name, tensor in plain.items():
         np.testing.assert_allclose(balanced[name], tensor, rtol=0, atol=1e-8, err_msg=name)
