@@ -2,17 +2,34 @@
 
 import json
 import shutil
+import statistics
 import subprocess
 from pathlib import Path
 
 import pytest
-from runs import FULL, TWO_STAGES, events, finish, latest, saved_steps, start, start_hosts, train, weights
+from checkpoint_files import load_tensors
+from runs import (
+    FULL,
+    TWO_STAGES,
+    events,
+    finish,
+    latest,
+    saved_steps,
+    start,
+    start_hosts,
+    train,
+    train_command,
+    wait_until,
+    weights,
+)
 from safetensors.numpy import load_file, save_file
 
 LAYOUTS = ["parallel.shard=zero-3", "parallel.shard=zero-1", "parallel.rule=decentralized"]
+BACKGROUND = ["train.checkpoint_in_background=true", "--processes", "2"]
 DIVERGING = ["train.epochs=8", "train.lr_schedule=step", "train.lr_milestones=[2]", "train.lr_decay=1e30"]
 
-# Makes fsync of a checkpoint's tensors slow, or that of the checkpoints' folder fail.
+# Makes fsync of a checkpoint's tensors slow, or wait while the file `hold` exists. It can also fail, for the
+# checkpoints' folder or for one file.
 FSYNC = r"""
 #define _GNU_SOURCE
 #include <errno.h>
@@ -25,7 +42,9 @@ int fsync(int fd) {
   sprintf(link, "/proc/self/fd/%d", fd);
   if (readlink(link, path, sizeof path - 1) < 0) return -1;
   const char* name = basename(path);
-  if (getenv("SLOW") && !strcmp(name, "tensors.safetensors")) sleep(atoi(getenv("SLOW")));
+  if (getenv("SLOW") && !strcmp(name, "tensors-00000.safetensors")) sleep(atoi(getenv("SLOW")));
+  while (!strncmp(name, "tensors", 7) && !access("hold", F_OK)) usleep(10000);
+  if (getenv("NO_SPACE") && !strcmp(name, getenv("NO_SPACE"))) { errno = ENOSPC; return -1; }
   if (getenv("FAIL") && !strcmp(name, "checkpoints")) { errno = atoi(getenv("FAIL")); return -1; }
   return 0;
 }
@@ -95,6 +114,58 @@ def test_a_slow_save_is_not_a_timeout(fsync_library):
     assert saved_steps("run") == [4, 8]
 
 
+@pytest.mark.parametrize("count", [4, 8, 16] if FULL else [4])
+def test_replicas_write_equal_shares(count):
+    settings = [f"parallel.workers={count}", "parallel.plan=data-parallel", "model.width=128"]
+    train(*settings, "train.batch=16", "--processes", str(count), "--run-dir", "run")
+    files = sorted(latest("run").glob("*.safetensors"))
+    sizes = [sum(tensor.nbytes for tensor in load_file(file).values()) for file in files]
+    assert len(sizes) == count
+    assert max(sizes) <= 1.2 * statistics.median(sizes)
+
+    finish(start("export", "run", "--out", "model.safetensors"))
+    exported, stored = load_file("model.safetensors"), load_tensors(latest("run"))
+    assert sum(sizes) == 2 * sum(tensor.nbytes for tensor in exported.values())  # with momentum
+    assert all((stored[name] == tensor).all() for name, tensor in exported.items())
+    assert "would overwrite" in finish(start("export", "run", "--out", files[1]), 2)
+    files[1].unlink()
+    assert files[1].name in finish(start("eval", "run"), 2)
+
+
+def test_tensor_parallel_processes_store_the_tensors_of_one_process():
+    settings = ["parallel.workers=2", "parallel.split=tensor", "parallel.split_parts=2"]
+    settings += ["parallel.microbatches=1"]
+    train(*settings, "train.epochs=2", "--run-dir", "whole")
+    train(*settings, "--processes", "2", "--run-dir", "run")
+    train(*settings, "--processes", "2", "train.epochs=2", "--resume", "run")
+    assert weights("run") == weights("whole")
+
+
+def test_training_goes_on_during_a_save_and_the_log_waits_for_the_disk(fsync_library):
+    settings = [*TWO_STAGES, "train.epochs=2"]
+    Path("hold").touch()
+    command = train_command(*settings, *BACKGROUND, "--run-dir", "run")
+    process = start(*command, LD_PRELOAD=fsync_library)
+    try:
+        wait_until(lambda: len(events("run", "step")) == 8, process)
+        assert saved_steps("run") == events("run", "checkpoint") == []
+    finally:
+        Path("hold").unlink()
+        finish(process)
+    assert [event["step"] for event in events("run", "checkpoint")] == [4, 8]
+    train(*settings, "--resume", "run/checkpoints/step-00000004", "--run-dir", "resumed")
+    assert weights("resumed") == weights("run")
+
+
+def test_a_failed_background_save_ends_the_run(fsync_library):
+    train(*TWO_STAGES, "--run-dir", "run")
+    settings = [*TWO_STAGES, *BACKGROUND, "train.epochs=9", "--resume", "run"]
+    output = train(*settings, LD_PRELOAD=fsync_library, NO_SPACE="tensors-00001.safetensors", status=1)
+    assert "No space left" in output
+    assert events("run", "step")[-1]["step"] <= 12
+    assert saved_steps("run") == [4]
+
+
 def test_a_folder_that_cannot_be_flushed_costs_no_older_checkpoint(fsync_library):
     train("train.keep_checkpoints=1", "--run-dir", "run")
     resume = ["train.keep_checkpoints=1", "train.epochs=2", "--resume", "run"]
@@ -117,11 +188,14 @@ def test_a_file_that_the_safetensors_library_rewrote_loads():
 @pytest.mark.parametrize("layout", LAYOUTS if FULL else LAYOUTS[:1])
 def test_hosts_without_a_shared_folder_resume_to_the_same_bits(layout):
     settings = ["parallel.workers=2", "parallel.plan=data-parallel", layout, "train.dtype=float64"]
+    settings += ["train.checkpoint_in_background=true", "train.checkpoint_every_steps=3"]
     train(*settings, "train.epochs=2", "--run-dir", "whole")
     for words in (["--run-dir", "run"], ["--resume", "run", "train.epochs=2"]):
         for process in start_hosts(["a", "b"], *settings, *words):
             finish(process)
     assert weights("a/run") == weights("whole")
+    middle = Path("checkpoints/step-00000006/tensors.safetensors")
+    assert ("a/run" / middle).read_bytes() == ("whole" / middle).read_bytes()
     assert not Path("b/run").exists()
 
 
