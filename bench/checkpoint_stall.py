@@ -1,0 +1,97 @@
+"""Measures how long a checkpoint of 1 GB holds up training, for each given build of `millrace`.
+
+    python bench/checkpoint_stall.py OLD/bin/millrace NEW/bin/millrace
+
+The stall is how much longer than usual the step after a save takes. The cost also counts how the writing
+slows the later steps. Both are medians over the saves. The usual time is taken before the first save.
+"""
+
+import argparse
+import itertools
+import json
+import statistics
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+CONFIG = """
+[model]
+name = "mlp"
+depth = 22
+width = {width}
+[data]
+name = "synthetic"
+samples = {samples}
+test_samples = 16
+height = 4
+width = 4
+[parallel]
+workers = {processes}
+plan = "data-parallel"
+[train]
+batch = 16
+optimizer = "adam"
+lr = 1e-5
+checkpoint_every_steps = {interval}
+keep_checkpoints = 1
+"""
+
+
+class Result(NamedTuple):
+    checkpoint_bytes: int
+    step_s: float
+    stall_s: float
+    cost_s: float
+
+
+def step_ends_s(command: list[str], folder: str) -> list[float]:
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        lines = [(time.monotonic(), line) for line in process.stdout]
+    if process.returncode != 0:
+        raise SystemExit(f"{command[0]} failed\n" + "".join(line for _, line in lines[-5:]))
+    return [at_s for at_s, line in lines if json.loads(line).get("event") == "step"]
+
+
+def measure(program: Path, options: argparse.Namespace) -> Result:
+    interval, steps = options.interval, options.interval * (options.saves + 1)
+    command = [str(program.resolve()), "train", "run.toml", "--json", "--run-dir", "run"]
+    if options.processes > 1:
+        command += ["--processes", str(options.processes)]
+    with tempfile.TemporaryDirectory(dir=options.folder) as folder:
+        Path(folder, "run.toml").write_text(CONFIG.format(samples=16 * steps, **vars(options)))
+        ends_s = step_ends_s(command, folder)
+        size = sum(file.stat().st_size for file in Path(folder).glob("run/checkpoints/step-*/*"))
+    step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s[:interval]))
+
+    def delay_s(count: int) -> float:
+        saved = range(interval - 1, steps - 1, interval)
+        return statistics.median(ends_s[at + count] - ends_s[at] - count * step_s for at in saved)
+
+    return Result(size, step_s, delay_s(1), delay_s(interval))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("programs", nargs="+", type=Path)
+    parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--width", type=int, default=2048, help="of the model; the default gives 1 GB")
+    parser.add_argument("--saves", type=int, default=5)
+    parser.add_argument("--interval", type=int, default=40, help="steps between saves, enough to finish one")
+    parser.add_argument("--folder", default=".", help="on the disk to measure")
+    options = parser.parse_args()
+    if options.interval < 2 or options.saves < 1:
+        parser.error("--interval must be at least 2, and --saves at least 1")
+    results = [measure(program, options) for program in options.programs]
+    for program, result in zip(options.programs, results, strict=True):
+        print(
+            f"{program}: {result.checkpoint_bytes / 1e9:.2f} GB, step {result.step_s:.3f} s, "
+            f"stall {result.stall_s:.3f} s ({result.stall_s / results[0].stall_s:.2f}x), "
+            f"cost {result.cost_s:.3f} s"
+        )
+
+
+if __name__ == "__main__":
+    main()
