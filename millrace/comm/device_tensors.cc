@@ -2,8 +2,6 @@
 
 namespace millrace {
 
-void finish_stream(at::Device device) { synchronize(device); }
-
 at::Tensor staged_on_host(const at::Tensor& tensor) { return start_download(tensor).get(); }
 
 at::ScalarType accumulation_dtype(at::ScalarType dtype) {

@@ -11,9 +11,6 @@
 
 namespace millrace {
 
-// Waits for this thread's stream on `device`, so that other threads may use its results.
-void finish_stream(at::Device device);
-
 // start_download(), for which the host waits.
 at::Tensor staged_on_host(const at::Tensor& tensor);
 
