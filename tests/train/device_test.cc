@@ -6,6 +6,7 @@
 #include <gtest/gtest.h>
 #include <torch/nn/modules/linear.h>
 
+#include <algorithm>
 #include <cmath>
 #include <filesystem>
 #include <limits>
@@ -49,6 +50,11 @@ struct DeviceRun {
 
 constexpr int64_t kSteps = 6;
 constexpr int64_t kScalarBytes = 8;
+constexpr int64_t kDropoutKeyBytes = 2 * 16;  // per sample, forward and backward
+
+int64_t num_parameter_tensors(const Model& model) {
+  return std::ssize(Stage(model, 0, static_cast<int>(model.layers.size())).slots());
+}
 
 // Without an index, so that ranks alternate between the two devices.
 std::string both_devices() { return at::Device(testing::test_device().type()).str(); }
@@ -122,8 +128,8 @@ TEST(ComputeDevice, EveryLayoutTrainsAsOnTheHost) {
   check(plan_of(model, stages, 1, "1f1b", 2), "clipped");
 }
 
-// Up go the inputs and targets. Down come each microbatch's loss and, per stage of a rank, one
-// scalar for the non-finite check or the gradient norm.
+// Up go the inputs and targets. Down come each microbatch's loss and, from each rank, one
+// scalar per parameter for the non-finite check, or one for the gradient norm.
 TEST(ComputeDevice, AStepMovesOnlyTheBatchAndTheLoss) {
   const Model model = testing::mlp4();
   const testing::TensorData data = testing::mlp4_data(72);
@@ -141,10 +147,10 @@ TEST(ComputeDevice, AStepMovesOnlyTheBatchAndTheLoss) {
   sharded.shard = Shard::kZero3;
   Plan bucketed = plan_of(model, {7}, 2, "1f1b", 2);
   bucketed.bucket_bytes = 1024;
-  check(plan_of(model, {7}, 1, "gpipe", 4), 1, "one rank");
-  check(hybrid, 6, "a pipeline of replicas");
-  check(sharded, 2, "zero-3");
-  check(bucketed, 2, "buckets");
+  check(plan_of(model, {7}, 1, "gpipe", 4), 8, "one rank");
+  check(hybrid, 16, "a pipeline of replicas");
+  check(sharded, 9, "zero-3");  // one weight lies in both shards
+  check(bucketed, 16, "buckets");
   config.on_nonfinite = "continue";
   check(hybrid, 0, "no check");
   check(sharded, 0, "zero-3 without a check");
@@ -270,8 +276,8 @@ TEST(ComputeDevice, ImageLayersAgree) {
     config.batch_norm = batch_norm;
     const testing::DeviceTraffic traffic =
         expect_equal({model, data, plan_of(model, {10}, 1, "gpipe", 2), config}, 1e-10, batch_norm);
-    EXPECT_EQ(traffic.to_device, kSteps * 8 * (2 * 8 * 8 + 3) * kScalarBytes);
-    EXPECT_EQ(traffic.to_host, kSteps * (2 + 1) * kScalarBytes);
+    EXPECT_EQ(traffic.to_device, kSteps * 8 * ((2 * 8 * 8 + 3) * kScalarBytes + kDropoutKeyBytes));
+    EXPECT_EQ(traffic.to_host, kSteps * (2 + num_parameter_tensors(model)) * kScalarBytes);
     expect_equal({model, data, plan_of(model, {5, 5}, 2, "1f1b", 2), config}, 1e-10, batch_norm);
   }
 }
@@ -302,8 +308,14 @@ TEST(ComputeDevice, TokenLayersAgree) {
         expect_equal({workload.model, *workload.data.train,
                       plan_of(workload.model, {layers}, 1, "gpipe", 2), config.train},
                      1e-10, name);
-    EXPECT_EQ(traffic.to_device, kSteps * 12 * 10 * 2 * kScalarBytes) << name;
-    EXPECT_EQ(traffic.to_host, kSteps * (2 + 1) * kScalarBytes) << name;
+    const int64_t dropouts = std::ranges::count_if(
+        workload.model.layers,
+        [](const LayerPtr& layer) { return std::string(layer->kind()) == "dropout"; });
+    EXPECT_EQ(traffic.to_device,
+              kSteps * 12 * (10 * 2 * kScalarBytes + dropouts * kDropoutKeyBytes))
+        << name;
+    EXPECT_EQ(traffic.to_host, kSteps * (2 + num_parameter_tensors(workload.model)) * kScalarBytes)
+        << name;
   }
 }
 
