@@ -77,6 +77,8 @@ struct CollectiveConfig {
   std::vector<int> grid;
   // Any number a host, one a member; empty: every member is a host of its own.
   std::vector<int> host_of_member;
+  // Not negative: the other members get no operations. See make_member_program().
+  int only_member = -1;
 };
 
 // What one file under builtin/ defines.
@@ -108,5 +110,7 @@ std::string refusal(const CollectiveEntry& entry, const CollectiveConfig& config
 // The program of `name`. Throws Error(kInvalidArgument) for an unknown name, Error(kUnsupported)
 // with the refusal.
 CollectiveProgram make_collective(const std::string& name, const CollectiveConfig& config);
+// One member's part of it, without the memory for the others'.
+MemberProgram make_member_program(const std::string& name, CollectiveConfig config, int member);
 
 }  // namespace millrace

@@ -3,6 +3,8 @@
 // static library without a warning.
 #include <fmt/format.h>
 
+#include <utility>
+
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
@@ -53,6 +55,12 @@ CollectiveProgram make_collective(const std::string& name, const CollectiveConfi
     throw Error(ErrorCode::kUnsupported, fmt::format("collective {}: {}", name, reason));
   }
   return entry.builtin->make(config);
+}
+
+MemberProgram make_member_program(const std::string& name, CollectiveConfig config, int member) {
+  config.only_member = member;
+  CollectiveProgram program = make_collective(name, config);
+  return std::move(program.members.at(static_cast<std::size_t>(member)));
 }
 
 }  // namespace millrace

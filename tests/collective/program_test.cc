@@ -26,6 +26,30 @@ std::vector<std::vector<float>> integers(const CollectiveConfig& config) {
   return data;
 }
 
+TEST(CollectiveProgramTest, AMembersPartEqualsThatOfTheWholeProgram) {
+  for_all_programs([](const CollectiveEntry& entry, const CollectiveConfig& config,
+                      const CollectiveProgram& whole) {
+    for (int member = 0; member < config.num_members; ++member) {
+      EXPECT_TRUE(make_member_program(entry.name, config, member) == whole.members[member])
+          << entry.name << ", member " << member << " of " << config.num_members;
+    }
+  });
+}
+
+// Two sends, two receives and a sum for each other member.
+TEST(CollectiveProgramTest, AMemberOfALargeRingBuildsOnlyItsOwnOperations) {
+  CollectiveConfig config;
+  config.num_members = 1024;
+  config.elements = 1 << 20;
+  config.only_member = 7;
+  const CollectiveProgram program = make_collective("ring", config);
+  int64_t num_operations = 0;
+  for (const MemberProgram& member : program.members) {
+    num_operations += std::ssize(member.ops);
+  }
+  EXPECT_EQ(num_operations, 5 * 1023);
+}
+
 TEST(CollectiveProgramTest, EveryMemberEndsWithTheSerialSum) {
   int num_programs = 0;
   for_all_programs([&](const CollectiveEntry& entry, const CollectiveConfig& config,

@@ -20,18 +20,24 @@ CollectiveProgram make(const CollectiveConfig& config) {
   }
   const std::vector<Place> chunks = internal::chunks_of(internal::all_data(config), count);
   // parts[r][m]: where member r finds member m's share of chunk r.
-  std::vector<std::vector<Place>> parts(count, std::vector<Place>(count));
+  std::vector<std::vector<Place>> parts(count);
+  for (int r = 0; r < count; ++r) {
+    parts[r].assign(builder.builds(r) ? count : 0, chunks[r]);
+  }
   for (int t = 1; t < count; ++t) {
     for (int from = 0; from < count; ++from) {
       const int to = (from + t) % count;
-      parts[to][from] = builder.send_to_scratch(from, to, chunks[to], (t - 1) * chunks[to].size());
+      const Place arrived =
+          builder.send_to_scratch(from, to, chunks[to], (t - 1) * chunks[to].size());
+      if (builder.builds(to)) {
+        parts[to][from] = arrived;
+      }
     }
     if (t < count - 1) {
       builder.end_step_early();
     }
   }
   for (int r = 0; r < count; ++r) {
-    parts[r][r] = chunks[r];
     builder.sum(r, chunks[r], parts[r]);
   }
   builder.end_step();

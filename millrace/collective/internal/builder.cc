@@ -48,7 +48,8 @@ std::vector<std::vector<int>> members_by_host(const CollectiveConfig& config) {
   return hosts;
 }
 
-Builder::Builder(std::string algorithm, const CollectiveConfig& config) {
+Builder::Builder(std::string algorithm, const CollectiveConfig& config)
+    : only_member_(config.only_member) {
   program_.algorithm = std::move(algorithm);
   program_.elements = config.elements;
   const auto count = static_cast<std::size_t>(config.num_members);
@@ -59,25 +60,30 @@ Builder::Builder(std::string algorithm, const CollectiveConfig& config) {
 
 Place Builder::send_to_scratch(int from, int to, const Place& source, int64_t offset) {
   const Place target{Space::kScratch, offset, offset + source.size()};
-  if (source.size() > 0) {
+  if (source.size() > 0 && builds(from)) {
+    program_.members[from].ops.push_back({Kind::kSend, to, program_.num_steps, false, source, {}});
+  }
+  if (source.size() > 0 && builds(to)) {
     MemberProgram& receiver = program_.members[to];
     receiver.scratch_elements = std::max(receiver.scratch_elements, target.end);
-    program_.members[from].ops.push_back({Kind::kSend, to, program_.num_steps, false, source, {}});
     receives_[to].push_back({Kind::kReceive, from, program_.num_steps, false, target, {}});
   }
   return target;
 }
 
 void Builder::send_final(int from, int to, const Place& place, const std::vector<Place>& blocks) {
-  if (place.size() > 0) {
-    const std::vector<Place> parts = blocks.size() > 1 ? blocks : std::vector<Place>{};
-    program_.members[from].ops.push_back({Kind::kSend, to, program_.num_steps, true, place, parts});
-    receives_[to].push_back({Kind::kReceive, from, program_.num_steps, true, place, parts});
+  const auto parts = [&] { return blocks.size() > 1 ? blocks : std::vector<Place>{}; };
+  if (place.size() > 0 && builds(from)) {
+    program_.members[from].ops.push_back(
+        {Kind::kSend, to, program_.num_steps, true, place, parts()});
+  }
+  if (place.size() > 0 && builds(to)) {
+    receives_[to].push_back({Kind::kReceive, from, program_.num_steps, true, place, parts()});
   }
 }
 
 void Builder::sum(int member, const Place& place, std::vector<Place> parts) {
-  if (place.size() > 0) {
+  if (place.size() > 0 && builds(member)) {
     sums_[member].push_back({Kind::kSum, -1, program_.num_steps, false, place, std::move(parts)});
   }
 }
@@ -108,7 +114,9 @@ void reduce_scatter_step(Builder& builder, const Ring& ring, int t) {
     const Place& chunk = ring.chunks[(i - t + count) % count];
     const int to = ring.members[(i + 1) % count];
     const Place arrived = builder.send_to_scratch(ring.members[i], to, chunk);
-    builder.sum(to, chunk, {arrived, chunk});
+    if (builder.builds(to)) {
+      builder.sum(to, chunk, {arrived, chunk});
+    }
   }
 }
 

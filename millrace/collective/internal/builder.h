@@ -30,6 +30,9 @@ class Builder {
  public:
   Builder(std::string algorithm, const CollectiveConfig& config);
 
+  // Whether the operations of `member` are kept; see CollectiveConfig::only_member.
+  bool builds(int member) const { return only_member_ < 0 || member == only_member_; }
+
   // A part of a sum: `source` of `from` arrives at scratch [offset, offset + size) of `to`; the
   // answer is that place.
   Place send_to_scratch(int from, int to, const Place& source, int64_t offset = 0);
@@ -46,6 +49,7 @@ class Builder {
   CollectiveProgram finish();
 
  private:
+  int only_member_;
   CollectiveProgram program_;
   std::vector<std::vector<CollectiveOp>> receives_;  // of this step, by member
   std::vector<std::vector<CollectiveOp>> sums_;
