@@ -1,10 +1,33 @@
 #include "millrace/comm/communicator.h"
 
+#include <fmt/format.h>
+
+#include <utility>
+
 namespace millrace {
 
 std::vector<at::Tensor> Group::all_gather_views(const at::Tensor& /*tensor*/,
                                                 Transfer& /*transfer*/) {
   throw Error(ErrorCode::kInternal, "the ranks of this group do not share memory");
+}
+
+void Group::check_broadcast(const at::Tensor& tensor, int root) const {
+  if (!tensor.defined() || !tensor.is_contiguous() || root < 0 || root >= std::ssize(ranks())) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format(
+            "a broadcast needs a contiguous tensor and a root from 0 to {}, found {} and root {}",
+            ranks().size() - 1, to_string(fingerprint_of(tensor)), root));
+  }
+}
+
+Transfer Communicator::post(std::vector<PostedSend> sends,
+                            const std::vector<PostedReceive>& /*receives*/) {
+  Transfer transfer;
+  for (PostedSend& each : sends) {
+    transfer += send(each.to, each.tag, std::move(each.tensor));
+  }
+  return transfer;
 }
 
 Fingerprint fingerprint_of(const at::Tensor& tensor) {

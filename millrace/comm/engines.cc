@@ -7,19 +7,18 @@
 #include <filesystem>
 #include <utility>
 
+#include "millrace/base/cuda.h"
 #include "millrace/comm/c10d/gloo_wire.h"
+#include "millrace/comm/c10d/nccl_backend.h"
 #include "millrace/comm/joined/delayed_wire.h"
 #include "millrace/comm/mpi/mpi_wire.h"
-#ifdef MILLRACE_HAVE_NCCL
-#include "millrace/comm/c10d/nccl_backend.h"
-#endif
 
 namespace millrace {
 namespace {
 
 // Null unless the engine has one. Gloo then carries host tensors and the backend's headers.
 MakeDeviceBackend device_backend_of(const WorldPlace& place,
-                                    [[maybe_unused]] const std::shared_ptr<ControlPlane>& control,
+                                    const std::shared_ptr<ControlPlane>& control,
                                     const JoinedOptions& options) {
   if (place.engine != "nccl") {
     return nullptr;
@@ -30,12 +29,16 @@ MakeDeviceBackend device_backend_of(const WorldPlace& place,
                             "share a GPU can deadlock; found {} ranks in {} processes",
                             options.num_ranks, place.num_processes));
   }
-#ifdef MILLRACE_HAVE_NCCL
-  const WorldGeneration world = control->generation();
-  return nccl_backend(group_store(control, world.number, "nccl", options.timeout_s), world.process);
-#else
-  return nullptr;  // meet_processes() has refused the engine
-#endif
+  void* module = ::dlopen(nccl_module().c_str(), RTLD_NOW);
+  const void* entry = module == nullptr ? nullptr : ::dlsym(module, "millrace_nccl_backend");
+  if (entry == nullptr) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("backend `nccl` cannot be loaded ({}); use gloo, or reinstall Millrace "
+                            "for this PyTorch",
+                            ::dlerror()));
+  }
+  return (*static_cast<decltype(&millrace_nccl_backend)>(entry))(
+      group_store(control, control->generation().number, "nccl", options.timeout_s));
 }
 
 // Beside this library, if Millrace was built with MPI.
@@ -63,9 +66,9 @@ std::unique_ptr<Wire> load_and_join_mpi(const WorldPlace& place, double timeout_
 
 std::vector<std::string> built_engines() {
   std::vector<std::string> engines = {"gloo"};
-#ifdef MILLRACE_HAVE_NCCL
-  engines.emplace_back("nccl");
-#endif
+  if (std::filesystem::exists(nccl_module())) {
+    engines.emplace_back("nccl");
+  }
   if (std::filesystem::exists(mpi_module())) {
     engines.emplace_back("mpi");
   }
@@ -80,8 +83,11 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
   if (std::ranges::count(built_engines(), place.engine) == 0) {
     throw Error(ErrorCode::kUnsupported,
                 fmt::format("this build has no backend `{}`; use gloo or mpi, or for nccl build "
-                            "with -DMILLRACE_CUDA=ON",
+                            "with a CUDA build of PyTorch",
                             place.engine));
+  }
+  if (place.engine == "nccl" && !load_torch_cuda().empty()) {
+    throw Error(ErrorCode::kUnsupported, "backend `nccl` needs a GPU, but " + why_no_gpu());
   }
   if (place.started_by == "torchrun") {
     // Without the count of restarts at its end, which each host's agent keeps for itself.
@@ -106,7 +112,9 @@ std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
   if (link_delay_s > 0) {
     wire = delayed_wire(std::move(wire), link_delay_s);
   }
-  return std::make_unique<JoinedWorld>(std::move(wire), std::move(options));
+  auto world = std::make_unique<JoinedWorld>(std::move(wire), std::move(options));
+  world->connect_devices();
+  return world;
 }
 
 }  // namespace millrace

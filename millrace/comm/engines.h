@@ -20,9 +20,9 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
 
 // The world of the current generation of `control`, which meet_processes() returned for `place`.
 // Blocks at most options.timeout_s. `link_delay_s` is added to the time of everything that passes
-// between processes (joined/delayed_wire.h); the same on all. Throws kUnsupported if MPI cannot be
-// loaded, saying what to install; kInvalidArgument for several ranks a process with "nccl";
-// kTimeout or kPeerLost when the processes cannot connect.
+// between processes (joined/delayed_wire.h); the same on all. Throws kUnsupported if MPI or NCCL
+// cannot be loaded, saying what to install; kInvalidArgument for several ranks a process with
+// "nccl"; kTimeout or kPeerLost when the processes cannot connect.
 std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
                                         const std::shared_ptr<ControlPlane>& control,
                                         JoinedOptions options, double link_delay_s = 0);

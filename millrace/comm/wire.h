@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/comm/backend.h"
 #include "millrace/comm/frame.h"
 
 namespace millrace {
@@ -34,7 +35,7 @@ class WireListener {
   virtual void on_silent(int process, const std::string& what) { on_lost(process, what); }
 };
 
-// The engine's own all-reduce over some processes.
+// The all-reduce of an engine that is no c10d backend, over some processes.
 class NativeReduction {
  public:
   virtual ~NativeReduction() = default;
@@ -69,14 +70,19 @@ class Wire {
   // most `timeout_s`; false on timeout or when the other process is lost.
   virtual bool wait_sent(int process, uint64_t number, double timeout_s) = 0;
 
-  // Whether native() may be called: the engine has a reduction of its own that fits this wire. The
-  // same on all processes.
+  // Whether the engine has an all-reduce of its own that fits this wire: backend()'s, or else
+  // native(). The same on all processes.
   virtual bool offers_native() const { return true; }
+  // Empty if the engine has no c10d backend for host tensors.
+  virtual ConnectBackend backend() const { return {}; }
   // Collective over `processes` (ascending, this one among them), in the same order on all; `name`
-  // is the same on all and never used twice. Throws kTimeout, kPeerLost; kUnsupported where it is
-  // not offered.
-  virtual std::unique_ptr<NativeReduction> native(const std::vector<int>& processes,
-                                                  const std::string& name, double timeout_s) = 0;
+  // is the same on all and never used twice. Null if the wire has a backend(). Throws kTimeout,
+  // kPeerLost; kUnsupported where it is not offered.
+  virtual std::unique_ptr<NativeReduction> native(const std::vector<int>& /*processes*/,
+                                                  const std::string& /*name*/,
+                                                  double /*timeout_s*/) {
+    return nullptr;
+  }
 
   // Says bye and waits a while for the others' (at most `timeout_s`), then ends all threads. After
   // a failure: ends them at once (`failed`). Idempotent; nothing is delivered afterwards.

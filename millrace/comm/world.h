@@ -19,14 +19,13 @@
 // - An all-reduce first sums within each process, in place. One rank per process then runs a
 //   collective program or the backend's own all-reduce. The same Reductions object (sim/reductions)
 //   selects the algorithm and predicts its time.
-// - A Wire carries host memory, and comm/joined stages device tensors for it. With a DeviceBackend
-//   (NCCL), only their headers take the wire. NCCL matches by order and its kernels block, so
-//   transport/ordered_queue runs a process's operations one at a time, in a total order. No thread
-//   may call the device while it owes another process a proposal for that order.
-// - `comm` accepts tensors on any device. A send waits for the sender's stream, a receive records
-//   the memory on the receiver's stream, and the receiver moves the tensor to its own device.
+// - A group's collectives run on a c10d::Backend, through comm/c10d/backend_group: Gloo for host
+//   tensors, and a DeviceBackend (NCCL) for device tensors. comm/joined/device_transfers orders the
+//   operations of the latter. Without one, device tensors are staged on the host.
+// - `comm` accepts tensors on any device. A receiver's stream waits for the sender's, and the
+//   receiver moves the tensor to its own device.
 // - A failing process sends its error as its last frame. A connection that closes without one means
-//   a lost process. Backends have no timeouts of their own, because Gloo closes all connections
+//   a lost process. Wires have no timeouts of their own, because Gloo closes all connections
 //   when one expires.
 #pragma once
 
@@ -38,6 +37,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/comm/communicator.h"
+#include "millrace/comm/counters.h"
 
 namespace millrace {
 
@@ -88,6 +88,10 @@ class World {
     return exchange(leads() ? text : "", timeout_s).front();
   }
 
+  // Group::broadcast() from process `root` to all, of a host tensor, while the ranks are idle. It
+  // has the ranks' timeout, so let a barrier precede it.
+  virtual void broadcast_tensor(const at::Tensor& /*tensor*/, int /*root*/) {}
+
   // At any time, from any thread: a note that the other process's listener gets, in the order of
   // sending. Notes that come before a listener is set wait for it. The listener is called on
   // threads of the engine (for a note to oneself: the caller's), must be thread-safe and must not
@@ -102,6 +106,11 @@ class World {
   bool spans_processes() const { return num_processes() > 1; }
   // The first process prints, measures and writes files.
   bool leads() const { return process() == 0; }
+
+  ProcessCounters& counters() { return counters_; }
+
+ private:
+  ProcessCounters counters_;
 };
 
 }  // namespace millrace

@@ -91,21 +91,11 @@ void OrderedQueue::serve() {
 }
 
 std::optional<Error> OrderedQueue::attempt(const Operation& operation) {
-  const double deadline_s = monotonic_s() + options_.timeout_s;
-  const Watchdog watchdog = [&] {
+  try {
     if (abort_.raised()) {
       abort_.rethrow();
     }
-    if (is_stopping()) {
-      throw Error(ErrorCode::kPeerLost, "this process has left the job");
-    }
-    if (monotonic_s() > deadline_s) {
-      throw timeout_of(operation.name);
-    }
-  };
-  try {
-    watchdog();
-    operation.run(watchdog);
+    operation.run();
     return std::nullopt;
   } catch (const Error& error) {
     return error;
@@ -114,11 +104,6 @@ std::optional<Error> OrderedQueue::attempt(const Operation& operation) {
     return Error(ErrorCode::kInternal,
                  fmt::format("{} failed: {}", operation.name, text.substr(0, text.find('\n'))));
   }
-}
-
-bool OrderedQueue::is_stopping() {
-  const std::lock_guard lock(mutex_);
-  return stopping_;
 }
 
 Error OrderedQueue::timeout_of(const std::string& name) const {

@@ -25,22 +25,19 @@
 
 namespace millrace {
 
-// Throws when an operation must give up: after its deadline, an abort or OrderedQueue::stop().
-using Watchdog = std::function<void()>;
-
 class OrderedQueue {
  public:
   struct Options {
     int process = 0;
     int num_processes = 1;
-    double timeout_s = 60;  // of an operation, and of wait()
+    double timeout_s = 60;  // of wait()
     // Called on the queue's thread for the first operation that throws, unless the cause is an
     // abort or stop(). Nothing runs afterwards.
     std::function<void(const Error&)> on_failure{};
   };
   struct Operation {
-    std::string name;  // the subject of an error message
-    std::function<void(const Watchdog&)> run;
+    std::string name;           // the subject of an error message
+    std::function<void()> run;  // must have a deadline of its own
   };
 
   // `abort` outlives the queue.
@@ -54,7 +51,7 @@ class OrderedQueue {
   // Blocks until the operation `name` at `position` has run. Throws the queue's failure, kTimeout,
   // or kPeerLost after an abort.
   void wait(int64_t position, const std::string& name);
-  // Ends the running operation and the thread. From one thread; idempotent.
+  // Waits for the running operation, and ends the thread. From one thread; idempotent.
   void stop();
 
  private:
@@ -65,7 +62,6 @@ class OrderedQueue {
 
   void serve();
   std::optional<Error> attempt(const Operation& operation);
-  bool is_stopping();
   Error timeout_of(const std::string& name) const;
 
   const Options options_;

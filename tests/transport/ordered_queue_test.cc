@@ -5,26 +5,17 @@
 #include <algorithm>
 #include <future>
 #include <string>
-#include <thread>
 #include <vector>
 
 namespace millrace {
 namespace {
 
-using ::testing::AllOf;
 using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 using ::testing::ThrowsMessage;
 
 OrderedQueue::Operation logged(const std::string& name, std::vector<std::string>& log) {
-  return {name, [name, &log](const Watchdog& /*watchdog*/) { log.push_back(name); }};
-}
-
-void never_finish(const Watchdog& watchdog) {
-  while (true) {
-    watchdog();
-    std::this_thread::yield();
-  }
+  return {name, [name, &log] { log.push_back(name); }};
 }
 
 TEST(OrderedQueue, ProcessesThatProposeInOppositeOrdersRunInOne) {
@@ -57,22 +48,19 @@ TEST(OrderedQueue, ProposesBeyondEverySettledPosition) {
   EXPECT_GT(queue.propose(logged("late", log)), 1001);
 }
 
-TEST(OrderedQueue, AnOperationEndsAtTheTimeoutAndNothingRunsAfterIt) {
+TEST(OrderedQueue, AFailureIsReportedAndNothingRunsAfterIt) {
   AbortFlag flag;
   std::vector<std::string> log;
   std::promise<Error> reported;
   std::future<Error> failure = reported.get_future();
-  OrderedQueue queue(
-      {.timeout_s = 0.02, .on_failure = [&](const Error& error) { reported.set_value(error); }},
-      flag);
-  const int64_t stuck = queue.propose({"the stuck one", never_finish});
+  OrderedQueue queue({.on_failure = [&](const Error& error) { reported.set_value(error); }}, flag);
+  const int64_t stuck =
+      queue.propose({"the stuck one", [] { throw Error(ErrorCode::kTimeout, "it gave up"); }});
   const int64_t next = queue.propose(logged("next", log));
   queue.settle(next, next);
   queue.settle(stuck, stuck);
   EXPECT_EQ(failure.get().code(), ErrorCode::kTimeout);
-  EXPECT_THAT([&] { queue.wait(next, "next"); },
-              ThrowsMessage<Error>(AllOf(HasSubstr("the stuck one did not finish within 0.02 s"),
-                                         HasSubstr("parallel.timeout_s"))));
+  EXPECT_THAT([&] { queue.wait(next, "next"); }, ThrowsMessage<Error>(HasSubstr("it gave up")));
   queue.stop();
   EXPECT_TRUE(log.empty());
 }
@@ -88,13 +76,13 @@ TEST(OrderedQueue, AWaitBehindAnUnsettledProposalHasADeadline) {
               ThrowsMessage<Error>(HasSubstr("held did not finish")));
 }
 
-TEST(OrderedQueue, AnAbortEndsTheRunningOperation) {
+TEST(OrderedQueue, NothingRunsAfterAnAbort) {
   AbortFlag flag;
   OrderedQueue queue({.on_failure = [](const Error& error) { ADD_FAILURE() << error.what(); }},
                      flag);
-  const int64_t stuck = queue.propose({"the stuck one", never_finish});
-  queue.settle(stuck, stuck);
+  const int64_t stuck = queue.propose({"the stuck one", [] { ADD_FAILURE() << "it ran"; }});
   flag.raise(Error(ErrorCode::kNoSpace, "the disk is full"));
+  queue.settle(stuck, stuck);
   EXPECT_THAT([&] { queue.wait(stuck, "the stuck one"); },
               ThrowsMessage<Error>(HasSubstr("the disk is full")));
 }

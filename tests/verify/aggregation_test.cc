@@ -17,7 +17,7 @@ using ::testing::HasSubstr;
 using ::testing::Pointwise;
 
 // The identity, with one weight that starts at 0 and whose gradient is -1 for every sample.
-class Counter final : public Layer {
+class CountingLayer final : public Layer {
  public:
   using Layer::Layer;
   const char* kind() const override { return "counter"; }
@@ -48,7 +48,7 @@ std::vector<double> counters_after(const std::vector<int64_t>& segments, double 
   model.target = {{1}, at::kDouble};
   model.loss = half_squared_error();
   for (const char* name : {"a", "b", "c"}) {
-    model.append(std::make_unique<Counter>(name));
+    model.append(std::make_unique<CountingLayer>(name));
   }
   Session session({.model = &model,
                    .plan = testing::plan_of(model, {1, 1, 1}, 1, "pipedream"),

@@ -7,39 +7,17 @@
 #include <thread>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
-#include <vector>
 
 namespace millrace {
 namespace {
 
-// `threads` run collectives; messages need none.
-std::unique_ptr<c10d::ProcessGroupGloo> make_gloo_group(
-    const GlooDevice& device, const c10::intrusive_ptr<c10d::Store>& store, int index, int size,
-    std::chrono::milliseconds timeout, int threads) {
-  auto options = c10d::ProcessGroupGloo::Options::create(timeout);
+std::unique_ptr<c10d::ProcessGroupGloo> connect_direction(
+    const GlooDevice& device, const c10::intrusive_ptr<c10d::Store>& store, int index) {
+  auto options = c10d::ProcessGroupGloo::Options::create(kGlooForever);
   options->devices = {device};
-  options->threads = threads;
-  return std::make_unique<c10d::ProcessGroupGloo>(store, index, size, options);
+  options->threads = 0;  // only collectives need any
+  return std::make_unique<c10d::ProcessGroupGloo>(store, index, 2, options);
 }
-
-class GlooReduction final : public NativeReduction {
- public:
-  explicit GlooReduction(std::unique_ptr<c10d::ProcessGroupGloo> group)
-      : group_(std::move(group)) {}
-
-  void all_reduce_sum(at::Tensor& tensor, double timeout_s) override {
-    std::vector<at::Tensor> tensors = {tensor};
-    try {
-      group_->allreduce(tensors)->wait(to_milliseconds(timeout_s));
-    } catch (const std::exception& error) {
-      throw Error(ErrorCode::kPeerLost,
-                  fmt::format("Gloo's all-reduce failed: {}", first_line_of(error)));
-    }
-  }
-
- private:
-  std::unique_ptr<c10d::ProcessGroupGloo> group_;
-};
 
 }  // namespace
 
@@ -75,8 +53,8 @@ std::future<GlooPair> connect_gloo_pair(GlooDevice device, c10::intrusive_ptr<c1
   std::thread([promise = std::move(promise), device = std::move(device), store = std::move(store),
                index]() mutable {
     const auto connect = [&](const std::string& direction) {
-      return make_gloo_group(device, c10::make_intrusive<c10d::PrefixStore>(direction, store),
-                             index, 2, kGlooForever, 0);
+      return connect_direction(device, c10::make_intrusive<c10d::PrefixStore>(direction, store),
+                               index);
     };
     try {
       GlooPair pair{connect("upward"), connect("downward"), 1 - index};
@@ -89,19 +67,6 @@ std::future<GlooPair> connect_gloo_pair(GlooDevice device, c10::intrusive_ptr<c1
     }
   }).detach();
   return future;
-}
-
-std::unique_ptr<NativeReduction> make_gloo_reduction(const GlooDevice& device,
-                                                     const c10::intrusive_ptr<c10d::Store>& store,
-                                                     int index, int size, double timeout_s) {
-  try {
-    return std::make_unique<GlooReduction>(
-        make_gloo_group(device, store, index, size, to_milliseconds(timeout_s), 1));
-  } catch (const std::exception& error) {
-    throw Error(ErrorCode::kPeerLost,
-                fmt::format("the {} processes of Gloo's all-reduce could not connect: {}", size,
-                            first_line_of(error)));
-  }
 }
 
 }  // namespace millrace

@@ -1,5 +1,4 @@
-// Gloo's process groups: a pair of them for the messages between two processes, and one for each
-// native all-reduce.
+// Gloo's device, and a pair of process groups for the messages between two processes.
 #pragma once
 
 #include <chrono>
@@ -9,7 +8,7 @@
 #include <string>
 #include <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp>
 
-#include "millrace/comm/wire.h"
+#include "millrace/base/error.h"
 
 namespace millrace {
 
@@ -39,10 +38,5 @@ struct GlooPair {
 // be dropped at any time.
 std::future<GlooPair> connect_gloo_pair(GlooDevice device, c10::intrusive_ptr<c10d::Store> store,
                                         int index);
-
-// Blocks until all `size` members have called it, at most `timeout_s`. Throws kPeerLost.
-std::unique_ptr<NativeReduction> make_gloo_reduction(const GlooDevice& device,
-                                                     const c10::intrusive_ptr<c10d::Store>& store,
-                                                     int index, int size, double timeout_s);
 
 }  // namespace millrace

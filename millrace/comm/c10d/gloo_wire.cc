@@ -21,6 +21,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
+#include "millrace/comm/c10d/gloo_backend.h"
 #include "millrace/comm/c10d/gloo_group.h"
 #include "millrace/comm/control/control_frames.h"
 
@@ -166,13 +167,12 @@ class GlooWire final : public Wire {
     return peer.num_sent > number;
   }
 
-  std::unique_ptr<NativeReduction> native(const std::vector<int>& processes,
-                                          const std::string& name, double timeout_s) override {
-    const auto index =
-        static_cast<int>(std::ranges::find(processes, world_.process) - processes.begin());
-    const auto size = static_cast<int>(processes.size());
-    const auto store = group_store(control_, world_.number, name, timeout_s);
-    return make_gloo_reduction(device_, store, index, size, timeout_s);
+  ConnectBackend backend() const override {
+    return [device = device_, control = control_,
+            generation = world_.number](const BackendPlace& place) {
+      return connect_gloo_backend(
+          device, group_store(control, generation, place.name, place.timeout_s), place);
+    };
   }
 
   void close(double timeout_s, bool failed) override {

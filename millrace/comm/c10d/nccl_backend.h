@@ -1,20 +1,20 @@
-// The device backend on NCCL. Built only with MILLRACE_CUDA.
-//
-// It calls NCCL itself, not c10d's process group, whose watchdog has its own deadline and ends the
-// process on an error. Communicators are non-blocking, so every wait can be given up.
+// PyTorch's ProcessGroupNCCL as a device backend. It forms libmillrace_nccl.so, which needs
+// libtorch_cuda and is loaded on demand.
 #pragma once
 
 #include <c10/util/intrusive_ptr.h>
 
 #include <torch/csrc/distributed/c10d/Store.hpp>
 
-#include "millrace/comm/device_backend.h"
+#include "millrace/comm/backend.h"
 
 namespace millrace {
 
-// For `process` of a world whose processes share `store`. A set of processes connects in its first
-// operation. Throws kUnsupported if no GPU is visible; the result throws kInvalidArgument for a
-// place beyond the host's GPUs.
-MakeDeviceBackend nccl_backend(c10::intrusive_ptr<c10d::Store> store, int process);
+// For a world whose processes share `store`. Throws kUnsupported if no GPU is visible; the result
+// throws kInvalidArgument for a place beyond the host's GPUs.
+MakeDeviceBackend nccl_backend(const c10::intrusive_ptr<c10d::Store>& store);
+
+// Points to nccl_backend, for dlsym.
+extern "C" decltype(&nccl_backend) const millrace_nccl_backend;
 
 }  // namespace millrace

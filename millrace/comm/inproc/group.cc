@@ -96,19 +96,44 @@ void InprocGroup::sum_share(const std::vector<void*>& items, int64_t size) {
   sum_into_all<T>(buffers, share.begin, share.end);
 }
 
+// A meeting after which every member's stream waits for those of the others.
+const std::vector<void*>& InprocGroup::meet_with_streams(const at::Tensor& tensor,
+                                                         Transfer& transfer) {
+  Contribution& own = shared_->contribution(member_, sequence_);
+  own.progress = DeviceEvent::record(tensor);
+  const std::vector<void*>& items = meet(fingerprint_of(tensor), &own, transfer);
+  for (std::size_t member = 0; member < items.size(); ++member) {
+    brought(items, member).progress.wait();
+  }
+  return items;
+}
+
+// Every member's tensor, for use until return_tensors().
+std::vector<at::Tensor> InprocGroup::borrow_tensors(const at::Tensor& tensor, Transfer& transfer) {
+  shared_->contribution(member_, sequence_).tensor = tensor;
+  const std::vector<void*>& items = meet_with_streams(tensor, transfer);
+  std::vector<at::Tensor> tensors;
+  for (std::size_t member = 0; member < items.size(); ++member) {
+    tensors.push_back(brought(items, member).tensor);
+  }
+  return tensors;
+}
+
+// Copies between devices are ordered with the streams of both, and those of a host member block.
+void InprocGroup::return_tensors(const at::Tensor& tensor, Transfer& transfer) {
+  meet_with_streams(tensor, transfer);
+  shared_->contribution(member_, sequence_).tensor.reset();
+}
+
 // Each member sums its share on its own device and copies the result to all.
-void InprocGroup::sum_by_operators(Contribution& own, const at::Tensor& tensor,
-                                   Transfer& transfer) {
-  const Fingerprint fingerprint = fingerprint_of(tensor);
-  own.tensor = tensor;
-  finish_stream(tensor.device());
-  const std::vector<void*>& items = meet(fingerprint, &own, transfer);
-  const Share share = share_of(member_, static_cast<int>(items.size()), tensor.numel(),
+void InprocGroup::sum_by_operators(const at::Tensor& tensor, Transfer& transfer) {
+  const std::vector<at::Tensor> tensors = borrow_tensors(tensor, transfer);
+  const Share share = share_of(member_, static_cast<int>(tensors.size()), tensor.numel(),
                                static_cast<int64_t>(tensor.element_size()));
   for (int64_t begin = share.begin; begin < share.end; begin += kDeviceWindowElements) {
     std::vector<at::Tensor> parts;
-    for (std::size_t member = 0; member < items.size(); ++member) {
-      const at::Tensor flat = brought(items, member).tensor.view({tensor.numel()});
+    for (const at::Tensor& each : tensors) {
+      const at::Tensor flat = each.view({tensor.numel()});
       parts.push_back(flat.narrow(0, begin, std::min(kDeviceWindowElements, share.end - begin)));
     }
     const at::Tensor sum = sum_in_order(parts, tensor.device()).to(tensor.scalar_type());
@@ -116,8 +141,23 @@ void InprocGroup::sum_by_operators(Contribution& own, const at::Tensor& tensor,
       part.copy_(sum);
     }
   }
-  finish_stream(tensor.device());  // copies between devices are ordered with the streams of both
-  meet(fingerprint, nullptr, transfer);
+  return_tensors(tensor, transfer);
+}
+
+Transfer InprocGroup::broadcast(const at::Tensor& tensor, int root) {
+  check_broadcast(tensor, root);
+  Transfer transfer;
+  const at::Tensor source = borrow_tensors(tensor, transfer)[static_cast<std::size_t>(root)];
+  if (member_ != root && tensor.numel() > 0) {
+    transfer.bytes = static_cast<int64_t>(tensor.nbytes());
+    if (tensor.is_cpu() && source.is_cpu()) {
+      std::memcpy(tensor.data_ptr(), source.const_data_ptr(), tensor.nbytes());
+    } else {
+      tensor.copy_(source);
+    }
+  }
+  return_tensors(tensor, transfer);
+  return transfer;
 }
 
 Transfer InprocGroup::all_reduce_sum(at::Tensor& tensor) {
@@ -147,7 +187,7 @@ Transfer InprocGroup::all_reduce_sum(at::Tensor& tensor) {
         return static_cast<const Contribution*>(item)->needs_operators;
       })) {
     if (num_members > 1) {
-      sum_by_operators(own, tensor, transfer);
+      sum_by_operators(tensor, transfer);
     }
   } else if (small) {
     is_double ? sum_small<double>(items, tensor) : sum_small<float>(items, tensor);

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "millrace/comm/communicator.h"
+#include "millrace/device/streams.h"
 #include "millrace/transport/meeting.h"
 
 namespace millrace {
@@ -25,6 +26,7 @@ struct Contribution {
   const char* problem = nullptr;  // why the tensor cannot be summed; null when it can
   bool needs_operators = false;   // on a device, or of a 16-bit dtype
   at::Tensor tensor;              // larger ones: the handle keeps the memory alive
+  DeviceEvent progress;           // how far the member's stream has come
   alignas(64) std::array<std::byte, kSmallBytes> small;
 };
 
@@ -53,17 +55,21 @@ class InprocGroup final : public Group {
   const std::vector<int>& ranks() const override { return shared_->ranks(); }
   int member() const override { return member_; }
   Transfer all_reduce_sum(at::Tensor& tensor) override;
+  Transfer broadcast(const at::Tensor& tensor, int root) override;
   Transfer barrier() override;
   std::vector<at::Tensor> all_gather_views(const at::Tensor& tensor, Transfer& transfer) override;
 
  private:
   const std::vector<void*>& meet(const Fingerprint& fingerprint, void* item, Transfer& transfer);
+  std::vector<at::Tensor> borrow_tensors(const at::Tensor& tensor, Transfer& transfer);
+  void return_tensors(const at::Tensor& tensor, Transfer& transfer);
+  const std::vector<void*>& meet_with_streams(const at::Tensor& tensor, Transfer& transfer);
   void check_usable(const std::vector<void*>& items, const Fingerprint& fingerprint) const;
   template <class T>
   void sum_small(const std::vector<void*>& items, at::Tensor& tensor);
   template <class T>
   void sum_share(const std::vector<void*>& items, int64_t size);
-  void sum_by_operators(Contribution& own, const at::Tensor& tensor, Transfer& transfer);
+  void sum_by_operators(const at::Tensor& tensor, Transfer& transfer);
 
   std::shared_ptr<InprocGroupShared> shared_;
   const int member_;

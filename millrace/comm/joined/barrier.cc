@@ -119,6 +119,9 @@ std::vector<std::string> JoinedWorld::State::await_texts(int64_t number, double 
 
 std::string JoinedWorld::State::barrier(const std::string& own, double timeout_s,
                                         const Reply& reply) {
+  if (devices != nullptr) {
+    devices->check();  // what a failed collective left behind must not reach a checkpoint
+  }
   const int64_t number = next_barrier++;
   if (wire->process() != 0) {
     send_text(0, Frame::Kind::kNote, number, own);
@@ -193,6 +196,7 @@ void JoinedWorld::close(double timeout_s) {
       }
     }
   }
+  first_ranks_.reset();
   // All are here, so only what is still on its way is waited for.
   constexpr double kLongestByeS = 60;
   state.close(std::min(timeout_s, kLongestByeS), failed);

@@ -14,9 +14,11 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/device_tensors.h"
+#include "millrace/comm/joined/group_backends.h"
 #include "millrace/comm/joined/integers.h"
 #include "millrace/comm/joined/program.h"
 #include "millrace/comm/joined/state.h"
+#include "millrace/core/world_place.h"
 
 namespace millrace {
 
@@ -25,9 +27,13 @@ namespace {
 constexpr int32_t kMessagesOfPiece = 1 << 16;  // more than a program sends from one to another
 constexpr double kWaitSliceS = 0.1;
 
+int position_in(const std::vector<int>& values, int value) {
+  return static_cast<int>(std::ranges::find(values, value) - values.begin());
+}
+
 void copy_back(const at::Tensor& original, const at::Tensor& result) {
   if (!result.is_same(original)) {
-    original.copy_(result);
+    queue_copy(original, result);
   }
 }
 
@@ -53,6 +59,22 @@ class JoinedWorld::Member final : public Communicator, public Channel {
     const Transfer transfer{0, tensor.defined() ? static_cast<int64_t>(tensor.nbytes()) : 0};
     state_->send(rank_, to, tag, tensor);
     return transfer;
+  }
+
+  Transfer post(std::vector<PostedSend> sends,
+                const std::vector<PostedReceive>& receives) override {
+    if (state_->devices != nullptr && state_->devices->has_fixed_order()) {
+      return state_->devices->post(*this, sends, receives);
+    }
+    return Communicator::post(std::move(sends), receives);
+  }
+
+  bool fix_order(bool fixed) override {
+    if (state_->devices == nullptr) {
+      return false;
+    }
+    state_->devices->fix_order(fixed && state_->sums == Sums::kBackend);
+    return state_->devices->has_fixed_order();
   }
 
   void expect(int, const MessageTag&, const Fingerprint&) override {}
@@ -133,7 +155,7 @@ class JoinedWorld::Member final : public Communicator, public Channel {
   std::map<int, uint64_t> last_sent_;  // of a program's parts, by process
 };
 
-class JoinedWorld::ReducingGroup final : public Group {
+class JoinedWorld::ReducingGroup final : public Group, private BackendCollectives {
  public:
   // `name` is equal on all members and of no other group.
   ReducingGroup(Member& member, std::vector<int> ranks, int stage, std::string name)
@@ -161,8 +183,8 @@ class JoinedWorld::ReducingGroup final : public Group {
     if (local.size() > 1) {
       local_ = own_.inner().group(local, stage);
     }
-    index_ =
-        static_cast<int>(std::find(leaders_.begin(), leaders_.end(), leader_) - leaders_.begin());
+    index_ = position_in(leaders_, leader_);
+    set_up_backends();
     const std::lock_guard lock(own_.state().groups_mutex);
     choose_ = own_.state().options.choose;
     if (stage != Communicator::kNoStage) {
@@ -171,40 +193,55 @@ class JoinedWorld::ReducingGroup final : public Group {
   }
 
   const std::vector<int>& ranks() const override { return ranks_; }
-  int member() const override {
-    return static_cast<int>(std::find(ranks_.begin(), ranks_.end(), own_.rank()) - ranks_.begin());
-  }
+  int member() const override { return position_in(ranks_, own_.rank()); }
 
   Transfer all_reduce_sum(at::Tensor& tensor) override {
-    if (!tensor.defined() || !tensor.is_contiguous() || !is_summable(tensor.scalar_type())) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("an all-reduce sums contiguous float16, bfloat16, float32 or float64 "
-                              "tensors, found {}",
-                              to_string(fingerprint_of(tensor))))
-          .at_rank(own_.rank());
+    check_summable(tensor);
+    if (backend_dtype(tensor) != at::ScalarType::Undefined) {
+      return start_all_reduce(tensor)->wait();
     }
     const int64_t number = sequence_++;
-    const Codec* codec = tensor.scalar_type() == at::kFloat ? codec_.get() : nullptr;
-    const at::ScalarType dtype = backend_dtype(tensor, codec);
-    const bool on_devices = dtype != at::ScalarType::Undefined;
-    at::Tensor sum = on_devices ? tensor : tensor.to(accumulation_dtype(tensor.scalar_type()));
+    at::Tensor sum = tensor.to(accumulation_dtype(tensor.scalar_type()));
     Transfer transfer;
     if (local_ != nullptr) {
       transfer = local_->all_reduce_sum(sum);
     }
-    if (own_.rank() == leader_ && on_devices) {
-      reduce_on_devices(sum, dtype, number, transfer.wait_s);
-    } else if (own_.rank() == leader_) {
+    if (own_.rank() == leader_) {
       at::Tensor staged = staged_on_host(sum);
-      reduce_on_host(staged, codec, number, transfer.wait_s);
+      reduce_on_host(staged, codec_of(tensor), number, transfer.wait_s);
       copy_back(sum, staged);
     }
-    share(sum, number, transfer.wait_s);
+    if (local_ != nullptr) {
+      transfer.wait_s += local_->broadcast(sum, 0).wait_s;
+    }
     copy_back(tensor, sum);
-    finish_stream(tensor.device());
     const auto members = static_cast<int64_t>(ranks_.size());
     transfer.bytes = 2 * (members - 1) * static_cast<int64_t>(tensor.nbytes()) / members;
     return transfer;
+  }
+
+  Transfer broadcast(const at::Tensor& tensor, int root) override {
+    check_broadcast(tensor, root);
+    const int source = ranks_[static_cast<std::size_t>(root)];
+    Transfer transfer;
+    if (local_ != nullptr && own_.is_local(source)) {
+      transfer += local_->broadcast(tensor, position_in(locals_, source));
+    }
+    const int64_t number = sequence_++;
+    if (own_.rank() == leader_) {
+      const BackendCall call{BackendCall::Kind::kBroadcast, tensor, tensor,
+                             position_in(processes_, own_.process_of(source))};
+      transfer += wire_has_backend_ ? backends_->start(call, tensor.scalar_type())->wait()
+                                    : pass_along(call, number);
+    }
+    if (local_ != nullptr && !own_.is_local(source)) {
+      transfer += local_->broadcast(tensor, 0);
+    }
+    return transfer;
+  }
+
+  BackendCollectives* backend() override {
+    return offers_backend_ ? static_cast<BackendCollectives*>(this) : nullptr;
   }
 
   Transfer barrier() override {
@@ -215,8 +252,59 @@ class JoinedWorld::ReducingGroup final : public Group {
   }
 
  private:
+  void set_up_backends() {
+    State& state = own_.state();
+    GroupBackends::Setup setup;
+    setup.processes = processes_;
+    setup.host.connect = state.wire->backend();
+    setup.host.place =
+        backend_place(name_, processes_, state.wire->process(), state.options.timeout_s);
+    setup.host.members = describe_processes(processes_);
+    setup.devices = state.devices.get();
+    setup.maximum = [this](std::vector<int64_t> values) { return maximum(std::move(values)); };
+    wire_has_backend_ = setup.host.connect != nullptr;
+    offers_backend_ = state.sums == Sums::kBackend && leaders_.size() == ranks_.size();
+    backends_ =
+        std::make_unique<GroupBackends>(std::move(setup), state.inner.abort_flag(), state.counters);
+  }
+
+  std::unique_ptr<PendingCollective> start_all_reduce(const at::Tensor& tensor) override {
+    check_summable(tensor);
+    const at::ScalarType dtype = backend_dtype(tensor);
+    if (dtype == at::ScalarType::Undefined) {
+      at::Tensor sum = tensor;
+      return finished_collective(all_reduce_sum(sum));
+    }
+    return backends_->start({BackendCall::Kind::kAllReduce, tensor, tensor}, dtype);
+  }
+
+  std::unique_ptr<PendingCollective> start_all_gather(const at::Tensor& whole,
+                                                      const at::Tensor& own) override {
+    return backends_->start({BackendCall::Kind::kAllGather, whole, own}, own.scalar_type());
+  }
+
+  std::unique_ptr<PendingCollective> start_reduce_scatter(const at::Tensor& own,
+                                                          const at::Tensor& whole) override {
+    return backends_->start({BackendCall::Kind::kReduceScatter, own, whole}, own.scalar_type());
+  }
+
+  void check_summable(const at::Tensor& tensor) const {
+    if (!tensor.defined() || !tensor.is_contiguous() || !is_summable(tensor.scalar_type())) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("an all-reduce sums contiguous float16, bfloat16, float32 or float64 "
+                              "tensors, found {}",
+                              to_string(fingerprint_of(tensor))))
+          .at_rank(own_.rank());
+    }
+  }
+
+  const Codec* codec_of(const at::Tensor& tensor) const {
+    return tensor.scalar_type() == at::kFloat ? codec_.get() : nullptr;
+  }
+
   // The dtype in which the device backend sums the tensor. Undefined: it is staged on the host.
-  at::ScalarType backend_dtype(const at::Tensor& tensor, const Codec* codec) const {
+  at::ScalarType backend_dtype(const at::Tensor& tensor) const {
+    const Codec* codec = codec_of(tensor);
     const DeviceTransfers* devices = own_.state().devices.get();
     if (devices == nullptr || !devices->carries(tensor)) {
       return at::ScalarType::Undefined;
@@ -230,26 +318,41 @@ class JoinedWorld::ReducingGroup final : public Group {
     return codec->cast() == CodecCast::kFloat16 ? at::kHalf : at::kBFloat16;
   }
 
-  void reduce_on_devices(const at::Tensor& tensor, at::ScalarType dtype, int64_t number,
-                         double& wait_s) {
-    MessageTag tag{kOrderMessage, key_, number, 0, 0, own_.lane()};
-    own_.state().devices->all_reduce_sum(
-        processes_, tensor, dtype,
-        [&](std::vector<int64_t> values) { return maximum(std::move(values), tag, wait_s); });
+  // A broadcast on the wire: each leader passes the pieces on to the next.
+  Transfer pass_along(const BackendCall& call, int64_t number) {
+    const auto count = static_cast<int>(leaders_.size());
+    const int previous = leaders_[static_cast<std::size_t>((index_ + count - 1) % count)];
+    const int next = (index_ + 1) % count;
+    const at::Tensor staged = staged_on_host(call.output);
+    const at::Tensor flat = staged.view({staged.numel()});
+    const int64_t piece = kPieceBytes / static_cast<int64_t>(flat.element_size());
+    Transfer transfer{0, call.sent_bytes(index_, count)};
+    MessageTag tag{kProgramMessage, key_, number, 0, 0, own_.lane()};
+    for (int64_t begin = 0; begin < flat.numel(); begin += piece, ++tag.tensor) {
+      at::Tensor part = flat.narrow(0, begin, std::min(piece, flat.numel() - begin));
+      if (index_ != call.root) {
+        own_.receive_part(previous, tag, part, transfer.wait_s);
+      }
+      if (next != call.root) {
+        own_.send_part(leaders_[static_cast<std::size_t>(next)], tag, part);
+      }
+    }
+    own_.finish();
+    copy_back(call.output, staged);
+    return transfer;
   }
 
-  // Elementwise over the leaders, by dissemination in log2(leaders) rounds. Advances `tag`.
-  std::vector<int64_t> maximum(std::vector<int64_t> values, MessageTag& tag, double& wait_s) {
+  // Elementwise over the leaders, by dissemination in log2(leaders) rounds.
+  std::vector<int64_t> maximum(std::vector<int64_t> values) {
+    MessageTag tag{kOrderMessage, key_, sequence_++, 0, 0, own_.lane()};
     const auto own = static_cast<std::size_t>(index_);
     const std::size_t count = leaders_.size();
     for (std::size_t distance = 1; distance < count; distance *= 2, ++tag.tensor) {
       const at::Tensor sent = tensor_of_integers(values);
       const Fingerprint expected = fingerprint_of(sent);
       own_.send(leaders_[(own + distance) % count], tag, sent);
-      Transfer moved;
       const std::vector<int64_t> others = integers_of_tensor(
-          own_.receive(leaders_[(own + count - distance) % count], tag, &expected, &moved));
-      wait_s += moved.wait_s;
+          own_.receive(leaders_[(own + count - distance) % count], tag, &expected, nullptr));
       for (std::size_t i = 0; i < values.size(); ++i) {
         values[i] = std::max(values[i], others[i]);
       }
@@ -262,11 +365,18 @@ class JoinedWorld::ReducingGroup final : public Group {
     const ChosenCollective chosen =
         choose_ ? choose_(leaders_, elements, static_cast<int64_t>(tensor.element_size()))
                 : ChosenCollective();
+    if (chosen.name == "native" && wire_has_backend_) {
+      const BackendCall call{BackendCall::Kind::kAllReduce, tensor, tensor};
+      wait_s += backends_->start(call, tensor.scalar_type())->wait().wait_s;
+      return;
+    }
     if (chosen.name == "native") {
       if (native_ == nullptr) {
         native_ = own_.state().wire->native(processes_, name_, own_.state().options.timeout_s);
       }
       native_->all_reduce_sum(tensor, own_.state().options.timeout_s);
+      count_collective(own_.state().counters, {BackendCall::Kind::kAllReduce, tensor, tensor},
+                       index_, static_cast<int>(leaders_.size()));
       return;
     }
     at::Tensor flat = tensor.view({elements});
@@ -289,39 +399,9 @@ class JoinedWorld::ReducingGroup final : public Group {
       config.elements = elements;
       config.host_of_member = host_of_leader_;
       config.grid = chosen.grid;
-      CollectiveProgram all = make_collective(chosen.name, config);
-      known =
-          std::make_unique<MemberProgram>(std::move(all.members[static_cast<std::size_t>(index_)]));
+      known = std::make_unique<MemberProgram>(make_member_program(chosen.name, config, index_));
     }
     return *known;
-  }
-
-  // The leader's sum becomes that of the other ranks of its process. Nobody goes on, and changes
-  // its tensor, before all have it.
-  void share(at::Tensor& tensor, int64_t number, double& wait_s) {
-    if (local_ == nullptr) {
-      return;
-    }
-    const MessageTag tag{kShareMessage, key_, number, 0, 0, own_.lane()};
-    if (own_.rank() == leader_) {
-      for (const int rank : locals_) {
-        if (rank != leader_) {
-          own_.inner().send(rank, tag, tensor);
-        }
-      }
-    } else {
-      const Fingerprint expected = fingerprint_of(tensor);
-      Transfer moved;
-      const at::Tensor sum = own_.inner().receive(leader_, tag, &expected, &moved);
-      wait_s += moved.wait_s;
-      if (tensor.is_cpu() && sum.is_cpu()) {
-        std::memcpy(tensor.data_ptr(), sum.data_ptr(), tensor.nbytes());
-      } else {
-        tensor.copy_(sum);
-        finish_stream(tensor.device());
-      }
-    }
-    wait_s += local_->barrier().wait_s;
   }
 
   Member& own_;
@@ -337,6 +417,9 @@ class JoinedWorld::ReducingGroup final : public Group {
   std::unique_ptr<Group> local_;  // null when there is one member here
   ChooseCollective choose_;
   std::shared_ptr<const Codec> codec_;
+  bool wire_has_backend_ = false;
+  bool offers_backend_ = false;
+  std::unique_ptr<GroupBackends> backends_;
   std::unique_ptr<NativeReduction> native_;
   std::map<std::pair<std::string, int64_t>, std::unique_ptr<MemberProgram>> programs_;
   at::Tensor scratch_;
@@ -366,6 +449,24 @@ std::unique_ptr<Group> JoinedWorld::Member::group(const std::vector<int>& ranks,
       fmt::format("{}{}ranks {} #{}", lane_ == 0 ? "" : fmt::format("channel {} ", lane_),
                   stage == kNoStage ? "" : fmt::format("stage {} ", stage), join(parts, ","), call);
   return std::make_unique<ReducingGroup>(*this, ranks, stage, name);
+}
+
+void JoinedWorld::broadcast_tensor(const at::Tensor& tensor, int root) {
+  if (first_ranks_ == nullptr) {
+    constexpr int kOwnStage = Communicator::kNoStage - 1;  // apart from the ranks' groups
+    std::vector<int> ranks;
+    for (int each = 0; each < num_processes(); ++each) {
+      ranks.push_back(ranks_of_process(num_ranks(), num_processes(), each).front());
+    }
+    first_rank_ = communicator(local_ranks().front());
+    first_ranks_ = first_rank_->group(ranks, kOwnStage);
+  }
+  try {
+    first_ranks_->broadcast(tensor, root);
+  } catch (const Error& error) {
+    abort(error);
+    throw;
+  }
 }
 
 std::unique_ptr<Communicator> JoinedWorld::communicator(int rank) {

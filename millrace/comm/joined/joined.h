@@ -10,6 +10,7 @@
 // backend (device_transfers.h).
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <optional>
@@ -17,7 +18,7 @@
 #include <vector>
 
 #include "millrace/collective/codec.h"
-#include "millrace/comm/device_backend.h"
+#include "millrace/comm/backend.h"
 #include "millrace/comm/wire.h"
 #include "millrace/comm/world.h"
 
@@ -32,6 +33,12 @@ struct ChosenCollective {
 using ChooseCollective = std::function<ChosenCollective(const std::vector<int>& leaders,
                                                         int64_t elements, int64_t element_bytes)>;
 
+// How groups gather and reduce-scatter. ChooseCollective decides their all-reduce on the host.
+enum class Sums : uint8_t {
+  kRankOrder,  // by messages, which callers add in rank order
+  kBackend,    // on a c10d backend, if the wire has one
+};
+
 struct JoinedOptions {
   int num_ranks = 1;      // of all processes; blocks of them by process, see core/world_place.h
   double timeout_s = 60;  // of every wait
@@ -40,13 +47,16 @@ struct JoinedOptions {
   // they are.
   std::shared_ptr<const Codec> codec;
   std::optional<int> local_process;  // this process's index on its host, if a launcher has set it
-  MakeDeviceBackend device_backend;  // may be empty; in all processes or in none
+  MakeDeviceBackend device_backend;  // in all processes, of one rank each, or in none
 };
 
 class JoinedWorld final : public World {
  public:
   JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options);
   ~JoinedWorld() override;
+  // Connects the device backend, if there is one. In all processes, before any other use. Throws
+  // kTimeout or kPeerLost.
+  void connect_devices();
 
   int num_ranks() const override;
   const std::vector<int>& local_ranks() const override;
@@ -67,12 +77,14 @@ class JoinedWorld final : public World {
   std::vector<std::string> exchange(const std::string& own, double timeout_s) override;
   std::vector<std::string> gather(const std::string& own, double timeout_s) override;
   std::string broadcast(const std::string& text, double timeout_s) override;
+  void broadcast_tensor(const at::Tensor& tensor, int root) override;
   void tell(int process, const std::string& text) override;
   void listen(Listener listener) override;
   std::vector<RankWait> waits() const override;
 
   // Groups made afterwards reduce by this. In all processes, before the first of them.
-  void reduce_by(ChooseCollective choose, std::shared_ptr<const Codec> codec = nullptr);
+  void reduce_by(ChooseCollective choose, std::shared_ptr<const Codec> codec = nullptr,
+                 Sums sums = Sums::kRankOrder);
   // Leaves the world: well, when all ranks are done (waits up to `timeout_s` for the others to say
   // so, too), or at once after a failure, of which the others are told. A failure or
   // timeout during the wait is not thrown: first_cause() has it.
@@ -83,6 +95,9 @@ class JoinedWorld final : public World {
   class Member;
   class ReducingGroup;
   std::shared_ptr<State> state_;  // shared with communicators' groups
+  // For broadcast_tensor(): the first rank of every process.
+  std::unique_ptr<Communicator> first_rank_;
+  std::unique_ptr<Group> first_ranks_;
 };
 
 }  // namespace millrace

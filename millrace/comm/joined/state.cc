@@ -72,12 +72,15 @@ at::Tensor empty_like_frame(const Frame& frame) {
 
 }  // namespace
 
-JoinedWorld::State::State(std::unique_ptr<Wire> engine, JoinedOptions own_options)
+JoinedWorld::State::State(std::unique_ptr<Wire> engine, JoinedOptions own_options,
+                          ProcessCounters& own_counters)
     : wire(std::move(engine)),
       options(std::move(own_options)),
+      counters(own_counters),
       inner(options.num_ranks, options.timeout_s),
       local_ranks(ranks_of_process(options.num_ranks, wire->num_processes(), wire->process())),
-      last_heard_s(static_cast<std::size_t>(wire->num_processes())) {
+      last_heard_s(static_cast<std::size_t>(wire->num_processes())),
+      is_peer(last_heard_s.size()) {
   const double now_s = monotonic_s();
   for (std::atomic<double>& each : last_heard_s) {
     each = now_s;
@@ -111,8 +114,9 @@ uint64_t JoinedWorld::State::send(int from, int to, const MessageTag& tag,
         .at_rank(from);
   }
   // Batches and state pass between any two processes, too rarely to connect their devices.
-  if (devices != nullptr && tag.kind < kFirstProcessKind && devices->carries(tensor)) {
-    devices->send(process_of(to), {from, to, tag}, tensor);
+  if (devices != nullptr && !devices->has_fixed_order() && tag.kind < kFirstProcessKind &&
+      devices->carries(tensor)) {
+    devices->send({from, to, tag}, tensor);
     return 0;
   }
   return send_frame({from, to, tag}, tensor, Frame::Content::kTensor);
@@ -147,7 +151,27 @@ uint64_t JoinedWorld::State::send_frame(const Envelope& envelope, const at::Tens
       payload.reset();
     }
   }
-  return wire->send(process_of(to), frame, std::move(payload));
+  return send_counted(process_of(to), frame, std::move(payload));
+}
+
+uint64_t JoinedWorld::State::send_counted(int process, const Frame& frame, at::Tensor payload) {
+  count(process, frame, /*sent=*/true);
+  return wire->send(process, frame, std::move(payload));
+}
+
+void JoinedWorld::State::count(int process, const Frame& frame, bool sent) {
+  const auto bytes = static_cast<int64_t>(frame.bytes);
+  if (frame.kind != Frame::Kind::kMessage) {
+    counters.add(sent ? Counter::kControlBytesSent : Counter::kControlBytesReceived, bytes);
+    return;
+  }
+  counters.add(sent ? Counter::kMessagesSent : Counter::kMessagesReceived, 1);
+  counters.add(sent ? Counter::kTensorBytesSent : Counter::kTensorBytesReceived, bytes);
+  if (frame.tag_kind >= kFirstProcessKind) {
+    counters.add(sent ? Counter::kBulkBytesSent : Counter::kBulkBytesReceived, bytes);
+  } else if (!is_peer.at(static_cast<std::size_t>(process)).exchange(true)) {
+    counters.add(Counter::kMessagePeers, 1);
+  }
 }
 
 void JoinedWorld::State::take_message(int from_process, const Frame& frame, at::Tensor payload) {
@@ -161,7 +185,7 @@ void JoinedWorld::State::take_message(int from_process, const Frame& frame, at::
   }
   const Envelope envelope{frame.from_rank, frame.to_rank, frame.tag()};
   if (devices != nullptr) {
-    devices->take(from_process, envelope, frame.content, std::move(tensor));
+    devices->take(envelope, frame.content, std::move(tensor));
     return;
   }
   if (frame.content != Frame::Content::kTensor) {
@@ -214,6 +238,7 @@ at::Tensor JoinedWorld::State::landing(const Frame& frame) {
 
 void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tensor payload) {
   last_heard_s[static_cast<std::size_t>(from_process)] = monotonic_s();
+  count(from_process, frame, /*sent=*/false);
   switch (frame.kind) {
     case Frame::Kind::kMessage:
       try {
@@ -271,7 +296,7 @@ void JoinedWorld::State::send_text(int process, Frame::Kind kind, int64_t number
                                    const std::string& text) {
   at::Tensor payload;
   const Frame frame = text_frame(kind, text, number, payload);
-  wire->send(process, frame, std::move(payload));
+  send_counted(process, frame, std::move(payload));
 }
 
 void JoinedWorld::State::send_text_to_all(Frame::Kind kind, int64_t number,
@@ -281,7 +306,7 @@ void JoinedWorld::State::send_text_to_all(Frame::Kind kind, int64_t number,
   const std::lock_guard lock(fanout_mutex);
   for (int process = 0; process < wire->num_processes(); ++process) {
     if (process != wire->process()) {
-      wire->send(process, frame, payload);
+      send_counted(process, frame, payload);
     }
   }
 }
@@ -295,9 +320,10 @@ void JoinedWorld::State::close(double timeout_s, bool failed) {
 }
 
 JoinedWorld::JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options)
-    : state_(std::make_shared<State>(std::move(wire), std::move(options))) {
+    : state_(std::make_shared<State>(std::move(wire), std::move(options), counters())) {
   State& state = *state_;
   if (state.options.device_backend) {
+    MILLRACE_CHECK(num_ranks() == num_processes(), "a device backend needs one rank per process");
     DeviceTransfers::Routes routes{
         .send = [&state](const Envelope& envelope, const at::Tensor& tensor,
                          Frame::Content content) { state.send_frame(envelope, tensor, content); },
@@ -309,7 +335,7 @@ JoinedWorld::JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options)
                                 .on_failure = [&state](const Error& error) { state.abort(error); }};
     state.devices = std::make_unique<DeviceTransfers>(
         state.options.device_backend(device_place(state.local_ranks.front())), std::move(routes),
-        std::move(queue), state.inner.abort_flag());
+        std::move(queue), state.inner.abort_flag(), counters());
   }
   state.wire->start(state);
 }
@@ -320,6 +346,17 @@ JoinedWorld::~JoinedWorld() {
   } else if (!state_->closed.exchange(true)) {
     // Nobody said that all was well: to the others this process is lost.
     state_->close(0, true);
+  }
+}
+
+void JoinedWorld::connect_devices() {
+  try {
+    if (state_->devices != nullptr) {
+      state_->devices->connect();
+    }
+  } catch (const Error& error) {
+    abort(error);
+    throw;
   }
 }
 
@@ -360,10 +397,12 @@ bool JoinedWorld::offers_native() const { return state_->wire->offers_native(); 
 void JoinedWorld::abort(const Error& cause) { state_->abort(cause); }
 std::optional<Error> JoinedWorld::first_cause() const { return state_->inner.first_cause(); }
 
-void JoinedWorld::reduce_by(ChooseCollective choose, std::shared_ptr<const Codec> codec) {
+void JoinedWorld::reduce_by(ChooseCollective choose, std::shared_ptr<const Codec> codec,
+                            Sums sums) {
   const std::lock_guard lock(state_->groups_mutex);
   state_->options.choose = std::move(choose);
   state_->options.codec = std::move(codec);
+  state_->sums = state_->wire->backend() ? sums : Sums::kRankOrder;
 }
 
 void JoinedWorld::listen(Listener listener) { state_->notes.listen(std::move(listener)); }

@@ -22,9 +22,8 @@
 namespace millrace {
 
 // Kinds of messages of this engine, above those of actions.
-inline constexpr uint8_t kOrderMessage = 109;    // agrees on an all-reduce on the devices
+inline constexpr uint8_t kOrderMessage = 109;    // agrees on a collective on the devices
 inline constexpr uint8_t kProgramMessage = 110;  // `stage` is the group's key
-inline constexpr uint8_t kShareMessage = 111;    // a leader's sum for the ranks of its process
 
 // Numbers of notes. Those of barriers count from 0.
 inline constexpr int64_t kPlainNote = -1;
@@ -35,12 +34,14 @@ inline constexpr int64_t kDismissedNote = -3;  // from process 0: all have
 // that abort_mutex and then fanout_mutex are held while the wire sends. `devices` delivers under a
 // lock of its own.
 struct JoinedWorld::State final : public WireListener {
-  State(std::unique_ptr<Wire> engine, JoinedOptions own_options);
+  State(std::unique_ptr<Wire> engine, JoinedOptions own_options, ProcessCounters& own_counters);
 
   // A message of a rank here for a rank of another process. For a host tensor, returns the number
   // for Wire::wait_sent().
   uint64_t send(int from, int to, const MessageTag& tag, const at::Tensor& tensor);
   uint64_t send_frame(const Envelope& envelope, const at::Tensor& tensor, Frame::Content content);
+  uint64_t send_counted(int process, const Frame& frame, at::Tensor payload);
+  void count(int process, const Frame& frame, bool sent);
   void take_message(int from_process, const Frame& frame, at::Tensor payload);
   void deliver(const Envelope& envelope, at::Tensor tensor);
   // A program's message to a rank here may be received straight into `part`, until it is forgotten.
@@ -71,6 +72,8 @@ struct JoinedWorld::State final : public WireListener {
 
   const std::unique_ptr<Wire> wire;
   JoinedOptions options;
+  ProcessCounters& counters;
+  std::atomic<Sums> sums{Sums::kRankOrder};
   InprocWorld inner;
   std::vector<int> local_ranks;
   NoteQueue notes;
@@ -95,12 +98,13 @@ struct JoinedWorld::State final : public WireListener {
   bool leader_failed = false;                           // no answer of process 0 can follow
 
   std::vector<std::atomic<double>> last_heard_s;  // by process
+  std::vector<std::atomic<bool>> is_peer;         // by process: counted in kMessagePeers
   std::mutex abort_mutex;                         // held until a failure is queued for all
   bool told_cause = false;                        // a failure's own cause was sent to the others
   bool told_loss = false;                         // so was the loss of a peer
   std::atomic<bool> closed{false};
 
-  std::unique_ptr<DeviceTransfers> devices;  // null without a device backend; its thread ends first
+  std::unique_ptr<DeviceTransfers> devices;  // null without a device backend; its threads end first
 };
 
 }  // namespace millrace

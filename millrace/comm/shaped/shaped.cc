@@ -28,6 +28,10 @@ class ShapedGroup final : public Group {
 
   const std::vector<int>& ranks() const override { return engine_->ranks(); }
   int member() const override { return engine_->member(); }
+  // Like a barrier, it takes no time on the emulated links.
+  Transfer broadcast(const at::Tensor& tensor, int root) override {
+    return engine_->broadcast(tensor, root);
+  }
   Transfer barrier() override { return engine_->barrier(); }
 
   Transfer all_reduce_sum(at::Tensor& tensor) override {

@@ -25,20 +25,6 @@ using ::testing::ThrowsMessage;
 constexpr double kLongS = 60;
 constexpr uint8_t kBoundary = 4;  // SEND_F
 
-Worlds worlds_on(MockNetwork& network, int num_processes) {
-  Worlds worlds;
-  for (std::unique_ptr<Wire>& wire : gloo_wires(num_processes)) {
-    JoinedOptions options;
-    options.num_ranks = num_processes;
-    options.timeout_s = kLongS;
-    options.device_backend = [&network, process = wire->process()](int place) {
-      return std::make_unique<MockBackend>(network, process, place);
-    };
-    worlds.push_back(std::make_unique<JoinedWorld>(std::move(wire), options));
-  }
-  return worlds;
-}
-
 // Made on the rank's device.
 at::Tensor filled(int rank, int64_t size, double value, at::ScalarType dtype = at::kFloat) {
   return at::full({size}, value, at::TensorOptions(dtype).device(test_device(rank % 2)));
@@ -136,7 +122,7 @@ void sum_rounds(int rank, Communicator& comm, int64_t size, std::vector<Outcome>
 
 TEST(JoinedDevice, ABackendCarriesConcurrentMessagesAndSumsWithoutTheHost) {
   MockNetwork network;
-  Worlds worlds = worlds_on(network, 3);
+  Worlds worlds = mock_worlds(network, 3);
   EXPECT_EQ(worlds[0]->engine(), "mock");
   std::vector<std::vector<Outcome>> outcomes(9);  // by rank and thread
   take_device_traffic();
@@ -167,7 +153,7 @@ TEST(JoinedDevice, ABackendCarriesConcurrentMessagesAndSumsWithoutTheHost) {
 // Rank 1 comes to the all-reduce only after a message that rank 0 sends while it is in it.
 TEST(JoinedDevice, AnAllReduceThatLacksAMemberHoldsUpNoMessage) {
   MockNetwork network;
-  Worlds worlds = worlds_on(network, 2);
+  Worlds worlds = mock_worlds(network, 2);
   const auto errors = run_ranks(3, [&](int thread) {
     const int rank = thread / 2;
     const auto comm = worlds[static_cast<std::size_t>(rank)]->communicator(rank);
@@ -188,7 +174,7 @@ TEST(JoinedDevice, AnAllReduceThatLacksAMemberHoldsUpNoMessage) {
 
 TEST(JoinedDevice, AHostMessageDoesNotOvertakeADeviceMessage) {
   MockNetwork network;
-  Worlds worlds = worlds_on(network, 2);
+  Worlds worlds = mock_worlds(network, 2);
   const auto errors = on_all_ranks(worlds, [](int rank, Communicator& comm) {
     for (int i = 0; i < 20; ++i) {
       comm.send(1 - rank, {kRuleMessage}, i % 2 == 0 ? filled(rank, 3, i) : at::full({3}, 1.0 * i));
@@ -205,7 +191,7 @@ TEST(JoinedDevice, AHostMessageDoesNotOvertakeADeviceMessage) {
 // 257 is no bfloat16, and rounds to 256.
 TEST(JoinedDevice, ABackendAppliesSixteenBitCodecsByACastAndLeavesOthersToTheHost) {
   MockNetwork network;
-  Worlds worlds = worlds_on(network, 2);
+  Worlds worlds = mock_worlds(network, 2);
   for (const char* codec : {"bf16", "fp16", "truncate"}) {
     for (const auto& world : worlds) {
       world->reduce_by({}, find_codec(codec).make({}));
@@ -224,7 +210,7 @@ TEST(JoinedDevice, ABackendAppliesSixteenBitCodecsByACastAndLeavesOthersToTheHos
 
 TEST(JoinedDevice, UnlikeSizesNeverReachTheBackend) {
   MockNetwork network;
-  Worlds worlds = worlds_on(network, 3);
+  Worlds worlds = mock_worlds(network, 3);
   const auto errors = on_all_ranks(worlds, [](int rank, Communicator& comm) {
     const std::unique_ptr<Group> group = comm.group({0, 1, 2});
     at::Tensor sum = filled(rank, rank == 2 ? 5 : 4, 1);
@@ -239,7 +225,7 @@ TEST(JoinedDevice, UnlikeSizesNeverReachTheBackend) {
 TEST(JoinedDevice, AFailureOfTheBackendEndsTheWaitsOfAllProcesses) {
   MockNetwork network;
   network.break_down();
-  Worlds worlds = worlds_on(network, 3);
+  Worlds worlds = mock_worlds(network, 3);
   const auto errors = on_all_ranks(worlds, [](int rank, Communicator& comm) {
     if (rank == 0) {
       comm.send(1, {kBoundary}, filled(rank, 3, 1));

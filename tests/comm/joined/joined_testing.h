@@ -78,6 +78,23 @@ inline Worlds joined_worlds(int num_ranks, int num_processes, double timeout_s,
   return worlds;
 }
 
+// All collectives then run on the wire's c10d backend.
+inline void use_backend(JoinedWorld& world) {
+  world.reduce_by(
+      [](const auto&, int64_t, int64_t) {
+        return ChosenCollective{"native", {}};
+      },
+      nullptr, Sums::kBackend);
+}
+
+inline Worlds backend_worlds(int num_processes, double timeout_s) {
+  Worlds worlds = joined_worlds(num_processes, num_processes, timeout_s);
+  for (const auto& world : worlds) {
+    use_backend(*world);
+  }
+  return worlds;
+}
+
 // All at once, as processes do at the end of a run.
 inline void close_all(Worlds& worlds, double timeout_s = 30) {
   run_ranks(static_cast<int>(worlds.size()),

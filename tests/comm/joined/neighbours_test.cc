@@ -5,6 +5,7 @@
 
 #include <chrono>
 #include <filesystem>
+#include <numeric>
 #include <thread>
 
 #include "tests/comm/joined/joined_testing.h"
@@ -82,6 +83,26 @@ TEST(Neighbours, APipelineStageAddsTwoThreadsAndSocketsAtEachEndOfItsBoundary) {
   const ProcessResources large = resources_of_world(12, true);
   EXPECT_EQ(large.threads - small.threads, 7 * (2 + 4));
   EXPECT_EQ(large.sockets - small.sockets, 7 * (3 + 4));
+}
+
+TEST(Neighbours, AShardedGroupAddsOneThreadToEachProcess) {
+  for (const int size : {4, 16}) {
+    Worlds worlds = backend_worlds(size, 60);
+    std::vector<int> ranks(worlds.size());
+    std::iota(ranks.begin(), ranks.end(), 0);
+    const auto comms = made_by_all(
+        size, [&](int rank) { return worlds[static_cast<std::size_t>(rank)]->communicator(rank); });
+    const int before = settled_resources().threads;
+    const auto groups = made_by_all(size, [&](int rank) {
+      std::unique_ptr<Group> group = comms[static_cast<std::size_t>(rank)]->group(ranks);
+      const at::Tensor whole = at::arange(size, at::kFloat);
+      group->backend()->start_reduce_scatter(whole[rank], whole)->wait();
+      group->backend()->start_all_gather(whole, whole[rank])->wait();
+      return group;
+    });
+    EXPECT_EQ(settled_resources().threads - before, std::ssize(groups));
+    close_all(worlds);
+  }
 }
 
 TEST(Neighbours, AnExchangeKeepsRunsOfEqualTexts) {
