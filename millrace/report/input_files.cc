@@ -37,7 +37,7 @@ std::vector<std::string> run_folder_files(const fs::path& dir) {
   std::vector<std::string> files;
   for (const char* name :
        {kConfigFile, kProfileFile, kClusterFile, kPlanFile, kPlanTextFile, kPredictionFile,
-        kTraceFile, kPerfettoFile, kMetricsFile, kReportFile, "run.json"}) {
+        kTraceFile, kPerfettoFile, kMetricsFile, kCountersFile, kReportFile, "run.json"}) {
     files.push_back(dir / name);
   }
   return files;

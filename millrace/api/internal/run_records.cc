@@ -15,6 +15,7 @@
 #include "millrace/report/brief.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/report/short_run.h"
+#include "millrace/train/coordination.h"
 
 namespace millrace::internal {
 namespace {
@@ -121,6 +122,17 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   write(kPlanFile, to_value(run.plan));
   write_file_atomically(dir + "/" + kPlanTextFile, describe(run));
   write_prediction(dir, run.predicted.trace);
+}
+
+void write_counters(World& world, const std::string& dir, const Callback& callback) {
+  const Value counters = gather_counters(world, kPatienceS);
+  try {
+    if (world.leads()) {
+      write_file_atomically(dir + "/" + kCountersFile, to_json(counters) + "\n");
+    }
+  } catch (const std::exception& error) {
+    callback.on_note(fmt::format("warning: the counters were not written: {}", error.what()));
+  }
 }
 
 void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback,

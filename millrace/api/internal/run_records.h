@@ -15,6 +15,9 @@ void announce_plan(const ResolvedRun& run, int num_processes, const Callback& ca
 // Writes configuration, profile, cluster, plan and prediction.
 void write_run_inputs(const std::string& dir, const ResolvedRun& run);
 
+// In all processes; process 0 writes their counters. A failure to write is only a note.
+void write_counters(World& world, const std::string& dir, const Callback& callback);
+
 // Writes the trace and the report, and passes the end of the run to `callback`. A failure to
 // write either is only a note.
 void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback,
