@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <span>
 
 #include "millrace/base/error.h"
 
@@ -45,9 +46,10 @@ void dispatch(const Action& action, ActionHandler& handler) {
   MILLRACE_CHECK(false, "action of unknown kind");
 }
 
-void run(const Action& action, int rank, ActionHandler& handler) {
+template <class Work>
+void with_coordinates(const Action& action, int rank, const Work& work) {
   try {
-    dispatch(action, handler);
+    work();
   } catch (Error& error) {
     // An error that already names an action comes from elsewhere (a peer, say) and keeps its
     // coordinates.
@@ -61,23 +63,49 @@ void run(const Action& action, int rank, ActionHandler& handler) {
   }
 }
 
-int64_t run_repeated(const LoweredSchedule& lowered, int rank, int64_t num_steps,
-                     ActionHandler& handler) {
+void run(const Action& action, int rank, ActionHandler& handler) {
+  with_coordinates(action, rank, [&] { dispatch(action, handler); });
+}
+
+Action moved_to_step(Action action, int64_t step, int64_t microbatches_per_step) {
+  if (action.first != kNone) {
+    action.first += step * microbatches_per_step;
+    action.last += step * microbatches_per_step;
+  }
+  if (action.version != kNone) {
+    action.version += step;
+  }
+  return action;
+}
+
+int64_t run_repeated(const LoweredSchedule& lowered, const TransferOrder& transfers, int rank,
+                     int64_t num_steps, ActionHandler& handler) {
   const ActionList& list = lowered.ranks[static_cast<std::size_t>(rank)];
+  std::span<const TransferGroup> groups;
+  if (!transfers.empty()) {
+    groups = transfers[static_cast<std::size_t>(rank)];
+  }
+  ActionList receives;
   for (int64_t step = 0; step < num_steps; ++step) {
     if (!handler.enter_step(step)) {
       return step;
     }
-    const int64_t offset = step * lowered.microbatches_per_step;
-    for (Action action : list) {
-      if (action.first != kNone) {
-        action.first += offset;
-        action.last += offset;
+    auto group = groups.begin();
+    for (std::size_t i = 0; i < list.size(); ++i) {
+      const Action action = moved_to_step(list[i], step, lowered.microbatches_per_step);
+      bool is_sent = false;
+      for (; group != groups.end() && group->position == i; ++group) {
+        receives.clear();
+        for (const std::size_t index : group->receives) {
+          receives.push_back(moved_to_step(list[index], step, lowered.microbatches_per_step));
+        }
+        is_sent = group->sends;
+        with_coordinates(is_sent ? action : receives.front(), rank,
+                         [&] { handler.post(is_sent ? &action : nullptr, receives); });
       }
-      if (action.version != kNone) {
-        action.version += step;
+      if (!is_sent) {
+        run(action, rank, handler);
       }
-      run(action, rank, handler);
     }
   }
   return num_steps;
@@ -126,8 +154,9 @@ int64_t run_overlapping(const LoweredSchedule& lowered, const SteadyState& stead
   return entered;
 }
 
-int64_t run_list(const LoweredSchedule& lowered, const SteadyState& steady, int rank,
-                 int64_t num_steps, ActionHandler& handler) {
+int64_t run_list(const LoweredSchedule& lowered, const SteadyState& steady,
+                 const TransferOrder& transfers, int rank, int64_t num_steps,
+                 ActionHandler& handler) {
   if (rank < 0 || static_cast<std::size_t>(rank) >= lowered.ranks.size()) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("schedule {}: expected a rank in 0..{}, found {}", lowered.name,
@@ -151,11 +180,17 @@ int64_t run_list(const LoweredSchedule& lowered, const SteadyState& steady, int 
   if (lowered.ranks[static_cast<std::size_t>(rank)].empty()) {
     return 0;  // an idle rank enters no step
   }
-  return lowered.flush ? run_repeated(lowered, rank, num_steps, handler)
+  return lowered.flush ? run_repeated(lowered, transfers, rank, num_steps, handler)
                        : run_overlapping(lowered, steady, rank, num_steps, handler);
 }
 
 }  // namespace
+
+void ActionHandler::post(const Action* sent, const ActionList& /*receives*/) {
+  if (sent != nullptr) {
+    send(*sent);
+  }
+}
 
 void ActionHandler::send_halo(const Action& /*action*/) {
   MILLRACE_CHECK(false, "a halo send in a run without halos");
@@ -167,12 +202,12 @@ void ActionHandler::receive_halo(const Action& /*action*/) {
 
 int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
                   ActionHandler& handler) {
-  return run_list(lowered, plain_steady_state(lowered), rank, num_steps, handler);
+  return run_list(lowered, plain_steady_state(lowered), {}, rank, num_steps, handler);
 }
 
 int64_t interpret(const LoweredSegment& segment, int rank, int64_t num_steps,
                   ActionHandler& handler) {
-  return run_list(segment.lowered, segment.steady, rank, num_steps, handler);
+  return run_list(segment.lowered, segment.steady, segment.transfers, rank, num_steps, handler);
 }
 
 }  // namespace millrace

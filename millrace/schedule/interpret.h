@@ -28,6 +28,10 @@ class ActionHandler {
   // Only lists with halo exchanges have these; a handler without them throws.
   virtual void send_halo(const Action& action);     // SEND_HF, SEND_HB: never blocks
   virtual void receive_halo(const Action& action);  // RECV_HF, RECV_HB: blocks until its deadline
+  // Posts a group of the segment's transfer order. `sent` is a SEND to execute as part of it, or
+  // null. The RECVs are only announced here, and are executed later. May block until the peers
+  // post.
+  virtual void post(const Action* sent, const ActionList& receives);
   // Asked before the first action of every step: false ends the run, drained, before that step.
   virtual bool enter_step(int64_t step) = 0;
 };
@@ -42,7 +46,8 @@ class ActionHandler {
 // short.
 int64_t interpret(const LoweredSchedule& lowered, int rank, int64_t num_steps,
                   ActionHandler& handler);
-// The same for the result of lower_segment(): the steady state's period is repeated.
+// The same for the result of lower_segment(): the steady state's period is repeated, and messages
+// are posted in the segment's transfer order if it has one.
 int64_t interpret(const LoweredSegment& segment, int rank, int64_t num_steps,
                   ActionHandler& handler);
 

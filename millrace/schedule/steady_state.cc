@@ -134,7 +134,8 @@ LoweredSegment lower_segment(const Schedule& schedule, const Plan& plan, int64_t
   }
   LoweredSchedule lowered = lower(schedule, plan, num_steps, links, clips);
   SteadyState steady = plain_steady_state(lowered);
-  return {std::move(lowered), std::move(steady)};
+  TransferOrder transfers = order_transfers(lowered);
+  return {std::move(lowered), std::move(steady), std::move(transfers)};
 }
 
 }  // namespace millrace

@@ -11,6 +11,7 @@
 
 #include "millrace/core/plan.h"
 #include "millrace/core/schedule.h"
+#include "millrace/schedule/transfer_order.h"
 
 namespace millrace {
 
@@ -49,6 +50,7 @@ SteadyState plain_steady_state(const LoweredSchedule& lowered);
 struct LoweredSegment {
   LoweredSchedule lowered;
   SteadyState steady;
+  TransferOrder transfers{};
 };
 
 // Takes the arguments of lower(), and throws what it throws.
