@@ -25,7 +25,8 @@ PortPlace place_of(const ExchangeSetup& setup, int rank) {
       .dtype = setup.dtype,
       .elements = setup.elements,
       .concurrent = setup.buckets.concurrent && uses_buckets(setup.rule, setup.buckets.bytes),
-      .device = setup.device};
+      .device = setup.device,
+      .in_fixed_order = setup.buckets.in_fixed_order};
   if (place.nodes.empty()) {
     place.nodes.assign(setup.replicas.size(), 0);
   }
@@ -105,7 +106,7 @@ void Exchange::begin(const at::Tensor& weights) {
 void Exchange::start_server(const at::Tensor& weights) {
   // A copy: the worker writes its own while the server starts.
   const at::Tensor initial = weights.clone();
-  finish_stream(place_.device);
+  synchronize(place_.device);
   server_port_->bind({}, initial, initial);
   server_failure_ = nullptr;
   server_ = std::thread([this] {
@@ -118,7 +119,7 @@ void Exchange::start_server(const at::Tensor& weights) {
       MILLRACE_CHECK(task.done(),
                      "a parameter server waits for an event that the tensor port does not provide");
       server_port_->finish_work();
-      finish_stream(place_.device);  // the worker reads the server's vectors next
+      synchronize(place_.device);  // the worker reads the server's vectors next
     } catch (const Error& error) {
       server_failure_ = std::current_exception();
       communicator_.abort(error);

@@ -39,6 +39,8 @@ struct BucketSetup {
   int64_t bytes = 0;  // Plan::bucket_bytes
   // Two buckets at a time: one is on the link while the other is summed or waits for a thread.
   bool concurrent = true;
+  // Communicator::fix_order() holds, so the rank's own thread starts them.
+  bool in_fixed_order = false;
 };
 
 struct ExchangeSetup {

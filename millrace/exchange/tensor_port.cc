@@ -29,7 +29,7 @@ void write_numbers(const at::Tensor& message, const Numbers& numbers) {
   const at::Tensor on_host = tail.is_cpu() ? tail : at::zeros({kTail}, tail.scalar_type());
   std::memcpy(on_host.data_ptr(), numbers.data(), sizeof(numbers));
   if (!tail.is_cpu()) {
-    tail.copy_(on_host);
+    queue_copy(tail, on_host);
   }
 }
 
@@ -196,7 +196,7 @@ void TensorPort::adopt(const at::Tensor& message, Vector* into) {
     TensorVector& holder = TensorVector::of(*into);
     MILLRACE_CHECK(holder.has_tail, "a rule must receive messages into vectors that it owns");
     spare_ = holder.tensor;
-    set(holder, message.to(spare_.device()));
+    set(holder, on_device(message, spare_.device()));
   }
 }
 
@@ -240,15 +240,7 @@ bool TensorPort::ready() {
       break;
     }
     case Want::kStarted: {
-      const double start_s = monotonic_s();
-      lanes_.at(static_cast<std::size_t>(want_.number % num_lanes()))
-          .thread.wait(want_.number / num_lanes());
-      transfer.wait_s = monotonic_s() - start_s;
-      const std::lock_guard<std::mutex> lock(started_mutex_);
-      const auto found = started_.find(want_.number);
-      transfer.bytes = found->second.transfer.bytes;
-      awaited_.push_back(found->second);
-      started_.erase(found);
+      transfer = await_started(want_.number);
       break;
     }
   }
@@ -260,6 +252,24 @@ bool TensorPort::ready() {
     on_reduced_(awaited_.back().range);
   }
   return true;
+}
+
+Transfer TensorPort::await_started(int64_t number) {
+  const double start_s = monotonic_s();
+  if (!place_.in_fixed_order) {
+    lanes_.at(static_cast<std::size_t>(number % num_lanes())).thread.wait(number / num_lanes());
+  }
+  std::unique_lock<std::mutex> lock(started_mutex_);
+  Started started = std::move(started_.at(number));
+  started_.erase(number);
+  lock.unlock();
+  if (started.work != nullptr) {
+    started.reduction.transfer = started.work->wait();
+    started.reduction.end_s = monotonic_s();
+  }
+  started.done.wait();
+  awaited_.push_back(started.reduction);
+  return {monotonic_s() - start_s, started.reduction.transfer.bytes};
 }
 
 int TensorPort::make_group(const std::vector<int>& members) {
@@ -276,6 +286,14 @@ int64_t TensorPort::start_all_reduce(Vector& vector, Range range, int group) {
   MILLRACE_CHECK(group >= 0 && static_cast<std::size_t>(group) < meetings_.size(),
                  fmt::format("group {}", group));
   const int64_t number = num_started_++;
+  if (place_.in_fixed_order) {
+    BackendCollectives* backend = meetings_[static_cast<std::size_t>(group)].group->backend();
+    MILLRACE_CHECK(backend != nullptr, "a fixed order needs a backend's collectives");
+    started_[number] =
+        Started{.reduction = {.start_s = monotonic_s(), .range = range},
+                .work = backend->start_all_reduce(range_of(elements_of(vector), range))};
+    return number;
+  }
   const auto index = static_cast<std::size_t>(number % num_lanes());
   BackgroundLane& lane = lanes_.at(index);
   if (lane.communicator == nullptr) {
@@ -286,10 +304,12 @@ int64_t TensorPort::start_all_reduce(Vector& vector, Range range, int group) {
   const std::vector<int>& ranks = meetings_[static_cast<std::size_t>(group)].ranks;
   const double asked_s = monotonic_s();
   const at::Tensor tensor = elements_of(vector);
-  finish_stream(tensor.device());  // the background thread has another stream
+  const DeviceEvent computed =
+      DeviceEvent::record(tensor);  // the background thread has another stream
   const int64_t started =
-      lane.thread.start([this, &lane, &ranks, number, group, range, asked_s, tensor] {
+      lane.thread.start([this, &lane, &ranks, number, group, range, asked_s, tensor, computed] {
         const c10::StreamGuard guard(lane.stream);
+        computed.wait();
         std::unique_ptr<Group>& members = lane.groups[group];
         if (members == nullptr) {
           members = lane.communicator->group(ranks, place_.stage);
@@ -298,17 +318,21 @@ int64_t TensorPort::start_all_reduce(Vector& vector, Range range, int group) {
         reduce(*members, tensor, range, done.transfer);
         done.end_s = monotonic_s();
         const std::lock_guard<std::mutex> lock(started_mutex_);
-        started_[number] = done;
+        started_[number] = Started{.reduction = done, .done = DeviceEvent::record(tensor)};
       });
   MILLRACE_CHECK(started == number / num_lanes(), "reductions are started by one thread");
   return number;
 }
 
-void TensorPort::reduce(Group& group, const at::Tensor& tensor, Range range, Transfer& transfer) {
+at::Tensor TensorPort::range_of(const at::Tensor& tensor, Range range) {
   MILLRACE_CHECK(
       0 <= range.begin && range.begin <= range.end && range.end <= tensor.numel(),
       fmt::format("range [{}, {}) of {} elements", range.begin, range.end, tensor.numel()));
-  at::Tensor part = tensor.narrow(0, range.begin, range.size());
+  return tensor.narrow(0, range.begin, range.size());
+}
+
+void TensorPort::reduce(Group& group, const at::Tensor& tensor, Range range, Transfer& transfer) {
+  at::Tensor part = range_of(tensor, range);
   const Transfer moved = group.all_reduce_sum(part);
   transfer.wait_s += moved.wait_s;
   transfer.bytes += moved.bytes;

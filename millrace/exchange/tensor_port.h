@@ -21,6 +21,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/comm/communicator.h"
+#include "millrace/device/streams.h"
 #include "millrace/exchange/background.h"
 #include "millrace/exchange/tensor_vector.h"
 #include "millrace/rule/port.h"
@@ -43,6 +44,7 @@ struct PortPlace {
   int64_t elements = 0;     // of weights and gradient
   bool concurrent = false;  // background reductions take turns on two threads
   at::Device device = at::kCPU;
+  bool in_fixed_order = false;  // see BucketSetup
 };
 
 // A reduction in the background, for the trace: from when the rule asked for it until it was done;
@@ -132,6 +134,13 @@ class TensorPort final : public Port {
     Background thread;                             // ends before what its work uses
   };
 
+  struct Started {
+    BesideReduction reduction{};
+    DeviceEvent done{};                         // on a lane's stream
+    std::unique_ptr<PendingCollective> work{};  // in place of a lane
+  };
+
+  Transfer await_started(int64_t number);
   int64_t num_lanes() const { return place_.concurrent ? 2 : 1; }
   void add_work(double updates);
   void set(TensorVector& vector, const at::Tensor& tensor);
@@ -140,6 +149,7 @@ class TensorPort final : public Port {
   int rank_of(int member) const;
   void post(int to, int kind, at::Tensor message, const Numbers& numbers);
   void adopt(const at::Tensor& message, Vector* into);
+  static at::Tensor range_of(const at::Tensor& tensor, Range range);
   static void reduce(Group& group, const at::Tensor& tensor, Range range, Transfer& transfer);
 
   const PortPlace place_;
@@ -163,7 +173,7 @@ class TensorPort final : public Port {
   Message taken_;
   Transfer transfer_;
   int64_t num_started_ = 0;
-  std::map<int64_t, BesideReduction> started_;  // background reductions that are done, by number
+  std::map<int64_t, Started> started_;  // by number; a lane adds its own when they are done
   std::vector<BesideReduction> awaited_;
   std::mutex started_mutex_;
   // Reduction n runs on lane n % num_lanes(). Last, so that the threads end first.

@@ -24,6 +24,16 @@ MessageTag first_tag_of(const Action& send) {
           .to_stage = send.peer_stage};
 }
 
+MessageTag received_tag_of(const Action& receive, int32_t index) {
+  const ActionKind sent = receive.kind == ActionKind::kReceiveBackward ? ActionKind::kSendBackward
+                                                                       : ActionKind::kSendForward;
+  return {.kind = static_cast<uint8_t>(sent),
+          .stage = receive.peer_stage,
+          .microbatch = receive.first,
+          .tensor = index,
+          .to_stage = receive.stage};
+}
+
 Fingerprint border_fingerprint(const TensorSpec& spec, int64_t samples) {
   Fingerprint fingerprint;
   fingerprint.dtype = Fingerprint::kNoTensor;
@@ -73,6 +83,16 @@ StageBorders::StageBorders(const Model& model, const Stage& stage,
   }
 }
 
+void add_receives(const Action& action, const StageBorders& borders,
+                  std::vector<PostedReceive>& group) {
+  const std::vector<int>& tensors = action.kind == ActionKind::kReceiveForward
+                                        ? borders.from(action.peer_stage)
+                                        : borders.to(action.peer_stage);
+  for (int32_t index = 0; index < std::ssize(tensors); ++index) {
+    group.push_back({action.peer, received_tag_of(action, index)});
+  }
+}
+
 Neighbours::Neighbours(const Stage& stage, const StageBorders& borders, Communicator& communicator,
                        Recorder* recorder, const LinkCodecs* codecs)
     : stage_(stage),
@@ -89,11 +109,24 @@ const Codec* Neighbours::codec_of(const Action& action, const Border& border) co
   return found == codecs_->end() ? nullptr : found->second.get();
 }
 
-void Neighbours::send(const Action& action, Tensors& tensors) {
+Transfer Neighbours::transmit(std::vector<PostedSend> sends,
+                              const std::vector<PostedReceive>* group) {
+  if (group != nullptr) {
+    return communicator_.post(std::move(sends), *group);
+  }
+  Transfer total;
+  for (PostedSend& each : sends) {
+    total += communicator_.send(each.to, each.tag, std::move(each.tensor));
+  }
+  return total;
+}
+
+void Neighbours::send(const Action& action, Tensors& tensors,
+                      const std::vector<PostedReceive>* group) {
   const double start_s = monotonic_s();
   const int other = action.peer_stage;
   const bool forward = action.kind == ActionKind::kSendForward;
-  Transfer total;
+  std::vector<PostedSend> sends;
   MessageTag tag = first_tag_of(action);
   for (const int index : forward ? borders_.to(other) : borders_.from(other)) {
     at::Tensor& tensor = tensors[static_cast<std::size_t>(index)];
@@ -104,21 +137,24 @@ void Neighbours::send(const Action& action, Tensors& tensors) {
     if (const Codec* codec = codec_of(action, border); codec != nullptr && message.defined()) {
       message = encode_boundary(*codec, border.spec, message);
     }
-    total += communicator_.send(action.peer, tag, std::move(message));
+    sends.push_back({action.peer, tag, std::move(message)});
     ++tag.tensor;
   }
+  const Transfer total = transmit(std::move(sends), group);
   if (recorder_ != nullptr) {
     recorder_->add(action, start_s, monotonic_s(), total.wait_s, total.bytes);
   }
 }
 
-void Neighbours::send_failure(const Action& action) {
+void Neighbours::send_failure(const Action& action, const std::vector<PostedReceive>* group) {
+  std::vector<PostedSend> sends;
   const std::vector<int>& borders = action.kind == ActionKind::kSendForward
                                         ? borders_.to(action.peer_stage)
                                         : borders_.from(action.peer_stage);
   for (MessageTag tag = first_tag_of(action); tag.tensor < std::ssize(borders); ++tag.tensor) {
-    communicator_.send(action.peer, tag, at::zeros(kFailureShape, at::kShort));
+    sends.push_back({action.peer, tag, at::zeros(kFailureShape, at::kShort)});
   }
+  transmit(std::move(sends), group);
 }
 
 std::optional<at::Tensor> Neighbours::receive_one(const Action& action, const Border& border,
@@ -126,12 +162,7 @@ std::optional<at::Tensor> Neighbours::receive_one(const Action& action, const Bo
                                                   Transfer& total) {
   const bool comes = !is_gradient || border.needs_gradient;
   const Fingerprint expected = border_fingerprint(border.spec, comes ? samples : 0);
-  const ActionKind sent = is_gradient ? ActionKind::kSendBackward : ActionKind::kSendForward;
-  const MessageTag tag{.kind = static_cast<uint8_t>(sent),
-                       .stage = action.peer_stage,
-                       .microbatch = action.first,
-                       .tensor = index,
-                       .to_stage = action.stage};
+  const MessageTag tag = received_tag_of(action, index);
   Transfer transfer;
   const Codec* codec = codec_of(action, border);
   // Decoding and the stage check what a fingerprint cannot.
@@ -151,9 +182,7 @@ std::optional<at::Tensor> Neighbours::receive_one(const Action& action, const Bo
   if (codec != nullptr && tensor.defined()) {
     tensor = decode_boundary(*codec, border.spec, samples, tensor);
   }
-  const at::Device device = stage_.store().device();
-  move_to(tensor, device);
-  synchronize(device);  // the copy is part of this action's time
+  move_to(tensor, stage_.store().device());
   return tensor;
 }
 

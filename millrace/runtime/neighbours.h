@@ -42,6 +42,10 @@ class StageBorders {
   int num_sources_ = 0;
 };
 
+// Appends the messages that a RECV of the stage with these borders will take.
+void add_receives(const Action& action, const StageBorders& borders,
+                  std::vector<PostedReceive>& group);
+
 // Executes SEND and RECV actions: all tensors of one link and microbatch.
 class Neighbours {
  public:
@@ -52,9 +56,11 @@ class Neighbours {
 
   // SEND_F: takes outputs of the stage, by its outputs(). SEND_B: input gradients, by its inputs().
   // A tensor that no later send needs is moved out.
-  void send(const Action& action, Tensors& tensors);
+  // With `group`, the tensors are posted together with these receives (Communicator::post()).
+  void send(const Action& action, Tensors& tensors,
+            const std::vector<PostedReceive>* group = nullptr);
   // In place of send() for a microbatch that has failed. The matching receive returns false.
-  void send_failure(const Action& action);
+  void send_failure(const Action& action, const std::vector<PostedReceive>* group = nullptr);
 
   // RECV_F: fills in inputs of the stage. What must arrive is known from the borders: a part of no
   // `samples` is an undefined tensor.
@@ -64,6 +70,7 @@ class Neighbours {
                          std::vector<BorderGradient>& gradients);
 
  private:
+  Transfer transmit(std::vector<PostedSend> sends, const std::vector<PostedReceive>* group);
   // Null if that tensor and its gradient travel uncompressed.
   const Codec* codec_of(const Action& action, const Border& border) const;
   // Nothing after send_failure().

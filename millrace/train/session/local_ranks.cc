@@ -13,6 +13,7 @@
 #include "millrace/runtime/pooled_tensors.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
+#include "millrace/schedule/transfer_order.h"
 #include "millrace/schedule/validate.h"
 #include "millrace/train/internal/session_checks.h"
 #include "millrace/train/prepare/placement.h"
@@ -88,6 +89,8 @@ void LocalRanks::start(const DataMode& mode) {
     if (emulation_) {
       communicators_[r] = emulation_->shape(std::move(communicators_[r]));
     }
+    own.buckets.in_fixed_order = communicators_[r]->fix_order(
+        has_fixed_order(setup_.plan, schedule_) && !may_tie_stages(own));
     workers_[r] = std::make_unique<Worker>(own, *communicators_[r]);
   });
 }
