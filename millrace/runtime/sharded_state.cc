@@ -140,7 +140,7 @@ void ShardedState::hold(std::size_t index, at::Tensor flat, UnitBuffer& buffer) 
 }
 
 ShardGroup::Pending ShardedState::start_gather(std::size_t index) {
-  return group_.start_all_gather(layout_.view(weights(), unit(index).own));
+  return group_.start_all_gather(layout_.view(weights(), unit(index).own), unit(index).all.size());
 }
 
 // The smallest spare buffer that is large enough, or a new one in place of all spare ones.
@@ -218,8 +218,9 @@ void ShardedState::finish_reduction() {
 at::Tensor ShardedState::join(const at::Tensor& buffer) {
   at::Tensor joined = whole_.stage.new_flat();
   for (const ShardLayout::Unit& each : layout_.units()) {
-    group_.finish_all_gather(group_.start_all_gather(layout_.view(buffer, each.own).clone()),
-                             joined.narrow(0, each.all.begin, each.all.size()));
+    group_.finish_all_gather(
+        group_.start_all_gather(layout_.view(buffer, each.own).clone(), each.all.size()),
+        joined.narrow(0, each.all.begin, each.all.size()));
   }
   group_.take_transfer();  // not part of training
   return joined;

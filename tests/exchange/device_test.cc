@@ -220,7 +220,7 @@ void reduce_and_gather(const std::vector<at::Tensor>& gradients,
     const at::Tensor own = whole.narrow(0, range.begin, range.size());
     group.finish_reduce_scatter(
         group.start_reduce_scatter(gradients[static_cast<std::size_t>(rank)]), own, true);
-    group.finish_all_gather(group.start_all_gather(own), whole);
+    group.finish_all_gather(group.start_all_gather(own, whole.numel()), whole);
   });
   EXPECT_EQ(thrown(errors), "");
 }

@@ -2,6 +2,7 @@
 // what an all-reduce in one process gives, there and over Gloo, for any size and number of members.
 #include "millrace/exchange/shard_group.h"
 
+#include <ATen/ops/arange.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/equal.h>
 #include <ATen/ops/zeros.h>
@@ -39,7 +40,7 @@ void reduce_and_gather(ShardGroup& group, const at::Tensor& whole) {
   const ShardRange own = shard_range(group.member(), group.num_members(), whole.numel());
   const at::Tensor slice = whole.narrow(0, own.begin, own.size());
   group.finish_reduce_scatter(group.start_reduce_scatter(whole), slice, false);
-  group.finish_all_gather(group.start_all_gather(slice), whole);
+  group.finish_all_gather(group.start_all_gather(slice, whole.numel()), whole);
 }
 
 // What a rank sends in four reduce-scatters and three all-gathers.
@@ -63,7 +64,7 @@ int64_t check_rank(Communicator& communicator, int num, int64_t size, at::Scalar
     group.finish_reduce_scatter(pending, adding, true);
   }
   const at::Tensor joined = at::empty({size}, dtype);
-  group.finish_all_gather(group.start_all_gather(adding), joined);
+  group.finish_all_gather(group.start_all_gather(adding, size), joined);
   EXPECT_TRUE(at::equal(joined, total));
   return group.take_transfer().bytes;
 }
@@ -104,6 +105,34 @@ TEST(ShardGroup, AddsInMemberOrderBetweenProcesses) {
       EXPECT_EQ(thrown(errors), "");
       close_all(worlds);
     }
+  }
+}
+
+// Sums of small integers are exact in any order. Only 192 elements divide evenly.
+TEST(ShardGroup, OnABackendTakesOneCommunicatorAndNoPairs) {
+  for (const int num : {2, 3, 4}) {
+    Worlds worlds = backend_worlds(num, 60);
+    const auto errors = on_all_ranks(worlds, [&](int rank, Communicator& communicator) {
+      ShardGroup group(communicator, 0, all_ranks(num));
+      for (const int64_t size : {0L, 1L, 37L, 192L, 5001L}) {
+        const at::Tensor index = at::arange(size, at::kFloat);
+        const at::Tensor expected = index.mul(num * (num + 1) / 2);
+        const ShardGroup::Pending pending = group.start_reduce_scatter(index.mul(rank + 1));
+        const at::Tensor whole = index.mul(rank + 1);
+        reduce_and_gather(group, whole);
+        EXPECT_TRUE(at::equal(whole, expected)) << num << " members, " << size << " elements";
+        const ShardRange range = shard_range(rank, num, size);
+        const at::Tensor own = whole.narrow(0, range.begin, range.size());
+        group.finish_reduce_scatter(pending, own, true);
+        EXPECT_TRUE(at::equal(own, expected.narrow(0, range.begin, range.size()).mul(2)));
+      }
+    });
+    EXPECT_EQ(thrown(errors), "");
+    for (const auto& world : worlds) {
+      EXPECT_EQ(world->counters()[Counter::kCommunicators], 1);
+      EXPECT_EQ(world->counters()[Counter::kMessagePeers], 0);
+    }
+    close_all(worlds);
   }
 }
 
