@@ -29,10 +29,12 @@ bool synchronizes_batch_norm(const Model& model, const LoweredSchedule& schedule
          std::ranges::all_of(schedule.ranks, runs_one_microbatch);
 }
 
-BatchNormGroup::BatchNormGroup(Communicator& communicator, std::vector<int> ranks, int stage)
+BatchNormGroup::BatchNormGroup(Communicator& communicator, std::vector<int> ranks, int stage,
+                               BatchNormRounds* rounds)
     : communicator_(&communicator),
       ranks_(std::move(ranks)),
-      tag_{.kind = kBatchNormMessage, .stage = stage} {}
+      tag_{.kind = kBatchNormMessage, .stage = stage},
+      rounds_(rounds) {}
 
 void BatchNormGroup::run(const std::function<void()>& pass) {
   if (!is_shared()) {
@@ -40,26 +42,36 @@ void BatchNormGroup::run(const std::function<void()>& pass) {
     return;
   }
   drain();
-  computing_.insert(ranks_.begin(), ranks_.end());
-  computing_.erase(communicator_->rank());
+  if (rounds_ == nullptr) {
+    computing_.insert(ranks_.begin(), ranks_.end());
+    computing_.erase(communicator_->rank());
+  }
   const SyncBatchNormGuard guard([this](const at::Tensor& own) {
+    if (rounds_ != nullptr) {
+      return rounds_->gather(own);
+    }
     send_to_others(own);
     return receive_round(own);
   });
   try {
     pass();
   } catch (...) {
-    send_to_others({});
+    end_pass();
     throw;
   }
-  send_to_others({});
+  end_pass();
 }
+
+void BatchNormGroup::end_pass() { rounds_ != nullptr ? rounds_->end_pass() : send_to_others({}); }
 
 void BatchNormGroup::skip() {
   run([] {});
 }
 
 void BatchNormGroup::drain() {
+  if (rounds_ != nullptr) {
+    rounds_->drain();
+  }
   while (!computing_.empty()) {
     receive_round({});
   }

@@ -13,6 +13,7 @@
 #include "millrace/comm/communicator.h"
 #include "millrace/core/schedule.h"
 #include "millrace/model/model.h"
+#include "millrace/runtime/batch_norm_rounds.h"
 
 namespace millrace {
 
@@ -24,7 +25,9 @@ bool synchronizes_batch_norm(const Model& model, const LoweredSchedule& schedule
 class BatchNormGroup {
  public:
   // `ranks` include the communicator's, in the same order on each. Without any, passes run alone.
-  BatchNormGroup(Communicator& communicator, std::vector<int> ranks, int stage);
+  // `rounds`, if given, replaces the messages, and outlives the group.
+  BatchNormGroup(Communicator& communicator, std::vector<int> ranks, int stage,
+                 BatchNormRounds* rounds = nullptr);
 
   bool is_shared() const { return !ranks_.empty(); }
 
@@ -36,12 +39,14 @@ class BatchNormGroup {
   void drain();
 
  private:
+  void end_pass();
   void send_to_others(const at::Tensor& tensor);
   Tensors receive_round(const at::Tensor& own);
 
   Communicator* communicator_;
   std::vector<int> ranks_;
   MessageTag tag_;
+  BatchNormRounds* rounds_;
   std::set<int> computing_;  // other ranks whose end of the latest pass has not been received
 };
 

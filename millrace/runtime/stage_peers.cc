@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/exchange/all_gather.h"
 #include "millrace/model/device.h"
 
 namespace millrace {
@@ -12,6 +13,11 @@ namespace {
 
 // Above those of actions, engines, rules and sessions.
 constexpr uint8_t kPartMessage = 121;
+
+// Whether a size besides that of `dim` is 0. Only messages then tell the parts' shapes.
+bool all_parts_are_empty(const at::Tensor& own, int64_t dim) {
+  return std::count(own.sizes().begin(), own.sizes().end(), 0) > (own.size(dim) == 0 ? 1 : 0);
+}
 
 }  // namespace
 
@@ -22,7 +28,30 @@ StagePeers::StagePeers(Communicator& communicator, std::vector<int> ranks, int p
   group_ = communicator.group(members);  // without the stage, so that no codec touches activations
 }
 
+// The members' tensors are flat, and in order of ranks.
+at::Tensor StagePeers::join(const Tensors& of_members, const at::Tensor& own, int64_t dim) const {
+  std::vector<int64_t> shape = own.sizes().vec();
+  shape.at(static_cast<std::size_t>(dim < 0 ? dim + own.dim() : dim)) = -1;
+  const std::vector<int>& members = group_->ranks();
+  Tensors of_parts;
+  for (const int rank : ranks_) {
+    const auto member = std::ranges::lower_bound(members, rank) - members.begin();
+    of_parts.push_back(of_members[static_cast<std::size_t>(member)].view(shape));
+  }
+  return at::cat(of_parts, dim);
+}
+
+at::Tensor StagePeers::gather_equal(const at::Tensor& own, int64_t dim) {
+  if (group_->backend() == nullptr || all_parts_are_empty(own, dim)) {
+    return gather(own, dim);
+  }
+  return join(all_gather_even(*group_, own.flatten(), transfer_).unbind(), own, dim);
+}
+
 at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
+  if (group_->backend() != nullptr && !all_parts_are_empty(own, dim)) {
+    return join(all_gather_uneven(*group_, own.flatten(), transfer_), own, dim);
+  }
   return at::cat(exchange(Tensors(ranks_.size(), own.contiguous()),
                           std::vector<bool>(ranks_.size(), true), own.device()),
                  dim);

@@ -1,5 +1,6 @@
 // StagePeers: where the parts of a replica's stage meet, over a Communicator. Outputs are gathered
-// by messages, input gradients summed by a reduction, and tiles exchanged by messages.
+// on the group's backend or by messages, input gradients summed by a reduction, and tiles exchanged
+// by messages.
 //
 // One object a stage of a rank, used from that rank's thread. Waits have the communicator's
 // deadline.
@@ -22,6 +23,7 @@ class StagePeers final : public LayerPeers {
   int part() const override { return part_; }
   int parts() const override { return static_cast<int>(ranks_.size()); }
   at::Tensor gather(const at::Tensor& own, int64_t dim) override;
+  at::Tensor gather_equal(const at::Tensor& own, int64_t dim) override;
   at::Tensor sum(at::Tensor own) override;
   Tensors exchange(const Tensors& outgoing, const std::vector<bool>& incoming,
                    at::Device device) override;
@@ -30,6 +32,8 @@ class StagePeers final : public LayerPeers {
   Transfer take_transfer();
 
  private:
+  at::Tensor join(const Tensors& of_members, const at::Tensor& own, int64_t dim) const;
+
   Communicator& communicator_;
   std::vector<int> ranks_;
   int part_;
