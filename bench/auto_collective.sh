@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What collective = "auto" takes on a slow link beside every collective by name: is it the fastest?
+# What collective = "fastest" takes on a slow link beside every collective by name.
 #
 #   bench/auto_collective.sh RATE [options of `millrace train`]
 #   ENGINE=mpi bench/auto_collective.sh 100mbit
@@ -16,7 +16,7 @@ millrace=${MILLRACE:-build/release/bin/millrace}
 repeats=${REPEATS:-5}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-mapfile -t names < <(echo auto && "$millrace" list collectives --json | grep -oP '"name": "\K[^"]*')
+mapfile -t names < <(echo fastest && "$millrace" list collectives --json | grep -oP '"name": "\K[^"]*')
 
 for ((round = 1; round <= repeats; ++round)); do
   echo "round $round of $repeats" >&2

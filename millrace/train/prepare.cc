@@ -19,6 +19,7 @@
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/prepare/codec_notes.h"
+#include "millrace/train/prepare/collective_choice.h"
 #include "millrace/train/prepare/core_choice.h"
 #include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/init_weights.h"
@@ -103,7 +104,11 @@ class Preparation {
     if (!options_.cluster) {
       internal::set_memory_limits(job_, options_.world);
     }
-    make_reductions();
+    const bool has_backend =
+        spans_processes() && options_.world->offers_native() && options_.world->engine() != "mpi";
+    const internal::RunCollectives chosen =
+        internal::choose_run_collectives(parallel(), has_backend, options_.resumed);
+    make_reductions(chosen.all_reduce);
     if (computes_on_cores() && !options_.profile) {  // which has the slowdown in it
       job_.cores = measurements_.shared_cores();
     }
@@ -112,6 +117,7 @@ class Preparation {
     }
     planning_.plan();
     job_.plan.kernels = choices;
+    job_.plan.backend_collectives = chosen.on_backend;
     for (const std::string& note : internal::codec_notes(job_)) {
       job_.add_important_note(note);
     }
@@ -217,7 +223,7 @@ class Preparation {
     return text;
   }
 
-  void make_reductions() {
+  void make_reductions(const std::string& collective) {
     find_codec(parallel().codec);
     const bool encodes = parallel().codec != "none";
     if (!spans_processes()) {
@@ -228,9 +234,9 @@ class Preparation {
       made = make_codec(parallel());
     }
     job_.reductions = std::make_shared<Reductions>(
-        job_.cluster, parallel().workers, options_.world->num_processes(), parallel().collective,
+        job_.cluster, parallel().workers, options_.world->num_processes(), collective,
         std::move(made),
-        parallel().cluster == "auto" && !options_.cluster ? measurements_.collectives()
+        parallel().cluster == "auto" && !options_.cluster ? measurements_.collectives(collective)
                                                           : std::vector<CollectiveFit>());
     const auto elements = static_cast<int64_t>(kNotedBytes / 4);
     std::vector<int> leaders;

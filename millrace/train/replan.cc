@@ -138,6 +138,7 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world)
   job.important_notes.clear();
   planning.plan();
   job.plan.kernels = before.plan.kernels;
+  job.plan.backend_collectives = before.plan.backend_collectives;
   // The learning rate follows the replicas that the run began with.
   job.config.train.lr_replicas = before.config.train.lr_replicas;
   return {std::move(job), before_s};

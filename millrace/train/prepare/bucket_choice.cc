@@ -78,7 +78,8 @@ int64_t fastest_bucket_bytes(const ResolvedRun& job, int64_t gradient_bytes) {
 // configuration fixes the collective, and with it the rounding, no measured time may change it.
 bool must_ignore_times(const ParallelConfig& config, const ReplicaSpread& spread) {
   return (spread.num_processes > 2 || config.codec != "none") &&
-         (config.collective != "auto" || config.cluster != "auto");
+         ((config.collective != "auto" && config.collective != "fastest") ||
+          config.cluster != "auto");
 }
 
 int64_t default_bucket_bytes(const ResolvedRun& job, const World* world) {
