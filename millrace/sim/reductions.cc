@@ -89,18 +89,34 @@ TimedCollective Reductions::time_one(const std::vector<int>& leaders, int64_t el
   }
   TimedCollective one{.name = collective_, .grid = {}, .seconds = 0};
   if (collective_ == "auto") {
-    one = choose_collective(leaders, pieces.front(), cluster_, bytes).best;
+    const Size first{leaders, pieces.front(), element_bytes};
+    if (!fastest_.contains(first)) {
+      fastest_[first] = choose_collective(leaders, pieces.front(), cluster_, bytes).best;
+    }
+    one = fastest_[first];
   }
-  const std::string program = one.name == "native" ? "ring" : one.name;
+  if (one.name == "native") {
+    one.seconds = cluster_.all_reduce_s(leaders, static_cast<double>(elements * element_bytes));
+    return one;
+  }
   one.seconds = 0;
   for (const int64_t size : pieces) {
-    CollectiveConfig config = collective_config(leaders, size, cluster_);
-    if (!one.grid.empty()) {
-      config.grid = one.grid;
-    }
-    one.seconds += time_program(make_collective(program, config), leaders, cluster_, bytes).seconds;
+    one.seconds += piece_s(one, leaders, size, element_bytes, bytes);
   }
   return one;
+}
+
+double Reductions::piece_s(const TimedCollective& collective, const std::vector<int>& leaders,
+                           int64_t elements, int64_t element_bytes, const WireBytes& bytes) const {
+  const auto key =
+      std::tuple(collective.name, collective.grid, Size{leaders, elements, element_bytes});
+  if (!piece_s_.contains(key)) {
+    CollectiveConfig config = collective_config(leaders, elements, cluster_);
+    config.grid = collective.grid;
+    piece_s_[key] =
+        time_program(make_collective(collective.name, config), leaders, cluster_, bytes).seconds;
+  }
+  return piece_s_[key];
 }
 
 std::optional<TimedCollective> Reductions::fastest_fit(int num_members,
@@ -131,7 +147,7 @@ std::optional<TimedCollective> Reductions::fastest_fit(int num_members,
 
 TimedCollective Reductions::choose(const std::vector<int>& leaders, int64_t elements,
                                    int64_t element_bytes) const {
-  const auto key = std::pair(leaders, std::pair(elements, element_bytes));
+  const Size key{leaders, elements, element_bytes};
   const std::lock_guard lock(mutex_);
   const auto found = known_.find(key);
   if (found != known_.end()) {

@@ -9,7 +9,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
-#include <utility>
+#include <tuple>
 #include <vector>
 
 #include "millrace/base/document.h"
@@ -53,6 +53,11 @@ class Reductions {
   double seconds(const std::vector<int>& ranks, double bytes) const;
 
  private:
+  using Size = std::tuple<std::vector<int>, int64_t, int64_t>;  // the arguments of choose()
+
+  // These two need the lock.
+  double piece_s(const TimedCollective& collective, const std::vector<int>& leaders,
+                 int64_t elements, int64_t element_bytes, const WireBytes& bytes) const;
   TimedCollective time_one(const std::vector<int>& leaders, int64_t elements,
                            int64_t element_bytes) const;
   std::optional<TimedCollective> fastest_fit(int num_members,
@@ -65,8 +70,10 @@ class Reductions {
   const std::shared_ptr<const Codec> codec_;
   const std::vector<CollectiveFit> fits_;
   mutable std::mutex mutex_;
-  mutable std::map<std::pair<std::vector<int>, std::pair<int64_t, int64_t>>, TimedCollective>
-      known_;
+  mutable std::map<Size, TimedCollective> known_;
+  // Of single pieces: a program for 1,024 members has millions of operations.
+  mutable std::map<Size, TimedCollective> fastest_;
+  mutable std::map<std::tuple<std::string, std::vector<int>, Size>, double> piece_s_;
 };
 
 }  // namespace millrace

@@ -49,6 +49,17 @@ TEST(Reductions, LargeOnesGoPieceByPiece) {
   EXPECT_NEAR(native.seconds({0, 1}, 2.5 * piece), 2e-3 + 2.5 * piece / 1e8, 1e-9);
 }
 
+// Timed one by one, these pieces would be billions of operations.
+TEST(Reductions, HugeOnesAreTimedFromOnePieceOrInClosedForm) {
+  constexpr double kPieces = 100'000;
+  const double piece = static_cast<double>(kPieceBytes);
+  const Reductions ring(cluster_of(1, 64), 64, 64, "ring");
+  EXPECT_NEAR(ring.seconds(all_ranks(64), kPieces * piece) / kPieces,
+              126 * (1e-3 + piece / 64 / 1e8), 1e-9);
+  const Reductions native(cluster_of(1, 1024), 1024, 1024, "native");
+  EXPECT_NEAR(native.seconds(all_ranks(1024), 1024 * piece), 2046 * (1e-3 + piece / 1e8), 1e-9);
+}
+
 TEST(Reductions, RanksOfAProcessSumBeforeAndAreHandedTheResult) {
   const Cluster cluster = cluster_of(2, 2);
   const Reductions reductions(cluster, 4, 2, "ring");
