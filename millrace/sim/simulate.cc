@@ -402,6 +402,9 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     if (!run.overlaps) {
       cost.pieces.clear();
     }
+    if (run.keeps_weight_casts && plan.shard != Shard::kZero3) {
+      cost.workspace_bytes += cost.parameter_bytes / 2 * (schedule.flush ? 1 : 2);
+    }
   }
   input.batch = static_cast<double>(batch);
   input.rule_options = plan.rule_options;
@@ -415,6 +418,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.link_bytes = link_bytes(plan, profile, links, samples);
   input.link_codecs = choose_link_codecs(run.boundary_codec, input);
   input.all_reduce_s = run.all_reduce_s;
+  input.pairwise_shards = run.pairwise_shards;
   input.on_demand = run.on_demand;
   input.slowdown = run.slowdown;
   input.load = std::move(load);

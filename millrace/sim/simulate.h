@@ -123,6 +123,8 @@ struct SimulationInput {
   // and each counts its share of their one optimizer state.
   bool shares_updates = false;
   PlanLoad load{};  // how each microbatch differs from `costs`
+  // Even on different machines, ZeRO replicas exchange shards pairwise, as emulated devices do.
+  bool pairwise_shards = false;
 };
 
 // One world rank. Of an idle rank everything is 0 but bubble_fraction, which is 1 when there is a
@@ -191,8 +193,9 @@ std::vector<MemoryUse> memory_by_rank(const Simulation& simulation);  // the pea
 // peer's RECV; a weight version from the start of the STEP that makes it to the end of its last
 // reader (in place when the old one has none left).
 //
-// Sharded stages (see schedule/shard.h) have no rule. GATHER and REDUCE send every other replica
-// its part over the links that tensors take, and end when all parts are here; where the speed of
+// Sharded stages (see schedule/shard.h) have no rule. Between machines, GATHER and REDUCE are rings
+// with half the bytes and time of an all-reduce. Within one, they send every other replica
+// its part over the links that tensors take, and end when all parts are here. Where the speed of
 // reductions was measured (the cluster's all-reduce, or all_reduce_s), they start when the last
 // replica asks and take half of such a reduction's time. Replicas hold 1/P of what is sharded; the
 // rest is there from the start of a GATHER to the end of its FREE, and of gradients from the start
@@ -242,6 +245,8 @@ struct PlanSimulation {
   bool has_buckets = false;
   // Null: all microbatches are equal. Shared, because planners copy their requests.
   std::shared_ptr<const MicrobatchLoad> load{};
+  bool pairwise_shards = false;
+  bool keeps_weight_casts = false;  // in 16 bits, as under mixed precision on a device
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

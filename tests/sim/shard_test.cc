@@ -32,11 +32,12 @@ LoweredSchedule units(int chunks, int replicas, int microbatches, Shard shard) {
 }
 
 Simulation run(const LoweredSchedule& lowered, const Cluster& cluster, int optimizer_buffers,
-               int64_t num_steps = 1) {
+               int64_t num_steps = 1, bool pairwise = false) {
   const std::vector<StageCost> costs(static_cast<std::size_t>(lowered.num_stages),
                                      stage(1, 2, 0, kUnit));
   SimulationInput input{.lowered = lowered, .costs = costs, .cluster = cluster};
   input.num_steps = num_steps;
+  input.pairwise_shards = pairwise;
   input.optimizer_buffers = optimizer_buffers;
   return simulate(input);
 }
@@ -74,7 +75,8 @@ TEST(SimulatedShards, MemoryIsThatOfTheFormulas) {
   }
 }
 
-// Up to 16 replicas the messages are timed one by one, and above that by the busiest link.
+// Up to 16 replicas, pairwise messages are timed one by one, and above that by the busiest link.
+// In a ring, each shard but one crosses that link once.
 TEST(SimulatedShards, AnExchangeTakesTheTimeOfTheBusiestLink) {
   constexpr double kHostLink = 1000;  // bytes per second
   for (const int per_host : {8, 12}) {
@@ -82,8 +84,11 @@ TEST(SimulatedShards, AnExchangeTakesTheTimeOfTheBusiestLink) {
     cluster.levels.push_back(network(2, kHostLink, 0).levels.front());
     const int replicas = 2 * per_host;
     const double exchange_s = 1.0 * per_host * per_host * kUnit / replicas / kHostLink;
-    EXPECT_NEAR(run(units(1, replicas, 1, Shard::kZero1), cluster, 1).trace.window_s,
-                3 + 2 * exchange_s, 1e-9)
+    const LoweredSchedule lowered = units(1, replicas, 1, Shard::kZero1);
+    const double ring_s = (replicas - 1.0) * kUnit / replicas / kHostLink;
+    EXPECT_NEAR(run(lowered, cluster, 1).trace.window_s, 3 + 2 * ring_s, 1e-9) << replicas;
+    EXPECT_NEAR(run(lowered, cluster, 1, 1, /*pairwise=*/true).trace.window_s, 3 + 2 * exchange_s,
+                1e-9)
         << replicas;
   }
 }

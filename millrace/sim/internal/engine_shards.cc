@@ -82,8 +82,7 @@ std::optional<double> Engine::shard_reduction_s(const std::vector<int>& ranks, d
   return all_reduce_s(ranks, bytes) / 2;
 }
 
-// In an all-gather each replica sends all others its shard of the weights. In a reduce-scatter it
-// sends every other one that one's shard of its gradient. Both go unit by unit.
+// All-gathers and reduce-scatters go unit by unit, around a ring or between all pairs of replicas.
 std::optional<Engine::ShardTraffic> Engine::exchange_shards(int rank) {
   const Action& action = next_action(rank).action;
   const StageCost& cost = input_.costs[action.stage];
@@ -113,7 +112,11 @@ std::optional<Engine::ShardTraffic> Engine::exchange_shards(int rank) {
     state.shard_start_s = state.clock_s;
     ++meeting.num_asked;
     meeting.start_s = std::max(meeting.start_s, state.clock_s);
-    const bool times_messages = num_ranks <= kMaxTimedReplicas || !input_.cluster.links.empty();
+    const int machine = input_.cluster.levels.front().size;
+    const bool is_ring =
+        !input_.pairwise_shards && ranks.front() / machine != ranks.back() / machine;
+    const bool times_messages =
+        !is_ring && (num_ranks <= kMaxTimedReplicas || !input_.cluster.links.empty());
     for (std::size_t member = 0; times_messages && member < ranks.size(); ++member) {
       if (ranks[member] == rank) {
         continue;
@@ -126,8 +129,12 @@ std::optional<Engine::ShardTraffic> Engine::exchange_shards(int rank) {
       meeting.parts_here_s[member] = std::max(meeting.parts_here_s[member], arrival_s);
     }
     if (meeting.num_asked == num_ranks) {
-      if (!times_messages) {
-        const auto sent = static_cast<double>((count.gathers + count.reductions) * bytes);
+      const auto sent = static_cast<double>((count.gathers + count.reductions) * bytes);
+      if (is_ring) {
+        const double ring_s = rounds * all_reduce_s(ranks, sent / rounds) / 2;
+        std::ranges::fill(meeting.parts_here_s,
+                          links_.reduce(ranks, meeting.start_s, sent / 2, ring_s));
+      } else if (!times_messages) {
         std::ranges::fill(
             meeting.parts_here_s,
             meeting.start_s + all_to_all_s(input_.cluster, ranks, sent / num_ranks, rounds));

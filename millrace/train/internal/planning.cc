@@ -581,6 +581,9 @@ PlanSimulation Planning::of_this_run() const {
   run.fuses_updates = train().device.starts_with("cpu") && !job_.emulation &&
                       parallel().cluster == "auto" && !updates_whole_matrices(train());
   run.load = job_.load;
+  run.pairwise_shards = !run.all_reduce_s;  // threads and emulated links have no backend
+  run.keeps_weight_casts =
+      !train().device.starts_with("cpu") && train().precision != Precision::kFull;
   run.has_buckets = parallel().bucket_bytes.value_or(0) > 0;
   run.boundary_codec = boundary_codec_of(parallel());
   for (int rank = 0; rank < parallel().workers; ++rank) {
