@@ -1,0 +1,155 @@
+#!/usr/bin/env python3
+"""Makes the tables of docs/scaling.md: what process 0 and the median process send, write and keep open.
+
+Real processes train under torchrun on this host, with a fixed batch per replica. 1,024 are simulated.
+Nothing is timed. MILLRACE names the program (default: build/release/bin/millrace).
+"""
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).absolute().parents[1]
+PAGE = ROOT / "docs/scaling.md"
+STEPS, REPLICA_BATCH, DEPTH, WIDTH = 8, 32, 8, 512
+TIMEOUT_S = 900
+
+LAYOUTS: dict[str, dict[str, Any]] = {
+    "data-parallel": {"plan": "data-parallel", "bucket_bytes": 2 << 20},
+    "zero-3": {"plan": "data-parallel", "shard": "zero-3"},
+    "two-stages": {"plan": "equal-layers", "stages": 2, "microbatches": 2, "shard": "zero-1"},
+}
+SIMULATED_PLANS = {
+    "auto": ["--planner=auto", "--schedule=1f1b", "--rule=bsp"],
+    "zero-3": ["--planner=data-parallel", "--shard=zero-3", "--recompute=layer"],
+}
+
+Counts = dict[str, list[float]]  # by column, then by process
+
+
+def train(layout: str) -> None:
+    """The work of one process under torchrun."""
+    import torch
+
+    import millrace
+
+    torch.manual_seed(0)
+    replicas = int(os.environ["WORLD_SIZE"]) // LAYOUTS[layout].get("stages", 1)
+    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(DEPTH)))
+    data = torch.utils.data.TensorDataset(*torch.randn(2, STEPS * REPLICA_BATCH * replicas, WIDTH))
+    parallel = LAYOUTS[layout] | {"replicas": replicas, "threads": 1, "timeout_s": TIMEOUT_S}
+    optimizer = torch.optim.AdamW(model.parameters())
+    with millrace.Trainer(model, optimizer, loss=torch.nn.MSELoss(), parallel=parallel, run_dir="run") as run:
+        run.fit(data, epochs=1, batch_size=REPLICA_BATCH * replicas)
+
+
+def output_of(command: list[str], folder: Path) -> str:
+    variables = {"MILLRACE_CACHE": str(folder / "cache"), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    # timeout(1) sends SIGTERM first, on which torchrun ends its workers.
+    limited = ["timeout", "--foreground", "--kill-after=60", str(TIMEOUT_S), *command]
+    done = subprocess.run(
+        limited, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    if done.returncode != 0:
+        sys.exit(f"{' '.join(command)} ended with status {done.returncode}:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def count_real(layout: str, processes: int, folder: Path) -> Counts:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    script = [str(Path(__file__).absolute()), f"--worker={layout}"]
+    output_of([*torchrun, f"--nproc-per-node={processes}", *script], folder)
+    counters = json.loads((folder / "run/counters.json").read_text())["processes"]
+    return {
+        "MB sent per step": [each["tensor_bytes_sent"] / STEPS / 1e6 for each in counters],
+        "MB received per step": [each["tensor_bytes_received"] / STEPS / 1e6 for each in counters],
+        "MB per checkpoint": [each["checkpoint_bytes_written"] / 1e6 for each in counters],
+        "threads": [each["threads"] for each in counters],
+        "sockets": [each["sockets"] for each in counters],
+    }
+
+
+def transfer_threads(actions: list[str]) -> int:
+    """Of a rank under ZeRO: two for each pipeline peer, and one for each stage's collectives."""
+    text = " ".join(actions)
+    return 2 * len(set(re.findall(r"[<>](\d+)", text))) + len(set(re.findall(r"(\d+)REDUCE", text)))
+
+
+def count_simulated(name: str, folder: Path) -> tuple[dict[str, str], Counts]:
+    """The plan's description, and its counts."""
+    program = str(Path(os.environ.get("MILLRACE", ROOT / "build/release/bin/millrace")).absolute())
+    profile = output_of([sys.executable, str(ROOT / "examples/llama_profile.py")], folder)
+    (folder / "llama.json").write_text(profile)
+    common = [f"--cluster={ROOT}/examples/1024_devices.toml", "--batch=1024", "--optimizer-buffers=2"]
+    output_of([program, "plan", "llama.json", *common, *SIMULATED_PLANS[name], "-o", "plan.json"], folder)
+    simulate = [program, "simulate", "plan.json", "--profile=llama.json", "--trace=trace.json", "--json"]
+    result = json.loads(output_of([*simulate, *common], folder))
+    plan, trace = (json.loads((folder / file).read_text()) for file in ("plan.json", "trace.json"))
+    replicas = max(len(stage["ranks"]) for stage in plan["stages"])
+    ranks = [rank["events"] for rank in trace["ranks"]]
+    sent = [sum(e.get("bytes", 0) for e in events if "RECV" not in e["action"]) for events in ranks]
+    description = {
+        "plan": f"`{name}`",
+        "stages x replicas": f"{len(plan['stages'])} x {replicas}, `{plan['shard']}`",
+        "step": f"{result['step_s']:.1f} s",
+        "peak memory": f"{max(rank['memory']['total_bytes'] for rank in result['ranks']) / 1e9:.1f} GB",
+    }
+    return description, {
+        "GB sent per step": [each / trace["num_steps"] / 1e9 for each in sent],
+        "transfer threads": [transfer_threads([event["action"] for event in events]) for events in ranks],
+    }
+
+
+def table(rows: list[tuple[dict[str, str], Counts]]) -> str:
+    header = [*rows[0][0], *rows[0][1]]
+    lines = [header, ["---"] * len(header)]
+    for description, counts in rows:
+        pairs = [f"{values[0]:.3g} / {statistics.median(values):.3g}" for values in counts.values()]
+        lines.append([*description.values(), *pairs])
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+
+
+def publish(name: str, text: str) -> None:
+    begin, end = f"<!-- begin {name} -->\n", f"<!-- end {name} -->\n"
+    page = PAGE.read_text()
+    PAGE.write_text(f"{page[: page.index(begin)]}{begin}\n{text}\n{page[page.index(end) :]}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--processes", nargs="+", type=int, default=[4, 8, 16])
+    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
+    parser.add_argument("--publish", action="store_true", help="write the tables into docs/scaling.md")
+    parser.add_argument("--worker", choices=LAYOUTS, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.worker:
+        train(args.worker)
+        return
+    if any(count < 2 or count % 2 for count in args.processes):
+        parser.error("the numbers of processes must be even, and at least 2")
+    with tempfile.TemporaryDirectory() as parent:
+
+        def folder() -> Path:
+            return Path(tempfile.mkdtemp(dir=parent))
+
+        simulated = [count_simulated(name, folder()) for name in SIMULATED_PLANS]
+        counted = [
+            ({"layout": layout, "processes": str(count)}, count_real(layout, count, folder()))
+            for layout in args.layouts
+            for count in args.processes
+        ]
+    for name, rows in (("counted", counted), ("simulated", simulated)):
+        print(table(rows))
+        if args.publish:
+            publish(name, table(rows))
+
+
+if __name__ == "__main__":
+    main()
