@@ -100,7 +100,7 @@ class World {
   virtual void tell(int process, const std::string& text) = 0;
   virtual void listen(Listener listener) = 0;
 
-  // Who waits at this moment, in receive(): who takes whatever comes waits for nobody. Any thread.
+  // Who waits at this moment, in receive() or a collective, but not in receive_any(). Any thread.
   virtual std::vector<RankWait> waits() const = 0;
 
   bool spans_processes() const { return num_processes() > 1; }

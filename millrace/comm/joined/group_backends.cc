@@ -83,13 +83,13 @@ std::unique_ptr<PendingCollective> GroupBackends::start(const BackendCall& call,
                  : host_->start(placed);
   const Transfer transfer{monotonic_s() - start_s,
                           call.sent_bytes(place.member, place.num_members)};
-  return std::make_unique<StartedCollective>(transfer,
-                                             [wait, output = call.output, result = placed.output] {
-                                               wait();
-                                               if (!result.is_same(output)) {
-                                                 queue_copy(output, result);
-                                               }
-                                             });
+  return std::make_unique<StartedCollective>(
+      transfer, [this, wait, output = call.output, result = placed.output] {
+        setup_.run_wait(wait);
+        if (!result.is_same(output)) {
+          queue_copy(output, result);
+        }
+      });
 }
 
 }  // namespace millrace

@@ -2,6 +2,7 @@
 // go to the world's device backend, or are staged on the host. For one thread at a time.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <vector>
 
@@ -18,6 +19,7 @@ class GroupBackends {
     BackendGroup::Options host;          // connected at its first call
     DeviceTransfers* devices = nullptr;  // if the world has a device backend
     DeviceTransfers::GroupMaximum maximum;
+    std::function<void(const BackendGroup::Wait&)> run_wait;  // so that the world can report stalls
   };
 
   GroupBackends(Setup setup, const AbortFlag& abort, ProcessCounters& counters);

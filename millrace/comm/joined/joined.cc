@@ -184,7 +184,7 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
       local_ = own_.inner().group(local, stage);
     }
     index_ = position_in(leaders_, leader_);
-    set_up_backends();
+    set_up_backends(stage);
     const std::lock_guard lock(own_.state().groups_mutex);
     choose_ = own_.state().options.choose;
     if (stage != Communicator::kNoStage) {
@@ -252,7 +252,7 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
   }
 
  private:
-  void set_up_backends() {
+  void set_up_backends(int stage) {
     State& state = own_.state();
     GroupBackends::Setup setup;
     setup.processes = processes_;
@@ -262,6 +262,14 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
     setup.host.members = describe_processes(processes_);
     setup.devices = state.devices.get();
     setup.maximum = [this](std::vector<int64_t> values) { return maximum(std::move(values)); };
+    // On a ring, a member waits for the one before it.
+    const RankWait entry{
+        .rank = own_.rank(),
+        .from = index_ == 0 ? leaders_.back() : leaders_[static_cast<std::size_t>(index_ - 1)],
+        .tag = {.kind = kProgramMessage, .stage = stage}};
+    setup.run_wait = [&state, entry](const BackendGroup::Wait& wait) {
+      state.run_listed(entry, wait);
+    };
     wire_has_backend_ = setup.host.connect != nullptr;
     offers_backend_ = state.sums == Sums::kBackend && leaders_.size() == ranks_.size();
     backends_ =

@@ -1,6 +1,7 @@
 #include "millrace/comm/joined/state.h"
 
 #include <ATen/ops/empty.h>
+#include <c10/util/ScopeExit.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -280,6 +281,17 @@ void JoinedWorld::State::on_silent(int process, const std::string& what) {
   wake_barrier(process == 0);
 }
 
+void JoinedWorld::State::run_listed(const RankWait& entry, const std::function<void()>& wait) {
+  std::unique_lock lock(listed_mutex);
+  const auto listed = listed_waits.emplace(listed_waits.end(), entry, monotonic_s());
+  lock.unlock();
+  const auto removal = c10::make_scope_exit([&] {
+    lock.lock();
+    listed_waits.erase(listed);
+  });
+  wait();
+}
+
 void JoinedWorld::State::abort(const Error& cause) {
   inner.abort(cause);
   wake_barrier(false);
@@ -422,6 +434,10 @@ std::vector<RankWait> JoinedWorld::waits() const {
     if (process != this->process()) {
       wait.last_heard_s = monotonic_s() - state_->last_heard_s[static_cast<std::size_t>(process)];
     }
+  }
+  const std::lock_guard lock(state_->listed_mutex);
+  for (const auto& [entry, start_s] : state_->listed_waits) {
+    waits.emplace_back(entry).waited_s = monotonic_s() - start_s;
   }
   return waits;
 }

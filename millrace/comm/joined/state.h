@@ -5,6 +5,7 @@
 #include <atomic>
 #include <condition_variable>
 #include <functional>
+#include <list>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -12,6 +13,7 @@
 #include <set>
 #include <string>
 #include <tuple>
+#include <utility>
 #include <vector>
 
 #include "millrace/comm/inproc/inproc.h"
@@ -47,6 +49,8 @@ struct JoinedWorld::State final : public WireListener {
   // A program's message to a rank here may be received straight into `part`, until it is forgotten.
   void land(int to, int from, const MessageTag& tag, const at::Tensor& part);
   void forget_landing(int to, int from, const MessageTag& tag);
+  // Runs `wait`, and lists it in waits() meanwhile.
+  void run_listed(const RankWait& entry, const std::function<void()>& wait);
   void abort(const Error& cause);
   std::string describe(int process) const;  // "process 2 (ranks 4, 5) on node7"
   int process_of(int rank) const;
@@ -82,6 +86,9 @@ struct JoinedWorld::State final : public WireListener {
   // To, from, lane, stage, microbatch, tensor.
   using Place = std::tuple<int, int, uint16_t, int, int64_t, int>;
   std::map<Place, at::Tensor> landings;
+
+  std::mutex listed_mutex;
+  std::list<std::pair<RankWait, double>> listed_waits;  // with their starts
 
   std::mutex groups_mutex;
   // By lane, stage, ranks, rank.

@@ -247,8 +247,14 @@ Error end_of_lone_gather(double timeout_s, const std::function<void(Worlds&)>& e
     return group;
   });
   const auto pending = groups[0]->backend()->start_all_gather(at::ones({2}), at::ones({1}));
+  auto end = std::async(std::launch::async, [&] { return caught([&] { pending->wait(); }); });
+  std::vector<RankWait> waits;
+  while (waits.empty() && end.wait_for(std::chrono::milliseconds(1)) != std::future_status::ready) {
+    waits = worlds[0]->waits();
+  }
+  EXPECT_THAT(waits, ::testing::ElementsAre(::testing::Field(&RankWait::from, 1)));
   event(worlds);
-  return caught([&] { pending->wait(); });
+  return end.get();
 }
 
 TEST(JoinedBackend, AGlooCollectiveEndsWithAnAbortALossOrItsDeadline) {
