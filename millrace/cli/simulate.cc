@@ -75,7 +75,8 @@ AllReduceSeconds chosen_all_reduce_s(const SimulateArgs& args, const Cluster& cl
   ParallelConfig config;
   config.codec = args.codec;
   const auto reductions = std::make_shared<const Reductions>(
-      cluster, num_ranks, num_ranks, args.collective.empty() ? config.collective : args.collective,
+      cluster, num_ranks, num_ranks,
+      args.collective.empty() || args.collective == "fastest" ? config.collective : args.collective,
       args.codec == "none" ? nullptr : make_codec(config));
   return [reductions](const std::vector<int>& ranks, double bytes) {
     return reductions->seconds(ranks, bytes);

@@ -49,7 +49,7 @@ class Checker {
     at("parallel", "codec", [&] { make_codec(parallel()); });
     at("parallel", "boundary_codec", [&] { check_boundary_codec(config_); });
     at("parallel", "collective", [&] {
-      if (parallel().collective != "auto") {
+      if (parallel().collective != "auto" && parallel().collective != "fastest") {
         find_collective(parallel().collective);
       }
     });

@@ -401,6 +401,7 @@ Plan plan_from(const Document& document) {
   plan.bucket_bytes =
       bounded_count(reader, "bucket_bytes", 0, std::numeric_limits<int64_t>::max(), 0);
   plan.threads = static_cast<int>(bounded_count(reader, "threads", 1, kThreadLimit, 1));
+  plan.backend_collectives = reader.boolean("backend_collectives", false);
   plan.objective_s = reader.quantity("objective_s", 0.0);
   plan.minibatch_s = reader.quantity("minibatch_s", 0.0);
   plan.data_parallel_minibatch_s = reader.quantity("data_parallel_minibatch_s", 0.0);
@@ -476,6 +477,9 @@ Value to_value(const Plan& plan) {
   }
   if (plan.bucket_bytes > 0) {
     root.set("bucket_bytes", Value::of(plan.bucket_bytes));
+  }
+  if (plan.backend_collectives) {
+    root.set("backend_collectives", Value::of(true));
   }
   root.set("workers", Value::of(plan.workers));
   if (plan.threads > 1) {

@@ -106,6 +106,8 @@ struct Plan {
   GraphPlan graph{};
   // Under schedule ppll: the most minibatches that a stage has sent and the next has not finished.
   int queue_depth = kDefaultQueueDepth;
+  // Set by a run: between processes it uses the backend's collectives, and not sums in rank order.
+  bool backend_collectives = false;
 
   int num_stages() const { return static_cast<int>(stages.size()); }
   int num_used_ranks() const;

@@ -236,6 +236,9 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
   // As the references, whose bits are compared.
   verified.parallel.threads = 1;
   verified.parallel.auto_workers = false;
+  if (verified.parallel.collective == "auto") {
+    verified.parallel.collective = "fastest";  // ZeRO then sums in rank order
+  }
   if (!options.as_configured) {
     verified.train.dtype = "float64";
     verified.parallel.codec = "none";

@@ -178,17 +178,17 @@ Cluster Measurements::cluster() {
       }));
 }
 
-std::vector<CollectiveFit> Measurements::collectives() {
+std::vector<CollectiveFit> Measurements::collectives(const std::string& collective) {
   if (options_.world->engine() == "nccl") {
     return {};  // the fits are of host tensors, so the measured links predict better
   }
-  return collective_fits_from(shared(
-      [] { return std::optional<Value>(); },
-      [&] {
-        options_.callback.on_detail("measuring collectives between processes");
-        return to_value(measure_collectives(*options_.world, job_.config.parallel.collective,
-                                            job_.cluster.levels.back().bandwidth_bytes_per_s));
-      }));
+  return collective_fits_from(
+      shared([] { return std::optional<Value>(); },
+             [&] {
+               options_.callback.on_detail("measuring collectives between processes");
+               return to_value(measure_collectives(
+                   *options_.world, collective, job_.cluster.levels.back().bandwidth_bytes_per_s));
+             }));
 }
 
 SharedCores Measurements::shared_cores() const {

@@ -30,7 +30,7 @@ class Measurements {
   // Hand-over and reduction between the workers.
   Cluster cluster();
   // All-reduces between the processes, each collective at two sizes.
-  std::vector<CollectiveFit> collectives();
+  std::vector<CollectiveFit> collectives(const std::string& collective);
   // The cores of the leading process, whose times stand for all, and the ranks that run on them.
   SharedCores shared_cores() const;
   // Of the model at so many samples at a time, as many ranks busy here as the plan uses. It is

@@ -74,7 +74,7 @@ std::vector<std::string> codec_notes(const ResolvedRun& run) {
         "codec {} has no effect: {}{}", config.codec, reason,
         could_compress ? "; to compress what stages send each other, set boundary_codec" : ""));
   }
-  const bool names_collective = config.collective != "auto";
+  const bool names_collective = config.collective != "auto" && config.collective != "fastest";
   if (names_collective && !sums_between_processes(run)) {
     notes.push_back(fmt::format("collective {} has no effect: {}", config.collective,
                                 why_no_gradient_is_encoded(run)));
