@@ -20,6 +20,10 @@ bool is_on_one_torchrun_host(const WorldPlace& place, const GetVariable& get) {
   return local != nullptr && std::to_string(place.num_processes) == local;
 }
 
+bool allows_nccl(const ParallelConfig& parallel) {
+  return !parallel.replicates() && parallel.link_delay_s == 0;
+}
+
 }  // namespace
 
 int count_nccl_gpus(const RunConfig& config) {
@@ -52,7 +56,7 @@ LaunchOptions with_gpu_defaults(LaunchOptions options, const RunConfig& config, 
     processes = options.processes.value_or(1);
     has_enough_gpus = processes <= num_gpus;
   }
-  if (options.backend.empty() && place.engine != "mpi" && !config.parallel.replicates() &&
+  if (options.backend.empty() && place.engine != "mpi" && allows_nccl(config.parallel) &&
       processes > 1 && has_enough_gpus && workers.value_or(processes) == processes) {
     options.backend = "nccl";
   }

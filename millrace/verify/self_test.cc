@@ -65,6 +65,10 @@ class SelfTestRun {
     setup.model = &model_;
     setup.world = world;
     setup.plan = even_plan(test);
+    if (auto* joined = dynamic_cast<JoinedWorld*>(world)) {  // as under collective = "auto"
+      setup.plan.backend_collectives = true;
+      joined->reduce_by({}, nullptr, Sums::kBackend);
+    }
   }
   SelfTestRun(const SelfTestRun&) = delete;
   SelfTestRun& operator=(const SelfTestRun&) = delete;
@@ -276,6 +280,8 @@ const std::vector<SelfTestCheck>& self_test_checks() {
       training_check("token-layers", {.model = &internal::token_test_model, .stages = 2}),
       training_check("checkpoint", {.stages = 2, .configure = &use_adamw, .resumes = true}),
       training_check("processes-pipeline", {.stages = 2}, 2),
+      training_check("processes-stashing",
+                     {.stages = 2, .schedule = "pipedream", .microbatches = 1}, 2),
       training_check("processes-data-parallel", {.replicas = 2, .configure = &use_clipping}, 2),
       training_check("processes-zero-3", {.replicas = 2, .shard = Shard::kZero3}, 2),
       {.name = "processes-links", .run = &check_links, .processes = 2, .needs_device = true},

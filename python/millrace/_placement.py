@@ -8,6 +8,8 @@ from . import _native
 from ._config import Config, Table
 from ._devices import device_of
 
+_GLOO_KEYS = ("chain_replication_steps", "global_replication_steps", "link_delay_s")
+
 
 def place_trainer(
     model: torch.nn.Module,
@@ -31,8 +33,8 @@ def place_trainer(
     if config.train.get("device") != "cuda":
         return config.train, processes or 1, backend
     is_stated = workers > 1 or config.parallel.keys() & {"workers", "stages", "replicas"}
-    if config.parallel.get("chain_replication_steps") or config.parallel.get("global_replication_steps"):
-        backend = backend or "gloo"  # the processes cannot regroup under NCCL
+    if any(map(config.parallel.get, _GLOO_KEYS)):
+        backend = backend or "gloo"
     tables = {
         "parallel": {"workers": workers if is_stated else "auto"},
         "train": {"device": "cuda", "batch": config.train.get("batch", 1 << 30)},

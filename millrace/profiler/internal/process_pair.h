@@ -31,7 +31,10 @@ class ProcessPair {
   SendCost send_cost(double bandwidth_bytes_per_s);
 
  private:
-  MessageTag next_tag() { return {200, 0, number_++}; }
+  // Only kinds below 200 take a device backend.
+  MessageTag next_tag() {
+    return device_.is_cpu() ? MessageTag{200, 0, number_++} : MessageTag{123, 0, number_++};
+  }
   double round_trips_s(const at::Tensor& load, int rounds, bool same_back);
   at::Tensor ones(int64_t elements) const;
   void meet();
