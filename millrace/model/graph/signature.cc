@@ -9,6 +9,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/model/graph/additive_statistics.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/graph_reader.h"
 #include "millrace/model/graph/sample_shape.h"
@@ -33,6 +34,15 @@ std::vector<int64_t> symbol_values_of(const Batch& microbatch) {
   const at::Tensor& values = microbatch.extra.back();
   const int64_t* first = values.const_data_ptr<int64_t>();
   return std::vector<int64_t>(first, first + values.numel());
+}
+
+Batch assemble_microbatch(Tensors tensors, const Tensors& statistics,
+                          const std::vector<int64_t>& sizes) {
+  tensors.insert(tensors.end(), statistics.begin(), statistics.end());
+  tensors.push_back(at::tensor(sizes, at::kLong));
+  return {tensors.front(),
+          at::tensor({sizes[kMicrobatchSymbol], sizes[kWholeBatchSymbol]}, at::kLong),
+          Tensors(tensors.begin() + 1, tensors.end())};
 }
 
 // Per row of a boolean matrix, the position after its last true element; 0 if it has none.
@@ -110,6 +120,8 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
                                ? internal::read_graph(manifest.object("statistics"), scope)
                                : Graph();
   statistics_ = std::make_shared<CompiledGraph>(statistics);
+  has_additive_statistics_ =
+      statistics.outputs.empty() || internal::are_additive_statistics(*manifest.raw("statistics"));
   statistics_values_.resize(scope.values.size());
   for (std::size_t i = 0; i < statistics.outputs.size(); ++i) {
     value_names_.push_back(fmt::format("statistic.{}", i));
@@ -233,22 +245,63 @@ std::vector<int64_t> BatchSignature::sizes_of(const Tensors& tensors) const {
   return sizes;
 }
 
+Tensors BatchSignature::as_inputs(Tensors tensors) const {
+  for (std::size_t i = 0; i < inputs_.size(); ++i) {
+    tensors[i] = tensors[i].to(inputs_[i].dtype).contiguous();
+  }
+  return tensors;
+}
+
+Tensors BatchSignature::run_statistics(const Tensors& inputs,
+                                       const std::vector<int64_t>& sizes) const {
+  Tensors values = statistics_values_;
+  std::ranges::copy(inputs, values.begin());
+  return statistics_->run(values, sizes);
+}
+
 Batch BatchSignature::microbatch(const Batch& whole, int64_t first, int64_t count) const {
   const internal::NativeGuard guard;
   Tensors tensors = tensors_of(whole);
   std::vector<int64_t> sizes = sizes_of(tensors);
-  Tensors values = statistics_values_;
+  tensors = as_inputs(std::move(tensors));
+  const Tensors statistics = run_statistics(tensors, sizes);
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
-    values[i] = tensors[i].to(inputs_[i].dtype).contiguous();
-    tensors[i] = has_samples(i) ? values[i].narrow(0, first, count) : values[i];
-  }
-  for (at::Tensor& statistic : statistics_->run(values, sizes)) {
-    tensors.push_back(std::move(statistic));
+    if (has_samples(i)) {
+      tensors[i] = tensors[i].narrow(0, first, count);
+    }
   }
   sizes[kMicrobatchSymbol] = count;
-  tensors.push_back(at::tensor(sizes, at::kLong));
-  return {tensors.front(), at::tensor({count, sizes[kWholeBatchSymbol]}, at::kLong),
-          Tensors(tensors.begin() + 1, tensors.end())};
+  return assemble_microbatch(std::move(tensors), statistics, sizes);
+}
+
+std::vector<int64_t> BatchSignature::symbols_of_rows(const Batch& rows) const {
+  std::vector<int64_t> sizes = bind(tensors_of(rows));
+  sizes[kMicrobatchSymbol] = sizes[kWholeBatchSymbol] = 0;
+  return sizes;
+}
+
+bool BatchSignature::accepts(std::vector<int64_t> sizes, int64_t whole_samples) const {
+  if (sizes.size() != symbols_.size()) {
+    return false;
+  }
+  sizes[kMicrobatchSymbol] = sizes[kWholeBatchSymbol] = whole_samples;
+  return guards_hold(sizes);
+}
+
+Tensors BatchSignature::statistics_of(const Batch& rows) const {
+  const internal::NativeGuard guard;
+  const Tensors tensors = tensors_of(rows);
+  const std::vector<int64_t> sizes = bind(tensors);
+  return run_statistics(as_inputs(tensors), sizes);
+}
+
+Batch BatchSignature::microbatch_of_rows(const Batch& rows, const Tensors& statistics,
+                                         int64_t whole_samples) const {
+  const internal::NativeGuard guard;
+  const Tensors tensors = tensors_of(rows);
+  std::vector<int64_t> sizes = bind(tensors);
+  sizes[kWholeBatchSymbol] = whole_samples;
+  return assemble_microbatch(as_inputs(tensors), statistics, sizes);
 }
 
 std::size_t BatchSignature::mask_index() const {

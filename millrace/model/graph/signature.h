@@ -46,6 +46,19 @@ class BatchSignature {
   // The inputs() of the result are the tensors of specs(). Its target is [count, whole's samples].
   Batch microbatch(const Batch& whole, int64_t first, int64_t count) const;
 
+  // For a batch whose rows are in several processes. Only accepts() evaluates the guards.
+  //
+  // The value of each symbol, with 0 for the numbers of samples. Throws as check_inputs() does.
+  std::vector<int64_t> symbols_of_rows(const Batch& rows) const;
+  // Whether a whole batch of so many such rows fits.
+  bool accepts(std::vector<int64_t> sizes, int64_t whole_samples) const;
+  Tensors statistics_of(const Batch& rows) const;
+  // Whether those of the whole batch are the sums of those of its parts.
+  bool has_additive_statistics() const { return has_additive_statistics_; }
+  // As microbatch(), given the whole batch's statistics.
+  Batch microbatch_of_rows(const Batch& rows, const Tensors& statistics,
+                           int64_t whole_samples) const;
+
   // Whether there is an input "attention_mask" of shape [B, a length that may vary].
   bool has_padding_mask() const;
   // The next two need that mask. `all` is the microbatch() of all samples of a batch.
@@ -76,6 +89,8 @@ class BatchSignature {
   bool guards_hold(const std::vector<int64_t>& sizes) const;
   std::vector<int64_t> bind(const Tensors& tensors) const;
   std::vector<int64_t> sizes_of(const Tensors& tensors) const;
+  Tensors as_inputs(Tensors tensors) const;
+  Tensors run_statistics(const Tensors& inputs, const std::vector<int64_t>& sizes) const;
   [[noreturn]] void reject(const Input& input, const at::Tensor& found,
                            const std::vector<int64_t>& sizes) const;
 
@@ -85,6 +100,7 @@ class BatchSignature {
   std::vector<Guard> guards_;
   std::vector<std::string> value_names_;
   std::shared_ptr<const CompiledGraph> statistics_;
+  bool has_additive_statistics_ = true;
   Tensors statistics_values_;  // the constants in their places; the inputs come first
 };
 
