@@ -9,6 +9,7 @@
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/config/load.h"
+#include "millrace/model/float32_mode.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
@@ -73,6 +74,16 @@ StateDict cloned(StateDict state) {
   return state;
 }
 
+void check_single_steps(const std::string& schedule) {
+  if (!has_flush(*find_schedule(schedule).builtin)) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("step() needs a schedule with a flush, and {} has none; call fit(), or "
+                            "use 1f1b",
+                            schedule))
+        .at_key("parallel.schedule");
+  }
+}
+
 void check_epochs(bool streamed, int64_t epochs) {
   if (!streamed || epochs < 1) {
     throw Error(
@@ -124,6 +135,9 @@ Trainer& Trainer::operator=(Trainer&&) noexcept = default;
 void Trainer::add_callback(const Callback& callback) {
   add_observer(callback);
   set_pausing(true);
+  if (!callback.on_checkpoint.empty()) {
+    set_background_saves(false);
+  }
 }
 
 void Trainer::add_observer(const Callback& callback) {
@@ -145,6 +159,11 @@ void Trainer::add_epoch_callback(const std::function<void(int64_t, int64_t)>& ca
 void Trainer::set_pausing(bool pausing) {
   const auto lock = impl_->lock();
   impl_->control().pauses = pausing;
+}
+
+void Trainer::set_background_saves(bool allowed) {
+  const auto lock = impl_->lock();
+  impl_->control().saves_in_background = allowed;
 }
 
 bool Trainer::pauses() {
@@ -218,21 +237,22 @@ DoneEvent Trainer::fit_until(BatchStream& train, BatchStream* test, int64_t last
 
 double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
   const auto lock = impl_->lock_outside_callbacks("step");
-  const std::string schedule = plan().schedule;
-  if (!has_flush(*find_schedule(schedule).builtin)) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("step() needs a schedule with a flush, and {} has none; call fit(), or "
-                            "use 1f1b",
-                            schedule))
-        .at_key("parallel.schedule");
-  }
+  check_single_steps(plan().schedule);
   const StepInput input{training_batch(batch, impl_->trained_model()), groups};
-  return impl_->guarded([&] { return impl_->step(input); });
+  return impl_->guarded([&] { return impl_->single_steps().step(input); });
+}
+
+double Trainer::step_on(BatchStream& stream) {
+  const auto lock = impl_->lock_outside_callbacks("step");
+  check_single_steps(plan().schedule);
+  check_model_takes(impl_->trained_model(), "a stream");
+  return impl_->guarded([&] { return impl_->single_steps().step_on(stream); });
 }
 
 TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
   const auto lock = impl_->lock_outside_callbacks("try_step");
   plan();
+  const ExactFloat32 exact;
   const StepInput input{training_batch(batch, impl_->trained_model()), groups};
   return impl_->guarded([&] { return impl_->loop().runner().try_step(input); });
 }

@@ -107,6 +107,9 @@ class Trainer {
   // or dynamic load balancing. on_step then lags, and can neither read nor change the training
   // state.
   bool pauses();
+  // Whether fit() may write checkpoints while it trains on; on_checkpoint then comes some steps
+  // later. add_callback() turns this off if the callback has on_checkpoint.
+  void set_background_saves(bool allowed);
   // Early stopping, from a callback or any thread: the running fit() saves and returns normally.
   void request_stop();
 
@@ -132,7 +135,8 @@ class Trainer {
   DoneEvent fit();
   // The same for `epochs` more epochs, on a trainer that was given an example. The calls of a
   // resumed run count from epoch 0 too, and skip what is done. Repeating a stopped call finishes
-  // it. `test` may be null. Of several processes only process 0 reads its streams.
+  // it. `test` may be null. Of several processes only process 0 reads its streams, and sends each
+  // other one the rows that its ranks run.
   DoneEvent fit(BatchStream& train, BatchStream* test, int64_t epochs);
   // The same until position().epoch is `last_epoch`.
   DoneEvent fit_until(BatchStream& train, BatchStream* test, int64_t last_epoch);
@@ -141,7 +145,9 @@ class Trainer {
   // a flush. To an exchange rule each call is a whole epoch.
   // `groups`: see StepInput.
   double step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
-  // The same step under rule bsp, with its gradients. The trainer's state does not change.
+  // The same on the only batch of a stream, which is read as in fit().
+  double step_on(BatchStream& stream);
+  // step() under rule bsp, with its gradients. The trainer's state does not change.
   TrialStep try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
   // The forward and backward passes of a step, without its update. Limited as set_update() is.
   StepGradients compute_gradients(const Batch& batch);

@@ -15,6 +15,13 @@ int64_t num_filled_parts(int64_t samples, int64_t parts, int64_t least_samples) 
   return std::clamp<int64_t>(samples / least_samples, 1, parts);
 }
 
+std::vector<int64_t> filled_sizes(int64_t samples, int64_t parts, int64_t least_samples) {
+  std::vector<int64_t> sizes =
+      split_evenly(samples, num_filled_parts(samples, parts, least_samples));
+  sizes.resize(static_cast<std::size_t>(parts));
+  return sizes;
+}
+
 }  // namespace
 
 int64_t least_microbatch(const Model& model) {
@@ -38,10 +45,11 @@ int64_t least_microbatch(const Model& model) {
 }
 
 std::vector<int64_t> microbatch_sizes(const Model& model, int64_t samples, int64_t parts) {
-  std::vector<int64_t> sizes =
-      split_evenly(samples, num_filled_parts(samples, parts, least_microbatch(model)));
-  sizes.resize(static_cast<std::size_t>(parts));
-  return sizes;
+  return filled_sizes(samples, parts, least_microbatch(model));
+}
+
+std::vector<int64_t> Feed::even_sizes(int64_t samples) const {
+  return filled_sizes(samples, parts_, least_samples_);
 }
 
 void Feed::set_parts(int64_t parts, const Model& model) {

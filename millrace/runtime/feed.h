@@ -53,6 +53,8 @@ class Feed {
     int64_t size;
   };
   Part find(int64_t microbatch) const;
+  std::vector<int64_t> even_sizes(int64_t samples) const;
+  int64_t parts_per_step() const { return parts_; }
   void set_parts(int64_t parts, const Model& model);
 
  private:

@@ -274,6 +274,12 @@ bool Session::can_pause() const {
   return has_flush() && !setup_.on_demand && !(has_rule() && (traits.serves || traits.ordered));
 }
 
+// Elsewhere, the sizes of the microbatches would change the updates, or dead rows are computed.
+bool Session::balances_rows() const {
+  return has_flush() && !has_rule() && !setup_.balances_samples && setup_.plan.split_parts == 1 &&
+         setup_.train.device == "cpu";
+}
+
 bool Session::is_computing() const { return running_ != nullptr && !running_->is_paused(); }
 
 void Session::end_paused_segment() {
@@ -320,11 +326,8 @@ int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t nu
   const std::size_t num_readers = ranks_.held_stages().size();
   // Without a flush, a rank of another process may be a whole pipeline ahead of those here.
   const int64_t steps_ahead = has_flush() ? 2 : 2 * (setup_.plan.workers + 1);
-  // Elsewhere, the sizes of the microbatches would change the updates, or dead rows are computed.
-  const bool balances_rows =
-      has_flush() && !has_rule() && setup_.plan.split_parts == 1 && setup_.train.device == "cpu";
   feed.begin_segment(setup_.balances_samples ? 1 : num_parts(), num_readers, steps_ahead,
-                     balances_rows);
+                     balances_rows());
   const auto train_on = [&](const Feed& parts) {
     return train_steps(parts, &feed, position, num_steps, lr, callback, observer);
   };
@@ -344,6 +347,9 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
       lower_segment(ranks_.schedule(), plan, num_steps, ranks_.links(), norms);
   const LoweredSchedule& lowered = schedule.lowered;
   internal::check_backward_weights(*setup_.model, stage_layers(plan, *setup_.model), lowered);
+  if (stream != nullptr && world().spans_processes()) {
+    stream->route(microbatch_ranks(lowered, schedule.steady.microbatches));
+  }
   const auto broken = [this] { return world().first_cause().has_value(); };
   StepGate gate(lowered.round_steps, broken);
   // Another process may report a step that this one has not read yet. The board must not wait for

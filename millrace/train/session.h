@@ -95,6 +95,8 @@ class Session {
   void set_loss_scale(const LossScale& scale) { loss_scale_ = scale; }
   // Into how many parts a step's batch is cut.
   int64_t num_parts() const { return ranks_.schedule().num_microbatches; }
+  // Whether a stream's microbatches get balanced_sizes().
+  bool balances_rows() const;
 
  private:
   class RunningSegment;

@@ -7,6 +7,7 @@
 #include <map>
 #include <optional>
 #include <tuple>
+#include <type_traits>
 #include <utility>
 
 #include "millrace/checkpoint/checkpoint.h"
@@ -40,6 +41,53 @@ std::vector<OptimizerSettings> group_settings(const GroupValues& groups) {
   }
   return all;
 }
+
+// Calls the methods of a Python stream that reads shards; see _native.pyi.
+class PythonShards final : public ShardReader {
+ public:
+  explicit PythonShards(py::handle stream) : stream_(stream) {}
+
+  bool is_local() const override { return call<bool>("is_local"); }
+  std::string digest(int64_t epoch) override { return call<std::string>("digest", epoch); }
+  std::vector<std::string> lead(int64_t epoch, int64_t skipped, int num_processes) override {
+    return call<std::vector<std::string>>("lead", epoch, skipped, num_processes);
+  }
+  void follow(int64_t epoch, int64_t skipped, const std::string& start) override {
+    call<void>("follow", epoch, skipped, start);
+  }
+  std::optional<BatchShard> peek() override {
+    const auto item = call<std::optional<std::tuple<int64_t, Tensors, std::string>>>("peek");
+    if (!item) {
+      return std::nullopt;
+    }
+    const auto& [samples, tensors, structure] = *item;
+    return BatchShard{samples, tensors.empty() ? std::nullopt : std::optional(batch_of(tensors)),
+                      structure};
+  }
+  std::optional<std::vector<OptimizerSettings>> take() override {
+    const auto groups = call<std::optional<GroupValues>>("take");
+    return groups ? std::optional(group_settings(*groups)) : std::nullopt;
+  }
+  std::string example() override { return call<std::string>("example"); }
+  bool convert(const std::string& rows, int64_t samples) override {
+    return call<bool>("convert", rows, samples);
+  }
+  void keep_positions(const std::vector<std::string>& states) override {
+    call<void>("keep_positions", states);
+  }
+
+ private:
+  template <typename Result, typename... Arguments>
+  Result call(const char* method, const Arguments&... arguments) const {
+    const py::gil_scoped_acquire gil;
+    const py::object result = stream_.attr(method)(arguments...);
+    if constexpr (!std::is_void_v<Result>) {
+      return result.cast<Result>();
+    }
+  }
+
+  py::handle stream_;
+};
 
 // Calls the methods of a Python object, which outlives it; see _native.pyi.
 class PythonStream final : public PausingStream {
@@ -85,9 +133,14 @@ class PythonStream final : public PausingStream {
             .predictions = sums.attr("predictions").cast<int64_t>(),
             .weight = sums.attr("weight").cast<double>()};
   }
+  ShardReader* shard_reader() override {
+    const py::gil_scoped_acquire gil;
+    return py::hasattr(source_, "lead") ? &shards_ : nullptr;
+  }
 
  private:
   py::handle source_;
+  PythonShards shards_{source_};
 };
 
 template <typename Result>
@@ -129,7 +182,8 @@ Callback python_callback(py::handle listener) {
       .on_stall = text_event("note"),
       .stop_requested = python_getter<bool>(listener, "stop_requested"),
       .on_detail = text_event("detail"),
-      .on_brief = text_event("brief")};
+      .on_brief = text_event("brief"),
+      .on_state_taken = described_event("state_taken")};
 }
 
 // `listener` outlives it.
@@ -154,6 +208,9 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
                          .optimizer_state = optimizer_state};
   if (place) {
     options.place = world_place(*place);
+    if (!backend.empty()) {
+      options.place->engine = backend;
+    }
   }
   BoundTrainer bound{Trainer(config_from_json(config), model_from_json(manifest, tensors),
                              batch_of(example), options),
@@ -255,6 +312,7 @@ void bind_trainer(py::module_& module) {
       .def("plan", &describe_plan, without_gil)
       .def("steps_done", &Trainer::steps_done, without_gil)
       .def("set_pausing", &Trainer::set_pausing, without_gil)
+      .def("set_background_saves", &Trainer::set_background_saves, without_gil)
       .def("pauses", &Trainer::pauses, without_gil)
       .def("request_stop", &Trainer::request_stop, without_gil)
       .def(
@@ -288,6 +346,13 @@ void bind_trainer(py::module_& module) {
           "step",
           [](BoundTrainer& self, const Tensors& batch, const GroupValues& groups) {
             return self.step(batch_of(batch), group_settings(groups));
+          },
+          without_gil)
+      .def(
+          "step_on",
+          [](BoundTrainer& self, py::handle data) {
+            PythonStream stream(data);
+            return self.step_on(stream);
           },
           without_gil)
       .def(

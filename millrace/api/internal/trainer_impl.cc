@@ -8,9 +8,12 @@
 #include "millrace/api/internal/run_records.h"
 #include "millrace/api/internal/run_setup.h"
 #include "millrace/base/heap.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/config/load.h"
 #include "millrace/config/process_workers.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/launch/gpu_defaults.h"
+#include "millrace/launch/restart.h"
 #include "millrace/launch/threads.h"
 #include "millrace/train/prepare/hooks.h"
 
@@ -36,8 +39,7 @@ RunConfig with_workers_of(const WorldPlace& place, RunConfig config) {
 Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, TrainerOptions options)
     : workload_(std::move(workload)),
       options_(std::move(options)),
-      place_(options_.place ? *options_.place
-                            : find_world({.engine = options_.backend}, std::getenv)),
+      place_(options_.place ? *options_.place : find_run_world(options_.backend, config)),
       config_(with_workers_of(place_, std::move(config))),
       membership_(place_),
       events_({.on_first_steps =
@@ -200,16 +202,19 @@ TrainingLoop& Trainer::Impl::loop() {
 }
 
 // A run on streams logs its single steps too, if it was given a folder.
-double Trainer::Impl::step(const StepInput& input) {
+StepRunner& Trainer::Impl::single_steps() {
   if (run().workload->streamed && !options_.run_dir.empty()) {
     start();
   }
-  return loop().runner().step(input);
+  return loop().runner();
 }
 
 DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
   control_.stops_early = false;
   start([&] { return loop().active().progress().is_finished(streams); });
+  if (World* world = membership_.world()) {
+    world->counters().restart();
+  }
   const TrainResult result = loop().fit(run_dir_, streams);
   finish(result);
   return result.done;
@@ -217,6 +222,9 @@ DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
 
 void Trainer::Impl::finish(const TrainResult& result) {
   try {
+    if (World* world = membership_.world(); world != nullptr && result.done.steps > 0) {
+      internal::write_counters(*world, run_dir_, callback_);
+    }
     loop().relay().run_callbacks(
         [&] { internal::finish_run(run(), result, callback_, control_.has_external_model()); });
   } catch (const Error& error) {
@@ -233,6 +241,10 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
   if (!control_.has_external_model()) {
     config = with_process_workers(std::move(config), place_.num_processes);
   }
+  if (regrouped_) {
+    config_ = with_fewer_workers(config_, run().config.parallel.workers);
+    config = with_fewer_workers(config, config_.parallel.workers);
+  }
   if (!streamed() || (membership_.world() != nullptr && !control_.has_external_model() &&
                       config.parallel.workers != config_.parallel.workers)) {
     throw RecoverableError(Error(ErrorCode::kInvalidArgument,
@@ -245,6 +257,7 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
       membership_.continue_alone();
     }
     config_ = std::move(config);
+    agree_on_batch();
     prepared_workload_ = workload_ = std::move(workload);
     prepared_ = internal::set_up_run({.config = config_,
                                       .workload = workload_,
@@ -298,12 +311,23 @@ void Trainer::Impl::check_threads() const {
 
 void Trainer::Impl::join() {
   if (!std::exchange(joined_, true)) {
+    RunConfig compared = config_;
+    if (streamed()) {
+      compared.train.batch = 1;  // see agree_on_batch()
+    }
     membership_.join(config_.parallel.workers, config_.parallel.timeout_s,
-                     to_toml(to_value(config_)), config_.parallel.link_delay_s);
+                     to_toml(to_value(compared)), config_.parallel.link_delay_s);
     membership_.at(JobPhase::kPreparing);
     if (membership_.leads()) {
       directory_.emplace(options_, config_.name, place_.attempt);
     }
+  }
+}
+
+// For streams it is only the size to plan for, and the processes' first batches may differ.
+void Trainer::Impl::agree_on_batch() {
+  if (streamed()) {
+    config_.train.batch = broadcast(membership_.world(), config_.train.batch, kPatienceS);
   }
 }
 
@@ -321,11 +345,12 @@ void Trainer::Impl::prepare_run() {
     check_threads();
   }
   if (config_.parallel.max_restarts > 0 && place_.attempt.launch_id.empty() &&
-      place_.num_processes == 1) {
+      place_.num_processes == 1 && place_.started_by != "torchrun") {
     callback_.on_note(
         "max_restarts has no effect without a launcher; use launch_processes() or `processes`");
   }
   join();
+  agree_on_batch();
   if (const std::string note = membership_.network_note(); !note.empty()) {
     callback_.on_detail(note);
   }
@@ -349,6 +374,7 @@ RecoveryHooks Trainer::Impl::recovery_hooks() {
               [this](const Error& failure, const ResolvedRun& before) {
                 const int num_processes = membership_.world()->num_processes();
                 regrouped_ = false;
+                events_.set_fatal(nullptr);  // a callback's call may have met the loss
                 const Regrouping regrouping = membership_.regroup(failure);
                 regrouped_ = true;
                 std::vector<int> ranks;
@@ -360,9 +386,11 @@ RecoveryHooks Trainer::Impl::recovery_hooks() {
                 ResolvedRun after = internal::replan_for_survivors(before, prepared_workload_,
                                                                    ranks, membership_.joined());
                 membership_.planned(after.plan, after.reductions);
-                return Survivors{membership_.world(), std::move(after), regrouping.cause};
+                return Survivors{membership_.world(), std::move(after), regrouping.cause,
+                                 regrouping.lost};
               },
-          .world = [this] { return regrouped_ ? membership_.world() : nullptr; }};
+          .world = [this] { return regrouped_ ? membership_.world() : nullptr; },
+          .restarts = restarts_without_launcher(place_, config_.parallel)};
 }
 
 void Trainer::Impl::release() {

@@ -75,7 +75,7 @@ class Trainer::Impl {
   const ResolvedRun& run();
   TrainingLoop& loop();
   const Model& trained_model() { return loop_ ? loop_->active().model() : run().model(); }
-  double step(const StepInput& input);
+  StepRunner& single_steps();
   DoneEvent fit(const EpochStreams* streams);
   void replace_model(RunConfig config, std::shared_ptr<Workload> workload,
                      const StateDict& optimizer_state);
@@ -104,6 +104,7 @@ class Trainer::Impl {
   void leave();
   void check_threads() const;
   void join();
+  void agree_on_batch();
   void prepare_run();
   RecoveryHooks recovery_hooks();
   void release();

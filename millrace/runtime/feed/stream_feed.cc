@@ -6,30 +6,50 @@
 #include <optional>
 #include <ranges>
 
-#include "millrace/model/graph/row_balance.h"
-
 namespace millrace {
 
+void StreamFeed::send_rows(int64_t step, StepBatch& batch, const std::vector<int64_t>& sizes) {
+  if (ranks_) {
+    batch.send_rows(sizes.empty() ? even_sizes(batch.samples()) : sizes,
+                    [&](int64_t part) { return ranks_(step * parts_per_step() + part); });
+  }
+}
+
+void StreamFeed::route(MicrobatchRanks ranks) {
+  const std::lock_guard lock(mutex_);
+  ranks_ = std::move(ranks);
+  for (const auto& [step, batch] : held_) {
+    send_rows(step, *batch, steps_.at(step - first_kept_).sizes);
+  }
+}
+
+void StreamFeed::add(SourcedStep input) {
+  const int64_t step = num_loaded();
+  std::vector<int64_t> sizes;
+  if (is_divided_) {
+    sizes = input.batch->part_sizes(model_, parts_per_step(), balances_rows_);
+  }
+  send_rows(step, *input.batch, sizes);
+  const std::lock_guard lock(mutex_);
+  steps_.push_back({input.batch->samples(), std::move(input.groups), std::move(sizes)});
+  held_[step] = std::move(input.batch);
+  arrived_.notify_all();
+}
+
+void StreamFeed::end_epoch() {
+  const std::lock_guard lock(mutex_);
+  ended_ = true;
+  arrived_.notify_all();
+}
+
 void StreamFeed::read_one(std::optional<double> timeout_s) {
-  const auto add = [this](std::optional<StepInput> input) {
-    const auto sizes =
-        input ? balanced_sizes(model_, input->batch, balanced_parts_) : std::vector<int64_t>();
-    const std::lock_guard lock(mutex_);
-    if (input) {
-      const int64_t step = num_arrived();
-      steps_.push_back({input->batch.samples(), std::move(input->groups), sizes});
-      held_[step] = std::move(input->batch);
-    } else {
-      ended_ = true;
-    }
-    arrived_.notify_all();
-  };
   try {
-    if (!timeout_s || stream_.ready(*timeout_s)) {
-      add(stream_.next());
+    if (!timeout_s || source_.ready(*timeout_s)) {
+      std::optional<SourcedStep> input = source_.next();
+      input ? add(std::move(*input)) : end_epoch();
     }
   } catch (...) {
-    add(std::nullopt);
+    end_epoch();
     throw;
   }
 }
@@ -42,12 +62,13 @@ int64_t StreamFeed::load(int64_t count) {
 }
 
 void StreamFeed::advance(int64_t count) {
+  ranks_ = nullptr;
   load(count);  // a process without ranks may be behind
   const std::lock_guard lock(mutex_);
   const int64_t dropped = std::clamp<int64_t>(count - first_kept_, 0, std::ssize(steps_));
   steps_.erase(steps_.begin(), steps_.begin() + dropped);
   first_kept_ = std::max<int64_t>(first_kept_ - count, 0);
-  std::map<int64_t, Batch> later;
+  std::map<int64_t, std::shared_ptr<StepBatch>> later;
   for (auto& [step, input] : held_) {
     if (step >= count) {
       later[step - count] = std::move(input);
@@ -59,13 +80,14 @@ void StreamFeed::advance(int64_t count) {
 void StreamFeed::begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead,
                                bool balances_rows) {
   const std::lock_guard lock(mutex_);
-  set_parts(parts, model_);
-  if (const int64_t wanted = balances_rows ? parts : 1; wanted != balanced_parts_) {
-    balanced_parts_ = wanted;
-    for (const auto& [step, whole] : held_) {
-      steps_.at(step - first_kept_).sizes = balanced_sizes(model_, whole, wanted);
+  if (!is_divided_ || parts != parts_per_step() || balances_rows != balances_rows_) {
+    for (const auto& [step, batch] : held_) {
+      steps_.at(step - first_kept_).sizes = batch->part_sizes(model_, parts, balances_rows);
     }
   }
+  set_parts(parts, model_);
+  balances_rows_ = balances_rows;
+  is_divided_ = true;
   num_readers_ = num_readers;
   steps_ahead_ = steps_ahead;
   released_.clear();
@@ -148,20 +170,20 @@ int64_t StreamFeed::step_samples(int64_t step) const {
 Feed::Part StreamFeed::locate(int64_t microbatch) const {
   const Part even = find(microbatch);
   const std::lock_guard lock(mutex_);
-  if (even.size == 0 || steps_.at(even.step - first_kept_).sizes.empty()) {
+  if (even.step >= num_arrived() || steps_.at(even.step - first_kept_).sizes.empty()) {
     return even;
   }
   const std::vector<int64_t>& sizes = steps_[even.step - first_kept_].sizes;
-  const auto own = sizes.begin() + microbatch % balanced_parts_;
+  const auto own = sizes.begin() + microbatch % parts_per_step();
   return {even.step, std::reduce(sizes.begin(), own), *own};
 }
 
 Batch StreamFeed::part(int64_t microbatch) const {
   const Part part = locate(microbatch);
   std::unique_lock lock(mutex_);
-  const Batch whole = held_.at(part.step);
+  const std::shared_ptr<const StepBatch> batch = held_.at(part.step);
   lock.unlock();
-  return microbatch_of(model_, whole, part.first, part.size);
+  return batch->microbatch(model_, part.first, part.size);
 }
 
 // A round of replicas that the end of the stream cuts short takes the last settings.

@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <deque>
 #include <map>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <utility>
@@ -15,13 +16,19 @@
 
 #include "millrace/data/stream.h"
 #include "millrace/runtime/feed.h"
+#include "millrace/runtime/feed/step_source.h"
 
 namespace millrace {
 
 class StreamFeed final : public Feed {
  public:
   // The stream has begun its epoch. It and the model outlive the feed.
-  StreamFeed(BatchStream& stream, const Model& model) : Feed(1), stream_(stream), model_(model) {}
+  StreamFeed(BatchStream& stream, const Model& model)
+      : Feed(1),
+        whole_steps_(std::make_unique<WholeSteps>(stream)),
+        source_(*whole_steps_),
+        model_(model) {}
+  StreamFeed(StepSource& source, const Model& model) : Feed(1), source_(source), model_(model) {}
 
   // Between segments: reads until `count` steps are here or the epoch ends, and returns how many
   // of them are.
@@ -33,6 +40,8 @@ class StreamFeed final : public Feed {
   // `balances_rows`: the parts have balanced_sizes().
   void begin_segment(int64_t parts, std::size_t num_readers, int64_t steps_ahead,
                      bool balances_rows = false);
+  // With several processes, after that: until advance(), rows are sent to these ranks.
+  void route(MicrobatchRanks ranks);
   // Reads one batch if one is wanted within `timeout_s`. If the stream throws, the epoch ends there
   // and the exception is passed on.
   void serve(double timeout_s);
@@ -64,19 +73,26 @@ class StreamFeed final : public Feed {
   };
 
   Part locate(int64_t microbatch) const;
+  void add(SourcedStep input);
+  void end_epoch();
+  void send_rows(int64_t step, StepBatch& batch, const std::vector<int64_t>& sizes);
   void read_one(std::optional<double> timeout_s = {});
   int64_t num_arrived() const { return first_kept_ + std::ssize(steps_); }  // needs mutex_
 
-  BatchStream& stream_;
+  std::unique_ptr<WholeSteps> whole_steps_;
+  StepSource& source_;
   const Model& model_;
+  MicrobatchRanks ranks_;
 
   mutable std::mutex mutex_;
   mutable std::condition_variable arrived_;
   mutable std::condition_variable wanted_;
   std::deque<ArrivedStep> steps_;  // from step first_kept_
   int64_t first_kept_ = 0;
-  mutable std::map<int64_t, Batch> held_;  // by step: those that a rank may still ask for
-  int64_t balanced_parts_ = 1;
+  // By step: those that a rank may still ask for.
+  mutable std::map<int64_t, std::shared_ptr<StepBatch>> held_;
+  bool balances_rows_ = false;
+  bool is_divided_ = false;  // whether a segment has set the parts
   bool ended_ = false;
   std::size_t num_readers_ = 0;
   int64_t steps_ahead_ = 0;

@@ -55,7 +55,35 @@ void CallRelay::forward(const ForwardedCall& call) {
   }
 }
 
+// The other processes convert too, to learn how the new graphs take a batch's tensors.
+bool CallRelay::converts_for_rejected(ShardReader& shards) {
+  const std::optional<RejectedShard> rejected =
+      std::exchange(shards.epoch_state->rejected, std::nullopt);
+  if (!rejected) {
+    return false;
+  }
+  World& world = active_.world();
+  const std::vector<std::string> examples = gather(
+      world, world.process() == rejected->process ? shards.example() : std::string(), kPatienceS);
+  const std::string example = broadcast(
+      world,
+      world.leads() ? examples.at(static_cast<std::size_t>(rejected->process)) : std::string(),
+      kPatienceS);
+  bool converted = false;
+  const auto convert = [&] {
+    converted = !example.empty() && shards.convert(example, rejected->samples);
+  };
+  if (!world.leads()) {
+    convert();
+  }
+  run_callbacks(convert);
+  return !active_.in_any_process(!converted);
+}
+
 bool CallRelay::proceeds(BatchStream& stream) {
+  if (ShardReader* shards = shard_reader_of(stream); shards != nullptr && shards->epoch_state) {
+    return converts_for_rejected(*shards);
+  }
   bool goes_on = false;
   if (auto* pausing = dynamic_cast<PausingStream*>(&stream);
       active_.in_any_process(pausing != nullptr)) {

@@ -4,6 +4,7 @@
 
 #include <functional>
 
+#include "millrace/train/batches/shard_reader.h"
 #include "millrace/train/loop/active_run.h"
 #include "millrace/train/loop/caller_state.h"
 
@@ -24,7 +25,12 @@ class CallRelay {
   // Collective. Runs PausingStream::proceed() as a callback; false for any other stream.
   bool proceeds(BatchStream& stream);
 
+  // See CallerState.
+  void gather_positions() { caller_state_.gather_positions(); }
+
  private:
+  bool converts_for_rejected(ShardReader& shards);
+
   ActiveRun& active_;
   RunControl& control_;
   CallerState& caller_state_;

@@ -5,7 +5,9 @@
 #include <exception>
 
 #include "millrace/base/text.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/train/between_processes.h"
+#include "millrace/train/loop/pausing_stream.h"
 
 namespace millrace {
 namespace {
@@ -18,6 +20,9 @@ void CallerState::restore(const ResumePoint& point) {
   const CheckpointManifest& manifest = point.manifest;
   stream_state_ = manifest.stream_state;
   resumed_identity_ = manifest.identity;
+  if (stream_ != nullptr) {  // a fit() goes back
+    control_.overrides = {};
+  }
   for (const auto& [key, value] : manifest.identity.values) {
     if (key.starts_with("stream.")) {
       active_.identity().values[key] = value;
@@ -75,6 +80,22 @@ void CallerState::check_stream(BatchStream& stream) {
   stream.restore(stream_state_);
 }
 
+void CallerState::gather_positions() {
+  ShardReader* shards = stream_ == nullptr ? nullptr : shard_reader_of(*stream_);
+  // Before the first epoch begins, process 0 still has the restored ones.
+  if (shards == nullptr || !shards->epoch_state || !shards->is_local()) {
+    return;
+  }
+  World& world = active_.world();
+  const RunPosition& position = active_.position();
+  const std::vector<std::string> states = gather(
+      world, world.leads() ? std::string() : stream_->state(position.epoch, position.step_in_epoch),
+      kPatienceS);
+  if (world.leads()) {
+    shards->keep_positions(states);
+  }
+}
+
 void CallerState::record(CheckpointManifest& manifest) {
   if (stream_ != nullptr) {
     stream_state_ = stream_->state(active_.position().epoch, active_.position().step_in_epoch);
@@ -85,6 +106,37 @@ void CallerState::record(CheckpointManifest& manifest) {
   }
   if (control_.overrides != StepOverrides()) {
     manifest.identity.values[kOverridesKey] = encode_overrides(control_.overrides);
+  }
+}
+
+std::function<void()> CallerState::back_up() {
+  std::function<void()> put_back = [] {};
+  if (!active_.streamed()) {
+    return put_back;
+  }
+  gather_positions();
+  in_process_0(active_.world(), [&] {
+    CheckpointManifest recorded;
+    record(recorded);
+    StateDict tensors = control_.user_tensors ? control_.user_tensors() : StateDict();
+    for (auto& entry : tensors) {
+      entry.second = entry.second.clone();
+    }
+    put_back = [this, tensors, text = recorded.identity.values[kUserTextKey],
+                position = recorded.stream_state, overrides = control_.overrides] {
+      offer_user_state(text, tensors);
+      control_.overrides = overrides;
+      stream_state_ = position;
+      rewind_stream();
+    };
+  });
+  return put_back;
+}
+
+void CallerState::rewind_stream() {
+  if (stream_ != nullptr && active_.world().leads()) {
+    resumed_identity_.reset();
+    stream_->restore(stream_state_);
   }
 }
 

@@ -33,8 +33,17 @@ class CallerState {
   void check_stream(BatchStream& stream);
   // While the result lives, the state of `stream` is recorded. It may be null.
   ScopedValue<BatchStream*> follow(BatchStream* stream) { return {stream_, stream}; }
+  // Collective, before record(). If each process has its own data, process 0's stream gets the
+  // others' positions.
+  void gather_positions();
   // In process 0. Adds all but the tensors.
   void record(CheckpointManifest& manifest);
+
+  // Collective. Copies in process 0 what a checkpoint of a run on streams would hold. The result
+  // puts it back, during the same fit().
+  std::function<void()> back_up();
+  // After restore() during fit(): returns its stream to the checkpoint's position.
+  void rewind_stream();
 
   // A checkpoint is unsealed until the next step or call of the trainer. Meanwhile
   // update_unsealed() writes into it what callbacks do to settings and generators.

@@ -3,6 +3,7 @@
 
 #include "millrace/data/stream.h"
 #include "millrace/model/loss.h"
+#include "millrace/train/batches/shard_reader.h"
 
 namespace millrace {
 
@@ -14,6 +15,13 @@ class PausingStream : public BatchStream {
   virtual bool proceed() = 0;
   // Of the batches since begin() that proceed() has evaluated without the workers.
   virtual LossSums own_sums() const = 0;
+  // Null if only process 0 can read the stream.
+  virtual ShardReader* shard_reader() = 0;
 };
+
+inline ShardReader* shard_reader_of(BatchStream& stream) {
+  auto* pausing = dynamic_cast<PausingStream*>(&stream);
+  return pausing == nullptr ? nullptr : pausing->shard_reader();
+}
 
 }  // namespace millrace

@@ -22,7 +22,8 @@ struct ForwardedCall {
 };
 
 struct RunControl {
-  bool recovers = false;  // SessionSetup's
+  bool recovers = false;            // SessionSetup's
+  bool saves_in_background = true;  // process 0's counts; see Trainer
 
   // Process 0's values reach the others when fit() begins, and after every callback.
   bool pauses = false;  // SegmentOptions'

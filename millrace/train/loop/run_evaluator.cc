@@ -5,8 +5,8 @@
 #include <string_view>
 
 #include "millrace/model/graph/converted.h"
+#include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/loop/pausing_stream.h"
-#include "millrace/train/loop/stream_reading.h"
 
 namespace millrace {
 namespace {
@@ -70,6 +70,7 @@ std::optional<EvalEvent> RunEvaluator::evaluate(BatchStream& stream) {
   if (!active_.in_any_process(sums.samples > 0)) {
     throw RecoverableError(Error(ErrorCode::kInvalidArgument, "the data to evaluate has no batch"));
   }
+  relay_.gather_positions();  // reading may have drawn from the training data's generators
   return report_evaluation(eval_event({sums}, active_.position().epoch, active_.step()));
 }
 
@@ -81,17 +82,13 @@ std::vector<Tensors> RunEvaluator::predict(BatchStream& stream) {
 }
 
 LossSums RunEvaluator::evaluate_until_pause(BatchStream& stream, bool begins) {
-  SharedEpoch shared(stream, active_.processes(), SharedEpoch::Use::kEvaluation,
-                     [this](const StepInput& input) {
-                       check_streamed_batch(
-                           input.batch, model_for(active_.run().model(), ModelPurpose::kEvaluate));
-                     });
+  SharedEpoch shared(stream, active_, SharedEpoch::Use::kEvaluation);
   if (begins) {
     shared.begin(0, 0);
   }
   const ConvertedParts* converted = active_.run().model().converted.get();
   LossSums sums;
-  read_epoch(shared, active_.world(), [&] {
+  shared.read([&] {
     if (converted != nullptr && converted->evaluation == nullptr) {
       shared.next();  // fails its check, unless the stream pauses
     } else {

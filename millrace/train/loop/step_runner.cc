@@ -8,6 +8,7 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/graph/signature.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/state/load_state.h"
@@ -65,15 +66,53 @@ StepEvent StepRunner::run_unreported(const TrainSteps& train, const SegmentOptio
 
 StepEvent StepRunner::run_step(const StepInput& input, bool keeps_gradients,
                                UpdateObserver* observer) {
-  StepOverrides overrides{control_.overrides.lr,
-                          input.groups.empty() ? control_.overrides.groups : input.groups};
-  if (active_.processes() != nullptr) {
-    if (!equal_everywhere(*active_.processes(), tensors_of(input.batch))) {
-      throw RecoverableError(
-          Error(ErrorCode::kInvalidArgument,
-                "the processes were given different batches; pass the same global batch in every "
-                "process, and Millrace divides it"));
+  if (!equal_everywhere(active_.world(), tensors_of(input.batch))) {
+    throw RecoverableError(
+        Error(ErrorCode::kInvalidArgument,
+              "the processes were given different batches; pass the same global batch in every "
+              "process, and Millrace divides it"));
+  }
+  BatchList batches({StepInput{input.batch}});
+  StreamFeed feed(batches, active_.model());
+  feed.load(1);
+  return run_loaded_step(feed, input.groups, keeps_gradients, observer);
+}
+
+StepEvent StepRunner::run_streamed_step(BatchStream& stream, bool keeps_gradients) {
+  for (bool begins = true; begins || relay_.proceeds(stream); begins = false) {
+    SharedEpoch shared(stream, active_, SharedEpoch::Use::kTraining,
+                       [this](const auto& groups) { check_settings(groups); });
+    if (begins) {
+      shared.begin(0, 0);
     }
+    StreamFeed feed(shared, active_.model());
+    std::optional<StepEvent> event;
+    shared.read([&] {
+      const int64_t batches = feed.load(2);
+      if (batches > 1) {
+        throw RecoverableError(
+            Error(ErrorCode::kInvalidArgument, "the stream of a single step has several batches"));
+      }
+      if (batches == 1) {
+        event = run_loaded_step(feed, feed.groups(0), keeps_gradients, nullptr);
+      }
+    });
+    if (event) {
+      return *event;
+    }
+  }
+  throw RecoverableError(
+      active_.in_any_process(callback_.should_stop())
+          ? Error(ErrorCode::kInterrupted, "a process failed to supply its batch")
+          : Error(ErrorCode::kInvalidArgument, "the step has no samples"));
+}
+
+StepEvent StepRunner::run_loaded_step(StreamFeed& feed,
+                                      const std::vector<OptimizerSettings>& groups,
+                                      bool keeps_gradients, UpdateObserver* observer) {
+  StepOverrides overrides{control_.overrides.lr,
+                          groups.empty() ? control_.overrides.groups : groups};
+  if (active_.processes() != nullptr) {
     overrides =
         decode_overrides(broadcast(active_.processes(), encode_overrides(overrides), kPatienceS));
   }
@@ -83,9 +122,6 @@ StepEvent StepRunner::run_step(const StepInput& input, bool keeps_gradients,
     throw RecoverableError(error);
   }
   const LrSchedule lr = active_.progress().lr_schedule();
-  BatchList batches({StepInput{input.batch}});
-  StreamFeed feed(batches, active_.model());
-  feed.load(1);
   return run_unreported(
       [&](const RunPosition& start, const Callback& callback) {
         return active_.session().train(feed, start, 1, lr, callback, observer);
@@ -144,11 +180,20 @@ StepEvent StepRunner::run_external_step() {
 }
 
 double StepRunner::step(const StepInput& input) {
+  return single_step(
+      [&](bool keeps_gradients) { return run_step(input, keeps_gradients, nullptr); });
+}
+
+double StepRunner::step_on(BatchStream& stream) {
+  return single_step(
+      [&](bool keeps_gradients) { return run_streamed_step(stream, keeps_gradients); });
+}
+
+double StepRunner::single_step(const std::function<StepEvent(bool keeps_gradients)>& run) {
   caller_state_.discard_user_state();
   const StepEvent event = control_.has_external_model() ? run_external_step()
-                          : control_.update
-                              ? with_update([&] { return run_step(input, true, nullptr); })
-                              : run_step(input, false, nullptr);
+                          : control_.update             ? with_update([&] { return run(true); })
+                                                        : run(false);
   active_.progress().count_single_step();
   relay_.run_callbacks([&] { monitor_.report_step(event); });
   monitor_.throw_failure();
@@ -168,7 +213,10 @@ void StepRunner::run_segment(const TrainSteps& train) {
       return run_unreported(train, {.overrides = &control_.overrides, .keeps_gradients = true});
     });
     active_.progress().advance(1);
-    relay_.run_callbacks([&] { monitor_.report_step(event); });
+    relay_.run_callbacks([&] {
+      monitor_.report_step(event);
+      checkpointer_.report_saved();
+    });
     monitor_.throw_failure();
     return;
   }
@@ -182,6 +230,7 @@ void StepRunner::run_segment(const TrainSteps& train) {
     move_to_step(event.step);
     const ScopedValue allowed(control_.allows_calls, !active_.session().is_computing());
     monitor_.report_step(event);
+    checkpointer_.report_saved();
   };
   callback.stop_requested = [&] {
     return callback_.should_stop() || control_.stops_early || monitor_.has_diverged() ||

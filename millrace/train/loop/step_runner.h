@@ -46,7 +46,9 @@ class StepRunner {
   void run_segment(const TrainSteps& train);
   // One update on a batch that is the same in every process. Returns its mean loss.
   double step(const StepInput& input);
-  // The same under rule bsp, in a session of its own, after which all state is as before.
+  // The same on the only batch of a stream, which is read as in fit().
+  double step_on(BatchStream& stream);
+  // step() under rule bsp, in a session of its own, after which all state is as before.
   TrialStep try_step(const StepInput& input);
   // The passes of a step. Returns its loss and, in process 0, its gradients.
   std::pair<double, StateDict> compute_gradients(const Batch& batch);
@@ -56,6 +58,10 @@ class StepRunner {
  private:
   StepEvent run_unreported(const TrainSteps& train, const SegmentOptions& options);
   StepEvent run_step(const StepInput& input, bool keeps_gradients, UpdateObserver* observer);
+  StepEvent run_streamed_step(BatchStream& stream, bool keeps_gradients);
+  StepEvent run_loaded_step(StreamFeed& feed, const std::vector<OptimizerSettings>& groups,
+                            bool keeps_gradients, UpdateObserver* observer);
+  double single_step(const std::function<StepEvent(bool keeps_gradients)>& run);
   StepEvent with_update(const std::function<StepEvent()>& run);
   StepEvent run_external_step();
 

@@ -10,9 +10,9 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/coordination.h"
-#include "millrace/train/loop/stream_reading.h"
 
 namespace millrace {
 namespace {
@@ -29,7 +29,7 @@ TrainingLoop::TrainingLoop(ResolvedRun run, World* world, const Callback& callba
     : callback_(callback),
       control_(control == nullptr ? default_control_ : *control),
       active_(std::move(run), world, control_),
-      recovery_(active_, monitor_, std::move(hooks)) {}
+      recovery_(active_, caller_state_, checkpointer_, monitor_, std::move(hooks)) {}
 
 std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
   std::vector<std::string> notes = checkpointer_.resume(point);
@@ -60,6 +60,7 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
   if (streams != nullptr) {
     streams = &in_total.emplace(
         EpochStreams{streams->train, streams->test, progress_.target().last_epoch(), true});
+    recovery_.begin_streams(run_dir, !progress_.is_finished(streams));
   }
   checkpointer_.restart_timer();
   const double start_s = monotonic_s();
@@ -125,24 +126,9 @@ void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* st
       train_source_segment();
       recovery_.replicate(false);
     }
-    // Saving comes first, so that an evaluation that fails loses no training.
-    const bool saves = progress_.is_due(active_.config().train.checkpoint_every_epochs) ||
-                       checkpointer_.is_due() || progress_.is_finished(streams);
-    if (saves) {
-      checkpointer_.save_unless_saved(run_dir);
-    }
-    if (progress_.is_due(active_.config().train.eval_every_epochs) ||
-        progress_.is_finished(streams)) {
-      evaluate_test_set(streams, result);
-    }
-    if (active_.position().epoch > epoch) {
-      relay_.run_callbacks([this] { control_.on_epoch(active_.position().epoch, active_.step()); });
-    }
-    if (saves && !checkpointer_.has_last()) {  // a callback has loaded other weights
-      checkpointer_.save(run_dir);
-    }
-    if (!progress_.is_finished(streams)) {
-      agree_to_stop();
+    save_and_evaluate(run_dir, streams, active_.position().epoch > epoch, result);
+    if (!progress_.is_finished(streams) && !agree_to_stop() && streams != nullptr) {
+      recovery_.replicate(false);  // with what the epoch's callbacks have done
     }
   }
   checkpointer_.save_unless_saved(run_dir);
@@ -155,13 +141,47 @@ void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* st
   }
 }
 
+void TrainingLoop::save_and_evaluate(const std::string& run_dir, const EpochStreams* streams,
+                                     bool ends_epoch, TrainResult& result) {
+  const bool is_finished = progress_.is_finished(streams);
+  const bool saves = progress_.is_due(active_.config().train.checkpoint_every_epochs) ||
+                     checkpointer_.is_due() || is_finished;
+  const auto save = [&] {
+    if (stopped_ || is_finished) {
+      checkpointer_.save_unless_saved(run_dir);
+    } else {
+      checkpointer_.start_save(run_dir);
+    }
+  };
+  // Saving comes first, so that an evaluation that fails loses no training. But a restart from that
+  // checkpoint would skip the evaluation, which a caller's schedulers and callbacks may follow.
+  const bool saves_last = streams != nullptr && active_.config().parallel.max_restarts > 0;
+  if (saves && !saves_last) {
+    save();
+  }
+  if (progress_.is_due(active_.config().train.eval_every_epochs) || is_finished) {
+    evaluate_test_set(streams, result);
+  }
+  if (ends_epoch) {
+    relay_.run_callbacks([this] { control_.on_epoch(active_.position().epoch, active_.step()); });
+  }
+  if (saves && (saves_last || !checkpointer_.has_last())) {  // a callback may have loaded weights
+    save();
+  }
+}
+
 void TrainingLoop::after_recovery(const RecoveryEvent& event) {
   evaluated_at_ = -1;
   stopped_ = interrupted_ = false;
-  checkpointer_.forget_last();
-  caller_state_.seal_checkpoints();
+  if (active_.streamed()) {
+    control_.stops_early = false;  // the callback that asked for it has gone back too
+  }
   replanner_.restart();
-  callback_.on_recovery(event);
+  if (!active_.world().leads()) {
+    callback_.on_recovery(event);
+  }
+  relay_.run_callbacks([&] { callback_.on_recovery(event); });
+  caller_state_.discard_user_state();
   callback_.on_replan(run().plan);
   callback_.on_note("the plan is now " + describe(run().plan));
 }
@@ -217,11 +237,8 @@ void TrainingLoop::train_source_segment() {
 
 // Trains until the stream pauses or ends, or the run does. Returns whether a batch is left.
 bool TrainingLoop::train_until_pause(BatchStream& stream, const std::string& run_dir, bool begins) {
-  SharedEpoch shared(stream, active_.processes(), SharedEpoch::Use::kTraining,
-                     [this](const StepInput& input) {
-                       check_streamed_batch(input.batch, active_.model());
-                       runner_.check_settings(input.groups);
-                     });
+  SharedEpoch shared(stream, active_, SharedEpoch::Use::kTraining,
+                     [this](const auto& groups) { runner_.check_settings(groups); });
   const RunPosition& position = active_.position();
   if (begins) {
     shared.begin(position.epoch, position.step_in_epoch);
@@ -232,7 +249,7 @@ bool TrainingLoop::train_until_pause(BatchStream& stream, const std::string& run
       active_.config().train.max_steps.value_or(std::numeric_limits<int64_t>::max());
   StreamFeed feed(shared, active_.model());
   bool has_more = feed.load(1) > 0;
-  read_epoch(shared, active_.world(), [&] {
+  shared.read([&] {
     while (has_more && !agree_to_stop() && !progress_.reached_last_step()) {
       const int64_t left = length > position.step_in_epoch
                                ? length - position.step_in_epoch
@@ -246,7 +263,10 @@ bool TrainingLoop::train_until_pause(BatchStream& stream, const std::string& run
       }
       has_more = feed.load(1) > 0;
       if (has_more && checkpointer_.is_due()) {
-        checkpointer_.save_unless_saved(run_dir);
+        checkpointer_.start_save(run_dir);
+      }
+      if (has_more) {
+        recovery_.replicate(false);
       }
     }
   });
@@ -259,8 +279,9 @@ void TrainingLoop::train_stream_epoch(BatchStream& stream, const std::string& ru
   while (!has_more && !agree_to_stop() && !progress_.reached_last_step() &&
          relay_.proceeds(stream)) {
     if (active_.step() > fit_begin_step_ && checkpointer_.is_due()) {
-      checkpointer_.save_unless_saved(run_dir);
+      checkpointer_.start_save(run_dir);
     }
+    recovery_.replicate(false);
     has_more = train_until_pause(stream, run_dir, false);
   }
   const int64_t length = active_.position().steps_per_epoch;

@@ -83,15 +83,17 @@ LossSums Evaluator::run_forward(const Model& model, const NextWindow& next_windo
   }
 }
 
-LossSums Evaluator::run_forward(const Model& model, BatchStream& stream,
+LossSums Evaluator::run_forward(const Model& model, StepSource& microbatches,
                                 const std::function<bool()>& stop_requested,
                                 std::vector<Tensors>* outputs) {
-  MicrobatchStream microbatches(stream, model, ranks_.plan());
   StreamFeed feed(microbatches, model);
   int64_t count = 0;
   const auto next_window = [&](int64_t max_batches) {
     feed.advance(count);
     count = feed.load(max_batches);
+    if (count > 0 && ranks_.world().spans_processes()) {
+      feed.route(microbatch_ranks(lower_evaluation(ranks_.plan(), count, ranks_.links())));
+    }
     return std::pair(&feed, count);
   };
   return run_forward(model, next_window, stop_requested, outputs);
@@ -113,18 +115,21 @@ LossSums Evaluator::evaluate(const Dataset& dataset, int64_t batch,
   return sum_over_processes(run_forward(model, next_window, stop_requested, nullptr));
 }
 
-LossSums Evaluator::evaluate(BatchStream& stream, const std::function<bool()>& stop_requested) {
+LossSums Evaluator::evaluate(StepSource& microbatches,
+                             const std::function<bool()>& stop_requested) {
   const Model& model = model_for(ranks_.model(), ModelPurpose::kEvaluate);
-  return sum_over_processes(run_forward(model, stream, stop_requested, nullptr));
+  return sum_over_processes(run_forward(model, microbatches, stop_requested, nullptr));
 }
 
 std::vector<Tensors> Evaluator::predict(BatchStream& stream,
                                         const std::function<bool()>& stop_requested) {
   std::vector<Tensors> outputs;
   bool stopped = false;
+  const Model& model = model_for(ranks_.model(), ModelPurpose::kPredict);
+  MicrobatchStream cut(stream, model, ranks_.plan());
+  WholeSteps microbatches(cut);
   run_forward(
-      model_for(ranks_.model(), ModelPurpose::kPredict), stream,
-      [&] { return stopped = stop_requested && stop_requested(); }, &outputs);
+      model, microbatches, [&] { return stopped = stop_requested && stop_requested(); }, &outputs);
   return stopped ? std::vector<Tensors>() : gather_outputs(std::move(outputs));
 }
 

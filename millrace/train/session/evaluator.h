@@ -9,6 +9,7 @@
 
 #include "millrace/data/dataset.h"
 #include "millrace/data/stream.h"
+#include "millrace/runtime/feed/step_source.h"
 #include "millrace/train/session/local_ranks.h"
 #include "millrace/train/session_state.h"
 
@@ -22,8 +23,8 @@ class Evaluator {
   // agree on; sums over all, in every process. Training then goes on from its own.
   LossSums evaluate(const Dataset& dataset, int64_t batch,
                     const std::function<bool()>& stop_requested = {});
-  // The same for the rest of a stream's epoch.
-  LossSums evaluate(BatchStream& stream, const std::function<bool()>& stop_requested = {});
+  // The same for the rest of an epoch, with a microbatch per step.
+  LossSums evaluate(StepSource& microbatches, const std::function<bool()>& stop_requested = {});
 
   // The model's outputs for each microbatch of a stream without targets, in every process.
   // None after a stop request.
@@ -43,7 +44,7 @@ class Evaluator {
   LossSums sum_over_processes(const LossSums& own);
 
  private:
-  LossSums run_forward(const Model& model, BatchStream& stream,
+  LossSums run_forward(const Model& model, StepSource& microbatches,
                        const std::function<bool()>& stop_requested, std::vector<Tensors>* outputs);
 
   LocalRanks& ranks_;
