@@ -1,6 +1,7 @@
 """``millrace.Trainer``: trains a ``torch.nn.Module`` on the native runtime."""
 
 import contextlib
+import dataclasses
 import os
 import threading
 import weakref
@@ -18,8 +19,9 @@ from ._convert.weights import open_weights
 from ._errors import Error, invalid
 from ._events import Event, Listener
 from ._optimizer import OptimizerReader, Optimizers
+from ._placement import place_trainer
 from ._plan import Plan
-from ._training.data import Batches, Collate, test_batching
+from ._training.data import Batches, Collate, Reading, test_batching, undistributed
 from ._training.engine import Engine
 from ._training.evaluation import Evaluation
 from ._training.export import copy_of_module, current_state, export
@@ -73,7 +75,11 @@ class Trainer:
             and dropout. It defaults to the checkpoint's, else to that of ``torch.manual_seed`` if that is
             below 2^42 and there is no launcher, else to 1.
         processes: Local processes, this one included. Under torchrun, mpirun or Slurm the script joins that
-            world instead, and every process makes the same calls.
+            world instead, and every process makes the same calls. Default: one per GPU with
+            ``train={"device": "cuda"}``, else 1.
+        batches: What the processes of a launcher pass. ``"global"``: the same data, unless it has a
+            ``DistributedSampler``. ``"local"``: each its own shard, to ``plan``, ``step``, ``fit`` and
+            ``evaluate``. ``"process-0"``: global data, which only process 0 reads after the first batch.
         run_dir: The folder for metrics, checkpoints and the report. Default: ``runs/NAME``, after the model's
             class. A loop of ``step`` calls logs its metrics, and saves on closing, only if this is given.
         resume: A run folder or checkpoint to continue from. ``"auto"``: the latest checkpoint in
@@ -81,7 +87,8 @@ class Trainer:
         callbacks: Functions of each step's ``Event``, or objects with any of the methods ``on_step``,
             ``on_eval``, ``on_epoch``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
             ``on_epoch`` follows the epoch's evaluation, and gets ``epoch`` and ``step``.
-        backend: ``"gloo"`` or ``"mpi"``, under a launcher. Default: the launcher's.
+        backend: ``"gloo"``, ``"nccl"`` or, under a launcher, ``"mpi"``. Default: NCCL on GPUs, else the
+            launcher's.
         verbose: ``True`` prints the plan, a progress bar and the result. ``2`` adds the alternative plans,
             the timing tables and every evaluation. ``False`` prints nothing.
     """
@@ -100,7 +107,8 @@ class Trainer:
         parallel: Table | None = None,
         rule: Table | None = None,
         train: Table | None = None,
-        processes: int = 1,
+        processes: int | None = None,
+        batches: str = "global",
         run_dir: str | os.PathLike[str] | None = None,
         resume: str | os.PathLike[str] | None = None,
         callbacks: Sequence[Any] = (),
@@ -109,18 +117,22 @@ class Trainer:
     ) -> None:
         if not isinstance(model, torch.nn.Module):
             raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
-        if type(processes) is not int or processes < 1:
+        if processes is not None and (type(processes) is not int or processes < 1):
             raise invalid(f"processes must be a whole number from 1, not {processes!r}")
+        if batches not in ("global", "local", "process-0"):
+            raise invalid(f'batches must be "global", "local" or "process-0", not {batches!r}')
         process, launched = _native.find_world(backend)
-        if launched > 1 and processes not in (1, launched):
+        self._reading = Reading(batches, process, launched)
+        if launched > 1 and processes not in (None, 1, launched):
             raise invalid(f"processes={processes}, but the launcher started {launched}; leave out processes")
-        if launched == 1 and backend not in ("", "gloo"):
-            raise invalid(f"the backend {backend} needs a launcher; local processes use gloo")
+        if launched == 1 and backend not in ("", "gloo", "nccl"):
+            raise invalid(f"the backend {backend} needs a launcher; local processes use gloo or nccl")
         if resume == "auto" and not run_dir:
             raise invalid('resume="auto" needs run_dir: it resumes or starts the run in that folder')
         reader = OptimizerReader(model, optimizer)
         updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
         train, forbids_fallback = split_fallback(train)
+        train, processes, backend = place_trainer(model, parallel, rule, train, processes, backend, launched)
         config = Config(parallel, rule, train, max(launched, processes))
         source = open_weights(model, weights, quantize)
         if source.in_files and "init_weights" in config.train:
@@ -133,6 +145,7 @@ class Trainer:
         self._run = Run(
             model, loss, source, updates, config, engine, listener, live, process == 0, forbids_fallback
         )
+        self._run.shards = self._reading.shards
         self._finalizer = weakref.finalize(self, self._run.drop)
         self._lock = threading.RLock()
         self._fit: Fit | None = None
@@ -183,9 +196,9 @@ class Trainer:
             return run.plan_for(batch)
 
     def step(self, batch: Any) -> float:
-        """One optimizer step on the global batch; returns its loss. Needs a schedule with a flush."""
+        """One optimizer step; returns the global batch's loss. Needs a schedule with a flush."""
         with self._calling("step", in_callbacks=False) as run:
-            return run.step(batch)
+            return run.step(batch, self._reading)
 
     def fit(
         self,
@@ -218,8 +231,9 @@ class Trainer:
             test_data: Batched like the training data, and evaluated after every epoch.
             epochs: Further epochs. With ``resume``, the calls count from the run's start, and skip what the
                 checkpoint has done. Default: ``train["epochs"]``, or 1.
-            batch_size: The global batch size. Default: ``train["batch"]``, else the size of the trainer's
-                first batch, else 128. A short last batch is kept unless ``train["drop_last"]`` is set.
+            batch_size: The global batch size, or this process's with ``batches="local"``. Default: from
+                ``train["batch"]``, else the size of the trainer's first batch, else 128. A short last batch
+                is kept unless ``train["drop_last"]`` is set.
             collate_fn: Makes a batch of a list of samples. By default, lists of numbers become tensors, and
                 text columns that the model does not read are ignored.
             data_id: Names the training data, by a version or a hash. A resumed run compares it.
@@ -237,6 +251,7 @@ class Trainer:
             epochs = run.config.train.get("epochs", 1) if epochs is None else epochs
             options = FitOptions(epochs, data_id, Metrics(metrics), monitor, mode, patience, keep_best)
             train, test = self._batches(train_data, batch_size, collate_fn, training=True), None
+            run.shards = train.shards
             if not run.started:
                 example = train.peek()
                 with train.explaining_errors():
@@ -365,4 +380,9 @@ class Trainer:
     ) -> Batches:
         train = self._run.settings.get("train", self._run.config.train)
         order = (self._run.seed(), train.get("drop_last", False)) if training else (None, False)
-        return Batches(data, size, collate_fn, train.get("batch"), *order)
+        reading = Reading() if self._run.engine.in_call else self._reading  # callbacks run in process 0
+        if not training and self._run.engine.launched and (whole := undistributed(data)) is not data:
+            data = whole
+            reading = dataclasses.replace(reading, mode="global") if reading.mode == "local" else reading
+        default_size = train.get("batch") and max(1, train["batch"] // reading.shards)
+        return Batches(data, size, collate_fn, default_size, *order, reading)

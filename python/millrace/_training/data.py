@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -10,16 +11,33 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from .._convert.batch import copy_batch
-from .._errors import Error, invalid
+from .._errors import Error, invalid, warn
 from .._events import Listener
 from .._node_data import holds_graph
 from .._optimizer import Settings
 from .columns import collate
 from .eager_model import LossSums
-from .position import Position
+from .position import Position, Read, only_count
 
 Collate = Callable[[list[Any]], Any]
 DEFAULT_BATCH = 128
+
+
+@dataclass(frozen=True)
+class Reading:
+    """Which of the processes that were given the data this is. ``mode`` is ``Trainer``'s ``batches``."""
+
+    mode: str = "global"
+    process: int = 0
+    processes: int = 1
+
+    @property
+    def shards(self) -> int:
+        """Into how many parts the user has divided each batch."""
+        return self.processes if self.mode == "local" else 1
+
+
+_ALONE = Reading()
 
 
 class Batches:
@@ -37,6 +55,7 @@ class Batches:
         default_size: int | None,
         seed: int | None,
         drop_last: bool = False,
+        reading: Reading = _ALONE,
     ) -> None:
         if batch_size is not None and (type(batch_size) is not int or batch_size < 1):
             raise invalid(f"batch_size must be a whole number from 1, not {batch_size!r}")
@@ -52,19 +71,25 @@ class Batches:
                 "TensorDataset(inputs, targets) wraps tensors"
             )
         if isinstance(data, DataLoader):
-            _check_loader(data, batch_size, collate_fn)
+            _check_loader(data, batch_size, collate_fn, reading)
             if drop_last and not data.drop_last:
                 raise invalid("a DataLoader has its own drop_last; set it there")
         elif batch_size is None and (collate_fn or not isinstance(data, list | tuple | Iterator)):
             batch_size = default_size or DEFAULT_BATCH
-        self.data, self._seed = data, seed
-        self._size = None if isinstance(data, DataLoader) else batch_size
-        self._collate = collate_fn or collate
+        self.data, self._seed, self.reading = data, seed, reading
+        self.shards = reading.shards if _distributed_sampler(data) is None else reading.processes
+        self.size = None if isinstance(data, DataLoader) else batch_size
+        self.collate = collate_fn or collate
         self._drop_last = drop_last
         self._peeked: Iterator[Any] | None = None
-        self._seeks = self._size is not None and _is_indexed(data)
+        self.seeks = self.size is not None and _is_indexed(data)
         self._first: list[Any] = []  # of an iterator, which cannot yield it again
-        self.position = Position(data, collate_fn, self._read, self._seeks)
+        self.position = Position(data, collate_fn, self._read, self.seeks)
+
+    @property
+    def is_local(self) -> bool:
+        """Whether each process has its own data."""
+        return self.shards > 1
 
     def length(self) -> int:
         """Batches per epoch; 0 if unknown."""
@@ -72,9 +97,9 @@ class Batches:
             count = len(self.data)
         except TypeError:
             return 0
-        if self._size is None:
+        if self.size is None:
             return count
-        return count // self._size if self._drop_last else -(-count // self._size)
+        return count // self.size if self._drop_last else -(-count // self.size)
 
     @contextlib.contextmanager
     def explaining_errors(self) -> Iterator[None]:
@@ -82,7 +107,7 @@ class Batches:
         try:
             yield
         except Error as error:
-            assumed = self._size is None and not isinstance(self.data, DataLoader)
+            assumed = self.size is None and not isinstance(self.data, DataLoader)
             if assumed and error.code == "invalid-argument" and error.key is None and error.file is None:
                 error.message += " (each item was read as a batch; pass batch_size if the items are samples)"
             raise
@@ -110,35 +135,40 @@ class Batches:
             self._peeked = None
             self.position.rewind(keep_workers=was_read_before)
 
-    def epoch(self, epoch: int, steps: int) -> Iterator[Any]:
+    def drop_peek(self) -> None:
+        self._peeked = None
+
+    def epoch(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[Any]:
         peeked, self._peeked = self._peeked, None
         if peeked is not None and not self.position.is_restoring:
-            if epoch == steps == 0:
+            if epoch == steps == 0 and seek is None:
                 return peeked
             self.position.rewind()
-        return self.position.batches(epoch, steps)
+        return self.position.batches(epoch, steps, seek)
+
+    def indices(self, epoch: int) -> list[list[int]]:
+        """Of each batch of a map-style data set."""
+        order, size = list(range(len(self.data))), self.size
+        assert size is not None
+        if self._seed is not None:
+            generator = torch.Generator().manual_seed((self._seed * 1_000_003 + epoch) % 2**64)
+            order = torch.randperm(len(order), generator=generator).tolist()
+        return [order[batch * size : (batch + 1) * size] for batch in range(self.length())]
 
     def _read(self, epoch: int, first: int) -> Iterator[Any]:
-        if self._seeks and self._size is not None:
-            return self._shuffled(epoch, first, self._size)
+        if self.seeks:
+            indices = self.indices(epoch)[first:]
+            return iter(DataLoader(self.data, batch_sampler=indices, collate_fn=self.collate))
         peeked, self._first = self._first, []
         return itertools.chain(peeked, self._in_order())
 
     def _in_order(self) -> Iterator[Any]:
         items: Iterator[Any] = iter(self.data)
-        size = self._size
+        size = self.size
         if size is None:
             return items
         groups = iter(lambda: list(itertools.islice(items, size)), [])
-        return (self._collate(group) for group in groups if len(group) == size or not self._drop_last)
-
-    def _shuffled(self, epoch: int, skipped: int, size: int) -> Iterator[Any]:
-        order = list(range(len(self.data)))
-        if self._seed is not None:
-            generator = torch.Generator().manual_seed((self._seed * 1_000_003 + epoch) % 2**64)
-            order = torch.randperm(len(order), generator=generator).tolist()
-        indices = [order[batch * size : (batch + 1) * size] for batch in range(skipped, self.length())]
-        return iter(DataLoader(self.data, batch_sampler=indices, collate_fn=self._collate))
+        return (self.collate(group) for group in groups if len(group) == size or not self._drop_last)
 
 
 def test_batching(
@@ -152,19 +182,60 @@ def test_batching(
     return size, collate_fn
 
 
+def loader_like(loader: DataLoader[Any], **batching: Any) -> DataLoader[Any]:
+    """With the same data set, collation and workers."""
+    kept = (
+        "collate_fn",
+        "num_workers",
+        "timeout",
+        "worker_init_fn",
+        "multiprocessing_context",
+        "prefetch_factor",
+    )
+    return DataLoader(loader.dataset, **{name: getattr(loader, name) for name in kept}, **batching)
+
+
+def undistributed(data: Any) -> Any:
+    """A loader without its ``DistributedSampler``, which repeats samples to fill its shards."""
+    if (
+        type(data) is not DataLoader
+        or type(_distributed_sampler(data)) is not DistributedSampler
+        or not data.batch_size
+    ):
+        return data
+    return loader_like(data, batch_size=data.batch_size, drop_last=data.drop_last, generator=data.generator)
+
+
+def _distributed_sampler(data: Any) -> DistributedSampler[Any] | None:
+    if isinstance(data, DataLoader):
+        for sampler in (data.sampler, getattr(data.batch_sampler, "sampler", None)):
+            if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
+                return sampler
+    return None
+
+
 def _is_indexed(data: Any) -> bool:
     return not isinstance(data, IterableDataset) and hasattr(data, "__getitem__") and isinstance(data, Sized)
 
 
-def _check_loader(loader: DataLoader[Any], batch_size: int | None, collate_fn: Collate | None) -> None:
+def _check_loader(
+    loader: DataLoader[Any], batch_size: int | None, collate_fn: Collate | None, reading: Reading
+) -> None:
     if collate_fn is not None or batch_size not in (None, loader.batch_size):
         raise invalid("a DataLoader has its own batch_size and collate_fn; leave out these arguments")
-    for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
-        if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
-            raise invalid(
-                "with a DistributedSampler, only a part of the data would be used; remove it and give the "
-                "DataLoader the global batch size, which Millrace divides"
-            )
+    sampler = _distributed_sampler(loader)
+    if sampler is None:
+        return
+    if reading.processes == 1 or reading.mode == "process-0":
+        raise invalid(
+            "one process reads this data, so a DistributedSampler would leave out a part of it; remove it "
+            "and give the DataLoader the global batch size, which Millrace divides"
+        )
+    if (sampler.num_replicas, sampler.rank) != (reading.processes, reading.process):
+        raise invalid(
+            f"the DistributedSampler needs num_replicas={reading.processes} and rank={reading.process}, not "
+            f"{sampler.num_replicas} and {sampler.rank}; every process reads a shard, whatever the layout"
+        )
 
 
 class Stream:
@@ -186,6 +257,10 @@ class Stream:
         self._batches, self._prepare, self._on_pause, self._listener = batches, prepare, on_pause, listener
         self.own_sums = LossSums()  # of the batches that `on_pause` has evaluated
         self.data_id = ""
+        self.restores = True
+        # In process 0, of local batches: the other processes' states, and those that they have yet to get.
+        self._other_positions = [""] * (batches.shards - 1)
+        self._restored_others: list[str] = []
         self.limit: int | None = None  # of the batches still to read
         self.groups_for: Callable[[Any], list[Settings]] = lambda batch: []
         self._iterator: Iterator[Any] = iter(())
@@ -219,12 +294,28 @@ class Stream:
 
     def state(self, epoch: int, batches: int) -> str:
         with self._listener.keeping_errors():
-            return self._batches.position.state(epoch, batches)
+            others = self._other_positions if self._batches.reading.process == 0 else []
+            return "\n".join([self._batches.position.state(epoch, batches), *others])
         return ""
 
     def restore(self, state: str) -> None:
+        """``state`` has a line per shard."""
+        if not self.restores:
+            return
+        self.release()
+        self.waiting, self._is_paused, self._continues = [], False, False
+        states, shards = state.split("\n"), self._batches.shards
         with self._listener.keeping_errors():
-            self._batches.position.restore(state)
+            if len(states) != shards:
+                # That sampler deals one order out in turn, so equal global batches hold the same samples.
+                if state and (len(states) == 1 or _distributed_sampler(self._batches.data) is None):
+                    warn(
+                        f"the number of the data's shards has changed from {len(states)} to {shards}, so "
+                        "this epoch may repeat or miss samples"
+                    )
+                states = [only_count(states[0])] * shards
+            self._batches.position.restore(states[0])
+            self._other_positions = self._restored_others = states[1:]
 
     def begin(self, epoch: int, skipped: int) -> None:
         continues, self._continues = self._continues and epoch == self._epoch, False

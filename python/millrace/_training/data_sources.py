@@ -98,6 +98,12 @@ def parts_of(data: Any) -> list[Any]:
     return list({id(part): part for part in parts if part is not None}.values())
 
 
+def announce_epoch(data: Any, epoch: int) -> None:
+    for part in parts_of(data):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
+
+
 def resumable_stream(data: Any) -> Any:
     """The object whose ``state_dict`` holds the position within an epoch, or None."""
     if any(type(value).__name__ == "BufferShuffledExamplesIterable" for _, value in _reachable([data])):

@@ -4,27 +4,41 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .._convert.batch import without_targets
+from .._devices import device_of, moved
+from .._errors import Error
 from .._events import Event, parse_event
-from .data import Batches, Stream
+from .data import Batches
 from .metrics import Metrics
 from .run import Run
+from .shards import open_stream
 
 
 class Evaluation:
     def __init__(self, run: Run, batches: Batches, metrics: Metrics) -> None:
         self._run, self._batches, self._metrics = run, batches, metrics
+        if metrics.names and batches.is_local:
+            raise Error(
+                "metrics need all test data in process 0, not local batches; give the whole data set to a "
+                "DataLoader with a DistributedSampler",
+                code="unsupported",
+            )
         if metrics.names:
             batches.make_repeatable()
-        self._example = batches.peek()
-        batches.forget_peek(was_read_before=run.position.epoch > 0)
+        self._example = None
+        if not (batches.is_local and run.started):  # a shard may be empty
+            self._example = batches.peek()
+            batches.forget_peek(was_read_before=run.position.epoch > 0)
         self._values: dict[str, Any] | None = None
-        self.stream = Stream(batches, self._prepare, self._on_pause, run.listener)
+        self.stream = open_stream(run, batches, "evaluate", self._on_pause, alone=bool(metrics.names))
 
     def convert(self) -> None:
         with self._batches.explaining_errors():
             self._run.start(self._example)
             with self._run.workers():
-                self._run.select("evaluate", self._example)
+                if self._batches.is_local:  # the processes agree on the graphs while they read
+                    self._run.graphs.drop_changed("evaluate")
+                else:
+                    self._run.select("evaluate", self._example)
                 if self._run.attached is not None:  # so that fit fails before it has trained an epoch
                     self._run.eager.prepare_evaluation(self._example)
 
@@ -45,9 +59,6 @@ class Evaluation:
         accuracy = {"accuracy": event.accuracy} if event.predictions else {}
         return {"loss": event.loss} | accuracy | (self._values or {})
 
-    def _prepare(self, batch: Any) -> list[Any] | None:
-        return self._run.tensors("evaluate", batch)
-
     def _on_pause(self, batch: Any) -> bool:
         if self._run.select("evaluate", batch):
             return True
@@ -63,4 +74,4 @@ class Evaluation:
             else:
                 target = batch.get("labels", batch) if isinstance(batch, Mapping) else batch
             output = self._run.predict(inputs if self._run.columns.suffice(inputs) else batch)
-            yield output, target, self._run.eager.samples(batch)
+            yield output, moved(target, device_of(self._run.model)), self._run.eager.samples(batch)

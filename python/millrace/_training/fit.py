@@ -5,15 +5,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from .. import _native
 from .._errors import Error, invalid, warn
 from .._events import Event, parse_event
 from .._optimizer import Settings
 from .._wording import counted
 from .checkpoint import Progress
-from .data import Batches, Stream
+from .data import Batches
 from .evaluation import Evaluation
 from .metrics import Metrics
 from .run import Run
+from .shards import open_stream
 
 _MODES = {"loss": "min", "accuracy": "max"}
 
@@ -57,7 +59,7 @@ class Fit:
                 raise invalid(f"{name} needs test_data")
         run.updates.schedulers.check_mode(options.mode)
         self._test = None if test is None else Evaluation(run, test, options.metrics)
-        self._stream = Stream(train, lambda batch: run.tensors("train", batch), self._on_pause, run.listener)
+        self._stream = open_stream(run, train, "train", self._on_pause)
         self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
         self._next_step = self._last_epoch = 0
         self._pauses = self._stopped = self._converts_again = self._only_evaluates = False
@@ -101,8 +103,9 @@ class Fit:
             end = run.position
             if end.step_in_epoch and self._stream.has_begun:
                 self._left_at = self._train.position.state(end.epoch, end.step_in_epoch)
-            self._untrained = [*run.batches.values(), *self._stream.waiting]
-            if run.engine.launched:  # only process 0 has seen the batches, and all must choose alike
+            ahead = [batch for step, batch in run.batches.items() if step >= end.step and batch is not None]
+            self._untrained = [*ahead, *self._stream.waiting]
+            if run.engine.launched:  # process 0 may have converted alone, and all must choose alike
                 run.graphs.forget_variants()
             self._stream.release()
         if done.interrupted:
@@ -156,6 +159,7 @@ class Fit:
                 run.listener.show_plan()
             at = run.position
             run.updates.schedulers.advance_to("epoch", at.epoch)
+            native.set_background_saves(not run.listener.has_callbacks("checkpoint"))
             native.set_pausing(
                 run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step"))
             )
@@ -191,7 +195,19 @@ class Fit:
     def _groups_for(self, batch: Any) -> list[Settings]:
         step, self._next_step = self._next_step, self._next_step + 1
         self._run.batches[step] = batch
+        if not self._run.leads:  # no event tells it which steps are done
+            self._run.batches.pop(step - self._steps_to_keep(), None)
+            return []
         return self._run.groups(step) if self._pauses else self._run.updates.read_ahead(step)
+
+    def _steps_to_keep(self) -> int:
+        """More than are ever read ahead, for an iterator, which cannot yield them again."""
+        if not isinstance(self._train.data, Iterator):
+            return 0
+        workers = (
+            0 if _native.has_flush(self._run.plan.schedule) else self._run.settings["parallel"]["workers"]
+        )
+        return 4 * (int(workers) + 2)
 
     @contextlib.contextmanager
     def _around_callbacks(self, kind: str) -> Iterator[None]:

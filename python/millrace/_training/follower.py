@@ -13,7 +13,7 @@ from .._processes import messages
 
 
 class NoStream:
-    """In place of a stream: the other processes receive their batches from process 0."""
+    """In place of a stream: the other processes receive their rows from process 0."""
 
     def length(self) -> int:
         return 0
@@ -29,6 +29,8 @@ def follow(connection: Connection) -> None:
                 place, tensors = connection.recv(), resolve(arguments[2])
                 arguments = (*arguments[:2], tensors, *arguments[3:], place, Listener())
                 trainer = _native.Trainer(*arguments)
+            elif method == "set_float32_mode":
+                _native.set_float32_mode(*arguments)
             elif method == "set_graphs" and trainer is not None:
                 trainer.set_graphs(arguments[0], tensors | resolve(arguments[1]))
             else:

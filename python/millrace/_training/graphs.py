@@ -54,7 +54,7 @@ class Graphs:
         self.changes = ModelChanges(model)
         self.trained = {name for layer in self.training.manifest["layers"] for name in layer["parameters"]}
         self._variants = {purpose: Variants() for purpose in ("train", "evaluate", "predict")}
-        # Under a launcher, all processes must choose alike from `_variants`. Process 0 fills these alone.
+        # Under a launcher, all processes must choose alike from `_variants`. These are filled during calls.
         self._own = {purpose: Variants() for purpose in self._variants}
         self._first = self._variants["train"].current = Variant(self.training, self.columns.adapt(batch))
         self._variants["train"].keep(self._first)
@@ -128,8 +128,22 @@ class Graphs:
         variants.batches += 1
         return tensors
 
-    def select(self, purpose: str, batch: Any, plan: Plan) -> bool:
-        """Gives the workers graphs that accept the batch. Returns False if it has to run in Python."""
+    def unchecked_tensors(self, purpose: str, shard: Any) -> list[Tensor]:
+        """Guards on sizes concern the whole batch, not a shard. Empty if it lacks ``structure``."""
+        if (variant := self._variants[purpose].current) is not None:
+            with contextlib.suppress(Error):
+                return variant.flatten(self.columns.adapt(shard))
+        return []
+
+    def structure(self, purpose: str) -> str:
+        variant = self._variants[purpose].current
+        return "" if variant is None else variant.structure
+
+    def select(self, purpose: str, batch: Any, plan: Plan, sets_graphs: bool = True) -> bool:
+        """Gives the workers graphs that accept the batch. Returns False if it has to run in Python.
+
+        Without ``sets_graphs``, process 0 gives them its own conversion of the same batch.
+        """
         variants = self._variants[purpose]
         found = self._cache(purpose).find(self.columns.adapt(batch))
         variant = found if isinstance(found, Variant) else self._add(purpose, batch, found, plan)
@@ -138,7 +152,8 @@ class Graphs:
             return False
         # Under a launcher, a callback in process 0 may have set others.
         if variant is not variants.current or (self._engine.launched and not self._engine.in_call):
-            self._engine.set_graphs(variant.conversion, variant.manifest_text)
+            if sets_graphs:
+                self._engine.set_graphs(variant.conversion, variant.manifest_text)
             variants.current = variant
         return True
 

@@ -12,8 +12,10 @@ from torch import Tensor
 from .._errors import warn
 from .._wording import counted
 from .columns import NumberLists
-from .data_sources import Generators, Samplers, parts_of, resumable_stream
+from .data_sources import Generators, Samplers, announce_epoch, resumable_stream
 from .serialization import Packer, decode, encode, equal, pack, unpack
+
+Read = Callable[[int, int], Iterator[Any]]
 
 _MAX_PREFETCH = 1024  # batches that the trainer may have read beyond the last trained one
 _DIGEST_ELEMENTS = 64
@@ -26,9 +28,7 @@ class Position:
     ``read(epoch, first)`` starts an epoch's batches. Only with ``seeks`` may ``first`` be above 0.
     """
 
-    def __init__(
-        self, data: Any, collate: Any, read: Callable[[int, int], Iterator[Any]], seeks: bool
-    ) -> None:
+    def __init__(self, data: Any, collate: Any, read: Read, seeks: bool) -> None:
         self._data, self._read, self._seeks = data, read, seeks
         self._generators = Generators(data, collate)
         self._samplers = Samplers(data)
@@ -37,7 +37,8 @@ class Position:
         self._start: dict[str, Any] = {}
         self._after_first: dict[str, Any] | None = None  # the generators, after one batch
         self._offset = 0  # steps of this epoch that were made on other data
-        self._count, self._digest = 0, 0  # of the last batch read
+        self._count = 0  # this and the next are of the last batch read
+        self._digest: int | None = None
         self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=_MAX_PREFETCH)
         self._restored: dict[str, Any] | None = None
         self.on_note: Callable[[str], None] = lambda text: None
@@ -46,8 +47,9 @@ class Position:
     def is_restoring(self) -> bool:
         return self._restored is not None
 
-    def batches(self, epoch: int, steps: int) -> Iterator[Any]:
-        """The rest of an epoch in which ``steps`` have been made."""
+    def batches(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[Any]:
+        """The rest of an epoch in which ``steps`` have been made. ``seek`` replaces ``read``."""
+        seek = seek or (self._read if self._seeks else None)
         saved, self._restored = self._restored or {}, None
         if "start" in saved:
             self._return_to(saved["start"])
@@ -55,12 +57,10 @@ class Position:
         self._offset = saved.get("offset", 0)
         self._count = steps
         self._recent.clear()
-        for part in parts_of(self._data):
-            if hasattr(part, "set_epoch"):
-                part.set_epoch(epoch)
+        announce_epoch(self._data, epoch)
         used, generators = steps - self._offset, unpack(saved.get("generators", {}))
-        if self._seeks:
-            batches = self._read(epoch, used)
+        if seek is not None:
+            batches = seek(epoch, used)
         elif used and self._stream is not None and saved.get("stream") is not None:
             self._stream.load_state_dict(unpack(saved["stream"]))
             batches = self._read(epoch, 0)
@@ -73,7 +73,7 @@ class Position:
             self._generators.set(generators)
         kept = {"stream": saved.get("stream"), "digest": saved.get("digest")}
         self._recent.append((steps, kept | {"generators": self._generators.get()}))
-        return self._follow(batches)
+        return self._follow(batches, seek is not None)
 
     def rewind(self, keep_workers: bool = False) -> None:
         """Undoes the reading of the current epoch."""
@@ -143,13 +143,13 @@ class Position:
             f"the data has no usable state_dict, so resuming reads and skips {counted(count, 'batch')}"
         )
         last = next(itertools.islice(batches, count - 1, None), None)
-        if digest is not None and _digest(last) != digest:
+        if digest is not None and batch_digest(last) != digest:
             warn(
                 f"batch {count} of this epoch is not the one that was trained on, so the resumed run may "
                 "repeat or miss samples; seed the data's order and augmentation, or give it a state_dict"
             )
 
-    def _follow(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def _follow(self, batches: Iterator[Any], seeks: bool) -> Iterator[Any]:
         for read in itertools.count():
             if read > 0:
                 self._recent.append((self._count, self._mark()))
@@ -157,7 +157,7 @@ class Position:
                 self._after_first = self._recent[-1][1]["generators"]
             if (batch := next(batches, _END)) is _END:
                 return
-            self._count, self._digest = self._count + 1, 0 if self._seeks else _digest(batch)
+            self._count, self._digest = self._count + 1, None if seeks else batch_digest(batch)
             yield batch
 
     def _mark(self) -> dict[str, Any]:
@@ -170,13 +170,18 @@ class Position:
         }
 
 
-def _digest(part: Any) -> int:
+def only_count(state: str) -> str:
+    """The state for another shard of the data, which skips as many batches."""
+    return state and encode({"offset": decode(state, "position in the data").get("offset", 0)})
+
+
+def batch_digest(part: Any) -> int:
     """Of a sample of a batch's numbers."""
     values: Any = None
     if isinstance(part, Mapping):
-        values = sorted(map(_digest, part.values()))
+        values = sorted(map(batch_digest, part.values()))
     elif isinstance(part, list | tuple):
-        values = list(map(_digest, part))
+        values = list(map(batch_digest, part))
     elif isinstance(part, NumberLists):
         values = part.rows[0]
     elif isinstance(part, Tensor) and part.layout == torch.strided and not part.is_nested:

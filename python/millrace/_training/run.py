@@ -18,6 +18,7 @@ from .._convert.batch import Loss, copy_batch
 from .._convert.graph import Json
 from .._convert.state import substituted
 from .._convert.weights import Weights
+from .._devices import device_of, moved
 from .._errors import Error, invalid, warn
 from .._events import Event, Listener
 from .._openmp import end_own_team
@@ -26,6 +27,7 @@ from .._plan import Plan
 from .attached_model import AttachedModel, StepResult
 from .checkpoint import Progress, find_checkpoint
 from .columns import Columns
+from .data import Batches, Reading
 from .eager_model import EagerModel
 from .engine import Engine
 from .explanation import explain_run
@@ -35,6 +37,7 @@ from .model_changes import describe_modes, read_flags, set_flags
 from .model_link import ModelLink
 from .placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
 from .run_state import RunState
+from .shards import open_stream
 from .updates import Updates
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
@@ -76,6 +79,7 @@ class Run:
         self.state = RunState(self.updates, self.link)
         self.settings: dict[str, Any] = {}  # the complete configuration
         self.batches: dict[int, Any] = {}  # not yet trained on, by step
+        self.shards = 1  # of each training batch; the user has passed this process one of them
         self.closed = False
         self.saved_steps = self.taken_steps = 0  # at the last checkpoint, and when the user took the weights
         self._checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)
@@ -90,7 +94,7 @@ class Run:
         self.listener.user_text, self.listener.user_tensors = self.state.text, self.state.tensors
         self.listener.on_update = self._update
         self.listener.around_callbacks = lambda kind: self.link.user()
-        self.listener.handlers = {"step": self.after_step, "checkpoint": self._after_checkpoint}
+        self.listener.handlers = {"step": self.after_step, "state_taken": self._after_checkpoint}
         if self.live:
             self.load_checkpoint_weights()
 
@@ -206,7 +210,7 @@ class Run:
             return contextlib.nullcontext()
         own = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
         values = self.engine.call("read_state", list(own))
-        return substituted(self.model, {name: value.to(own[name].dtype) for name, value in values.items()})
+        return substituted(self.model, {name: value.to(own[name]) for name, value in values.items()})
 
     def export(self, path: str, max_shard_bytes: int) -> Json:
         """Returns a manifest of the tensors."""
@@ -245,7 +249,8 @@ class Run:
         finally:
             self.listener.handlers = before
 
-    def step(self, batch: Any) -> float:
+    def step(self, batch: Any, reading: Reading) -> float:
+        self.shards = reading.shards
         self.start(batch)
         if not _native.has_flush(self.plan.schedule):
             raise Error(
@@ -265,9 +270,15 @@ class Run:
                 self.listener.console.note(
                     f"your loop must continue its data and random generators after step {step}"
                 )
-            self.batches = {step: copy_batch(batch)}
-            tensors = self.training_tensors(self.batches[step])
-            loss = float(self.engine.call("step", tensors, self.groups(step)))
+            if self.shards > 1:
+                own = Batches([batch], None, None, None, None, reading=reading)
+                stream = open_stream(self, own, "train", lambda batch: False)
+                stream.groups_for = lambda batch: self.groups(step)
+                loss = float(self.engine.call("step_on", stream))
+            else:
+                self.batches = {step: copy_batch(batch)}
+                tensors = self.training_tensors(self.batches[step])
+                loss = float(self.engine.call("step", tensors, self.groups(step)))
             self.updates.after_step(step + 1)  # only process 0 has had the event
             if self.listener.has_callbacks("step"):
                 self.reject_changes_of_one_process()
@@ -278,7 +289,7 @@ class Run:
             inputs = copy_batch(inputs)
             if self.select("predict", inputs):
                 outputs = self.engine.call("predict", self.tensors("predict", inputs))
-                return self.graphs.current("predict").unflatten(outputs)
+                return self.graphs.current("predict").unflatten(moved(outputs, device_of(self.model)))
             with self.current_model():
                 return self.eager.predict(inputs)
 
@@ -448,7 +459,7 @@ class Run:
         """The arguments that the workers start with."""
         example, optimizer = graphs.example_tensors(), self.updates.optimizer
         self.settings = self.config.complete(
-            graphs.training.manifest, len(example[0]), optimizer.train_keys()
+            graphs.training.manifest, len(example[0]) * self.shards, optimizer.train_keys()
         )
         return (
             self.settings,
@@ -550,6 +561,10 @@ class Run:
 
     def _update(self, gradients: Mapping[str, Tensor], loss: float) -> None:
         def recompute() -> Any:
+            if self.shards > 1:
+                raise Error(
+                    "an optimizer that evaluates the loss again needs global batches", code="unsupported"
+                )
             with self.link.workers():
                 return self.engine.call(
                     "compute_gradients", self.tensors("train", self.batches[min(self.batches)])

@@ -3,8 +3,9 @@
 import contextlib
 import functools
 import json
+import zlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from torch import Tensor
 
 from .._convert import Conversion
 from .._convert.padding import PaddingCheck
+from .._devices import moved
 from .._errors import Error, invalid
 from .model_changes import changed_value
 
@@ -23,23 +25,38 @@ _MAX_CONVERSIONS, _WINDOW = 8, 64
 _MAX_FIXED, _FIXED_WINDOW = 1, 4  # the same for conversions that could not leave a changed size open
 
 
+def _outline(part: Any) -> Any:
+    """A batch without its tensors."""
+    if isinstance(part, Mapping):
+        return {key: _outline(part[key]) for key in sorted(part, key=str)}
+    if isinstance(part, list | tuple):
+        return list(map(_outline, part))
+    return ... if isinstance(part, Tensor) else part
+
+
 class Variant:
     """A conversion, and the shapes of the batch that it was made for."""
 
     def __init__(self, conversion: Conversion, batch: Any) -> None:
         self.conversion = conversion
         self.shapes: Shapes = [tuple(tensor.shape) for tensor in conversion.flatten(batch)]
+        self.structure = f"{zlib.crc32(repr(_outline(batch)).encode()):08x}"
         self.padding = PaddingCheck(conversion)
 
     @functools.cached_property
     def manifest_text(self) -> str:
         return json.dumps(self.conversion.manifest)
 
-    def tensors(self, batch: Any) -> list[Tensor]:
-        """Raises if a guard on the batch's structure, dtypes or sizes fails."""
-        tensors = self.conversion.flatten(batch)
+    def flatten(self, batch: Any) -> list[Tensor]:
+        """Raises if the batch has another structure."""
+        tensors: list[Tensor] = moved(self.conversion.flatten(batch), "cpu")
         if any(tensor.device.type != "cpu" or tensor.layout != torch.strided for tensor in tensors):
             raise invalid("a batch must hold dense tensors on the CPU")
+        return tensors
+
+    def tensors(self, batch: Any) -> list[Tensor]:
+        """Raises if a guard on the batch's structure, dtypes or sizes fails."""
+        tensors = self.flatten(batch)
         for name, dim, size, shape in self.other_fixed_sizes([tensor.shape for tensor in tensors]):
             raise invalid(
                 f"input `{name}`: expected size {size} in dimension {dim}, as in earlier batches, "

@@ -1,0 +1,167 @@
+"""Lets each process of a launcher read its own indices of the order that process 0 would read alone."""
+
+import contextlib
+import itertools
+import random
+import sys
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
+
+from .columns import collate
+from .data import Batches, loader_like
+from .data_sources import Generators, announce_epoch
+from .position import batch_digest
+from .serialization import equal, pack
+
+_COMPARED_SAMPLES = 8
+
+
+@dataclass(frozen=True)
+class Order:
+    """What process 0 decides for the rest of an epoch."""
+
+    epoch: int
+    first: int  # batch
+    processes: int
+    seed: int  # of random augmentation
+    shuffle: str  # the state of a loader's generator, in hexadecimal
+
+
+class IndexedReader:
+    """With ``divides``, a process reads a part of every batch; otherwise whole batches in turn."""
+
+    def __init__(self, batches: Batches, divides: bool) -> None:
+        self._batches, self._divides = batches, divides
+        self._loader = batches.data if isinstance(batches.data, DataLoader) else None
+        self._has_read = False
+
+    def digest(self, epoch: int) -> str:
+        """Of the batching and a few samples. Empty if only one process can read the data."""
+        if not self._is_supported():
+            return ""
+        announce_epoch(self._batches.data, epoch)
+        loader = self._template()
+        count = len(loader.dataset)  # type: ignore[arg-type]
+        indices = [[count * place // _COMPARED_SAMPLES] for place in range(_COMPARED_SAMPLES)]
+        generators = Generators(loader)
+        before = generators.get()
+        try:
+            samples = batch_digest(list(self._load(indices, 0, 0)))
+            # Data with a state of its own would repeat itself in every process.
+            has_state = not equal(pack(before), pack(generators.get())) or (
+                loader.num_workers == 0 and samples != batch_digest(list(self._load(indices, 0, 0)))
+            )
+        except Exception:  # process 0 raises it, if it meets it too
+            return ""
+        finally:
+            generators.set(before)
+        batching = (count, loader.batch_size, self._batches.length(), type(loader.sampler).__name__)
+        return "" if has_state else f"{batching} {samples}"
+
+    def decide(self, epoch: int, first: int, processes: int) -> Order:
+        """In process 0. It draws what starting the loader would, so that the shuffling stays the same."""
+        loader = self._template()
+        generator = loader.generator or torch.default_generator
+        if loader.persistent_workers and (epoch > 0 or self._has_read):
+            generator = generator.clone_state()
+        seed = int(torch.empty((), dtype=torch.int64).random_(generator=generator))
+        self._has_read = True
+        shuffler = self._shuffler()
+        shuffle = "" if shuffler is None else bytes(shuffler.get_state().tolist()).hex()
+        return Order(epoch, first, processes, seed, shuffle)
+
+    def read(self, order: Order, process: int) -> Iterator[Any]:
+        own = self._global_indices(order, process)
+        if self._divides:
+            own = filter(None, (_part(indices, process, order.processes) for indices in own))
+        else:
+            own = itertools.islice(own, process, None, order.processes)
+        return self._load(own, order.first, _mixed(order.seed, order.epoch, process))
+
+    def _is_supported(self) -> bool:
+        if not (self._batches.seeks if self._loader is None else _has_plain_order(self._loader)):
+            return False
+        # Another function may pad to the longest sample of the batch, or mix its samples.
+        return not self._divides or self._template().collate_fn in (collate, default_collate)
+
+    def _template(self) -> DataLoader[Any]:
+        if self._loader is not None:
+            return self._loader
+        return DataLoader(self._batches.data, self._batches.size, collate_fn=self._batches.collate)
+
+    def _shuffler(self) -> torch.Generator | None:
+        sampler = self._template().sampler
+        return (sampler.generator or torch.default_generator) if isinstance(sampler, RandomSampler) else None
+
+    def _global_indices(self, order: Order, process: int) -> Iterator[list[int]]:
+        if self._loader is None:
+            return iter(self._batches.indices(order.epoch))
+        assert self._loader.batch_sampler is not None
+        indices = iter(self._loader.batch_sampler)
+        with contextlib.ExitStack() as stack:
+            if process > 0 and (shuffler := self._shuffler()) is not None:
+                stack.callback(shuffler.set_state, shuffler.get_state())
+                shuffler.set_state(torch.frombuffer(bytearray.fromhex(order.shuffle), dtype=torch.uint8))
+            first = list(itertools.islice(indices, 1))  # draws the whole permutation
+        return itertools.chain(first, indices)
+
+    def _load(self, indices: Iterable[list[int]], first: int, seed: int) -> Iterator[Any]:
+        """From batch ``first`` on. Its random draws do not depend on where reading starts."""
+        template, generator = self._template(), torch.Generator().manual_seed(seed)
+        if template.num_workers > 0:  # they seed themselves, once
+            loader = loader_like(template, batch_sampler=indices, generator=generator)
+            yield from itertools.islice(loader, first, None)
+            return
+        rest = itertools.islice(indices, first, None)
+        batches = iter(loader_like(template, batch_sampler=rest, generator=generator))
+        for number in itertools.count(first):
+            with _seeded(_mixed(seed, number)):
+                found = list(itertools.islice(batches, 1))
+            if not found:
+                return
+            yield found[0]
+
+
+def _has_plain_order(loader: DataLoader[Any]) -> bool:
+    """Whether it takes every sample once, in order or shuffled."""
+    sampler = loader.sampler
+    if (
+        type(loader) is not DataLoader
+        or type(loader.batch_sampler) is not BatchSampler
+        or not loader.batch_size
+    ):
+        return False
+    if type(sampler) is RandomSampler:
+        return not sampler.replacement and len(sampler) == len(sampler.data_source)
+    return type(sampler) is SequentialSampler
+
+
+def _part(indices: list[int], process: int, processes: int) -> list[int]:
+    """Larger parts come first, as among microbatches."""
+    size, larger = divmod(len(indices), processes)
+    first = process * size + min(process, larger)
+    return indices[first : first + size + (process < larger)]
+
+
+def _mixed(*numbers: int) -> int:
+    return zlib.crc32(repr(numbers).encode())
+
+
+@contextlib.contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    """Processes that were seeded alike must not augment alike."""
+    generators = Generators()
+    before = generators.get()
+    torch.default_generator.manual_seed(seed)
+    random.seed(seed)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(_mixed(seed))  # PyTorch has the same algorithm
+    try:
+        yield
+    finally:
+        generators.set(before)

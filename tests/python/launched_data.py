@@ -1,0 +1,242 @@
+"""Cases that every process of a launcher runs. Each compares its results with PyTorch in one process."""
+
+import copy
+import itertools
+import json
+import os
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, TensorDataset
+from training import TiedModel, assert_same_weights, mlp, points, sgd, token_batch, token_loss, train_eagerly
+
+import millrace
+
+RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+REPLICAS = {"plan": "data-parallel", "microbatches": 1, "timeout_s": 300}
+PIPELINES = {"stages": 2, "replicas": SIZE // 2, "microbatches": 2, "schedule": "1f1b"}
+WIDTH, ROWS, STEPS = 2048, 16, 6
+
+
+def launch(processes, *cases):
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    command += [f"--nproc-per-node={processes}", __file__, *(case.__name__ for case in cases)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stderr
+
+
+class Logged(Dataset):
+    def __init__(self, *tensors):
+        self.tensors, self.read = tensors, []
+
+    def __len__(self):
+        return len(self.tensors[0])
+
+    def __getitem__(self, index):
+        self.read.append(index)
+        return tuple(tensor[index] for tensor in self.tensors)
+
+
+def trainer_of(model, loss=F.cross_entropy, parallel=REPLICAS, **options):
+    return millrace.Trainer(model, sgd(model), loss=loss, parallel=parallel, verbose=False, **options)
+
+
+def joined(shards):
+    return tuple(map(torch.cat, zip(*(shard for shard in shards if shard is not None), strict=True)))
+
+
+def assert_trained_on(model, expected, loss, batches):
+    train_eagerly(expected, sgd(expected), loss, batches)
+    assert_same_weights(model, expected)
+
+
+def tensor_bytes(trainer, direction):
+    processes = json.loads((trainer.run_dir / "counters.json").read_text())["processes"]
+    assert len(processes) == SIZE
+    return [each[f"tensor_bytes_{direction}"] for each in processes]
+
+
+def traffic():
+    """A replica's rows are several times its gradient, so moving them shows."""
+    torch.manual_seed(0)
+    count = ROWS * SIZE * STEPS
+    data = Logged(torch.randn(count, WIDTH).double() / 50, torch.randint(3, (count,)))
+    expected = nn.Linear(WIDTH, 3).double()
+    model = copy.deepcopy(expected)
+    model.bias.data += RANK
+    batches = list(DataLoader(data, ROWS * SIZE))
+    own_bytes = STEPS * ROWS * WIDTH * 8
+    sampled = DataLoader(data, ROWS, sampler=DistributedSampler(data, SIZE, RANK, shuffle=False))
+    with trainer_of(model) as trainer:
+        for loader in (DataLoader(data, ROWS * SIZE), sampled):
+            trainer.fit(loader)
+            if loader is not sampled:
+                assert data.read[-STEPS * ROWS :] == [i for i in range(count) if i // ROWS % SIZE == RANK]
+            for direction in ("sent", "received") * (RANK == 0):
+                moved = tensor_bytes(trainer, direction)
+                assert 0 < moved[0] <= 1.2 * statistics.median(moved), moved
+                assert max(moved) < own_bytes, moved
+        trainer.fit(iter(batches))  # only process 0 reads it
+        for received in tensor_bytes(trainer, "received")[1:] if RANK == 0 else ():
+            assert own_bytes < received < 2 * own_bytes
+    assert_trained_on(model, expected, F.cross_entropy, batches * 3)
+
+
+def padded(shards):
+    """Without changing the loss of a model that treats each position alone."""
+    shards = [shard for shard in shards if shard is not None]
+    length = max(tokens.shape[1] for tokens, _ in shards)
+    return joined(
+        (
+            F.pad(tokens, (0, length - tokens.shape[1])),
+            F.pad(labels, (0, length - labels.shape[1]), value=-100),
+        )
+        for tokens, labels in shards
+    )
+
+
+def uneven_shards():
+    """They differ in samples, length and valid targets, and process 0's ends first."""
+    shards = [
+        [
+            token_batch(3 + (rank + step) % 2, 5 + rank * (step % 2), 10 * rank + step)
+            for step in range(2 + rank)
+        ]
+        for rank in range(SIZE)
+    ]
+    batches = list(map(padded, itertools.zip_longest(*shards)))
+    model, expected = TiedModel(), TiedModel()
+    losses = train_eagerly(expected, sgd(expected), token_loss, [*batches, batches[1]])
+    with trainer_of(model, token_loss, PIPELINES, batches="local") as trainer:
+        trainer.fit(iter(shards[RANK]))
+        assert trainer.global_step == len(batches)
+        assert trainer.step(shards[RANK][1]) == pytest.approx(losses[-1], abs=1e-10)
+        tokens, labels = padded(itertools.chain(*shards[1:]))
+        loss = trainer.evaluate(shards[RANK] if RANK else [])["loss"]
+        assert loss == pytest.approx(token_loss(expected(tokens), labels).item(), abs=1e-10)
+    assert_same_weights(model, expected)
+
+
+def shuffled_order():
+    """Process 0's generator decides. The last batch has fewer samples than there are processes."""
+    data = TensorDataset(*token_batch(21, 4, 0))
+    model, expected = TiedModel(), TiedModel()
+    test = DataLoader(data, 2, sampler=DistributedSampler(data, SIZE, RANK))
+    loaders = [
+        DataLoader(data, 10, True, generator=torch.Generator().manual_seed(seed)) for seed in (RANK, 0)
+    ]
+    with trainer_of(model, token_loss, PIPELINES) as trainer:
+        trainer.fit(loaders[0], epochs=2)
+        loss = trainer.evaluate(test)["loss"]
+    assert_trained_on(model, expected, token_loss, [*loaders[1], *loaders[1]])
+    assert loss == pytest.approx(token_loss(expected(data.tensors[0]), data.tensors[1]).item(), abs=1e-10)
+
+
+def differing_data():
+    model = mlp()
+    with trainer_of(model) as trainer:
+        trainer.fit(DataLoader(TensorDataset(*points(20, seed=RANK)), 8))
+    assert_trained_on(model, mlp(), F.cross_entropy, DataLoader(TensorDataset(*points(20)), 8))
+
+
+def rounds_without_flush():
+    """Segments that end within a round send the rows that were read ahead to other replicas."""
+    parallel = {"stages": 2, "replicas": [SIZE - 1, 1], "schedule": "pipedream", "plan": "equal-layers"}
+    models = {"global": mlp(), "process-0": mlp()}
+    for batches, model in models.items():
+        with trainer_of(
+            model, parallel=parallel, batches=batches, train={"checkpoint_every_steps": 4}
+        ) as trainer:
+            trainer.fit(TensorDataset(*points(90)), batch_size=8)
+            assert trainer.global_step == 12
+    assert_same_weights(*models.values(), tolerance=0)
+
+
+def other_reductions():
+    def loss(output, target):
+        return F.mse_loss(output, target / target.abs().max())
+
+    shards = [(points(3, rank)[0], points(3, rank + SIZE)[0][:, :3]) for rank in range(SIZE)]
+    model = mlp()
+    with trainer_of(model, loss, batches="local") as trainer:
+        trainer.fit([shards[RANK]] * 2)
+    assert_trained_on(model, mlp(), loss, [joined(shards)] * 2)
+
+
+class Scaled(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = mlp()
+
+    def forward(self, x, scale):
+        return self.layers(x * scale)
+
+
+def variants():
+    def scaled(batch, scale):
+        return (batch[0], scale), batch[1]
+
+    shards = [points(3, rank) for rank in range(SIZE)]
+    model = Scaled()
+    with trainer_of(model, batches="local") as trainer:
+        trainer.fit([scaled(shards[RANK], scale) for scale in ((2, 3, 4) if RANK else (2, 3))])
+        with pytest.raises(millrace.Error, match="no conversion of the model takes both"):
+            trainer.step(scaled(shards[RANK], 2 + RANK % 2))
+    batches = [scaled(joined(shards), 2), scaled(joined(shards), 3), scaled(joined(shards[1:]), 4)]
+    assert_trained_on(model, Scaled(), F.cross_entropy, batches)
+
+
+class Counting(IterableDataset):
+    def __init__(self, rank, fails_at=None):
+        self.rank, self.next, self.fails_at, self.restored = rank, 0, fails_at, []
+
+    def __iter__(self):
+        while self.next < 4 + self.rank:
+            if self.next == self.fails_at:
+                raise ValueError("bad record")
+            self.next += 1
+            yield points(3, 100 * self.rank + self.next)
+
+    def state_dict(self):
+        return {"rank": self.rank, "next": self.next}
+
+    def load_state_dict(self, state):
+        self.rank, self.next = state["rank"], state["next"]
+        self.restored.append(self.next)
+
+
+def failure_and_resume():
+    options = {"batches": "local", "run_dir": "failed", "resume": "auto"}
+    with trainer_of(mlp(), **options) as trainer:
+        with pytest.raises(ValueError if RANK == 1 else millrace.Error, match=r"bad record|another process"):
+            trainer.fit(DataLoader(Counting(RANK, 3 if RANK == 1 else None), None))
+        steps = trainer.global_step
+    model, stream = mlp(), Counting(RANK)
+    with trainer_of(model, **options) as trainer:
+        trainer.fit(DataLoader(stream, None))
+    assert steps <= 3 and stream.restored[-1] == steps
+    batches = map(joined, itertools.zip_longest(*map(Counting, range(SIZE))))
+    assert_trained_on(model, mlp(), F.cross_entropy, batches)
+
+
+def resized():
+    """Run it twice, on different numbers of processes. The first run stops within the epoch."""
+    data, resumes = TensorDataset(*points(48)), Path("resized/checkpoints").exists()
+    loader = DataLoader(data, 8 // SIZE, sampler=DistributedSampler(data, SIZE, RANK))
+    model = mlp()
+    callbacks = [lambda event: event.step == 2 and trainer.stop()]
+    with trainer_of(model, run_dir="resized", resume="auto", callbacks=callbacks) as trainer:
+        trainer.fit(loader)
+    batches = list(DataLoader(data, 8, sampler=DistributedSampler(data, 1, 0)))
+    assert_trained_on(model, mlp(), F.cross_entropy, batches if resumes else batches[:2])
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        globals()[name]()
