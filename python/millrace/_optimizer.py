@@ -187,7 +187,9 @@ class OptimizerReader:
             state[key] = torch.tensor(float(value)) if key == "step" else value
             parameter, defaults = self._trained[name], self.owners[name].defaults
             # PyTorch counts steps on the host, unless the update is fused or may be captured.
-            if not parameter.is_meta and (key != "step" or defaults.get("fused") or defaults.get("capturable")):
+            if not parameter.is_meta and (
+                key != "step" or defaults.get("fused") or defaults.get("capturable")
+            ):
                 state[key] = state[key].to(parameter.device)
 
     def count_steps(self, steps: int) -> None:
@@ -201,7 +203,9 @@ class OptimizerReader:
         state, dtype = {}, master_dtype(self._trained.values())
         for state_name in self.state_names():
             if (value := self.get_state(state_name)) is not None:
-                state[state_name] = value.cpu().to(torch.float64 if state_name.endswith("/updates") else dtype)
+                state[state_name] = value.cpu().to(
+                    torch.float64 if state_name.endswith("/updates") else dtype
+                )
         return state
 
     def _keys(self, name: str) -> dict[str, str]:

@@ -33,7 +33,11 @@ class _Block(nn.Module):
         self.project = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width))
         self.mix = nn.Linear(width, width)
         self.mlp = nn.Sequential(
-            nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width), nn.Dropout(dropout)
+            nn.LayerNorm(width),
+            nn.Linear(width, 4 * width),
+            nn.GELU(),
+            nn.Linear(4 * width, width),
+            nn.Dropout(dropout),
         )
 
     def forward(self, x: Tensor) -> Tensor:
@@ -43,7 +47,9 @@ class _Block(nn.Module):
         return x.add(self.mlp(x))
 
 
-def _transformer(device: torch.device, width: int = 64, blocks: int = 2, dropout: float = 0) -> tuple[nn.Module, Batch]:
+def _transformer(
+    device: torch.device, width: int = 64, blocks: int = 2, dropout: float = 0
+) -> tuple[nn.Module, Batch]:
     words = 4 * width
     layers = [_Block(width, dropout) for _ in range(blocks)]
     model = nn.Sequential(nn.Embedding(words, width), *layers, nn.Linear(width, words))
@@ -52,7 +58,9 @@ def _transformer(device: torch.device, width: int = 64, blocks: int = 2, dropout
 
 
 def _convolutional(device: torch.device) -> tuple[nn.Module, Batch]:
-    model = nn.Sequential(nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.SiLU(), nn.AvgPool2d(2), nn.Flatten(), nn.Linear(72, 5))
+    model = nn.Sequential(
+        nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.SiLU(), nn.AvgPool2d(2), nn.Flatten(), nn.Linear(72, 5)
+    )
     return model.to(device), (torch.randn(8, 3, 8, 8).to(device), torch.randint(5, (8,)).to(device))
 
 
@@ -73,7 +81,15 @@ def _step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> f
 
 
 def _trainer(model: nn.Module, optimizer: torch.optim.Optimizer, processes: int = 1) -> Trainer:
-    return Trainer(model, optimizer, loss=_loss, parallel={"replicas": processes}, train={"fallback": "error"}, processes=processes, verbose=False)
+    return Trainer(
+        model,
+        optimizer,
+        loss=_loss,
+        parallel={"replicas": processes},
+        train={"fallback": "error"},
+        processes=processes,
+        verbose=False,
+    )
 
 
 def _weights(model: nn.Module) -> Tensor:
@@ -92,7 +108,9 @@ def _compared(model: nn.Module, batch: Batch, differences: list[float]) -> Itera
     yield
     differences.append(float((_weights(reference) - _weights(model)).abs().max() / change))
     if not differences[-1] <= _TOLERANCE:
-        raise ArithmeticError(f"updates differ from eager PyTorch's by {differences[-1]:.2g}; the tolerance is {_TOLERANCE:g}")
+        raise ArithmeticError(
+            f"updates differ from eager PyTorch's by {differences[-1]:.2g}; the tolerance is {_TOLERANCE:g}"
+        )
 
 
 def _check_trainer(device: torch.device, processes: int = 1) -> str:
@@ -108,7 +126,9 @@ def _check_parallelize(device: torch.device) -> str:
     differences: list[float] = []
     model, batch = _transformer(device)
     with _compared(model, batch, differences):
-        parallelize(model, parallel={"workers": 1, "microbatches": 2}, train={"fallback": "error"}, verbose=False)
+        parallelize(
+            model, parallel={"workers": 1, "microbatches": 2}, train={"fallback": "error"}, verbose=False
+        )
         optimizer = _sgd(model)
         for _ in range(_STEPS):
             _step(model, optimizer, batch)

@@ -26,7 +26,9 @@ def python(*arguments, **variables):
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_cuda_loads_on_demand_and_only_the_gpu_is_missing(device):
     settings = [f"--set=train.device={device}", "--set=data.name=synthetic", "--set=parallel.workers=1"]
-    ran = python("-m", "millrace", "train", RUN, "--dry-run", *settings, CUDA_VISIBLE_DEVICES="", LD_DEBUG="files")
+    ran = python(
+        "-m", "millrace", "train", RUN, "--dry-run", *settings, CUDA_VISIBLE_DEVICES="", LD_DEBUG="files"
+    )
     assert ("libtorch_cuda.so" in ran.stderr) == (device == "cuda")
     assert ("no GPU is visible" in ran.stderr) == (device == "cuda")
     assert ran.returncode == (2 if device == "cuda" else 0)
@@ -53,7 +55,9 @@ assert place("cpu") == place(torch.device("cuda:1")) == (1, "")
 def test_tf32_is_off_only_while_verifying():
     def settings():
         backends = torch.backends
-        return [each.fp32_precision for each in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn)]
+        return [
+            each.fp32_precision for each in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn)
+        ]
 
     original = torch.backends._get_fp32_precision_state()
     try:

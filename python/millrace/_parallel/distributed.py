@@ -55,7 +55,11 @@ def join(model: Module) -> "Reducer | None":
     if not world_size():
         return None
     is_on_cpu = device_of(model).type == "cpu"
-    if world_size() > 1 and is_on_cpu and any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()):
+    if (
+        world_size() > 1
+        and is_on_cpu
+        and any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules())
+    ):
         warn(
             "millrace: on the CPU, SyncBatchNorm cannot span the processes of a launcher; run the script "
             "once with processes=N, whose replicas share their batch norm statistics"

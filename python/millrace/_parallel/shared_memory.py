@@ -54,7 +54,9 @@ class SharedWeights:
 
     def __init__(self, model: torch.nn.Module) -> None:
         self.segment = Segment()
-        dense = [p for p in model.parameters() if is_plain(p) and p.is_cpu and p.is_contiguous() and p.numel()]
+        dense = [
+            p for p in model.parameters() if is_plain(p) and p.is_cpu and p.is_contiguous() and p.numel()
+        ]
         owners = Counter(parameter.data_ptr() for parameter in dense)
         moved = [parameter for parameter in dense if owners[parameter.data_ptr()] == 1]
         self.segment.reserve(sum(_aligned(parameter.nbytes) for parameter in moved))

@@ -148,7 +148,9 @@ class Variant:
             outputs = [value for value in computation.trace.outputs if value not in deferred]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
             try:
-                self._graphs[key] = built = computation.graphs(outputs, seeded, moved(inputs, "cpu"), moved(tensors, "cpu"))
+                self._graphs[key] = built = computation.graphs(
+                    outputs, seeded, moved(inputs, "cpu"), moved(tensors, "cpu")
+                )
                 if self.runtime.layout.processes > 1:
                     extensions.reject_in_other_processes(built.manifest)
             except Error as error:

@@ -108,7 +108,9 @@ class AttachedWeights:
         tensors = self._tensors() | self._masters.values
         manifest = placeholder_manifest(self._model, tensors, sorted(self._changing & tensors.keys()))
         if manifest != self._folder:
-            folder: Any = SimpleNamespace(manifest=manifest, tensors={n: t.data.cpu() for n, t in tensors.items()})
+            folder: Any = SimpleNamespace(
+                manifest=manifest, tensors={n: t.data.cpu() for n, t in tensors.items()}
+            )
             write_folder(run_dir / "model", folder)
             self._folder = manifest
 

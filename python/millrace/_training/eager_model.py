@@ -227,7 +227,11 @@ def _restoring(holders: list[dict[str, Any]]) -> contextlib.ExitStack:
     stack = contextlib.ExitStack()
     for holder in holders:
         for name, each in holder.items():
-            if type(each) in (Tensor, torch.nn.Parameter) and each.layout == torch.strided and not each.is_meta:
+            if (
+                type(each) in (Tensor, torch.nn.Parameter)
+                and each.layout == torch.strided
+                and not each.is_meta
+            ):
                 stack.callback(restore, holder, name, each, each.data, each.data.clone())
     return stack
 
