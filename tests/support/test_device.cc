@@ -480,7 +480,7 @@ bool reads_back(const c10::OperatorHandle& op) {
 }
 
 void register_device() {
-  c10::register_privateuse1_backend("mock");
+  c10::register_privateuse1_backend("privateuseone");  // makes it autograd's accelerator
   at::RegisterPrivateUse1HooksInterface(new MockHooks);
   static const c10::impl::DeviceGuardImplRegistrar registrar(kType, new Guard);
   c10::SetAllocator(kType, &memory());

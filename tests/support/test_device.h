@@ -22,7 +22,7 @@
 
 namespace millrace::testing {
 
-// Device 0 or 1. Known to libtorch, as "mock", from the first call on. Any thread.
+// Device 0 or 1. Known to libtorch from the first call on. Any thread.
 at::Device test_device(int index = 0);
 
 // The boxed kernel of most operators: runs the CPU's kernel on copies, and counts as one call.
