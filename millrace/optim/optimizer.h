@@ -1,7 +1,7 @@
 // Optimizer: the update of one stage's weights. On the CPU it is one fused loop over the flat
 // buffer, and on a device PyTorch's fused kernel where there is one, or else tensor operators.
-// Muon's matrices take tensor operators everywhere. The
-// builtins are listed in builtin.def, a file each below builtin/.
+// Muon's matrices take tensor operators everywhere. The builtins are listed in builtin.def, a file
+// each below builtin/.
 //
 // One object a rank and stage, used from that rank's thread. Its state is keyed like the weights,
 // so a checkpoint stores it per parameter and any other layout can load it.
