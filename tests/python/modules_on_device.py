@@ -69,9 +69,19 @@ def check_parallelize():
     millrace.release(ours.model)
 
 
+def check_timing_against_python():
+    ours, theirs = sides()
+    millrace.parallelize(ours.model, verbose=False)
+    ours.step()
+    theirs.step()
+    assert_same(ours.model.parameters(), theirs.model.parameters())
+    millrace.release(ours.model)
+
+
 if __name__ == "__main__":
     torch.backends.cuda.matmul.allow_tf32 = True
     check_trainer(live=False)
     check_trainer(live=True)
     check_parallelize()
+    check_timing_against_python()
     assert torch.backends.cuda.matmul.allow_tf32 and torch.backends.cudnn.allow_tf32

@@ -152,6 +152,8 @@ class Conversions:
         return causes
 
     def _check_worthwhile(self, module: Module, form: _Form, cause: str) -> None:
+        if len({each.device for each in module.parameters()}) > 1:
+            raise InPython("its parameters are on several devices")
         if self._runtime.layout.processes > 1 and device_of(module).type != "cpu":
             raise InPython("processes=N shares weights in host memory; for a process per GPU, use torchrun")
         try:

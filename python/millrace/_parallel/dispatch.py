@@ -11,6 +11,7 @@ from torch.utils import _pytree as pytree
 
 from .._convert import state, threads
 from .._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
+from .._devices import device_among, device_of
 from .._errors import Error
 from . import distributed, timing
 from .conversions import Conversions, InPython, has_blocks, has_matrices
@@ -134,7 +135,10 @@ class Dispatcher:
     def _find(self, module: Module, args: Any, kwargs: Any, around: PythonCall | None) -> Invocation:
         """A conversion that the layout can use, and that is not slower than Python if that is allowed."""
         layout, trains = self._runtime.layout, torch.is_grad_enabled()
-        size = elements(_tensors(args, kwargs))
+        given = _tensors(args, kwargs)
+        if (device := device_among(given)).type != "cpu" and device != device_of(module):
+            raise InPython(f"an argument is on {device}, and its weights are not")
+        size = elements(given)
         has_choice = layout.is_open and not is_in_function() and not distributed.is_in_backward()
         if has_choice and size < _RETIMED_GROWTH * self._slower.get(trains, 0):
             raise InPython(FASTER_IN_PYTHON)

@@ -5,6 +5,7 @@ that the script can ask for the gradient of one with respect to another, as of a
 """
 
 import functools
+import itertools
 import sys
 import traceback
 import weakref
@@ -89,9 +90,11 @@ class _IfReached:
         return None if (tensor if self._takes_gradient else tensor.grad) is None else self._hook(tensor)
 
 
-def requested_inputs() -> list[Any]:
+def requested_inputs(on_cpu: bool = True) -> list[Any]:
     """The ``inputs`` of the running ``autograd.grad``, which the engine tells no node."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    # A GPU's backward pass does not run on the thread that started it.
+    stacks = [sys._getframe()] if on_cpu else list(sys._current_frames().values())
+    for frame, _ in itertools.chain.from_iterable(map(traceback.walk_stack, stacks)):
         if frame.f_code is torch.autograd.grad.__code__:
             return pytree.tree_leaves(frame.f_locals["inputs"])
     return []
@@ -118,7 +121,7 @@ class _OutputNode(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor | None) -> Any:
         variant = ctx.call.variant
         earlier = variant.upstream[ctx.value]
-        requested = [] if gradient is None or not earlier else requested_inputs()
+        requested = [] if gradient is None or not earlier else requested_inputs(gradient.is_cpu)
         if gradient is None or not any(ctx.observers[value](requested) for value in earlier):
             return None, gradient, *[None] * ctx.count
         reason = "the script asks for the gradient of one of its outputs with respect to another"

@@ -66,7 +66,13 @@ def _speedup(module: Module, invocation: Invocation) -> float:
             return idle_time(device) - start
 
     ours, theirs = [], []
-    with converting(), checks.without_hooks(tensors.values()), state.patched(variant, "is_guessing", False):
+    with (
+        # A GPU's autograd thread would wait for the workers' lock, which this thread holds.
+        torch.autograd.set_multithreading_enabled(False),
+        converting(),
+        checks.without_hooks(tensors.values()),
+        state.patched(variant, "is_guessing", False),
+    ):
         for done in range(_MAX_ROUNDS):  # the first plans, and allocates memory
             theirs.append(seconds(in_python))
             ours.append(seconds(on_workers))

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
 
 from .._convert import lazy, state
 from .._convert.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
@@ -103,7 +104,12 @@ class EagerModel:
         return [each for each in (self.model, self.loss) if isinstance(each, torch.nn.Module)]
 
     def _adapted(self, batch: Any) -> Any:
-        return moved(self.columns.adapt(batch), device_of(self.model))
+        """A batch that is partly on the GPU stays so: the model may need lengths on the host."""
+        batch, device = self.columns.adapt(batch), device_of(self.model)
+        if device.type == "cpu":
+            return batch
+        tensors = (leaf for leaf in pytree.tree_leaves(batch) if isinstance(leaf, Tensor))
+        return moved(batch, device) if all(each.is_cpu for each in tensors) else batch
 
     def output_on(self, batch: Any) -> tuple[Any, Any]:
         """With the target."""
