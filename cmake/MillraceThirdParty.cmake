@@ -89,9 +89,10 @@ find_path(CUDA_INCLUDE_DIR crt/host_defines.h ${cuda_required}
                 ${CUDAToolkit_INCLUDE_DIRS}
           PATHS /usr/local/cuda/include)
 find_path(NCCL_INCLUDE_DIR nccl.h ${cuda_required} HINTS ${nvidia_includes} ${CUDAToolkit_INCLUDE_DIRS})
-if(CUDA_INCLUDE_DIR AND NCCL_INCLUDE_DIR AND EXISTS "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
+find_path(CCCL_INCLUDE_DIR nv/target ${cuda_required} HINTS ${nvidia_includes} ${CUDA_INCLUDE_DIR} PATH_SUFFIXES cccl)
+if(CUDA_INCLUDE_DIR AND NCCL_INCLUDE_DIR AND CCCL_INCLUDE_DIR AND EXISTS "${MILLRACE_TORCH_DIR}/lib/libc10_cuda.so")
   add_library(millrace_cuda INTERFACE)
-  set(cuda_includes ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR} ${nvidia_includes})
+  set(cuda_includes ${CUDA_INCLUDE_DIR} ${NCCL_INCLUDE_DIR} ${CCCL_INCLUDE_DIR} ${nvidia_includes})
   target_include_directories(millrace_cuda SYSTEM INTERFACE ${cuda_includes})
   # libtorch_cuda registers its kernels when it is loaded, and brings PyTorch's own NCCL.
   target_link_libraries(millrace_cuda INTERFACE
