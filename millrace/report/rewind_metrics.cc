@@ -2,6 +2,7 @@
 #include <fcntl.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cerrno>
 #include <charconv>
 #include <cstdio>
@@ -50,6 +51,11 @@ class RewindFilter {
     const std::string event = reader.text("event");
     if (event == "recovery") {
       return true;
+    }
+    if (event == "checkpoint") {  // a background save is logged after later steps
+      const int64_t saved = reader.integer("step", last_step_);
+      last_step_ = std::max(last_step_, saved);
+      return saved <= step_;
     }
     last_step_ = reader.integer("step", last_step_);  // a note belongs to the line before it
     return last_step_ <= step_ && event != "done";

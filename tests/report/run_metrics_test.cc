@@ -69,6 +69,13 @@ TEST_F(MetricsFile, HoldsALineAnEvent) {
   EXPECT_NE(text.find("\"lr\": 0.375"), std::string::npos) << text;
 }
 
+TEST_F(MetricsFile, ACheckpointThatIsLoggedLateHidesNoLostStep) {
+  write_run();
+  write_metrics(path_).on_checkpoint({.path = "somewhere", .step = 1});
+  EXPECT_EQ(rewind_metrics(path_, 1), 3);
+  EXPECT_EQ(events(), (Events{"note", "step1", "checkpoint1"}));
+}
+
 TEST_F(MetricsFile, ALossThatIsNotFiniteIsNull) {
   for (const double loss :
        {std::numeric_limits<double>::quiet_NaN(), std::numeric_limits<double>::infinity()}) {
