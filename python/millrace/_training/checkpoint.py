@@ -89,7 +89,9 @@ class Checkpoint:
             if file not in files:
                 files[file] = _native.map_weights(str(file))
             values = files[file].get(each["key"])
-            index = tuple(slice(at, at + size) for at, size in zip(each["offsets"], each["shape"], strict=True))
+            index = tuple(
+                slice(at, at + size) for at, size in zip(each["offsets"], each["shape"], strict=True)
+            )
             shape = tuple(len(range(size)[part]) for size, part in zip(stored.shape, index, strict=True))
             if values is None or values.shape != shape or _crc32(values) != each["crc32"]:
                 raise _damaged(name, file)
