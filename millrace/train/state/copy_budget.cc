@@ -56,7 +56,7 @@ bool should_copy_state(const ResolvedRun& run, World& world, int64_t bytes) {
   if (run.config.train.device == "cpu") {
     free_bytes = std::min(free_bytes, unplanned_rank_bytes(run, world));
   }
-  return static_cast<double>(bytes) <= free_bytes / 2;
+  return bytes == 0 || static_cast<double>(bytes) <= free_bytes / 2;
 }
 
 }  // namespace millrace
