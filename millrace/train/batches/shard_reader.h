@@ -44,7 +44,7 @@ class ShardReader {
   // These replace BatchStream::begin(). Process 0 leads, and returns each process's `start`.
   virtual std::vector<std::string> lead(int64_t epoch, int64_t skipped, int num_processes) = 0;
   virtual void follow(int64_t epoch, int64_t skipped, const std::string& start) = 0;
-  // The next shard, which stays the next until take().
+  // The next shard, which stays the next until take(). Nothing ends the epoch in all processes.
   virtual std::optional<BatchShard> peek() = 0;
   // Returns the step's StepInput::groups in process 0, even after its own data has ended.
   virtual std::optional<std::vector<OptimizerSettings>> take() = 0;

@@ -50,6 +50,8 @@ class ShardedStream(Stream):
     def begin(self, epoch: int, skipped: int) -> None:
         if self._purpose == "train" and self._batches.reading.mode == "global" and not self.has_begun:
             self._listener.console.note(_READS_ALONE)
+        if self._can_read:  # a shard may be left
+            self.waiting, self._can_read = [], False
         super().begin(epoch, skipped)
 
     def is_local(self) -> bool:
@@ -92,20 +94,18 @@ class ShardedStream(Stream):
 
     def peek(self) -> tuple[int, list[Tensor], str] | None:
         with self._listener.keeping_errors(may_hang=True):
-            if not self._can_read:
+            if not self._can_read or (self._run.leads and self.limit is not None and self.limit <= 0):
                 return None
             structure = self._run.graphs.structure(self._purpose)
-            if self.limit is None or self.limit > 0:
-                self.waiting = self.waiting or list(itertools.islice(self._iterator, 1))
-                for batch in self.waiting[:1]:
-                    tensors = self._prepare(batch) or self._run.graphs.unchecked_tensors(self._purpose, batch)
-                    samples = (
-                        len(tensors[0]) if tensors and tensors[0].dim() else self._run.eager.samples(batch)
-                    )
-                    if samples == 0:
-                        raise invalid("the data has a batch without samples")
-                    return samples, tensors, structure
-            return 0, [], structure
+            self.waiting = self.waiting or list(itertools.islice(self._iterator, 1))
+            if not self.waiting:
+                return 0, [], structure
+            batch = self.waiting[0]
+            tensors = self._prepare(batch) or self._run.graphs.unchecked_tensors(self._purpose, batch)
+            samples = len(tensors[0]) if tensors and tensors[0].dim() else self._run.eager.samples(batch)
+            if samples == 0:
+                raise invalid("the data has a batch without samples")
+            return samples, tensors, structure
         return None
 
     def take(self) -> list[Settings] | None:
