@@ -75,6 +75,8 @@ struct RecoveryEvent {
   int64_t step = 0;        // from which training continues
   int64_t steps_lost = 0;  // that had been done after it
   int workers = 0;         // from now on
+  // All that the survivors go on without, by the numbers that they started with.
+  std::vector<int> lost_processes{};
 };
 
 enum class RunPhase { kTraining, kEvaluating, kSaving };

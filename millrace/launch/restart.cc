@@ -78,6 +78,11 @@ LaunchPlan without_processes(const LaunchPlan& plan, const std::vector<int>& los
   return next;
 }
 
+int restarts_without_launcher(const WorldPlace& place, const ParallelConfig& parallel) {
+  const bool launcher_restarts = place.started_by == "millrace" || place.started_by == "torchrun";
+  return launcher_restarts ? 0 : parallel.max_restarts - place.attempt.restarts;
+}
+
 std::string foreign_launcher_note(const WorldPlace& place, const ParallelConfig& parallel) {
   if (parallel.max_restarts == 0 || place.num_processes == 1 || place.process != 0 ||
       place.started_by == "millrace") {

@@ -28,6 +28,10 @@ std::vector<int> lost_processes(const std::vector<ProcessEnd>& ends);
 // min_workers allows. If all processes are lost, all are replaced.
 LaunchPlan without_processes(const LaunchPlan& plan, const std::vector<int>& lost);
 
+// The restarts that the processes may still make themselves. None under torchrun and Millrace's
+// launcher, which start all of them again.
+int restarts_without_launcher(const WorldPlace& place, const ParallelConfig& parallel);
+
 // A line for process 0 to print if max_restarts is set under another launcher; else empty.
 std::string foreign_launcher_note(const WorldPlace& place, const ParallelConfig& parallel);
 

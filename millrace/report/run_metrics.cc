@@ -76,6 +76,12 @@ Value to_value(const RecoveryEvent& event) {
   line.set("step", Value::of(event.step));
   line.set("steps_lost", Value::of(event.steps_lost));
   line.set("workers", Value::of(event.workers));
+  if (!event.lost_processes.empty()) {
+    Value& lost = line.set("lost_processes", Value::list());
+    for (const int process : event.lost_processes) {
+      lost.push(Value::of(process));
+    }
+  }
   return line;
 }
 

@@ -149,6 +149,11 @@ Regrouping Membership::regroup(const Error& failure) {
       result.workers += static_cast<int>(
           ranks_of_process(num_ranks, static_cast<int>(members.size()), before).size());
     }
+    for (int member = 0; member < place_.num_processes; ++member) {
+      if (!std::ranges::binary_search(next.members, member)) {
+        result.lost.push_back(member);
+      }
+    }
     const auto num_survivors = static_cast<int>(next.members.size());
     attempts = result.survivors == last_survivors ? attempts + 1 : 1;
     last_survivors = result.survivors;
@@ -223,7 +228,7 @@ void Membership::planned(const Plan& plan, const std::shared_ptr<const Reduction
         const TimedCollective chosen = reductions->choose(leaders, elements, element_bytes);
         return ChosenCollective{chosen.name, chosen.grid};
       },
-      reductions->codec());
+      reductions->codec(), plan.backend_collectives ? Sums::kBackend : Sums::kRankOrder);
   std::set<int> stages;
   for (const int rank : world_->local_ranks()) {
     const std::vector<int> held = plan.stages_of_rank(rank);

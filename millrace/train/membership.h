@@ -25,6 +25,7 @@ struct Regrouping {
   // One line: who was lost, by the number that it started with, and whether it ended, froze or was
   // unreachable.
   std::string cause;
+  std::vector<int> lost;  // since the start, by the numbers that they started with
 };
 
 class Membership {

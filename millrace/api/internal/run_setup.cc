@@ -19,7 +19,7 @@
 namespace millrace::internal {
 namespace {
 
-void check_replication(const RunSetup& setup, bool streamed) {
+void check_replication(const RunSetup& setup) {
   const ParallelConfig& parallel = setup.config.parallel;
   if (!parallel.replicates()) {
     return;
@@ -30,11 +30,6 @@ void check_replication(const RunSetup& setup, bool streamed) {
                                                      : "parallel.global_replication_steps");
   };
   const World* world = setup.options.world;
-  if (streamed) {
-    throw unsupported(
-        "replication in memory needs a data set that can be rewound, not batches or streams; use "
-        "checkpoint_every_steps and resume = \"auto\"");
-  }
   if (world == nullptr) {
     setup.options.callback.on_note("replication has no effect in a single process");
   } else if (world->engine() != "gloo") {
@@ -142,7 +137,7 @@ PreparedRun set_up_run(RunSetup setup) {
   settle_config(setup.config, workload);
   apply_step_rule(setup.config.train, workload.model);
   workload.initial = std::move(setup.optimizer_state);
-  check_replication(setup, workload.streamed);
+  check_replication(setup);
   if (world != nullptr && workload.model.converted != nullptr) {
     broadcast_initial_weights(*world, workload.model);
   }

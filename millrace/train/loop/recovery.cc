@@ -14,13 +14,23 @@ bool is_loss_of_a_process(const Error& error) {
 
 }  // namespace
 
+void Recovery::begin_streams(const std::string& run_dir, bool trains) {
+  replication_.drop_snapshots();
+  restart_dir_.reset();
+  if (trains && hooks_.restarts > 0 && active_.processes() != nullptr) {
+    checkpointer_.save(run_dir);
+    restart_dir_ = run_dir;
+  }
+}
+
 void Recovery::replicate(bool all) {
   const ParallelConfig& parallel = active_.config().parallel;
   for (const bool global : {false, true}) {
     const int64_t interval =
         global ? parallel.global_replication_steps : parallel.chain_replication_steps;
     if (replicates() && interval > 0 && (all || active_.step() % interval == 0)) {
-      replication_.replicate(active_.session(), active_.position(), global);
+      replication_.replicate(active_.session(), active_.position(), global,
+                             caller_state_.back_up());
     }
   }
 }
@@ -36,15 +46,19 @@ int64_t Recovery::limit_segment(int64_t steps) const {
   return steps;
 }
 
-// A process that failed with an error of its own, such as a divergence, ends the run.
+// A process that failed with an error of its own, such as a divergence, ends the run. A caller's
+// update that meets the loss reports an interruption.
 bool Recovery::can_recover_from(const Error& failure) const {
-  return hooks_.regroup && replicates() && is_loss_of_a_process(failure) &&
+  return hooks_.regroup && active_.processes() != nullptr && (replicates() || may_restart()) &&
+         (is_loss_of_a_process(failure) || failure.code() == ErrorCode::kInterrupted) &&
          is_loss_of_a_process(active_.processes()->first_cause().value_or(failure));
 }
 
 void Recovery::recover(const Error& failure,
                        const std::function<void(const RecoveryEvent&)>& on_restored) {
   Error latest = failure;
+  checkpointer_.abandon_save();
+  caller_state_.seal_checkpoints();
   for (int attempts = active_.processes()->num_processes();; --attempts) {
     active_.end_session();
     try {
@@ -76,21 +90,40 @@ RecoveryEvent Recovery::continue_on(Survivors survivors, const Error& failure) {
     throw Error(failure);
   }
   const std::optional<RunPosition> restored = replication_.restore(active_.session());
-  if (!restored) {
+  if (restored) {
+    active_.progress().move_to(*restored);
+  } else {
+    return_to_checkpoint(survivors.cause);
+  }
+  const int64_t step = active_.step();
+  // The sizes of a stream's batches are not kept, so its repeated samples count twice.
+  monitor_.continue_here(active_.world().leads() && !active_.streamed()
+                             ? active_.source().samples_before(reached) -
+                                   active_.source().samples_before(step)
+                             : 0);
+  recovered_at_ = reached;
+  return {restored ? "regroup" : "restart",  survivors.cause, step, reached - step,
+          active_.config().parallel.workers, survivors.lost};
+}
+
+void Recovery::return_to_checkpoint(const std::string& cause) {
+  if (active_.in_any_process(!may_restart())) {
     throw Error(ErrorCode::kPeerLost,
                 fmt::format("{}, and no complete replica of its layers is left; set "
                             "global_replication_steps, or resume from the last checkpoint",
-                            survivors.cause));
+                            cause));
   }
-  const int64_t lost_samples = active_.world().leads()
-                                   ? active_.source().samples_before(reached) -
-                                         active_.source().samples_before(restored->step)
-                                   : 0;
-  active_.progress().move_to(*restored);
-  monitor_.continue_here(lost_samples);
-  recovered_at_ = reached;
-  return {"regroup", survivors.cause, restored->step, reached - restored->step,
-          active_.config().parallel.workers};
+  if (active_.config().parallel.workers < min_workers_) {
+    throw Error(ErrorCode::kPeerLost, cause + ", and fewer than parallel.min_workers are left");
+  }
+  const std::optional<ResumePoint> point =
+      find_resume_point(active_.processes(), restart_dir_.value_or(""), false);
+  if (!point) {
+    throw Error(ErrorCode::kPeerLost, cause + ", and the run has no checkpoint");
+  }
+  checkpointer_.resume(*point);
+  caller_state_.rewind_stream();
+  --hooks_.restarts;
 }
 
 }  // namespace millrace

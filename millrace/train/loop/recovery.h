@@ -1,13 +1,17 @@
-// Recovery: takes snapshots in other processes' memory, and continues from them after a process is
-// lost.
+// Recovery: lets the survivors of a lost process continue, from a snapshot that it has taken in
+// their memory or from the last checkpoint.
 #pragma once
 
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "millrace/train/loop/active_run.h"
+#include "millrace/train/loop/caller_state.h"
+#include "millrace/train/loop/checkpointer.h"
 #include "millrace/train/loop/step_monitor.h"
 #include "millrace/train/state/replication.h"
 
@@ -18,20 +22,32 @@ struct Survivors {
   World* world = nullptr;  // null: this process is alone
   ResolvedRun run;
   std::string cause;
+  std::vector<int> lost{};  // RecoveryEvent::lost_processes
 };
 
-// What the owner of the world does when fit() recovers from replicas in memory.
+// What the owner of the world does when fit() recovers.
 struct RecoveryHooks {
   // Destroys the failed world and joins the survivors in a new one.
   std::function<Survivors(const Error& failure, const ResolvedRun& run)> regroup;
   // The world that regroup() joined, also if it threw later; null if it joined none.
   std::function<World*()> world;
+  // What is left of max_restarts. 0 if a launcher starts all processes again.
+  int restarts = 0;
 };
 
 class Recovery {
  public:
-  Recovery(ActiveRun& active, StepMonitor& monitor, RecoveryHooks hooks)
-      : active_(active), monitor_(monitor), hooks_(std::move(hooks)) {}
+  Recovery(ActiveRun& active, CallerState& caller_state, Checkpointer& checkpointer,
+           StepMonitor& monitor, RecoveryHooks hooks)
+      : active_(active),
+        caller_state_(caller_state),
+        checkpointer_(checkpointer),
+        monitor_(monitor),
+        hooks_(std::move(hooks)) {}
+
+  // Collective, before a fit() trains on streams. It cannot return to an earlier call, whose data
+  // is gone, so under max_restarts this saves a checkpoint.
+  void begin_streams(const std::string& run_dir, bool trains);
 
   // Collective. Takes the snapshots that are due; with `all`, those of both kinds.
   void replicate(bool all);
@@ -41,21 +57,28 @@ class Recovery {
 
   bool can_recover_from(const Error& failure) const;
   // Collective over the survivors. Moves the run to their plan and the newest complete snapshot,
-  // and calls `on_restored`. If another process is lost meanwhile, all of this is repeated. Throws
-  // if no complete snapshot is left.
+  // else to the last checkpoint, and calls `on_restored`. If another process is lost meanwhile, all
+  // of this is repeated. Throws if they may use neither.
   void recover(const Error& failure, const std::function<void(const RecoveryEvent&)>& on_restored);
 
  private:
   bool replicates() const {
     return active_.processes() != nullptr && active_.config().parallel.replicates();
   }
+  bool may_restart() const { return restart_dir_ && min_workers_ && hooks_.restarts > 0; }
   RecoveryEvent continue_on(Survivors survivors, const Error& failure);
+  void return_to_checkpoint(const std::string& cause);
 
   ActiveRun& active_;
+  CallerState& caller_state_;
+  Checkpointer& checkpointer_;
   StepMonitor& monitor_;
   RecoveryHooks hooks_;
   Replication replication_;
-  int64_t recovered_at_ = -1;  // the furthest step before the last recovery
+  const std::optional<int> min_workers_ =
+      active_.config().parallel.min_workers;  // a new plan may lower it
+  std::optional<std::string> restart_dir_;    // once it has a checkpoint of this fit()
+  int64_t recovered_at_ = -1;                 // the furthest step before the last recovery
 };
 
 }  // namespace millrace

@@ -61,6 +61,8 @@ class TrainingLoop {
  private:
   BatchStream* begin_streams(const EpochStreams& streams);
   void run_epochs(const std::string& run_dir, const EpochStreams* streams, TrainResult& result);
+  void save_and_evaluate(const std::string& run_dir, const EpochStreams* streams, bool ends_epoch,
+                         TrainResult& result);
   void after_recovery(const RecoveryEvent& event);
   void evaluate_test_set(const EpochStreams* streams, TrainResult& result);
   // Collective: whether any process was asked to stop.

@@ -38,13 +38,15 @@ std::string share_piece_name(int share, std::size_t piece) {
 
 }  // namespace
 
-void Replication::replicate(Session& session, const RunPosition& position, bool global) {
+void Replication::replicate(Session& session, const RunPosition& position, bool global,
+                            std::function<void()> on_restore) {
   World& world = session.world();
   const int own = world.process();
   const int64_t last = snapshots_.empty() ? 0 : snapshots_.rbegin()->first;
   const int64_t number = all_reduce_max(world, last, kPatienceS) + 1;
 
-  Snapshot snapshot{position, session.loss_scale(), global, world.num_processes(), own, {}};
+  Snapshot snapshot{position, session.loss_scale(), global, world.num_processes(), own,
+                    {},       std::move(on_restore)};
   const std::vector<StatePiece> pieces = session.state().pieces();
   const std::vector<std::string> described = all_gather(world, describe_pieces(pieces), kPatienceS);
   std::map<std::string, StatePiece*> wanted;
@@ -116,6 +118,9 @@ std::optional<RunPosition> Replication::restore(Session& session) {
     const TransientMemory transient;
     load_pieces(session, std::move(offered));
     session.set_loss_scale(holders.loss_scale);
+    if (const auto own = snapshots_.find(number); own != snapshots_.end()) {
+      own->second.on_restore();
+    }
     return holders.position;
   }
   return std::nullopt;

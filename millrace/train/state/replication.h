@@ -7,6 +7,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <optional>
 #include <vector>
@@ -15,18 +16,21 @@
 
 namespace millrace {
 
-// All methods but bytes_sent() are collective. The object outlives the worlds that it is used in.
+// All methods but the last two are collective. The object outlives the worlds that it is used in.
 class Replication {
  public:
   // Takes a snapshot. Older ones of the same kind are dropped only once all processes hold their
-  // part of it, so a loss at any moment leaves a complete one.
-  void replicate(Session& session, const RunPosition& position, bool global);
+  // part of it, so a loss at any moment leaves a complete one. restore() calls `on_restore`
+  // with it, for the state that the session does not hold.
+  void replicate(Session& session, const RunPosition& position, bool global,
+                 std::function<void()> on_restore);
 
   // Loads the newest snapshot of which the session's processes hold every share, and returns its
   // position; nothing if there is none. A share comes from the process that took it if that
   // survives, else from its chain copy. Snapshots stay until the next replicate().
   std::optional<RunPosition> restore(Session& session);
 
+  void drop_snapshots() { snapshots_.clear(); }
   // By all processes, for all snapshots.
   int64_t bytes_sent() const { return bytes_sent_; }
 
@@ -39,6 +43,7 @@ class Replication {
     int own_share = 0;
     std::map<int, std::vector<StatePiece>>
         shares;  // those held here, by the process that took them
+    std::function<void()> on_restore;
   };
 
   std::map<int64_t, Snapshot> snapshots_;  // by a number that grows and is the same everywhere
