@@ -14,8 +14,8 @@ from ._errors import Error
 from ._signals import on_stop_signal
 from ._wording import for_trainer
 
-_METHODS = ("on_step", "on_eval", "on_epoch", "on_checkpoint", "on_done", "on_note")
-_BETWEEN_STEPS = ("step", "eval", "epoch", "checkpoint", "done")
+_METHODS = ("on_step", "on_eval", "on_epoch", "on_checkpoint", "on_recovery", "on_done", "on_note")
+_BETWEEN_STEPS = ("step", "eval", "epoch", "checkpoint", "recovery", "done")
 _HANG_S = 3.0  # after Ctrl-C, until a callback or the data is interrupted
 
 
@@ -37,6 +37,11 @@ def parse_event(text: str) -> Event:
     return event
 
 
+def is_loss(error: BaseException | None) -> bool:
+    """Whether it reports a lost or frozen process."""
+    return isinstance(error, Error) and error.code in ("peer-lost", "timeout")
+
+
 class Listener:
     """The native trainer calls ``event``, ``update``, ``external_step`` and ``stop_requested``.
 
@@ -54,7 +59,7 @@ class Listener:
                     f"found a {type(callback).__name__}",
                     code="invalid-argument",
                 )
-        self._callbacks = callbacks
+        self.callbacks = callbacks
         self.console = Console(verbosity)
         self._pending: BaseException | None = None
         self._keeping = False
@@ -88,7 +93,7 @@ class Listener:
         return bool(self._functions(kind))
 
     def _functions(self, kind: str) -> list[Callable[[Event], Any]]:
-        found = (getattr(each, f"on_{kind}", each if kind == "step" else None) for each in self._callbacks)
+        found = (getattr(each, f"on_{kind}", each if kind == "step" else None) for each in self.callbacks)
         return [function for function in found if callable(function)]
 
     @contextlib.contextmanager
@@ -136,7 +141,7 @@ class Listener:
         return None
 
     def _show(self, kind: str, text: str, brief: str) -> None:
-        if kind == "note":
+        if kind in ("note", "recovery"):
             self.console.note(text)
         elif kind in ("detail", "checkpoint"):
             self.console.detail(text)
@@ -162,6 +167,17 @@ class Listener:
 
     def stop_requested(self) -> bool:
         return self._pending is not None
+
+    @property
+    def is_stopping(self) -> bool:
+        """For another reason than a lost process."""
+        return self._pending is not None and not is_loss(self._pending)
+
+    def forget_loss(self) -> bool:
+        """After a recovery. Returns whether a call from a callback had met the loss."""
+        if found := is_loss(self._pending):
+            self._pending = None
+        return found
 
     @contextlib.contextmanager
     def keeping_errors(self, may_hang: bool = False) -> Iterator[None]:

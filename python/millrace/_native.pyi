@@ -3,6 +3,8 @@ from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
 
+from ._processes import Place
+
 _T = TypeVar("_T")
 
 def train(
@@ -63,7 +65,7 @@ class Snapshot:
     def unwatchable_bytes(tensors: dict[str, Tensor], /) -> int: ...
 
 class Runner:
-    def __init__(self, config: str, place: tuple[int, int, int, str] | None, /) -> None: ...
+    def __init__(self, config: str, place: Place | None, /) -> None: ...
     def load(self, graphs: _CallGraphs, tensors: dict[str, Tensor], plan: str | None, /) -> Program: ...
     def run(
         self, call: Call, phase: Phase, gradients: list[list[Tensor | None]], /
@@ -134,7 +136,7 @@ class Trainer:
         run_dir: str,
         resume: str,
         backend: str,
-        place: tuple[int, int, int, str] | None,
+        place: Place | None,
         listener: _Listener,
         /,
     ) -> None: ...

@@ -7,39 +7,34 @@ import contextlib
 import os
 import pickle
 import pkgutil
+import secrets
 import signal
 import socket
 import subprocess
 import sys
-import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from multiprocessing.connection import Connection
 from typing import Any
-
-import torch
-import torch.distributed
 
 from ._errors import Error
 
 _EXIT_S = 10
+Place = tuple[int, int, int, int, str, str, int, str]  # see python/native/arguments.h
 
 
 class LocalProcesses:
     """Starts ``count - 1`` processes. Each calls ``main``, a ``"module:function"``, with its connection."""
 
     def __init__(self, count: int, main: str) -> None:
-        listening = socket.create_server(("127.0.0.1", 0))
-        port = listening.getsockname()[1]
-        self._store = torch.distributed.TCPStore(  # type: ignore[attr-defined]
-            "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listening.detach()
-        )
-        self._world = (count, port, uuid.uuid4().hex)
-        self._children: list[tuple[subprocess.Popen[bytes], Connection]] = []
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener.setblocking(False)
+        self._count, self._secret = count, secrets.token_hex()
+        self._children: dict[int, tuple[subprocess.Popen[bytes], Connection]] = {}
         environment = os.environ | {
             "OMP_NUM_THREADS": "1",
             "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
         }
-        for _ in range(1, count):
+        for process in range(1, count):
             ours, theirs = socket.socketpair()
             with theirs:
                 child = subprocess.Popen(
@@ -49,19 +44,21 @@ class LocalProcesses:
                     pass_fds=[theirs.fileno()],
                     start_new_session=True,  # Ctrl-C is for process 0, which stops the others after a step
                 )
-            self._children.append((child, Connection(ours.detach())))
+            self._children[process] = (child, Connection(ours.detach()))
 
     @property
     def connections(self) -> list[Connection]:
         """To processes 1, 2, ..."""
-        return [connection for _, connection in self._children]
+        return [connection for _, connection in self._children.values()]
 
-    def place(self, process: int) -> tuple[int, int, int, str]:
-        return (process, *self._world)
+    def place(self, process: int, backend: str = "", restarts: int = 0, cause: str = "") -> Place:
+        """For joining once. It holds the job's secret, so send it only through ``connections``."""
+        port, listener = self._listener.getsockname()[1], self._listener.fileno() if process == 0 else -1
+        return (process, self._count, port, listener, self._secret, backend or "gloo", restarts, cause)
 
     def send(self, method: str, *arguments: Any) -> None:
         message = pickle.dumps((method, arguments))
-        for process, (child, connection) in enumerate(self._children, 1):
+        for process, (child, connection) in self._children.items():
             try:
                 connection.send_bytes(message)
             except OSError as error:
@@ -71,19 +68,28 @@ class LocalProcesses:
                     f"process {process} has ended with status {child.returncode}", code="peer-lost"
                 ) from error
 
+    def kill(self, processes: Iterable[int]) -> None:
+        """They get no further messages."""
+        for process in self._children.keys() & processes:
+            child, connection = self._children.pop(process)
+            connection.close()
+            child.kill()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                child.wait(_EXIT_S)
+
     def stop(self) -> None:
-        for _, connection in self._children:
+        for connection in self.connections:
             with contextlib.suppress(OSError):  # forked loader workers may keep the socket open
                 connection.send(("exit", ()))
             connection.close()
-        for child, _ in self._children:
+        for child, _ in self._children.values():
             try:
                 child.wait(_EXIT_S)
             except subprocess.TimeoutExpired:
                 child.kill()
                 child.wait()
         self._children.clear()
-        del self._store
+        self._listener.close()
 
 
 _START = (

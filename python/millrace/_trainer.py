@@ -28,6 +28,7 @@ from ._training.export import copy_of_module, current_state, export
 from ._training.fallback import split_fallback
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
+from ._training.recovery import resume_for_restarts
 from ._training.run import Run
 from ._training.schedulers import Schedulers
 from ._training.updates import Updates
@@ -85,7 +86,8 @@ class Trainer:
         resume: A run folder or checkpoint to continue from. ``"auto"``: the latest checkpoint in
             ``run_dir``, if there is one.
         callbacks: Functions of each step's ``Event``, or objects with any of the methods ``on_step``,
-            ``on_eval``, ``on_epoch``, ``on_checkpoint``, ``on_done`` and ``on_note``. They run in process 0.
+            ``on_eval``, ``on_epoch``, ``on_checkpoint``, ``on_recovery``, ``on_done`` and ``on_note``. They
+            run in process 0. Checkpoints hold those that have ``state_dict`` and ``load_state_dict``.
             ``on_epoch`` follows the epoch's evaluation, and gets ``epoch`` and ``step``.
         backend: ``"gloo"``, ``"nccl"`` or, under a launcher, ``"mpi"``. Default: NCCL on GPUs, else the
             launcher's.
@@ -140,8 +142,9 @@ class Trainer:
         if source.in_files and (reason := "live=True" if live else reader.why_not_native()):
             raise invalid(f"{reason} needs the weights in the model, but it is on the meta device")
         listener = Listener(list(callbacks), int(verbose or 0) if process == 0 else 0)
-        folders = (os.fspath(run_dir or ""), os.fspath(resume or ""))
-        engine = Engine(max(launched, processes), launched > 1, listener, *folders, backend)
+        run_dir = os.fspath(run_dir or "")
+        resume = resume_for_restarts(config.parallel, run_dir, os.fspath(resume or ""), processes, launched)
+        engine = Engine(max(launched, processes), launched > 1, listener, run_dir, resume, backend)
         self._run = Run(
             model, loss, source, updates, config, engine, listener, live, process == 0, forbids_fallback
         )

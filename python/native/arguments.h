@@ -20,20 +20,24 @@ inline RunConfig config_from_json(const std::string& json) {
   }
 }
 
-// Process, number of processes, the port of a store on this host, and the job's name.
-using LocalPlace = std::tuple<int, int, int, std::string>;
+using LocalPlace = std::tuple<int, int, int, int, std::string, std::string, int, std::string>;
 
+// Of a process that LocalProcesses has started, or of its owner.
 inline WorldPlace world_place(const LocalPlace& place) {
-  const auto& [process, num_processes, port, job] = place;
+  constexpr double kImportTimeoutS = 120;  // a new process imports PyTorch first
+  const auto& [process, num_processes, port, listener_fd, secret, backend, restarts, cause] = place;
   return {.process = process,
           .num_processes = num_processes,
           .local_process = process,
-          .engine = "gloo",
+          .engine = backend,
           .store_host = "127.0.0.1",
           .store_port = port,
-          .store_served = true,
-          .job_id = job,
-          .started_by = "millrace"};
+          .job_id = "python",
+          .started_by = "python",
+          .attempt = {.launch_id = "", .restarts = restarts, .cause = cause},
+          .secret = secret,
+          .join_timeout_s = kImportTimeoutS,
+          .listener_fd = listener_fd};
 }
 
 }  // namespace millrace

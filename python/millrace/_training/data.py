@@ -257,7 +257,7 @@ class Stream:
         self._batches, self._prepare, self._on_pause, self._listener = batches, prepare, on_pause, listener
         self.own_sums = LossSums()  # of the batches that `on_pause` has evaluated
         self.data_id = ""
-        self.restores = True
+        self.restores = True  # False: ignores the next state
         # In process 0, of local batches: the other processes' states, and those that they have yet to get.
         self._other_positions = [""] * (batches.shards - 1)
         self._restored_others: list[str] = []
@@ -301,6 +301,7 @@ class Stream:
     def restore(self, state: str) -> None:
         """``state`` has a line per shard."""
         if not self.restores:
+            self.restores = True
             return
         self.release()
         self.waiting, self._is_paused, self._continues = [], False, False

@@ -60,6 +60,7 @@ class Fit:
         run.updates.schedulers.check_mode(options.mode)
         self._test = None if test is None else Evaluation(run, test, options.metrics)
         self._stream = open_stream(run, train, "train", self._on_pause)
+        run.recovery.check_data(train, test)
         self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
         self._next_step = self._last_epoch = 0
         self._pauses = self._stopped = self._converts_again = self._only_evaluates = False
@@ -149,7 +150,7 @@ class Fit:
 
     def _train_until_change(self, last_epoch: int) -> Event | None:
         self._only_evaluates = last_epoch < self._last_epoch
-        run, native = self._run, self._run.engine.native
+        run = self._run
         handlers = {"eval": self._after_evaluation, "epoch": self._after_epoch, "done": self._after_run}
         with run.workers(trains=True), run.handling(**handlers):
             if self._test is not None:
@@ -157,19 +158,13 @@ class Fit:
             if run.attached is None:
                 _ = run.plan
                 run.listener.show_plan()
-            at = run.position
-            run.updates.schedulers.advance_to("epoch", at.epoch)
-            native.set_background_saves(not run.listener.has_callbacks("checkpoint"))
-            native.set_pausing(
-                run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step"))
-            )
-            self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
-            native.set_groups(run.groups(at.step) if self._pauses else [])
-            run.batches = {}
-            last = run.config.train.get("max_steps")
-            self._stream.limit = None if last is None else last - at.step
+            self._begin_here()
+            self._set_groups()
             test = None if self._test is None else self._test.stream
-            with run.listener.fitting(self._around_callbacks, self._after_event):
+            with (
+                run.listener.fitting(self._around_callbacks, self._after_event),
+                run.recovery.fitting(self._stream, self._after_recovery),
+            ):
                 try:
                     done = parse_event(run.engine.call("fit", self._stream, test, last_epoch, True))
                 except Error:
@@ -182,6 +177,28 @@ class Fit:
         self._add_totals(done)
         self._totals = {key: done[key] for key in self._totals}
         return None if self._goes_on(done) else done
+
+    def _begin_here(self) -> None:
+        run, native = self._run, self._run.engine.native
+        at = run.position
+        run.updates.schedulers.advance_to("epoch", at.epoch)
+        native.set_background_saves(not run.listener.has_callbacks("checkpoint"))
+        native.set_pausing(run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step")))
+        self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
+        run.batches = {}
+        last = run.config.train.get("max_steps")
+        self._stream.limit = None if last is None else last - at.step
+
+    def _set_groups(self) -> None:
+        run = self._run
+        run.engine.native.set_groups(run.groups(run.position.step) if self._pauses else [])
+
+    def _after_recovery(self) -> None:
+        _ = self._run.plan
+        self._stopped = False
+        self._begin_here()
+        if self._run.leads:
+            self._set_groups()
 
     def _goes_on(self, done: Event) -> bool:
         return self._only_evaluates or (self._converts_again and not self._stopped and not done.interrupted)
@@ -232,7 +249,7 @@ class Fit:
 
     def _after_event(self, kind: str) -> None:
         run = self._run
-        if kind == "done" or not run.engine.running:
+        if kind == "done" or not run.engine.running or not run.leads:
             return
         run.reject_changes_of_one_process()
         if not self._converts_again and run.change() and run.position.epoch < self._last_epoch:
@@ -285,5 +302,6 @@ class Fit:
 
     def _add_totals(self, done: Event) -> bool:
         """Returns whether the callbacks must not see this event."""
+        self._run.recovery.correct_totals(done)
         done.update({key: done[key] + earlier for key, earlier in self._totals.items()})
         return self._goes_on(done)

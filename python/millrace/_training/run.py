@@ -36,6 +36,7 @@ from .graphs import Graphs
 from .model_changes import describe_modes, read_flags, set_flags
 from .model_link import ModelLink
 from .placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
+from .recovery import Recovery
 from .run_state import RunState
 from .shards import open_stream
 from .updates import Updates
@@ -76,7 +77,8 @@ class Run:
         )
         self.attached: AttachedModel | None = None
         self.link = ModelLink(self.model, self.engine, self.updates)
-        self.state = RunState(self.updates, self.link)
+        self.state = RunState(self.updates, self.link, self.listener.callbacks)
+        self.recovery = Recovery(self)
         self.settings: dict[str, Any] = {}  # the complete configuration
         self.batches: dict[int, Any] = {}  # not yet trained on, by step
         self.shards = 1  # of each training batch; the user has passed this process one of them
@@ -123,6 +125,9 @@ class Run:
         if self._active and self.engine.running and not self.engine.is_busy_elsewhere:
             self._position = Progress(*self.engine.native.position())
         return self._position
+
+    def forget_plan(self) -> None:
+        self._plan = None
 
     def load_checkpoint_weights(self) -> None:
         if self._checkpoint is not None and not self.weights.in_files:
@@ -259,6 +264,7 @@ class Run:
                 code="unsupported",
                 key="parallel.schedule",
             )
+        self.recovery.note_single_step()
         for name in self.updates.schedulers.names("epoch", "evaluation"):
             self.warn_once(
                 f"step() has no epochs, so it does not advance the lr_scheduler {name}; call its step "

@@ -1,11 +1,13 @@
 """What a checkpoint holds of Python's side of a run, and how calls of ``fit`` count epochs."""
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any
 
 from torch import Tensor
 
 from .._errors import Error
+from .callback_states import load_callbacks, save_callbacks
 from .checkpoint import Progress
 from .metrics import Monitor
 from .model_link import ModelLink
@@ -16,8 +18,8 @@ from .updates import Updates
 class RunState:
     """A restarted script repeats its calls of ``fit``. Those that the checkpoint covers train nothing."""
 
-    def __init__(self, updates: Updates, link: ModelLink) -> None:
-        self._updates, self._link = updates, link
+    def __init__(self, updates: Updates, link: ModelLink, callbacks: Sequence[Any]) -> None:
+        self._updates, self._link, self._callbacks = updates, link, callbacks
         self.monitor = Monitor()
         self._fitted = 0  # the epoch at which the last call ended
         self._calls = 0
@@ -49,7 +51,9 @@ class RunState:
 
     def _large_state(self, tensors: dict[str, Tensor]) -> dict[str, Any]:
         frozen = Packer(tensors).pack(self._link.modified_frozen())
-        return {"frozen": frozen, "optimizers": self._updates.python_state(tensors)}
+        optimizers = self._updates.python_state(tensors)
+        callbacks = save_callbacks(self._callbacks, tensors)
+        return {"frozen": frozen, "optimizers": optimizers, "callbacks": callbacks}
 
     def has_unsaved_settings(self) -> bool:
         return self._saved_settings is not None and not equal(self._saved_settings, self._updates.settings())
@@ -63,6 +67,7 @@ class RunState:
             self._updates.schedulers.catch_up(at.step, at.epoch)
             return [], None
         state = decode(text, "state of the optimizer")
+        load_callbacks(self._callbacks, state.get("callbacks", ()), tensors)
         try:
             self.monitor, self._stopped = Monitor(**unpack(state["monitor"])), dict(state["stopped"])
             self._after_fit = state["after_fit"]

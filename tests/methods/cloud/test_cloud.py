@@ -186,7 +186,9 @@ def test_a_pod_runs_the_processes_of_a_node(first, second, status):
 def test_only_failures_use_up_the_restarts_of_a_kubernetes_job():
     job = json.loads(millrace(*KUBERNETES, "--processes=2", "--set=parallel.max_restarts=7"))["items"][1]
     assert job["spec"]["backoffLimit"] == 14
-    stopped, preempted = (rule for rule in job["spec"]["podFailurePolicy"]["rules"] if rule["action"] == "Ignore")
+    stopped, preempted = (
+        rule for rule in job["spec"]["podFailurePolicy"]["rules"] if rule["action"] == "Ignore"
+    )
     assert 143 in stopped["onExitCodes"]["values"]
     assert preempted["onPodConditions"][0]["type"] == "DisruptionTarget"
 

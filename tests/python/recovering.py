@@ -1,0 +1,135 @@
+"""A run whose result depends on its data order, schedulers and a callback's state, and its PyTorch twin.
+
+As a script under a launcher, it takes a fault's name and the table ``parallel`` as JSON.
+"""
+
+import contextlib
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch.nn import functional as F
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, TensorDataset
+from training import mlp, points, train_eagerly
+
+import millrace
+
+EPOCHS, SAMPLES, STEPS = 3, 40, 21
+TEST_BATCH = points(6, seed=1)
+
+
+class Decay:
+    """Raises the weight decay at each step that it sees."""
+
+    def __init__(self, optimizer):
+        self.optimizer, self.seen = optimizer, 0
+
+    def on_step(self, event):
+        self.seen += 1
+        self.optimizer.param_groups[0]["weight_decay"] = 0.01 * self.seen
+
+    def state_dict(self):
+        return {"seen": self.seen}
+
+    def load_state_dict(self, state):
+        self.seen = state["seen"]
+
+
+class Experiment:
+    def __init__(self, optimizer=torch.optim.AdamW):
+        self.model = mlp()
+        self.optimizer = optimizer(self.model.parameters(), lr=0.02)
+        self.decay = Decay(self.optimizer)
+        self.schedulers = [
+            lr_scheduler.ExponentialLR(self.optimizer, 0.95),
+            lr_scheduler.ReduceLROnPlateau(self.optimizer, factor=0.5, patience=0, threshold=0.9),
+        ]
+        generator = torch.Generator().manual_seed(3)
+        self.loader = DataLoader(TensorDataset(*points(SAMPLES)), 6, shuffle=True, generator=generator)
+
+    def trainer(self, *callbacks, **options):
+        options |= {"callbacks": [self.decay, *callbacks], "lr_scheduler": self.schedulers, "run_dir": "run"}
+        options |= {"loss": F.cross_entropy, "train": {"checkpoint_every_steps": 4}}
+        return millrace.Trainer(self.model, self.optimizer, **options)
+
+    def fit(self, trainer, epochs=EPOCHS):
+        return trainer.fit(self.loader, [TEST_BATCH], epochs=epochs)
+
+    def in_pytorch(self):
+        for _ in range(EPOCHS):
+            for batch in self.loader:
+                train_eagerly(self.model, self.optimizer, F.cross_entropy, [batch], self.schedulers[0])
+                self.decay.on_step(None)
+            self.schedulers[1].step(F.cross_entropy(self.model(TEST_BATCH[0]), TEST_BATCH[1]).item())
+        return self.model
+
+
+class Faults:
+    """Signals a trainer's last process once after each of these steps and evaluations."""
+
+    def __init__(self, steps=(), evaluations=(), number=signal.SIGKILL):
+        self._steps, self._evaluations, self._number = set(steps), set(evaluations), number
+        self._earlier = set()
+        self._earlier = set(self.processes())
+        self.recoveries = []
+
+    def processes(self):
+        listed = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
+        return [pid for pid in map(int, listed) if pid not in self._earlier]
+
+    def strike(self):
+        pid = self.processes()[-1]
+        os.kill(pid, self._number)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
+
+    def on_step(self, event):
+        self._strike_once(self._steps, event.step)
+
+    def on_eval(self, event):
+        self._strike_once(self._evaluations, event.step)
+
+    def on_recovery(self, event):
+        self.recoveries.append((event.method, event.step, event.workers))
+
+    def _strike_once(self, due, step):
+        if step in due:
+            due.remove(step)
+            self.strike()
+
+
+def await_file(name):
+    deadline = time.monotonic() + 240
+    while not Path(name).exists():
+        assert time.monotonic() < deadline, name
+        time.sleep(0.05)
+
+
+def kill_process_1(event):
+    if event.step == 10:
+        with contextlib.suppress(FileExistsError):
+            Path("killed").touch(exist_ok=False)
+            os.kill(int(Path("1.pid").read_text()), signal.SIGKILL)
+
+
+def await_other_hosts(event):
+    """One host waits for a second at step 6, and two wait at step 13 until it has left."""
+    hosts = int(os.environ["WORLD_SIZE"])
+    with Path("steps").open("a") as log:
+        print(hosts, event.step, file=log)
+    if (hosts, event.step) in ((1, 6), (2, 13)):
+        Path(f"waiting{hosts}").touch()
+        await_file("left")
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))  # no last checkpoint
+    rank, experiment = os.environ["RANK"], Experiment()
+    Path(f"{rank}.pid").write_text(str(os.getpid()))
+    with experiment.trainer(globals()[sys.argv[1]], parallel=json.loads(sys.argv[2])) as trainer:
+        experiment.fit(trainer)
+    torch.save(experiment.model.state_dict(), f"{rank}.pt")

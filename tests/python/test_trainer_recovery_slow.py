@@ -1,0 +1,147 @@
+"""More ways for a Trainer to lose processes, its own and a launcher's."""
+
+import json
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import recovering
+import torch
+from recovering import STEPS, TEST_BATCH, Experiment, Faults, await_file
+from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp
+
+import millrace
+
+TORCHRUN = ["-m", "torch.distributed.run", "--local-addr=127.0.0.1", "--max-restarts=3"]
+
+
+@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.NAdam])  # NAdam steps in Python
+@pytest.mark.parametrize(
+    ("keys", "recoveries"),
+    [
+        ({"max_restarts": 2}, [("restart", 0, 3), ("restart", 12, 3)]),
+        ({"max_restarts": 2, "min_workers": 2}, [("restart", 0, 2), ("restart", 12, 3)]),
+        ({"global_replication_steps": 5}, [("regroup", 0, 2), ("regroup", 10, 1)]),
+    ],
+)
+def test_a_live_model_survives_losses_at_the_start_and_in_an_evaluation(optimizer, keys, recoveries):
+    experiment, faults = Experiment(optimizer), Faults(steps=[2], evaluations=[14])
+    parallel = {"plan": "data-parallel"} | keys
+    with experiment.trainer(faults, parallel=parallel, processes=3, live=True) as trainer:
+        experiment.fit(trainer)
+    assert faults.recoveries == recoveries
+    assert_same_weights(experiment.model, Experiment(optimizer).in_pytorch())
+
+
+@pytest.mark.parametrize("key", ["max_restarts", "chain_replication_steps"])
+def test_a_frozen_process_is_ended(key):
+    experiment, faults = Experiment(), Faults(steps=[10], number=signal.SIGSTOP)
+    with experiment.trainer(faults, parallel=TWO_STAGES | {key: 3, "timeout_s": 5}, processes=2) as trainer:
+        experiment.fit(trainer)
+    assert faults.recoveries and not faults.processes()
+    assert_same_weights(experiment.model, Experiment().in_pytorch())
+
+
+def test_a_process_that_is_lost_between_calls_is_replaced():
+    experiment, faults = Experiment(), Faults()
+    with experiment.trainer(faults, parallel=DATA_PARALLEL | {"max_restarts": 2}, processes=2) as trainer:
+        experiment.fit(trainer, 1)
+        before = trainer.evaluate([TEST_BATCH])
+        faults.strike()
+        assert trainer.evaluate([TEST_BATCH]) == before
+        experiment.fit(trainer, 1)
+        faults.strike()
+        experiment.fit(trainer, 1)
+    assert_same_weights(experiment.model, Experiment().in_pytorch())
+
+
+def test_a_loss_after_the_last_restart_fails():
+    experiment, faults = Experiment(), Faults(steps=[2, 10])
+    with (
+        pytest.warns(UserWarning, match="the run failed"),
+        pytest.raises(millrace.Error, match="no restart is left"),
+        experiment.trainer(faults, parallel=TWO_STAGES | {"max_restarts": 1}, processes=2) as trainer,
+    ):
+        experiment.fit(trainer)
+    assert not faults.processes()
+
+
+@pytest.fixture
+def start():
+    """Starts recovering.py. All processes append their output to the file `log`."""
+    started = []
+
+    def start_script(launcher, fault, parallel, **variables):
+        command = [sys.executable, *launcher, recovering.__file__, fault, json.dumps(parallel)]
+        environment = os.environ | {name: str(value) for name, value in variables.items()}
+        with Path("log").open("a") as log:
+            started.append(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
+        return started[-1]
+
+    yield start_script
+    for process in started:
+        process.terminate()
+        process.wait(120)
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def assert_ends_unbroken(process, rank):
+    assert process.wait(300) == 0, Path("log").read_text()
+    model = mlp()
+    model.load_state_dict(torch.load(f"{rank}.pt"))
+    assert_same_weights(model, Experiment().in_pytorch())
+
+
+@pytest.mark.parametrize(
+    ("keys", "has_secret"),
+    [({"chain_replication_steps": 6}, True), ({"max_restarts": 1, "min_workers": 2}, False)],
+)
+def test_survivors_that_were_started_by_hand_continue(start, keys, has_secret):
+    secret = secrets.token_hex()
+    world = {"WORLD_SIZE": 3, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+    world["MILLRACE_SECRET"] = secret if has_secret else ""
+    processes = [start([], "kill_process_1", keys, RANK=rank, **world) for rank in range(3)]
+    for rank in (0, 2):
+        assert_ends_unbroken(processes[rank], rank)
+    assert processes[1].wait(60) == -signal.SIGKILL
+    assert ("anybody can join" in Path("log").read_text()) != has_secret
+    assert not any(secret.encode() in file.read_bytes() for file in Path().rglob("*") if file.is_file())
+
+
+def test_a_script_that_torchrun_starts_again_resumes(start):
+    launcher = [*TORCHRUN, "--standalone", "--nproc-per-node=2"]
+    assert_ends_unbroken(start(launcher, "kill_process_1", {"max_restarts": 3}), 1)
+    assert "resumed from" in Path("log").read_text()
+    assert "anybody can join" not in Path("log").read_text()
+
+
+def test_torchrun_adds_and_removes_a_host(start):
+    launcher = [*TORCHRUN, "--nnodes=1:2", "--rdzv-backend=c10d", "--rdzv-conf=last_call_timeout=5"]
+    launcher += ["--rdzv-id=elastic", f"--rdzv-endpoint=127.0.0.1:{free_port()}"]
+    arguments, secret = (launcher, "await_other_hosts", {"max_restarts": 3}), secrets.token_hex()
+    first = start(*arguments, MILLRACE_SECRET=secret)
+    await_file("waiting1")
+    second = start(*arguments, MILLRACE_SECRET=secret)
+    await_file("waiting2")
+    second.terminate()
+    second.wait(120)
+    Path("left").touch()
+    assert_ends_unbroken(first, 0)
+    spans = [(1, range(1, 7)), (2, range(5, 14)), (1, range(13, STEPS + 1))]
+    expected = [f"{hosts} {step}" for hosts, steps in spans for step in steps]
+    assert Path("steps").read_text().splitlines() == expected
+
+
+def test_the_benchmark_reports_every_method():
+    command = [sys.executable, Path(__file__).parents[2] / "bench/recovery.py", "--repeats=1", "--width=64"]
+    lines = subprocess.check_output(command, text=True, timeout=600).splitlines()
+    assert [line.split()[0] for line in lines[1:]] == ["restart", "min_workers", "replication"]
