@@ -26,7 +26,7 @@ set(MILLRACE_UNBATCHED_TESTS
   comm/inproc/device_test.cc comm/joined/device_test.cc
   config/emulate_config_test.cc
   exchange/device_test.cc
-  model/emulated_test.cc
+  model/emulated_test.cc model/gpu/fused_operators_test.cc
   profiler/device_links_test.cc
   sim/reductions_test.cc
   train/membership_multiproc_test.cc)
@@ -274,6 +274,10 @@ function(millrace_python_tests)
   if(NOT MILLRACE_TESTS OR NOT MILLRACE_PYTHON)
     return()
   endif()
+  add_library(millrace_mock_device MODULE "${PROJECT_SOURCE_DIR}/tests/support/torch/mock_device_module.cc")
+  millrace_precompiled(millrace_mock_device TORCH)
+  millrace_link_test_device(millrace_mock_device)
+  set_property(TARGET millrace_mock_device PROPERTY LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
   file(GLOB files CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/*/test_*.py")
   millrace_method_test_files(method_files "test_*.py")
   set(tests)
