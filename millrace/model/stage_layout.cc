@@ -122,8 +122,8 @@ std::vector<TensorSpecs> Stage::rewrite_layers() {
     for (const int l : layers_) {
       const Layer& own = layers.contains(l) ? *layers[l] : *model_->layers[l];
       if (const auto* graphs = dynamic_cast<const GraphLayer*>(&own)) {
-        layers[l] = internal::autocast_layer(*graphs, store_.compute_dtype(),
-                                             layer_inputs(*model_, specs, l), specs[l]);
+        layers[l] =
+            internal::autocast_layer(*graphs, store_, layer_inputs(*model_, specs, l), specs[l]);
       }
     }
   }

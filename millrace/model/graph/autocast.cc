@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 #include <map>
+#include <optional>
 #include <set>
 #include <string>
 #include <string_view>
@@ -13,6 +14,7 @@
 #include "millrace/model/graph/attention.h"
 #include "millrace/model/graph/node_arguments.h"
 #include "millrace/model/graph/operator_table.h"
+#include "millrace/model/weight_casts.h"
 
 namespace millrace::internal {
 namespace {
@@ -22,7 +24,7 @@ Tensors autocast_kernel(const KernelCall& call) {
   const at::Tensor& tensor = call.tensor(0);
   const bool casts =
       tensor.defined() && tensor.is_floating_point() && tensor.scalar_type() != at::kDouble;
-  return {casts ? tensor.to(call.arguments[1].toScalarType()) : tensor};
+  return {casts ? cast_once(tensor, call.arguments[1].toScalarType()) : tensor};
 }
 
 const InternalOperator kAutocastOperator("millrace::autocast(Tensor self, int dtype) -> Tensor",
@@ -97,9 +99,31 @@ bool takes_float32(const GraphNode& node, std::size_t argument) {
          (is_fused_attention_backward(node.op) && argument > 4);
 }
 
+// Of batch norm and pooling: the place of the image. A backward operator's gradient comes first.
+std::optional<std::size_t> image_argument(const GraphNode& node) {
+  static const std::map<std::string, std::size_t> places = {
+      {"aten::_native_batch_norm_legit.no_stats", 0},
+      {"aten::_native_batch_norm_legit_functional", 0},
+      {"aten::_native_batch_norm_legit_no_training", 0},
+      {"aten::native_batch_norm_backward", 1},
+      {"aten::max_pool2d_with_indices", 0},
+      {"aten::max_pool2d_with_indices_backward", 1},
+      {"aten::avg_pool2d", 0},
+      {"aten::avg_pool2d_backward", 1},
+      {"aten::_adaptive_avg_pool2d", 0},
+      {"aten::_adaptive_avg_pool2d_backward", 1},
+      {"millrace::batch_norm", 0},
+      {"millrace::batch_norm_backward", 1},
+      {"millrace::max_pool2d", 0},
+      {"millrace::max_pool2d_backward", 2}};
+  const auto found = places.find(node.op);
+  return found == places.end() ? std::nullopt : std::optional(found->second);
+}
+
 class AutocastPass {
  public:
-  AutocastPass(LayerGraphs graphs, at::ScalarType low) : graphs_(std::move(graphs)), low_(low) {
+  AutocastPass(LayerGraphs graphs, at::ScalarType low, bool for_device)
+      : graphs_(std::move(graphs)), low_(low), for_device_(for_device) {
     from_weights_.insert(graphs_.weights.begin(), graphs_.weights.end());
     for (const auto& [value, constant] : graphs_.constants) {
       from_weights_.insert(value);
@@ -150,7 +174,9 @@ class AutocastPass {
     }
     // Tables such as rotary angles need float32, and models turn autocast off for them.
     const CastPolicy policy = is_signal ? cast_policy(node) : CastPolicy::kAsGiven;
-    if (policy == CastPolicy::kLikeValue) {
+    if (const auto image = image_argument(node); image && is_signal && for_device_) {
+      cast_around_image(node, *image);
+    } else if (policy == CastPolicy::kLikeValue) {
       node.arguments[0] = emit("aten::type_as", {node.arguments[0], node.arguments[1]});
     } else if (policy != CastPolicy::kAsGiven) {
       for (std::size_t a = 0; a < node.arguments.size(); ++a) {
@@ -172,6 +198,15 @@ class AutocastPass {
       node = {"aten::alias", {emit("aten::mm", std::move(node.arguments))}, std::move(results)};
     }
     graph_->nodes.push_back(std::move(node));
+  }
+
+  void cast_around_image(GraphNode& node, std::size_t image) {
+    if (image > 0) {
+      node.arguments[0] = emit("aten::type_as", {node.arguments[0], node.arguments[image]});
+    }
+    for (std::size_t a = image + 1; a < node.arguments.size(); ++a) {
+      cast_argument(node.arguments[a], at::kFloat);
+    }
   }
 
   GraphValue emit(const std::string& op, GraphList arguments) {
@@ -212,6 +247,7 @@ class AutocastPass {
 
   LayerGraphs graphs_;
   at::ScalarType low_;
+  bool for_device_;
   Graph* graph_ = nullptr;  // that is being written
   std::map<GraphValue, GraphValue> low_copies_;
   std::map<GraphValue, GraphNode> views_;  // of graph_
@@ -245,14 +281,15 @@ void lower_output_dtypes(const Model& model, at::ScalarType low,
   }
 }
 
-LayerPtr autocast_layer(const GraphLayer& layer, at::ScalarType low, const TensorSpecs& inputs,
-                        const TensorSpecs& outputs) {
+LayerPtr autocast_layer(const GraphLayer& layer, const ParameterStore& store,
+                        const TensorSpecs& inputs, const TensorSpecs& outputs) {
   LayerDefinition definition = layer.definition();
   definition.outputs = [outputs](const Layer&, const TensorSpecs&) { return outputs; };
   definition.split = nullptr;
-  definition.graphs = [graphs = layer.definition().graphs, low, inputs,
+  definition.graphs = [graphs = layer.definition().graphs, low = store.compute_dtype(),
+                       for_device = !store.device().is_cpu(), inputs,
                        outputs](std::size_t num_inputs) {
-    return AutocastPass(graphs(num_inputs), low).run(inputs, outputs);
+    return AutocastPass(graphs(num_inputs), low, for_device).run(inputs, outputs);
   };
   return make_graph_layer(std::move(definition));
 }

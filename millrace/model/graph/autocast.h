@@ -12,8 +12,9 @@ namespace millrace::internal {
 void lower_output_dtypes(const Model& model, at::ScalarType low, std::vector<TensorSpecs>& outputs);
 
 // The layer with casts around its operators. Weights and gradient sums stay float32. Its inputs and
-// outputs, and their gradients, have the dtypes of these specs.
-LayerPtr autocast_layer(const GraphLayer& layer, at::ScalarType low, const TensorSpecs& inputs,
-                        const TensorSpecs& outputs);
+// outputs, and their gradients, have the dtypes of these specs. On a device, batch norm and
+// pooling take their images in any dtype.
+LayerPtr autocast_layer(const GraphLayer& layer, const ParameterStore& store,
+                        const TensorSpecs& inputs, const TensorSpecs& outputs);
 
 }  // namespace millrace::internal
