@@ -18,6 +18,8 @@
 #include <cmath>
 #include <vector>
 
+#include "millrace/model/device.h"
+#include "millrace/model/gpu/device_loss.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/loss.h"
@@ -90,7 +92,7 @@ void check_focal_labels(const at::Tensor& labels, int64_t classes) {
   }
 }
 
-class FocalLoss final : public Loss {
+class FocalLoss final : public Loss, public internal::DeviceLoss {
  public:
   FocalLoss(double alpha, double gamma) : alpha_(alpha), gamma_(gamma) {
     if (!(alpha >= 0 && alpha <= 1) || !(gamma >= 0) || std::isinf(gamma)) {
@@ -120,7 +122,7 @@ class FocalLoss final : public Loss {
     const at::Tensor labels = target.contiguous();
     check_focal_labels(labels, logits.size(1));
     if (!logits.is_cpu()) {
-      return run_on_device(logits, labels.to(logits.device()), gradient);
+      return run_on_device(logits, on_device(labels, logits.device()), gradient);
     }
     if (gradient != nullptr) {
       *gradient = at::empty(logits.sizes(), logits.options());
@@ -134,9 +136,27 @@ class FocalLoss final : public Loss {
     return sums;
   }
 
+  internal::QueuedLoss enqueue(const at::Tensor& output, const at::Tensor& target,
+                               at::Tensor& gradient) const override {
+    internal::check_batch_of(*this, output, target);
+    check_focal_labels(target.contiguous(), output.size(1));
+    return {sum_on_device(output.contiguous(), on_device(target, output.device()), &gradient),
+            output.size(0)};
+  }
+
  private:
   LossSums run_on_device(const at::Tensor& x, const at::Tensor& labels,
                          at::Tensor* gradient) const {
+    LossSums sums{.loss = sum_on_device(x, labels, gradient).item<double>(), .samples = x.size(0)};
+    if (gradient == nullptr) {
+      const auto [top, best] = x.max(1);
+      sums.correct = best.masked_fill(top.le(0), x.size(1)).eq(labels).sum().item<int64_t>();
+    }
+    return sums;
+  }
+
+  at::Tensor sum_on_device(const at::Tensor& x, const at::Tensor& labels,
+                           at::Tensor* gradient) const {
     const int64_t classes = x.size(1);
     const at::Tensor is_target = labels.unsqueeze(1).eq(at::arange(classes, labels.options()));
     const at::Tensor sign = x.new_ones(x.sizes()).masked_fill_(is_target, -1);
@@ -145,15 +165,10 @@ class FocalLoss final : public Loss {
     const at::Tensor log_right = z.abs().neg_().exp_().log1p_().add_(z.clamp_min(0)).neg_();
     const at::Tensor scale =
         x.new_full(x.sizes(), 1 - alpha_).masked_fill_(is_target, alpha_).mul_(wrong.pow(gamma_));
-    LossSums sums{.loss = -scale.mul(log_right).sum(at::kDouble).item<double>(),
-                  .samples = x.size(0)};
     if (gradient != nullptr) {
       *gradient = wrong.sub(z.neg().sigmoid_().mul_(log_right), gamma_).mul_(scale).mul_(sign);
-    } else {
-      const auto [top, best] = x.max(1);
-      sums.correct = best.masked_fill(top.le(0), classes).eq(labels).sum().item<int64_t>();
     }
-    return sums;
+    return scale.mul(log_right).sum(at::kDouble).neg_();
   }
 
   template <typename T>

@@ -6,10 +6,12 @@
 
 #include <algorithm>
 #include <cmath>
+#include <utility>
 #include <vector>
 
 #include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/device.h"
+#include "millrace/model/gpu/device_loss.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/intra_op.h"
@@ -75,17 +77,24 @@ bool takes_libtorch(const at::Tensor& logits, CpuKernels setting) {
          (setting == CpuKernels::kLibtorch && logits.scalar_type() == at::kFloat);
 }
 
-LossSums libtorch_cross_entropy(const at::Tensor& logits, const at::Tensor& host_labels,
-                                at::Tensor* gradient) {
-  const at::Tensor labels = host_labels.to(logits.device()).unsqueeze(-1);
+// The float64 sum, and each label's log-probability. `labels` has a last dimension of size 1.
+std::pair<at::Tensor, at::Tensor> cross_entropy_tensors(const at::Tensor& logits,
+                                                        const at::Tensor& labels,
+                                                        at::Tensor* gradient) {
   const double share = logits.dim() == 3 ? 1.0 / static_cast<double>(logits.size(1)) : 1.0;
   const at::Tensor log_p = logits.log_softmax(-1);
   const at::Tensor of_label = log_p.gather(-1, labels);
-  LossSums sums{.loss = -of_label.sum(at::kDouble).item<double>() * share,
-                .samples = logits.size(0)};
   if (gradient != nullptr) {
     *gradient = log_p.exp_().scatter_(-1, labels, of_label.exp().sub_(1)).mul_(share);
   }
+  return {of_label.sum(at::kDouble).mul_(-share), of_label};
+}
+
+LossSums libtorch_cross_entropy(const at::Tensor& logits, const at::Tensor& host_labels,
+                                at::Tensor* gradient) {
+  const at::Tensor labels = on_device(host_labels, logits.device()).unsqueeze(-1);
+  const auto [sum, of_label] = cross_entropy_tensors(logits, labels, gradient);
+  LossSums sums{.loss = sum.item<double>(), .samples = logits.size(0)};
   if (gradient == nullptr || logits.is_cpu()) {  // on a device, counting would cost another wait
     const at::Tensor hits = logits.argmax(-1, /*keepdim=*/true).eq(labels);
     sums.correct = hits.masked_fill_(of_label.isnan(), false).sum().item<int64_t>();
@@ -106,7 +115,7 @@ LossSums libtorch_node_cross_entropy(const at::Tensor& logits, const at::Tensor&
   return sums;
 }
 
-class CrossEntropy final : public LossWithKernels {
+class CrossEntropy final : public LossWithKernels, public internal::DeviceLoss {
  public:
   explicit CrossEntropy(CpuKernels setting = CpuKernels::kAuto) : kernels_(setting) {}
 
@@ -170,6 +179,14 @@ class CrossEntropy final : public LossWithKernels {
       }
     });
     return sums;
+  }
+
+  internal::QueuedLoss enqueue(const at::Tensor& output, const at::Tensor& target,
+                               at::Tensor& gradient) const override {
+    check_batch_of(*this, output, target);
+    check_classes(target.contiguous(), output.size(-1));
+    const at::Tensor labels = on_device(target, output.device()).unsqueeze(-1);
+    return {cross_entropy_tensors(output.contiguous(), labels, &gradient).first, output.size(0)};
   }
 
  private:
@@ -239,7 +256,12 @@ class NodeCrossEntropy final : public LossWithKernels {
   CpuKernels kernels_;
 };
 
-class HalfSquaredError final : public Loss {
+at::Tensor half_sum_of_squares(const at::Tensor& difference) {
+  const at::Tensor wide = difference.to(at::kDouble);
+  return wide.mul(wide).sum().mul_(0.5);
+}
+
+class HalfSquaredError final : public Loss, public internal::DeviceLoss {
  public:
   const char* kind() const override { return "half_squared_error"; }
   bool runs_on_devices() const override { return true; }
@@ -262,8 +284,7 @@ class HalfSquaredError final : public Loss {
       *gradient = difference;
     }
     if (!difference.is_cpu()) {
-      const at::Tensor wide = difference.to(at::kDouble);
-      sums.loss = 0.5 * wide.mul(wide).sum().item<double>();
+      sums.loss = half_sum_of_squares(difference).item<double>();
       return sums;
     }
     internal::with_float_type(difference.scalar_type(), [&](auto zero) {
@@ -283,6 +304,13 @@ class HalfSquaredError final : public Loss {
     LossSums sums = Loss::evaluate_all(outputs, target, gradients);
     sums.predictions = 0;  // a regression has no accuracy
     return sums;
+  }
+
+  internal::QueuedLoss enqueue(const at::Tensor& output, const at::Tensor& target,
+                               at::Tensor& gradient) const override {
+    check_batch_of(*this, output, target);
+    gradient = at::sub(output, on_device(target, output.device())).contiguous();
+    return {half_sum_of_squares(gradient), output.size(0)};
   }
 };
 

@@ -7,6 +7,7 @@
 
 #include "millrace/base/text.h"
 #include "millrace/model/cpu/compact_tensor.h"
+#include "millrace/model/gpu/device_loss.h"
 #include "millrace/model/graph/called_model.h"
 #include "millrace/model/graph/layer_reader.h"
 #include "millrace/model/internal/native.h"
@@ -91,7 +92,7 @@ std::map<std::string, at::ScalarType> read_quantized(Reader& manifest,
 }
 
 // The last layer has computed the loss. The target is [samples, samples of the whole batch].
-class ConvertedLoss final : public Loss {
+class ConvertedLoss final : public Loss, public internal::DeviceLoss {
  public:
   const char* kind() const override { return "converted"; }
   bool runs_on_devices() const override { return true; }
@@ -113,6 +114,14 @@ class ConvertedLoss final : public Loss {
     return {.loss = output.item<double>() * all,
             .samples = counts[0],
             .weight = static_cast<double>(counts[0])};
+  }
+
+  internal::QueuedLoss enqueue(const at::Tensor& output, const at::Tensor& target,
+                               at::Tensor& gradient) const override {
+    const int64_t* counts = target.const_data_ptr<int64_t>();
+    const auto all = static_cast<double>(counts[1]);
+    gradient = output.new_full(output.sizes(), all);
+    return {output.to(at::kDouble).mul(all).squeeze(), counts[0]};
   }
 
   LossSums evaluate_all(at::TensorList outputs, const at::Tensor& target,
@@ -146,6 +155,7 @@ class CallersLoss final : public Loss {
   }
 
   const char* kind() const override { return "caller"; }
+  bool runs_on_devices() const override { return true; }
   void check(const TensorSpec& /*output*/, const TensorSpec& /*target*/) const override {}
 
   LossSums evaluate(const at::Tensor& output, const at::Tensor& target,

@@ -14,6 +14,7 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/device/copies.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/norm_kernels.h"
@@ -32,6 +33,11 @@ at::Tensor in_math_dtype(const at::Tensor& tensor) {
   return tensor.defined() ? tensor.to(at::toOpMathType(tensor.scalar_type())) : tensor;
 }
 
+// In the input's dtype and on its device, without waiting for that.
+at::Tensor beside_input(const at::Tensor& input, const at::Tensor& tensor) {
+  return on_device(tensor.to(input.scalar_type()), input.device());
+}
+
 template <typename Tuple>
 Tensors tensors_of_tuple(const Tuple& results) {
   return std::apply([](const auto&... each) { return Tensors{each...}; }, results);
@@ -41,8 +47,9 @@ Tensors tensors_of_tuple(const Tuple& results) {
 std::array<at::Tensor, 3> gather_channels(const at::Tensor& input, const at::Tensor& first,
                                           const at::Tensor& second) {
   const at::Tensor own = at::empty({3, input.size(1)}, at::kDouble);
-  own[0].copy_(first);
-  own[1].copy_(second);
+  const Download firsts = start_download(first);
+  own[1].copy_(start_download(second).get());
+  own[0].copy_(firsts.host);
   own[2].fill_(input.numel() / input.size(1));
   const at::Tensor all = at::stack(gather_from_replicas(own), 1);
   return {all[0], all[1], all[2]};
@@ -66,7 +73,7 @@ std::tuple<at::Tensor, at::Tensor> local_moments(const KernelCall& call, const a
 at::Tensor affine_by_channel(const at::Tensor& input, const at::Tensor& mean,
                              const at::Tensor& scale, const at::Tensor& shift) {
   const auto checked = [&input](const at::Tensor& each) {
-    return each.defined() ? each.to(input.options()).reshape({input.size(1)}) : each;
+    return each.defined() ? beside_input(input, each).reshape({input.size(1)}) : each;
   };
   return std::get<0>(at::native_batch_norm(input, checked(scale), checked(shift), checked(mean),
                                            input.new_zeros({input.size(1)}), /*training=*/false,
@@ -82,12 +89,12 @@ Tensors normalize_over_replicas(const KernelCall& call, double epsilon) {
   const at::Tensor count = counts.sum(0);
   const at::Tensor mean = means.mul(counts).sum(0).div_(count);
   const at::Tensor squares = means.sub(mean).square_().add_(variances).mul_(counts).sum(0);
-  const at::Tensor inverse = squares.div(count).add_(epsilon).rsqrt_().to(input.options());
+  const at::Tensor inverse = beside_input(input, squares.div(count).add_(epsilon).rsqrt_());
   const at::Tensor weight = tensor_or_undefined(call, 1);
   const at::Tensor output = affine_by_channel(
       input, mean, weight.defined() ? inverse.mul(weight) : inverse, tensor_or_undefined(call, 2));
-  return {output.type_as(call.tensor(0)), mean.to(input.options()), inverse,
-          squares.div(count.sub(1)).to(input.options())};
+  return {output.type_as(call.tensor(0)), beside_input(input, mean), inverse,
+          beside_input(input, squares.div(count.sub(1)))};
 }
 
 Tensors sync_batch_norm_kernel(const KernelCall& call) {
@@ -139,7 +146,7 @@ Tensors sync_batch_norm_backward_kernel(const KernelCall& call) {
     const at::Tensor divisor = counts.sum(0).neg_();
     const at::Tensor scale = inverse.mul(gain);
     const auto term = [&](const at::Tensor& of_replicas) {
-      return of_replicas.sum(0).div_(divisor).to(input.options()).mul_(scale);
+      return beside_input(input, of_replicas.sum(0).div_(divisor)).mul_(scale);
     };
     std::vector<int64_t> by_channel(input.dim(), 1);
     by_channel[1] = -1;
