@@ -61,6 +61,9 @@ at::Tensor ParameterStore::constant(const at::Tensor& stored, at::ScalarType dty
         "quantized weights run only on the CPU; leave out quantize, or set device = \"cpu\"")
         .at_key("train.device");
   }
+  if (stored.device() == device_) {
+    return stored.to(dtype);
+  }
   const Constants::Key key(stored.const_data_ptr(), stored.sizes().vec(), stored.strides().vec(),
                            dtype);
   auto found = constants_->copies.find(key);

@@ -32,7 +32,8 @@ class ParameterStore {
   at::Tensor empty(at::IntArrayRef shape, at::ScalarType dtype) const;
 
   // A host tensor that never changes, such as a frozen weight, as an operand of type `dtype`. A
-  // device gets a copy at the first call, and keeps it until release_constants().
+  // device gets a copy at the first call, and keeps it until release_constants(). A tensor that is
+  // already there is read in place.
   at::Tensor constant(const at::Tensor& stored, at::ScalarType dtype) const;
   void release_constants() const;
 
