@@ -99,6 +99,8 @@ class LayerPeers {
   // All parts' tensors, which differ in no size but that of `dim`, joined along `dim` in order of
   // parts.
   virtual at::Tensor gather(const at::Tensor& own, int64_t dim) = 0;
+  // The same for tensors of one shape, which spares exchanging their sizes.
+  virtual at::Tensor gather_equal(const at::Tensor& own, int64_t dim) { return gather(own, dim); }
   // The sum of all parts' tensors, added in one order: equal bits everywhere. `own` is
   // contiguous and given away.
   virtual at::Tensor sum(at::Tensor own) = 0;
@@ -137,6 +139,7 @@ struct LayerContext {
   gnn::Blocks blocks = {};     // of a graph model: Batch::blocks
   at::Tensor target = {};      // a stage sets it to Batch::target for a layer with a local loss
   int64_t samples = 0;         // of the whole microbatch; a stage sets it if it has layer splits
+  Tensors host_batch = {};  // a stage on a device sets it to a converted model's inputs, as given
 
   at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.

@@ -12,6 +12,7 @@
 #include "millrace/base/random.h"
 #include "millrace/model/cpu/images.h"
 #include "millrace/model/device.h"
+#include "millrace/model/gpu/device_loss.h"
 #include "millrace/model/graph/graph_layer.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/kernel_settings.h"
@@ -235,6 +236,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.saved.assign(steps_.size(), {});
   stash.kept.assign(steps_.size(), {});
   stash.loss_gradients.clear();
+  stash.loss.reset();
   stash.context = context;
   stash.context.buffers = {};
   stash.context.accumulators = {};
@@ -244,6 +246,9 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     stash.context.target = target;
   }
   stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
+  if (!store_.device().is_cpu() && model_->converted != nullptr && takes_data()) {
+    stash.context.host_batch = inputs.slice(0, 1 + model_->extra_inputs.size()).vec();
+  }
 
   Tensors values(border_of_.size());
   for (std::size_t v = 0; v < inputs_.size(); ++v) {
@@ -302,8 +307,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
       return last;
     }
     MILLRACE_CHECK(target.defined(), "the last stage needs the target");
-    sums +=
-        evaluate_loss(std::move(last), target, context.training ? &stash.loss_gradients : nullptr);
+    sums += evaluate_loss(std::move(last), target, stash);
   }
   Tensors result(outputs_.size());
   for (std::size_t v = 0; v < values.size(); ++v) {
@@ -314,7 +318,17 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   return result;
 }
 
-LossSums Stage::evaluate_loss(Tensors outputs, const at::Tensor& target, Tensors* gradients) const {
+LossSums Stage::evaluate_loss(Tensors outputs, const at::Tensor& target, Stash& stash) const {
+  Tensors* gradients = stash.context.training ? &stash.loss_gradients : nullptr;
+  if (stash.defers_loss && gradients != nullptr && !outputs.front().is_cpu()) {
+    if (const auto* loss = dynamic_cast<const internal::DeviceLoss*>(&*model_->loss)) {
+      gradients->assign(outputs.size(), {});
+      const auto [sum, samples] =
+          loss->enqueue(outputs.front(), on_host(target), gradients->front());
+      stash.loss = sum;
+      return {.samples = samples, .weight = static_cast<double>(samples)};
+    }
+  }
   if (!model_->loss->runs_on_devices()) {
     std::ranges::transform(outputs, outputs.begin(), on_host);
   }
@@ -365,11 +379,13 @@ Tensors Stage::step_back_interleaved(std::size_t index, Stash& stash, PassParame
   if (stash.keeps_inputs_only) {
     recompute(index, stash, weights);
   }
+  std::function<void(std::size_t)> added;
+  if (done) {
+    added = [&](std::size_t parameter) { tell_parameter(step, parameter, done); };
+  }
   Tensors back = dynamic_cast<const GraphLayer&>(*step.runner)
-                     .backward_interleaved(
-                         stash.context, stash.saved[index], weights, grads,
-                         given(index, parameters, &PassParameters::sums),
-                         [&](std::size_t parameter) { tell_parameter(step, parameter, done); });
+                     .backward_interleaved(stash.context, stash.saved[index], weights, grads,
+                                           given(index, parameters, &PassParameters::sums), added);
   tell_parameter(step, step.num_own, done);
   return back;
 }
@@ -401,7 +417,9 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
     parameters.enter(pass, static_cast<int>(i));
     Tensors back;
     // A block with batch norm has large gradients, which interleaving uses while they are cached.
-    const bool interleaves = done || (pass == Pass::kBackward && step.layer->mixes_samples() &&
+    // On a device, both halves at once take fewer operator calls.
+    const bool gains = step.layer->mixes_samples() || !store_.device().is_cpu();
+    const bool interleaves = done || (pass == Pass::kBackward && gains &&
                                       dynamic_cast<const GraphLayer*>(&*step.runner) != nullptr);
     if (interleaves && model_->converted != nullptr && step.need_input_gradient &&
         !step.layer->has_local_loss()) {

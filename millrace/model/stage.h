@@ -23,8 +23,8 @@
 //   schedule/layerwise selects, ZeRO gathers and reduces there, unit by unit. A replica with an
 //   empty microbatch therefore still walks through the pass (Stage::skip).
 // - Code that loops over pointers on the CPU has a form in tensor operators beside it for devices:
-//   optimizers, losses and internal operators. A DeviceKernel replaces a CPU-only operator of a
-//   converted graph. model/internal/host_layer runs all other layers on host copies.
+//   optimizers, losses and internal operators. model/gpu rewrites a layer's graphs for
+//   fused kernels. model/internal/host_layer runs all other layers on host copies.
 // - A wrapped autograd module has one copy per microbatch in flight. Its backward must use the
 //   forward's weights, so policies that supply others are rejected.
 // - Tokens stay int64. A sequence's loss is the mean over its positions, so samples have equal
@@ -102,6 +102,10 @@ struct Stash {
   std::vector<Tensors> saved;  // per layer
   Tensors loss_gradients;      // last stage only; per output of the last layer
   std::vector<Tensors> kept;   // per layer, between I and W
+  // Set before a training forward that must not wait for its device. If the loss allows that, its
+  // sum is left in `loss` (float64, on the device) and not added to LossSums::loss.
+  bool defers_loss = false;
+  at::Tensor loss = {};
 };
 
 // Told, while a backward runs, that it has added all it will to elements [begin, end) of the flat
@@ -248,7 +252,7 @@ class Stage {
   // The weights or sums that layer `step` is given: its own, then those that it borrows.
   using ViewsOf = const Tensors& (PassParameters::*)(int);
   Tensors given(std::size_t step, PassParameters& parameters, ViewsOf views_of) const;
-  LossSums evaluate_loss(Tensors outputs, const at::Tensor& target, Tensors* gradients) const;
+  LossSums evaluate_loss(Tensors outputs, const at::Tensor& target, Stash& stash) const;
   Tensors walk_back(Pass pass, Stash& stash, PassParameters& parameters,
                     c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const;
   Tensors step_back(std::size_t index, Stash& stash, const Tensors& weights,

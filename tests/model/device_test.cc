@@ -9,8 +9,9 @@
 #include <string>
 #include <vector>
 
+#include "millrace/model/float32_mode.h"
+#include "millrace/model/gpu/device_loss.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/internal/tensor_key.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/stage.h"
 #include "tests/base/caught.h"
@@ -22,6 +23,8 @@ namespace {
 using ::testing::HasSubstr;
 using testing::take_device_traffic;
 using testing::test_device;
+
+constexpr int64_t kKeyBytes = 16;
 
 at::Tensor sine_values(at::IntArrayRef shape) {
   const at::Tensor ones = at::ones(shape, at::kDouble);
@@ -42,24 +45,7 @@ TEST(OnADevice, TheTestDeviceRejectsMixedTensorsAndCountsReads) {
   EXPECT_EQ(take_device_traffic().to_host, 8);
 }
 
-TEST(OnADevice, TensorKeysDrawWhatRandomKeysDraw) {
-  const RandomKey key = RandomKey(5).with("any");
-  constexpr int64_t kFirst = (int64_t{1} << 32) - 2;  // the counters pass 32 bits
-  const at::Tensor words =
-      on_host(internal::TensorKey(key, test_device())
-                  .with(internal::counters_from(7, 2, test_device()).view({2, 1}))
-                  .words(internal::counters_from(kFirst, 4, test_device()), 15));
-  ASSERT_EQ(words.sizes(), at::IntArrayRef({2, 15}));
-  for (int64_t part = 0; part < 2; ++part) {
-    for (int64_t i = 0; i < 15; ++i) {
-      const auto block =
-          key.with(static_cast<uint64_t>(7 + part)).block(static_cast<uint64_t>(kFirst + i / 4));
-      EXPECT_EQ(words[part][i].item<int64_t>(), int64_t{block[static_cast<std::size_t>(i % 4)]});
-    }
-  }
-}
-
-TEST(OnADevice, DropoutDrawsTheHostsMaskWithoutATransfer) {
+TEST(OnADevice, DropoutDrawsTheHostsMaskFromAKeyPerSample) {
   const LayerPtr layer = dropout("drop", 0.4);
   const LayerContext context{.seed = 9, .step = 3, .first_place = 5};
   for (const at::ScalarType dtype : {at::kFloat, at::kDouble}) {
@@ -69,7 +55,8 @@ TEST(OnADevice, DropoutDrawsTheHostsMaskWithoutATransfer) {
     take_device_traffic();
     const at::Tensor output = layer->forward(context, there, {}, saved);
     const testing::DeviceTraffic traffic = take_device_traffic();
-    EXPECT_EQ(traffic.to_device + traffic.to_host, 0);
+    EXPECT_EQ(traffic.to_device, 3 * kKeyBytes);
+    EXPECT_EQ(traffic.to_host, 0);
     EXPECT_TRUE(on_host(output).equal(layer->forward(context, input, {}, saved)));
   }
 }
@@ -104,6 +91,15 @@ void expect_same_loss(const Loss& loss, const at::Tensor& output, const at::Tens
   const LossSums evaluated = loss.evaluate(there, target, nullptr);
   EXPECT_EQ(evaluated.correct, expected.correct);
   EXPECT_EQ(evaluated.samples, expected.samples);
+
+  at::Tensor queued_gradient;
+  testing::take_device_counts();
+  const auto [sum, samples] =
+      dynamic_cast<const internal::DeviceLoss&>(loss).enqueue(there, target, queued_gradient);
+  EXPECT_EQ(testing::take_device_counts().host_waits, 0);
+  EXPECT_NEAR(sum.item<double>(), expected.loss, 1e-12);
+  EXPECT_EQ(samples, expected.samples);
+  EXPECT_LE(distance_to(queued_gradient, expected_gradient), 1e-13);
 }
 
 TEST(OnADevice, BuiltinLossesAgreeWithTheirLoops) {
@@ -211,14 +207,15 @@ ConvertedPass converted_pass(const Model& model, at::Device device) {
   return pass;
 }
 
-TEST(OnADevice, AConvertedModelAgreesAndMovesOnlyItsBatchAndLoss) {
+TEST(OnADevice, AConvertedModelAgreesAndMovesOnlyItsBatchKeysAndLoss) {
+  const ExactFloat32 exact;  // for the masks of attention dropout
   const Model model = converted_attention();
   const ConvertedPass host = converted_pass(model, at::kCPU);
   const ConvertedPass there = converted_pass(model, test_device(1));
   EXPECT_NEAR(there.loss, host.loss, 1e-11);
   EXPECT_GT(host.gradient.abs().max().item<double>(), 0.01);
   EXPECT_LE(distance_to(there.gradient, host.gradient), 1e-11);
-  EXPECT_EQ(there.traffic.to_device, 2 * (2 * 3 * 4) * 8);
+  EXPECT_EQ(there.traffic.to_device, 2 * (2 * 3 * 4) * 8 + (3 * 2 + 1 + 2) * kKeyBytes);
   EXPECT_EQ(there.traffic.to_host, 8);
 }
 

@@ -148,11 +148,8 @@ Tensors libtorch_flash(AttentionCall call) {
 }
 
 Tensors composite_attention(const AttentionCall& call) {
-  TORCH_CHECK(call.is_valid(), "the shapes, masks or dropout options do not fit: query ",
-              call.query.sizes(), ", key ", call.key.sizes(), ", value ", call.value.sizes());
-  Tensors results = suits_libtorch_flash(call) ? libtorch_flash(call)
-                    : call.is_backward()       ? UnfusedAttention(call).backward()
-                                               : UnfusedAttention(call).forward();
+  call.check();
+  Tensors results = suits_libtorch_flash(call) ? libtorch_flash(call) : unfused_attention(call);
   results.resize(call.num_results);
   return results;
 }
@@ -164,16 +161,29 @@ void boxed_attention(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   stack->insert(stack->end(), results.begin(), results.end());
 }
 
-Tensors flash_attention_on_device(const KernelCall& call) {
-  return composite_attention(read_flash_attention(call.arguments));
+}  // namespace
+
+Tensors unfused_attention(AttentionCall call) {
+  // Like the fused kernels that it stands in for, it does not round scores to 16 bits on a device.
+  const at::ScalarType dtype = call.query.scalar_type();
+  const bool widens = !call.query.is_cpu() && c10::elementSize(dtype) < sizeof(float);
+  for (at::Tensor* operand : {&call.query, &call.key, &call.value, &call.gradient}) {
+    if (widens && operand->defined()) {
+      *operand = operand->to(at::kFloat);
+    }
+  }
+  Tensors results =
+      call.is_backward() ? UnfusedAttention(call).backward() : UnfusedAttention(call).forward();
+  for (std::size_t i = 0; widens && i < (call.is_backward() ? results.size() : 1); ++i) {
+    results[i] = results[i].defined() ? results[i].to(dtype) : results[i];
+  }
+  return results;
 }
 
-const DeviceKernel kAttentionOnDevice("aten::_scaled_dot_product_flash_attention_for_cpu",
-                                      &flash_attention_on_device);
-const DeviceKernel kAttentionBackwardOnDevice(
-    "aten::_scaled_dot_product_flash_attention_for_cpu_backward", &flash_attention_on_device);
-
-}  // namespace
+void AttentionCall::check() const {
+  TORCH_CHECK(is_valid(), "the shapes, masks or dropout options do not fit: query ", query.sizes(),
+              ", key ", key.sizes(), ", value ", value.sizes());
+}
 
 bool AttentionCall::is_valid() const {
   constexpr int64_t kMostParts = 1 << 16;

@@ -6,6 +6,7 @@
 
 #include <array>
 #include <cstdint>
+#include <vector>
 
 #include "millrace/kernels/attention.h"
 
@@ -58,6 +59,7 @@ struct AttentionCall {
   bool has_boolean_mask() const { return mask.defined() && mask.scalar_type() == at::kBool; }
   // Whether the shapes and options fit each other. The methods below need that.
   bool is_valid() const;
+  void check() const;  // throws c10::Error unless it is valid
   std::array<int64_t, 4> score_sizes() const;
   std::array<int64_t, 4> draw_sizes() const;  // with the heads of all parts
   // Also gives the mask four dimensions, of which the last is not broadcast.
@@ -67,5 +69,8 @@ struct AttentionCall {
 // Each reads a forward or a backward operator: Millrace's, or libtorch's fused one for the CPU.
 AttentionCall read_attention(c10::ArrayRef<c10::IValue> arguments);
 AttentionCall read_flash_attention(c10::ArrayRef<c10::IValue> arguments);
+
+// The results of a valid call, from whole score matrices. It reads neither `output` nor `log_sums`.
+std::vector<at::Tensor> unfused_attention(AttentionCall call);
 
 }  // namespace millrace::internal

@@ -12,6 +12,12 @@
 #include "millrace/model/cpu/chunked_loss.h"
 #include "millrace/model/cpu/cross_entropy.h"
 #include "millrace/model/cpu/images.h"
+#include "millrace/model/gpu/batch_mask.h"
+#include "millrace/model/gpu/buffer_updates.h"
+#include "millrace/model/gpu/fused_attention.h"
+#include "millrace/model/gpu/joined_gradients.h"
+#include "millrace/model/gpu/keyed_dropout.h"
+#include "millrace/model/gpu/taped_recurrence.h"
 #include "millrace/model/graph/accumulation.h"
 #include "millrace/model/graph/channels_last.h"
 #include "millrace/model/graph/compiled_graph.h"
@@ -86,8 +92,9 @@ void rewrite_for_own_kernels(LayerGraphs& graphs) {
 // The compiled graphs, and what each leaves for the later ones.
 class GraphLayer::Program {
  public:
-  Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own, bool own_kernels)
-      : roles_(std::move(graphs)), own_kernels_(own_kernels) {
+  Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own, Target target)
+      : roles_(std::move(graphs)), target_(target) {
+    const bool own_kernels = target == Target::kOwnKernels;
     if (own_kernels) {
       compile_packed(layer, num_own);
     }
@@ -104,7 +111,10 @@ class GraphLayer::Program {
     if (own_kernels && roles_.symbols.defined()) {
       internal::fuse_product_sums(roles_);
     }
-    const Graph accumulating = accumulating_graph(roles_);
+    if (target == Target::kDevice) {
+      rewrite_for_device(layer);
+    }
+    Graph accumulating = accumulating_graph(roles_);
     Graph forward = std::move(roles_.forward);
     forward.outputs.insert(forward.outputs.end(), roles_.buffer_updates.begin(),
                            roles_.buffer_updates.end());
@@ -116,6 +126,9 @@ class GraphLayer::Program {
     ValueSet missing =
         stashed(needed_before(forward, saved), {&roles_.weights, &roles_.inputs, &roles_.buffers});
     missing.erase(roles_.symbols);
+    for (const internal::BatchMask& mask : masks_) {
+      missing.erase(mask.value());
+    }
     const auto is_kept = [&kept](GraphValue value) { return kept.contains(value); };
     MILLRACE_CHECK(missing.empty() && std::ranges::none_of(roles_.weights, is_kept),
                    "a graph of layer " + layer + " reads a value that its pass does not have");
@@ -127,12 +140,16 @@ class GraphLayer::Program {
     if (roles_.symbols.defined()) {
       compile_interleaved(backward, accumulating, num_own, layer);
     }
+    if (roles_.symbols.defined() && target == Target::kDevice) {
+      accumulating = internal::with_joined_additions(std::move(accumulating), roles_);
+      joined_.emplace(internal::joined_backward(backward, accumulating), ValueSet(), layer);
+    }
     backward.outputs.clear();
     only_kept_.emplace(without_unused_nodes(std::move(backward), kept), kept, layer);
     weight_gradient_.emplace(accumulating, ValueSet(), layer);
   }
 
-  ProgramKey key() const { return {roles_.inputs.size(), own_kernels_}; }
+  ProgramKey key() const { return {roles_.inputs.size(), target_}; }
   // A tensor without elements whose size(1) is the number of inputs.
   const at::Tensor& tag() const { return tag_; }
 
@@ -154,12 +171,20 @@ class GraphLayer::Program {
       return forward_by(*chunked_, context, inputs, weights, saved);
     }
     for (std::size_t b = 0; b < roles_.buffers.size(); ++b) {
-      values[roles_.buffers[b].index] = context.buffers.at(b).clone();  // a backward may read it
+      const at::Tensor& buffer = context.buffers.at(b);  // a backward may read its old value
+      values[roles_.buffers[b].index] =
+          overwritten_.contains(roles_.buffers[b]) ? buffer : buffer.clone();
+    }
+    for (const internal::BatchMask& mask : masks_) {
+      values[mask.value().index] = mask.compute(context, values);
     }
     Tensors results = run(*forward_, context, values);
     const std::size_t num_outputs = results.size() - roles_.buffer_updates.size();
     for (std::size_t b = 0; b < roles_.buffer_updates.size(); ++b) {
-      context.buffers[b].copy_(results[num_outputs + b]);
+      if (const at::Tensor& update = results[num_outputs + b];
+          !update.is_same(context.buffers[b])) {
+        context.buffers[b].copy_(update);
+      }
     }
     results.resize(num_outputs);
     unshare(results, weights);
@@ -204,11 +229,14 @@ class GraphLayer::Program {
     }
     Tensors values = backward_values(saved, weights, grads);
     put_values(roles_.sums, sums, values);
-    for (std::size_t w = interleaved_.size() - 1; w-- > 0;) {
+    const bool joins = joined_.has_value() && !added;
+    for (std::size_t w = joins ? 0 : interleaved_.size() - 1; w-- > 0;) {
       run(interleaved_[w + 1], context, values);
-      added(w);
+      if (added) {
+        added(w);
+      }
     }
-    Tensors results = run(interleaved_.front(), context, values);
+    Tensors results = run(joins ? *joined_ : interleaved_.front(), context, values);
     unshare(results, weights);
     return results;
   }
@@ -229,6 +257,16 @@ class GraphLayer::Program {
   }
 
  private:
+  void rewrite_for_device(const std::string& layer) {
+    internal::use_fused_attention(roles_);
+    if (roles_.symbols.defined()) {
+      masks_ = internal::take_batch_masks(roles_, layer);
+      internal::use_keyed_dropout(roles_);
+      internal::use_taped_recurrence(roles_);
+      overwritten_ = internal::update_buffers_in_place(roles_);
+    }
+  }
+
   void compile_packed(const std::string& layer, std::size_t num_own) {
     if (std::optional<internal::PackedRows> found = internal::with_packed_rows(roles_)) {
       for (const GraphValue value : free_values(found->finder)) {
@@ -237,7 +275,7 @@ class GraphLayer::Program {
         }
       }
       row_finder_.emplace(found->finder, ValueSet(), layer);
-      packed_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own, own_kernels_);
+      packed_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own, target_);
     }
   }
 
@@ -253,8 +291,8 @@ class GraphLayer::Program {
     if (std::optional<internal::ChunkedLoss> found = internal::with_chunked_loss(roles_)) {
       internal::use_compact_weights(found->graphs, /*own_kernels=*/true);
       // Its graphs have been rewritten already.
-      chunked_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own,
-                                           /*own_kernels=*/false);
+      chunked_ =
+          std::make_unique<Program>(std::move(found->graphs), layer, num_own, Target::kLibtorch);
       chunking_applies_ = std::move(found->applies);
     }
   }
@@ -351,7 +389,7 @@ class GraphLayer::Program {
   }
 
   LayerGraphs roles_;  // without its graphs
-  bool own_kernels_;
+  Target target_;
   bool depends_on_strides_ = false;  // see channels_last.h
   ValueSet image_gradients_;
   at::Tensor tag_ = at::empty({0, std::ssize(roles_.inputs)});
@@ -369,6 +407,10 @@ class GraphLayer::Program {
   std::unique_ptr<const Program> packed_;  // see packed_rows.h; likewise
   std::optional<CompiledGraph> row_finder_;
   std::map<GraphValue, GraphConstant> finder_constants_;
+  // Only for converted layers on a device.
+  std::vector<internal::BatchMask> masks_;
+  ValueSet overwritten_;                 // buffers
+  std::optional<CompiledGraph> joined_;  // both halves of the backward pass
 };
 
 GraphLayer::GraphLayer(LayerDefinition definition)
@@ -400,7 +442,9 @@ LayerPtr GraphLayer::split(int part, int parts) const {
 
 const GraphLayer::Program& GraphLayer::program_for(const LayerContext& context,
                                                    std::size_t num_inputs) const {
-  const ProgramKey key(num_inputs, runs_own_kernels(context));
+  const ProgramKey key(num_inputs, runs_own_kernels(context)   ? Target::kOwnKernels
+                                   : context.device().is_cpu() ? Target::kLibtorch
+                                                               : Target::kDevice);
   if (const Program* latest = latest_; latest != nullptr && latest->key() == key) {
     return *latest;
   }

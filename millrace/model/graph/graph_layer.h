@@ -31,6 +31,7 @@
 //   residual and activation.
 // - model/graph/product_sums folds additions into products. It runs after every pass that looks for
 //   `aten::mm`.
+// - On a device, the passes of model/gpu rewrite the graphs for libtorch's fused kernels.
 #pragma once
 
 #include <atomic>
@@ -118,7 +119,7 @@ class GraphLayer final : public MultiOutputLayer {
 
   // Only of a converted layer, which may have many parameters: both halves at once, with the same
   // results. Calls `added` with the index of each of its own parameters, from the last to the
-  // first, as soon as that sum is complete.
+  // first, as soon as that sum is complete. It may be empty.
   Tensors backward_interleaved(const LayerContext& context, Tensors& saved, const Tensors& weights,
                                at::TensorList grads, const Tensors& sums,
                                const std::function<void(std::size_t)>& added) const;
@@ -129,7 +130,8 @@ class GraphLayer final : public MultiOutputLayer {
 
  private:
   class Program;
-  using ProgramKey = std::pair<std::size_t, bool>;  // the number of inputs; runs_own_kernels()
+  enum class Target { kOwnKernels, kLibtorch, kDevice };
+  using ProgramKey = std::pair<std::size_t, Target>;  // with the number of inputs
   const Program& program_for(const LayerContext& context, std::size_t num_inputs) const;
   bool takes_any_inputs() const { return definition_.num_inputs == LayerDefinition::kAnyInputs; }
 

@@ -8,35 +8,19 @@
 #include <ATen/ops/lstm.h>
 #include <ATen/ops/rnn_relu.h>
 #include <ATen/ops/rnn_tanh.h>
-#include <c10/core/impl/LocalDispatchKeySet.h>
 #include <c10/util/accumulate.h>
-#include <torch/csrc/autograd/autograd.h>
 #include <torch/library.h>
 
 #include <string>
 #include <vector>
 
+#include "millrace/model/gpu/random_words.h"
 #include "millrace/model/graph/operator_table.h"
-#include "millrace/model/internal/tensor_key.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
 namespace {
-
-at::Tensor uniform_from_tensor_operators(at::IntArrayRef size, const kernels::UniformDraws& draws,
-                                         at::Device device) {
-  internal::TensorKey keys(draws.key, device);
-  if (draws.rows > 0) {
-    keys = keys.with(internal::counters_from(0, draws.rows, device).view({-1, 1, 1}))
-               .with(internal::counters_from(draws.first_sample, draws.samples, device)
-                         .view({1, -1, 1}));
-  }
-  const int64_t blocks = (draws.count + kernels::kWordsPerBlock - 1) / kernels::kWordsPerBlock;
-  const at::Tensor bits = keys.words(internal::counters_from(0, blocks, device), draws.count)
-                              .bitwise_right_shift(kernels::UniformDraws::kDroppedBits);
-  return bits.to(at::kFloat).add_(0.5).mul_(0x1p-23).reshape(size);
-}
 
 at::Tensor keyed_uniform(at::IntArrayRef size, int64_t batch_dim, int64_t site,
                          const at::Tensor& key) {
@@ -87,19 +71,9 @@ Tensors recurrent_forward(const std::string& mode, const at::Tensor& input, at::
 Tensors recurrent_backward(const std::string& mode, const at::Tensor& input, at::TensorList state,
                            at::TensorList weights, bool has_biases, bool bidirectional,
                            at::TensorList gradients) {
-  const c10::impl::ForceDispatchKeyGuard with_autograd(c10::default_included_set,
-                                                       c10::default_excluded_set);
-  const at::AutoGradMode grad_mode(true);
-  Tensors leaves;
-  for (const at::TensorList tensors : {at::TensorList(input), state, weights}) {
-    for (const at::Tensor& tensor : tensors) {
-      leaves.push_back(tensor.detach().requires_grad_(true));
-    }
-  }
-  const at::TensorList all = leaves;
-  const Tensors outputs = recurrent_layer(mode, all[0], all.slice(1, state.size()),
-                                          all.slice(1 + state.size()), has_biases, bidirectional);
-  Tensors result = torch::autograd::grad(outputs, leaves, gradients.vec());
+  const internal::RecurrentCall call{mode,          input,      state.vec(),
+                                     weights.vec(), has_biases, bidirectional};
+  Tensors result = call.record().differentiate(gradients);
   for (at::Tensor& gradient : result) {
     gradient = gradient.clone(at::MemoryFormat::Contiguous);  // the two biases share theirs
   }
@@ -108,8 +82,29 @@ Tensors recurrent_backward(const std::string& mode, const at::Tensor& input, at:
 
 }  // namespace
 
+Tensors internal::RecurrentCall::operands() const {
+  Tensors all = {input};
+  all.insert(all.end(), state.begin(), state.end());
+  all.insert(all.end(), weights.begin(), weights.end());
+  return all;
+}
+
+Tensors internal::RecurrentCall::forward() const {
+  return recurrent_forward(mode, input, state, weights, has_biases, bidirectional);
+}
+
+internal::Tape internal::RecurrentCall::record() const {
+  const auto run = [this](at::TensorList all) {
+    return recurrent_layer(mode, all[0], all.slice(1, state.size()), all.slice(1 + state.size()),
+                           has_biases, bidirectional);
+  };
+  return {operands(), run};
+}
+
 kernels::UniformDraws internal::uniform_draws(at::IntArrayRef size, int64_t batch_dim, int64_t site,
                                               const at::Tensor& key) {
+  at::detail::check_size_nonnegative(size);
+  at::detail::computeStorageNbytesContiguous(size, sizeof(float));  // rejects an overflow
   TORCH_CHECK(key.is_cpu() && key.dim() == 1 && key.numel() == 4 && key.is_contiguous(),
               "expected a key of 4");
   TORCH_CHECK(batch_dim >= -1 && batch_dim < std::ssize(size), "batch_dim is out of range");
@@ -131,11 +126,9 @@ kernels::UniformDraws internal::uniform_draws(at::IntArrayRef size, int64_t batc
 
 at::Tensor internal::uniform_on(at::Device device, at::IntArrayRef size, int64_t batch_dim,
                                 int64_t site, const at::Tensor& key) {
-  at::detail::check_size_nonnegative(size);
-  at::detail::computeStorageNbytesContiguous(size, sizeof(float));  // rejects an overflow
   const kernels::UniformDraws draws = uniform_draws(size, batch_dim, site, key);
   if (!device.is_cpu()) {
-    return uniform_from_tensor_operators(size, draws, device);
+    return RandomWords(draws, device).uniform().view(size);
   }
   at::Tensor result = at::empty(size, at::kFloat);
   float* out = result.data_ptr<float>();

@@ -3,7 +3,10 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <string>
+
 #include "millrace/kernels/philox.h"
+#include "millrace/model/gpu/tape.h"
 
 namespace millrace::internal {
 
@@ -13,5 +16,19 @@ kernels::UniformDraws uniform_draws(at::IntArrayRef size, int64_t batch_dim, int
 // Its result on any device.
 at::Tensor uniform_on(at::Device device, at::IntArrayRef size, int64_t batch_dim, int64_t site,
                       const at::Tensor& key);
+
+// The arguments of millrace::rnn.
+struct RecurrentCall {
+  std::string mode;
+  at::Tensor input;
+  Tensors state;
+  Tensors weights;
+  bool has_biases = false;
+  bool bidirectional = false;
+
+  Tensors operands() const;  // the input, the state and the weights
+  Tensors forward() const;
+  Tape record() const;  // of the operands
+};
 
 }  // namespace millrace::internal

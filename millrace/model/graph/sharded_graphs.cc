@@ -31,7 +31,7 @@ Tensors gather_shards_kernel(const KernelCall& call) {
   const at::Tensor& shard = call.tensor(0);
   const int64_t dim = call.integer(1);
   const at::Tensor chunks = shard.unflatten(dim, {-1, call.integer(2)});
-  return {call.peers().gather(chunks, chunks.dim() + dim).flatten(dim - 1, dim)};
+  return {call.peers().gather_equal(chunks, chunks.dim() + dim).flatten(dim - 1, dim)};
 }
 
 const InternalOperator kTakeShardOperator(

@@ -1,6 +1,7 @@
 // Dropout after Srivastava et al., "Dropout: A Simple Way to Prevent Neural Networks from
 // Overfitting", JMLR 2014, scaled in training as is common today.
 #include <ATen/ops/empty_like.h>
+#include <ATen/ops/native_dropout_backward.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -8,11 +9,12 @@
 #include <bit>
 #include <type_traits>
 #include <utility>
+#include <vector>
 
 #include "millrace/kernels/philox.h"
+#include "millrace/model/gpu/random_words.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
-#include "millrace/model/internal/tensor_key.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/layers.h"
 
@@ -46,12 +48,12 @@ at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& ke
   const int64_t blocks = (elements + kernels::kWordsPerBlock - 1) / kernels::kWordsPerBlock;
   const auto bound = static_cast<uint32_t>(p * 4294967296.0);
   if (!source.is_cpu()) {
-    const at::Tensor counters =
-        internal::counters_from(first_place * blocks, samples * blocks, source.device());
-    const at::Tensor draws =
-        internal::TensorKey(key, source.device()).words(counters.view({samples, blocks}), elements);
-    return source.mul(1.0 / (1.0 - p))
-        .masked_fill_(draws.lt(int64_t{bound}).reshape(source.sizes()), 0);
+    std::vector<internal::WordSource> rows;
+    for (int64_t n = 0; n < samples; ++n) {
+      rows.push_back({key, (first_place + n) * blocks});
+    }
+    const at::Tensor kept = internal::RandomWords(rows, elements, source.device()).at_least(bound);
+    return at::native_dropout_backward(source, kept.view(source.sizes()), 1.0 / (1.0 - p));
   }
   at::Tensor out = at::empty_like(source);
   internal::with_float_type(source.scalar_type(), [&](auto zero) {
