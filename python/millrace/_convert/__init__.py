@@ -5,6 +5,7 @@
 - While a model on the meta device is converted, its weight matrices are placeholders without memory. A
   dispatch mode supplies each operator's values for that call (_convert/weights.py). With `processes=N`, the
   other processes map the files themselves.
+- A module on a GPU is converted on host copies of its tensors (_convert/host).
 - One conversion runs at a time, and its hooks and patches apply only to its own thread (_convert/threads).
 - _convert/shares decides whether a batch divides. `order` follows samples through merged dimensions, and
   `routing` through sorting and masks. A size that depends on data is read from a tensor's shape, and never

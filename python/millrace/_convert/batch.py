@@ -59,8 +59,8 @@ class Signature:
 
     def _describe(self, part: Any, name: str) -> Any:
         if isinstance(part, Tensor):
-            if part.device.type != "cpu" or part.layout != torch.strided or part.is_nested:
-                raise invalid(f"'{name}' in the batch must be a dense tensor on the CPU")
+            if part.is_meta or part.layout != torch.strided or part.is_nested:
+                raise invalid(f"'{name}' in the batch must be a dense tensor on the CPU or a GPU")
             while name in self.names:
                 name += "_"
             self.names.append(name)

@@ -13,7 +13,7 @@ from torch.utils import _pytree as pytree
 
 from .. import _native
 from .._errors import invalid
-from . import cache, cuts, dimensions, eager, half, lazy, manifest, rows, shares, sizes, state
+from . import cache, cuts, dimensions, eager, half, host, lazy, manifest, rows, shares, sizes, state
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
@@ -29,7 +29,8 @@ from .weights import Weights
 class Conversion:
     """A manifest, its tensors, and its native interpreter.
 
-    The tensors share the module's storage, or are read-only mappings of ``weights``' files.
+    The tensors share the module's storage, or are read-only mappings of ``weights``' files. Those of a
+    module on a GPU are copies on the host.
     """
 
     manifest: Json = field(repr=False)
@@ -40,10 +41,11 @@ class Conversion:
     _signature: Signature
     _structure: Any
     _batch_dims: list[int]
+    _from_device: bool = False
 
     def flatten(self, batch: Any) -> list[Tensor]:
-        """The batch's tensors in the order of the manifest's inputs."""
-        return self._signature.flatten(batch)
+        """The batch's tensors on the host, in the order of the manifest's inputs."""
+        return host.to_host(self._signature.flatten(batch))
 
     def unflatten(self, tensors: Sequence[Tensor]) -> Any:
         """The last layer's outputs in the structure that the model returns."""
@@ -102,7 +104,7 @@ def _convert_like(
     purpose: str,
     earlier_shapes: Sequence[Sequence[int]],
 ) -> Conversion:
-    with _task(model, batch, loss, purpose, training.weights) as task:
+    with _task(model, batch, loss, purpose, training.weights, training) as task:
         # Python may not read what training changes.
         task.trained = {
             entry["name"] for entry in training.manifest["tensors"] if entry["kind"] != "constant"
@@ -137,7 +139,8 @@ def eager_step(
         example=inputs,
         trained=_parameters(conversion),
     )
-    result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step, jitter)
+    with host.on_host(model) if conversion._from_device else contextlib.nullcontext():
+        result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step, jitter)
     return float(result.outputs[0]), result.gradients
 
 
@@ -147,16 +150,24 @@ def _parameters(training: Conversion) -> set[str]:
 
 @contextlib.contextmanager
 def _task(
-    model: torch.nn.Module, batch: Any, loss: Loss | None, purpose: str, weights: Weights
+    model: torch.nn.Module,
+    batch: Any,
+    loss: Loss | None,
+    purpose: str,
+    weights: Weights,
+    training: Conversion | None = None,
 ) -> Iterator[Task]:
     if not isinstance(model, torch.nn.Module):
         raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
-    with weights.attached(model):
+    with weights.attached(model), contextlib.ExitStack() as stack:
         signature = Signature(state.uncompiled(model), batch, has_target=loss is not None)
         example = signature.flatten(batch)
         with _reporting_bad_batch():
             lazy.initialize(model, signature.call, (model, example), {})
         state.reject_unsupported_state(model, purpose == "train")
+        from_device, example = host.uses_device(model, example), host.to_host(example)
+        if from_device:
+            stack.enter_context(host.on_host(model, training.tensors if training else None))
         yield Task(
             model=model,
             loss=loss,
@@ -164,6 +175,7 @@ def _task(
             signature=signature,
             example=example,
             weights=weights,
+            from_device=from_device,
         )
 
 
@@ -211,7 +223,15 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     batch_dims = [node.named["batch_dim"] for node in trace.draws]
     native = _native.Model(json.dumps(result), tensors)
     return Conversion(
-        result, tensors, native, task.weights, trace.watched, task.signature, trace.structure, batch_dims
+        result,
+        tensors,
+        native,
+        task.weights,
+        trace.watched,
+        task.signature,
+        trace.structure,
+        batch_dims,
+        task.from_device,
     )
 
 

@@ -151,7 +151,7 @@ def _has_keys(keys: list[str]) -> _Test:
 def _type_of(tensor: Tensor) -> tuple[Any, ...]:
     if torch.nn.parameter.is_lazy(tensor):
         return ()
-    return tensor.shape, tensor.dtype, tensor.requires_grad, tensor.is_cpu, type(tensor)
+    return tensor.shape, tensor.dtype, tensor.requires_grad, tensor.device, type(tensor)
 
 
 def _like(tensor: Tensor, registry: dict[str, Any], name: str) -> _Test:

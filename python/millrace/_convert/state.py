@@ -101,7 +101,7 @@ def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterato
 
 def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
     if not isinstance(tensor, torch.nn.Parameter):
-        return value
+        return value.requires_grad_() if tensor.requires_grad else value
     parameter = torch.nn.Parameter(value, tensor.requires_grad)
     # For reject_unsupported_state.
     parameter._backward_hooks = tensor._backward_hooks or tensor._post_accumulate_grad_hooks or None
@@ -249,8 +249,6 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
             )
         if tensor.is_meta:
             raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
-        if tensor.device.type != "cpu":
-            raise unsupported(path, f"'{leaf}' is on {tensor.device}", "call model.cpu() first")
         if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
             raise unsupported(
                 path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"

@@ -24,6 +24,7 @@ class Task(Traceable):
     loss: Loss | None
     purpose: str
     signature: Signature
+    from_device: bool = False  # the model's code runs under ``host.on_host``
 
     @property
     def training(self) -> bool:

@@ -101,7 +101,7 @@ def flatten(part: Any, tensors: list[Tensor], objects: list[Any] | None = None) 
     if isinstance(part, Tensor):
         if not is_plain(part) or part.numel() == 0:
             raise unsupported(
-                "", "an argument is empty, or is no dense tensor on the CPU", "pass such tensors"
+                "", "an argument is empty, or is no dense tensor on the CPU or a GPU", "pass such tensors"
             )
         own = vars(part).keys() - vars(type(part)).get("__annotations__", ())
         for name in (name for name in own if not name.startswith("_")):
@@ -146,7 +146,7 @@ def unflatten(form: Form, tensors: Sequence[Tensor], objects: Sequence[Any]) -> 
 
 
 def is_plain(tensor: Tensor) -> bool:
-    is_dense = tensor.is_cpu and tensor.layout == torch.strided and not tensor.is_nested
+    is_dense = not tensor.is_meta and tensor.layout == torch.strided and not tensor.is_nested
     return is_dense and (type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
 
 

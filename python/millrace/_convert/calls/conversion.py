@@ -2,16 +2,17 @@
 
 import contextlib
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from ... import _native
 from ..._errors import Error
-from .. import cache, dimensions, manifest, sizes, state
+from .. import cache, dimensions, host, manifest, sizes, state
 from ..check import Mismatch
 from ..graph import torch_name
 from ..guards import Guards, effective_hooks
@@ -56,10 +57,8 @@ class CallConversion:
         for path, module in model.named_modules():
             for holder in (module._parameters, module._buffers):
                 self._places |= {f"{path}.{name}".lstrip("."): (holder, name) for name in holder}
-        self._places |= {
-            name: ({name: t}, name) for name, t in trace.tensors.items() if name not in self._places
-        }
-        self._decided = {name: self.tensor(name).clone() for name in self.structure.decided}
+        self._constants = {name: each for name, each in trace.tensors.items() if name not in self._places}
+        self._decided: dict[str, Tensor] = {}
         dtypes = [t.dtype for t in (*model.parameters(), *task.tensors) if t.is_floating_point()]
         dtype = torch.float64 if dtypes[:1] == [torch.float64] else torch.float32
         header = manifest.header(type(model).__name__, torch_name(dtype), "train", task.names, trace)
@@ -74,7 +73,13 @@ class CallConversion:
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
         self.computation = Computation(trace, key, header, trained, flags, checkpoints, whole_batch)
         trace.tensors = {}
-        trace.watched.freeze()
+
+    def finish(self, original: Callable[[Tensor], Tensor]) -> None:
+        """Once the module holds its own tensors again. ``original`` undoes a host copy."""
+        self._places |= {name: ({name: original(each)}, name) for name, each in self._constants.items()}
+        self._constants = {}
+        self._decided = {name: self.tensor(name).clone() for name in self.structure.decided}
+        self.trace.watched.freeze()
 
     def tensor(self, name: str) -> Tensor:
         holder, key = self._places[name]
@@ -157,12 +162,16 @@ def convert_call(
     ``must_divide`` rejects a trace whose samples depend on each other.
     """
     search = _Search(model, (args, kwargs), around, earlier, must_divide)
+    from_device = host.uses_device(model, pytree.tree_leaves((args, kwargs)))
     with converting():
         try:
-            return search.run(list(_tensor_attributes(model)))
+            with host.on_host(model) if from_device else contextlib.nullcontext(host.HostCopies()) as copies:
+                conversion = search.run(list(_tensor_attributes(model)))
         except Error as error:
             search.watched.freeze()
             raise Rejected(error, search.watched) from error
+        conversion.finish(copies.original)
+    return conversion
 
 
 def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:

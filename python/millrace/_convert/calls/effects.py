@@ -62,7 +62,7 @@ def check_function(recorder: Recorder, func: Any, args: Any, kwargs: Any) -> Non
         wanted = args[1] if len(args) > 1 else kwargs.get("requires_grad", True)
         if wanted != args[0].requires_grad:
             raise recorder.reject("it changes requires_grad of a parameter", "do that outside the model")
-    if torch.is_autocast_enabled("cpu"):
+    if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
         raise unsupported("", "autocast is on", "turn mixed precision off")
     if kwargs.get("generator") is not None:
         raise recorder.reject("it draws from a generator of its own", "use PyTorch's global one")

@@ -1,0 +1,92 @@
+"""Lets a module that is on a GPU be traced and checked on the CPU. Graphs name no device."""
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import _disable_current_modes
+
+from . import state
+
+
+def is_on_device(part: Any) -> bool:
+    return type(part) in (Tensor, torch.nn.Parameter) and not (part.is_cpu or part.is_meta)
+
+
+def uses_device(model: torch.nn.Module, inputs: Iterable[Any]) -> bool:
+    return any(map(is_on_device, (*model.parameters(), *model.buffers(), *inputs)))
+
+
+def to_host(tensors: Iterable[Tensor]) -> list[Tensor]:
+    return [each if each.is_cpu or each.is_meta else each.detach().cpu() for each in tensors]
+
+
+class HostCopies(TorchFunctionMode):
+    """Gives PyTorch's functions a host copy for each tensor on a device, and the CPU for each device."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pairs: dict[int, tuple[Tensor, Tensor]] = {}  # the original and its copy, by the former's id
+
+    def add(self, original: Tensor, copy: Tensor) -> None:
+        self._pairs[id(original)] = original, copy
+
+    def original(self, tensor: Tensor) -> Tensor:
+        return next((original for original, copy in self._pairs.values() if copy is tensor), tensor)
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        args = self._replaced(args)
+        kwargs = {name: self._replaced(value) for name, value in (kwargs or {}).items()}
+        if func is Tensor.cuda:
+            return args[0]
+        if func is Tensor.to and len(args) > 1:
+            args = (args[0], _host_device(args[1]), *args[2:])
+        if "device" in kwargs:
+            kwargs["device"] = _host_device(kwargs["device"])
+        return func(*args, **kwargs)
+
+    def _replaced(self, part: Any) -> Any:
+        if type(part) in (list, tuple):
+            return type(part)(map(self._replaced, part))
+        if not is_on_device(part):
+            return part
+        if id(part) not in self._pairs:
+            with _disable_current_modes():
+                self.add(part, part.detach().cpu().requires_grad_(part.requires_grad))
+        return self._pairs[id(part)][1]
+
+
+def _host_device(argument: Any) -> Any:
+    is_device = isinstance(argument, torch.device | str | int)
+    return "cpu" if is_device and str(argument) != "meta" else argument
+
+
+@contextlib.contextmanager
+def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None) -> Iterator[HostCopies]:
+    """Inside, the model holds host copies of its tensors. Parameters reuse those of ``earlier``, by name."""
+
+    def copy_of(name: str, tensor: Tensor) -> Tensor:
+        known = (earlier or {}).get(name) if isinstance(tensor, torch.nn.Parameter) else None
+        if known is not None and (known.shape, known.dtype) == (tensor.shape, tensor.dtype):
+            return known
+        return tensor.detach().cpu()
+
+    originals = {name: each for name, each in state.named_tensors(model).items() if is_on_device(each)}
+    copies = HostCopies()
+    with contextlib.ExitStack() as stack:
+        with torch.inference_mode(False):
+            values = {name: copy_of(name, tensor) for name, tensor in originals.items()}
+            stack.enter_context(state.substituted(model, values))
+        for name, copy in state.named_tensors(model).items():
+            if name in originals and copy.is_cpu:
+                copies.add(originals[name], copy)
+        for module in model.modules():
+            if isinstance(module, torch.nn.RNNBase):  # or its forward pass would assign attributes
+                module._init_flat_weights()
+        if torch.get_default_device().type != "cpu":
+            stack.enter_context(torch.device("cpu"))
+        stack.enter_context(copies)
+        yield copies
