@@ -1,0 +1,216 @@
+"""Converted models on the mock device, against the CPU and against eager PyTorch on that device."""
+
+import copy
+import itertools
+from collections import Counter
+
+import architectures
+import mock_device
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils import _pytree as pytree
+from training import eager_loss, flat, sgd
+
+import millrace
+from millrace._convert import convert_training, eager_step
+
+SAMPLES, LENGTH, HEADS, BLOCKS, STEPS = 4, 64, 2, 2, 2
+ONE_RANK = {"workers": 1, "microbatches": 1}
+
+
+def unpadded(samples, length, seed):
+    tokens = torch.randint(3, architectures.VOCABULARY, (samples, length), generator=torch.manual_seed(seed))
+    return {"input_ids": tokens, "attention_mask": torch.ones_like(tokens), "labels": tokens}
+
+
+def gpt2(attention_dropout=0.0):
+    case = architectures.gpt2()
+    for name, module in case.model.named_modules():
+        if isinstance(module, nn.Dropout):
+            module.p = attention_dropout if name.endswith("attn_dropout") else 0.1
+    return case
+
+
+def resnet():
+    """A narrow one, with batch norm in training mode."""
+    from torchvision.models.resnet import BasicBlock
+
+    torch.manual_seed(0)
+    layers = [nn.Conv2d(3, 4, 7, 2, 3, bias=False), nn.BatchNorm2d(4), nn.ReLU(), nn.MaxPool2d(3, 2, 1)]
+    layers += [BasicBlock(4, 4) for _ in range(4)]
+    for inputs, outputs in itertools.pairwise([4, 6, 8]):
+        shortcut = nn.Sequential(nn.Conv2d(inputs, outputs, 1, 2, bias=False), nn.BatchNorm2d(outputs))
+        layers += [BasicBlock(inputs, outputs, 2, shortcut), BasicBlock(outputs, outputs)]
+    layers += [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, architectures.CLASSES)]
+    return architectures.Case(nn.Sequential(*layers), F.cross_entropy, architectures.images)
+
+
+WITH_CPU_MASKS = {"llama": architectures.llama, "gpt2": gpt2, "resnet": resnet, "lstm": architectures.lstm}
+MODELS = WITH_CPU_MASKS | {"gpt2-attention-dropout": lambda: gpt2(0.1)}
+TRANSFORMERS = ["llama", "gpt2", "gpt2-attention-dropout"]
+
+
+def moved(batch, device):
+    def move(tensor):
+        return (tensor.double() if tensor.is_floating_point() else tensor).to(device)
+
+    return pytree.tree_map_only(torch.Tensor, move, batch)
+
+
+def train(case, batches, device):
+    """The final state, and for each batch the counts of a step. Those of a call of fit cancel out."""
+    model, counts = copy.deepcopy(case.model), []
+    options = {"loss": case.loss, "parallel": ONE_RANK, "train": {"device": device, "seed": 1}}
+    with millrace.Trainer(model, sgd(model), verbose=False, **options) as trainer:
+
+        def fit(data):
+            mock_device.take_counts()
+            trainer.fit(data)
+            return mock_device.take_counts()
+
+        fit(batches)
+        for batch in batches:
+            short, long = fit([batch] * STEPS), fit([batch] * 2 * STEPS)
+            step = {name: (long[name] - short[name]) / STEPS for name in long}
+            counts.append(step | {"largest_allocation_bytes": long["largest_allocation_bytes"]})
+    return flat(model), counts
+
+
+def eager_counts(case, batch):
+    model = copy.deepcopy(case.model).to(mock_device.NAME)
+    if hasattr(model, "config"):
+        model.config.use_cache = False
+    mock_device.take_counts()
+    loss = eager_loss(model, case.loss, moved(batch, mock_device.NAME))
+    loss.backward()
+    loss.item()
+    return mock_device.take_counts() + Counter(operator_calls=1)  # a fused optimizer's
+
+
+def graph_operators(case, batch):
+    layers = convert_training(case.model, batch, case.loss).manifest["layers"]
+    graphs = [layer[key] for layer in layers for key in ("forward", "input_gradient", "weight_gradient")]
+    return sorted({node["op"] for graph in graphs for node in graph["nodes"]})
+
+
+def measure(name):
+    case = MODELS[name]()
+    case.model.double()
+    makers = [case.batch, unpadded] if name in TRANSFORMERS else [case.batch]
+    batches = [moved(make(SAMPLES, LENGTH if name in TRANSFORMERS else 12, 0), "cpu") for make in makers]
+    expected, _ = train(case, batches, "cpu")
+    found, steps = train(case, batches, mock_device.NAME)
+    return {
+        "error": float((found - expected).abs().max()),
+        "change": float((expected - flat(case.model)).abs().max()),
+        "steps": steps,
+        "eager": [eager_counts(case, batch) for batch in batches],
+        "operators": graph_operators(case, batches[0]),
+    }
+
+
+class NamesItsDevice(nn.Module):
+    def __init__(self, device):
+        super().__init__()
+        torch.manual_seed(0)
+        self.lstm, self.norm, self.head = nn.LSTM(3, 4, batch_first=True), nn.BatchNorm1d(4), nn.Linear(4, 2)
+        self.device, self.gain = device, torch.rand(4).to(device)
+        self.to(device)
+
+    def forward(self, x):
+        hidden = self.lstm(x.to(self.device))[0][:, -1] * self.gain
+        return self.head(self.norm(hidden) + torch.arange(4, device=self.device))
+
+
+def convert_from(device):
+    model, loss = NamesItsDevice(device), nn.CrossEntropyLoss(torch.tensor([1.0, 3.0])).to(device)
+    batch = torch.randn(6, 5, 3).to(device), torch.tensor([0, 1] * 3).to(device)
+    before = list(model.parameters())
+    conversion = convert_training(model, batch, loss)
+    assert all(old is new for old, new in zip(before, model.parameters(), strict=True))
+    assert {each.device.type for each in model.state_dict().values()} == {device}
+    assert all(each.is_cpu for each in (*conversion.tensors.values(), *conversion.flatten(batch)))
+    assert not list(conversion.guards.changes())
+    value, gradients = eager_step(model, batch, loss, conversion, seed=0, step=0, part_sizes=[6])
+    tensors = [{name: t.tolist() for name, t in each.items()} for each in (conversion.tensors, gradients)]
+    return [conversion.manifest, value, tensors]
+
+
+def measure_all():
+    conversions = [convert_from(device) for device in (mock_device.NAME, "cpu")]
+    return {"conversions": conversions} | {name: measure(name) for name in MODELS}
+
+
+@pytest.fixture(scope="module")
+def measured():
+    return mock_device.run(measure_all)
+
+
+@pytest.mark.parametrize("name", WITH_CPU_MASKS)
+def test_training_equals_the_cpu(measured, name):
+    # Transformers computes losses and RMS norms in float32, also in a float64 model.
+    assert measured[name]["error"] <= (1e-5 if name in TRANSFORMERS else 1e-9)
+    assert measured[name]["change"] > 1e-2
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_host_waits_at_most_once_per_step(measured, name):
+    for step in measured[name]["steps"]:
+        assert step["host_waits"] <= 1, step
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_step_has_about_as_many_operator_calls_as_in_pytorch(measured, name):
+    for step, eager in zip(measured[name]["steps"], measured[name]["eager"], strict=True):
+        assert 0 < step["operator_calls"] <= 1.2 * eager["operator_calls"], (step, eager)
+
+
+@pytest.mark.parametrize("name", TRANSFORMERS)
+def test_no_tensor_is_as_large_as_the_attention_scores(measured, name):
+    for step in measured[name]["steps"]:
+        assert step["largest_allocation_bytes"] < SAMPLES * HEADS * LENGTH**2 * torch.float64.itemsize
+
+
+@pytest.mark.parametrize("name", TRANSFORMERS)
+def test_attention_gets_a_mask_only_for_a_padded_batch(measured, name):
+    padded, full = measured[name]["steps"]
+    assert (padded["masked_attention"], padded["causal_attention"]) == (BLOCKS, 0)
+    assert (full["masked_attention"], full["causal_attention"]) == (0, BLOCKS)
+    assert full["grouped_attention"] == (BLOCKS if name == "llama" else 0)
+
+
+def test_each_dropout_draws_with_one_kernel(measured):
+    for step in measured["gpt2"]["steps"]:
+        assert step["aten::_philox_randint_"] == 1 + 2 * BLOCKS
+        assert step["aten::native_dropout_backward"] == 2 * step["aten::_philox_randint_"]
+
+
+def test_batch_norm_uses_the_operators_that_choose_cudnn(measured):
+    (step,), (eager,) = measured["resnet"]["steps"], measured["resnet"]["eager"]
+    assert step["aten::_batch_norm_with_update"] == eager["aten::native_batch_norm"]
+    assert step["aten::batch_norm_backward"] == eager["aten::native_batch_norm"]
+
+
+def runs_on_cuda(operator):
+    keys = ["CUDA", "CompositeImplicitAutograd", "CompositeExplicitAutograd"]
+    keys.append("CompositeExplicitAutogradNonFunctional")
+    return any(torch._C._dispatch_has_kernel_for_dispatch_key(operator, key) for key in keys)
+
+
+@pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="needs a CUDA build of PyTorch")
+@pytest.mark.parametrize("name", MODELS)
+def test_every_operator_has_a_cuda_kernel(measured, name):
+    assert not runs_on_cuda("aten::_scaled_dot_product_flash_attention_for_cpu")
+    assert [each for each in measured[name]["operators"] if not runs_on_cuda(each)] == []
+    # Also those that the rewritten graphs have called, which the device knows without their overloads.
+    for called in {key for step in measured[name]["steps"] for key in step if key.startswith("aten::")}:
+        packet = getattr(torch.ops.aten, called.removeprefix("aten::"))
+        names = {getattr(packet, overload).name() for overload in packet.overloads()}
+        assert any(map(runs_on_cuda, filter(torch._C._dispatch_has_kernel, names))), called
+
+
+def test_a_module_on_a_device_converts_as_on_the_cpu(measured):
+    found, expected = measured["conversions"]
+    assert found == expected
