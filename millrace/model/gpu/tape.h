@@ -1,5 +1,5 @@
 // Runs a composite operator under autograd, so that libtorch chooses its kernels and what they
-// save. Private to `model`. One thread at a time.
+// save. One thread at a time.
 #pragma once
 
 #include <functional>
@@ -26,6 +26,7 @@ class Tape {
 };
 
 // A host tensor without elements that owns the tape, so that a graph can save it as a value.
+// A stash may drop it to free memory: the backward operator then repeats the forward one.
 at::Tensor tape_as_tensor(Tape tape);
 // Null for any other tensor, including a copy of such a one.
 Tape* tape_in(const at::Tensor& tensor);
