@@ -12,6 +12,8 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from checkpoint_files import content
+
 DEADLINE_S = 300
 STEPS = 640
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
@@ -166,9 +168,7 @@ class Chaos:
 
         checkpoint, expected = latest_checkpoint(run_dir), latest_checkpoint("unbroken")
         assert checkpoint.name == expected.name == f"step-{STEPS:08}"
-        same = (checkpoint / "tensors.safetensors").read_bytes() == (
-            expected / "tensors.safetensors"
-        ).read_bytes()
+        same = content(checkpoint) == content(expected)
         assert same, f"seed {self.seed}, {run_dir}: other bits than the unbroken run"
         assert Path(run_dir, "report.html").exists()
         recoveries = events(run_dir, "recovery")

@@ -20,7 +20,7 @@ import millrace
 TORCHRUN = ["-m", "torch.distributed.run", "--local-addr=127.0.0.1", "--max-restarts=3"]
 
 
-@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.NAdam])  # NAdam steps in Python
+@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.Adamax])  # Adamax steps in Python
 @pytest.mark.parametrize(
     ("keys", "recoveries"),
     [

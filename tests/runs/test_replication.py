@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from checkpoint_files import load_tensors
 from runs import FULL, events, finish, latest, start, start_hosts, train, train_command, wait_until
-from safetensors.numpy import load_file
 
 CHAIN, GLOBAL, STEPS = 10, 40, 240
 JOB = [f"data.samples={8 * STEPS}", "train.lr=0.01", "train.dtype=float64", "train.checkpoint_every_epochs=0"]
@@ -45,7 +45,7 @@ def wait_for_step(step, leader):
 def assert_unbroken_bits():
     """One microbatch under a flush computes the same bits on any cut, so any other restored state shows."""
     train(*JOB, "--run-dir", "whole")
-    expected, found = (load_file(latest(run) / "tensors.safetensors") for run in ("whole", "run"))
+    expected, found = (load_tensors(latest(run)) for run in ("whole", "run"))
     assert found.keys() == expected.keys()
     for name, tensor in expected.items():
         assert np.array_equal(found[name], tensor), name
