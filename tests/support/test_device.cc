@@ -202,6 +202,7 @@ class MockHooks final : public at::PrivateUse1HooksInterface {
  public:
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return true; }
+  c10::DeviceIndex deviceCount() const override { return kNumDevices; }
   bool hasPrimaryContext(c10::DeviceIndex /*index*/) const override { return true; }
   const at::Generator& getDefaultGenerator(c10::DeviceIndex /*index*/) const override {
     static const at::Generator generator = at::detail::createCPUGenerator();
