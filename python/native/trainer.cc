@@ -208,9 +208,6 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
                          .optimizer_state = optimizer_state};
   if (place) {
     options.place = world_place(*place);
-    if (!backend.empty()) {
-      options.place->engine = backend;
-    }
   }
   BoundTrainer bound{Trainer(config_from_json(config), model_from_json(manifest, tensors),
                              batch_of(example), options),
