@@ -309,7 +309,8 @@ class Stream:
         with self._listener.keeping_errors():
             if len(states) != shards:
                 # That sampler deals one order out in turn, so equal global batches hold the same samples.
-                if state and (len(states) == 1 or _distributed_sampler(self._batches.data) is None):
+                deals = isinstance(getattr(self._batches.data, "sampler", None), DistributedSampler)
+                if state and (len(states) == 1 or not deals):
                     warn(
                         f"the number of the data's shards has changed from {len(states)} to {shards}, so "
                         "this epoch may repeat or miss samples"
