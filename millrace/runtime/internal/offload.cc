@@ -12,6 +12,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
 #include "millrace/device/copies.h"
+#include "millrace/model/gpu/tape.h"
 
 namespace millrace::internal {
 namespace {
@@ -56,6 +57,12 @@ std::vector<std::vector<at::Tensor*>> offloadable_places(const std::vector<at::T
 class OffloadedStash {
  public:
   explicit OffloadedStash(const std::vector<at::Tensor*>& saved) {
+    // A tape would keep its operands on the device. Without it, the backward pass records anew.
+    for (at::Tensor* place : saved) {
+      if (tape_in(*place) != nullptr) {
+        *place = at::empty({0}, at::kByte);
+      }
+    }
     std::ofstream file;
     for (const std::vector<at::Tensor*>& places : offloadable_places(saved)) {
       move_out(places, file);
