@@ -4,6 +4,7 @@
 
 #include <atomic>
 #include <cstddef>
+#include <mutex>
 
 namespace millrace {
 namespace {
@@ -12,6 +13,8 @@ constexpr std::array kFloat32Operations = {at::Float32Op::MATMUL, at::Float32Op:
                                            at::Float32Op::RNN};
 
 std::atomic<int> num_exact_scopes{0};
+std::mutex exact_scopes_mutex;
+Float32Mode mode_outside_scopes{};
 
 }  // namespace
 
@@ -32,18 +35,23 @@ void set_float32_mode(const Float32Mode& mode) {
 }
 
 ExactFloat32::ExactFloat32() {
-  for (std::size_t i = 0; i < stored_.size(); ++i) {
-    stored_[i] = static_cast<int>(
+  const std::lock_guard lock(exact_scopes_mutex);
+  if (++num_exact_scopes > 1) {
+    return;
+  }
+  for (std::size_t i = 0; i < mode_outside_scopes.size(); ++i) {
+    mode_outside_scopes[i] = static_cast<int>(
         at::globalContext().rawFloat32Precision(at::Float32Backend::CUDA, kFloat32Operations[i]));
   }
   constexpr int kExact = static_cast<int>(at::Float32Precision::IEEE);
   set_float32_mode({kExact, kExact, kExact});
-  ++num_exact_scopes;
 }
 
 ExactFloat32::~ExactFloat32() {
-  --num_exact_scopes;
-  set_float32_mode(stored_);
+  const std::lock_guard lock(exact_scopes_mutex);
+  if (--num_exact_scopes == 0) {
+    set_float32_mode(mode_outside_scopes);
+  }
 }
 
 bool exact_kernels() { return num_exact_scopes > 0; }

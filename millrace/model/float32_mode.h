@@ -12,16 +12,14 @@ using Float32Mode = std::array<int, 3>;
 Float32Mode float32_mode();  // with inherited settings resolved
 void set_float32_mode(const Float32Mode& mode);
 
-// While this lives, float32 has all its 24 bits, as comparisons with a reference need.
+// While this lives, float32 has all its 24 bits, as comparisons with a reference need. Scopes
+// of several threads may overlap.
 class ExactFloat32 {
  public:
   ExactFloat32();
   ~ExactFloat32();
   ExactFloat32(const ExactFloat32&) = delete;
   ExactFloat32& operator=(const ExactFloat32&) = delete;
-
- private:
-  Float32Mode stored_{};
 };
 
 // Whether an ExactFloat32 lives. Kernels then also draw the CPU's dropout masks. Any thread.

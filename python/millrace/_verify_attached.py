@@ -38,7 +38,14 @@ class _Draws(TorchDispatchMode):
 
 
 def verify_attached(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
-    result: Verification = _native.call_exactly(lambda: _compare(attached, eager, batch, step))
+    backends: Any = torch.backends
+    before = backends._get_fp32_precision_state()
+    try:
+        # The model may read these older flags, which raises if they disagree with the newer ones.
+        backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = False
+        result: Verification = _native.call_exactly(lambda: _compare(attached, eager, batch, step))
+    finally:
+        backends._set_fp32_precision_state(before)
     return result
 
 
