@@ -22,7 +22,7 @@ STEPS, REPLICA_BATCH, DEPTH, WIDTH = 8, 32, 8, 512
 TIMEOUT_S = 900
 
 LAYOUTS: dict[str, dict[str, Any]] = {
-    "data-parallel": {"plan": "data-parallel", "bucket_bytes": 2 << 20},
+    "data-parallel": {"plan": "data-parallel", "bucket_bytes": 6 << 20},  # one large, one small
     "zero-3": {"plan": "data-parallel", "shard": "zero-3"},
     "two-stages": {"plan": "equal-layers", "stages": 2, "microbatches": 2, "shard": "zero-1"},
 }

@@ -88,7 +88,9 @@ std::vector<std::string> offered(const JoinedWorld& world, const std::string& co
     const bool runs =
         entry.builtin == nullptr ? world.offers_native() : refusal(entry, config).empty();
     const bool candidate = entry.is_auto_candidate() && scales(world, entry.name);
-    if (runs && (collective == "auto" ? candidate : collective == entry.name)) {
+    const bool named = collective == kRingOrNative ? entry.name == "ring" || entry.name == "native"
+                                                   : collective == entry.name;
+    if (runs && (collective == "auto" ? candidate : named)) {
       names.push_back(entry.name);
     }
   }

@@ -11,7 +11,7 @@
 
 namespace millrace {
 
-// Over one rank of each process. `collective`: the one to measure, or "auto": all that are offered
+// Over one rank of each process. `collective`: as Reductions takes it; "auto" is all those offered
 // for so many members. `bandwidth`: bytes a second between processes, so that a slow link is not
 // kept busy for minutes. Collective over the processes, from their main threads; the leading one's
 // answer holds.

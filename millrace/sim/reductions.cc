@@ -57,10 +57,10 @@ Reductions::Reductions(Cluster cluster, int num_ranks, int num_processes, std::s
       collective_(std::move(collective)),
       codec_(std::move(codec)),
       fits_(std::move(fits)) {
-  if (collective_ != "auto") {
+  if (collective_ != "auto" && collective_ != kRingOrNative) {
     find_collective(collective_);
   }
-  if (collective_ == "native" && codec_ != nullptr) {
+  if ((collective_ == "native" || collective_ == kRingOrNative) && codec_ != nullptr) {
     throw Error(ErrorCode::kInvalidArgument,
                 "the communication backend's native all-reduce does not support codecs; set codec "
                 "= \"none\", or choose a collective other than \"native\"")
@@ -84,10 +84,13 @@ TimedCollective Reductions::time_one(const std::vector<int>& leaders, int64_t el
   for (const int64_t size : pieces) {
     piece_bytes.push_back(size > 0 ? bytes(size) : 0);
   }
-  if (const auto fit = fastest_fit(static_cast<int>(leaders.size()), piece_bytes)) {
+  TimedCollective one{.name = collective_, .grid = {}, .seconds = 0};
+  if (collective_ == kRingOrNative) {
+    one.name = elements * element_bytes < kLeastNativeBytes ? "ring" : "native";
+  }
+  if (const auto fit = fastest_fit(one.name, static_cast<int>(leaders.size()), piece_bytes)) {
     return *fit;
   }
-  TimedCollective one{.name = collective_, .grid = {}, .seconds = 0};
   if (collective_ == "auto") {
     const Size first{leaders, pieces.front(), element_bytes};
     if (!fastest_.contains(first)) {
@@ -119,13 +122,14 @@ double Reductions::piece_s(const TimedCollective& collective, const std::vector<
   return piece_s_[key];
 }
 
-std::optional<TimedCollective> Reductions::fastest_fit(int num_members,
+std::optional<TimedCollective> Reductions::fastest_fit(const std::string& collective,
+                                                       int num_members,
                                                        const std::vector<double>& pieces) const {
   std::optional<TimedCollective> best;
   for (const CollectiveFit& fit : fits_) {
-    const bool eligible = fit.num_members == num_members &&
-                          (collective_ == "auto" ? codec_ == nullptr || fit.name != "native"
-                                                 : collective_ == fit.name);
+    const bool eligible =
+        fit.num_members == num_members &&
+        (collective == "auto" ? codec_ == nullptr || fit.name != "native" : collective == fit.name);
     if (!eligible) {
       continue;
     }

@@ -33,9 +33,15 @@ struct CollectiveFit {
 Value to_value(const std::vector<CollectiveFit>& fits);
 std::vector<CollectiveFit> collective_fits_from(const Document& document);
 
+// "ring" for a sum of less than kLeastNativeBytes, and "native" for the others. Gloo's all-reduce
+// is a ring too, but of at least twice as many messages, each of which waits for its receiver's
+// request. Only large tensors hide that; see `millrace bench collectives`.
+inline constexpr const char* kRingOrNative = "ring-or-native";
+inline constexpr int64_t kLeastNativeBytes = 4 << 20;
+
 class Reductions {
  public:
-  // `collective`: a name of collectives(), or "auto", the fastest on `cluster` for each size.
+  // `collective`: a name of collectives(), kRingOrNative, or "auto", the fastest for each size.
   // `codec`: of float32 on the wire; null: none. Throws Error(kInvalidArgument) for another name,
   // and for a codec with "native", which encodes nothing.
   // `fits`: what was measured between the processes; where it knows a collective over so many
@@ -60,7 +66,7 @@ class Reductions {
                  int64_t elements, int64_t element_bytes, const WireBytes& bytes) const;
   TimedCollective time_one(const std::vector<int>& leaders, int64_t elements,
                            int64_t element_bytes) const;
-  std::optional<TimedCollective> fastest_fit(int num_members,
+  std::optional<TimedCollective> fastest_fit(const std::string& collective, int num_members,
                                              const std::vector<double>& pieces) const;
 
   const Cluster cluster_;

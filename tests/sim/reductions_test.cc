@@ -99,6 +99,17 @@ TEST(Reductions, WhatWasMeasuredCountsForSoManyMembers) {
   EXPECT_EQ(collective_fits_from(parse_json(to_json(to_value(fits)), "fits"))[1].large_s, 80.5e-3);
 }
 
+TEST(Reductions, SizeAloneChoosesBetweenTheRingAndTheBackend) {
+  const std::vector<CollectiveFit> fits = {{"ring", 2, 0, 2, 1, 2}, {"native", 2, 0, 1, 1, 1}};
+  const Reductions reductions(cluster_of(1, 3), 3, 3, kRingOrNative, nullptr, fits);
+  for (const int count : {2, 3}) {  // with and without measurements
+    EXPECT_EQ(reductions.choose(all_ranks(count), (1 << 20) - 1, 4).name, "ring");
+    EXPECT_EQ(reductions.choose(all_ranks(count), 1 << 19, 8).name, "native");
+  }
+  EXPECT_EQ(reductions.seconds({0, 1}, 4e3), 2);
+  EXPECT_EQ(reductions.seconds({0, 1}, 8e6), 1);
+}
+
 TEST(Reductions, ACodecSparesBytesAndTheEnginesOwnHasNone) {
   const std::shared_ptr<const Codec> half = find_codec("fp16").make({});
   const Reductions plain(cluster_of(1, 2), 2, 2, "ring");

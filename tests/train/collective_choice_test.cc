@@ -15,7 +15,7 @@ std::string run_collectives(const std::string& collective, const std::string& co
 }
 
 TEST(RunCollectives, TheDefaultIsTheBackendWhereItCanServe) {
-  EXPECT_EQ(run_collectives("auto", "none", true), "native, backend");
+  EXPECT_EQ(run_collectives("auto", "none", true), "ring-or-native, backend");
   EXPECT_EQ(run_collectives("auto", "fp16", true), "auto, backend");
   EXPECT_EQ(run_collectives("auto", "none", false), "auto, backend");
 }
@@ -32,7 +32,7 @@ TEST(RunCollectives, AResumedRunKeepsItsSums) {
   const auto stored = [&plan] { return plan_from(Document{"plan.json", to_value(plan)}); };
   EXPECT_EQ(run_collectives("auto", "none", true, stored()), "auto, rank order");
   plan.backend_collectives = true;
-  EXPECT_EQ(run_collectives("auto", "none", true, stored()), "native, backend");
+  EXPECT_EQ(run_collectives("auto", "none", true, stored()), "ring-or-native, backend");
 }
 
 }  // namespace

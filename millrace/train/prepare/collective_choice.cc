@@ -1,5 +1,7 @@
 #include "millrace/train/prepare/collective_choice.h"
 
+#include "millrace/sim/reductions.h"
+
 namespace millrace::internal {
 
 RunCollectives choose_run_collectives(const ParallelConfig& config, bool has_backend,
@@ -8,7 +10,7 @@ RunCollectives choose_run_collectives(const ParallelConfig& config, bool has_bac
     return {false, config.collective == "fastest" ? "auto" : config.collective};
   }
   const bool on_backend = !resumed || resumed->backend_collectives;
-  return {on_backend, on_backend && has_backend && config.codec == "none" ? "native" : "auto"};
+  return {on_backend, on_backend && has_backend && config.codec == "none" ? kRingOrNative : "auto"};
 }
 
 }  // namespace millrace::internal

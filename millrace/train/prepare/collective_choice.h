@@ -11,7 +11,7 @@ namespace millrace::internal {
 
 struct RunCollectives {
   bool on_backend = false;  // Plan::backend_collectives
-  std::string all_reduce;  // as Reductions takes it: a collective's name, or "auto" for the fastest
+  std::string all_reduce;   // as Reductions takes it, where "auto" means the fastest
 };
 
 // `has_backend`: the processes are joined by a c10d backend with its own collectives. A `resumed`
