@@ -99,7 +99,7 @@ class GlooWire final : public Wire {
     if (frame.kind == Frame::Kind::kAbort) {
       stop_connecting();
     }
-    if (takes_control_connection(frame, world_.process, process)) {
+    if (takes_control_connection(frame, position_of(world_.process), position_of(process))) {
       if (const std::shared_ptr<ControlPlane> control = control_.lock(); control && !closed_) {
         send_control_frame(*control, process, frame, payload);
       }
@@ -277,8 +277,13 @@ class GlooWire final : public Wire {
 
   Peer& peer_at(int process) { return *peers_.at(static_cast<std::size_t>(process)); }
   bool has_control_connection(int process) const { return process == 0 || world_.process == 0; }
+  // For kDirectProcesses. The last process follows process 0, because a ring connects them anyway.
+  int position_of(int process) const {
+    return process == 0 ? 0 : process % (num_processes() - 1) + 1;
+  }
   bool is_permanent(int process) const {
-    return has_control_connection(process) && std::max(process, world_.process) < kDirectProcesses;
+    return has_control_connection(process) &&
+           std::max(position_of(process), position_of(world_.process)) < kDirectProcesses;
   }
 
   void exchange_byes(double timeout_s) {

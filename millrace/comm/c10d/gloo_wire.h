@@ -1,5 +1,5 @@
 // The wire over c10d's Gloo: TCP between the processes of a world, on CPUs. Process 0 is connected
-// to the first few others from the start. Other pairs connect when one first sends a tensor to the
+// to a few others from the start. Other pairs connect when one first sends a tensor to the
 // other. What process 0 exchanges with all takes the control connections (control_frames.h).
 #pragma once
 

@@ -85,6 +85,17 @@ TEST(Neighbours, APipelineStageAddsTwoThreadsAndSocketsAtEachEndOfItsBoundary) {
   EXPECT_EQ(large.sockets - small.sockets, 7 * (3 + 4));
 }
 
+TEST(Neighbours, Process0NeedsNoNewThreadForItsNeighboursOnARing) {
+  Worlds worlds = joined_worlds(6, 6, 60);
+  const int before = settled_resources().threads;
+  for (const int rank : {1, 5}) {
+    worlds[0]->communicator(0)->send(rank, {}, at::arange(3));
+    worlds[static_cast<std::size_t>(rank)]->communicator(rank)->receive(0, {}, nullptr, nullptr);
+  }
+  EXPECT_EQ(settled_resources().threads, before);
+  close_all(worlds);
+}
+
 TEST(Neighbours, AShardedGroupAddsOneThreadToEachProcess) {
   for (const int size : {4, 16}) {
     Worlds worlds = backend_worlds(size, 60);
@@ -118,11 +129,11 @@ TEST(Neighbours, AnExchangeKeepsRunsOfEqualTexts) {
 
 TEST(Neighbours, TheLossOfAProcessWithoutGlooConnectionsEndsEveryWait) {
   Worlds worlds = joined_worlds(6, 6, 60);
-  worlds.pop_back();
-  for (const int rank : {0, 4}) {
+  worlds.erase(worlds.begin() + 4);
+  for (const int rank : {0, 3}) {
     const auto comm = worlds[static_cast<std::size_t>(rank)]->communicator(rank);
-    EXPECT_THAT([&] { comm->receive(5, {}, nullptr, nullptr); },
-                testing::ThrowsMessage<Error>(testing::HasSubstr("process 5 (rank 5)")));
+    EXPECT_THAT([&] { comm->receive(4, {}, nullptr, nullptr); },
+                testing::ThrowsMessage<Error>(testing::HasSubstr("process 4 (rank 4)")));
   }
   close_all(worlds);
 }
