@@ -231,8 +231,7 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
     if (own_.rank() == leader_) {
       const BackendCall call{BackendCall::Kind::kBroadcast, tensor, tensor,
                              position_in(processes_, own_.process_of(source))};
-      transfer += wire_has_backend_ ? backends_->start(call, tensor.scalar_type())->wait()
-                                    : pass_along(call, number);
+      transfer += wire_has_backend_ ? run_in_pieces(call) : pass_along(call, number);
     }
     if (local_ != nullptr && !own_.is_local(source)) {
       transfer += local_->broadcast(tensor, 0);
@@ -241,7 +240,8 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
   }
 
   BackendCollectives* backend() override {
-    return offers_backend_ ? static_cast<BackendCollectives*>(this) : nullptr;
+    const bool offered = sums_ == Sums::kBackend && leaders_.size() == ranks_.size();
+    return offered ? static_cast<BackendCollectives*>(this) : nullptr;
   }
 
   Transfer barrier() override {
@@ -271,7 +271,7 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
       state.run_listed(entry, wait);
     };
     wire_has_backend_ = setup.host.connect != nullptr;
-    offers_backend_ = state.sums == Sums::kBackend && leaders_.size() == ranks_.size();
+    sums_ = state.sums;
     backends_ =
         std::make_unique<GroupBackends>(std::move(setup), state.inner.abort_flag(), state.counters);
   }
@@ -326,6 +326,19 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
     return codec->cast() == CodecCast::kFloat16 ? at::kHalf : at::kBFloat16;
   }
 
+  // An all-reduce or a broadcast. Each piece has its own deadline, so that a large tensor does not
+  // time out on a slow link.
+  Transfer run_in_pieces(const BackendCall& call) {
+    const at::Tensor flat = call.output.view({call.output.numel()});
+    const int64_t piece = kPieceBytes / static_cast<int64_t>(flat.element_size());
+    Transfer transfer;
+    for (int64_t begin = 0; begin < flat.numel(); begin += piece) {
+      const at::Tensor part = flat.narrow(0, begin, std::min(piece, flat.numel() - begin));
+      transfer += backends_->start({call.kind, part, part, call.root}, part.scalar_type())->wait();
+    }
+    return transfer;
+  }
+
   // A broadcast on the wire: each leader passes the pieces on to the next.
   Transfer pass_along(const BackendCall& call, int64_t number) {
     const auto count = static_cast<int>(leaders_.size());
@@ -375,7 +388,11 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
                 : ChosenCollective();
     if (chosen.name == "native" && wire_has_backend_) {
       const BackendCall call{BackendCall::Kind::kAllReduce, tensor, tensor};
-      wait_s += backends_->start(call, tensor.scalar_type())->wait().wait_s;
+      // Pieces would change the rounding of a run that names this collective.
+      const Transfer moved = sums_ == Sums::kBackend
+                                 ? run_in_pieces(call)
+                                 : backends_->start(call, tensor.scalar_type())->wait();
+      wait_s += moved.wait_s;
       return;
     }
     if (chosen.name == "native") {
@@ -426,7 +443,7 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
   ChooseCollective choose_;
   std::shared_ptr<const Codec> codec_;
   bool wire_has_backend_ = false;
-  bool offers_backend_ = false;
+  Sums sums_ = Sums::kRankOrder;
   std::unique_ptr<GroupBackends> backends_;
   std::unique_ptr<NativeReduction> native_;
   std::map<std::pair<std::string, int64_t>, std::unique_ptr<MemberProgram>> programs_;

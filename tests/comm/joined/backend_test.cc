@@ -6,6 +6,7 @@
 #include <numeric>
 #include <vector>
 
+#include "millrace/collective/program.h"
 #include "tests/base/caught.h"
 #include "tests/comm/joined/mock_backend.h"
 
@@ -117,6 +118,19 @@ TEST(JoinedBackend, GlooReducesLargeShardsInPieces) {
   run_and_close(worlds, [](int /*rank*/, Communicator& comm) {
     check_collectives(*group_of_world(comm), at::kCPU, (1 << 19) + 5, at::kDouble);
   });
+}
+
+TEST(JoinedBackend, LargeSumsAndBroadcastsTakeSeveralCalls) {
+  Worlds worlds = backend_worlds(2, 60);
+  run_and_close(worlds, [](int rank, Communicator& comm) {
+    const std::unique_ptr<Group> group = group_of_world(comm);
+    const at::Tensor values = at::arange(kPieceBytes / 8 + 3, at::kDouble);
+    at::Tensor own = values * (rank + 1);
+    group->all_reduce_sum(own);
+    group->broadcast(own.mul_(rank), 1);
+    EXPECT_TRUE(own.equal(values * 3));
+  });
+  EXPECT_EQ(worlds[0]->counters()[Counter::kMessagesSent], 4);
 }
 
 TEST(JoinedBackend, TheMockEqualsSerialResultsOnOneCommunicatorInEitherOrder) {
