@@ -71,6 +71,8 @@ class PendingCollective {
 class BackendCollectives {
  public:
   virtual ~BackendCollectives() = default;
+  // If not, device tensors are staged on the host. The same on all members.
+  virtual bool has_device_backend() const = 0;
   // Group::all_reduce_sum(). Only on a device backend does it return before the sum is complete.
   virtual std::unique_ptr<PendingCollective> start_all_reduce(const at::Tensor& tensor) = 0;
   virtual std::unique_ptr<PendingCollective> start_all_gather(const at::Tensor& whole,

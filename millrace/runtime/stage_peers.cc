@@ -28,6 +28,15 @@ StagePeers::StagePeers(Communicator& communicator, std::vector<int> ranks, int p
   group_ = communicator.group(members);  // without the stage, so that no codec touches activations
 }
 
+// A layer waits for its gather. On the host, messages take one round where a ring takes several,
+// but they connect all pairs of parts.
+bool StagePeers::gathers_on_backend(const at::Tensor& own, int64_t dim) const {
+  constexpr int kMostPairwiseParts = 4;
+  const BackendCollectives* backend = group_->backend();
+  return backend != nullptr && (backend->has_device_backend() || parts() > kMostPairwiseParts) &&
+         !all_parts_are_empty(own, dim);
+}
+
 // The members' tensors are flat, and in order of ranks.
 at::Tensor StagePeers::join(const Tensors& of_members, const at::Tensor& own, int64_t dim) const {
   std::vector<int64_t> shape = own.sizes().vec();
@@ -42,14 +51,14 @@ at::Tensor StagePeers::join(const Tensors& of_members, const at::Tensor& own, in
 }
 
 at::Tensor StagePeers::gather_equal(const at::Tensor& own, int64_t dim) {
-  if (group_->backend() == nullptr || all_parts_are_empty(own, dim)) {
+  if (!gathers_on_backend(own, dim)) {
     return gather(own, dim);
   }
   return join(all_gather_even(*group_, own.flatten(), transfer_).unbind(), own, dim);
 }
 
 at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
-  if (group_->backend() != nullptr && !all_parts_are_empty(own, dim)) {
+  if (gathers_on_backend(own, dim)) {
     return join(all_gather_uneven(*group_, own.flatten(), transfer_), own, dim);
   }
   return at::cat(exchange(Tensors(ranks_.size(), own.contiguous()),

@@ -32,6 +32,7 @@ class StagePeers final : public LayerPeers {
   Transfer take_transfer();
 
  private:
+  bool gathers_on_backend(const at::Tensor& own, int64_t dim) const;
   at::Tensor join(const Tensors& of_members, const at::Tensor& own, int64_t dim) const;
 
   Communicator& communicator_;

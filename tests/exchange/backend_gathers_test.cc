@@ -1,4 +1,4 @@
-// The users of exchange/all_gather, on Gloo's collectives between three processes.
+// The users of exchange/all_gather, on Gloo's collectives.
 #include <ATen/ops/arange.h>
 #include <ATen/ops/equal.h>
 #include <ATen/ops/full.h>
@@ -14,8 +14,8 @@
 namespace millrace {
 namespace {
 
-void on_three_backend_ranks(const std::function<void(int, Communicator&)>& work) {
-  Worlds worlds = backend_worlds(3, 60);
+void on_backend_ranks(int count, const std::function<void(int, Communicator&)>& work) {
+  Worlds worlds = backend_worlds(count, 60);
   EXPECT_EQ(thrown(on_all_ranks(worlds, work)), "");
   for (const auto& world : worlds) {
     EXPECT_EQ(world->counters()[Counter::kMessagePeers], 0);
@@ -24,22 +24,22 @@ void on_three_backend_ranks(const std::function<void(int, Communicator&)>& work)
 }
 
 TEST(BackendGathers, TensorShardsAreJoinedInOrderOfParts) {
-  const at::Tensor whole = at::arange(24, at::kFloat).view({2, 6, 2});
-  on_three_backend_ranks([&](int rank, Communicator& communicator) {
-    const int part = (rank + 1) % 3;
+  const at::Tensor whole = at::arange(40, at::kFloat).view({2, 10, 2});
+  on_backend_ranks(5, [&](int rank, Communicator& communicator) {
+    const int part = (rank + 1) % 5;
     const auto p = static_cast<std::size_t>(part);
-    StagePeers peers(communicator, {2, 0, 1}, part, 0);
-    EXPECT_TRUE(at::equal(peers.gather_equal(whole.chunk(3, 1)[p], -2), whole));
-    EXPECT_TRUE(at::equal(peers.gather(whole.split_with_sizes({1, 0, 5}, 1)[p], 1), whole));
+    StagePeers peers(communicator, {4, 0, 1, 2, 3}, part, 0);
+    EXPECT_TRUE(at::equal(peers.gather_equal(whole.chunk(5, 1)[p], -2), whole));
+    EXPECT_TRUE(at::equal(peers.gather(whole.split_with_sizes({1, 0, 5, 2, 2}, 1)[p], 1), whole));
   });
 }
 
 // Rank r ends each pass after r layers, but goes on with another collective per layer, as in ZeRO.
 TEST(BackendGathers, BatchNormGoesOnWithoutReplicasThatHaveEnded) {
-  on_three_backend_ranks([](int rank, Communicator& communicator) {
+  on_backend_ranks(3, [](int rank, Communicator& communicator) {
     const auto rounds = BatchNormRounds::make(communicator, {0, 1, 2});
     ASSERT_TRUE(rounds != nullptr);
-    StagePeers other(communicator, {0, 1, 2}, rank, 0);
+    const auto other = communicator.group({0, 1, 2}, 0);
     for (int pass = 0; pass < 2; ++pass) {
       for (int layer = 0; layer < 3; ++layer) {
         const auto statistics = [&](int of) {
@@ -54,7 +54,7 @@ TEST(BackendGathers, BatchNormGoesOnWithoutReplicasThatHaveEnded) {
           }
           EXPECT_EQ(sender, 2);
         }
-        other.gather_equal(statistics(rank), 0);
+        other->barrier();
       }
       rounds->drain();
     }

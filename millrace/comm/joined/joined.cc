@@ -276,6 +276,8 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
         std::make_unique<GroupBackends>(std::move(setup), state.inner.abort_flag(), state.counters);
   }
 
+  bool has_device_backend() const override { return own_.state().devices != nullptr; }
+
   std::unique_ptr<PendingCollective> start_all_reduce(const at::Tensor& tensor) override {
     check_summable(tensor);
     const at::ScalarType dtype = backend_dtype(tensor);
