@@ -167,11 +167,12 @@ void ShardedState::gather_next(Pass pass) {
   };
   const std::size_t index = unit_at(num_gathered_);
   const ShardRange all = unit(index).all;
-  const ShardGroup::Pending pending =
-      num_gathered_ == 0 ? start_gather(index) : std::move(prefetch_);
+  if (num_gathered_ == 0) {
+    prefetch_ = start_gather(index);
+  }
   const at::Tensor flat = shards_weights() ? take_gather_buffer(all.size())
                                            : weights().narrow(0, all.begin, all.size());
-  group_.finish_all_gather(pending, flat);
+  group_.finish_all_gather(std::exchange(prefetch_, ShardGroup::Pending()), flat);
   num_gathered_ = (num_gathered_ + 1) % layout_.units().size();
   if (num_gathered_ > 0) {
     prefetch_ = start_gather(unit_at(num_gathered_));
