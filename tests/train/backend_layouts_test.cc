@@ -57,6 +57,11 @@ void expect_result_of_one_rank(const Model& model, const Plan& plan, Worlds worl
     // float64 sums in another order.
     EXPECT_LE(testing::max_difference(states[0].at(name), tensor), 1e-12) << name;
   }
+  if (device == "cpu" && plan.max_replicas() <= 2) {  // a sum of two terms has one result
+    for (const auto& [name, tensor] : state_after_three_steps(model, plan, nullptr, device)) {
+      EXPECT_TRUE(states[0].at(name).equal(tensor)) << name << " differs from that of threads";
+    }
+  }
 }
 
 TEST(BackendLayouts, TrainAsOneRankOverGloo) {
@@ -65,6 +70,12 @@ TEST(BackendLayouts, TrainAsOneRankOverGloo) {
     SCOPED_TRACE(name);
     expect_result_of_one_rank(model, plan, backend_worlds(4, 30), "cpu");
   }
+}
+
+TEST(BackendLayouts, APipelineTrainsOnGroupedGlooMessages) {
+  const Model model = testing::mlp4();
+  expect_result_of_one_rank(model, plans_for_four_processes(model).at("pipeline"),
+                            worlds_with_gloo_for_nccl(4), "cpu");
 }
 
 TEST(BackendLayouts, TrainAsOneRankOverABlockingDeviceBackend) {

@@ -66,6 +66,8 @@ class JoinedWorld::Member final : public Communicator, public Channel {
     if (state_->devices != nullptr && state_->devices->has_fixed_order()) {
       return state_->devices->post(*this, sends, receives);
     }
+    // Gloo moves nothing until the receiver posts, and the host has no stream to wait in the rank's
+    // place. The wire receives while the rank computes.
     return Communicator::post(std::move(sends), receives);
   }
 

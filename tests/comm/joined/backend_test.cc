@@ -147,19 +147,7 @@ TEST(JoinedBackend, TheMockEqualsSerialResultsOnOneCommunicatorInEitherOrder) {
 }
 
 TEST(JoinedBackend, GlooRunsTheCodeOfADeviceBackend) {
-  std::vector<std::unique_ptr<Wire>> wires = gloo_wires(3);
-  Worlds worlds = made_by_all(3, [&](int process) {
-    std::unique_ptr<Wire>& wire = wires[static_cast<std::size_t>(process)];
-    JoinedOptions options;
-    options.num_ranks = 3;
-    options.device_backend = [connect = wire->backend()](int /*place*/) {
-      return DeviceBackend{"gloo", at::Device(at::kCPU), connect};
-    };
-    auto world = std::make_unique<JoinedWorld>(std::move(wire), options);
-    world->connect_devices();
-    world->reduce_by({}, nullptr, Sums::kBackend);
-    return world;
-  });
+  Worlds worlds = worlds_with_gloo_for_nccl(3);
   run_and_close(worlds, [](int /*rank*/, Communicator& comm) {
     ASSERT_TRUE(comm.fix_order(true));
     check_posts(comm, at::kCPU);

@@ -95,6 +95,23 @@ inline Worlds backend_worlds(int num_processes, double timeout_s) {
   return worlds;
 }
 
+// Host tensors take the path of device tensors.
+inline Worlds worlds_with_gloo_for_nccl(int num_processes) {
+  std::vector<std::unique_ptr<Wire>> wires = gloo_wires(num_processes);
+  return made_by_all(num_processes, [&](int process) {
+    std::unique_ptr<Wire>& wire = wires[static_cast<std::size_t>(process)];
+    JoinedOptions options;
+    options.num_ranks = num_processes;
+    options.device_backend = [connect = wire->backend()](int /*place*/) {
+      return DeviceBackend{"gloo", at::Device(at::kCPU), connect};
+    };
+    auto world = std::make_unique<JoinedWorld>(std::move(wire), options);
+    world->connect_devices();
+    world->reduce_by({}, nullptr, Sums::kBackend);
+    return world;
+  });
+}
+
 // All at once, as processes do at the end of a run.
 inline void close_all(Worlds& worlds, double timeout_s = 30) {
   run_ranks(static_cast<int>(worlds.size()),
