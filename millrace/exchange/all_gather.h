@@ -10,6 +10,10 @@
 
 namespace millrace {
 
+// Up to so many members, layers gather host tensors by messages. These take one round where a ring
+// takes several, but connect all pairs.
+inline constexpr int kMostPairwiseMembers = 4;
+
 // All members bring the same number of elements. The result has a row for each.
 at::Tensor all_gather_even(Group& group, const at::Tensor& own, Transfer& transfer);
 

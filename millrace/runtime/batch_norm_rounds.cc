@@ -10,7 +10,7 @@ namespace millrace {
 
 std::unique_ptr<BatchNormRounds> BatchNormRounds::make(Communicator& communicator,
                                                        const std::vector<int>& replicas) {
-  if (replicas.size() <= 2) {
+  if (std::ssize(replicas) <= kMostPairwiseMembers) {
     return nullptr;
   }
   std::unique_ptr<Group> group = communicator.group(replicas);

@@ -21,7 +21,7 @@ namespace millrace {
 
 class BatchNormRounds {
  public:
-  // Collective over `replicas`. Null where messages serve: for two replicas, or without a backend.
+  // Collective over `replicas`. Null where messages serve: for few replicas, or without a backend.
   static std::unique_ptr<BatchNormRounds> make(Communicator& communicator,
                                                const std::vector<int>& replicas);
   explicit BatchNormRounds(std::unique_ptr<Group> group);

@@ -28,12 +28,9 @@ StagePeers::StagePeers(Communicator& communicator, std::vector<int> ranks, int p
   group_ = communicator.group(members);  // without the stage, so that no codec touches activations
 }
 
-// A layer waits for its gather. On the host, messages take one round where a ring takes several,
-// but they connect all pairs of parts.
 bool StagePeers::gathers_on_backend(const at::Tensor& own, int64_t dim) const {
-  constexpr int kMostPairwiseParts = 4;
   const BackendCollectives* backend = group_->backend();
-  return backend != nullptr && (backend->has_device_backend() || parts() > kMostPairwiseParts) &&
+  return backend != nullptr && (backend->has_device_backend() || parts() > kMostPairwiseMembers) &&
          !all_parts_are_empty(own, dim);
 }
 

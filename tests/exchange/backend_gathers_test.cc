@@ -14,8 +14,8 @@
 namespace millrace {
 namespace {
 
-void on_backend_ranks(int count, const std::function<void(int, Communicator&)>& work) {
-  Worlds worlds = backend_worlds(count, 60);
+void on_five_backend_ranks(const std::function<void(int, Communicator&)>& work) {
+  Worlds worlds = backend_worlds(5, 60);
   EXPECT_EQ(thrown(on_all_ranks(worlds, work)), "");
   for (const auto& world : worlds) {
     EXPECT_EQ(world->counters()[Counter::kMessagePeers], 0);
@@ -25,7 +25,7 @@ void on_backend_ranks(int count, const std::function<void(int, Communicator&)>& 
 
 TEST(BackendGathers, TensorShardsAreJoinedInOrderOfParts) {
   const at::Tensor whole = at::arange(40, at::kFloat).view({2, 10, 2});
-  on_backend_ranks(5, [&](int rank, Communicator& communicator) {
+  on_five_backend_ranks([&](int rank, Communicator& communicator) {
     const int part = (rank + 1) % 5;
     const auto p = static_cast<std::size_t>(part);
     StagePeers peers(communicator, {4, 0, 1, 2, 3}, part, 0);
@@ -36,12 +36,12 @@ TEST(BackendGathers, TensorShardsAreJoinedInOrderOfParts) {
 
 // Rank r ends each pass after r layers, but goes on with another collective per layer, as in ZeRO.
 TEST(BackendGathers, BatchNormGoesOnWithoutReplicasThatHaveEnded) {
-  on_backend_ranks(3, [](int rank, Communicator& communicator) {
-    const auto rounds = BatchNormRounds::make(communicator, {0, 1, 2});
+  on_five_backend_ranks([](int rank, Communicator& communicator) {
+    const auto rounds = BatchNormRounds::make(communicator, {0, 1, 2, 3, 4});
     ASSERT_TRUE(rounds != nullptr);
-    const auto other = communicator.group({0, 1, 2}, 0);
+    const auto other = communicator.group({0, 1, 2, 3, 4}, 0);
     for (int pass = 0; pass < 2; ++pass) {
-      for (int layer = 0; layer < 3; ++layer) {
+      for (int layer = 0; layer < 5; ++layer) {
         const auto statistics = [&](int of) {
           return at::full({3, layer + 1}, 10 * pass + of, at::kDouble);
         };
@@ -52,7 +52,7 @@ TEST(BackendGathers, BatchNormGoesOnWithoutReplicasThatHaveEnded) {
           for (const at::Tensor& each : rounds->gather(statistics(rank))) {
             EXPECT_TRUE(at::equal(each, statistics(++sender)));
           }
-          EXPECT_EQ(sender, 2);
+          EXPECT_EQ(sender, 4);
         }
         other->barrier();
       }
