@@ -72,7 +72,7 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
         known = (earlier or {}).get(name) if isinstance(tensor, torch.nn.Parameter) else None
         if known is not None and (known.shape, known.dtype) == (tensor.shape, tensor.dtype):
             return known
-        return tensor.detach().cpu()
+        return tensor.detach().cpu().requires_grad_(tensor.requires_grad)
 
     originals = {name: each for name, each in state.named_tensors(model).items() if is_on_device(each)}
     copies = HostCopies()

@@ -101,7 +101,7 @@ def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterato
 
 def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
     if not isinstance(tensor, torch.nn.Parameter):
-        return value.requires_grad_() if tensor.requires_grad else value
+        return value
     parameter = torch.nn.Parameter(value, tensor.requires_grad)
     # For reject_unsupported_state.
     parameter._backward_hooks = tensor._backward_hooks or tensor._post_accumulate_grad_hooks or None
