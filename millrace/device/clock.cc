@@ -36,11 +36,4 @@ void DeviceClock::poll() {
   }
 }
 
-void DeviceClock::finish() {
-  if (!marks_.empty()) {
-    marks_.back().event.synchronize();
-  }
-  poll();
-}
-
 }  // namespace millrace

@@ -1,5 +1,5 @@
 // DeviceClock: when a stream reached given points, measured by events and read without waiting.
-// Used from one thread.
+// Used from one thread at a time.
 #pragma once
 
 #include <c10/core/Event.h>
@@ -22,8 +22,6 @@ class DeviceClock {
   void mark(Reached reached);
   // Reports the marks that the stream has passed, in order.
   void poll();
-  // Waits for all marks, and reports them.
-  void finish();
 
  private:
   struct Mark {

@@ -1,8 +1,30 @@
 #include "millrace/device/streams.h"
 
 #include <c10/core/impl/VirtualGuardImpl.h>
+#include <fmt/format.h>
+
+#include <chrono>
+#include <thread>
+#include <utility>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/error.h"
 
 namespace millrace {
+namespace {
+
+// A longer wait sleeps between its queries, for a share of the time that has passed.
+constexpr double kDeviceSpinS = 0.005;
+constexpr double kDeviceSleepShare = 0.005;
+
+thread_local double device_timeout_s = kDeviceTimeoutS;
+
+}  // namespace
+
+DeviceTimeout::DeviceTimeout(double timeout_s)
+    : outer_s_(std::exchange(device_timeout_s, timeout_s)) {}
+
+DeviceTimeout::~DeviceTimeout() { device_timeout_s = outer_s_; }
 
 DeviceEvent DeviceEvent::record(at::Device device) {
   DeviceEvent result;
@@ -29,9 +51,24 @@ void DeviceEvent::wait() const {
   }
 }
 
+// Polls, because the driver's own wait has no timeout.
 void DeviceEvent::synchronize() const {
-  if (event_ != nullptr) {
-    event_->synchronize();
+  if (event_ == nullptr) {
+    return;
+  }
+  const double start_s = monotonic_s();
+  while (!event_->query()) {
+    const double waited_s = monotonic_s() - start_s;
+    if (waited_s > device_timeout_s) {
+      throw Error(ErrorCode::kTimeout, fmt::format("{} has not finished its work within {:g} s; "
+                                                   "check the device, or raise parallel.timeout_s",
+                                                   event_->device().str(), device_timeout_s));
+    }
+    if (waited_s < kDeviceSpinS) {
+      std::this_thread::yield();
+    } else {
+      std::this_thread::sleep_for(std::chrono::duration<double>(waited_s * kDeviceSleepShare));
+    }
   }
 }
 
@@ -39,12 +76,7 @@ c10::Stream background_stream(at::Device device) {
   return c10::impl::VirtualGuardImpl(device.type()).getNewStream(device);
 }
 
-void synchronize(at::Device device) {
-  if (!device.is_cpu()) {
-    const c10::impl::VirtualGuardImpl guard(device.type());
-    guard.synchronizeStream(guard.getStream(device));
-  }
-}
+void synchronize(at::Device device) { DeviceEvent::record(device).synchronize(); }
 
 void record_on_stream(const at::Tensor& tensor) {
   if (tensor.defined() && !tensor.is_cpu()) {

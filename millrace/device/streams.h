@@ -16,6 +16,20 @@
 
 namespace millrace {
 
+inline constexpr double kDeviceTimeoutS = 600;
+
+// While it lives, this thread's host waits have another timeout than kDeviceTimeoutS.
+class DeviceTimeout {
+ public:
+  explicit DeviceTimeout(double timeout_s);
+  ~DeviceTimeout();
+  DeviceTimeout(const DeviceTimeout&) = delete;
+  DeviceTimeout& operator=(const DeviceTimeout&) = delete;
+
+ private:
+  double outer_s_;
+};
+
 // A point in a stream. A default-constructed event has already happened.
 class DeviceEvent {
  public:
@@ -27,7 +41,7 @@ class DeviceEvent {
   // What this thread queues from now on, on its current device or the event's, runs after the
   // event. The host does not wait.
   void wait() const;
-  // Blocks the host until the event has happened.
+  // Blocks the host until the event has happened. Throws Error(kTimeout).
   void synchronize() const;
 
  private:
@@ -37,7 +51,7 @@ class DeviceEvent {
 // A stream for a background thread.
 c10::Stream background_stream(at::Device device);
 
-// Blocks the host until this thread's current stream on `device` has run.
+// Blocks the host until this thread's current stream on `device` has run. Throws Error(kTimeout).
 void synchronize(at::Device device);
 
 // For a tensor that another stream allocated: once freed, its memory is not reused until this

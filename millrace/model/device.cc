@@ -105,18 +105,25 @@ std::string device_identity(at::Device device) {
   return uuid.empty() ? fmt::format("{} {}", machine_id(), device.str()) : uuid;
 }
 
-DeviceStream::DeviceStream(at::Device device) {
+DeviceStream::DeviceStream(at::Device device, double timeout_s) : timeout_s_(timeout_s) {
   if (!device.is_cpu()) {
     stream_ = c10::impl::VirtualGuardImpl(device.type()).getNewStream(device);
   }
 }
 
-void DeviceStream::run(const std::function<void()>& work) const {
+void DeviceStream::queue(const std::function<void()>& work) const {
+  const DeviceTimeout timeout(timeout_s_);
   const DeviceEvent earlier = DeviceEvent::record(device());
   const c10::OptionalStreamGuard guard(stream_);  // sets the device too
   earlier.wait();
   work();
-  synchronize(device());
+}
+
+void DeviceStream::run(const std::function<void()>& work) const {
+  queue([&] {
+    work();
+    synchronize(device());
+  });
 }
 
 void release_cached_memory(at::Device device) {

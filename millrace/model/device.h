@@ -43,15 +43,18 @@ bool cpu_computes_in(Precision precision);
 // A rank's device and its own stream there. Ranks that share a device do not wait for each other.
 class DeviceStream {
  public:
-  explicit DeviceStream(at::Device device = at::kCPU);
+  explicit DeviceStream(at::Device device = at::kCPU, double timeout_s = kDeviceTimeoutS);
 
   at::Device device() const { return stream_ ? stream_->device() : at::Device(at::kCPU); }
-  // Makes them this thread's current ones for `work`, and then waits for the stream. The work runs
-  // after what this thread has queued on the device before.
+  // Makes them this thread's current ones for `work`, which runs after what this thread has
+  // queued on the device before.
+  void queue(const std::function<void()>& work) const;
+  // The same, and then waits for the stream.
   void run(const std::function<void()>& work) const;
 
  private:
   std::optional<c10::Stream> stream_;  // none on the CPU
+  double timeout_s_;                   // of each host wait
 };
 
 // Returns what libtorch's allocator has cached on the device, for any stream, to the driver.

@@ -13,14 +13,14 @@ Recorder::Recorder(int rank, std::vector<int> stages, double origin_s, std::size
 }
 
 void Recorder::begin_device_timing(c10::Device device) {
-  if (!device.is_cpu()) {
+  if (!device.is_cpu() && !clock_) {
     clock_.emplace(device);
   }
 }
 
 void Recorder::end_device_timing() {
   if (clock_) {
-    clock_->finish();
+    clock_->poll();
     clock_.reset();
   }
 }

@@ -34,8 +34,8 @@ class Recorder {
   Recorder(int rank, std::vector<int> stages, double origin_s, std::size_t max_events);
 
   // Between these, callers give the times at which the host queued an action. What is recorded, a
-  // little later, is when this thread's stream ran it. The stream is idle at the beginning, and the
-  // end waits for it. On the CPU they do nothing.
+  // little later, is when this thread's stream ran it. The stream must be idle at both ends.
+  // Repeated calls, and those on the CPU, do nothing.
   void begin_device_timing(c10::Device device);
   void end_device_timing();
 

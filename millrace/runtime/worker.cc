@@ -106,7 +106,6 @@ int64_t Worker::train(const TrainSegment& segment) {
           : segment.num_steps * static_cast<int64_t>(setup_.stages.front().replicas.size());
   const int64_t steps = interpret(*segment.schedule, rank, most_steps, handler);
   handler.finish();
-  recorder_.end_device_timing();
   note_memory();
   return handler.rejected_step() ? steps - 1 : steps;
 }

@@ -157,7 +157,8 @@ class Worker {
   ~Worker();
 
   // Runs the rank's actions; returns the number of steps of its own that it did. Errors carry rank,
-  // stage, microbatch, action.
+  // stage, microbatch, action. A device may still be running the last update: the recorder is
+  // complete after a wait for it and Recorder::end_device_timing().
   int64_t train(const TrainSegment& segment);
 
   // Forward-only on the newest weights over microbatches 0..num_microbatches-1 of the feed; sums of

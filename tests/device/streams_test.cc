@@ -10,6 +10,7 @@
 #include <functional>
 #include <string>
 
+#include "tests/base/caught.h"
 #include "tests/support/test_device.h"
 
 namespace millrace {
@@ -115,6 +116,14 @@ TEST_F(TwoStreams, AnEventOrdersACopyToAnotherDevice) {
   EXPECT_THAT(run_on(other, copy), HasSubstr("stream race"));
   run_on(other, [&] { ready_.wait(); });
   EXPECT_EQ(run_on(other, copy), "");
+}
+
+TEST_F(TwoStreams, AWaitForADeviceThatHangsTimesOut) {
+  const DeviceTimeout timeout(0.01);
+  const testing::IgnoredDeviceCalls hangs(testing::IgnoredDeviceCalls::Kind::kEventRecords);
+  const Error error = caught([&] { synchronize(device_); });
+  EXPECT_EQ(error.code(), ErrorCode::kTimeout);
+  EXPECT_THAT(error.message(), HasSubstr(device_.str() + " has not finished"));
 }
 
 TEST(MockDevice, CountsWaitsCallsAndAllocations) {

@@ -138,9 +138,21 @@ def convert_from(device):
     return [conversion.manifest, value, tensors]
 
 
+def count_single_steps():
+    model, batch = nn.Linear(3, 2), (torch.ones(SAMPLES, 3), torch.ones(SAMPLES, 2))
+    options = {"loss": F.mse_loss, "parallel": ONE_RANK, "train": {"device": mock_device.NAME}}
+    with millrace.Trainer(model, sgd(model), verbose=False, **options) as trainer:
+        trainer.step(batch)
+        mock_device.take_counts()
+        for _ in range(STEPS):
+            trainer.step(batch)
+        return mock_device.take_counts()
+
+
 def measure_all():
     conversions = [convert_from(device) for device in (mock_device.NAME, "cpu")]
-    return {"conversions": conversions} | {name: measure(name) for name in MODELS}
+    models = {name: measure(name) for name in MODELS}
+    return models | {"conversions": conversions, "single_steps": count_single_steps()}
 
 
 @pytest.fixture(scope="module")
@@ -159,6 +171,10 @@ def test_training_equals_the_cpu(measured, name):
 def test_the_host_waits_at_most_once_per_step(measured, name):
     for step in measured[name]["steps"]:
         assert step["host_waits"] <= 1, step
+
+
+def test_a_call_of_step_waits_once(measured):
+    assert measured["single_steps"]["host_waits"] == STEPS, measured["single_steps"]
 
 
 @pytest.mark.parametrize("name", MODELS)

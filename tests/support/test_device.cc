@@ -221,6 +221,7 @@ class MockHooks final : public at::PrivateUse1HooksInterface {
 struct MockEvent {
   StreamChecker::Clock clock;
   std::chrono::steady_clock::time_point time;
+  bool has_timing = false;
 };
 
 void record_block(const c10::DataPtr& data, const c10::Stream& stream) {
@@ -288,9 +289,10 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
   }
 
   void record(void** event, const c10::Stream& stream, c10::DeviceIndex index,
-              c10::EventFlag /*flag*/) const override {
+              c10::EventFlag flag) const override {
     destroyEvent(*event, index);
-    *event = new MockEvent{record_clock(key_of(stream)), std::chrono::steady_clock::now()};
+    *event = new MockEvent{record_clock(key_of(stream)), std::chrono::steady_clock::now(),
+                           flag & c10::EventFlag::TIMING};
   }
   void destroyEvent(void* event, c10::DeviceIndex /*index*/) const noexcept override {
     delete static_cast<MockEvent*>(event);
@@ -299,6 +301,13 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
     wait_on_stream(stream, static_cast<MockEvent*>(event)->clock);
   }
   bool queryEvent(void* event) const override {
+    if (ignored_calls == IgnoredDeviceCalls::Kind::kEventRecords) {
+      return false;
+    }
+    if (!static_cast<MockEvent*>(event)->has_timing) {
+      synchronizeEvent(event);
+      return true;
+    }
     const std::lock_guard lock(state().mutex);
     return state().checker.has_happened(static_cast<MockEvent*>(event)->clock);
   }

@@ -7,7 +7,8 @@
 // that starts with "stream race" if no event or host wait orders it after a conflicting access, or
 // after the last use of memory that its stream's allocator may have reused. A non-blocking download
 // to pinned memory holds bytes of 0xFF until the host waits for it. Streams make no progress by
-// themselves: query() is true only for what a host wait has covered.
+// themselves: querying an event is a host wait for it, as a polling loop would be. Only an event
+// with timing is queried without waiting.
 #pragma once
 
 #include <ATen/core/dispatch/Dispatcher.h>
@@ -53,9 +54,10 @@ struct DeviceCounts {
 DeviceCounts take_device_counts();
 
 // While it lives, the device ignores one kind of call, as if the code under test had left it out.
+// With kEventRecords, no event ever happens, as on a device that hangs.
 class IgnoredDeviceCalls {
  public:
-  enum class Kind { kNothing, kStreamWaits, kHostWaits, kRecordOnStream };
+  enum class Kind { kNothing, kStreamWaits, kHostWaits, kRecordOnStream, kEventRecords };
 
   explicit IgnoredDeviceCalls(Kind kind);
   ~IgnoredDeviceCalls();

@@ -41,14 +41,15 @@ class DeviceWaits : public ::testing::Test {
     return testing::take_device_counts();
   }
 
-  // The difference between two lengths leaves out the waits that end a segment.
   void expect_one_wait(const Plan& plan, const std::string& what) const {
     const std::unique_ptr<Session> session = start(plan);
-    const testing::DeviceCounts shorter = train(*session, 0, 3);
-    const testing::DeviceCounts longer = train(*session, 0, 5);
-    EXPECT_LE(longer.host_waits - shorter.host_waits, 2 * plan.workers)
-        << what << ": " << ::testing::PrintToString(longer.waits);
-    EXPECT_FALSE(longer.waits.contains("copy")) << what;
+    train(*session, 0, 1);
+    for (const int steps : {1, 5}) {
+      const testing::DeviceCounts counts = train(*session, 0, steps);
+      EXPECT_LE(counts.host_waits, steps * plan.workers)
+          << what << ": " << ::testing::PrintToString(counts.waits);
+      EXPECT_FALSE(counts.waits.contains("copy")) << what;
+    }
   }
 
   void use_float32(Precision precision) {
@@ -127,6 +128,17 @@ TEST_F(DeviceWaits, TrainingFailsWithoutItsEventsOrItsHostWait) {
   EXPECT_THAT(failure_without(Ignored::Kind::kHostWaits), HasSubstr("is NaN"));
 }
 
+TEST_F(DeviceWaits, ReadingAStageWaitsForTheLastUpdate) {
+  const auto weights_on = [&](const std::string& device) {
+    config_.device = device;
+    const std::unique_ptr<Session> session = start(single_);
+    train(*session, 0, 1);
+    return session->ranks().held(0).versions.newest().cpu().clone();
+  };
+  EXPECT_LE(testing::max_difference(weights_on(testing::test_device().str()), weights_on("cpu")),
+            1e-12);
+}
+
 TEST_F(DeviceWaits, LateLossesBelongToTheirSteps) {
   const auto losses_on = [&](const std::string& device) {
     config_.device = device;
@@ -190,7 +202,8 @@ TEST_F(DeviceWaits, TheTraceHasEveryActionInOrder) {
   const auto trace_on = [&](const std::string& device) {
     config_.device = device;
     const std::unique_ptr<Session> session = start(pipeline_);
-    train(*session, 0, 3);
+    train(*session, 0, 2);
+    train(*session, 2, 1);
     return session->tracer().trace();
   };
   const Trace found = trace_on(testing::test_device().str());

@@ -5,6 +5,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <mutex>
 #include <utility>
 #include <vector>
 
@@ -48,6 +49,7 @@ class LocalRanks {
   // Of this process:
   const std::vector<int>& used() const { return used_; }  // those that hold a stage
   Worker& worker(int rank) const;
+  // These first wait_for_devices().
   HeldStage& held(int stage, int replica = 0, int part = 0) const;
   std::vector<HeldStage*> held_stages() const;
 
@@ -56,6 +58,10 @@ class LocalRanks {
   void run(const std::function<void(int rank)>& work);
   // The same for each stage of each rank.
   void run_stages(const std::function<void(int rank, HeldStage& held)>& work);
+  // Like run(), but the devices may still be busy on return, so a single step needs no second wait.
+  void queue(const std::function<void(int rank)>& work);
+  // Waits for what queue() has left, and completes the recorders. Does nothing while ranks work.
+  void wait_for_devices() const;
   // Calls `work` on this thread, with a rank's stream.
   void on_stream(int rank, const std::function<void()>& work);
 
@@ -64,6 +70,8 @@ class LocalRanks {
   void average_buffers();
 
  private:
+  void run_on_threads(const std::function<void(int rank)>& work);
+
   SessionSetup setup_;
   Schedule schedule_;  // made once: a schedule's file may change while a run lasts
   std::vector<StageLink> links_;
@@ -76,6 +84,8 @@ class LocalRanks {
   std::vector<DeviceStream> streams_;  // by rank; all of its work on the device runs there
   std::vector<std::unique_ptr<Worker>> workers_;
   Team team_;
+  mutable std::mutex queued_mutex_;
+  mutable bool has_queued_work_ = false;
   bool recovers_ = false;
   bool pools_tensors_ = true;
 };

@@ -22,6 +22,7 @@ TraceExtent extent_of_all_processes(World& world, TraceExtent extent) {
 }  // namespace
 
 Trace Tracer::trace() const {
+  ranks_.wait_for_devices();
   std::vector<const Recorder*> recorders;
   for (const int rank : ranks_.used()) {
     recorders.push_back(&ranks_.worker(rank).recorder());
@@ -72,6 +73,7 @@ std::optional<Trace> Tracer::recent_steps() const {
 }
 
 std::optional<Trace> Tracer::all_recent_steps() const {
+  ranks_.wait_for_devices();
   std::optional<Trace> own = recent_steps();
   if (!ranks_.world().spans_processes()) {
     return own;
@@ -94,6 +96,7 @@ std::optional<Trace> Tracer::all_recent_steps() const {
 }
 
 void Tracer::look_anew(int64_t skipped, int64_t until) {
+  ranks_.wait_for_devices();
   for (const int rank : ranks_.used()) {
     ranks_.worker(rank).recorder().look_anew(skipped, until);
   }
