@@ -11,7 +11,9 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
+#include "millrace/model/gpu/tape.h"
 #include "millrace/train/prepare.h"
+#include "tests/support/test_device.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 #include "tests/verify/small_runs.h"
@@ -37,6 +39,7 @@ class CustomOperations : public ::testing::Test {
   struct Trained {
     std::map<std::string, at::Tensor> state;
     int64_t peak_stash_bytes = 0;
+    int64_t host_waits = 0;
   };
 
   // Two steps of LeNet on two stages, with four microbatches of three samples.
@@ -46,11 +49,15 @@ class CustomOperations : public ::testing::Test {
     plan.recompute = recompute;
     SessionSetup setup = session_setup(job_.model(), plan, job_.config);
     setup.measures_stash = true;
+    setup.train.device = device_;
     Session session(setup);
+    testing::take_device_counts();
     session.train(*job_.data().train, SampleOrder(job_.data().train->size(), 12, 1), 0, 0, 2, {});
-    return {testing::state_of(session), session.ranks().worker(0).peak_stash_bytes()};
+    const int64_t waits = testing::take_device_counts().host_waits;
+    return {testing::state_of(session), session.ranks().worker(0).peak_stash_bytes(), waits};
   }
 
+  std::string device_ = "cpu";
   ScratchFolder folder_;
   const PrepareOptions options_{.cache_dir = "", .fresh = false, .profile_s = 0.0};
   const ResolvedRun job_ = prepare(small_run("lenet", "gpipe", {1, 1}), options_);
@@ -68,6 +75,17 @@ TEST_F(CustomOperations, OffloadKeepsTheBitsAndHoldsOneMicrobatchAtATime) {
     for (const auto& [name, tensor] : plain.state) {
       EXPECT_TRUE(other.state.at(name).equal(tensor)) << name;
     }
+  }
+}
+
+TEST_F(CustomOperations, OffloadFromADeviceKeepsTheBitsAndAddsNoWait) {
+  device_ = testing::test_device().str();
+  const Trained plain = train_with("");
+  const Trained offloaded = train_with("operation offload after F");
+  EXPECT_LT(offloaded.peak_stash_bytes, plain.peak_stash_bytes / 2);
+  EXPECT_EQ(offloaded.host_waits, plain.host_waits);
+  for (const auto& [name, tensor] : plain.state) {
+    EXPECT_TRUE(offloaded.state.at(name).equal(tensor)) << name;
   }
 }
 
@@ -102,6 +120,18 @@ TEST_F(CustomOperations, AnUnknownOneIsRejectedBeforeTraining) {
     EXPECT_EQ(error.key(), "parallel.schedule");
     EXPECT_THAT(error.message(), HasSubstr("\"ofload\"; choose one of offload"));
   }
+}
+
+TEST(Offload, FreesTheOperandsOfATape) {
+  const at::Tensor values = at::arange(300, at::kDouble);
+  at::Tensor operand = values.to(testing::test_device());
+  at::Tensor tape = internal::tape_as_tensor(
+      internal::Tape(operand, [](at::TensorList leaves) { return Tensors(1, leaves[0].sin()); }));
+  const c10::Storage memory = operand.storage();
+  const OperationCleanup restore = find_operation("offload").run({.saved = {&operand, &tape}});
+  EXPECT_TRUE(memory.unique());
+  restore();
+  EXPECT_TRUE(operand.cpu().equal(values));
 }
 
 TEST(Offload, RestoresViewsWithTheirLayout) {
