@@ -122,8 +122,17 @@ AttentionCall read_fused_attention(const KernelCall& given) {
   return call;
 }
 
+// Ranks that each compute all heads must get equal gradients, or their weights drift apart. The
+// fused backward kernels add in no fixed order.
+bool is_replicated_attention(const AttentionCall& call, const LayerContext& context) {
+  return context.training && context.peers != nullptr && call.parts == 1;
+}
+
 Tensors fused_attention_kernel(const KernelCall& given) {
   const AttentionCall call = read_fused_attention(given);
+  if (is_replicated_attention(call, given.context)) {
+    return unfused_attention(call);
+  }
   Tensors outputs;
   at::Tensor saved;
   if (given.context.training && given.needs_output(1)) {
@@ -141,13 +150,13 @@ Tensors fused_attention_backward_kernel(const KernelCall& given) {
   const Tensors operands = {call.query, call.key, call.value};
   std::optional<Tape> repeated;
   Tape* tape = tape_in(given.tensor(AttentionCall::kLogSums));
-  if (tape == nullptr || !tape->was_recorded_on(operands)) {
+  const auto is_recorded = [&] { return tape != nullptr && tape->was_recorded_on(operands); };
+  if (!is_recorded() && !is_replicated_attention(call, given.context)) {
     tape = &repeated.emplace(record_attention(call));
   }
   call.gradient = given.tensor(AttentionCall::kGradient);
   call.num_results = 4;
-  Tensors results = tape->was_recorded_on(operands) ? tape->differentiate(call.gradient)
-                                                    : unfused_attention(call);
+  Tensors results = is_recorded() ? tape->differentiate(call.gradient) : unfused_attention(call);
   results.resize(call.num_results);
   return results;
 }

@@ -3,7 +3,7 @@
 //
 // Such a kernel draws its own dropout masks. They are seeded by step, site and microbatch, so a
 // recomputed pass repeats them, but they are not the CPU's. Attention stays unfused where no kernel
-// fits, and with dropout under exact_kernels().
+// fits, where tensor parallelism does not divide its heads, and with dropout under exact_kernels().
 #pragma once
 
 #include "millrace/model/graph/graph.h"
