@@ -107,7 +107,9 @@ void accumulate(at::Tensor& sum, bool& owned, at::Tensor part) {
 
 // Images are channels-last only inside a stage.
 at::Tensor at_border(const at::Tensor& tensor) {
-  return internal::is_channels_last(tensor) ? internal::to_channels_first(tensor) : tensor;
+  return internal::is_channels_last(tensor) || internal::is_device_image(tensor)
+             ? internal::to_channels_first(tensor)
+             : tensor;
 }
 
 }  // namespace

@@ -55,9 +55,13 @@ bool is_channels_last(const at::Tensor& tensor) {
   return true;
 }
 
+bool is_device_image(const at::Tensor& tensor) {
+  return tensor.defined() && !tensor.is_cpu() && tensor.dim() == 4;
+}
+
 at::Tensor to_channels_last(const at::Tensor& tensor) {
   if (!is_float_image(tensor)) {
-    return tensor;
+    return is_device_image(tensor) ? tensor.contiguous(at::MemoryFormat::ChannelsLast) : tensor;
   }
   if (is_channels_last(tensor)) {  // operators also go by the strides of dimensions of size 1
     const std::vector<int64_t> strides = channels_last_strides(tensor.sizes());

@@ -15,7 +15,9 @@ namespace millrace::internal {
 bool is_float_image(const at::Tensor& tensor);
 // Whether it also is dense and channels-last.
 bool is_channels_last(const at::Tensor& tensor);
-// Copies a float32 image on the CPU unless it is channels-last. Returns other tensors as they are.
+// Whether it has four dimensions and is on a device, in any dtype.
+bool is_device_image(const at::Tensor& tensor);
+// Copies an image of either kind unless it is channels-last. Returns other tensors as they are.
 at::Tensor to_channels_last(const at::Tensor& tensor);
 // Like contiguous(), but faster for channels-last images. The tensor may be undefined.
 at::Tensor to_channels_first(const at::Tensor& tensor);

@@ -15,10 +15,10 @@ namespace {
 bool reads_strides(const GraphNode& node) {
   // Some read strides, and PyTorch makes the operands of the others contiguous before it calls
   // them.
-  static constexpr std::array<std::string_view, 11> kPrefixes = {
+  static constexpr std::array<std::string_view, 10> kPrefixes = {
       "aten::as_strided",  "aten::view",   "aten::_unsafe_view", "aten::_reshape_alias",
       "aten::resize",      "aten::_cdist", "aten::_pdist",       "aten::_embedding_bag",
-      "aten::_grouped_mm", "aten::mkldnn", "millrace::autocast"};
+      "aten::_grouped_mm", "aten::mkldnn"};
   const auto matches = [&node](std::string_view prefix) { return node.op.starts_with(prefix); };
   return !(matches("aten::") || matches("millrace::")) || std::ranges::any_of(kPrefixes, matches);
 }
@@ -29,14 +29,15 @@ bool is_image_pointwise(const std::string& op) {
 }
 
 bool passes_layout_on(const std::string& op) {
-  return op == "aten::cat" || op == "aten::unsqueeze" || op == "aten::_unsafe_index.Tensor" ||
-         op.starts_with("aten::upsample") || op.find("pool2d") != std::string::npos ||
-         op.find("pad") != std::string::npos || is_image_pointwise(op);
+  return op == "millrace::autocast" || op == "aten::cat" || op == "aten::unsqueeze" ||
+         op == "aten::_unsafe_index.Tensor" || op.starts_with("aten::upsample") ||
+         op.find("pool2d") != std::string::npos || op.find("pad") != std::string::npos ||
+         is_image_pointwise(op);
 }
 
 class ChannelsLastPass {
  public:
-  explicit ChannelsLastPass(LayerGraphs& layer) : layer_(layer) {}
+  ChannelsLastPass(LayerGraphs& layer, bool for_device) : layer_(layer), for_device_(for_device) {}
 
   // Returns the values that are expected to be channels-last. A wrong guess only costs a copy.
   ValueSet run() {
@@ -64,16 +65,18 @@ class ChannelsLastPass {
   void visit(GraphNode& node) {
     const auto* first = node.arguments.empty() ? nullptr : node.arguments[0].as<GraphValue>();
     // Instance norm is traced as batch norm of a reshaped image, which is best left contiguous.
-    const bool converts = first != nullptr &&
-                          (node.op == "aten::convolution" || node.op == "aten::native_group_norm" ||
-                           (is_image_norm(node) && !reshaped_.contains(*first)));
+    const bool is_norm = first != nullptr && (node.op == "aten::native_group_norm" ||
+                                              (is_image_norm(node) && !reshaped_.contains(*first)));
+    const bool converts =
+        is_norm ? !for_device_ : first != nullptr && node.op == "aten::convolution";
     if (converts) {
       convert(*first);
       settled_.insert(node.outputs.begin(), node.outputs.end());
     }
     read_converted(node.arguments);
     const auto is_image = [this](GraphValue value) { return images_.contains(value); };
-    if (converts || (std::ranges::any_of(reads_of(node), is_image) && passes_layout_on(node.op))) {
+    if (converts ||
+        (std::ranges::any_of(reads_of(node), is_image) && (is_norm || passes_layout_on(node.op)))) {
       images_.insert(node.outputs.begin(), node.outputs.end());
       if (node.op == "aten::clone") {  // no operator writes to a shared tensor
         node = make_node("aten::alias", {node.arguments[0]}, node.outputs);
@@ -115,6 +118,7 @@ class ChannelsLastPass {
   }
 
   LayerGraphs& layer_;
+  bool for_device_;
   ValueSet images_;
   ValueSet settled_;  // need no conversion
   ValueSet reshaped_;
@@ -136,20 +140,25 @@ void guard_unfused_group_norms(LayerGraphs& layer, Graph& graph) {
 
 }  // namespace
 
-bool depends_on_strides(const LayerGraphs& layer) {
-  return std::ranges::any_of(layer.forward.nodes, reads_strides) ||
-         std::ranges::any_of(layer.input_gradient.nodes, reads_strides) ||
-         std::ranges::any_of(layer.weight_gradient.nodes, reads_strides);
+bool depends_on_strides(const LayerGraphs& layer, bool for_device) {
+  const auto depends = [for_device](const GraphNode& node) {
+    return reads_strides(node) || (!for_device && node.op == "millrace::autocast");
+  };
+  return std::ranges::any_of(layer.forward.nodes, depends) ||
+         std::ranges::any_of(layer.input_gradient.nodes, depends) ||
+         std::ranges::any_of(layer.weight_gradient.nodes, depends);
 }
 
-ValueSet use_channels_last(LayerGraphs& layer) {
-  const ValueSet images = ChannelsLastPass(layer).run();
-  fuse_image_norms(layer);
+ValueSet use_channels_last(LayerGraphs& layer, bool for_device) {
+  const ValueSet images = ChannelsLastPass(layer, for_device).run();
   ValueSet gradients;
-  if (images.empty()) {
-    return gradients;
+  if (!for_device) {
+    fuse_image_norms(layer);
+    if (images.empty()) {
+      return gradients;
+    }
+    fuse_image_products(layer);
   }
-  fuse_image_products(layer);
   for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
     guard_unfused_group_norms(layer, *graph);
   }

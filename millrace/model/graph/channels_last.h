@@ -9,11 +9,12 @@
 namespace millrace::internal {
 
 // Whether an operator, such as as_strided, may rely on the strides that it was traced with. Such a
-// layer needs contiguous inputs, and keeps its layouts.
-bool depends_on_strides(const LayerGraphs& layer);
+// layer needs contiguous inputs, and keeps its layouts. On the CPU, so does one with mixed
+// precision.
+bool depends_on_strides(const LayerGraphs& layer, bool for_device);
 
-// Converts the inputs of convolutions and norms, and applies image_fusion.h. Returns those of
-// `layer.gradients` that should be given channels-last.
-ValueSet use_channels_last(LayerGraphs& layer);
+// Converts the inputs of convolutions. On the CPU it also converts those of norms, and applies
+// image_fusion.h. Returns those of `layer.gradients` that should be given channels-last.
+ValueSet use_channels_last(LayerGraphs& layer, bool for_device);
 
 }  // namespace millrace::internal

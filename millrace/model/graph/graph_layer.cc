@@ -77,10 +77,14 @@ ValueSet needed_before(Graph graph, const ValueSet& later) {
   return free_values(graph);
 }
 
+bool has_mixed_precision(const LayerGraphs& graphs) {
+  return std::ranges::any_of(graphs.forward.nodes,
+                             [](const GraphNode& node) { return node.op == "millrace::autocast"; });
+}
+
 // These rewrites only pay where the float32 kernels run, so not under mixed precision.
 void rewrite_for_own_kernels(LayerGraphs& graphs) {
-  const auto casts = [](const GraphNode& node) { return node.op == "millrace::autocast"; };
-  if (std::ranges::none_of(graphs.forward.nodes, casts)) {
+  if (!has_mixed_precision(graphs)) {
     internal::fuse_cross_entropy(graphs);
     internal::remove_layout_copies(graphs);
     internal::rematerialize_pointwise(graphs);
@@ -258,6 +262,7 @@ class GraphLayer::Program {
 
  private:
   void rewrite_for_device(const std::string& layer) {
+    choose_layouts();
     internal::use_fused_attention(roles_);
     if (roles_.symbols.defined()) {
       masks_ = internal::take_batch_masks(roles_, layer);
@@ -279,11 +284,14 @@ class GraphLayer::Program {
     }
   }
 
-  // Builtin layers keep their images channels-first.
+  // Builtin layers keep their images channels-first. A GPU prefers channels-last in 16 bits.
   void choose_layouts() {
-    if (roles_.symbols.defined() && kernels::has_wide_vectors()) {
-      depends_on_strides_ = internal::depends_on_strides(roles_);
-      image_gradients_ = depends_on_strides_ ? ValueSet() : internal::use_channels_last(roles_);
+    const bool for_device = target_ == Target::kDevice;
+    if (roles_.symbols.defined() &&
+        (for_device ? has_mixed_precision(roles_) : kernels::has_wide_vectors())) {
+      depends_on_strides_ = internal::depends_on_strides(roles_, for_device);
+      image_gradients_ =
+          depends_on_strides_ ? ValueSet() : internal::use_channels_last(roles_, for_device);
     }
   }
 
@@ -331,7 +339,8 @@ class GraphLayer::Program {
     for (std::size_t i = 0; i < grads.size(); ++i) {
       const GraphValue gradient = roles_.gradients.at(i);
       const bool is_image =
-          image_gradients_.contains(gradient) && internal::is_float_image(grads[i]);
+          image_gradients_.contains(gradient) &&
+          (internal::is_float_image(grads[i]) || internal::is_device_image(grads[i]));
       values[gradient.index] =
           is_image ? internal::to_channels_last(grads[i]) : internal::to_channels_first(grads[i]);
     }

@@ -196,6 +196,29 @@ TEST(FusedOnADevice, AttentionDropoutDependsOnStepAndMicrobatchAlone) {
   EXPECT_EQ(expect_cpu_results(*layer, inputs).calls[kMockAttention], 0);
 }
 
+// For a layer that calls no collective.
+class IdlePeers final : public LayerPeers {
+ public:
+  int part() const override { return 0; }
+  int parts() const override { return 2; }
+  at::Tensor gather(const at::Tensor& /*own*/, int64_t /*dim*/) override { return {}; }
+  at::Tensor sum(at::Tensor /*own*/) override { return {}; }
+  Tensors exchange(const Tensors& /*outgoing*/, const std::vector<bool>& /*incoming*/,
+                   at::Device /*device*/) override {
+    return {};
+  }
+};
+
+TEST(FusedOnADevice, AttentionThatTensorParallelismReplicatesIsUnfused) {
+  const LayerPtr layer = attention_with({.is_causal = true, .dropout = 0.5});
+  const Tensors inputs = attention_operands(at::ones({1}));
+  IdlePeers peers;
+  mock::take_device_counts();
+  expect_all_within(both_passes_on(mock::test_device(), *layer, inputs, {.peers = &peers}),
+                    both_passes_on(at::kCPU, *layer, inputs), 1e-12);
+  EXPECT_EQ(mock::take_device_counts().calls[kMockAttention], 0);
+}
+
 TEST(FusedOnADevice, RandomWordsAreTheHosts) {
   const at::Tensor key = at::tensor({5, 2, 7, 3}, at::kLong);
   const std::vector<int64_t> size = {3, 6, 7};
@@ -228,6 +251,38 @@ TEST(FusedOnADevice, DropoutHasTheCpusMaskInFewCalls) {
     if (columns > 1) {
       EXPECT_LT(counts.operator_calls, 10);  // with the input's and the results' copies
     }
+  }
+}
+
+TEST(FusedOnADevice, ImagesOf16BitsAreChannelsLastUnlessStridesMatter) {
+  // Small integers, so that every sum is exact.
+  const Tensors inputs = {wave_of({2, 3, 4, 4}, 0.83).round().to(at::kFloat),
+                          wave_of({2, 3, 2, 2}, 0.37).round().to(at::kFloat)};
+  const GraphList ones = {1, 1};
+  const GraphList zeros = {0, 0};
+  for (const bool views : {false, true}) {
+    LayerGraphs graphs = graphs_with_symbols(2);
+    const GraphValues in = graphs.inputs;
+    const GraphBuilder forward(graphs, graphs.forward);
+    const GraphBuilder backward(graphs, graphs.input_gradient);
+    graphs.forward.outputs.push_back(forward(
+        "aten::convolution", {in[0], in[1], GraphValue(), ones, zeros, ones, false, zeros, 1}));
+    const GraphValue gradient =
+        backward.call("aten::convolution_backward",
+                      {graphs.gradients[0], in[0], in[1], GraphArgument(), ones, zeros, ones, false,
+                       zeros, 1, GraphList{true, false, false}},
+                      3)[0];
+    graphs.input_gradient.outputs.push_back(
+        views ? backward("aten::view", {gradient, GraphList{2, 48}}) : gradient);
+    const LayerPtr layer = layer_running(graphs);
+    const LayerPtr mixed =
+        internal::autocast_layer(dynamic_cast<const GraphLayer&>(*layer),
+                                 ParameterStore(at::kFloat, mock::test_device(), Precision::kBf16),
+                                 TensorSpecs(1, TensorSpec{{3, 4, 4}, at::kFloat}), {});
+    const Tensors found = both_passes_on(mock::test_device(), *mixed, inputs);
+    EXPECT_EQ(found[0].is_contiguous(at::MemoryFormat::ChannelsLast), !views);
+    expect_all_within(
+        found, both_passes_on(at::kCPU, *layer, inputs, {.kernels = CpuKernels::kLibtorch}), 0);
   }
 }
 
