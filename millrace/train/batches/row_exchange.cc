@@ -16,8 +16,8 @@
 namespace millrace {
 namespace {
 
-// Below the kinds that may take a control connection.
-constexpr uint8_t kBatchRowsMessage = kFirstProcessKind - 1;
+// Such kinds may take process 0's control connections, so it needs no threads for each receiver.
+constexpr uint8_t kBatchRowsMessage = kFirstProcessKind + 3;
 
 bool input_has_rows(const Model& model, std::size_t input) {
   return model.converted == nullptr || model.converted->signature.has_samples(input);
