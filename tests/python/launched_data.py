@@ -1,6 +1,8 @@
 """Cases that every process of a launcher runs. Each compares its results with PyTorch in one process."""
 
+import contextlib
 import copy
+import io
 import itertools
 import json
 import os
@@ -22,6 +24,7 @@ RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1)
 REPLICAS = {"plan": "data-parallel", "microbatches": 1, "timeout_s": 300}
 PIPELINES = {"stages": 2, "replicas": SIZE // 2, "microbatches": 2, "schedule": "1f1b"}
 WIDTH, ROWS, STEPS = 2048, 16, 6
+DIRECT_PEERS = 3  # of process 0; the others use its control connections
 
 
 def launch(processes, *cases):
@@ -43,8 +46,8 @@ class Logged(Dataset):
         return tuple(tensor[index] for tensor in self.tensors)
 
 
-def trainer_of(model, loss=F.cross_entropy, parallel=REPLICAS, **options):
-    return millrace.Trainer(model, sgd(model), loss=loss, parallel=parallel, verbose=False, **options)
+def trainer_of(model, loss=F.cross_entropy, parallel=REPLICAS, verbose=False, **options):
+    return millrace.Trainer(model, sgd(model), loss=loss, parallel=parallel, verbose=verbose, **options)
 
 
 def joined(shards):
@@ -56,10 +59,10 @@ def assert_trained_on(model, expected, loss, batches):
     assert_same_weights(model, expected)
 
 
-def tensor_bytes(trainer, direction):
+def counted(trainer, key):
     processes = json.loads((trainer.run_dir / "counters.json").read_text())["processes"]
     assert len(processes) == SIZE
-    return [each[f"tensor_bytes_{direction}"] for each in processes]
+    return [each[key] for each in processes]
 
 
 def traffic():
@@ -79,12 +82,15 @@ def traffic():
             if loader is not sampled:
                 assert data.read[-STEPS * ROWS :] == [i for i in range(count) if i // ROWS % SIZE == RANK]
             for direction in ("sent", "received") * (RANK == 0):
-                moved = tensor_bytes(trainer, direction)
+                moved = counted(trainer, f"tensor_bytes_{direction}")
                 assert 0 < moved[0] <= 1.2 * statistics.median(moved), moved
                 assert max(moved) < own_bytes, moved
         trainer.fit(iter(batches))  # only process 0 reads it
-        for received in tensor_bytes(trainer, "received")[1:] if RANK == 0 else ():
-            assert own_bytes < received < 2 * own_bytes
+        if RANK == 0:
+            for received in counted(trainer, "tensor_bytes_received")[1:]:
+                assert own_bytes < received < 2 * own_bytes
+            threads = counted(trainer, "threads")
+            assert threads[0] <= threads[1] + 2 * DIRECT_PEERS, threads
     assert_trained_on(model, expected, F.cross_entropy, batches * 3)
 
 
@@ -143,6 +149,47 @@ def differing_data():
     with trainer_of(model) as trainer:
         trainer.fit(DataLoader(TensorDataset(*points(20, seed=RANK)), 8))
     assert_trained_on(model, mlp(), F.cross_entropy, DataLoader(TensorDataset(*points(20)), 8))
+
+
+def tokenizer(side="right"):
+    import tokenizers
+    import transformers
+
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"pad": 0, "mask": 1}, "pad"))
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, pad_token="pad", mask_token="mask", padding_side=side
+    )
+
+
+class Pooled(nn.Module):
+    """Its loss depends on the amount of padding."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.embedding, self.head = nn.Embedding(32, 4).double(), nn.Linear(4, 3).double()
+
+    def forward(self, input_ids, attention_mask, labels):
+        return F.cross_entropy(self.head(self.embedding(input_ids).sum(1).tanh()), labels)
+
+
+def collators():
+    """A known collator is read everywhere. Process 0 reads for an unknown one, and says so once."""
+    from transformers import DataCollatorWithPadding
+
+    samples = [{"input_ids": [2 + i] * (2 + i % 11), "label": i % 3} for i in range(26)]
+    pad, model, expected = DataCollatorWithPadding(tokenizer()), Pooled(), Pooled()
+    optimizer, output = sgd(expected), io.StringIO()
+    with contextlib.redirect_stdout(output), trainer_of(model, None, verbose=2) as trainer:
+        for collate in (pad, *[lambda rows: pad(rows[::-1])] * 2):
+            loader = DataLoader(samples, 8, collate_fn=collate)
+            trainer.fit(loader)
+            assert output.getvalue().count("DistributedSampler") == (RANK == 0 and collate is not pad)
+            for batch in loader:
+                optimizer.zero_grad()
+                expected(**batch).backward()
+                optimizer.step()
+    assert_same_weights(model, expected)
 
 
 def rounds_without_flush():

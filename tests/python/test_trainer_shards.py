@@ -58,6 +58,27 @@ def test_shards_make_up_the_batches_of_process_0(own_generator, workers):
         ] == batches
 
 
+@pytest.mark.parametrize(("workers", "steps"), [(0, 4), (1, 3)])
+@pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.parametrize("epoch", [0, 1])
+def test_going_back_keeps_the_order_of_later_epochs(workers, steps, alone, epoch):
+    def loader():
+        options = {"num_workers": workers, "persistent_workers": workers > 0}
+        return DataLoader(NUMBERS, 7, True, generator=torch.Generator().manual_seed(0), **options)
+
+    def by_index(epoch, first):
+        return reader.read(reader.decide(epoch, first, 1), 0)
+
+    unbroken, batches = loader(), Batches(loader(), None, None, None, None)
+    expected, reader = [lists(unbroken) for _ in range(epoch + 2)], IndexedReader(batches, True)
+    for each in range(epoch + 1):
+        assert lists(batches.epoch(each, 0, by_index)) == expected[each]
+    batches.position.restore(batches.position.state(epoch, steps))
+    read = None if alone else by_index
+    assert lists(batches.epoch(epoch, steps, read)) == expected[epoch][steps:]
+    assert lists(batches.epoch(epoch + 1, 0, read)) == expected[epoch + 1]
+
+
 def test_an_evaluation_deals_whole_batches():
     reader = reader_of(DataLoader(NUMBERS, 5, collate_fn=sum), divides=False)
     assert reader.digest(0)

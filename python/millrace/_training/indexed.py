@@ -5,14 +5,14 @@ import itertools
 import random
 import sys
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from .columns import collate
+from .collators import pads_tokens, stacks_samples
 from .data import Batches, loader_like
 from .data_sources import Generators, announce_epoch
 from .position import batch_digest
@@ -38,11 +38,19 @@ class IndexedReader:
     def __init__(self, batches: Batches, divides: bool) -> None:
         self._batches, self._divides = batches, divides
         self._loader = batches.data if isinstance(batches.data, DataLoader) else None
-        self._has_read = False
+
+    def objection(self) -> str:
+        """What about this kind of data needs a single reader; empty if nothing does."""
+        if not (self._batches.seeks if self._loader is None else _has_plain_order(self._loader)):
+            return "the data is a stream, a list of batches or has a custom sampler"
+        function = self._template().collate_fn
+        if self._divides and not (stacks_samples(function) or pads_tokens(function)):
+            return "the collate_fn may give other rows for a part of a batch"
+        return ""
 
     def digest(self, epoch: int) -> str:
         """Of the batching and a few samples. Empty if only one process can read the data."""
-        if not self._is_supported():
+        if self.objection():
             return ""
         announce_epoch(self._batches.data, epoch)
         loader = self._template()
@@ -67,27 +75,28 @@ class IndexedReader:
         """In process 0. It draws what starting the loader would, so that the shuffling stays the same."""
         loader = self._template()
         generator = loader.generator or torch.default_generator
-        if loader.persistent_workers and (epoch > 0 or self._has_read):
+        if loader.persistent_workers and loader._iterator is not None:
             generator = generator.clone_state()
+        elif loader.persistent_workers:  # started workers tell it and `Position` that the seed is drawn
+            with _restoring(Generators(loader)):
+                iter(loader)
         seed = int(torch.empty((), dtype=torch.int64).random_(generator=generator))
-        self._has_read = True
         shuffler = self._shuffler()
         shuffle = "" if shuffler is None else bytes(shuffler.get_state().tolist()).hex()
         return Order(epoch, first, processes, seed, shuffle)
 
     def read(self, order: Order, process: int) -> Iterator[Any]:
         own = self._global_indices(order, process)
-        if self._divides:
-            own = filter(None, (_part(indices, process, order.processes) for indices in own))
-        else:
+        if not self._divides:
             own = itertools.islice(own, process, None, order.processes)
+        elif pads_tokens(self._template().collate_fn):
+            # The longest sample decides the padding, so all collate the same whole batch.
+            own = (indices for indices in own if len(indices) > process)
+            batches = self._load(own, order.first, _mixed(order.seed, order.epoch))
+            return (_part(batch, process, order.processes) for batch in batches)
+        else:
+            own = filter(None, (_part(indices, process, order.processes) for indices in own))
         return self._load(own, order.first, _mixed(order.seed, order.epoch, process))
-
-    def _is_supported(self) -> bool:
-        if not (self._batches.seeks if self._loader is None else _has_plain_order(self._loader)):
-            return False
-        # Another function may pad to the longest sample of the batch, or mix its samples.
-        return not self._divides or self._template().collate_fn in (collate, default_collate)
 
     def _template(self) -> DataLoader[Any]:
         if self._loader is not None:
@@ -114,17 +123,16 @@ class IndexedReader:
         """From batch ``first`` on. Its random draws do not depend on where reading starts."""
         template, generator = self._template(), torch.Generator().manual_seed(seed)
         if template.num_workers > 0:  # they seed themselves, once
-            loader = loader_like(template, batch_sampler=indices, generator=generator)
-            yield from itertools.islice(loader, first, None)
-            return
-        rest = itertools.islice(indices, first, None)
-        batches = iter(loader_like(template, batch_sampler=rest, generator=generator))
-        for number in itertools.count(first):
-            with _seeded(_mixed(seed, number)):
-                found = list(itertools.islice(batches, 1))
-            if not found:
-                return
-            yield found[0]
+            return _skipping(loader_like(template, batch_sampler=indices, generator=generator), first)
+        loader = loader_like(template, batch_sampler=_skipping(indices, first), generator=generator)
+        return _seeding_each(iter(loader), first, seed)
+
+
+def _skipping(items: Iterable[Any], count: int) -> Iterator[Any]:
+    """Skips at once: a sampler draws at its end, which must not follow the restoring of its generator."""
+    rest = iter(items)
+    next(itertools.islice(rest, count, count), None)
+    return rest
 
 
 def _has_plain_order(loader: DataLoader[Any]) -> bool:
@@ -141,26 +149,37 @@ def _has_plain_order(loader: DataLoader[Any]) -> bool:
     return type(sampler) is SequentialSampler
 
 
-def _part(indices: list[int], process: int, processes: int) -> list[int]:
-    """Larger parts come first, as among microbatches."""
-    size, larger = divmod(len(indices), processes)
+def _part(rows: Any, process: int, processes: int) -> Any:
+    """Of a list, a tensor or named columns. Larger parts come first, as among microbatches."""
+    if isinstance(rows, Mapping):
+        return {key: None if each is None else _part(each, process, processes) for key, each in rows.items()}
+    size, larger = divmod(len(rows), processes)
     first = process * size + min(process, larger)
-    return indices[first : first + size + (process < larger)]
+    return rows[first : first + size + (process < larger)]
 
 
 def _mixed(*numbers: int) -> int:
     return zlib.crc32(repr(numbers).encode())
 
 
-@contextlib.contextmanager
-def _seeded(seed: int) -> Iterator[None]:
+def _seeding_each(batches: Iterator[Any], first: int, seed: int) -> Iterator[Any]:
     """Processes that were seeded alike must not augment alike."""
-    generators = Generators()
+    for number in itertools.count(first):
+        with _restoring(Generators()):
+            own = _mixed(seed, number)
+            torch.default_generator.manual_seed(own)
+            random.seed(own)
+            if numpy := sys.modules.get("numpy"):
+                numpy.random.seed(_mixed(own))  # PyTorch has the same algorithm
+            found = list(itertools.islice(batches, 1))
+        if not found:
+            return
+        yield found[0]
+
+
+@contextlib.contextmanager
+def _restoring(generators: Generators) -> Iterator[None]:
     before = generators.get()
-    torch.default_generator.manual_seed(seed)
-    random.seed(seed)
-    if numpy := sys.modules.get("numpy"):
-        numpy.random.seed(_mixed(seed))  # PyTorch has the same algorithm
     try:
         yield
     finally:

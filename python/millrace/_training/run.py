@@ -82,7 +82,7 @@ class Run:
         self.settings: dict[str, Any] = {}  # the complete configuration
         self.batches: dict[int, Any] = {}  # not yet trained on, by step
         self.shards = 1  # of each training batch; the user has passed this process one of them
-        self.closed = False
+        self.closed = self.has_noted_single_reader = False
         self.saved_steps = self.taken_steps = 0  # at the last checkpoint, and when the user took the weights
         self._checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)
         self._position = self._checkpoint.progress if self._checkpoint else Progress()

@@ -23,10 +23,6 @@ if TYPE_CHECKING:
     from .run import Run
 
 _EXAMPLE_SAMPLES = 8
-_READS_ALONE = (
-    "process 0 reads all batches, and sends the others their rows; with a DistributedSampler, or with "
-    'batches="local" and sharded data, each process reads its own'
-)
 
 
 def open_stream(
@@ -49,7 +45,7 @@ class ShardedStream(Stream):
 
     def begin(self, epoch: int, skipped: int) -> None:
         if self._purpose == "train" and self._batches.reading.mode == "global" and not self.has_begun:
-            self._listener.console.note(_READS_ALONE)
+            self._note_single_reader()
         if self._can_read:  # a shard may be left
             self.waiting, self._can_read = [], False
         super().begin(epoch, skipped)
@@ -131,6 +127,17 @@ class ShardedStream(Stream):
 
     def keep_positions(self, states: list[str]) -> None:
         self._other_positions = states[1:]
+
+    def _note_single_reader(self) -> None:
+        if self._run.has_noted_single_reader:
+            return
+        self._run.has_noted_single_reader = True
+        processes, reason = self._batches.reading.processes, self._indexed.objection()
+        self._listener.console.note(
+            f"process 0 reads all batches and sends the others their rows{reason and ', because ' + reason}. "
+            f"For each process to read its own, divide the batch size by {processes}, and use a DataLoader "
+            f'with DistributedSampler(dataset, {processes}, rank), or sharded data with batches="local"'
+        )
 
     def _open(self, epoch: int, read: Callable[[], Iterator[Any]]) -> None:
         if self.has_begun:  # an epoch that was cut short
