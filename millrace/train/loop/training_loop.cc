@@ -177,9 +177,6 @@ void TrainingLoop::after_recovery(const RecoveryEvent& event) {
     control_.stops_early = false;  // the callback that asked for it has gone back too
   }
   replanner_.restart();
-  if (!active_.world().leads()) {
-    callback_.on_recovery(event);
-  }
   relay_.run_callbacks([&] { callback_.on_recovery(event); });
   caller_state_.discard_user_state();
   callback_.on_replan(run().plan);

@@ -159,7 +159,6 @@ class Fit:
                 _ = run.plan
                 run.listener.show_plan()
             self._begin_here()
-            self._set_groups()
             test = None if self._test is None else self._test.stream
             with (
                 run.listener.fitting(self._around_callbacks, self._after_event),
@@ -185,20 +184,15 @@ class Fit:
         native.set_background_saves(not run.listener.has_callbacks("checkpoint"))
         native.set_pausing(run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step")))
         self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
+        native.set_groups(run.groups(at.step) if self._pauses else [])
         run.batches = {}
         last = run.config.train.get("max_steps")
         self._stream.limit = None if last is None else last - at.step
-
-    def _set_groups(self) -> None:
-        run = self._run
-        run.engine.native.set_groups(run.groups(run.position.step) if self._pauses else [])
 
     def _after_recovery(self) -> None:
         _ = self._run.plan
         self._stopped = False
         self._begin_here()
-        if self._run.leads:
-            self._set_groups()
 
     def _goes_on(self, done: Event) -> bool:
         return self._only_evaluates or (self._converts_again and not self._stopped and not done.interrupted)
@@ -249,7 +243,7 @@ class Fit:
 
     def _after_event(self, kind: str) -> None:
         run = self._run
-        if kind == "done" or not run.engine.running or not run.leads:
+        if kind == "done" or not run.engine.running:
             return
         run.reject_changes_of_one_process()
         if not self._converts_again and run.change() and run.position.epoch < self._last_epoch:

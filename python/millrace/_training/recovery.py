@@ -1,7 +1,7 @@
 """Takes Python's side of a run back with the weights after a process is lost.
 
 The native trainer regroups the survivors if it can. Otherwise ``Engine`` starts its processes again, and
-repeats the call. Both end in a ``recovery`` event, at which the saved ``RunState`` is available.
+repeats the call. Both end in a ``recovery`` event in process 0, at which the saved ``RunState`` is available.
 """
 
 import contextlib
@@ -90,10 +90,9 @@ class Recovery:
         def after_checkpoint(event: Event) -> None:
             self._has_checkpoint, self._keeps_state, stream.restores = True, False, True
 
-        def after_recovery(event: Event) -> bool:
+        def after_recovery(event: Event) -> None:
             self._go_back(event)
             continue_here()
-            return not run.leads
 
         handlers: dict[str, Callable[[Event], bool | None]] = {}
         if self._key_in_effect():
@@ -104,12 +103,15 @@ class Recovery:
         try:
             with run.handling(**handlers):
                 yield
+            if handlers and not run.leads:  # no event tells it of the survivors' plan
+                run.forget_plan()
+                _ = run.plan
         finally:
             self._stream, self._has_checkpoint, self._keeps_state = None, False, False
 
     def correct_totals(self, done: Event) -> None:
         """Counts each step of the last native fit once."""
-        if self._has_recovered and self._run.leads:
+        if self._has_recovered:
             seconds = time.monotonic() - self._start_s
             done.update(steps=len(self._samples), samples=sum(self._samples), train_s=seconds)
 
@@ -153,7 +155,7 @@ class Recovery:
             run.engine.continue_without(event.lost_processes)
             run.engine.restarts += event.method == "restart"
         text, tensors = run.engine.native.take_user_state()
-        if not run.leads or (self._keeps_state and event.method == "restart"):
+        if self._keeps_state and event.method == "restart":
             return
         self._has_recovered = True
         del self._samples[event.step - self._first_step :]
