@@ -323,7 +323,10 @@ int64_t Session::train(const Dataset& dataset, const SampleOrder& order, int64_t
 
 int64_t Session::train(StreamFeed& feed, const RunPosition& position, int64_t num_steps,
                        const LrSchedule& lr, const Callback& callback, UpdateObserver* observer) {
-  const std::size_t num_readers = ranks_.held_stages().size();
+  std::size_t num_readers = 0;
+  for (const int rank : ranks_.used()) {
+    num_readers += setup_.plan.stages_of_rank(rank).size();
+  }
   // Without a flush, a rank of another process may be a whole pipeline ahead of those here.
   const int64_t steps_ahead = has_flush() ? 2 : 2 * (setup_.plan.workers + 1);
   feed.begin_segment(setup_.balances_samples ? 1 : num_parts(), num_readers, steps_ahead,
@@ -400,7 +403,7 @@ int64_t Session::train_steps(const Feed& feed, StreamFeed* stream, const RunPosi
 // every report.
 int64_t Session::run_segment(const TrainSegment& segment, StepBoard& board) {
   std::atomic<int64_t> own_steps{0};
-  ranks_.run([&](int rank) {
+  ranks_.queue([&](int rank) {
     const int64_t done = ranks_.worker(rank).train(segment);
     if (rank == ranks_.used().front()) {
       own_steps = done;
