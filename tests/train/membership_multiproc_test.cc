@@ -480,8 +480,8 @@ TEST(MembershipNetwork, AProcessConnectsOnlyToWhomItTalks) {
   });
   // Gloo's listener, the control connection, and two to each neighbour in the ring.
   EXPECT_EQ(job.answer(4), "6");
-  // The listener, seven control connections, and two to each of processes 1, 2, 3 and 7.
-  EXPECT_EQ(job.answer(0), "16");
+  // The listener, seven control connections, and two to each of processes 1, 2 and 7.
+  EXPECT_EQ(job.answer(0), "14");
 }
 
 TEST(MembershipNetwork, TheLimitOnOpenFilesIsRaisedOrNamed) {

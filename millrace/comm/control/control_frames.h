@@ -14,7 +14,7 @@
 namespace millrace {
 
 // Process 0 and the processes below this number exchange all tensors through the backend, which is
-// faster and costs two threads for each.
+// faster and costs two threads for each. The wire counts the last process as number 1.
 inline constexpr int kDirectProcesses = 4;
 
 // Whether this frame takes the control connection: notes and failures do, and so do batches and
