@@ -50,7 +50,8 @@ LocalRanks::LocalRanks(const SessionSetup& setup)
     if (is_here(rank)) {
       used_.push_back(rank);
       streams_[static_cast<std::size_t>(rank)] =
-          DeviceStream(compute_device(setup.train.device, world_->device_place(rank)));
+          DeviceStream(compute_device(setup.train.device, world_->device_place(rank)),
+                       kDeviceTimeoutS + setup.timeout_s);  // it may be waiting for a peer
     }
   }
   links_ = stage_links(setup.plan, setup.model->edges());
@@ -61,7 +62,13 @@ LocalRanks::LocalRanks(const SessionSetup& setup)
                         : std::map<int, std::vector<int>>());
 }
 
-LocalRanks::~LocalRanks() = default;
+// Another stream could reuse memory that the last update still reads.
+LocalRanks::~LocalRanks() {
+  try {
+    wait_for_devices();
+  } catch (...) {  // NOLINT(bugprone-empty-catch): nobody reads that update
+  }
+}
 
 void LocalRanks::start(const DataMode& mode) {
   const DataModeTraits traits = mode.traits();
@@ -111,10 +118,12 @@ bool LocalRanks::is_here(int rank) const { return world_->process_of(rank) == wo
 Worker& LocalRanks::worker(int rank) const { return *workers_.at(static_cast<std::size_t>(rank)); }
 
 HeldStage& LocalRanks::held(int stage, int replica, int part) const {
+  wait_for_devices();
   return worker(rank_of(stage, replica, part)).held(stage);
 }
 
 std::vector<HeldStage*> LocalRanks::held_stages() const {
+  wait_for_devices();
   std::vector<HeldStage*> all;
   for (const int rank : used_) {
     for (const int stage : setup_.plan.stages_of_rank(rank)) {
@@ -125,6 +134,34 @@ std::vector<HeldStage*> LocalRanks::held_stages() const {
 }
 
 void LocalRanks::run(const std::function<void(int)>& work) {
+  wait_for_devices();
+  run_on_threads([&](int rank) { on_stream(rank, [&] { work(rank); }); });
+}
+
+void LocalRanks::queue(const std::function<void(int)>& work) {
+  const auto set_queued = [this](bool queued) {
+    const std::lock_guard lock(queued_mutex_);
+    has_queued_work_ = queued;
+  };
+  set_queued(false);
+  run_on_threads([&](int rank) {
+    const DeviceStream& stream = streams_[static_cast<std::size_t>(rank)];
+    stream.queue([&] { work(rank); });
+  });
+  set_queued(true);
+}
+
+void LocalRanks::wait_for_devices() const {
+  const std::lock_guard lock(queued_mutex_);
+  if (std::exchange(has_queued_work_, false)) {
+    for (const int rank : used_) {
+      streams_[static_cast<std::size_t>(rank)].run([] {});
+      worker(rank).recorder().end_device_timing();
+    }
+  }
+}
+
+void LocalRanks::run_on_threads(const std::function<void(int)>& work) {
   team_.run(
       used_,
       [this](const Error& cause) {
@@ -135,7 +172,7 @@ void LocalRanks::run(const std::function<void(int)>& work) {
       },
       [&](int rank) {
         const PooledTensors pooled(pools_tensors_ ? pool_of_rank() : nullptr);
-        on_stream(rank, [&] { work(rank); });
+        work(rank);
       });
 }
 
