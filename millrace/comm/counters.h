@@ -17,7 +17,7 @@ enum class Counter : uint8_t {
   // Of all tensors. A backend's collective counts as one message with the bytes of a ring.
   kTensorBytesSent,
   kTensorBytesReceived,
-  // The part of those in messages from kFirstProcessKind on: state, and the headers of batches.
+  // The part of those in messages from kFirstProcessKind on: state and batches.
   kBulkBytesSent,
   kBulkBytesReceived,
   // Notes and barriers, which are no tensors.
