@@ -11,6 +11,8 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/checkpoint/part_files.h"
+#include "millrace/checkpoint/slice_tables.h"
 #include "millrace/checkpoint/slices.h"
 #include "millrace/model/layer.h"
 
@@ -32,17 +34,21 @@ const StoredTensor& stored_tensor(const SafetensorsFile& file, const std::string
   return *stored;
 }
 
+const StoredTensor& matching_tensor(const SafetensorsFile& file, const TensorEntry& entry) {
+  const StoredTensor& stored = stored_tensor(file, entry.name);
+  if (dtype_name(stored.dtype) != entry.dtype || stored.shape != entry.shape) {
+    throw damaged_checkpoint(
+        file, fmt::format("tensor {}: expected {} [{}], found {} [{}]", entry.name, entry.dtype,
+                          fmt::join(entry.shape, ", "), dtype_name(stored.dtype),
+                          fmt::join(stored.shape, ", ")));
+  }
+  return stored;
+}
+
 void check_contents(const SafetensorsFile& file, const std::vector<TensorEntry>& expected) {
   std::set<std::string> names;
   for (const TensorEntry& entry : expected) {
-    const StoredTensor& stored = stored_tensor(file, entry.name);
-    if (dtype_name(stored.dtype) != entry.dtype || stored.shape != entry.shape) {
-      throw damaged_checkpoint(
-          file, fmt::format("tensor {}: expected {} [{}], found {} [{}]", entry.name, entry.dtype,
-                            fmt::join(entry.shape, ", "), dtype_name(stored.dtype),
-                            fmt::join(stored.shape, ", ")));
-    }
-    names.insert(entry.name);
+    names.insert(matching_tensor(file, entry).name);
   }
   if (names.size() != file.tensors().size()) {
     throw damaged_checkpoint(file, fmt::format("it holds {} tensors, but the manifest names {}",
@@ -84,17 +90,27 @@ CheckpointReader::CheckpointReader(const std::string& path)
   if (manifest_.version == 1) {
     add_replicas_of_version_1();
   }
+  if (manifest_.num_parts > 0) {
+    tables_.emplace((fs::path(path_) / kSliceTablesFile).string());
+  }
   for (const TensorEntry& entry : manifest_.tensors) {
     add(entry, kTensorsFile);
   }
   for (const TensorEntry& entry : manifest_.replica_tensors) {
     add(entry, kReplicaTensorsFile);
   }
-  std::error_code ignored;
-  for (const auto& [file, tensors] : expected_) {
-    if (expected_.size() <= kMostOpenFiles || !fs::exists(fs::path(path_) / file, ignored)) {
+  const std::size_t num_files = expected_.size() + static_cast<std::size_t>(manifest_.num_parts);
+  const auto require = [&](const std::string& file) {
+    std::error_code ignored;
+    if (num_files <= kMostOpenFiles || !fs::exists(fs::path(path_) / file, ignored)) {
       open(file);
     }
+  };
+  for (const auto& [file, tensors] : expected_) {
+    require(file);
+  }
+  for (int process = 0; process < manifest_.num_parts; ++process) {
+    require(part_file_name(process));
   }
 }
 
@@ -134,7 +150,9 @@ SafetensorsFile& CheckpointReader::open(const std::string& file) {
     files_.erase(files_.begin());
   }
   SafetensorsFile opened((fs::path(path_) / file).string());
-  check_contents(opened, expected_.at(file));
+  if (!tables_) {
+    check_contents(opened, expected_.at(file));
+  }
   return files_.emplace(file, std::move(opened)).first->second;
 }
 
@@ -164,7 +182,7 @@ void CheckpointReader::add_replicas_of_version_1() {
 
 void CheckpointReader::add(const TensorEntry& entry, const char* file) {
   std::vector<TensorSlice>& slices = (entries_[entry.name] = entry).slices;
-  if (slices.empty()) {
+  if (slices.empty() && !tables_) {
     slices.push_back(
         {file, entry.name, std::vector<int64_t>(entry.shape.size()), entry.shape, entry.crc32});
   }
@@ -173,11 +191,25 @@ void CheckpointReader::add(const TensorEntry& entry, const char* file) {
   }
 }
 
+std::vector<TensorSlice> CheckpointReader::slices_of(const TensorEntry& entry) {
+  if (!tables_) {
+    return entry.slices;
+  }
+  std::vector<TensorSlice> slices = slices_in_table(
+      tables_->read(stored_tensor(*tables_, entry.name)), entry, manifest_.num_parts);
+  if (slices.empty()) {
+    throw damaged_checkpoint(
+        *tables_, fmt::format("the slices of tensor {} do not match the manifest", entry.name));
+  }
+  return slices;
+}
+
 void CheckpointReader::read_slice(const TensorSlice& slice, const at::Tensor& target) {
   SafetensorsFile& file = open(slice.file);
   const at::Tensor tensor =
       target.is_contiguous() ? target : at::empty(slice.shape, target.options());
-  file.read_into(stored_tensor(file, slice.key), tensor);
+  const TensorEntry expected = entry_of({slice.key, "", tensor});
+  file.read_into(matching_tensor(file, expected), tensor);
   const uint32_t found = crc32_of(tensor.data_ptr(), tensor.nbytes());
   if (found != slice.crc32) {
     throw damaged_checkpoint(file, fmt::format("tensor {}: expected checksum {:08x}, found {:08x}",
@@ -193,8 +225,9 @@ at::Tensor CheckpointReader::read(const std::string& name,
   const auto alias = manifest_.aliases.find(name);
   const TensorEntry& entry = entries_.at(alias == manifest_.aliases.end() ? name : alias->second);
   const std::vector<RangeSlice> wanted = slices_of_ranges(entry.shape, ranges);
+  const std::vector<TensorSlice> slices = slices_of(entry);
   at::Tensor whole = at::empty(entry.shape, dtype_of(entry));
-  for (const TensorSlice& slice : entry.slices) {
+  for (const TensorSlice& slice : slices) {
     if (std::ranges::none_of(
             wanted, [&](const RangeSlice& each) { return slices_overlap(each.slice, slice); })) {
       continue;

@@ -43,6 +43,7 @@ class CheckpointReader {
   static constexpr std::size_t kMostOpenFiles = 128;
 
   // Checks that the files hold the tensors of the manifest, and no others. Reads none of them.
+  // With slice tables, it checks only that the files exist.
   explicit CheckpointReader(const std::string& path);
 
   const CheckpointManifest& manifest() const { return manifest_; }
@@ -59,11 +60,13 @@ class CheckpointReader {
   SafetensorsFile& open(const std::string& file);
   void add_replicas_of_version_1();
   void add(const TensorEntry& entry, const char* file);
+  std::vector<TensorSlice> slices_of(const TensorEntry& entry);
   void read_slice(const TensorSlice& slice, const at::Tensor& target);
 
   std::string path_;
   CheckpointManifest manifest_;
   std::map<std::string, SafetensorsFile> files_;
+  std::optional<SafetensorsFile> tables_;       // see slice_tables.h
   std::map<std::string, TensorEntry> entries_;  // a tensor that is stored whole has one slice here
   std::map<std::string, std::vector<TensorEntry>> expected_;  // by file: its slices, named by key
 };

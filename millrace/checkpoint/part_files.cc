@@ -23,6 +23,10 @@ std::string part_file_name(int process) {
   return fmt::format("tensors-{:05d}.safetensors", process);
 }
 
+int process_of_part_file(const std::string& name) {
+  return std::stoi(name.substr(name.find('-') + 1));
+}
+
 bool is_part_file_name(const std::string& name) {
   return name.starts_with("tensors-") && name.ends_with(".safetensors");
 }

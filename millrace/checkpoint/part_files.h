@@ -11,6 +11,7 @@
 namespace millrace {
 
 std::string part_file_name(int process);  // "tensors-00003.safetensors"
+int process_of_part_file(const std::string& name);
 bool is_part_file_name(const std::string& name);
 
 class PartFiles {

@@ -15,6 +15,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/checkpoint.h"
+#include "millrace/checkpoint/slice_tables.h"
 
 namespace millrace {
 namespace {
@@ -206,6 +207,7 @@ std::string CheckpointWriter::commit(bool finite) {
   {
     const std::lock_guard lock(manifest_mutex_);
     manifest_.finite = finite;
+    move_slices_to_tables(manifest_, aside_ / kSliceTablesFile);
     write_file_atomically(aside_ / kManifestFile, to_json(to_value(manifest_)) + "\n");
     put_in_place(aside_, dir_ / name_);
     in_place_ = true;

@@ -3,7 +3,9 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <functional>
 #include <limits>
+#include <numeric>
 #include <set>
 #include <utility>
 
@@ -22,7 +24,7 @@ std::string nonempty_text(Reader& reader, const char* key) {
   return text;
 }
 
-int64_t checked_elements(const Reader& reader, const std::vector<int64_t>& shape) {
+void check_tensor_shape(const Reader& reader, const std::vector<int64_t>& shape) {
   int64_t elements = 1;
   for (const int64_t size : shape) {
     if (size < 0) {
@@ -32,7 +34,6 @@ int64_t checked_elements(const Reader& reader, const std::vector<int64_t>& shape
       throw reader.error("shape", "the tensor would have more elements than 64 bits can count");
     }
   }
-  return elements;
 }
 
 uint32_t checksum_from(Reader& reader) {
@@ -43,45 +44,27 @@ uint32_t checksum_from(Reader& reader) {
   return static_cast<uint32_t>(crc);
 }
 
-TensorSlice slice_from(Reader& reader, const std::vector<int64_t>& whole) {
+TensorSlice slice_from(Reader& reader) {
   TensorSlice slice{nonempty_text(reader, "file"), nonempty_text(reader, "key"),
                     reader.integers("offsets"), reader.integers("shape"), checksum_from(reader)};
   if (slice.file.find('/') != std::string::npos) {
     throw reader.error("file", "expected a file in the checkpoint's own folder");
   }
+  reader.finish();
+  return slice;
+}
+
+bool is_slice_within(const TensorSlice& slice, const std::vector<int64_t>& whole) {
   bool inside = slice.offsets.size() == whole.size() && slice.shape.size() == whole.size();
   for (std::size_t axis = 0; inside && axis < whole.size(); ++axis) {
     inside = slice.offsets[axis] >= 0 && slice.shape[axis] >= 0 &&
              slice.shape[axis] <= whole[axis] - slice.offsets[axis];
   }
-  if (!inside) {
-    throw reader.error("offsets", "the slice does not lie within its tensor");
-  }
-  reader.finish();
-  return slice;
+  return inside;
 }
 
-std::vector<TensorSlice> slices_from(Reader& reader, const std::vector<int64_t>& whole) {
-  std::vector<Reader> items = reader.objects("slices");
-  if (items.empty() || items.size() > kMaxTensorSlices) {
-    throw reader.error(
-        "slices", fmt::format("expected 1 to {} slices, found {}", kMaxTensorSlices, items.size()));
-  }
-  std::vector<TensorSlice> slices;
-  int64_t uncovered = checked_elements(reader, whole);
-  for (Reader& item : items) {
-    TensorSlice slice = slice_from(item, whole);
-    if (std::ranges::any_of(slices,
-                            [&](const auto& other) { return slices_overlap(slice, other); })) {
-      throw item.error("offsets", "the slice overlaps an earlier one");
-    }
-    uncovered -= checked_elements(item, slice.shape);
-    slices.push_back(std::move(slice));
-  }
-  if (uncovered != 0) {
-    throw reader.error("slices", fmt::format("{} elements are in no slice", uncovered));
-  }
-  return slices;
+int64_t elements_of_block(const std::vector<int64_t>& shape) {
+  return std::accumulate(shape.begin(), shape.end(), int64_t{1}, std::multiplies<>());
 }
 
 // Adds the names to `seen`, which must not have them yet.
@@ -143,6 +126,7 @@ void read_version_2_keys(Reader& reader, std::set<std::string>& names,
     scale.finish();
   }
   manifest.stream_state = reader.text("stream_state", "");
+  manifest.num_parts = reader.has("parts") ? reader.count("parts", 1) : 0;
   if (reader.has("replicas")) {
     Reader replicas = reader.object("replicas");
     replicas.object("layout");  // must be an object
@@ -164,12 +148,37 @@ bool slices_overlap(const TensorSlice& a, const TensorSlice& b) {
   return true;
 }
 
+std::string why_not_covered(const TensorEntry& tensor) {
+  const std::vector<TensorSlice>& slices = tensor.slices;
+  if (slices.empty() || slices.size() > kMaxTensorSlices) {
+    return fmt::format("expected 1 to {} slices, found {}", kMaxTensorSlices, slices.size());
+  }
+  int64_t uncovered = elements_of_block(tensor.shape);
+  for (std::size_t i = 0; i < slices.size(); ++i) {
+    if (!is_slice_within(slices[i], tensor.shape)) {
+      return fmt::format("slice {} does not lie within its tensor", i);
+    }
+    for (std::size_t earlier = 0; earlier < i; ++earlier) {
+      if (slices_overlap(slices[i], slices[earlier])) {
+        return fmt::format("slice {} overlaps slice {}", i, earlier);
+      }
+    }
+    uncovered -= elements_of_block(slices[i].shape);
+  }
+  return uncovered == 0 ? "" : fmt::format("{} elements are in no slice", uncovered);
+}
+
 TensorEntry tensor_entry_from(Reader& reader) {
   TensorEntry tensor{nonempty_text(reader, "name"), reader.text("layer"),
                      nonempty_text(reader, "dtype"), reader.integers("shape")};
-  checked_elements(reader, tensor.shape);
+  check_tensor_shape(reader, tensor.shape);
   if (reader.has("slices")) {
-    tensor.slices = slices_from(reader, tensor.shape);
+    for (Reader& item : reader.objects("slices")) {
+      tensor.slices.push_back(slice_from(item));
+    }
+    if (const std::string problem = why_not_covered(tensor); !problem.empty()) {
+      throw reader.error("slices", problem);
+    }
   } else {
     tensor.crc32 = checksum_from(reader);
   }
@@ -262,6 +271,9 @@ Value to_value(const CheckpointManifest& manifest) {
   }
   if (!manifest.stream_state.empty()) {
     root.set("stream_state", Value::of(manifest.stream_state));
+  }
+  if (manifest.num_parts > 0) {
+    root.set("parts", Value::of(manifest.num_parts));
   }
   if (!manifest.replica_tensors.empty()) {
     Value& replicas = root.set("replicas", Value::map());

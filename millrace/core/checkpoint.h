@@ -33,10 +33,13 @@ struct TensorEntry {
   std::string layer;
   std::string dtype;  // PyTorch's name: "float32", "int64", "bool", ...
   std::vector<int64_t> shape;
-  uint32_t crc32 = 0;                 // of the tensor's bytes, unless it is stored in slices
+  uint32_t crc32 = 0;  // of the tensor's bytes or of its slice table; unused with `slices`
   std::vector<TensorSlice> slices{};  // they cover the tensor exactly; empty: stored whole
   bool operator==(const TensorEntry&) const = default;
 };
+
+// Why the tensor's slices do not cover it exactly; empty if they do.
+std::string why_not_covered(const TensorEntry& tensor);
 
 // What makes a run this run: settings such as "train.lr", and digests such as "data.train".
 struct RunIdentity {
@@ -66,6 +69,8 @@ struct CheckpointManifest {
   // What replicas have of their own, which only a run of this rule and layout can load.
   Value replica_layout{};
   std::vector<TensorEntry> replica_tensors{};
+  // If not 0, all tensors are in slices in so many files, and slice tables list those.
+  int64_t num_parts = 0;
   bool operator==(const CheckpointManifest&) const = default;
 };
 

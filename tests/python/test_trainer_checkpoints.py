@@ -1,12 +1,18 @@
 """Trainer's checkpoints when several processes write them, or a background thread."""
 
 import json
+import zlib
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import save_file
 from torch.nn import functional as F
 from trainer_scripts import BATCHES, adam, callback, trainer_of
 from training import assert_same_weights, mlp, train_eagerly
+
+import millrace
+from millrace._training.checkpoint import Checkpoint
 
 BACKGROUND = {"train": {"checkpoint_in_background": True}, "run_dir": "run"}
 
@@ -39,6 +45,26 @@ def test_a_background_save_of_two_processes_resumes_in_one_with_a_callbacks_chan
     ):
         trainer.fit(BATCHES, epochs=2)
     assert_same_weights(model, expected)
+
+
+def test_python_reads_slice_tables(tmp_path):
+    whole, rows = torch.randn(4, 3), []
+    for process, half in enumerate(whole.chunk(2)):
+        save_file({f"weight@{2 * process},0": half.clone()}, tmp_path / f"tensors-0000{process}.safetensors")
+        rows.append([process, zlib.crc32(half.numpy()), 2 * process, 0, 2, 3])
+    table = torch.tensor(rows)
+    manifest = dict.fromkeys(["step", "epoch", "step_in_epoch", "seed", "batch"], 1) | {
+        "optimizer": "sgd",
+        "parts": 2,
+        "tensors": [{"name": "weight", "shape": [4, 3], "crc32": zlib.crc32(table.numpy())}],
+    }
+    (tmp_path / "manifest.json").write_text(json.dumps(manifest))
+    save_file({"weight": table}, tmp_path / "slices.safetensors")
+    assert torch.equal(Checkpoint(tmp_path).read(with_optimizer=False)["weight"], whole)
+
+    save_file({"weight": table[[0, 0]]}, tmp_path / "slices.safetensors")
+    with pytest.raises(millrace.Error, match="damaged"):
+        Checkpoint(tmp_path).read(with_optimizer=False)
 
 
 def test_on_checkpoint_finds_the_files_and_the_trainer_at_that_step():

@@ -3,17 +3,23 @@
 
 #include <ATen/ops/equal.h>
 #include <ATen/ops/ones.h>
+#include <ATen/ops/randn.h>
 #include <c10/util/accumulate.h>
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <chrono>
 #include <filesystem>
+#include <fstream>
 #include <limits>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
+#include "millrace/model/whole_parameter.h"
 #include "millrace/train/state/copy_budget.h"
 #include "millrace/train/state/state_parts.h"
+#include "tests/base/caught.h"
 #include "tests/comm/joined/joined_testing.h"
 #include "tests/support/torch/checkpoints.h"
 #include "tests/support/torch/tiny.h"
@@ -207,7 +213,6 @@ TEST(StateParts, AThousandReplicasWriteEqualSharesOfAValidManifest) {
   CheckpointManifest manifest;
   manifest.batch = 1;
   manifest.tensors = sliced_entries(shares);
-  EXPECT_TRUE(fits_manifest(manifest.tensors));
   // The parser checks that the slices cover each tensor exactly.
   manifest = manifest_from(parse_json(to_json(to_value(manifest)), "manifest.json"));
   ASSERT_EQ(manifest.tensors.size(), state.size());
@@ -221,7 +226,49 @@ TEST(StateParts, AThousandReplicasWriteEqualSharesOfAValidManifest) {
     // Shares begin at multiples of 16 elements.
     EXPECT_LE(std::abs(elements[part_file_name(process)] - total / kReplicas), 16) << process;
   }
-  EXPECT_FALSE(fits_manifest(std::vector<TensorEntry>(200, manifest.tensors.front())));
+}
+
+// As under ZeRO, every process has a share of every tensor.
+TEST_F(SessionSaveTest, TheSlicesOfAThousandShardsStayOutOfTheManifest) {
+  constexpr int kProcesses = 1024;
+  const at::Tensor whole = at::randn({2000, 13}, at::kFloat);
+  CheckpointWriter writer(dir_, request(1, false).manifest, 1);
+  std::vector<std::vector<StatePiece>> shares;
+  TensorChecksums checksums;
+  for (int process = 0; process < kProcesses; ++process) {
+    std::vector<StatePiece>& own = shares.emplace_back();
+    std::vector<NamedTensor> stored;
+    for (const char* name : {"weight", "weight/m", "weight/v"}) {
+      const StatePiece all{
+          entry_of({name, "layer", whole}), 0, {}, [&] { return whole.flatten(); }};
+      own.push_back(share_of_pieces(std::vector<StatePiece>(1, all), process, kProcesses).at(0));
+      for (const RangeSlice& each : stored_slices(own.back(), process)) {
+        const at::Tensor values = elements_in(own.back().values(), each.source);
+        stored.push_back({each.slice.key, "", values.reshape(each.slice.shape)});
+        checksums[each.slice.key] = crc32_of(values.data_ptr(), values.nbytes());
+      }
+    }
+    EXPECT_LE(most_tensor_slices(own), 3);
+    std::ofstream(writer.hidden_path() + "/" + part_file_name(process))
+        << encode_safetensors(stored);
+  }
+  writer.edit([&](CheckpointManifest& manifest) {
+    manifest.tensors = sliced_entries(shares);
+    for (TensorEntry& entry : manifest.tensors) {
+      for (TensorSlice& slice : entry.slices) {
+        slice.crc32 = checksums.at(slice.key);
+      }
+    }
+  });
+  const std::string path = writer.commit(true);
+  EXPECT_LT(std::filesystem::file_size(path + "/manifest.json"), 2000U);
+  EXPECT_TRUE(at::equal(CheckpointReader(path).read("weight/v"), whole));
+
+  const auto read = [&] { CheckpointReader(path).read("weight"); };
+  writer.edit([](CheckpointManifest& manifest) { ++manifest.tensors.front().shape.front(); });
+  EXPECT_THAT(caught(read).what(), ::testing::HasSubstr("slices.safetensors"));
+  std::filesystem::remove(path + "/" + part_file_name(1000));
+  EXPECT_THAT(caught(read).what(), ::testing::HasSubstr(part_file_name(1000)));
 }
 
 }  // namespace

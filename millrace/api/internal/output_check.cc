@@ -4,6 +4,7 @@
 
 #include "millrace/base/paths.h"
 #include "millrace/checkpoint/part_files.h"
+#include "millrace/checkpoint/slice_tables.h"
 #include "millrace/config/parse.h"
 #include "millrace/report/run_folder.h"
 
@@ -51,7 +52,7 @@ OutputCheck::OutputCheck(const std::filesystem::path& run_dir, RunConfig config,
 // By name, because a checkpoint's folder is also the default place of its export.
 void OutputCheck::add_checkpoint(const std::filesystem::path& folder) {
   for (const char* name : {kManifestFile, kTensorsFile, kReplicaTensorsFile, kUserTensorsFile,
-                           kDataTensorsFile, "replicas.json"}) {
+                           kDataTensorsFile, kSliceTablesFile, "replicas.json"}) {
     inputs_.file(folder / name);
   }
   std::error_code ignored;

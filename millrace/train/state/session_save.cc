@@ -9,6 +9,7 @@
 #include <cmath>
 #include <limits>
 #include <map>
+#include <tuple>
 #include <utility>
 
 #include "millrace/base/clock.h"
@@ -24,7 +25,8 @@
 namespace millrace {
 namespace {
 
-using SaveReceipt = std::pair<bool, TensorChecksums>;  // first: whether the values are finite
+// Whether the values are finite, the pieces, and the checksums of their slices.
+using SaveReceipt = std::tuple<bool, std::string, TensorChecksums>;
 
 constexpr std::chrono::milliseconds kReceiptPollInterval{25};
 constexpr double kLeastReceiptGraceS = 2;
@@ -63,8 +65,7 @@ bool has_finite_values(const at::Tensor& tensor, bool allows_infinity) {
 }
 
 // Tensors without a layer are a replica's own.
-void add_to_manifest(std::vector<TensorEntry> entries, const Model& model,
-                     CheckpointManifest& manifest) {
+void add_to_manifest(std::vector<TensorEntry> entries, CheckpointManifest& manifest) {
   std::set<std::string> shared;
   for (TensorEntry& entry : entries) {
     const bool of_replica = entry.layer.empty();
@@ -73,7 +74,6 @@ void add_to_manifest(std::vector<TensorEntry> entries, const Model& model,
     }
     (of_replica ? manifest.replica_tensors : manifest.tensors).push_back(std::move(entry));
   }
-  manifest.aliases = tied_aliases(model);
   std::erase_if(manifest.aliases, [&shared](const auto& alias) {
     return shared.contains(alias.first) || !shared.contains(alias.second);
   });
@@ -100,6 +100,7 @@ SessionSave::SessionSave(Session& session, const Model& model, const TrainConfig
   parameters_.insert(names.begin(), names.end());
   if (world.leads()) {
     request.manifest.replica_layout = session.replicas().layout();
+    request.manifest.aliases = tied_aliases(model);
     user_tensors_ = request.user_tensors;
     data_tensors_ = model.data_tensors;  // constant, so they need no copy
     attempt([&] { writer_.emplace(request.dir, request.manifest, config.keep_checkpoints); });
@@ -119,11 +120,15 @@ SessionSave::SessionSave(Session& session, const Model& model, const TrainConfig
   for (const NamedTensor& each : replicas.tensors) {
     pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});
   }
-  list_slices(world, model, pieces);
+  if (parts_ &&
+      std::cmp_greater(all_reduce(world, most_tensor_slices(pieces), std::plus<>(), kPatienceS),
+                       kMaxTensorSlices)) {
+    use_single_writer(fmt::format("a tensor could have more than {} slices", kMaxTensorSlices));
+  }
   if (parts_) {
     take_own_part(world, pieces, request);
   } else {
-    take_whole_state(world, model, std::move(pieces), request);
+    take_whole_state(world, std::move(pieces), request);
   }
   if (!in_background_) {
     attempt([this] { finish_files(); });
@@ -159,25 +164,6 @@ void SessionSave::use_single_writer(const std::string& reason) {
   note_ = "process 0 writes checkpoints alone, because " + reason;
 }
 
-void SessionSave::list_slices(World& world, const Model& model,
-                              const std::vector<StatePiece>& pieces) {
-  if (!parts_) {
-    return;
-  }
-  std::vector<std::vector<StatePiece>> by_process;
-  for (const std::string& text : gather(world, describe_pieces(pieces), kPatienceS)) {
-    by_process.push_back(pieces_from(text));
-  }
-  std::vector<TensorEntry> entries = sliced_entries(by_process);
-  if (!broadcast(world, fits_manifest(entries), kPatienceS)) {
-    use_single_writer("a manifest cannot list so many slices");
-  } else if (writer_) {
-    writer_->edit([&](CheckpointManifest& manifest) {
-      add_to_manifest(std::move(entries), model, manifest);
-    });
-  }
-}
-
 void SessionSave::take_own_part(World& world, const std::vector<StatePiece>& pieces,
                                 const SaveRequest& request) {
   std::vector<TensorEntry> own;
@@ -186,6 +172,7 @@ void SessionSave::take_own_part(World& world, const std::vector<StatePiece>& pie
       own.push_back({each.slice.key, piece.whole.layer, piece.whole.dtype, each.slice.shape});
     }
   }
+  own_pieces_ = describe_pieces(pieces);
   choose_background(world, own, request);
   attempt([&] {
     own_part_.emplace(parts_->own().string(), own);
@@ -198,13 +185,13 @@ void SessionSave::take_own_part(World& world, const std::vector<StatePiece>& pie
   });
 }
 
-void SessionSave::take_whole_state(World& world, const Model& model, std::vector<StatePiece> pieces,
+void SessionSave::take_whole_state(World& world, std::vector<StatePiece> pieces,
                                    const SaveRequest& request) {
   StateTransfer transfer(world, std::move(pieces));
   std::vector<TensorEntry> own;
   if (writer_) {
     own = transfer.entries();
-    writer_->edit([&](CheckpointManifest& manifest) { add_to_manifest(own, model, manifest); });
+    writer_->edit([&](CheckpointManifest& manifest) { add_to_manifest(own, manifest); });
   }
   choose_background(world, own, request);
   transfer.run([&world](const std::string& /*name*/) { return world.leads(); },
@@ -278,8 +265,8 @@ void SessionSave::finish_files() {
       }
     }
   }
-  receipt_ =
-      value_bytes::encode(SaveReceipt(finite_, parts_ ? own_part_->finish() : TensorChecksums()));
+  receipt_ = value_bytes::encode(
+      SaveReceipt(finite_, own_pieces_, parts_ ? own_part_->finish() : TensorChecksums()));
 }
 
 void SessionSave::run_in_background() {
@@ -325,19 +312,23 @@ void SessionSave::commit_when_complete(double grace_s) {
 
 void SessionSave::commit(const std::vector<std::string>& receipts) {
   bool finite = true;
+  std::vector<std::vector<StatePiece>> by_process;
   TensorChecksums checksums;
   for (const std::string& bytes : receipts) {
-    auto receipt = value_bytes::decode<SaveReceipt>(bytes);
-    finite = finite && receipt.first;
-    checksums.merge(receipt.second);
+    auto [is_finite, pieces, own_checksums] = value_bytes::decode<SaveReceipt>(bytes);
+    finite = finite && is_finite;
+    if (parts_) {
+      by_process.push_back(pieces_from(pieces));
+      checksums.merge(own_checksums);
+    }
   }
   if (parts_) {
+    std::vector<TensorEntry> entries = sliced_entries(by_process);
+    set_slice_checksums(checksums, entries);
     parts_->check_parts();
     parts_->remove_receipts();
-    writer_->edit([&checksums](CheckpointManifest& manifest) {
-      set_slice_checksums(checksums, manifest.tensors);
-      set_slice_checksums(checksums, manifest.replica_tensors);
-    });
+    writer_->edit(
+        [&](CheckpointManifest& manifest) { add_to_manifest(std::move(entries), manifest); });
   }
   writer_->commit(finite);
   committed_ = true;
@@ -350,9 +341,12 @@ void SessionSave::finish(World& world) {
   }
   world.counters().add(Counter::kCheckpointBytesWritten, bytes_written_);
   throw_any_failure(world);
+  if (broadcast(world, is_committed(), kPatienceS)) {
+    return;
+  }
   const std::vector<std::string> receipts =
       parts_ ? gather(world, receipt_, kPatienceS) : std::vector<std::string>(1, receipt_);
-  if (writer_ && !committed_) {
+  if (writer_) {
     attempt([&] { commit(receipts); });
   }
   throw_any_failure(world);

@@ -65,11 +65,9 @@ class SessionSave {
 
   void find_shared_folder(World& world);
   void use_single_writer(const std::string& reason);
-  void list_slices(World& world, const Model& model, const std::vector<StatePiece>& pieces);
   void take_own_part(World& world, const std::vector<StatePiece>& pieces,
                      const SaveRequest& request);
-  void take_whole_state(World& world, const Model& model, std::vector<StatePiece> pieces,
-                        const SaveRequest& request);
+  void take_whole_state(World& world, std::vector<StatePiece> pieces, const SaveRequest& request);
   void choose_background(World& world, const std::vector<TensorEntry>& own,
                          const SaveRequest& request);
   void take(const TensorEntry& whole, const at::Tensor& values);
@@ -100,7 +98,8 @@ class SessionSave {
   StateDict data_tensors_;
   int64_t bytes_written_ = 0;
   bool finite_ = true;
-  std::string receipt_;  // `finite_` and the checksums of the own part
+  std::string own_pieces_;  // describe_pieces() of the own part
+  std::string receipt_;     // these two, and the checksums of the own part
 
   FailureLog failures_;
   std::atomic<bool> committed_{false};

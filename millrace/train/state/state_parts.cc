@@ -1,15 +1,13 @@
 #include "millrace/train/state/state_parts.h"
 
 #include <c10/util/accumulate.h>
-#include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <map>
 #include <string>
 #include <utility>
 
-#include "millrace/checkpoint/part_files.h"
+#include "millrace/checkpoint/slice_tables.h"
 
 namespace millrace {
 
@@ -40,11 +38,7 @@ std::vector<StatePiece> share_of_pieces(std::vector<StatePiece> pieces, int hold
 std::vector<RangeSlice> stored_slices(const StatePiece& piece, int process) {
   std::vector<RangeSlice> slices = slices_of_ranges(piece.whole.shape, piece.ranges);
   for (RangeSlice& each : slices) {
-    each.slice.file = part_file_name(process);
-    each.slice.key =
-        each.slice.shape == piece.whole.shape
-            ? piece.whole.name
-            : fmt::format("{}@{}", piece.whole.name, fmt::join(each.slice.offsets, ","));
+    name_slice(each.slice, piece.whole, process);
   }
   return slices;
 }
@@ -78,20 +72,15 @@ std::vector<TensorEntry> sliced_entries(const std::vector<std::vector<StatePiece
   return entries;
 }
 
-bool fits_manifest(const std::vector<TensorEntry>& entries) {
-  constexpr std::size_t kMostListBytes = 48 << 20;  // a JSON file may have 64 MiB
-  constexpr std::size_t kSliceTextBytes = 170;      // without its key and axes
-  constexpr std::size_t kAxisTextBytes = 16;
-  std::size_t bytes = 0;
-  for (const TensorEntry& entry : entries) {
-    if (entry.slices.size() > kMaxTensorSlices) {
-      return false;
-    }
-    for (const TensorSlice& slice : entry.slices) {
-      bytes += kSliceTextBytes + slice.key.size() + kAxisTextBytes * slice.shape.size();
-    }
+int64_t most_tensor_slices(const std::vector<StatePiece>& pieces) {
+  std::map<std::string, int64_t> counts;
+  int64_t most = 0;
+  for (const StatePiece& piece : pieces) {
+    int64_t& count = counts[piece.whole.name];
+    count += std::ssize(slices_of_ranges(piece.whole.shape, piece.ranges));
+    most = std::max(most, count);
   }
-  return bytes <= kMostListBytes;
+  return most;
 }
 
 }  // namespace millrace

@@ -13,13 +13,13 @@ namespace millrace {
 std::vector<StatePiece> share_of_pieces(std::vector<StatePiece> pieces, int holder,
                                         int num_holders);
 
-// How `process` stores a piece in its file. A key is unique in the whole checkpoint.
+// How `process` stores a piece in its file.
 std::vector<RangeSlice> stored_slices(const StatePiece& piece, int process);
 
 // The manifest's entries for the pieces of each process, in order and without checksums.
 std::vector<TensorEntry> sliced_entries(const std::vector<std::vector<StatePiece>>& by_process);
 
-// Whether a manifest with so many slices stays within the limits of its readers.
-bool fits_manifest(const std::vector<TensorEntry>& entries);
+// The largest number of slices that these pieces make of one tensor.
+int64_t most_tensor_slices(const std::vector<StatePiece>& pieces);
 
 }  // namespace millrace

@@ -44,6 +44,7 @@ class Checkpoint:
         self.seed = int(manifest["seed"])
         self.batch, self.optimizer = int(manifest["batch"]), str(manifest["optimizer"])
         self._entries = {each["name"]: each for each in manifest["tensors"]}
+        self._has_slice_tables = "parts" in manifest
         text = manifest.get("identity", {}).get("values", {}).get("run.user_text")
         self._state = dict(decode(text, "state of the optimizer")) if text else {}
         self.flags: dict[str, bool] = dict(self._state.get("flags", {}))  # that changed during the run
@@ -71,8 +72,10 @@ class Checkpoint:
 
     def _map(self, with_optimizer: bool) -> dict[str, _Stored]:
         files: dict[Path, dict[str, Tensor]] = {}
+        file = self._folder / "slices.safetensors"
+        tables = _native.map_weights(str(file)) if self._has_slice_tables else None
         stored = {
-            name: self._map_entry(entry, files)
+            name: self._map_entry(entry if tables is None else _with_slices(entry, tables, file), files)
             for name, entry in self._entries.items()
             if with_optimizer or name.rpartition("/")[0] not in self._entries
         }
@@ -108,6 +111,19 @@ def find_checkpoint(run_dir: str, resume: str) -> Checkpoint | None:
         return Checkpoint(Path(path)) if path else None
     except (Error, OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
+
+
+def _with_slices(entry: dict[str, Any], tables: dict[str, Tensor], file: Path) -> dict[str, Any]:
+    """Adds the rows of the entry's slice table, in the manifest's form."""
+    name, axes, slices = entry["name"], len(entry["shape"]), []
+    if name not in tables or _crc32(tables[name]) != entry["crc32"]:
+        raise _damaged(name, file)
+    for process, crc32, *block in tables[name].tolist():
+        offsets, shape = block[:axes], block[axes:]
+        key = name if shape == entry["shape"] else f"{name}@{','.join(map(str, offsets))}"
+        part = f"tensors-{process:05d}.safetensors"
+        slices.append({"file": part, "key": key, "offsets": offsets, "shape": shape, "crc32": crc32})
+    return entry | {"slices": slices}
 
 
 def _damaged(name: str, file: Path) -> Error:
