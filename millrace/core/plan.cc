@@ -108,6 +108,9 @@ MemoryUse memory_from(Reader& reader) {
   memory.stash_bytes = bounded_count(reader, "stash_bytes", 0, kMaxBytes);
   memory.border_bytes = bounded_count(reader, "border_bytes", 0, kMaxBytes);
   memory.workspace_bytes = bounded_count(reader, "workspace_bytes", 0, kMaxBytes);
+  if (reader.has("checkpoint_bytes")) {
+    memory.checkpoint_bytes = bounded_count(reader, "checkpoint_bytes", 0, kMaxBytes);
+  }
   reader.finish();
   return memory;
 }
@@ -522,6 +525,9 @@ Value to_value(const Plan& plan) {
       item.set("stash_bytes", Value::of(use.stash_bytes));
       item.set("border_bytes", Value::of(use.border_bytes));
       item.set("workspace_bytes", Value::of(use.workspace_bytes));
+      if (use.checkpoint_bytes > 0) {
+        item.set("checkpoint_bytes", Value::of(use.checkpoint_bytes));
+      }
       memory.push(std::move(item));
     }
     root.set("memory", std::move(memory));

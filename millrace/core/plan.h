@@ -30,6 +30,9 @@ struct MemoryUse {
   int64_t stash_bytes = 0;   // peak over in-flight microbatches
   int64_t border_bytes = 0;  // activations and gradients waiting at stage borders
   int64_t workspace_bytes = 0;
+  // The copy of a background checkpoint. It is made only where it fits, so total() leaves it out.
+  int64_t checkpoint_bytes = 0;
+  int64_t total_while_saving() const { return total() + checkpoint_bytes; }
   int64_t total() const {
     return weight_bytes + gradient_bytes + optimizer_bytes + stash_bytes + border_bytes +
            workspace_bytes;

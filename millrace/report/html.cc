@@ -254,7 +254,7 @@ std::string memory_words(const Plan& plan, const PlanStage& stage) {
   int64_t most = 0;
   for (int rank : stage.ranks) {
     if (rank >= 0 && static_cast<std::size_t>(rank) < plan.memory.size()) {
-      most = std::max(most, plan.memory[static_cast<std::size_t>(rank)].total());
+      most = std::max(most, plan.memory[static_cast<std::size_t>(rank)].total_while_saving());
     }
   }
   return most == 0 ? "" : ", predicted memory per rank " + format_bytes(static_cast<double>(most));

@@ -183,13 +183,14 @@ std::string describe(const ResolvedRun& job) {
     text += fmt::format("predicted range: {} per step, from the spread of the profile\n\n", range);
   }
   TextTable memory({"memory", "weights", "gradients", "optimizer", "stash", "boundary tensors",
-                    "total", "limit"});
+                    "checkpoint", "total", "limit"});
   for (std::size_t rank = 0; rank < job.plan.memory.size(); ++rank) {
     const MemoryUse& use = job.plan.memory[rank];
     const auto bytes = [](int64_t n) { return format_bytes(static_cast<double>(n)); };
     memory.row({fmt::format("rank {}", rank), bytes(use.weight_bytes), bytes(use.gradient_bytes),
                 bytes(use.optimizer_bytes), bytes(use.stash_bytes), bytes(use.border_bytes),
-                bytes(use.total()), format_bytes(job.cluster.memory_of(static_cast<int>(rank)))});
+                bytes(use.checkpoint_bytes), bytes(use.total_while_saving()),
+                format_bytes(job.cluster.memory_of(static_cast<int>(rank)))});
   }
   text += memory.str();
   for (const std::string& note : job.notes) {

@@ -26,6 +26,7 @@
 #include "millrace/train/prepare/kernel_choice.h"
 #include "millrace/train/prepare/memory_limits.h"
 #include "millrace/train/prepare/model_memory.h"
+#include "millrace/train/state/copy_budget.h"
 #include "millrace/train/step_rule.h"
 
 namespace millrace {
@@ -122,6 +123,7 @@ class Preparation {
       job_.add_important_note(note);
     }
     planning_.add_alternatives();
+    predict_state_copies(job_);
     return std::move(job_);
   }
 

@@ -18,6 +18,7 @@
 #include "millrace/train/internal/planning.h"
 #include "millrace/train/internal/session_checks.h"
 #include "millrace/train/session.h"
+#include "millrace/train/state/copy_budget.h"
 
 namespace millrace {
 namespace {
@@ -137,6 +138,7 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world)
   job.notes.clear();
   job.important_notes.clear();
   planning.plan();
+  predict_state_copies(job);
   job.plan.kernels = before.plan.kernels;
   job.plan.backend_collectives = before.plan.backend_collectives;
   // The learning rate follows the replicas that the run began with.

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # No process holds the whole model. For an mlp of 605 MB with gradients and Adam's state, each
 # process's peak resident memory is at most that of the same command at width 8 plus 1.3 times its
-# prediction, and the prediction is at most 0.4 of the whole. Arguments: the layouts; default: all.
+# prediction, and the prediction is at most 0.4 of the whole. A periodic save may add its predicted
+# copy. Arguments: the layouts; default: all.
 set -uo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 whole_bytes=$(((16 * 1536 + 16 * 1536 * 1536 + 1536 * 10 + 17 * 1536 + 10) * 4 * 4))
@@ -43,6 +44,7 @@ measure() {
   write_config "$run.toml" "$1" "$2"
   peaks "$run.train" 4 train "$run.toml" --run-dir "$run" --set train.epochs=1
   peaks "$run.resume" 4 train "$run.toml" --resume "$run" --set train.epochs=2
+  peaks "$run.periodic" 4 train "$run.toml" --resume "$run" --set train.epochs=4
   peaks "$run.eval" 1 eval "$run"
   peaks "$run.export" 1 export "$run" --max-shard-bytes 50000000
 }
@@ -51,20 +53,23 @@ measure() {
 for layout in "$@"; do
   measure "$layout" 8
   measure "$layout" 1536
-  read -ra predicted < <(python3 -c 'import json, sys
-print(*(sum(rank.values()) for rank in json.load(sys.stdin)["memory"]))' \
-    < "$work/$layout-1536/plan.json")
+  { read -ra predicted && read -ra copied; } < <(python3 -c 'import json, sys
+ranks = json.load(sys.stdin)["memory"]
+copied = [rank.pop("checkpoint_bytes", 0) for rank in ranks]
+print(*(sum(rank.values()) for rank in ranks))
+print(*copied)' < "$work/$layout-1536/plan.json")
   ((${#predicted[@]} == 4)) || complain "$layout: no prediction for four ranks"
-  for phase in train resume eval export; do
+  for phase in train resume periodic eval export; do
     read -ra small < "$work/$layout-8.$phase"
     read -ra large < "$work/$layout-1536.$phase"
     for process in "${!large[@]}"; do
       bytes=${predicted[process]}
+      [[ $phase == periodic ]] && bytes=$((bytes + copied[process]))
       figures="$layout, $phase, process $process: $((large[process] / 1000000)) MB; at width 8"
       figures+=" $((small[process] / 1000000)) MB; predicted $((bytes / 1000000)) MB"
       echo "$figures"
       ((10 * (large[process] - small[process]) <= 13 * bytes)) || complain "above the bound: $figures"
-      ((10 * bytes <= 4 * whole_bytes)) || complain "above 0.4 of the whole: $figures"
+      ((10 * predicted[process] <= 4 * whole_bytes)) || complain "above 0.4 of the whole: $figures"
     done
   done
   rm -rf "$work/$layout-1536"

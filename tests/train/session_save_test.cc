@@ -198,6 +198,24 @@ TEST_F(SessionSaveTest, ACopyMustBeWorthItAndFitBesideThePlan) {
   });
 }
 
+TEST(StateCopies, ThePlanCountsThemOnlyIfTheyFit) {
+  ResolvedRun run;
+  run.profile.layers.emplace_back().name = "layer";
+  run.profile.layers.back().parameter_bytes = 100'000'000;
+  run.simulated_as.optimizer_buffers = 2;
+  run.plan.stages.push_back({{"layer"}, {0, 1}});
+  run.plan.memory.assign(2, MemoryUse{.weight_bytes = 400'000'000});
+  const auto predicted = [&run](double limit_bytes) {
+    run.cluster.memory_bytes = limit_bytes;
+    predict_state_copies(run);
+    return run.plan.memory.back().total_while_saving();
+  };
+  EXPECT_EQ(predicted(1e9), 550'000'000);
+  EXPECT_EQ(predicted(6e8), 400'000'000);
+  run.config.train.checkpoint_in_background = false;
+  EXPECT_EQ(predicted(1e9), 400'000'000);
+}
+
 TEST(StateParts, AThousandReplicasWriteEqualSharesOfAValidManifest) {
   constexpr int kReplicas = 1024;
   std::vector<StatePiece> state;

@@ -14,4 +14,8 @@ namespace millrace {
 // checkpoint is not worth it.
 bool should_copy_state(const ResolvedRun& run, World& world, int64_t bytes);
 
+// Adds the copies to run.plan.memory, if the run is on the CPU and is expected to make them. It
+// assumes that a stage's ranks divide its state, as equal replicas do in a shared folder.
+void predict_state_copies(ResolvedRun& run);
+
 }  // namespace millrace
