@@ -102,6 +102,12 @@ const std::string& load_torch_cuda() {
   return problem;
 }
 
+void load_torch_for(const std::string& device) {
+  if (device.starts_with("cuda")) {
+    load_torch_cuda();
+  }
+}
+
 std::string why_no_gpu() {
   if (const std::string& problem = load_torch_cuda(); !problem.empty()) {
     return problem + "; use `cpu`, or install a CUDA build of PyTorch";
@@ -113,8 +119,7 @@ std::string why_no_gpu() {
         driver.problem);
   }
   return fmt::format(
-      "PyTorch cannot use the GPU, whose driver supports CUDA {}; use `cpu`, or update the driver. "
-      "A program that uses libtorch before Millrace needs a build with -DMILLRACE_CUDA=ON",
+      "PyTorch cannot use the GPU, whose driver supports CUDA {}; use `cpu`, or update the driver",
       driver.version);
 }
 

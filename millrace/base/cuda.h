@@ -25,6 +25,8 @@ const CudaDriver& cuda_driver();
 // Loads the libtorch_cuda beside this process's libtorch, once. Returns why it cannot, or nothing.
 // libtorch looks for CUDA only once, so this must precede autograd and process groups.
 const std::string& load_torch_cuda();
+// The same if train.device needs it. compute_device() reports a failure.
+void load_torch_for(const std::string& device);
 
 // Why libtorch has no GPU, and what to do about it.
 std::string why_no_gpu();

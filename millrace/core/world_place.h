@@ -35,6 +35,8 @@ struct WorldPlace {
   std::string secret{};
   double join_timeout_s = 0;  // for all processes to start; parallel.timeout_s if that is longer
   int listener_fd = -1;  // in process 0: a borrowed non-blocking socket that listens at store_port
+  // With "gloo": use NCCL too if every process turns out to have a GPU of its own.
+  bool prefers_nccl = false;
 };
 
 // Which ranks a process hosts: blocks as even as possible, in order, the larger ones first (10

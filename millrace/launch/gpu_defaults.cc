@@ -6,22 +6,18 @@
 #include <optional>
 
 #include "millrace/base/cuda.h"
-#include "millrace/base/file.h"
 #include "millrace/config/process_workers.h"
-#include "millrace/launch/hosts.h"
+#include "millrace/launch/restart.h"
 
 namespace millrace {
 namespace {
 
-// All hosts must choose alike, so only a world on one host may judge by its GPUs. Slurm and
-// Kubernetes may also show each process nothing but its own.
-bool is_on_one_torchrun_host(const WorldPlace& place, const GetVariable& get) {
-  const char* local = get("LOCAL_WORLD_SIZE");
-  return local != nullptr && std::to_string(place.num_processes) == local;
-}
+// Tells the processes of our launcher that its "gloo" is only the default.
+constexpr const char* kPrefersNcclVariable = "MILLRACE_PREFERS_NCCL";
 
-bool allows_nccl(const ParallelConfig& parallel) {
-  return !parallel.replicates() && parallel.link_delay_s == 0;
+bool allows_nccl(const RunConfig& config) {
+  return config.train.device == "cuda" && !config.emulate && !config.parallel.replicates() &&
+         config.parallel.link_delay_s == 0;
 }
 
 }  // namespace
@@ -34,30 +30,30 @@ int count_nccl_gpus(const RunConfig& config) {
 
 LaunchOptions with_gpu_defaults(LaunchOptions options, const RunConfig& config, int num_gpus,
                                 const GetVariable& get) {
+  const bool may_choose = options.backend.empty() && allows_nccl(config);
+  if (!options.hosts.empty()) {
+    if (may_choose) {
+      options.env.push_back(std::string(kPrefersNcclVariable) + "=1");
+    }
+    return options;
+  }
   if (num_gpus == 0 || get(kJobVariable) != nullptr) {  // our launcher has chosen already
     return options;
   }
-  const std::optional<int> workers = stated_workers(config.parallel);
   const WorldPlace place = find_world({.engine = options.backend}, get);
-  int processes = place.num_processes;
-  bool has_enough_gpus = true;
-  if (processes > 1) {
-    has_enough_gpus = processes <= num_gpus || !is_on_one_torchrun_host(place, get);
-  } else if (!options.hosts.empty()) {
-    processes = options.processes.value_or(
-        total_slots(parse_hosts(read_file(options.hosts), options.hosts)));
-  } else {
-    // Batch norm needs two samples per replica.
-    const int wanted =
-        workers.value_or(static_cast<int>(std::min<int64_t>(num_gpus, config.train.batch / 2)));
-    if (!options.processes && place.started_by.empty() && wanted > 1 && wanted <= num_gpus) {
-      options.processes = wanted;
-    }
-    processes = options.processes.value_or(1);
-    has_enough_gpus = processes <= num_gpus;
+  if (place.num_processes > 1) {
+    return options;
   }
-  if (options.backend.empty() && place.engine != "mpi" && allows_nccl(config.parallel) &&
-      processes > 1 && has_enough_gpus && workers.value_or(processes) == processes) {
+  const std::optional<int> workers = stated_workers(config.parallel);
+  // Batch norm needs two samples per replica.
+  const int wanted =
+      workers.value_or(static_cast<int>(std::min<int64_t>(num_gpus, config.train.batch / 2)));
+  if (!options.processes && place.started_by.empty() && wanted > 1 && wanted <= num_gpus) {
+    options.processes = wanted;
+  }
+  const int processes = options.processes.value_or(1);
+  if (may_choose && processes > 1 && processes <= num_gpus &&
+      workers.value_or(processes) == processes) {
     options.backend = "nccl";
   }
   return options;
@@ -67,12 +63,20 @@ LaunchOptions with_gpu_defaults(const LaunchOptions& options, const RunConfig& c
   return with_gpu_defaults(options, config, count_nccl_gpus(config), std::getenv);
 }
 
+WorldPlace find_run_world(const std::string& backend, const RunConfig& config,
+                          const GetVariable& get) {
+  WorldPlace place = find_world({.engine = backend}, get);
+  const bool is_default = backend.empty() && place.engine == "gloo" &&
+                          (get(kJobVariable) == nullptr || get(kPrefersNcclVariable) != nullptr);
+  const bool regroups =
+      config.parallel.min_workers && restarts_without_launcher(place, config.parallel) > 0;
+  place.prefers_nccl = is_default && allows_nccl(config) && !regroups;
+  return place;
+}
+
 WorldPlace find_run_world(const std::string& backend, const RunConfig& config) {
-  if (config.train.device.starts_with("cuda")) {
-    load_torch_cuda();  // compute_device() reports a failure
-  }
-  const LaunchOptions options = with_gpu_defaults({.processes = 1, .backend = backend}, config);
-  return find_world({.engine = options.backend}, std::getenv);
+  load_torch_for(config.train.device);
+  return find_run_world(backend, config, std::getenv);
 }
 
 }  // namespace millrace

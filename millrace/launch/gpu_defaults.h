@@ -14,13 +14,17 @@ namespace millrace {
 // loads no driver, and without the NCCL module.
 int count_nccl_gpus(const RunConfig& config);
 
-// Fills in the processes and the backend where `options` and the launcher in use leave them open.
+// Fills in the processes and the backend of a launch on this host. Processes on several hosts, or
+// of another launcher, choose the backend when they meet (comm/nccl_vote.h).
 LaunchOptions with_gpu_defaults(LaunchOptions options, const RunConfig& config, int num_gpus,
                                 const GetVariable& get);
 // For this host and this process's environment.
 LaunchOptions with_gpu_defaults(const LaunchOptions& options, const RunConfig& config);
 
-// find_world() with the default backend. Also loads CUDA if the run needs it (base/cuda.h).
+// find_world(), with WorldPlace::prefers_nccl.
+WorldPlace find_run_world(const std::string& backend, const RunConfig& config,
+                          const GetVariable& get);
+// For this process's environment. Also loads CUDA if the run needs it (base/cuda.h).
 WorldPlace find_run_world(const std::string& backend, const RunConfig& config);
 
 }  // namespace millrace

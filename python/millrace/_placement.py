@@ -8,7 +8,7 @@ from . import _native
 from ._config import Config, Table
 from ._devices import device_of
 
-_GLOO_KEYS = ("chain_replication_steps", "global_replication_steps", "link_delay_s")
+_GLOO_KEYS = ("chain_replication_steps", "global_replication_steps", "link_delay_s", "min_workers")
 
 
 def place_trainer(
@@ -30,7 +30,7 @@ def place_trainer(
         if own.type == torch._C._get_privateuse1_backend_name():
             config.train.setdefault("device", "privateuseone")
         config.train.setdefault("device", own.type if workers > 1 else str(own))
-    if config.train.get("device") != "cuda":
+    if config.train.get("device") != "cuda" or launched > 1:
         return config.train, processes or 1, backend
     is_stated = workers > 1 or config.parallel.keys() & {"workers", "stages", "replicas"}
     if any(map(config.parallel.get, _GLOO_KEYS)):

@@ -20,13 +20,20 @@ class GpuDefaults : public ::testing::Test {
     config_.parallel.workers = workers;
   }
 
+  GetVariable environment() const {
+    return [this](const char* name) -> const char* {
+      const auto found = variables_.find(name);
+      return found == variables_.end() ? nullptr : found->second.c_str();
+    };
+  }
+
+  bool prefers_nccl(const std::string& backend = "") const {
+    return find_run_world(backend, config_, environment()).prefers_nccl;
+  }
+
   // The processes to start, and the backend.
   std::string choice(int gpus, const LaunchOptions& given = {}) const {
-    const LaunchOptions options =
-        with_gpu_defaults(given, config_, gpus, [this](const char* name) -> const char* {
-          const auto found = variables_.find(name);
-          return found == variables_.end() ? nullptr : found->second.c_str();
-        });
+    const LaunchOptions options = with_gpu_defaults(given, config_, gpus, environment());
     return std::to_string(options.processes.value_or(1)) + " " + options.backend;
   }
 
@@ -59,13 +66,34 @@ TEST_F(GpuDefaults, RunsThatNcclRejectsDoNotGetIt) {
   EXPECT_EQ(choice(4), "4 ");
 }
 
-TEST_F(GpuDefaults, UnderALauncherOnlyTheBackendIsChosen) {
-  variables_ = {
-      {"RANK", "0"}, {"WORLD_SIZE", "2"}, {"MASTER_ADDR", "localhost"}, {"MASTER_PORT", "4000"}};
-  EXPECT_EQ(choice(1), "1 nccl");
-  variables_["LOCAL_WORLD_SIZE"] = "2";
+TEST_F(GpuDefaults, SlurmsProcessesChooseWhenTheyMeet) {
+  variables_ = {{"SLURM_PROCID", "0"},
+                {"SLURM_NTASKS", "2"},
+                {"SLURM_JOB_ID", "7"},
+                {"MASTER_ADDR", "localhost"}};
   EXPECT_EQ(choice(1), "1 ");
-  EXPECT_EQ(choice(8), "1 nccl");
+  EXPECT_EQ(choice(8), "1 ");
+  EXPECT_TRUE(prefers_nccl());
+  EXPECT_FALSE(prefers_nccl("gloo"));
+  config_.parallel.max_restarts = 1;
+  config_.parallel.min_workers = 1;
+  EXPECT_FALSE(prefers_nccl()) << "survivors regroup only on Gloo";
+}
+
+TEST_F(GpuDefaults, ProcessesOnSeveralHostsChooseWhenTheyMeet) {
+  const auto launch = [this](const char* backend) {
+    return with_gpu_defaults({.backend = backend, .hosts = "hosts"}, config_, 0, environment());
+  };
+  EXPECT_TRUE(launch("gloo").env.empty());
+  const std::string passed = launch("").env.at(0);
+  variables_ = {{kProcessVariable, "0"},
+                {kProcessesVariable, "2"},
+                {kEngineVariable, "gloo"},
+                {kJobVariable, "job"},
+                {kStoreVariable, "localhost:4000"}};
+  EXPECT_FALSE(prefers_nccl());
+  variables_.emplace(passed.substr(0, passed.find('=')), "1");
+  EXPECT_TRUE(prefers_nccl());
 }
 
 TEST_F(GpuDefaults, OtherDevicesHaveNone) {
