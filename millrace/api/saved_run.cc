@@ -12,6 +12,7 @@
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/api/trainer.h"
+#include "millrace/base/cuda.h"
 #include "millrace/base/heap.h"
 #include "millrace/checkpoint/resume.h"
 #include "millrace/config/parse.h"
@@ -93,6 +94,7 @@ struct SavedRun {
         dir(run_dir_of(path)) {
     update_catalog();
     config = stored_config(dir);
+    load_torch_for(config.train.device);
     inherit_data_options(checkpoint.manifest, config);
     if (std::filesystem::exists(dir / kModelFolder)) {
       workload.model = read_model_folder(dir / kModelFolder, config.train.kernels);

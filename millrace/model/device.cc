@@ -47,7 +47,11 @@ at::Device compute_device(const std::string& name, int place) {
     return device;
   }
   if (device.is_cuda()) {
-    load_torch_cuda();
+    if (load_torch_cuda().empty() && !at::detail::getCUDAHooks().isBuilt()) {
+      refuse(name,
+             "this program used libtorch before CUDA was loaded; use `cpu`, or build Millrace with "
+             "-DMILLRACE_CUDA=ON");
+    }
     if (count_devices(at::kCUDA) == 0) {
       refuse(name, why_no_gpu());
     }

@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "millrace/base/counted.h"
+#include "millrace/base/cuda.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
@@ -129,6 +130,7 @@ int run_profile(const ProfileArgs& args, Output& output) {
         .in_file(args.run.config)
         .at_key("emulate.profile");
   }
+  load_torch_for(config.train.device);
   Workload workload = load_workload(config);
   settle_config(config, workload);
   apply_step_rule(config.train, workload.model);
