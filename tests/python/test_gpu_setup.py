@@ -11,6 +11,7 @@ import torch
 
 import millrace
 from millrace import _native
+from millrace._training import pinned_weights
 
 HERE = Path(__file__).resolve().parent
 RUN = HERE.parents[1] / "examples" / "fashion_mnist.toml"
@@ -32,6 +33,24 @@ def test_cuda_loads_on_demand_and_only_the_gpu_is_missing(device):
     assert ("libtorch_cuda.so" in ran.stderr) == (device == "cuda")
     assert ("no GPU is visible" in ran.stderr) == (device == "cuda")
     assert ran.returncode == (2 if device == "cuda" else 0)
+
+
+@needs_cuda_build
+@pytest.mark.parametrize("command", ["profile", "verify"])
+def test_other_commands_load_cuda_in_time(command):
+    settings = ["--set=train.device=cuda", "--set=data.name=synthetic"]
+    ran = python("-m", "millrace", command, RUN, *settings, CUDA_VISIBLE_DEVICES="")
+    assert "no GPU is visible" in ran.stderr
+
+
+@needs_cuda_build
+def test_a_stored_run_loads_cuda_in_time(tmp_path):
+    run = tmp_path / "run"
+    overrides = {"data.name": "synthetic", "train.max_steps": 1, "parallel.workers": 1}
+    millrace.train(RUN, overrides=overrides, run_dir=run)
+    text = (run / "config.toml").read_text().replace('device = "cpu"\n', "")
+    (run / "config.toml").write_text(text.replace("[train]\n", '[train]\ndevice = "cuda"\n'))
+    assert "no GPU is visible" in python("-m", "millrace", "eval", run, CUDA_VISIBLE_DEVICES="").stderr
 
 
 @needs_cuda_build
@@ -77,6 +96,26 @@ def test_tf32_is_off_only_while_verifying():
 def test_modules_and_batches_on_a_device():
     ran = python(HERE / "modules_on_device.py")
     assert ran.returncode == 0, ran.stderr
+
+
+def test_pinned_weights_keep_their_values_layout_and_views(monkeypatch):
+    def pinned_bytes(size, device):
+        return torch.frombuffer(bytearray(size), dtype=torch.uint8)
+
+    def is_pinned(layer):
+        return not layer.weight.untyped_storage().resizable()
+
+    monkeypatch.setattr(pinned_weights, "_is_on_gpu", lambda tensor: True)
+    monkeypatch.setattr(pinned_weights, "_pinned_bytes", pinned_bytes)
+    alone, viewed = (torch.nn.Conv2d(64, 64, 3).to(memory_format=torch.channels_last) for _ in range(2))
+    expected, view = 2 * alone.weight.detach(), viewed.weight.detach()
+    weights = pinned_weights.PinnedWeights()
+    weights.move(torch.nn.Sequential(alone, viewed))
+    assert is_pinned(alone) and view.data_ptr() == viewed.weight.data_ptr()
+    alone.weight.detach().mul_(2)
+    weights.restore()
+    assert not is_pinned(alone)
+    torch.testing.assert_close(alone.weight.detach(), expected, rtol=0, atol=0, check_stride=True)
 
 
 def test_the_self_test_reports_a_timing():

@@ -37,7 +37,11 @@ def has_other_views(tensor: Tensor) -> bool:
 
 def move_to_file(parameters: Iterable[Tensor]) -> None:
     """Leaves those whose memory something else refers to, and all if the file cannot be written."""
-    moved = [each for each in parameters if type(each) is torch.nn.Parameter and _owns_large_storage(each)]
+    moved = [
+        each
+        for each in parameters
+        if type(each) is torch.nn.Parameter and is_dense(each) and owns_large_storage(each)
+    ]
     pages = (-(-each.nbytes // mmap.PAGESIZE) for each in moved)
     *offsets, total = itertools.accumulate((count * mmap.PAGESIZE for count in pages), initial=0)
     if total < _LEAST_TOTAL_BYTES:
@@ -62,13 +66,13 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
 def page_out(tensor: Tensor) -> None:
     """For a mapped tensor, also one that ``from_pretrained`` has mapped. Never changes a value."""
     storage = tensor.untyped_storage()
-    if tensor.nbytes >= _LEAST_TENSOR_BYTES and not storage.resizable():
+    if tensor.is_cpu and tensor.nbytes >= _LEAST_TENSOR_BYTES and not storage.resizable():
         skipped = tensor.data_ptr() % mmap.PAGESIZE
         _madvise(tensor.data_ptr() - skipped, tensor.nbytes + skipped, _MADV_PAGEOUT)
 
 
-def _owns_large_storage(tensor: Tensor) -> bool:
-    if not is_dense(tensor) or tensor.nbytes < _LEAST_TENSOR_BYTES or has_other_views(tensor):
+def owns_large_storage(tensor: Tensor) -> bool:
+    if tensor.nbytes < _LEAST_TENSOR_BYTES or has_other_views(tensor):
         return False
     storage = tensor.untyped_storage()
     return storage.resizable() and not storage.is_shared() and storage.nbytes() == tensor.nbytes
