@@ -6,6 +6,7 @@ import faulthandler
 import functools
 import os
 import statistics
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -122,7 +123,7 @@ def _check_trainer(device: torch.device, processes: int = 1) -> str:
     return f"a transformer and a CNN differ from eager PyTorch by at most {max(differences):.2g}"
 
 
-def _check_parallelize(device: torch.device) -> str:
+def _check_parallelize(device: torch.device, rows: slice = slice(None)) -> str:
     differences: list[float] = []
     model, batch = _transformer(device)
     with _compared(model, batch, differences):
@@ -131,9 +132,40 @@ def _check_parallelize(device: torch.device) -> str:
         )
         optimizer = _sgd(model)
         for _ in range(_STEPS):
-            _step(model, optimizer, batch)
+            _step(model, optimizer, (batch[0][rows], batch[1][rows]))
         release(model)
     return f"a transformer differs from eager PyTorch by {differences[0]:.2g}"
+
+
+def _check_module_memory(device: torch.device) -> str:
+    model, batch = _transformer(device)
+    weight = max(model.parameters(), key=Tensor.numel)
+
+    def is_in_gpu_memory() -> bool:
+        segments = torch.cuda.memory_snapshot()  # type: ignore[no-untyped-call, unused-ignore]
+        return any(0 <= weight.data_ptr() - each["address"] < each["total_size"] for each in segments)
+
+    with _trainer(model, _sgd(model)) as trainer:
+        trainer.step(batch)
+        if is_in_gpu_memory():
+            raise MemoryError("the module's weights take GPU memory beside the trainer's copy")
+    if not is_in_gpu_memory():
+        raise MemoryError("the module's weights have not returned to the GPU")
+    return "a module's weights leave the GPU's memory while a trainer is open"
+
+
+def _check_torchrun(device: torch.device) -> str:
+    """Starts itself in two processes, which each pass half of the batch."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
+        launcher = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+        script = ["millrace._self_test", "parallelize-torchrun", device.type]
+        if subprocess.run([sys.executable, "-m", *launcher, "-m", *script], stdout=sys.stderr).returncode:
+            raise RuntimeError("a process under torchrun has failed")
+        return "two processes average their gradients"
+    rank = int(os.environ["LOCAL_RANK"])
+    if device.type == "cuda":
+        torch.cuda.set_device(rank)
+    return _check_parallelize(device, slice(rank, None, 2))
 
 
 def _check_speed(device: torch.device) -> str:
@@ -165,6 +197,8 @@ _CHECKS: dict[str, Callable[[torch.device], str]] = {
     "converted": _check_trainer,
     "converted-processes": functools.partial(_check_trainer, processes=2),
     "parallelize": _check_parallelize,
+    "parallelize-torchrun": _check_torchrun,
+    "module-memory": _check_module_memory,
     "speed": _check_speed,
 }
 

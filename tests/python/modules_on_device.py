@@ -58,6 +58,22 @@ def check_trainer(live):
     assert_same(ours.model.parameters(), theirs.model.parameters())
 
 
+class Branching(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x if x.sum() > 0 else -x)
+
+
+def check_fallback():
+    ours, theirs = sides()
+    for side in (ours, theirs):
+        side.model = Branching(*side.model)
+    with millrace.Trainer(ours.model, ours.optimizer, loss=LOSS, verbose=False) as trainer:
+        for batch in (ours.batch, theirs.batch):  # also one on the host
+            trainer.step(batch)
+            theirs.step()
+    assert_same(ours.model.parameters(), theirs.model.parameters())
+
+
 def check_parallelize():
     ours, theirs = sides()
     millrace.parallelize(ours.model, **OPTIONS)
@@ -82,6 +98,7 @@ if __name__ == "__main__":
     torch.backends.cuda.matmul.allow_tf32 = True
     check_trainer(live=False)
     check_trainer(live=True)
+    check_fallback()
     check_parallelize()
     check_timing_against_python()
     assert torch.backends.cuda.matmul.allow_tf32 and torch.backends.cudnn.allow_tf32

@@ -41,19 +41,24 @@ std::string run_python_check(const char* name, const std::string& device) {
   return finding;
 }
 
-SelfTestCheck python_check(const char* name, int processes = 1) {
+SelfTestCheck python_check(const char* name, int processes = 1, bool needs_device = false) {
   return {.name = name,
           .run = [name](const std::string& device,
                         World* /*world*/) { return run_python_check(name, device); },
           .processes = processes,
+          .needs_device = needs_device,
           .needs_python = true};
 }
 
 }  // namespace
 
 std::vector<SelfTestCheck> python_checks() {
-  return {python_check("converted"), python_check("converted-processes", 2),
-          python_check("parallelize"), python_check("speed")};
+  return {python_check("converted"),
+          python_check("converted-processes", 2),
+          python_check("parallelize"),
+          python_check("parallelize-torchrun", 2),
+          python_check("module-memory", 1, /*needs_device=*/true),
+          python_check("speed")};
 }
 
 bool has_python_package() { return std::getenv(kInterpreterVariable) != nullptr; }
