@@ -12,6 +12,7 @@
 #include "millrace/comm/c10d/nccl_backend.h"
 #include "millrace/comm/joined/delayed_wire.h"
 #include "millrace/comm/mpi/mpi_wire.h"
+#include "millrace/comm/nccl_vote.h"
 
 namespace millrace {
 namespace {
@@ -20,7 +21,8 @@ namespace {
 MakeDeviceBackend device_backend_of(const WorldPlace& place,
                                     const std::shared_ptr<ControlPlane>& control,
                                     const JoinedOptions& options) {
-  if (place.engine != "nccl") {
+  if (place.engine != "nccl" &&
+      !agree_on_nccl(place, control, options.num_ranks, options.timeout_s)) {
     return nullptr;
   }
   if (options.num_ranks != place.num_processes) {
@@ -83,7 +85,7 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
   if (std::ranges::count(built_engines(), place.engine) == 0) {
     throw Error(ErrorCode::kUnsupported,
                 fmt::format("this build has no backend `{}`; use gloo or mpi, or for nccl build "
-                            "with a CUDA build of PyTorch",
+                            "with a CUDA build of PyTorch and -DMILLRACE_CUDA=ON",
                             place.engine));
   }
   if (place.engine == "nccl" && !load_torch_cuda().empty()) {

@@ -35,6 +35,7 @@ from .fallback import Fallback
 from .graphs import Graphs
 from .model_changes import describe_modes, read_flags, set_flags
 from .model_link import ModelLink
+from .pinned_weights import PinnedWeights
 from .placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
 from .recovery import Recovery
 from .run_state import RunState
@@ -92,6 +93,7 @@ class Run:
         self._plan: Plan | None = None
         self._active = False  # the workers hold the weights
         self._warned: set[str] = set()
+        self._pinned = PinnedWeights()
         self._pid = os.getpid()
         self.listener.user_text, self.listener.user_tensors = self.state.text, self.state.tensors
         self.listener.on_update = self._update
@@ -157,6 +159,8 @@ class Run:
             self.eager.initialize(batch)
         elif graphs := self._convert(batch):
             self.updates.optimizer.adopt(graphs.trained)
+            if not (self.live or self.updates.optimizer.why_not_native()):
+                self._pinned.move(self.model)
             self.engine.start(*self._describe(graphs))
             self._use(graphs)
             return
@@ -388,6 +392,7 @@ class Run:
             if self.attached is not None:
                 self.attached.close()
             self.engine.close()
+            self._pinned.restore()
 
     def drop(self) -> None:
         """Closes the run of a trainer that is no longer referenced."""
@@ -425,6 +430,7 @@ class Run:
                 self.settings, placeholder_manifest(self.model, {}), placeholder_batch()
             )
             _ = self.plan
+        self._pinned.restore()
         if self._active:
             self.live = True
         return self.attached
@@ -560,6 +566,7 @@ class Run:
         except Error as error:
             error.message = f"{said}: {error.message}"
             raise
+        self._pinned.restore()
         self.live = True
         self.link.make_live()
         self.updates.in_python = True
