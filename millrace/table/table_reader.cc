@@ -67,7 +67,7 @@ std::vector<std::string> start_notes(const TableReader& reader, const std::vecto
   if (start.data > first + 1) {
     notes.push_back(
         warning_at(path, rows[first + 1].line,
-                   fmt::format("skipped {} below the header, taken for units: {}",
+                   fmt::format("skipped {} without numbers below the header: {}",
                                counted(static_cast<int64_t>(start.data - first - 1), "row"),
                                text_of(first + 1))));
   }

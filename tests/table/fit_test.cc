@@ -110,11 +110,11 @@ TEST(FitTable, SkippedRowsAndDoubtfulColumnsAreReported) {
   const std::vector<std::array<std::string, 2>> cases = {
       {"1,a\n2,b\n", "t.csv:1: no header"},
       {"Trees\nx,y\n1,a\n2,b\n", "t.csv:1: skipped 1 title row"},
-      {"x,y\ncm,\n1,a\n2,b\n", "warning: t.csv:2: skipped 1 row below the header"},
+      {"x,y\ncm,\n1,a\n2,b\n", "warning: t.csv:2: skipped 1 row without numbers below the header"},
       {"x,y\n1,a\nx,y\n2,b\n3,a\n4,b\n", "t.csv:3: skipped 1 row with a comment or a copy"},
       {"x,y\n1,a\n2,NA\n3,b\n4,\n", "warning: t.csv:3: skipped 2 rows whose label"},
       {"x,y\n1,a\n,\n2,b\n", "t.csv:3: skipped 1 row of empty cells"},
-      {"x,y\n-,\n1,a\n2,b\n", "taken for units"},
+      {"x,y\n-,\n1,a\n2,b\n", "skipped 1 row without numbers below the header"},
       {"Target,1.5,a\nLidl,2,a\nAldi,3,b\n", "set data.header = false"},
       {",1940,1950\n1,5,0\n2,7,1\n3,5,1\n", "is read as a header"},
       {"class,x,y\nu,1,0.5\nv,1,1.5\n", "`class` is taken as the label"},
