@@ -1,4 +1,4 @@
-"""Two network namespaces, joined by a rate-limited veth pair. Needs root, ip and tc."""
+"""Network namespaces, joined by rate-limited veth pairs. Needs root, ip and tc."""
 
 import contextlib
 import os
@@ -6,31 +6,51 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-ADDRESSES = ["10.77.0.1", "10.77.0.2"]
+ADDRESSES = [f"10.77.0.{host}" for host in range(1, 255)]
 DEVICE = "link0"
+SKIPPED = 77  # the exit status without the right to make namespaces
 
 
 def command(text: str) -> None:
     subprocess.run(text.split(), check=True, timeout=30)
 
 
+def _throttle(space: str, device: str, rate: str) -> None:
+    command(f"ip -n {space} link set {device} gso_max_size 16384 up")
+    command(f"tc -n {space} qdisc add dev {device} root tbf rate {rate} burst 32kb latency 50ms")
+
+
+def _connect_to_switch(spaces: list[str], switch: str, rate: str) -> None:
+    command(f"ip -n {switch} link add bridge0 up type bridge")
+    for host, space in enumerate(spaces):
+        command(f"ip link add {DEVICE} netns {space} type veth peer name port{host} netns {switch}")
+        command(f"ip -n {switch} link set port{host} master bridge0")
+        _throttle(switch, f"port{host}", rate)
+
+
 @contextlib.contextmanager
-def linked_namespaces(rate: str) -> Iterator[list[str]]:
-    """The same link as that of two_hosts.sh, which explains its settings."""
-    spaces = [f"millrace-bench-{os.getpid()}-{side}" for side in "ab"]
+def linked_namespaces(rate: str, hosts: int = 2) -> Iterator[list[str]]:
+    """Each host sends and receives at `rate`; more than two share a switch. See two_hosts.sh for the link."""
     with contextlib.ExitStack() as stack:
-        for space in spaces:
+
+        def add_namespace(name: object) -> str:
+            space = f"millrace-bench-{os.getpid()}-{name}"
             try:
                 command(f"ip netns add {space}")
             except (OSError, subprocess.CalledProcessError):
                 print("skipped: cannot make network namespaces", file=sys.stderr)
-                sys.exit(77)
+                sys.exit(SKIPPED)
             stack.callback(command, f"ip netns del {space}")
-        command(f"ip link add {DEVICE} netns {spaces[0]} type veth peer name {DEVICE} netns {spaces[1]}")
-        for space, address in zip(spaces, ADDRESSES, strict=True):
-            command(f"ip -n {space} addr add {address}/24 dev {DEVICE}")
+            return space
+
+        spaces = [add_namespace(host) for host in range(hosts)]
+        if hosts == 2:
+            command(f"ip link add {DEVICE} netns {spaces[0]} type veth peer name {DEVICE} netns {spaces[1]}")
+        else:
+            _connect_to_switch(spaces, add_namespace("switch"), rate)
+        for host, space in enumerate(spaces):
+            command(f"ip -n {space} addr add {ADDRESSES[host]}/24 dev {DEVICE}")
             command(f"ip -n {space} link set lo up")
-            command(f"ip -n {space} link set {DEVICE} gso_max_size 16384 up")
+            _throttle(space, DEVICE, rate)
             command(f"ip -n {space} route replace 10.77.0.0/24 dev {DEVICE} congctl reno")
-            command(f"tc -n {space} qdisc add dev {DEVICE} root tbf rate {rate} burst 32kb latency 50ms")
         yield spaces

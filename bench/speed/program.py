@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -26,18 +27,24 @@ class Millrace:
     def log(self) -> Path:
         return self.folder / "last.log"
 
-    def output(self, arguments: Sequence[str]) -> str:
-        """What a command prints to stdout. It runs in ROOT, because the examples name files from there."""
+    def output(self, arguments: Sequence[str], spaces: Sequence[str] = ()) -> str:
+        """What a command prints to stdout. It runs in ROOT, because the examples name files from there.
+
+        With network namespaces, it runs as one process in each, and the output is that of process 0.
+        """
         file = self.folder / "last.out"
 
-        def job(_: Channel) -> None:
+        def job(rank: int, command: list[str], variables: dict[str, str], _: Channel) -> None:
             os.chdir(ROOT)
-            os.environ["MILLRACE_CACHE"] = str(self.folder / "cache")
-            os.dup2(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644), 1)
-            os.execv(self.program, [self.program, *arguments])
+            os.environ.update(variables)
+            if rank == 0:
+                os.dup2(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644), 1)
+            os.execvp(command[0], command)
 
+        launches = self._launches(arguments, len(spaces) or 1, spaces)
+        jobs = [partial(job, rank, *launch) for rank, launch in enumerate(launches)]
         try:
-            with Processes([job], self.log, self.timeout_s) as process:
+            with Processes(jobs, self.log, self.timeout_s) as process:
                 process.wait()
         except RunError as error:
             raise RunError(f"millrace {arguments[0]}: {self._reason(file)}; {error}") from None
@@ -56,16 +63,23 @@ class Millrace:
         """One job per process, each in its network namespace if there are any. They write scratch/run."""
         config = scratch / "run.json"
         config.write_text(json.dumps(tables))
-        command = [self.program, "train", str(config), "--json", "--verbose", f"--run-dir={scratch / 'run'}"]
+        arguments = ["train", str(config), "--json", "--verbose", f"--run-dir={scratch / 'run'}"]
+        return [partial(_execute, *launch) for launch in self._launches(arguments, processes, spaces)]
+
+    def _launches(
+        self, arguments: Sequence[str], processes: int, spaces: Sequence[str]
+    ) -> list[tuple[list[str], dict[str, str]]]:
+        """Each process's command and environment variables."""
+        command = [self.program, *arguments]
         shared = {"MILLRACE_CACHE": str(self.folder / "cache")}
         if processes == 1:
-            return [partial(_execute, command, shared)]
+            return [(command, shared)]
         shared |= {"WORLD_SIZE": str(processes), "MASTER_PORT": str(_free_port())}
+        shared["MILLRACE_SECRET"] = secrets.token_hex(32)
         shared["MASTER_ADDR"] = ADDRESSES[0] if spaces else "127.0.0.1"
         shared["GLOO_SOCKET_IFNAME"] = DEVICE if spaces else "lo"
         return [
-            partial(
-                _execute,
+            (
                 ["ip", "netns", "exec", spaces[rank], *command] if spaces else command,
                 shared | {"RANK": str(rank), "LOCAL_RANK": "0" if spaces else str(rank)},
             )
