@@ -65,6 +65,9 @@ PlanStage stage_from(Reader& reader, int index, Places& places) {
     }
     stage.ranks.push_back(static_cast<int>(rank));
   }
+  if (reader.raw("split_parts") != nullptr) {
+    stage.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
+  }
   reader.finish();
   return stage;
 }
@@ -286,16 +289,58 @@ void read_layer_splits(Reader& reader, Plan& plan) {
   }
 }
 
+void check_stage_degrees(Reader& reader, const Plan& plan) {
+  if (!plan.has_mixed_degrees()) {
+    return;
+  }
+  int largest = 1;
+  int64_t num_places = 0;
+  for (const PlanStage& stage : plan.stages) {
+    largest = std::max(largest, plan.parts_of(stage));
+    num_places += std::ssize(stage.ranks);
+  }
+  if (largest != plan.split_parts) {
+    throw reader.error("split_parts",
+                       fmt::format("expected the largest degree of a stage, {}, found {}", largest,
+                                   plan.split_parts));
+  }
+  if (num_places != plan.num_used_ranks()) {
+    throw reader.error("stages",
+                       "with different tensor-parallel degrees, a rank can hold only one stage; "
+                       "give every stage its own ranks");
+  }
+  if (!plan.layer_splits.empty()) {
+    throw reader.error("layer_splits",
+                       "needs one tensor-parallel degree; remove split_parts from the stages");
+  }
+}
+
+std::string describe_degrees(const Plan& plan) {
+  if (!plan.has_mixed_degrees()) {
+    return plan.split_parts > 1 ? fmt::format(", tensor-parallel degree {}", plan.split_parts) : "";
+  }
+  std::vector<std::string> degrees;
+  for (const PlanStage& stage : plan.stages) {
+    degrees.push_back(std::to_string(plan.parts_of(stage)));
+  }
+  return ", tensor-parallel degrees " + join(degrees, ", ");
+}
+
 }  // namespace
 
 int Plan::num_used_ranks() const { return static_cast<int>(used_ranks(*this).size()); }
 
 int Plan::max_replicas() const {
-  std::size_t most = 0;
+  int most = 0;
   for (const PlanStage& stage : stages) {
-    most = std::max(most, stage.ranks.size());
+    most = std::max(most, replicas_of(stage));
   }
-  return static_cast<int>(most) / split_parts;
+  return most;
+}
+
+bool Plan::has_mixed_degrees() const {
+  return std::ranges::any_of(
+      stages, [this](const PlanStage& stage) { return parts_of(stage) != split_parts; });
 }
 
 const char* to_string(UpdateRule update) { return update == UpdateRule::kRound ? "round" : "step"; }
@@ -412,15 +457,20 @@ Plan plan_from(const Document& document) {
   Places places;
   for (Reader& item : reader.objects("stages")) {
     plan.stages.push_back(stage_from(item, plan.num_stages(), places));
-    if (plan.stages.back().ranks.size() % static_cast<std::size_t>(plan.split_parts) != 0) {
+    PlanStage& stage = plan.stages.back();
+    if (stage.split_parts == plan.split_parts) {
+      stage.split_parts = 0;
+    }
+    if (std::ssize(stage.ranks) % plan.parts_of(stage) != 0) {
       throw item.error("ranks", fmt::format("expected a multiple of split_parts = {}, found {}",
-                                            plan.split_parts, plan.stages.back().ranks.size()));
+                                            plan.parts_of(stage), stage.ranks.size()));
     }
   }
   if (plan.stages.empty()) {
     throw reader.error("stages", "expected at least one stage, found none");
   }
   read_layer_splits(reader, plan);
+  check_stage_degrees(reader, plan);
   const int64_t highest = places.stage_of_rank.rbegin()->first;
   plan.workers = static_cast<int>(bounded_count(reader, "workers", 1, kRankLimit, highest + 1));
   if (highest >= plan.workers) {
@@ -503,6 +553,9 @@ Value to_value(const Plan& plan) {
     for (const int rank : stage.ranks) {
       ranks.push(Value::of(rank));
     }
+    if (stage.split_parts > 0) {
+      item.set("split_parts", Value::of(stage.split_parts));
+    }
     stages.push(std::move(item));
   }
   root.set("stages", std::move(stages));
@@ -579,8 +632,7 @@ std::string describe(const Plan& plan) {
     }
     parts.push_back(layers + " -> " + describe_ranks(stage.ranks));
   }
-  return join(parts, " | ") +
-         (plan.split_parts > 1 ? fmt::format(", tensor-parallel degree {}", plan.split_parts) : "");
+  return join(parts, " | ") + describe_degrees(plan);
 }
 
 }  // namespace millrace

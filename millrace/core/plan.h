@@ -19,6 +19,7 @@ namespace millrace {
 struct PlanStage {
   std::vector<std::string> layers;  // names, in model order
   std::vector<int> ranks;           // that hold this stage; world ranks
+  int split_parts = 0;              // its tensor-parallel degree if below the plan's; else 0
   bool operator==(const PlanStage&) const = default;
 };
 
@@ -88,7 +89,8 @@ struct Plan {
   Recompute recompute = Recompute::kNothing;
   Shard shard = Shard::kNothing;
   // Ranks that hold a part each of every layer that can be split, for each replica of a stage. A
-  // stage's ranks then come replica by replica, the parts of one beside one another.
+  // stage's ranks then come replica by replica, the parts of one beside one another. Some
+  // stages may have a lower degree; see parts_of().
   int split_parts = 1;
   // If not empty, these layers are divided as listed, and all others are replicated.
   LayerSplits layer_splits{};
@@ -116,6 +118,15 @@ struct Plan {
   int num_used_ranks() const;
   // Of the stage that has most; the parts of a split layer are one replica.
   int max_replicas() const;
+  // The tensor-parallel degree of a stage.
+  int parts_of(const PlanStage& stage) const {
+    return stage.split_parts > 0 ? stage.split_parts : split_parts;
+  }
+  int parts_of(int stage) const { return parts_of(stages.at(static_cast<std::size_t>(stage))); }
+  int replicas_of(const PlanStage& stage) const {
+    return static_cast<int>(stage.ranks.size()) / parts_of(stage);
+  }
+  bool has_mixed_degrees() const;
   // Stages that a rank holds, ascending; none for an idle one.
   std::vector<int> stages_of_rank(int rank) const;
   bool operator==(const Plan&) const = default;

@@ -79,7 +79,8 @@ struct LoweredSchedule {
   // end: 1 with a flush, else the least common multiple of the stages' replicas.
   int64_t round_steps = 1;
   Shard shard = Shard::kNothing;
-  int split_parts = 1;  // as the plan's
+  int split_parts = 1;             // as the plan's
+  std::vector<int> stage_parts{};  // each stage's degree, if they differ
   HaloMode halo = HaloMode::kNothing;
   std::vector<ScheduleOperation> operations{};
   // If not, SEND_B is an acknowledgement without tensors, and its RECV_B follows the backward.
@@ -87,6 +88,9 @@ struct LoweredSchedule {
 
   // The replica that the rank holds, or holds a part of; -1 when it does not hold the stage.
   int replica_of(int rank, int stage) const;
+  int parts_of(int stage) const {
+    return stage_parts.empty() ? split_parts : stage_parts.at(static_cast<std::size_t>(stage));
+  }
 };
 
 }  // namespace millrace

@@ -48,6 +48,19 @@ Fingerprint border_fingerprint(const TensorSpec& spec, int64_t samples) {
   return fingerprint;
 }
 
+// Each receiver gets a tensor of its own, because it may write to it.
+std::vector<PostedSend> routed_sends(const std::vector<PostedSend>& sends,
+                                     const std::vector<int>& receivers) {
+  std::vector<PostedSend> routed;
+  for (const int receiver : receivers) {
+    for (const PostedSend& each : sends) {
+      const bool copies = receiver != receivers.front() && each.tensor.defined();
+      routed.push_back({receiver, each.tag, copies ? each.tensor.clone() : each.tensor});
+    }
+  }
+  return routed;
+}
+
 }  // namespace
 
 StageBorders::StageBorders(const Model& model, const Stage& stage,
@@ -111,6 +124,9 @@ const Codec* Neighbours::codec_of(const Action& action, const Border& border) co
 
 Transfer Neighbours::transmit(std::vector<PostedSend> sends,
                               const std::vector<PostedReceive>* group) {
+  if (!sends.empty() && routes_.contains(sends.front().to)) {
+    sends = routed_sends(sends, routes_.at(sends.front().to));
+  }
   if (group != nullptr) {
     return communicator_.post(std::move(sends), *group);
   }

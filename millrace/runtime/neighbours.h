@@ -7,6 +7,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "millrace/collective/boundary_codec.h"
@@ -15,6 +16,7 @@
 #include "millrace/model/model.h"
 #include "millrace/model/stage.h"
 #include "millrace/runtime/recorder.h"
+#include "millrace/schedule/split.h"
 
 namespace millrace {
 
@@ -54,6 +56,8 @@ class Neighbours {
   Neighbours(const Stage& stage, const StageBorders& borders, Communicator& communicator,
              Recorder* recorder, const LinkCodecs* codecs = nullptr);
 
+  void set_routes(SendRoutes routes) { routes_ = std::move(routes); }
+
   // SEND_F: takes outputs of the stage, by its outputs(). SEND_B: input gradients, by its inputs().
   // A tensor that no later send needs is moved out.
   // With `group`, the tensors are posted together with these receives (Communicator::post()).
@@ -83,6 +87,7 @@ class Neighbours {
   Communicator& communicator_;
   Recorder* recorder_;
   const LinkCodecs* codecs_;
+  SendRoutes routes_;
 };
 
 }  // namespace millrace

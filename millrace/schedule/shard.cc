@@ -129,7 +129,7 @@ int64_t meetings_of(const ActionList& list, int stage) {
 bool is_sharded(const LoweredSchedule& lowered, int stage) {
   return lowered.shard != Shard::kNothing &&
          lowered.stage_ranks.at(static_cast<std::size_t>(stage)).size() >
-             static_cast<std::size_t>(lowered.split_parts);
+             static_cast<std::size_t>(lowered.parts_of(stage));
 }
 
 void shard_lists(LoweredSchedule& lowered, Shard shard) {

@@ -17,16 +17,17 @@ Plan plan_of_part(const Plan& plan, int part) {
   own.layer_splits.clear();
   for (std::size_t stage = 0; stage < plan.stages.size(); ++stage) {
     const std::vector<int>& all = plan.stages[stage].ranks;
-    const auto parts = static_cast<std::size_t>(plan.split_parts);
+    const auto parts = static_cast<std::size_t>(plan.parts_of(plan.stages[stage]));
     if (all.size() % parts != 0) {
       throw Error(ErrorCode::kInvalidArgument,
                   fmt::format("plan: stage {} has {}, which is not a multiple of the "
                               "tensor-parallel degree {}; change its ranks or split_parts",
                               stage, counted(std::ssize(all), "rank"), parts));
     }
+    own.stages[stage].split_parts = 0;
     std::vector<int>& ranks = own.stages[stage].ranks;
     ranks.clear();
-    for (auto i = static_cast<std::size_t>(part); i < all.size(); i += parts) {
+    for (auto i = static_cast<std::size_t>(part) % parts; i < all.size(); i += parts) {
       ranks.push_back(all[i]);
     }
   }
@@ -91,8 +92,8 @@ LoweredSchedule split_lists(LoweredSchedule lowered, const Plan& plan) {
   for (std::size_t rank = 0; rank < lowered.ranks.size(); ++rank) {
     for (std::size_t part = 1; part < ranks.size(); ++part) {
       const int other = ranks[part][rank];
-      if (other < 0) {
-        continue;
+      if (other < 0 || std::cmp_equal(other, rank)) {
+        break;  // not a first part, or its stage has no more parts
       }
       ActionList& list = lowered.ranks[static_cast<std::size_t>(other)];
       list = lowered.ranks[rank];
@@ -107,7 +108,37 @@ LoweredSchedule split_lists(LoweredSchedule lowered, const Plan& plan) {
   for (std::size_t stage = 0; stage < lowered.stage_ranks.size(); ++stage) {
     lowered.stage_ranks[stage] = plan.stages[stage].ranks;
   }
+  if (plan.has_mixed_degrees()) {
+    for (const PlanStage& stage : plan.stages) {
+      lowered.stage_parts.push_back(plan.parts_of(stage));
+    }
+  }
   return lowered;
+}
+
+SendRoutes send_routes(const LoweredSchedule& lowered, int rank) {
+  SendRoutes routes;
+  if (lowered.stage_parts.empty()) {
+    return routes;
+  }
+  for (const Action& action : lowered.ranks.at(rank)) {
+    if (!is_send(action.kind) || routes.contains(action.peer)) {
+      continue;
+    }
+    const int degree = lowered.parts_of(action.stage);
+    const int peer_degree = lowered.parts_of(action.peer_stage);
+    if (degree == peer_degree) {
+      continue;
+    }
+    const std::vector<int>& senders = lowered.stage_ranks[action.stage];
+    const auto place = static_cast<int>(std::ranges::find(senders, rank) - senders.begin());
+    const int first = lowered.replica_of(action.peer, action.peer_stage) * peer_degree;
+    std::vector<int>& receivers = routes[action.peer];
+    for (int part = place % degree; part < peer_degree; part += degree) {
+      receivers.push_back(lowered.stage_ranks[action.peer_stage][first + part]);
+    }
+  }
+  return routes;
 }
 
 }  // namespace millrace

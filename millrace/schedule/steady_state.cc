@@ -15,7 +15,7 @@ namespace {
 int64_t steps_of_period(const Schedule& schedule, const Plan& plan) {
   int64_t microbatches = std::lcm(schedule.period_microbatches, schedule.num_microbatches);
   for (const PlanStage& stage : plan.stages) {
-    microbatches = std::lcm(microbatches, std::ssize(stage.ranks) / plan.split_parts);
+    microbatches = std::lcm(microbatches, std::ssize(stage.ranks) / plan.parts_of(stage));
   }
   return std::max<int64_t>(1, microbatches / schedule.num_microbatches);
 }

@@ -146,7 +146,8 @@ class TransferRounds {
 }  // namespace
 
 TransferOrder order_transfers(const LoweredSchedule& lowered) {
-  if (lowered.num_stages == 1 || !lowered.flush || lowered.halo != HaloMode::kNothing) {
+  if (lowered.num_stages == 1 || !lowered.flush || lowered.halo != HaloMode::kNothing ||
+      !lowered.stage_parts.empty()) {
     return {};
   }
   return TransferRounds(lowered).play();
@@ -157,7 +158,8 @@ bool has_fixed_order(const Plan& plan, const Schedule& schedule) {
   // safe only in equal pipelines with one stage per rank.
   const bool orders_buckets = schedule.num_ranks == schedule.num_stages * plan.max_replicas();
   return schedule.flush && plan.rule == "bsp" && plan.layer_splits.empty() &&
-         plan.graph.method == GraphMethod::kNoGraph && (plan.bucket_bytes == 0 || orders_buckets);
+         !plan.has_mixed_degrees() && plan.graph.method == GraphMethod::kNoGraph &&
+         (plan.bucket_bytes == 0 || orders_buckets);
 }
 
 }  // namespace millrace

@@ -25,7 +25,8 @@ struct TransferGroup {
 using TransferOrder = std::vector<std::vector<TransferGroup>>;  // by rank, in posting order
 
 // Every SEND and RECV is in one group. The result is empty, and messages are matched by tag, if the
-// schedule has one stage, has no flush, exchanges halos, or deadlocks even when no send blocks.
+// schedule has one stage, has no flush, exchanges halos, mixes tensor-parallel degrees, or
+// deadlocks even when no send blocks.
 TransferOrder order_transfers(const LoweredSchedule& lowered);
 
 // Whether that order covers all tensors that the plan's ranks exchange in training, apart from the

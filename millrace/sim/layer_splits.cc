@@ -107,6 +107,9 @@ class TileCosts {
 }  // namespace
 
 Profile profile_of_part(const Profile& profile, const Plan& plan, const Cluster& cluster) {
+  if (plan.has_mixed_degrees()) {
+    return profile_of_mixed_degrees(profile, plan, cluster);
+  }
   if (plan.layer_splits.empty()) {
     return profile_of_part(profile, plan.split_parts, cluster);
   }

@@ -331,7 +331,7 @@ double simulated_actions(const Plan& plan) {
   }
   int64_t round = 1;
   for (const PlanStage& stage : plan.stages) {
-    round = std::min(std::lcm(round, std::ssize(stage.ranks) / plan.split_parts), kMostSteps);
+    round = std::min(std::lcm(round, std::ssize(stage.ranks) / plan.parts_of(stage)), kMostSteps);
   }
   // Replicas that are dealt to take whole minibatches in turn.
   const int64_t parts = builtin.deals ? plan.microbatches : schedule_config(plan).num_parts();

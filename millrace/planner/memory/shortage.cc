@@ -56,7 +56,7 @@ std::string advice_on_workers(const PlanRequest& request, const std::vector<Plan
 std::string memory_settings(const Plan& plan) {
   std::vector<std::size_t> replicas;
   for (const PlanStage& stage : plan.stages) {
-    replicas.push_back(stage.ranks.size() / static_cast<std::size_t>(plan.split_parts));
+    replicas.push_back(static_cast<std::size_t>(plan.replicas_of(stage)));
   }
   const bool equal = std::ranges::count(replicas, replicas.front()) == std::ssize(replicas);
   return fmt::format(

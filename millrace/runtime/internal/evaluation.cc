@@ -25,6 +25,7 @@ Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, c
   }
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
     Lane& own = lanes_.try_emplace(held->index, worker, *held, model).first->second;
+    own.neighbours.set_routes(send_routes(lowered, worker.communicator_->rank()));
     if (held->halo != nullptr) {
       own.halo = held->halo->for_evaluation(feed);
     }
@@ -32,7 +33,7 @@ Worker::Evaluation::Evaluation(Worker& worker, const LoweredSchedule& lowered, c
       held->sharded->begin_segment(/*layerwise=*/true);
       const int64_t replicas =
           std::ssize(lowered.stage_ranks[static_cast<std::size_t>(held->index)]) /
-          lowered.split_parts;
+          lowered.parts_of(held->index);
       own.passes_left = (lowered.microbatches_per_step + replicas - 1) / replicas;
     }
   }

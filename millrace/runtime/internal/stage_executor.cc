@@ -20,7 +20,7 @@ StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStr
       recompute_(context.setup().recompute),
       backward_follows_(context.flushes() &&
                         backward_follows_forward(context.actions(), held.index)),
-      neighbours_(neighbours),
+      neighbours_(std::move(neighbours)),
       batch_norm_(std::move(batch_norm)),
       before_backward_(std::move(before_backward)),
       slots_(flight_window(context.actions())),

@@ -36,9 +36,10 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
         *worker.communicator_,
         synchronizes ? worker.setup_.stage_replicas.at(held->index) : std::vector<int>(),
         held->index, held->batch_norm_rounds.get());
-    internal::StageExecutor executor(*held, context_, *update,
-                                     Neighbours(held->stage, held->borders, *worker.communicator_,
-                                                &worker.recorder_, &worker.setup_.link_codecs),
+    Neighbours neighbours(held->stage, held->borders, *worker.communicator_, &worker.recorder_,
+                          &worker.setup_.link_codecs);
+    neighbours.set_routes(send_routes(segment.schedule->lowered, worker.communicator_->rank()));
+    internal::StageExecutor executor(*held, context_, *update, std::move(neighbours),
                                      std::move(batch_norm), [this] { measure_stash(); });
     WeightCasts casts(
         [versions = &held->versions](const at::Tensor& tensor) { return versions->holds(tensor); });

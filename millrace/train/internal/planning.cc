@@ -127,11 +127,13 @@ void Planning::adopt_choices() {
   config.microbatches = plan.microbatches;
   config.recompute = plan.recompute;
   config.shard = plan.shard;
-  if (is_open("split") && plan.split_parts > 1) {
+  config.free.clear();
+  if (is_open("split") && plan.has_mixed_degrees()) {
+    config.free.emplace_back("split");  // no key states a degree per stage
+  } else if (is_open("split") && plan.split_parts > 1) {
     config.split = "tensor";
     config.split_parts = plan.split_parts;
   }
-  config.free.clear();
 }
 
 void Planning::check() {
@@ -189,6 +191,7 @@ void Planning::check() {
 void Planning::adopt_plan_file() {
   Plan& plan = job_.plan;
   check_plan(plan, job_.model().layer_names(), job_.model().edges(), parallel().plan);
+  check_mixed_degrees(job_.model(), plan);
   if (plan.workers > parallel().workers) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("the plan is for {}, but [parallel] workers = {}",
@@ -341,7 +344,7 @@ void Planning::plan() {
   share_cores();
   plan_buckets(job_, world_, keeps_plan_ || parallel().plan_is_file());
   predict_range();
-  if (job_.plan.split_parts > 1) {
+  if (job_.plan.split_parts > 1 && !job_.plan.has_mixed_degrees()) {
     job_.notes.push_back(split_note());
   }
   note_operations(job_);
@@ -512,7 +515,7 @@ void Planning::fix_run(PlanRequest& request) const {
 // Stages and, of what the file leaves free, schedule, rule, microbatches, recompute and shard.
 void Planning::choose_run(PlanRequest& request) {
   request.refuses = [this](const Plan& part) {
-    const Plan plan = split_plan(part, num_parts(job_));
+    const Plan plan = num_parts(job_) > 1 ? split_plan(part, num_parts(job_)) : part;
     const std::optional<std::string> reason =
         is_open("rule") ? why_rule_is_unverifiable(plan, parallel().codec) : std::nullopt;
     return reason ? reason : why_not(plan);
@@ -550,6 +553,7 @@ std::optional<std::string> Planning::why_not(const Plan& plan) const {
   }
   try {
     check_constraints(features_of(plan));
+    check_mixed_degrees(job_.model(), plan);
     const ScheduleConfig shape = schedule_config(plan);
     if (parallel().chunks && std::max(shape.chunks, 1) != *parallel().chunks) {
       return "another number of chunks";

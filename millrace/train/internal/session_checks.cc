@@ -10,6 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/model/stage.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/train/session/setup.h"
 
@@ -52,6 +53,34 @@ void check_backward_weights(const Model& model, const std::vector<std::vector<in
               .at_action(to_string(action));
         }
       }
+    }
+  }
+}
+
+void check_mixed_degrees(const Model& model, const Plan& plan) {
+  if (!plan.has_mixed_degrees()) {
+    return;
+  }
+  std::map<std::pair<int, int>, TensorSpec> sent;  // by producer and output
+  int index = 0;
+  for (const std::vector<int>& layers : stage_layers(plan, model)) {
+    if (const std::string tie = tie_across(model, layers); !tie.empty()) {
+      throw Error(
+          ErrorCode::kUnsupported,
+          tie + "; put them in one stage, or give all stages the same tensor-parallel degree");
+    }
+    const Stage stage(model, layers, StagePart{.parts = plan.parts_of(index++)});
+    for (const Border& input : stage.inputs()) {
+      if (input.producer != kModelInput && sent.at({input.producer, input.output}) != input.spec) {
+        throw Error(
+            ErrorCode::kUnsupported,
+            fmt::format("the tensor-parallel degree changes after layer \"{}\", whose output is "
+                        "sharded; end the stage with its attention or feed-forward block",
+                        model.layers[input.producer]->name()));
+      }
+    }
+    for (const Border& output : stage.outputs()) {
+      sent[{output.producer, output.output}] = output.spec;
     }
   }
 }

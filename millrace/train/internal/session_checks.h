@@ -17,6 +17,10 @@ namespace millrace::internal {
 void check_backward_weights(const Model& model, const std::vector<std::vector<int>>& stages,
                             const LoweredSchedule& lowered);
 
+// A plan with different tensor-parallel degrees that changes the degree inside a sharded block, or
+// separates the users of a tied weight.
+void check_mixed_degrees(const Model& model, const Plan& plan);
+
 // What the constraint table needs to know of the model and of `world`, which may be null.
 RunLayout layout_of(const Model& model, const World* world, const Plan* plan = nullptr);
 

@@ -30,10 +30,11 @@ struct ReplicaSpread {
 
 ReplicaSpread spread_of_replicas(const ResolvedRun& job, const World& world) {
   const std::vector<StageCost> costs = stage_costs(job.plan, job.profile, 1);
-  const auto parts = static_cast<std::size_t>(job.plan.split_parts);
   ReplicaSpread spread;
   for (std::size_t stage = 0; stage < costs.size(); ++stage) {
     const std::vector<int>& ranks = job.plan.stages[stage].ranks;
+    const int degree = job.plan.parts_of(job.plan.stages[stage]);
+    const auto parts = static_cast<std::size_t>(degree);
     std::vector<std::set<int>> processes(parts);
     for (std::size_t i = 0; i < ranks.size(); ++i) {
       processes[i % parts].insert(world.process_of(ranks[i]));
@@ -42,7 +43,7 @@ ReplicaSpread spread_of_replicas(const ResolvedRun& job, const World& world) {
       if (of_part.size() > 1) {
         spread.num_processes = std::max(spread.num_processes, static_cast<int>(of_part.size()));
         spread.gradient_bytes =
-            std::max(spread.gradient_bytes, costs[stage].parameter_bytes / job.plan.split_parts);
+            std::max(spread.gradient_bytes, costs[stage].parameter_bytes / degree);
       }
     }
   }

@@ -38,6 +38,7 @@ LocalRanks::LocalRanks(const SessionSetup& setup)
       workers_(static_cast<std::size_t>(setup.plan.workers)) {
   setup_.data_mode = nullptr;  // it may hold data that the run frees
   check_plan(setup.plan, setup.model->layer_names(), setup.model->edges());
+  internal::check_mixed_degrees(*setup.model, setup.plan);
   schedule_ = make_schedule(setup.plan.schedule, schedule_config(setup.plan), setup.policy);
   check_constraints(execution_features(setup.train,
                                        internal::layout_of(*setup.model, world_, &setup.plan),
@@ -103,12 +104,11 @@ void LocalRanks::start(const DataMode& mode) {
 }
 
 int LocalRanks::num_replicas(int stage) const {
-  return static_cast<int>(setup_.plan.stages.at(static_cast<std::size_t>(stage)).ranks.size()) /
-         setup_.plan.split_parts;
+  return setup_.plan.replicas_of(setup_.plan.stages.at(static_cast<std::size_t>(stage)));
 }
 
 int LocalRanks::rank_of(int stage, int replica, int part) const {
-  const int place = replica * setup_.plan.split_parts + part;
+  const int place = replica * setup_.plan.parts_of(stage) + part;
   return setup_.plan.stages.at(static_cast<std::size_t>(stage))
       .ranks.at(static_cast<std::size_t>(place));
 }

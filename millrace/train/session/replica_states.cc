@@ -91,6 +91,9 @@ Value ReplicaStates::layout() const {
     one.set("layers", std::move(layers));
     one.set("ranks", std::move(ranks));
     one.set("processes", std::move(processes));
+    if (stage.split_parts > 0) {
+      one.set("parts", Value::of(stage.split_parts));
+    }
     stages.push(std::move(one));
   }
   if (stale_halos_) {
@@ -104,7 +107,7 @@ void ReplicaStates::visit_replicas(const std::function<void(const std::string& p
                                                             int stage, HeldStage& held)>& visit) {
   for (int stage = 0; stage < ranks_.plan().num_stages(); ++stage) {
     for (int replica = 0; replica < ranks_.num_replicas(stage); ++replica) {
-      for (int part = 0; part < ranks_.plan().split_parts; ++part) {
+      for (int part = 0; part < ranks_.plan().parts_of(stage); ++part) {
         const int rank = ranks_.rank_of(stage, replica, part);
         if (ranks_.is_here(rank) && (ranks_.held(stage, replica, part).exchange != nullptr ||
                                      ranks_.held(stage, replica, part).halo != nullptr)) {

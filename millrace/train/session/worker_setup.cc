@@ -21,7 +21,7 @@ StageSetup setup_of_stage(const SessionSetup& setup, int rank, int stage,
   held.layers = layers;
   const std::vector<int>& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
   const auto place = std::find(ranks.begin(), ranks.end(), rank) - ranks.begin();
-  const int parts = plan.split_parts;
+  const int parts = plan.parts_of(stage);
   held.replica = static_cast<int>(place) / parts;
   held.part = static_cast<int>(place) % parts;
   held.replicas = plan_of_part(plan, held.part).stages[static_cast<std::size_t>(stage)].ranks;

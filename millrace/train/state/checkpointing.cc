@@ -197,7 +197,7 @@ void check_equal_weights(Session& session, const Plan& plan) {
       const std::vector<int>& ranks = plan.stages[static_cast<std::size_t>(stage)].ranks;
       const auto place = static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin());
       const HeldStage& held =
-          session.ranks().held(stage, place / plan.split_parts, place % plan.split_parts);
+          session.ranks().held(stage, place / plan.parts_of(stage), place % plan.parts_of(stage));
       if (held.sharded != nullptr && held.sharded->shards_weights()) {
         continue;  // each value exists once
       }

@@ -20,7 +20,7 @@ class StageRecordings {
       : recorded_(recorded),
         whole_(run.stage(stage)),
         stage_(stage),
-        parts_(run.job.plan.split_parts),
+        parts_(run.job.plan.parts_of(stage)),
         bitwise_(bitwise) {
     for (int part = 0; parts_ > 1 && part < parts_; ++part) {
       shards_.emplace_back(run.job.model(), run.layers[static_cast<std::size_t>(stage)],
