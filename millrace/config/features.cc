@@ -118,8 +118,6 @@ Features shared_features(const ParallelConfig& parallel, const Value& rule_optio
   add(feature::kDividedBatch, replicated && flush, fmt::format("{} replicas", layout.replicas));
   add(feature::kDividedBatch, parallel.microbatches > 1,
       fmt::format("{} microbatches", parallel.microbatches));
-  add(feature::kConvertedBatchNorm, !layout.converted_batch_norm.empty(),
-      "layer " + in_quotes(layout.converted_batch_norm));
   add(feature::kWrappedModule, !layout.wrapped_layer.empty(),
       "layer " + in_quotes(layout.wrapped_layer));
   return features;

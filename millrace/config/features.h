@@ -20,7 +20,6 @@ struct RunLayout {
   std::string wrapped_layer{};      // the name of a layer that keeps its forward's weights, if any
   std::string tie_across_stages{};  // names the layers and the weight, if there is one
   std::string whole_batch{};        // why the model's batch cannot be divided, if so
-  std::string converted_batch_norm{};  // the name of a converted layer with batch norm, if any
 };
 
 // The schedule, policy and rule of `config` must exist.

@@ -117,9 +117,6 @@ constexpr Constraint kSharedConstraints[] = {
      "set microbatches = 1 and replicas = 1, or change the model"},
     {kWholeBatchModel, kRecompute, "parallel.recompute",
      "its forward may read buffers that the first one changed", "set recompute = \"none\""},
-    {kConvertedBatchNorm, kDeferredBatchNorm, "train.batch_norm",
-     "its graphs update the running statistics in every forward",
-     "set batch_norm = \"per_microbatch\""},
 };
 
 }  // namespace feature

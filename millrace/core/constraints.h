@@ -58,7 +58,6 @@ inline constexpr Feature kWrappedModule = "a wrapped autograd module";
 inline constexpr Feature kTieAcrossStages = "a weight that is tied across stages";
 inline constexpr Feature kWholeBatchModel = "a model that needs the whole batch";
 inline constexpr Feature kDividedBatch = "dividing the batch";
-inline constexpr Feature kConvertedBatchNorm = "batch norm in a converted model";
 inline constexpr Feature kGpu = "a GPU";
 inline constexpr Feature kLibtorchKernels = "libtorch's kernels";
 inline constexpr Feature kStateReplication = "replicating state in memory";

@@ -68,7 +68,6 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
        "parallel.rule"},
       {{"parallel.microbatches=2"}, {}, {.whole_batch = "mean"}, "parallel.microbatches"},
       {{"parallel.recompute=layer"}, {}, {.whole_batch = "mean"}, "parallel.recompute"},
-      {{"train.batch_norm=deferred"}, {}, {.converted_batch_norm = "bn"}, "train.batch_norm"},
   };
   expect_conflicts(shared_constraints(), cases);
 }

@@ -93,8 +93,6 @@ RunLayout layout_of(const Model& model, const World* world, const Plan* plan) {
   }
   if (model.converted != nullptr) {
     layout.whole_batch = model.converted->whole_batch;
-    const auto mixing = std::ranges::find_if(model.layers, &Layer::mixes_samples);
-    layout.converted_batch_norm = mixing == model.layers.end() ? "" : (*mixing)->name();
   }
   if (plan != nullptr) {
     for (const std::vector<int>& layers : stage_layers(*plan, model)) {

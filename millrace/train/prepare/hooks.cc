@@ -1,6 +1,7 @@
 #include "millrace/train/prepare/hooks.h"
 
 #include "millrace/base/error.h"
+#include "millrace/model/graph/deferred_batch_norm.h"
 #include "millrace/model/kernel_settings.h"
 #include "millrace/train/prepare.h"
 
@@ -34,6 +35,9 @@ const std::vector<PreparationHooks>& preparation_hooks() {
 
 void set_up_model(Model& model, const RunConfig& config) {
   set_kernel_settings(model, config.train);
+  if (config.train.batch_norm == "deferred") {
+    defer_batch_norm(model);
+  }
   run_preparation_hooks(&PreparationHooks::adjust_model, model, config);
 }
 

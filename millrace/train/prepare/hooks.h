@@ -74,7 +74,7 @@ struct PreparationHooks {
 
 const std::vector<PreparationHooks>& preparation_hooks();
 
-// Gives the model the run's kernel settings, and calls every adjust_model.
+// Gives the model the run's kernel and batch norm settings, and calls every adjust_model.
 void set_up_model(Model& model, const RunConfig& config);
 // Calls every adjust_data.
 void set_up_data(Workload& workload, const RunConfig& config);
