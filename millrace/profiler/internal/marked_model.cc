@@ -42,6 +42,11 @@ class MarkedLoss final : public Loss {
     const KernelMark mark(KernelRowKind::kLoss, kind(), "loss");
     return loss_.evaluate(output, target, gradient);
   }
+  LossSums evaluate_all(at::TensorList outputs, const at::Tensor& target,
+                        Tensors* gradients) const override {
+    const KernelMark mark(KernelRowKind::kLoss, kind(), "loss");
+    return loss_.evaluate_all(outputs, target, gradients);
+  }
 
  private:
   const Loss& loss_;
