@@ -137,7 +137,7 @@ struct LayerContext {
   bool backward_follows = false;
   bool smooth_spikes = false;  // see for_gradient_check()
   gnn::Blocks blocks = {};     // of a graph model: Batch::blocks
-  at::Tensor target = {};      // a stage sets it to Batch::target for a layer with a local loss
+  at::Tensor target = {};      // Batch::target, for a local loss or a builtin model's last layer
   int64_t samples = 0;         // of the whole microbatch; a stage sets it if it has layer splits
   Tensors host_batch = {};  // a stage on a device sets it to a converted model's inputs, as given
 

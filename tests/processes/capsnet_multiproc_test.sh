@@ -7,7 +7,8 @@ source "$(dirname "$0")/common.sh"
 # A cosine schedule would depend on max_steps.
 small=(examples/capsnet.toml --set model.width=2 --set model.capsules=2 --set data.name=synthetic
   --set data.samples=64 --set data.test_samples=8 --set data.height=12 --set data.width=12
-  --set train.batch=8 --set train.lr_schedule=constant --set parallel.threads=1)
+  --set train.batch=8 --set train.lr_schedule=constant --set parallel.threads=1
+  --set model.reconstruction=0.0005)
 
 run() {
   local command=$1
@@ -23,7 +24,7 @@ run train --run-dir "$work/branches" --processes 2 --set train.max_steps=2
 grep -q "test accuracy" "$work/out" || complain "no result: $(cat "$work/out")"
 [[ -s $work/branches/report.html ]] || complain "no report"
 [[ -s $work/branches/prediction.json ]] || complain "no prediction"
-# The first convolution, two branches, and the merge.
+# The first convolution, two branches, and the merge with the decoder.
 [[ $(grep -c '"ranks"' "$work/branches/plan.json") == 4 ]] ||
   complain "not four stages: $(cat "$work/branches/plan.json")"
 check_nobody_left branches

@@ -1,5 +1,4 @@
-// CapsNet: Sabour, Frosst and Hinton, "Dynamic Routing Between Capsules", NeurIPS 2017, section 4,
-// without the reconstruction decoder.
+// CapsNet: Sabour, Frosst and Hinton, "Dynamic Routing Between Capsules", NeurIPS 2017, section 4.
 //
 // PDR-CapsNet: Javadinia and Baniasadi, "PDR-CapsNet: an Energy-Efficient Parallel Approach to
 // Dynamic Routing in Capsule Networks", arXiv 2310.03212. Only the abstract was available, so the
@@ -16,9 +15,11 @@
 
 #include "millrace/base/text.h"
 #include "millrace/model/builtin/size_limits.h"
+#include "millrace/model/capsule_decoder.h"
 #include "millrace/model/capsules.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/model.h"
+#include "millrace/model/opaque.h"
 
 namespace millrace {
 namespace {
@@ -89,12 +90,32 @@ int append_routing_branch(CapsNetPath path, const CapsNetOptions& options, int64
   return path.model->append(dynamic_routing(path.prefix + "routing", options.iterations));
 }
 
+// From the totals of the class capsules to the loss.
+void append_capsule_head(Model& model, ModelRequest& request) {
+  const double weight = request.options.number("reconstruction", 0);
+  if (weight < 0) {
+    throw request.options.error(
+        "reconstruction",
+        fmt::format("expected a weight such as 0.0005, or 0 for no decoder, found {}", weight));
+  }
+  if (weight == 0) {
+    model.append(capsule_lengths("lengths"));
+    model.loss = margin_loss();
+    return;
+  }
+  const int capsules = model.append(
+      opaque_function("squash", [](at::TensorList inputs) { return squash_capsules(inputs[0]); }));
+  model.append(capsule_decoder("decoder", {request.num_classes, kClassCapsuleSize},
+                               {512, 1024, request.input.sample_elements()}),
+               {capsules, kModelInput});
+  model.loss = margin_and_reconstruction_loss(weight);
+}
+
 Model capsule_network(const char* name, ModelRequest& request, const CapsNetOptions& options) {
   Model model;
   model.name = name;
   model.input = request.input;
   model.target = {{}, at::kLong};
-  model.loss = margin_loss();
 
   CapsNetPath trunk{&model, request.input};
   if (options.deep) {
@@ -111,7 +132,7 @@ Model capsule_network(const char* name, ModelRequest& request, const CapsNetOpti
   if (totals.size() > 1) {
     model.append(add("merge"), totals);
   }
-  model.append(capsule_lengths("lengths"));
+  append_capsule_head(model, request);
   internal::check_parameter_count(model, request.options);
   return model;
 }

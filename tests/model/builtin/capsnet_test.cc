@@ -58,6 +58,17 @@ TEST(CapsNet, HasThePublishedNumberOfParameters) {
   EXPECT_EQ(capsnet_macs(model), 400 * 256 * 81 + 36 * 256 * 256 * 81 + 1152 * 10 * 8 * 16);
 }
 
+TEST(CapsNet, HasThePublishedNumberOfParametersWithItsDecoder) {
+  const Model model = builtin_model("capsnet", R"({"reconstruction": 0.0005})", {{1, 28, 28}}, 10);
+  EXPECT_EQ(model.num_parameters(), 6804224 + 161 * 512 + 513 * 1024 + 1025 * 784);  // 8.2 million
+}
+
+TEST(CapsNet, AStageForTheDecoderChangesNoBit) {
+  const Model model = builtin_model(
+      "capsnet", R"({"width": 4, "capsules": 2, "reconstruction": 0.0005})", {{1, 20, 20}}, 3);
+  expect_equal_capsnet_gradients(capsnet_gradients(model, {"squash"}), capsnet_gradients(model));
+}
+
 TEST(PdrCapsNet, SavesThePapersShareOfParametersAndOperations) {
   struct Sizes {
     TensorSpec input;
@@ -125,6 +136,7 @@ TEST(PdrCapsNet, RejectsWrongOptionsAndInputs) {
   EXPECT_THAT(rejection(R"({"features": "shalow"})", image), HasSubstr("did you mean `shallow`"));
   EXPECT_THAT(rejection(R"({"iterations": 101})", image), HasSubstr("at most 100"));
   EXPECT_THAT(rejection(R"({"width": 16777212})", image), HasSubstr("the limit is 1e+12"));
+  EXPECT_THAT(rejection(R"({"reconstruction": -1})", image), HasSubstr("0 for no decoder"));
   EXPECT_THAT(rejection("{}", row), HasSubstr("height, width"));
 }
 
