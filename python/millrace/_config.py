@@ -13,7 +13,7 @@ from . import _native
 from ._convert import Conversion
 from ._errors import invalid
 from ._optimizer import KEYS
-from ._plan import Plan
+from ._plan import Plan, stage_replicas
 
 Table = Mapping[str, Any]
 _MAX_MANUAL_SEED = 2**42  # without manual_seed, PyTorch starts from 64 random bits
@@ -126,7 +126,7 @@ class Config:
 
 def normalizes_parts(plan: Table) -> bool:
     """Whether batch norm sees parts of the batch. Replicas with one microbatch each see all of it."""
-    replicas = {len(stage["ranks"]) // plan.get("split_parts", 1) for stage in plan["stages"]}
+    replicas = set(stage_replicas(plan))
     is_whole = replicas == {1} or (len(replicas) == 1 and plan.get("rule", "bsp") == "bsp")
     return plan["microbatches"] > 1 or (_native.has_flush(plan["schedule"]) and not is_whole)
 
@@ -148,8 +148,7 @@ def check_replacement(training: Conversion, plan: Plan) -> None:
 
 
 def _divides(plan: Plan) -> bool:
-    shards = plan.to_dict().get("split_parts", 1)
-    has_replicas = any(len(stage["ranks"]) > shards for stage in plan.stages)
+    has_replicas = max(stage_replicas(plan.to_dict())) > 1
     return _native.has_flush(plan.schedule) and (plan.microbatches > 1 or has_replicas)
 
 

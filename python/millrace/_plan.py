@@ -5,6 +5,12 @@ import json
 from typing import Any
 
 
+def stage_replicas(plan: dict[str, Any]) -> list[int]:
+    """The replicas of each stage of a plan file. A tensor-parallel group is one replica."""
+    degree = plan.get("split_parts", 1)
+    return [len(stage["ranks"]) // stage.get("split_parts", degree) for stage in plan["stages"]]
+
+
 class Plan:
     """A plan and its prediction. Prints as a table, and draws its schedule in a notebook.
 

@@ -1,7 +1,7 @@
 """What ``millrace.explain`` and the report say about a trainer's run."""
 
 from .._parallel.report import Explanation
-from .._plan import Plan
+from .._plan import Plan, stage_replicas
 from .attached_model import AttachedModel
 from .fallback import Fallback
 
@@ -29,8 +29,7 @@ def explain_run(
 def _whole(name: str, plan: Plan | None, steps: int) -> Explanation:
     rows, layout = [("model", name)], (0, 0, 0)
     if plan is not None:
-        ranks = max(len(stage["ranks"]) for stage in plan.stages)
-        layout = (len(plan.stages), ranks // plan.to_dict().get("split_parts", 1), plan.microbatches)
+        layout = (len(plan.stages), max(stage_replicas(plan.to_dict())), plan.microbatches)
         rows.append(
             ("plan", "stages {}, replicas {}, microbatches {}, schedule {}".format(*layout, plan.schedule))
         )
