@@ -235,7 +235,8 @@ std::vector<std::string> advice(const std::vector<Candidate>& candidates, const 
     const char* why = "";
     if (free) {
       why = fills_components(question.cluster, question.workers)
-                ? ": the planner found no faster plan that uses them"
+                ? ": the planner found no faster plan that uses them by its formula; a run uses "
+                  "--planner pipedream-simulated"
                 : "; the planner uses only whole components of a network level, and these workers "
                   "do not fill one: use a multiple of the component size";
     }

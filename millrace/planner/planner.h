@@ -44,6 +44,9 @@ struct PlanRequest {
   // Told of the best plans, best first, by a planner that ranks several; may be empty.
   std::function<void(const RankedPlan&)> ranked{};
   int encoder_layers = 0;  // SizeWeights::encoder_layers; fewer than the profile's layers
+  UpdateRule update = UpdateRule::kRound;
+  // Values of Plan::bucket_bytes, of which the run will take the fastest. Empty: no buckets.
+  std::vector<int64_t> bucket_choices{};
 };
 
 struct PlannerTraits {
@@ -57,6 +60,7 @@ struct PlannerTraits {
   bool places_branches = false;   // its plans run under schedule `branches`
   bool simulates = false;         // judges plans in the simulator, and not by a formula
   int max_workers = 1 << 18;      // less where planning for more would take minutes
+  const char* in_runs = nullptr;  // the planner that a run uses in place of this one
 };
 
 struct PlannerEntry {
@@ -85,6 +89,9 @@ void check_planner_limit(const std::string& planner, int workers);
 // for a planner that chooses them. Formulas count boundary tensors as the run's codec leaves them,
 // except in planners that choose a split, where the same tensors also travel uncompressed.
 Plan make_plan(const std::string& planner, const PlanRequest& request);
+
+// make_plan() as a run does it: by PlannerTraits::in_runs, if set, but under the given name.
+Plan make_run_plan(const std::string& planner, const PlanRequest& request);
 
 // The formula of PipeDream, SOSP'19, section 3.1: seconds per minibatch of a plan. On one network
 // level, whose stage s computes T_s seconds, holds W_s parameter bytes on m_s replicas and hands

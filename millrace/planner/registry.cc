@@ -9,6 +9,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
 #include "millrace/base/text.h"
+#include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/planner.h"
 #include "millrace/sim/link_codecs.h"
 
@@ -120,7 +121,9 @@ PlanRequest request_with_encoded(const PlanRequest& request, const Profile& enco
                      .run = request.run,
                      .refuses = request.refuses,
                      .ranked = request.ranked,
-                     .encoder_layers = request.encoder_layers};
+                     .encoder_layers = request.encoder_layers,
+                     .update = request.update,
+                     .bucket_choices = request.bucket_choices};
   result.run.boundary_codec = BoundaryCodec();
   return result;
 }
@@ -172,15 +175,7 @@ Plan make_plan(const std::string& planner, const PlanRequest& request) {
   const auto finish = [&request](const PlannerEntry& by, const PlanRequest& asked) {
     Plan plan = by.make(asked);
     plan.planner = by.name;
-    plan.workers = request.workers;
-    plan.schedule = request.schedule.value_or(plan.schedule);
-    plan.microbatches = request.microbatches.value_or(plan.microbatches);
-    plan.recompute = request.recompute.value_or(plan.recompute);
-    plan.shard = request.shard.value_or(plan.shard);
-    if (request.rule) {
-      plan.rule = *request.rule;
-      plan.rule_options = request.rule_options;
-    }
+    internal::apply_request(request, plan);
     plan.minibatch_s = pipedream_minibatch_s(plan, request.profile, request.cluster);
     if (plan.objective_s == 0) {
       plan.objective_s = plan.minibatch_s;  // the planner minimised nothing else
@@ -193,6 +188,20 @@ Plan make_plan(const std::string& planner, const PlanRequest& request) {
   plan.one_worker_minibatch_s = finish(find_planner("one"), unrestricted).minibatch_s;
 
   check_plan(plan, layer_names(request.profile), request.profile.edges);
+  return plan;
+}
+
+Plan make_run_plan(const std::string& planner, const PlanRequest& request) {
+  const char* substitute = find_planner(planner).traits.in_runs;
+  if (substitute == nullptr) {
+    return make_plan(planner, request);
+  }
+  Plan plan = make_plan(substitute, request);
+  plan.planner = planner;
+  if (const BoundaryCodec& codec = request.run.boundary_codec; codec.compresses()) {
+    plan.minibatch_s =
+        pipedream_minibatch_s(plan, with_encoded_outputs(request.profile, codec), request.cluster);
+  }
   return plan;
 }
 

@@ -128,7 +128,10 @@ class Auto {
       too_large_s_ = std::min(too_large_s_, candidate.bound_s);
       return;
     }
-    judge(candidate.plan, candidate.actions, actions_left_);
+    const bool uses_reserve = candidate.actions > actions_left_ &&
+                              candidate.plan.num_stages() == 1 &&
+                              candidate.plan.num_used_ranks() == request_.workers;
+    judge(candidate.plan, candidate.actions, uses_reserve ? reserve_left_ : actions_left_);
   }
 
   double largest_device_bytes() const {
@@ -292,6 +295,7 @@ class Auto {
   PlanRequest request_;
   std::vector<Judged> best_;  // at most kBest, best first
   double actions_left_ = kMostActions;
+  double reserve_left_ = kMostActions / 10;  // so that pipelines cannot crowd out data parallelism
   double too_large_s_ = std::numeric_limits<double>::infinity();  // the fastest that does not fit
   int simulated_ = 0;
   int slower_ = 0;

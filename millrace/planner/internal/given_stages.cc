@@ -37,6 +37,28 @@ Plan plan_of_runs(const Profile& profile, const std::vector<int>& ends,
   return plan;
 }
 
+std::optional<Plan> data_parallel_layout(const PlanRequest& request) {
+  const std::vector<int> all(1, request.workers);
+  if (request.stages.value_or(1) != 1 || (request.straight && request.workers > 1) ||
+      (!request.replicas.empty() && request.replicas != all)) {
+    return std::nullopt;
+  }
+  return plan_of_runs(request.profile, {static_cast<int>(request.profile.layers.size())}, all);
+}
+
+void apply_request(const PlanRequest& request, Plan& plan) {
+  plan.workers = request.workers;
+  plan.schedule = request.schedule.value_or(plan.schedule);
+  plan.microbatches = request.microbatches.value_or(plan.microbatches);
+  plan.recompute = request.recompute.value_or(plan.recompute);
+  plan.shard = request.shard.value_or(plan.shard);
+  plan.update = request.update;
+  if (request.rule) {
+    plan.rule = *request.rule;
+    plan.rule_options = request.rule_options;
+  }
+}
+
 std::optional<int> straight_stages(const PlanRequest& request, const char* planner) {
   for (const int replicas : request.replicas) {
     if (replicas != 1) {

@@ -21,4 +21,10 @@ Plan plan_of_runs(const Profile& profile, const std::vector<int>& ends,
 // free. Throws Error(kInvalidArgument) for replicas, naming the planner.
 std::optional<int> straight_stages(const PlanRequest& request, const char* planner);
 
+// One stage on all workers; nothing if the request's restrictions exclude that.
+std::optional<Plan> data_parallel_layout(const PlanRequest& request);
+
+// Sets the workers, and whatever the request fixes of how the plan runs.
+void apply_request(const PlanRequest& request, Plan& plan);
+
 }  // namespace millrace::internal

@@ -5,8 +5,11 @@
 #include <limits>
 
 #include "millrace/base/text.h"
+#include "millrace/planner/internal/given_stages.h"
+#include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/memory/search.h"
 #include "millrace/planner/memory/shortage.h"
+#include "millrace/schedule/registry.h"
 
 namespace millrace {
 
@@ -38,6 +41,18 @@ Plan fit_memory(const Plan& plan, const PlanRequest& request, bool moves_layers)
   }
   internal::MemorySearch search(request, {plan}, moves_layers);
   search.consider(*first);
+  // The search has a budget, which might run out before it reaches data parallelism.
+  if (const std::optional<Plan> layout = internal::data_parallel_layout(request);
+      layout && moves_layers && plan.split_parts == 1 &&
+      request.workers <= internal::kAlwaysSearchedWorkers &&
+      find_schedule(plan.schedule).builtin->deals) {
+    Plan replicated = plan;
+    replicated.workers = request.workers;
+    replicated.stages = layout->stages;
+    if (const auto trial = internal::try_plan(replicated, request); trial && trial->fits) {
+      search.consider(*trial);
+    }
+  }
   if (!search.find_any()) {
     throw internal::nothing_fits(search.smallest()->plan, request, {plan}, moves_layers);
   }

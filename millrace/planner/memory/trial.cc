@@ -52,7 +52,9 @@ PlanRequest on_cluster(const PlanRequest& request, const Cluster& cluster) {
           .run = request.run,
           .refuses = request.refuses,
           .ranked = request.ranked,
-          .encoder_layers = request.encoder_layers};
+          .encoder_layers = request.encoder_layers,
+          .update = request.update,
+          .bucket_choices = request.bucket_choices};
 }
 
 PlanSimulation without_placement(PlanSimulation run) {

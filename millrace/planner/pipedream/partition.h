@@ -27,6 +27,9 @@ struct PartitionProblem {
   // where k is the number of minibatches in flight: on one level, the used workers from this stage
   // on over its replicas, rounded up; on several levels see PartitionCosts::outside_below.
   std::optional<double> memory_bytes;
+  // By number of replicas m, on one level only. If given, a stage takes T/m plus this for each
+  // parameter byte, in place of the paper's term.
+  std::vector<double> exchange_s_per_byte{};
 };
 
 // A stage after the levels are taken apart: its replicas are all of its ranks.

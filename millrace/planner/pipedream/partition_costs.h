@@ -84,6 +84,10 @@ class PartitionCosts {
         return kNever;
       }
     }
+    if (!problem_.exchange_s_per_byte.empty()) {
+      return compute_s(first, last) / replicas +
+             parameter_bytes * problem_.exchange_s_per_byte[static_cast<std::size_t>(replicas)];
+    }
     return group_s(compute_s(first, last), cuts().parameter_bytes(first, last), replicas,
                    at(0).bandwidth_bytes_per_s);
   }

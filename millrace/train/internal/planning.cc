@@ -404,7 +404,13 @@ void Planning::make_stages(const PlanRequest& whole) {
   if (chooses_run()) {
     choose_run(request);
   } else if (deals() || planner_traits(parallel().plan).places_branches) {
-    job_.plan = make_plan(parallel().plan, request);
+    if (const PlannerTraits traits = planner_traits(parallel().plan);
+        traits.in_runs != nullptr || (traits.simulates && !traits.chooses_split)) {
+      request.refuses = [this, parts](const Plan& plan) {
+        return why_not(split_plan(plan, parts));
+      };
+    }
+    job_.plan = make_run_plan(parallel().plan, request);
     apply_config(job_.plan);
   } else {
     request.stages.reset();
@@ -493,6 +499,8 @@ void Planning::fix_run(PlanRequest& request) const {
   request.run = of_this_run();
   request.encoder_layers = job_.model().size_weights.encoder_layers;
   request.rule_options = rule_options(job_.config);
+  request.update = config.update;
+  request.bucket_choices = bucket_choices(config, world_);
   // `verify` checks tensor parallelism under bsp only, so no planner chooses it under another rule.
   request.splits = config.leaves("split") && config.rule == "bsp" && !conflict_at(2);
   if (fixed("schedule")) {
@@ -617,7 +625,7 @@ std::string Planning::split_note() const {
 
 // By the planner's free choice, under what this run runs under.
 Plan Planning::alternative_plan(const std::string& planner, const PlanRequest& request) const {
-  Plan plan = make_plan(planner, request);
+  Plan plan = make_run_plan(planner, request);
   apply_config(plan);
   plan.shard = Shard::kNothing;
   const bool replicated = std::any_of(plan.stages.begin(), plan.stages.end(),

@@ -98,6 +98,15 @@ int64_t default_bucket_bytes(const ResolvedRun& job, const World* world) {
 
 }  // namespace
 
+std::vector<int64_t> bucket_choices(const ParallelConfig& config, const World* world) {
+  std::vector<int64_t> sizes(1, config.bucket_bytes.value_or(0));
+  if (!config.bucket_bytes && world != nullptr && world->spans_processes()) {
+    sizes.push_back(kLeastBucketBytes);
+    sizes.push_back(kMostBucketBytes);
+  }
+  return sizes;
+}
+
 void plan_buckets(ResolvedRun& job, const World* world, bool is_given) {
   Plan& plan = job.plan;
   const std::optional<int64_t> configured = job.config.parallel.bucket_bytes;

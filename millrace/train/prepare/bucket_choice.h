@@ -12,4 +12,7 @@ namespace millrace::internal {
 // its own size. `world`: null for one process.
 void plan_buckets(ResolvedRun& job, const World* world, bool is_given);
 
+// For PlanRequest::bucket_choices: sizes that stand for those that plan_buckets() may choose.
+std::vector<int64_t> bucket_choices(const ParallelConfig& config, const World* world);
+
 }  // namespace millrace::internal
