@@ -15,13 +15,21 @@ WeightVersions::WeightVersions(const Stage& stage, at::Tensor initial) : stage_(
 }
 
 void WeightVersions::start(const ActionList& actions, int stage, const Repetition& made,
-                           int num_aggregated) {
+                           int num_aggregated, int64_t extrapolated) {
   for (Buffer& buffer : buffers_) {
     buffer.version = buffer.version == newest_version_ ? 0 : kNone;
   }
   newest_version_ = 0;
   repetition_ = made;
   num_aggregated_ = num_aggregated;
+  extrapolated_ = extrapolated;
+  if (exact_.flat.defined()) {
+    flat(0).copy_(exact_.flat);
+  } else if (extrapolated > 0) {
+    exact_.flat = stage_->new_flat();
+    exact_.flat.copy_(flat(0));
+    exact_.views = stage_->views(exact_.flat);
+  }
   last_read_.clear();
   step_index_.clear();
   for (std::size_t i = 0; i < actions.size(); ++i) {
@@ -85,6 +93,15 @@ WeightVersions::Buffer& WeightVersions::free_buffer() {
 }
 
 at::Tensor& WeightVersions::buffer_for(int64_t version) {
+  at::Tensor& reserved = reserve(version);
+  if (!exact_.flat.defined()) {
+    return reserved;
+  }
+  reserved.copy_(exact_.flat);  // made() needs the weights from before the update
+  return exact_.flat;
+}
+
+at::Tensor& WeightVersions::reserve(int64_t version) {
   MILLRACE_CHECK(version == newest_version_ + 1, "weight versions must be created consecutively");
   const int64_t shift = repetition_.shift(version);
   const std::size_t index = step_index_.at(static_cast<std::size_t>(version - shift - 1));
@@ -119,6 +136,9 @@ void WeightVersions::made(int64_t version) {
   }
   newest_version_ = version;
   making_ = kNone;
+  if (exact_.flat.defined()) {
+    flat(version).sub_(exact_.flat).mul_(-static_cast<double>(extrapolated_)).add_(exact_.flat);
+  }
 }
 
 void WeightVersions::aggregate() {
@@ -140,14 +160,23 @@ bool WeightVersions::holds(const at::Tensor& tensor) const {
 }
 
 int64_t WeightVersions::bytes() const {
-  int64_t sum = 0;
+  int64_t sum = exact_.flat.defined() ? static_cast<int64_t>(exact_.flat.nbytes()) : 0;
   for (const Buffer& buffer : buffers_) {
     sum += buffer.flat.defined() ? static_cast<int64_t>(buffer.flat.nbytes()) : 0;
   }
   return sum;
 }
 
-at::Tensor& WeightVersions::newest() { return find(newest_version_).flat; }
-const at::Tensor& WeightVersions::newest() const { return find(newest_version_).flat; }
+at::Tensor& WeightVersions::newest() {
+  return exact_.flat.defined() ? exact_.flat : find(newest_version_).flat;
+}
+
+const at::Tensor& WeightVersions::newest() const {
+  return exact_.flat.defined() ? exact_.flat : flat(newest_version_);
+}
+
+const WeightViews& WeightVersions::newest_views() const {
+  return exact_.flat.defined() ? exact_.views : read(newest_version_);
+}
 
 }  // namespace millrace

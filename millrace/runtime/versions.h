@@ -23,8 +23,11 @@ class WeightVersions {
 
   // Starts a segment: the newest weights become version 0, and those of `actions` (annotated) that
   // are of `stage` tell until when each version is read. `made` maps the versions that the
-  // segment makes to those in `actions`. The last `num_aggregated` versions stay live.
-  void start(const ActionList& actions, int stage, const Repetition& made, int num_aggregated = 1);
+  // segment makes to those in `actions`. The last `num_aggregated` versions stay live. With
+  // `extrapolated` = d above 0, read(v) and flat(v) give W(v) + d (W(v) - W(v-1)) from version 1
+  // on. The newest W itself is then kept in one more buffer, and updated in place.
+  void start(const ActionList& actions, int stage, const Repetition& made, int num_aggregated = 1,
+             int64_t extrapolated = 0);
 
   // A version that an action reads, as passes see it, and its flat buffer. Throws kInternal when it
   // is not live.
@@ -41,7 +44,7 @@ class WeightVersions {
 
   at::Tensor& newest();
   const at::Tensor& newest() const;
-  const WeightViews& newest_views() const { return read(newest_version_); }
+  const WeightViews& newest_views() const;
   int64_t newest_version() const { return newest_version_; }
   int peak_live() const { return peak_live_; }  // versions, over all segments
 
@@ -55,6 +58,7 @@ class WeightVersions {
     int64_t version = kNone;  // kNone: free
   };
   Buffer& free_buffer();
+  at::Tensor& reserve(int64_t version);
   Buffer& find(int64_t version);
   const Buffer& find(int64_t version) const;
   std::size_t last_read(int64_t listed_version) const;
@@ -66,6 +70,8 @@ class WeightVersions {
   std::vector<std::size_t> step_index_;  // per version made, from version 1: index of its STEP
   Repetition repetition_;
   int num_aggregated_ = 1;
+  int64_t extrapolated_ = 0;
+  Buffer exact_;  // the newest weights, once a segment has extrapolated; else undefined
   int64_t newest_version_ = 0;
   int64_t making_ = kNone;
   int peak_live_ = 1;

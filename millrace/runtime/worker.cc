@@ -95,7 +95,8 @@ int64_t Worker::train(const TrainSegment& segment) {
     }
     held->versions.start(lowered.ranks.at(static_cast<std::size_t>(rank)), held->index,
                          segment.schedule->steady.versions[static_cast<std::size_t>(held->index)],
-                         aggregated_versions(lowered.policy, lowered.num_stages, held->index));
+                         aggregated_versions(lowered.policy, lowered.num_stages, held->index),
+                         extrapolated_updates(lowered, held->index));
   }
   Training handler(*this, segment);
   handler.begin();

@@ -243,6 +243,10 @@ const std::vector<PolicyEntry>& policies() {
        true,
        annotate_vertical_sync,
        {{"aggregate_every", kDefaultAggregationInterval}}},
+      {"extrapolate", "double_buffer, on weights that are extrapolated by one update", false, true,
+       true, annotate_double_buffer},
+      {"stash_extrapolate", "stash, on weights that are extrapolated by the stage's staleness",
+       false, false, true, annotate_stash},
   };
   return entries;
 }
@@ -282,6 +286,23 @@ int64_t aggregation_interval(const MethodOptions& options) {
         .at_key("parallel.aggregate_every");
   }
   return static_cast<int64_t>(steps);
+}
+
+int64_t extrapolated_updates(const LoweredSchedule& lowered, int stage) {
+  if (lowered.policy != "extrapolate" && lowered.policy != "stash_extrapolate") {
+    return 0;
+  }
+  int64_t staleness = 0;
+  for (const int rank : lowered.stage_ranks.at(stage)) {
+    const ActionList& list = lowered.ranks.at(rank);
+    const Updates updates(list);
+    for (const Action& action : list) {
+      if (action.kind == ActionKind::kForward && action.stage == stage) {
+        staleness = std::max<int64_t>(staleness, updates.of(stage, action.last) - action.version);
+      }
+    }
+  }
+  return staleness;
 }
 
 int peak_weight_versions(const ActionList& annotated) {

@@ -8,6 +8,7 @@
 
 #include "millrace/core/action.h"
 #include "millrace/core/method_options.h"
+#include "millrace/core/schedule.h"
 
 namespace millrace {
 
@@ -34,6 +35,9 @@ namespace millrace {
 //         2110.02781), weight aggregation.
 // vertical_aggregate: reads as vertical_sync, and aggregates the last S versions on every stage.
 //         Same source.
+// extrapolate, stash_extrapolate: annotated as double_buffer and as stash. In place of version v,
+//         passes read W(v) + d (W(v) - W(v-1)), where d is the stage's staleness: an estimate of
+//         the weights to which their gradient will be applied.
 struct PolicyEntry {
   std::string name;
   std::string text;
@@ -60,6 +64,10 @@ int aggregated_versions(const std::string& policy, int num_stages, int stage);
 // The option aggregate_every, or its default. Throws Error(kInvalidArgument) unless it is a whole
 // number of at least 1.
 int64_t aggregation_interval(const MethodOptions& options);
+
+// The d of an extrapolating policy: the most updates that the stage makes between the version that
+// a forward reads and the one that its gradient is applied to. 0 under other policies.
+int64_t extrapolated_updates(const LoweredSchedule& lowered, int stage);
 
 // Weight versions that must live at once on a rank: from a STEP that makes one to the last action
 // that reads an older one; 1 when every update can be made in place. Computed from the annotation

@@ -104,7 +104,7 @@ void ReplayOracle::watch(const Schedule& schedule, const std::string& policy) {
   for (Part& part : parts_) {
     for (auto& [m, seen] : part.seen) {
       const int64_t b = minibatch(m);
-      if (policy == "double_buffer") {
+      if (policy == "double_buffer" || policy == "extrapolate") {
         seen.forward = seen.backward = std::max<int64_t>(0, b - 1);
       } else if (policy == "vertical_sync" || policy == "vertical_aggregate") {
         seen.forward = seen.backward = entered.at(b);
@@ -112,14 +112,26 @@ void ReplayOracle::watch(const Schedule& schedule, const std::string& policy) {
         seen.forward = entered.at(b);
         seen.backward = std::max<int64_t>(0, b + 1 - lag);
       }
+      if (policy == "extrapolate" || policy == "stash_extrapolate") {
+        part.extrapolated = std::max(part.extrapolated, m / part.round - seen.forward);
+      }
     }
   }
+}
+
+at::Tensor ReplayOracle::weights_of(const Part& part, int64_t version) {
+  const at::Tensor& weights = part.versions.at(version);
+  if (part.extrapolated == 0 || version == 0) {
+    return weights;
+  }
+  const at::Tensor change = weights.sub(part.versions.at(version - 1));
+  return weights.add(change.mul(static_cast<double>(part.extrapolated)));
 }
 
 at::Tensor ReplayOracle::backward_weights(const Part& part, const Seen& seen) const {
   const at::Tensor& newest = part.versions.at(static_cast<std::size_t>(seen.backward));
   if (!blends_ || seen.backward == seen.forward) {
-    return newest;
+    return weights_of(part, seen.backward);
   }
   const at::Tensor& stale = part.versions.at(static_cast<std::size_t>(seen.forward));
   const double share = std::exp(-blend_lambda_ * static_cast<double>(seen.backward - seen.forward));
@@ -166,8 +178,7 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
                                    .step = step,
                                    .first_place = place,
                                    .buffers = part.buffers};
-        pass.forward(part.stage, context,
-                     part.stage.views(part.versions.at(static_cast<std::size_t>(seen.forward))),
+        pass.forward(part.stage, context, part.stage.views(weights_of(part, seen.forward)),
                      loss[parts_.back().seen.at(microbatch).replica]);
       }
       for (std::size_t s = parts_.size(); s-- > 0;) {

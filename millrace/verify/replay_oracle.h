@@ -47,6 +47,7 @@ class ReplayOracle {
     Stage stage;
     std::unique_ptr<Optimizer> optimizer;
     int64_t round = 1;                 // microbatches an update
+    int64_t extrapolated = 0;          // updates
     std::vector<at::Tensor> versions;  // flat, from version 0
     std::vector<at::Tensor> sums;      // of each replica, in this round
     std::vector<std::size_t> order;    // replicas by rank: how sums are added up
@@ -55,6 +56,7 @@ class ReplayOracle {
     std::map<int64_t, Seen> seen;  // by microbatch
   };
   void watch(const Schedule& schedule, const std::string& policy);
+  static at::Tensor weights_of(const Part& part, int64_t version);
   at::Tensor backward_weights(const Part& part, const Seen& seen) const;
   void update(int stage, int64_t step, StageFacts& facts);
 

@@ -139,6 +139,17 @@ TEST(Policy, AnnotationIsAFixedPointAndOverwritesWhatWasThere) {
   }
 }
 
+TEST(Policy, ExtrapolatesByTheStalenessOfEachStage) {
+  const auto updates = [](const char* name, int microbatches, const char* policy) {
+    const LoweredSchedule lowered = lower(make_schedule(name, {3, microbatches}, policy), 12);
+    return std::vector<int64_t>{extrapolated_updates(lowered, 0), extrapolated_updates(lowered, 1),
+                                extrapolated_updates(lowered, 2)};
+  };
+  EXPECT_EQ(updates("pipedream", 1, "stash_extrapolate"), (std::vector<int64_t>{2, 1, 0}));
+  EXPECT_EQ(updates("pipedream-2bw", 4, "extrapolate"), (std::vector<int64_t>{1, 1, 1}));
+  EXPECT_EQ(updates("pipedream-2bw", 4, "double_buffer"), (std::vector<int64_t>{0, 0, 0}));
+}
+
 TEST(Policy, BackwardWithoutForwardIsLeftUnannotated) {
   EXPECT_EQ(annotated("stash", "0B3 0STEP3"), "0B3 0STEP3@1");
 }

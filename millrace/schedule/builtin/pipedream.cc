@@ -45,7 +45,8 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
 }
 
 std::vector<std::string> policies() {
-  return {"stash", "vertical_sync", "latest", "aggregate", "vertical_aggregate"};
+  return {"stash",     "vertical_sync",      "latest",
+          "aggregate", "vertical_aggregate", "stash_extrapolate"};
 }
 
 // The steady period is one forward and one backward on every rank: nobody waits.

@@ -41,7 +41,7 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
   return internal::refused_chunks(config, 1);
 }
 
-std::vector<std::string> policies() { return {"double_buffer", "stash"}; }
+std::vector<std::string> policies() { return {"double_buffer", "stash", "extrapolate"}; }
 
 // The steady period is the M forwards and backwards of a step: nobody waits.
 std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {

@@ -156,6 +156,9 @@ class Ledger {
         const int64_t parameters = costs_[action.stage].parameter_bytes;
         Change change{start_s(0), -1, {}, 0, action.stage, 1};
         change.bytes.weight_bytes = parameters - sharded_bytes(action.stage, Shard::kZero3);
+        if (extrapolated_updates(lowered_, action.stage) > 0) {
+          change.bytes.weight_bytes += parameters;  // the weights from which it extrapolates
+        }
         change.bytes.gradient_bytes = parameters - sharded_bytes(action.stage, Shard::kZero2);
         change.bytes.optimizer_bytes = optimizer_bytes(action.stage);
         change.bytes.border_bytes = costs_[action.stage].store_bytes;
