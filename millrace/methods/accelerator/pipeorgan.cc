@@ -48,6 +48,36 @@ PipelineSegment organized_segment(const Network& network, int first, int end,
   return best;
 }
 
+PipelineSegment blocked_segment(const Network& network, int first, int end, const PeArray& array) {
+  return simulate_segment(network, first, end, SpatialOrganization::kBlocked1d, array);
+}
+
+using MakeSegment = PipelineSegment (*)(const Network&, int first, int end, const PeArray&);
+
+SegmentMapping fastest_segments(const Network& network, const PeArray& array, int max_depth,
+                                MakeSegment make_segment) {
+  const int count = static_cast<int>(network.layers.size());
+  // Of the best mapping of the layers from each one on: its cycles and its first segment.
+  std::vector<double> cycles(count, std::numeric_limits<double>::infinity());
+  cycles.push_back(0);
+  std::vector<PipelineSegment> best(count);
+  for (int first = count - 1; first >= 0; --first) {
+    const int deepest = std::min(first + max_depth, deepest_segment_end(network, first, array));
+    for (int end = deepest; end > first; --end) {
+      PipelineSegment segment = make_segment(network, first, end, array);
+      if (segment.cycles + cycles[end] < cycles[first]) {
+        cycles[first] = segment.cycles + cycles[end];
+        best[first] = std::move(segment);
+      }
+    }
+  }
+  SegmentMapping mapping{array};
+  for (int first = 0; first < count; first = best[first].end) {
+    mapping.segments.push_back(best[first]);
+  }
+  return mapping;
+}
+
 PeArray as_plain_mesh(PeArray array) {
   array.express_length = 1;
   return array;
@@ -72,35 +102,12 @@ double SegmentMapping::dram_bytes() const {
 }
 
 SegmentMapping map_pipeorgan(const Network& network, const PeArray& array) {
-  const int count = static_cast<int>(network.layers.size());
-  // Of the best mapping of the layers from each one on: its cycles and its first segment.
-  std::vector<double> cycles(count, std::numeric_limits<double>::infinity());
-  cycles.push_back(0);
-  std::vector<PipelineSegment> best(count);
-  for (int first = count - 1; first >= 0; --first) {
-    for (int end = deepest_segment_end(network, first, array); end > first; --end) {
-      PipelineSegment segment = organized_segment(network, first, end, array);
-      if (segment.cycles + cycles[end] < cycles[first]) {
-        cycles[first] = segment.cycles + cycles[end];
-        best[first] = std::move(segment);
-      }
-    }
-  }
-  SegmentMapping mapping{array};
-  for (int first = 0; first < count; first = best[first].end) {
-    mapping.segments.push_back(best[first]);
-  }
-  return mapping;
+  return fastest_segments(network, array, static_cast<int>(network.layers.size()),
+                          organized_segment);
 }
 
 SegmentMapping map_blocked(const Network& network, const PeArray& array, int depth) {
-  SegmentMapping mapping{as_plain_mesh(array)};
-  for (int first = 0; first < std::ssize(network.layers); first = mapping.segments.back().end) {
-    const int end = std::min(first + depth, deepest_segment_end(network, first, array));
-    mapping.segments.push_back(
-        simulate_segment(network, first, end, SpatialOrganization::kBlocked1d, mapping.array));
-  }
-  return mapping;
+  return fastest_segments(network, as_plain_mesh(array), depth, blocked_segment);
 }
 
 PipeorganComparison::PipeorganComparison(const Network& network, const PeArray& array)

@@ -26,7 +26,7 @@ struct SegmentMapping {
 // link. Only fine-grained segments may interleave their layers.
 SegmentMapping map_pipeorgan(const Network& network, const PeArray& array);
 
-// The baselines: segments of `depth` layers wherever they may grow so far, in blocks of rows, on a
+// The baselines: the fastest division into segments of up to `depth` layers, in row blocks on a
 // plain mesh. Depth 2 is like TANGRAM (Gao et al., ASPLOS 2019), and depth 1 runs layer by layer.
 SegmentMapping map_blocked(const Network& network, const PeArray& array, int depth);
 

@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <array>
-#include <cmath>
 #include <numeric>
 #include <set>
 #include <vector>
@@ -115,7 +114,8 @@ Network equal_layer_pair() {
 
 TEST(Pipeorgan, InterleavingRemovesTheHotLinksOfBlocks) {
   const PeArray mesh{.express_length = 1};
-  const PipelineSegment blocked = map_blocked(equal_layer_pair(), mesh, 2).segments.at(0);
+  const PipelineSegment blocked =
+      simulate_segment(equal_layer_pair(), 0, 2, SpatialOrganization::kBlocked1d, mesh);
   EXPECT_EQ(blocked.hottest_link_bytes, 16 * 2048);
   EXPECT_EQ(blocked.mean_hops, 16);
   for (const auto kind : {SpatialOrganization::kStriped, SpatialOrganization::kCheckerboard}) {
@@ -156,20 +156,33 @@ TEST(Pipeorgan, LeavesWeightHeavyLayersUnpipelined) {
   EXPECT_EQ(mappings.pipeorgan.dram_bytes(), 2 * (128 * 7 * 7 + 128 * 128 * 9));
 }
 
-TEST(Pipeorgan, BeatsItsBlockedBaselineOnFiveNetworks) {
-  const std::vector<Network> networks = published_networks();
-  const std::array over_blocked = {1.06, 1.04, 1.35, 2.24, 2.50};
-  const std::array over_layers = {1.00, 1.00, 1.00, 1.06, 1.20};
-  double product = 1;
-  for (std::size_t n = 0; n < networks.size(); ++n) {
-    SCOPED_TRACE(networks[n].name);
-    const PipeorganComparison mappings(networks[n], {});
-    const double cycles = mappings.pipeorgan.cycles();
-    EXPECT_NEAR(mappings.blocked.cycles() / cycles, over_blocked.at(n), 0.005);
-    EXPECT_NEAR(mappings.layer_by_layer.cycles() / cycles, over_layers.at(n), 0.005);
-    product *= mappings.blocked.cycles() / cycles;
+// DRAM limits two pointwise layers, and pipelining halves its traffic. In blocks, however, the
+// hottest link carries 16 x 2048 bytes, which at one byte per cycle costs more than that saves.
+TEST(Pipeorgan, TheBaselinePipelinesOnlyWhereThatIsFaster) {
+  constexpr double kTensor = 16 * 256 * 256;
+  constexpr double kWeights = 2 * 16 * 16;
+  constexpr double kDramBytesPerCycle = 256;
+  const Network network = NetworkSketch("", {16, 256, 256}).conv(16, 1).conv(16, 1).network;
+  const PipeorganComparison narrow(network, {});
+  EXPECT_EQ(narrow.blocked.cycles(), (4 * kTensor + kWeights) / kDramBytesPerCycle);
+  EXPECT_EQ(narrow.pipeorgan.cycles(), (2 * kTensor + kWeights) / kDramBytesPerCycle);
+  const PipeorganComparison wide(network, {.link_bytes_per_cycle = 4});
+  EXPECT_EQ(wide.blocked.cycles(), (2 * kTensor + kWeights) / kDramBytesPerCycle);
+}
+
+TEST(Pipeorgan, MoreFreedomIsNeverSlowerAndNothingBeatsTheMultipliers) {
+  constexpr double kRounding = 1 + 1e-12;
+  for (const Network& network : published_networks()) {
+    SCOPED_TRACE(network.name);
+    const PipeorganComparison mappings(network, {});
+    EXPECT_LE(mappings.blocked.cycles(), kRounding * mappings.layer_by_layer.cycles());
+    EXPECT_LE(mappings.without_express_links.cycles(), kRounding * mappings.blocked.cycles());
+    double multiplications = 0;
+    for (const LayerShape& layer : network.layers) {
+      multiplications += layer.multiplications();
+    }
+    EXPECT_LE(multiplications / (1024 * 8), kRounding * mappings.pipeorgan.cycles());
   }
-  EXPECT_NEAR(std::pow(product, 0.2), 1.53, 0.005);
 }
 
 }  // namespace

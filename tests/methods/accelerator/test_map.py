@@ -30,7 +30,11 @@ def test_vgg16_on_both_accelerators():
     for row in answer["scaling"]:
         assert row["imbalance"] <= 1.05
         assert row["speedup"] >= 0.95 * row["devices"]
-    assert mapped(EXAMPLES / "vgg16.toml", ARRAY)["speedup"] > 1.05
+    # Multipliers limit VGG-16's convolutions, and DRAM its linear layers' weights. Pipelining helps neither.
+    roofline = 15.35e9 / (1024 * 8) + 119.6e6 / 256
+    answer = mapped(EXAMPLES / "vgg16.toml", ARRAY)
+    for mapping in ("layer_by_layer", "blocked", "pipeorgan"):
+        assert abs(answer[mapping]["cycles"] / roofline - 1) < 0.005
 
 
 class Residual(torch.nn.Module):

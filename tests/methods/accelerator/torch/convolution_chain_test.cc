@@ -67,8 +67,10 @@ TEST(MappingCheck, RunsTheSlicesAndSegmentsOfAMapping) {
   const MappingCheck trained = check_mapping(net.network, map_fpdeep(net.network, {.devices = 2}));
   EXPECT_EQ(trained.computations, 3);
   EXPECT_TRUE(trained.passed()) << trained.difference;
-  const MappingCheck tiled =
-      check_mapping(net.network, map_blocked(net.network, accelerator::PeArray(), 2));
+  accelerator::SegmentMapping pair;
+  pair.segments.push_back(simulate_segment(
+      net.network, 0, 2, accelerator::SpatialOrganization::kBlocked1d, pair.array));
+  const MappingCheck tiled = check_mapping(net.network, pair);
   EXPECT_EQ(tiled.computations, 1);
   EXPECT_TRUE(tiled.passed()) << tiled.difference;
 }
