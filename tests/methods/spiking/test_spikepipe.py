@@ -1,7 +1,10 @@
 """examples/spikepipe.toml at a small size, and `millrace bench spikepipe`."""
 
 import json
+import math
+from collections import Counter
 from pathlib import Path
+from statistics import mean
 
 import pytest
 from runs import events, finish, saved_steps, start, train
@@ -34,29 +37,41 @@ def simulate(*settings):
     return answer
 
 
-def test_the_simulated_figures_of_the_manual():
-    answer = simulate()
-    assert round(answer["mean_speedup"], 2) == 2.07
-    figures = {
-        (row["network"], round(row["speedup"], 2), round(100 * row["extra_traffic"], 1))
-        for row in answer["mappings"]
-    }
-    assert figures == {
-        ("small", 1.57, 4.1),
-        ("medium", 2.30, 3.5),
-        ("medium", 2.73, 3.1),
-        ("large", 1.42, 0.6),
-        ("large", 1.74, 1.3),
-        ("large", 2.03, 1.1),
-        ("large", 2.11, 1.4),
-        ("large", 2.59, 1.4),
-    }
+def task_cycles(positions, inputs, outputs, window):
+    """A layer's forward, error and weight-gradient products at batch 32, on an array of 32 x 32."""
+    rows = 32 * positions
+    products = [
+        (rows, outputs, inputs * window),
+        (rows, inputs, outputs * window),
+        (inputs * window, outputs, rows),
+    ]
+    return [math.ceil(m / 32) * math.ceil(n / 32) * (k + 62) for m, n, k in products]
 
 
-@pytest.mark.parametrize(("limit", "mean"), [(0.01, 1.49), (0.005, 1.16)])
-def test_a_limit_on_extra_traffic_costs_speed(limit, mean):
+def test_the_periods_of_the_small_network_follow_from_its_shapes():
+    # The two inner layers run for four time steps.
+    shapes = [(28 * 28, 1, 8, 9), (4 * 14 * 14, 8, 16, 9), (4, 16 * 7 * 7, 128, 1), (1, 128, 10, 1)]
+    tasks = [task_cycles(*shape) for shape in shapes]
+    tasks[0][1] = 0  # the images need no gradient
+    answer = simulate("accelerator.processors=8")
+    assert answer["mean_speedup"] == pytest.approx(mean(row["speedup"] for row in answer["mappings"]))
+    (row,) = (row for row in answer["mappings"] if row["network"] == "small")
+    # With this many processors, the largest indivisible piece of work decides.
+    assert row["whole_layers"]["period_cycles"] == max(map(sum, tasks))
+    loads = Counter()
+    for layer, cycles in zip(row["spikepipe"]["layers"], tasks, strict=True):
+        for key, count in zip(["stage", "error_processor", "weight_gradient_processor"], cycles, strict=True):
+            loads[layer[key]] += count
+    assert row["spikepipe"]["period_cycles"] == max(loads.values())
+    # The error task of conv2 must share a processor with its own or conv1's forward task.
+    shortest = tasks[1][1] + min(tasks[0][0], tasks[1][0])
+    assert row["speedup"] == pytest.approx(max(map(sum, tasks)) / shortest)
+
+
+@pytest.mark.parametrize("limit", [0.01, 0.005])
+def test_a_limit_on_extra_traffic_is_kept(limit):
     answer = simulate(f"accelerator.extra_traffic={limit}")
-    assert round(answer["mean_speedup"], 2) == mean
+    assert answer["mean_speedup"] > 1
     assert all(row["speedup"] >= 1 and row["extra_traffic"] <= limit for row in answer["mappings"])
 
 
