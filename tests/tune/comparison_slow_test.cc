@@ -6,8 +6,9 @@
 namespace millrace::tune {
 namespace {
 
-// The claims of the paper, on a cost function whose best schedule is known.
-TEST(SearchComparison, TheModelBeatsItsBaselinesAndTransferBeatsTheModel) {
+// The searches exploit structure where there is some: all tasks share one synthetic cost function.
+// The gains on real kernels, which `millrace tune --compare` measures, can be smaller.
+TEST(SearchComparison, TheModelAndTransferLearnASyntheticCost) {
   std::vector<TuningRecord> history;
   for (const KernelTask& other :
        {product(256, 512, 512), product(1024, 256, 768), product(384, 1024, 2048)}) {

@@ -1,6 +1,6 @@
-// The findings of GPU A-SGD in virtual time, where a gradient takes one second. The loss per weight
-// is w^2 / 20 + w^4 / 4. Like a network's, it is sharply curved at the start, where stale gradients
-// overshoot, and flat later.
+// Stale gradients under downpour, in virtual time, where a gradient takes one second. The loss per
+// weight, w^2 / 20 + w^4 / 4, is built so that they overshoot at the start and not later. That says
+// nothing about a warm start on a network, which `bench/papers gpu_asgd` measures.
 #include <gtest/gtest.h>
 
 #include "tests/rule/rule_world.h"
