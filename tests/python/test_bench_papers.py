@@ -1,5 +1,7 @@
 """The harness of bench/papers. test_bench_papers_slow.py runs its experiments."""
 
+import json
+import math
 import os
 import shutil
 import subprocess
@@ -12,7 +14,7 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
-from experiments.harness import Context, Paired, Training, page, profiles  # noqa: E402
+from experiments.harness import Context, Criterion, Paired, RunError, Training, page, profiles  # noqa: E402
 from experiments.harness.rows import Result, experiment_names, load_experiment  # noqa: E402
 from experiments.harness.simulation import Cluster, Simulation  # noqa: E402
 from speed.program import Millrace  # noqa: E402
@@ -20,8 +22,11 @@ from speed.timing import alternate  # noqa: E402
 
 PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
 MODULE = """
-from .harness import Experiment, Outcome
-EXPERIMENT = Experiment("A paper", "2x", "simulated", "a | b", lambda context: Outcome({}, "small"))
+from .harness import Criterion, Experiment, Outcome
+run = lambda context: Outcome({}, "small", [1.5])
+EXPERIMENT = Experiment(
+    "A paper", "2x", "simulated", "partly", Criterion("speed", 2), "a | b", run, chosen_after="the size"
+)
 """
 FIGURES = {
     "good": "str(context.json('simulate', '--name=gpipe', '--ranks=2', '--microbatches=4')['step_s'])",
@@ -46,7 +51,7 @@ def papers():
 
 def test_rows_are_kept_and_a_failure_loses_no_other_row(papers):
     table = Path("build/papers/full/table.md")
-    row = r"| good | A paper | 2x | 15.0 | Simulated: small | a \| b |"
+    row = r"| good | A paper | 2x | 15.0 | same direction | Simulated: small | a \| b |"
     assert papers("unparsable", "good").returncode == 1
     assert row in table.read_text()
     assert "- unparsable: SyntaxError" in table.read_text()
@@ -67,12 +72,18 @@ def test_publishing_takes_neither_failed_nor_older_results(papers):
     file, kept = Path("docs/papers.md"), Path("build/papers/full/good.json")
     file.parent.mkdir()
     file.write_text(f"# Title\n\n{page.MARKER}")
+    index = Path("docs/methods.md")
+    rows = "| **A paper**: a title | works | {} |\n| **A paper II** | works | yes | - |\n"
+    index.write_text(rows.format("no | -"))
     papers("good", "rejected")
     assert papers("--publish", "--short").returncode == 2
     assert papers("--publish").returncode == 0
     result, text = Result.load(kept), file.read_text()
     assert text.startswith("# Title\n") and result.machine in text
-    assert page.read_page(text) == {"good": {"date": result.date, "figure": "15.0", "setting": "small"}}
+    assert "| A paper (`good`) | 2x | 15.0 | simulated | same direction | partly |" in text
+    assert "small. Gain: speed (paper: 2x).\n  a | b Chosen after seeing results: the size." in text
+    assert "## Not run yet\n\n- `rejected`\n" in text
+    assert index.read_text() == rows.format("partly | same direction")
 
     replace(result, date="2000-01-01").save(kept)
     file.write_text(text.replace("| 15.0 |", "| 16.0 |"))
@@ -83,9 +94,56 @@ def test_publishing_takes_neither_failed_nor_older_results(papers):
 def test_the_page_is_current():
     text, published = page.PAGE.read_text(), page.load_published()
     assert text == page.generate_page(text, published), "run bench/papers --publish"
-    rows = page.read_page(text)
-    assert list(rows) == experiment_names()
-    assert {name for name, row in rows.items() if row["date"] != "3d0f386"} == set(published)
+    index = page.INDEX.read_text()
+    assert index == page.generate_index(index, published), "run bench/papers --publish"
+    assert list(published) == experiment_names(), "run bench/papers --missing, and publish"
+
+
+def test_no_criterion_changed_after_its_run():
+    for name, result in page.load_published().items():
+        experiment = load_experiment(name)
+        assert (result["kind"], result["criterion"]) == (experiment.kind, str(experiment.criterion)), name
+        assert result["verdict"] == experiment.criterion.judge(result["gains"], result["condition_met"]), name
+
+
+def test_every_paper_of_the_two_families_has_an_experiment_and_most_are_real():
+    families = page.INDEX.read_text().partition("## Other sources")[0]
+    kinds = [
+        each.kind for each in map(load_experiment, experiment_names()) if f"| **{each.paper}**" in families
+    ]
+    assert len(kinds) == families.count("\n| **")
+    assert kinds.count("real") >= 25
+
+
+@pytest.mark.parametrize(
+    ("paper", "gains", "condition_met", "verdict"),
+    [
+        (3, [1.1, 2.61, 2.7], True, "reproduced"),
+        (3, [2.5, 2.59, 9], True, "same direction"),
+        (None, [9], True, "same direction"),
+        (3, [3], False, "not reproduced"),
+        (3, [1, 3, 3], True, "not reproduced"),
+        (1.01, [1.01], True, "not reproduced"),
+    ],
+)
+def test_verdicts(paper, gains, condition_met, verdict):
+    assert Criterion("speed", paper, "equal accuracy").judge(gains, condition_met) == verdict
+
+
+@pytest.mark.parametrize(
+    ("gains", "condition_met"), [([], True), ([math.nan], True), ([math.inf], True), ([2], None)]
+)
+def test_an_incomplete_outcome_gets_no_verdict(gains, condition_met):
+    with pytest.raises(RunError):
+        Criterion("speed", 2, "equal accuracy").judge(gains, condition_met)
+
+
+def test_a_kept_figure_without_a_verdict_is_run_again(papers):
+    kept = Path("build/papers/full/good.json")
+    kept.parent.mkdir(parents=True)
+    kept.write_text(json.dumps({"date": "2000-01-01", "seconds": 1, "cells": {"ours": "2x"}, "error": ""}))
+    assert papers("--missing", "good").returncode == 0
+    assert Result.load(kept).evidence["gains"] == [1.5]
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
-from experiments.harness.page import PAGE, read_page  # noqa: E402
-from experiments.harness.rows import Result, experiment_names, load_experiment, run_experiment  # noqa: E402
+from experiments.harness.page import load_published  # noqa: E402
+from experiments.harness.rows import NEEDS_ROOT, Result, experiment_names, load_experiment, run_experiment  # noqa: E402
 from speed.program import Millrace  # noqa: E402
 
 PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
@@ -23,6 +23,8 @@ SIMULATED = [name for name in experiment_names() if load_experiment(name).kind =
 def test_the_short_form_gives_a_row(name):
     command = [sys.executable, BENCH / "papers", "--short", "--folder=out", name]
     process = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    if NEEDS_ROOT in process.stderr:
+        pytest.skip(NEEDS_ROOT)
     assert process.returncode == 0, process.stderr
     figure = Result.load(Path(f"out/short/{name}.json")).cells["ours"]
     assert re.search(r"\d", figure) and not re.search(r"\b(nan|inf)x?\b", figure)
@@ -30,14 +32,15 @@ def test_the_short_form_gives_a_row(name):
 
 
 def without_accuracy(figure):
-    return re.split("Measured accuracy|; accuracy with", figure)[0]
+    return figure.partition("; accuracy with")[0]
 
 
 @pytest.mark.parametrize("name", SIMULATED)
-def test_a_simulation_gives_its_published_figure(name, tmp_path, monkeypatch):
+def test_a_simulation_gives_its_published_figure(name, tmp_path):
     # Accuracies take long and depend on the machine. The short form of spikepipe shortens only those.
-    monkeypatch.setattr(f"experiments.{name}.accuracy_against_bsp", lambda *_: "", raising=False)
     result = run_experiment(name, Millrace(PROGRAM, tmp_path, 600), short=name == "spikepipe")
     assert not result.error
-    published = read_page(PAGE.read_text())[name]["figure"]
-    assert without_accuracy(result.cells["ours"]) == without_accuracy(published)
+    found, published = result.evidence, load_published()[name]
+    assert found["gains"] == pytest.approx(published["gains"], rel=1e-9)
+    assert found["verdict"] == published["verdict"]
+    assert without_accuracy(found["figure"]) == without_accuracy(published["figure"])

@@ -3,7 +3,20 @@
 from speed.processes import RunError
 from speed.program import ROOT, Tables
 
-from .context import Context, Paired, Settings, Training
+from .context import Context, Paired, Settings, Training, times
 from .experiment import Experiment, Outcome
+from .verdict import Criterion
 
-__all__ = ["ROOT", "Context", "Experiment", "Outcome", "Paired", "RunError", "Settings", "Tables", "Training"]
+__all__ = [
+    "ROOT",
+    "Context",
+    "Criterion",
+    "Experiment",
+    "Outcome",
+    "Paired",
+    "RunError",
+    "Settings",
+    "Tables",
+    "Training",
+    "times",
+]

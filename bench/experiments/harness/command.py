@@ -22,7 +22,7 @@ def make_parser(names: list[str]) -> argparse.ArgumentParser:
     add = parser.add_argument
     add("names", nargs="*", metavar="NAME", help="the experiments to run; default: all")
     add("--short", action="store_true", help="use tiny sizes, and keep these results apart")
-    add("--missing", action="store_true", help="skip the experiments that already have a figure")
+    add("--missing", action="store_true", help="skip the experiments that already have a verdict")
     add("--publish", action="store_true", help="run nothing; write the kept results to docs/papers.md")
     program = os.environ.get("MILLRACE") or shutil.which("millrace", path=Path(sys.executable).parent)
     add("--program", default=program or "millrace", help="default: $MILLRACE, or the installed millrace")
@@ -32,7 +32,9 @@ def make_parser(names: list[str]) -> argparse.ArgumentParser:
 
 
 def load_results(files: dict[str, Path]) -> dict[str, Result]:
-    return {name: Result.load(file) for name, file in files.items() if file.exists()}
+    """Leaves out the figures of earlier releases, which have no verdict."""
+    results = {name: Result.load(file) for name, file in files.items() if file.exists()}
+    return {name: result for name, result in results.items() if result.evidence or result.error}
 
 
 def main() -> int:
@@ -56,14 +58,14 @@ def main() -> int:
     folder.mkdir(parents=True, exist_ok=True)
     failed = False
     for name in args.names or names:
-        if args.missing and files[name].exists() and not Result.load(files[name]).error:
+        if args.missing and files[name].exists() and Result.load(files[name]).evidence:
             continue
         millrace = Millrace(str(Path(program).absolute()), folder / name, args.timeout)
         shutil.rmtree(millrace.folder, ignore_errors=True)  # a cached profile may be of another build
         result = run_experiment(name, millrace, args.short)
         result.save(files[name])
         failed |= bool(result.error)
-        text = f"FAILED: {result.error}" if result.error else result.cells["ours"]
+        text = f"FAILED: {result.error}" if result.error else "{verdict}: {ours}".format(**result.cells)
         print(f"{name} ({result.seconds:.0f} s): {text}", file=sys.stderr, flush=True)
 
     (folder / "table.md").write_text(render(load_results(files), names, args.short))

@@ -1,20 +1,30 @@
 """What an experiment runs Millrace with."""
 
 import json
+import statistics
 import tempfile
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
+from speed.link import linked_namespaces
 from speed.processes import Event, RunError, call
 from speed.program import Millrace, Tables, payload_bytes
 from speed.report import spread
 from speed.timing import alternate
 
+from .network import Network
+
 T = TypeVar("T")
 Settings = Mapping[str, object]  # overrides, as for --set: {"train.max_steps": 8}
+
+
+def times(ratios: Sequence[float]) -> str:
+    """The median and range, such as "1.31x (1.28 to 1.40)"."""
+    median, _, extremes = spread(ratios, ".2f").partition(" ")
+    return f"{median}x {extremes}".strip()
 
 
 @dataclass(frozen=True)
@@ -73,11 +83,17 @@ class Paired:
     ours: list[Training]
     baseline: list[Training]
 
+    def ratios(self, seconds: Callable[[Training], float] = lambda run: run.step_s) -> list[float]:
+        """The baseline's time over ours, in each round."""
+        return [seconds(b) / seconds(a) for a, b in zip(self.ours, self.baseline, strict=True)]
+
     def speedup(self, seconds: Callable[[Training], float] = lambda run: run.step_s) -> str:
-        """The median and range of the rounds' ratios, such as "1.31x (1.28 to 1.40)"."""
-        ratios = [seconds(b) / seconds(a) for a, b in zip(self.ours, self.baseline, strict=True)]
-        median, _, extremes = spread(ratios, ".2f").partition(" ")
-        return f"{median}x {extremes}".strip()
+        return times(self.ratios(seconds))
+
+    def within(self, points: float) -> bool:
+        """Whether our mean accuracy is at most this many percentage points below the baseline's."""
+        losses = [b.accuracy - a.accuracy for a, b in zip(self.ours, self.baseline, strict=True)]
+        return 100 * statistics.mean(losses) <= points
 
     def accuracies(self) -> str:
         """Of the last round, such as "84.1% against 84.6%"."""
@@ -88,13 +104,22 @@ class Paired:
 class Context:
     """Commands run in the repository's root, under a deadline, and raise RunError if they fail.
 
-    The full form of an experiment should take about a minute. The short form only shows that it still
+    The full form of an experiment should take about 45 seconds. The short form only shows that it still
     runs, in a few CPU-seconds: a command that loads libtorch takes about one to start.
     """
 
     millrace: Millrace
     scratch: Path  # an empty folder, removed after the experiment
     short: bool
+    network: Network | None = None
+
+    def linked(self, rate: str, hosts: int = 2, workers_per_host: int = 1) -> "Context":
+        """Runs each command as one process per host, over real links of a rate such as "100mbit".
+
+        The hosts are network namespaces, which need root. `train` replaces the configuration's cluster and
+        workers, and gives each worker one thread; its `settings` override these.
+        """
+        return replace(self, network=Network(rate, hosts, workers_per_host))
 
     def size(self, *, full: T, short: T) -> T:
         return short if self.short else full
@@ -102,6 +127,14 @@ class Context:
     @property
     def rounds(self) -> int:
         return self.size(full=3, short=1)
+
+    def timed_steps(self, steps: int) -> dict[str, object]:
+        """Settings for a run that is only timed: random images, which load at once, and little evaluation."""
+        return {
+            "data.name": "synthetic",
+            "data.test_samples": 8,
+            "train.max_steps": self.size(full=steps, short=2),
+        }
 
     def json(self, *arguments: object, settings: Settings | None = None) -> Any:
         """The answer of `millrace ARGUMENTS --json`, for a command that prints one JSON value."""
@@ -112,7 +145,11 @@ class Context:
         overrides = [
             f"--set={key}={json.dumps(value, default=str)}" for key, value in (settings or {}).items()
         ]
-        return self.millrace.output([*map(str, arguments), *overrides])
+        words = [*map(str, arguments), *overrides]
+        if self.network is None:
+            return self.millrace.output(words)
+        with linked_namespaces(self.network.rate, self.network.hosts) as spaces:
+            return self.millrace.output(words, spaces)
 
     def write(self, name: str, value: object) -> Path:
         """Writes a run configuration, cluster, profile or plan to the scratch folder, as JSON."""
@@ -124,6 +161,14 @@ class Context:
         """Trains a file, such as "examples/pipeline.toml", or tables. A flag is "--processes=2"."""
         file = config if isinstance(config, str) else self.write("run.json", config)
         folder = Path(tempfile.mkdtemp(dir=self.scratch), "run")
+        if self.network is not None:
+            settings = {
+                "parallel.cluster": self.write("network.json", self.network.cluster()),
+                "parallel.workers": self.network.hosts * self.network.workers_per_host,
+                "parallel.threads": 1,
+                "parallel.pin_threads": False,
+                **(settings or {}),
+            }
         self.text("train", file, "--json", "--verbose", f"--run-dir={folder}", *flags, settings=settings)
         return Training(folder, self.millrace.log.read_text())
 

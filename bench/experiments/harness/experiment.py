@@ -1,27 +1,34 @@
 """The description of an experiment, and its result."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from .context import Context
+from .verdict import Criterion
 
 
 @dataclass(frozen=True)
 class Outcome:
     figure: str  # ours, with its baseline: "1.31x the throughput of gpipe"
     setting: str  # the model, devices and sizes of this run, which depend on Context.short
+    gains: Sequence[float]  # the criterion's ratio, per round or seed; 0 if the method missed its target
+    condition_met: bool | None = None  # None if the criterion has no condition
 
 
 @dataclass(frozen=True)
 class Experiment:
     paper: str  # its short name in docs/methods.md
     claim: str  # the paper's figure, with its baseline and hardware
-    # measured: real computation. emulated: the real runtime waits for profiled times. simulated: a model.
-    kind: Literal["measured", "emulated", "simulated"]
+    # The source of the gains. real: real computation and links. emulated: the real runtime sleeps to imitate
+    # devices or links. simulated: a model, whose gains must be the same on every machine.
+    kind: Literal["real", "emulated", "simulated"]
+    pytorch: Literal["yes", "partly", "no"]  # whether the method takes a user's PyTorch model
+    criterion: Criterion
     differences: str  # between the paper's setting and ours; never a result, which only `run` can give
     run: Callable[[Context], Outcome]  # raises if it has no figure; a figure below the paper's is no error
     confirmed: bool = True  # False if the claim could not be checked against the paper or its code
+    chosen_after: str = ""  # the settings that were chosen after seeing results: "three epochs, not one"
 
     @property
     def marked_claim(self) -> str:

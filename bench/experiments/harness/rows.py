@@ -7,9 +7,11 @@ import pkgutil
 import tempfile
 import time
 import traceback
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
+from speed.link import SKIPPED
 from speed.machine import describe_machine
 from speed.processes import RunError
 from speed.program import Millrace
@@ -20,6 +22,8 @@ import experiments
 from .context import Context
 from .experiment import Experiment
 
+NEEDS_ROOT = "cannot make network namespaces; run as root, with iproute2 installed"
+
 
 @dataclass(frozen=True)
 class Result:
@@ -28,6 +32,7 @@ class Result:
     cells: Row  # by column; empty after an error
     error: str = ""
     machine: str = "an unrecorded machine"
+    evidence: dict[str, Any] = field(default_factory=dict)  # what is published; empty after an error
 
     def save(self, path: Path) -> None:
         temporary = path.with_name(f".{path.name}")
@@ -52,25 +57,40 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
     """Any failure, even of the module's import, becomes the result's error."""
     start_s = time.monotonic()
     cells: Row = {}
+    evidence: dict[str, Any] = {}
     error = ""
     try:
         experiment = load_experiment(name)
         with tempfile.TemporaryDirectory() as scratch:
             outcome = experiment.run(Context(millrace, Path(scratch), short))
+        evidence = {
+            "figure": outcome.figure,
+            "setting": outcome.setting,
+            "kind": experiment.kind,
+            "criterion": str(experiment.criterion),
+            "gains": [float(gain) for gain in outcome.gains],
+            "condition_met": outcome.condition_met,
+            "verdict": experiment.criterion.judge(outcome.gains, outcome.condition_met),
+        }
         cells = {
             "paper": experiment.paper,
             "the paper's figure": experiment.marked_claim,
             "ours": outcome.figure,
+            "verdict": evidence["verdict"],
             "setting": f"{experiment.kind.capitalize()}: {outcome.setting}",
             "why they differ": experiment.differences,
         }
     except RunError as failure:
         error = str(failure)
+    except SystemExit as stop:
+        if stop.code != SKIPPED:
+            raise
+        error = NEEDS_ROOT
     except Exception as failure:
         traceback.print_exc()
         error = f"{type(failure).__name__}: {failure}"
     machine = describe_machine(len(os.sched_getaffinity(0)))
-    return Result(time.strftime("%Y-%m-%d"), time.monotonic() - start_s, cells, error, machine)
+    return Result(time.strftime("%Y-%m-%d"), time.monotonic() - start_s, cells, error, machine, evidence)
 
 
 def escaped(rows: dict[str, Row]) -> dict[str, Row]:
