@@ -2,42 +2,42 @@
 
 from functools import partial
 
-from .harness import ROOT, Context, Experiment, Outcome, Settings
+from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Tables
 
-EXAMPLE = "examples/compression.toml"
-UNCOMPRESSED = {"parallel.boundary_codec": "none"}
+TABLES: Tables = {
+    "model": {"name": "lenet"},
+    "data": {"name": "fashion-mnist"},
+    "parallel": {"workers": 2, "threads": 1, "stages": 2, "plan": "equal-layers", "microbatches": 4},
+    "train": {"batch": 128, "lr": 0.02, "momentum": 0.9},
+}
+
+
+def against_uncompressed(context: Context, settings: Settings, rounds: int) -> Paired:
+    ours = partial(context.train, TABLES, {**settings, "parallel.boundary_codec": "accept"})
+    return context.paired(ours, partial(context.train, TABLES, settings), rounds)
 
 
 def run(context: Context) -> Outcome:
-    # Little to evaluate, since evaluation crosses the slow link uncompressed.
-    small = {"data.name": "synthetic", "data.test_samples": 8, "parallel.threads": 1}
-    timed = small | {"train.max_steps": context.size(full=10, short=2)}
-    speed = context.paired(
-        partial(context.train, EXAMPLE, timed), partial(context.train, EXAMPLE, timed | UNCOMPRESSED)
-    )
+    timed = context.timed_steps(10)
+    speed = against_uncompressed(context.linked("100mbit"), timed, context.rounds)
     share = speed.ours[-1].sent_bytes / speed.baseline[-1].sent_bytes
-
     # The link's speed changes no result.
-    fast_link = context.scratch / "fast_link.toml"
-    fast_link.write_text((ROOT / EXAMPLE).read_text().partition("[[emulate.link]]")[0])
-    trained: Settings = timed if context.short else {"parallel.threads": 1}
-    accuracy = context.paired(
-        partial(context.train, str(fast_link), trained),
-        partial(context.train, str(fast_link), {**trained, **UNCOMPRESSED}),
-        rounds=1,
-    )
+    accuracy = against_uncompressed(context, timed if context.short else {}, rounds=1)
     return Outcome(
         figure=f"{speed.speedup()} the throughput of the uncompressed pipeline with {share:.3f} of its "
         f"bytes; accuracy {accuracy.accuracies()}",
-        setting="LeNet in 2 stages of equally many layers, an emulated link of 100 Mbit/s, 8 bits per value, "
-        "accuracy after 2 epochs of Fashion-MNIST",
+        setting="LeNet on 2 hosts at 100 Mbit/s, 8 bits per value, one epoch of Fashion-MNIST, momentum 0.9",
+        gains=speed.ratios(),
+        condition_met=accuracy.within(2),
     )
 
 
 EXPERIMENT = Experiment(
     paper="AccEPT",
     claim="up to 3x as fast as earlier pipeline training on edge devices",
-    kind="measured",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("throughput over no compression", paper=3, condition="accuracy within 2 points"),
     differences="Both runs have the same partition, so this is the codec's gain alone; the paper's also "
     "comes from its latency predictor. The bit layout is our reconstruction.",
     run=run,

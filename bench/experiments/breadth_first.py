@@ -1,29 +1,52 @@
-"""Breadth-First: a looped pipeline at a small batch size per device."""
+"""Breadth-First: a looped pipeline against the depth-first order, with and without sharding."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.profiles import profile, transformer
-from .harness.simulation import GBIT, Cluster, Simulation
+from functools import partial
+from statistics import median
+
+from .harness import Context, Criterion, Experiment, Outcome, Paired, Tables, Training
+
+SHARDS = ["none", "zero-3"]
+
+
+def median_step_s(runs: list[Training]) -> float:
+    return median(each.step_s for each in runs)
 
 
 def run(context: Context) -> Outcome:
-    cluster = Cluster(hosts=8, per_host=1, network_bytes_per_s=800 * GBIT)
-    layers = transformer(blocks=64, width=8192, length=1024)
-    model = Simulation(context, profile(layers, samples=1, flops_per_s=400e12, element_bytes=2), cluster)
-    ours_s = model.pipeline_s("breadth-first", 8, "--chunks=4")
-    plain_s = model.pipeline_s("1f1b", 8)
-    looped_s = model.pipeline_s("1f1b-interleaved", 8, "--chunks=4")
+    width = context.size(full=512, short=16)
+    tables: Tables = {
+        "model": {"name": "mlp", "depth": 8, "width": width},
+        "data": {"name": "synthetic", "samples": 4096},
+        "parallel": {"plan": "equal-layers", "replicas": 2, "chunks": 2, "microbatches": 4},
+        "train": {"batch": 512, "lr": 0.01},
+    }
+
+    def train(schedule: str, shard: str) -> Training:
+        settings = context.timed_steps(6) | {"parallel.schedule": schedule, "parallel.shard": shard}
+        return context.linked("1gbit", hosts=4).train(tables, settings)
+
+    plain, sharded = (
+        context.paired(partial(train, "breadth-first", shard), partial(train, "1f1b-interleaved", shard))
+        for shard in SHARDS
+    )
+    best = Paired(
+        min(plain.ours, sharded.ours, key=median_step_s),
+        min(plain.baseline, sharded.baseline, key=median_step_s),
+    )
     return Outcome(
-        figure=f"{plain_s / ours_s:.2f}x the throughput of 1f1b, and {looped_s / ours_s:.2f}x that of "
-        "1f1b-interleaved",
-        setting=f"a 52B transformer, 8 microbatches, 4 stages per host, 400 TFLOP/s, {cluster}",
+        figure=f"{best.speedup()} the throughput of 1f1b-interleaved, each with its faster sharding; "
+        f"{sharded.speedup()} if both need ZeRO-3",
+        setting=f"an MLP of width {width}, 2 pipelines of 2 hosts at 1 Gbit/s, 2 chunks, 4 microbatches",
+        gains=best.ratios(),
     )
 
 
 EXPERIMENT = Experiment(
     paper="Breadth-First",
     claim="up to 1.43x the throughput of Megatron-LM, for a 52B model at a small batch size per GPU",
-    kind="simulated",
-    differences="A host's tensor-parallel GPUs count as one device. In our simulator every schedule "
-    "overlaps its messages with computing, which the paper's depth-first baseline does not.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("throughput over 1f1b-interleaved, each at its best", paper=1.43),
+    differences="Our depth-first baseline overlaps messages with computing; the paper's does not.",
     run=run,
 )

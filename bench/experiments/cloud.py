@@ -1,6 +1,6 @@
 """Mungoli's survey: the simulated savings of spot machines and of autoscaling."""
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 
 CLUSTER = "--cluster=examples/cloud.toml"
 
@@ -21,6 +21,7 @@ def run(context: Context) -> Outcome:
         f"with a 99th percentile of {scaled['p99_s']:.1f} s against {peak['p99_s']:.1f} s",
         setting="a made-up profile and prices, spot at 35% with 0.1 interruptions per machine-hour, "
         "a deadline of 12 hours; 10 to 90 requests of 0.1 s per second",
+        gains=[on_demand / costs["cheapest"]["cost"]],
     )
 
 
@@ -28,6 +29,8 @@ EXPERIMENT = Experiment(
     paper="Mungoli",
     claim="no figure: a survey of distributed training and serving in the cloud",
     kind="simulated",
+    pytorch="yes",
+    criterion=Criterion("cost on demand over the cheapest", paper=None),
     differences="The survey gives no method. The cost model and the autoscaler are our own.",
     run=run,
     confirmed=False,

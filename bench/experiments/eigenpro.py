@@ -1,31 +1,31 @@
-"""EigenPro 2.0: epochs and time to a training loss, with and without the preconditioner."""
+"""EigenPro 2.0: time to a training loss, with and without the preconditioner."""
 
 import gzip
-import math
-import re
 import struct
+import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from statistics import mean
 
-from .harness import Context, Experiment, Outcome, RunError, Settings
+from speed.timing import alternate
+
+from .harness import Context, Criterion, Experiment, Outcome, RunError, times
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
-EPOCHS = 4
+TARGET_EPOCH = 2
+MOST_EPOCHS = 10
 
 
 @dataclass(frozen=True)
 class Curve:
-    batch: int
-    critical_batch: float  # of the plain kernel
     losses: list[float]  # the mean training loss of each epoch
-    epoch_s: float
+    train_s: float
+    command_s: float  # also loading the data, and computing the preconditioner
 
-    def epochs_to(self, loss: float) -> float:
-        """Interpolates the logarithm of the loss; past the last epoch, extrapolates it."""
-        last = len(self.losses) - 1
-        after = next((i for i in range(1, last) if self.losses[i] <= loss), last)
-        slope = math.log(self.losses[after - 1] / self.losses[after])
-        return after + math.log(self.losses[after - 1] / loss) / slope if slope > 0 else math.inf
+    def epochs_to(self, target: float) -> int:
+        """All epochs, if none reaches the target."""
+        return next((epoch for epoch, loss in enumerate(self.losses, 1) if loss <= target), len(self.losses))
 
 
 def write_subset(folder: Path, samples: int) -> None:
@@ -36,44 +36,54 @@ def write_subset(folder: Path, samples: int) -> None:
             (folder / f"{split}-{name}-ubyte").write_bytes(data[:4] + struct.pack(">I", count) + data[8:])
 
 
-def measure(context: Context, samples: int, settings: Settings) -> Curve:
-    common = {"data.path": context.scratch, "train.epochs": EPOCHS, "train.eval_every_epochs": 0}
-    training = context.train("examples/eigenpro.toml", {**common, **settings})
-    note = re.search(r"trains with batch (\d+) .* critical batch size ([\d.]+)", training.summary)
-    if note is None:
-        raise RunError("the run did not print its batch size")
-    batch = int(note[1])
-    steps = samples // batch
-    losses = [event["loss"] for event in training.events("step")]
-    if len(losses) != EPOCHS * steps:
+def measure(context: Context, epochs: int, plain_batch: int | None = None) -> Curve:
+    settings: dict[str, object] = {
+        "data.path": context.scratch,
+        "train.epochs": epochs,
+        "train.eval_every_epochs": 0,
+        "train.checkpoint_every_epochs": 0,
+    }
+    if plain_batch is not None:
+        settings |= {"model.precondition": False, "train.batch": plain_batch}
+    start_s = time.monotonic()
+    training = context.train("examples/eigenpro.toml", settings)
+    command_s = time.monotonic() - start_s
+    steps = training.events("step")
+    if len(steps) != steps[-1]["step"]:
         raise RunError("metrics.jsonl lacks some steps")
-    means = [sum(losses[first : first + steps]) / steps for first in range(0, len(losses), steps)]
-    return Curve(batch, float(note[2]), means, training.train_s / EPOCHS)
+    losses = [mean(step["loss"] for step in steps if step["epoch"] == epoch) for epoch in range(epochs)]
+    return Curve(losses, training.train_s, command_s)
 
 
 def run(context: Context) -> Outcome:
-    samples = context.size(full=10_000, short=120)
+    samples, batches = context.size(full=(4000, [20, 80, 320]), short=(120, [20]))
     write_subset(context.scratch, samples)
-    ours = measure(context, samples, {})
-    plain = [
-        measure(context, samples, {"model.precondition": False, "train.batch": batch})
-        for batch in context.size(full=[2, 5, 10, 20, 80], short=[5])
-    ]
-    target = ours.losses[1]
-    best_s = min(curve.epochs_to(target) * curve.epoch_s for curve in plain)
-    epochs = ", ".join(f"{curve.epochs_to(target):.1f} at batch {curve.batch}" for curve in plain)
+    ours = partial(measure, context, TARGET_EPOCH)
+    target = ours().losses[-1]
+    plain = {batch: measure(context, MOST_EPOCHS, batch) for batch in batches}
+    reached = [batch for batch in batches if min(plain[batch].losses) <= target]
+    best = min(reached or batches, key=lambda batch: plain[batch].epochs_to(target) * plain[batch].train_s)
+    epochs = plain[best].epochs_to(target)
+    runs = alternate({"ours": ours, "plain": partial(measure, context, epochs, best)}, context.rounds)
+    pairs = list(zip(runs["ours"], runs["plain"], strict=True))
+    gains = [b.command_s / a.command_s for a, b in pairs]
     return Outcome(
-        figure=f"{best_s / (2 * ours.epoch_s):.1f}x faster than the plain kernel at its best batch; 2 epochs "
-        f"at batch {ours.batch} against {epochs} (predicted critical batch {ours.critical_batch})",
-        setting=f"a Gaussian kernel on {samples:,} images of Fashion-MNIST, 2 ranks; time to the training "
-        f"loss of EigenPro's second epoch, without setup; epochs above {EPOCHS} are extrapolated",
+        figure=f"{times(gains)} the speed of the plain kernel, or "
+        f"{times([b.train_s / a.train_s for a, b in pairs])} without set-up; {TARGET_EPOCH} epochs against "
+        f"{'' if reached else 'more than '}{epochs} at batch {best}",
+        setting=f"a Gaussian kernel on {samples:,} images of Fashion-MNIST, 2 ranks, no momentum; time to "
+        "EigenPro's training loss",
+        gains=gains,
     )
 
 
 EXPERIMENT = Experiment(
     paper="EigenPro 2.0",
     claim="SGD scales linearly up to the batch that fills a GPU; ImageNet features in under an hour on one",
-    kind="measured",
+    kind="real",
+    pytorch="no",
+    criterion=Criterion("speed over the plain kernel, with set-up", paper=None),
     differences="A CPU core is saturated by a far smaller batch than a GPU, so small batches cost less.",
     run=run,
+    chosen_after="the plain kernel's batch, the best of three",
 )

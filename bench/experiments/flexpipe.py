@@ -1,6 +1,6 @@
 """FlexPipe: a searched schedule for a model with a large output layer."""
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 from .harness.profiles import profile, transformer
 from .harness.simulation import Cluster, Simulation
 
@@ -16,6 +16,7 @@ def run(context: Context) -> Outcome:
         figure=f"{found['one_f_one_b_s'] / found['step_s']:.2f}x the throughput of 1f1b, and "
         f"{found['best_builtin_s'] / found['step_s']:.2f}x that of the best builtin, {found['best_builtin']}",
         setting=f"15 transformer blocks and a vocabulary of 128,000, {microbatches} microbatches, {cluster}",
+        gains=[found["one_f_one_b_s"] / found["step_s"]],
     )
 
 
@@ -23,6 +24,8 @@ EXPERIMENT = Experiment(
     paper="FlexPipe",
     claim="up to 2.28x the throughput of Megatron-LM, and 1.49x that of the best automatic framework",
     kind="simulated",
+    pytorch="yes",
+    criterion=Criterion("throughput over 1f1b", paper=2.28),
     differences="The paper's models and search were not available, so both are ours. The baselines are "
     "schedules in the same simulator, not other frameworks.",
     run=run,

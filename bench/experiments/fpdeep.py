@@ -1,6 +1,6 @@
 """FPDeep: the simulated balance and scaling of VGG-16 on a chain of FPGAs."""
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 
 
 def run(context: Context) -> Outcome:
@@ -16,6 +16,7 @@ def run(context: Context) -> Outcome:
         f"{max(row['imbalance'] for row in rows):.3f} of the mean, against "
         f"{max(row['whole_device_imbalance'] for row in rows):.2f} with whole devices",
         setting=f"VGG-16 of width {width} at 224 x 224, on 10 to 100 FPGAs with links of 250 Gbit/s",
+        gains=[rows[-1]["speedup"]],
     )
 
 
@@ -23,6 +24,8 @@ EXPERIMENT = Experiment(
     paper="FPDeep",
     claim="linear scaling to 100 FPGAs with links of 250 Gbit/s",
     kind="simulated",
+    pytorch="yes",
+    criterion=Criterion("throughput over one device", paper=100),
     differences="An analytic model of computation and links, which is our reconstruction. "
     "Off-chip memory takes no time, and energy is not modelled.",
     run=run,

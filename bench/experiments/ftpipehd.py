@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 from .harness.profiles import profile, transformer
 from .harness.simulation import GBIT, Cluster, Simulation
 
@@ -17,6 +17,7 @@ def run(context: Context) -> Outcome:
     return Outcome(
         figure=f"{speedup:.2f}x the throughput of PipeDream's partition",
         setting=f"21 equal layers, {equal}, two at 50 and one at 5 GFLOP/s",
+        gains=[speedup],
     )
 
 
@@ -24,6 +25,8 @@ EXPERIMENT = Experiment(
     paper="FTPipeHD",
     claim="6.8x as fast as PipeDream when the best device is 10x as fast as the worst",
     kind="simulated",
+    pytorch="yes",
+    criterion=Criterion("throughput over PipeDream's partition", paper=6.8),
     differences="Our planner is given the true speeds and equal layers. The paper measures the speeds "
     "while it trains a convolutional network on edge devices.",
     run=run,

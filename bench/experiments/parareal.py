@@ -4,10 +4,12 @@ import gzip
 from functools import partial
 from pathlib import Path
 
-from .harness import Context, Experiment, Outcome, Training
+from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Training
 
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 BLOCKS = 12
+SERIAL: Settings = {"model.branches": 1, "parallel.workers": 1, "parallel.threads": 2}
+DATA_PARALLEL: Settings = {"model.branches": 1, "parallel.plan": "data-parallel"}
 
 
 def accuracy_without_coarse_network(run: Training, samples: int) -> float:
@@ -39,43 +41,34 @@ def accuracy_without_coarse_network(run: Training, samples: int) -> float:
 
 
 def run(context: Context) -> Outcome:
-    timed_steps = context.size(full=40, short=2)
-    trained_steps = context.size(full=938, short=2)  # one epoch
-    width = context.size(full=16, short=2)
+    steps, width, samples = context.size(full=(250, 16, 10000), short=(2, 2, 100))
 
-    def train(branches: int, workers: int, steps: int, plan: str = "branches") -> Training:
-        settings = {
-            "model.blocks": BLOCKS,
-            "model.branches": branches,
-            "model.width": width,
-            "parallel.workers": workers,
-            "parallel.threads": 1,
-            "parallel.plan": plan,
-            "train.max_steps": steps,
-        }
-        return context.train("examples/parareal.toml", settings)
+    def against(baseline: Settings, where: Context, length: Settings, rounds: int | None = None) -> Paired:
+        settings = {"model.blocks": BLOCKS, "model.width": width, "parallel.threads": 1, **length}
+        train = partial(where.train, "examples/parareal.toml")
+        return where.paired(partial(train, settings), partial(train, {**settings, **baseline}), rounds)
 
-    ours = partial(train, 2, 2, timed_steps)
-    serial = context.paired(ours, partial(train, 1, 1, timed_steps))
-    replicated = context.paired(ours, partial(train, 1, 2, timed_steps, "data-parallel"))
-    counts = context.size(full=[1, 2, 3, 4], short=[2])
-    trained = {count: train(count, min(count, 2), trained_steps) for count in counts}
-    accuracies = ", ".join(f"{each.accuracy:.1%} (N = {count})" for count, each in trained.items())
-    samples = context.size(full=10000, short=100)
-    ablated = context.call(partial(accuracy_without_coarse_network, trained[2], samples))
+    serial = against(SERIAL, context, context.timed_steps(10))
+    replicated = against(DATA_PARALLEL, context.linked("100mbit"), context.timed_steps(10))
+    trained = against(SERIAL, context, {"train.max_steps": steps}, rounds=1)
+    ablated = context.call(partial(accuracy_without_coarse_network, trained.ours[0], samples))
     return Outcome(
-        figure=f"{serial.speedup()} the throughput of the serial network on one core, and "
-        f"{replicated.speedup()} that of data parallelism on two; accuracy {accuracies}; "
-        f"{ablated:.1%} for N = 2 with its coarse network removed",
-        setting=f"{BLOCKS} residual blocks of width {width} on Fashion-MNIST; throughput with N = 2 branches "
-        f"on 2 cores, accuracy after {trained_steps} steps; N = 1 is the serial network",
+        figure=f"{serial.speedup()} the throughput of the serial network on two threads, and "
+        f"{replicated.speedup()} that of data parallelism at 100 Mbit/s; accuracy {trained.accuracies()}, "
+        f"and {ablated:.1%} without the coarse network",
+        setting=f"{BLOCKS} residual blocks of width {width} in 2 branches, {steps} steps of Adam on "
+        "Fashion-MNIST",
+        gains=serial.ratios(),
+        condition_met=trained.within(0),
     )
 
 
 EXPERIMENT = Experiment(
     paper="Parareal Neural Networks",
     claim="less time per step on several GPUs, with a test error at or below the serial network's",
-    kind="measured",
+    kind="real",
+    pytorch="no",
+    criterion=Criterion("throughput over the serial network", paper=None, condition="no loss of accuracy"),
     differences="The paper trains VGG-16 and ResNet-1001 on GPUs. "
     "Our preprocessing and coarse networks are a reconstruction.",
     run=run,

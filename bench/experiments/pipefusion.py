@@ -3,10 +3,9 @@
 from functools import partial
 from typing import Any
 
-from speed.report import spread
 from speed.timing import alternate
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome, times
 
 # Each method has two cores.
 FLAGS = {
@@ -43,17 +42,19 @@ def run(context: Context) -> Outcome:
     errors = context.call(partial(errors_against_serial, context))
     sent = {method: sum(rank["sent_bytes"] for rank in runs[method][-1]["ranks"]) for method in FLAGS}
 
-    def latency_against(baseline: str) -> str:
+    def speedups(baseline: str) -> list[float]:
         pairs = zip(runs["pipefusion"], runs[baseline], strict=True)
-        return spread([ours["seconds"] / other["seconds"] for ours, other in pairs], ".2f")
+        return [other["seconds"] / ours["seconds"] for ours, other in pairs]
 
     return Outcome(
-        figure=f"latency {latency_against('distrifusion')} of DistriFusion's and "
-        f"{latency_against('serial')} of serial sampling on 2 threads; "
+        figure=f"{times(speedups('distrifusion'))} the speed of DistriFusion and "
+        f"{times(speedups('serial'))} that of serial sampling on 2 threads; "
         f"{sent['pipefusion'] / sent['distrifusion']:.2f} of DistriFusion's bytes; "
         f"relative error {errors['pipefusion']:.1%} against DistriFusion's {errors['distrifusion']:.1%}",
         setting=f"a 4-block diffusion transformer after {updates} updates on {data}, {images} images, "
         f"{steps} steps, 2 processes, 2 patches",
+        gains=speedups("distrifusion"),
+        condition_met=errors["pipefusion"] <= errors["distrifusion"],
     )
 
 
@@ -61,7 +62,9 @@ EXPERIMENT = Experiment(
     paper="PipeFusion",
     claim="lower latency than DistriFusion, tensor and sequence parallelism on 8 L40 GPUs over PCIe, "
     "at an FID close to serial sampling",
-    kind="measured",
+    kind="real",
+    pytorch="no",
+    criterion=Criterion("speed over DistriFusion", paper=None, condition="no larger error"),
     differences="The paper samples PixArt, Stable Diffusion 3 and Flux.1 at 1024 pixels and more. "
     "Ours has 49 tokens per image, and its two CPU processes communicate over loopback.",
     run=run,

@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 from statistics import geometric_mean
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 
 NETWORKS = ["resnet18", "resnet50", "squeezenet1_1", "mobilenet_v2", "mnasnet1_0"]
 
@@ -32,8 +32,10 @@ def run(context: Context) -> Outcome:
     over_layers = [answer["layer_by_layer"]["cycles"] / answer["pipeorgan"]["cycles"] for answer in answers]
     return Outcome(
         figure=f"{geometric_mean(speedups):.2f}x ({min(speedups):.2f} to {max(speedups):.2f}) the speed of "
-        f"blocked pairs of layers, and {geometric_mean(over_layers):.2f}x that of layer by layer",
+        f"blocked pairs, pipelined only where that helps, and "
+        f"{geometric_mean(over_layers):.2f}x that of layer by layer",
         setting=f"{', '.join([f'vgg16 of width {width}', *converted])} at 224 x 224, on 32 x 32 PEs",
+        gains=[geometric_mean(speedups)],
     )
 
 
@@ -41,6 +43,8 @@ EXPERIMENT = Experiment(
     paper="PipeOrgan",
     claim="1.95x the performance of earlier pipelined dataflows",
     kind="simulated",
+    pytorch="yes",
+    criterion=Criterion("geometric mean of the speedups", paper=1.95),
     differences="Other networks, some of which are limited by computation. "
     "The cost model and the TANGRAM-like baseline are our reconstruction.",
     run=run,

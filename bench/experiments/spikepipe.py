@@ -1,6 +1,6 @@
 """SpikePipe: the simulated speedup of separately placed tasks, and the accuracy under delay."""
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 
 
 def run(context: Context) -> Outcome:
@@ -27,11 +27,12 @@ def run(context: Context) -> Outcome:
         for convolutions, stages in depths
     ]
     return Outcome(
-        figure=f"{simulated['mean_speedup']:.2f}x the throughput of whole layers, with {min(traffic):.1%} to "
-        f"{max(traffic):.1%} more traffic, or {limited['mean_speedup']:.2f}x with at most 0.5%; "
+        figure=f"{limited['mean_speedup']:.2f}x the throughput of whole layers with at most 0.5% more "
+        f"traffic, or {simulated['mean_speedup']:.2f}x with up to {max(traffic):.1%}; "
         f"accuracy with and without delay: {', '.join(accuracies)}",
         setting="three spiking networks on 4 to 8 systolic arrays of 32 x 32; "
-        f"accuracy is measured on Fashion-MNIST after {steps} steps",
+        f"accuracy is measured on Fashion-MNIST after {steps} steps of Adam",
+        gains=[limited["mean_speedup"]],
     )
 
 
@@ -40,6 +41,8 @@ EXPERIMENT = Experiment(
     claim="1.6x the throughput of standard pipelining on average, with under 0.5% more traffic; "
     "no loss of accuracy for small networks, and under 10% for large ones",
     kind="simulated",
+    pytorch="partly",
+    criterion=Criterion("throughput within the paper's traffic", paper=1.6),
     differences="The networks, the array size and the heuristic are our reconstruction. "
     "It moves whole error and weight-gradient tasks, and sends their operands as dense float32.",
     run=run,
