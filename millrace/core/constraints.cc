@@ -105,10 +105,6 @@ constexpr Constraint kSharedConstraints[] = {
      "set shard = \"none\" and use more stages, or use adamw"},
     {kMatrixOptimizer, kTensorParallel, "parallel.split",
      "a rank holds only a part of each split matrix", "set split = \"none\", or use adamw"},
-    {kTieAcrossStages, kNoFlush, "parallel.schedule",
-     "the stages add up its gradients at the flush that ends a step",
-     "use a schedule with a flush such as 1f1b, gpipe or zb-h1, set stages = 1, or untie the "
-     "weight"},
     {kTieAcrossStages, kRuleWithoutSum, "parallel.rule",
      "its copies stay equal only if each takes the gradient summed over all replicas",
      "set rule = \"bsp\", stages = 1 or replicas = 1"},

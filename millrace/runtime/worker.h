@@ -22,7 +22,7 @@
 // - A tied weight has one place in the flat buffer of each stage that uses it, so optimizers and
 //   versions need no special case. After the reductions, runtime/update/tied_gradients adds the
 //   stages' gradients in stage order, so the copies stay bitwise equal. The clipping norm and
-//   checkpoints count only the owner's.
+//   checkpoints count only the owner's. Without a flush, see runtime/internal/tied_relay.
 // - With dynamic load balancing, runtime/dealer assigns microbatches in order to the replica that
 //   asks first. All ranks of that replica get the same one. Data, metrics and stopping then follow
 //   the microbatch's step, not the rank's own count. Process 0 holds the dealer, and other

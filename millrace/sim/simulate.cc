@@ -215,6 +215,12 @@ std::vector<StageCost> costs_with_ties(const Plan& plan, const Profile& profile,
   }
   const Profile tied = with_tied_copies(profile, ties, plan, cluster);
   std::vector<StageCost> costs = stage_costs(plan, tied, samples);
+  if (!lowered.flush) {
+    const std::vector<int64_t> relayed = relayed_tie_bytes(ties, plan);
+    for (std::size_t s = 0; s < relayed.size(); ++s) {
+      costs[s].workspace_bytes += relayed[s];
+    }
+  }
   for (const int stage : layerwise_stages(lowered)) {
     const auto s = static_cast<std::size_t>(stage);
     costs[s].workspace_bytes +=

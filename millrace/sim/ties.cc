@@ -49,4 +49,21 @@ Profile with_tied_copies(Profile profile, const std::vector<TiedWeight>& ties, c
   return profile;
 }
 
+std::vector<int64_t> relayed_tie_bytes(const std::vector<TiedWeight>& ties, const Plan& plan) {
+  std::vector<int64_t> bytes(plan.stages.size());
+  std::set<std::tuple<int64_t, std::string, std::string>> copies;
+  for (const TiedWeight& tie : ties) {
+    const int64_t home = &stage_holding(plan, tie.owner) - plan.stages.data();
+    const int64_t stage = &stage_holding(plan, tie.user) - plan.stages.data();
+    if (stage != home && copies.emplace(stage, tie.owner, tie.name).second) {
+      // Each step in flight has one message. The copy's stage also accumulates a gradient.
+      const int64_t warm_up = plan.num_stages() - 1 - home;
+      const int64_t steps = 1 + (warm_up + plan.microbatches - 1) / plan.microbatches;
+      bytes[home] += steps * tie.bytes;
+      bytes[stage] += (steps + 1) * tie.bytes;
+    }
+  }
+  return bytes;
+}
+
 }  // namespace millrace

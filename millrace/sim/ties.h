@@ -25,4 +25,7 @@ struct TiedWeight {
 Profile with_tied_copies(Profile profile, const std::vector<TiedWeight>& ties, const Plan& plan,
                          const Cluster& cluster);
 
+// By stage: the tied weights and their gradients that are in flight without a flush.
+std::vector<int64_t> relayed_tie_bytes(const std::vector<TiedWeight>& ties, const Plan& plan);
+
 }  // namespace millrace

@@ -51,6 +51,58 @@ ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule&
     parts_.push_back(std::move(part));
   }
   watch(schedule, policy);
+  find_ties();
+}
+
+void ReplayOracle::find_ties() {
+  std::map<std::string, std::pair<std::size_t, const ParameterSlot*>> owners;
+  for (std::size_t s = 0; s < parts_.size(); ++s) {
+    for (const ParameterSlot& slot : parts_[s].stage.slots()) {
+      if (slot.is_copy) {
+        const auto& [owner, original] = owners.at(slot.name);
+        ties_.push_back({owner, s, *original, slot});
+      } else {
+        owners.try_emplace(slot.name, s, &slot);
+      }
+    }
+  }
+}
+
+// Views of a stage's weights, with the owners' values in place of its copies.
+WeightViews ReplayOracle::tied_views(std::size_t stage, int64_t microbatch, at::Tensor flat) const {
+  for (const Tie& tie : ties_) {
+    if (tie.user == stage) {
+      const Part& owner = parts_[tie.owner];
+      const at::Tensor read = weights_of(owner, owner.seen.at(microbatch).forward);
+      flat = flat.clone();
+      internal::parameter_view(flat, tie.copy).copy_(internal::parameter_view(read, tie.original));
+    }
+  }
+  return parts_[stage].stage.views(flat);
+}
+
+// Moves the copies' gradients to `stage`, their owner. For a run's order of summation, a replica
+// first adds up its consecutive microbatches of a step that have the same replica of the owner.
+void ReplayOracle::collect_tied_gradients(std::size_t stage, int64_t microbatch) const {
+  const Part& owner = parts_[stage];
+  const int64_t end = (minibatch_ + 1) * microbatches_;
+  for (const Tie& tie : ties_) {
+    if (tie.owner != stage) {
+      continue;
+    }
+    const Part& user = parts_[tie.user];
+    const std::size_t from = user.seen.at(microbatch).replica;
+    const std::size_t to = owner.seen.at(microbatch).replica;
+    int64_t next = microbatch + 1;
+    while (next < end && user.seen.at(next).replica != from) {
+      ++next;
+    }
+    if (next == end || owner.seen.at(next).replica != to) {
+      const at::Tensor gradient = internal::parameter_view(user.sums[from], tie.copy);
+      internal::parameter_view(owner.sums[to], tie.original).add_(gradient);
+      gradient.zero_();
+    }
+  }
 }
 
 // Walks the order of every stage and notes how many updates lie before each action.
@@ -178,14 +230,19 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
                                    .step = step,
                                    .first_place = place,
                                    .buffers = part.buffers};
-        pass.forward(part.stage, context, part.stage.views(weights_of(part, seen.forward)),
+        pass.forward(part.stage, context, tied_views(s, microbatch, weights_of(part, seen.forward)),
                      loss[parts_.back().seen.at(microbatch).replica]);
       }
       for (std::size_t s = parts_.size(); s-- > 0;) {
         const Part& part = parts_[s];
         const Seen& seen = part.seen.at(microbatch);
-        pass.backward(part.stage, part.stage.views(backward_weights(part, seen)),
+        collect_tied_gradients(s, microbatch);
+        pass.backward(part.stage, tied_views(s, microbatch, backward_weights(part, seen)),
                       part.stage.views(part.sums[seen.replica]));
+      }
+    } else {
+      for (std::size_t s = 0; s < parts_.size(); ++s) {
+        collect_tied_gradients(s, microbatch);
       }
     }
     place += size;

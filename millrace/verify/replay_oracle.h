@@ -18,7 +18,8 @@ namespace millrace {
 
 // Minibatch by minibatch: every part goes forward and back through all stages, on each with the
 // weights that its place in that stage's order gives it; a stage updates when all its ranks have
-// been through a round. Keeps every version: memory grows with steps.
+// been through a round. Keeps every version: memory grows with steps. All uses of a tied weight
+// read what its owner's forward reads, and their gradients go to the owner.
 class ReplayOracle {
  public:
   // `schedule` as it was made for the plan, of `num_steps` steps; `policy` by name.
@@ -55,6 +56,15 @@ class ReplayOracle {
     Tensors buffers;
     std::map<int64_t, Seen> seen;  // by microbatch
   };
+  struct Tie {
+    std::size_t owner;  // stages
+    std::size_t user;
+    ParameterSlot original;
+    ParameterSlot copy;
+  };
+  void find_ties();
+  WeightViews tied_views(std::size_t stage, int64_t microbatch, at::Tensor flat) const;
+  void collect_tied_gradients(std::size_t stage, int64_t microbatch) const;
   void watch(const Schedule& schedule, const std::string& policy);
   static at::Tensor weights_of(const Part& part, int64_t version);
   at::Tensor backward_weights(const Part& part, const Seen& seen) const;
@@ -62,6 +72,7 @@ class ReplayOracle {
 
   const Model* model_;
   std::vector<Part> parts_;
+  std::vector<Tie> ties_;  // ascending by user
   int64_t num_steps_;
   int64_t microbatches_;  // of a step
   bool blends_;

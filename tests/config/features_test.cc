@@ -61,7 +61,6 @@ TEST(Features, EveryConstraintRejectsItsPairAndNeitherHalf) {
        "train.optimizer"},
       {{"train.optimizer=muon"}, {shard}, {}, "parallel.shard"},
       {{"train.optimizer=muon"}, {}, {.tensor_parallel = 2}, "parallel.split"},
-      {{no_flush}, {}, {.stages = 2, .tie_across_stages = "embedding"}, "parallel.schedule"},
       {{"parallel.rule=easgd"},
        {},
        {.stages = 2, .replicas = 2, .tie_across_stages = "embedding"},

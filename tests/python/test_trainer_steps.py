@@ -119,18 +119,6 @@ def test_a_large_tied_gradient_is_summed_in_windows(shard):
     assert_steps_match(model, token_loss, TOKEN_BATCHES[:2], parallel=TWO_BY_TWO | {"shard": shard})
 
 
-def test_tied_weight_without_a_flush_is_rejected_before_profiling(capsys):
-    model = TiedModel()
-    parallel = {"workers": 2, "stages": 2, "schedule": "pipedream"}
-    with (
-        millrace.Trainer(model, sgd(model), loss=token_loss, parallel=parallel, verbose=2) as trainer,
-        pytest.raises(millrace.Error, match=r"embedding\.weight.*1f1b") as raised,
-    ):
-        trainer.fit(TOKEN_BATCHES)
-    assert raised.value.key == "parallel.schedule"
-    assert "profil" not in capsys.readouterr().out
-
-
 def test_loss_is_the_mean_over_valid_targets():
     """The three microbatches have one target of loss 4, nine of loss 1, and none."""
     logits = torch.zeros(3, 9, 2, dtype=torch.float64)

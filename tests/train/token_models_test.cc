@@ -1,5 +1,4 @@
 // Models of sequences of tokens through the runtime, against one process.
-#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -10,9 +9,6 @@
 
 namespace millrace {
 namespace {
-
-using ::testing::AllOf;
-using ::testing::HasSubstr;
 
 class TokenModels : public ::testing::Test {
  protected:
@@ -75,22 +71,12 @@ TEST_F(TokenModels, PipedreamAgreesBitForBit) {
   }
 }
 
-TEST_F(TokenModels, TiedWeightsNeedAFlushOrOneStage) {
+TEST_F(TokenModels, TiedWeightsAgreeWithinOneStage) {
   for (const char* schedule : {"1f1b", "pipedream"}) {
     RunConfig config = config_of("gpt", schedule, 1, 2, 1);
     config.model.options.set("tied", Value::of(true));
     const VerifyResult result = run(config);
     EXPECT_TRUE(result.equal) << schedule << " " << result.max_relative_difference;
-  }
-  RunConfig cut = config_of("gpt", "pipedream", 2, 1, 1);
-  cut.model.options.set("tied", Value::of(true));
-  try {
-    run(cut);
-    FAIL() << "not refused";
-  } catch (const Error& error) {
-    EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
-    EXPECT_THAT(error.message(),
-                AllOf(HasSubstr("\"tokens\""), HasSubstr("\"projection\""), HasSubstr("1f1b")));
   }
 }
 

@@ -12,7 +12,7 @@
 namespace millrace::internal {
 
 StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStrategy& update,
-                             Neighbours neighbours, BatchNormGroup batch_norm,
+                             Neighbours neighbours, TiedRelay ties, BatchNormGroup batch_norm,
                              std::function<void()> before_backward)
     : held_(held),
       context_(context),
@@ -21,6 +21,7 @@ StageExecutor::StageExecutor(HeldStage& held, SegmentContext& context, UpdateStr
       backward_follows_(context.flushes() &&
                         backward_follows_forward(context.actions(), held.index)),
       neighbours_(std::move(neighbours)),
+      ties_(std::move(ties)),
       batch_norm_(std::move(batch_norm)),
       before_backward_(std::move(before_backward)),
       slots_(flight_window(context.actions())),
@@ -92,7 +93,9 @@ int64_t StageExecutor::backward(const Action& action) {
                 : held_.stage.backward(slot.stash, own, slot.gradients, update_.gradient_hook(m));
         slot.gradients.clear();
       };
-      run_pass(slot, parameters, compute, [&](PassParameters& own) { skip_backward(pass, own); });
+      run_pass(slot, ties_.before_backward(m, parameters), compute,
+               [&](PassParameters& own) { skip_backward(pass, own); });
+      ties_.after_backward(m);
     }
     operations_after(action.kind, held_.index, slot, context_);
     if (stores_gradients()) {
@@ -259,7 +262,9 @@ void StageExecutor::forward_microbatch(Slot& slot, int64_t version) {
       }
     }
   };
-  run_pass(slot, parameters_of(Pass::kForward, version), compute, [&](PassParameters& parameters) {
+  PassParameters& weights =
+      ties_.before_forward(slot.microbatch, version, parameters_of(Pass::kForward, version));
+  run_pass(slot, weights, compute, [&](PassParameters& parameters) {
     held_.stage.skip(Pass::kForward, parameters);
     sums = {.loss = std::nan(""), .samples = samples};
   });

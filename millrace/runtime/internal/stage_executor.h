@@ -12,6 +12,7 @@
 #include "millrace/runtime/batch_norm_group.h"
 #include "millrace/runtime/internal/segment_context.h"
 #include "millrace/runtime/internal/slots.h"
+#include "millrace/runtime/internal/tied_relay.h"
 #include "millrace/runtime/update/update_strategy.h"
 
 namespace millrace::internal {
@@ -21,7 +22,7 @@ class StageExecutor {
   // All references must outlive the executor. `before_backward` is called when the stashes are at
   // their largest: after recomputation, before the gradients are computed.
   StageExecutor(HeldStage& held, SegmentContext& context, UpdateStrategy& update,
-                Neighbours neighbours, BatchNormGroup batch_norm,
+                Neighbours neighbours, TiedRelay ties, BatchNormGroup batch_norm,
                 std::function<void()> before_backward);
 
   // If `consumer`, a stage of the same rank, takes outputs of this one, passes them and their
@@ -39,6 +40,7 @@ class StageExecutor {
   Transfer receive_halo(const Action& action);
 
   void end_segment() { batch_norm_.drain(); }
+  TiedRelay& ties() { return ties_; }
 
   // Adds the size of every stashed tensor, keyed by storage so that shared ones count once.
   void count_stash(std::unordered_map<const void*, int64_t>& bytes_by_storage) const;
@@ -79,6 +81,7 @@ class StageExecutor {
   const Recompute recompute_;
   const bool backward_follows_;  // see LayerContext
   Neighbours neighbours_;
+  TiedRelay ties_;
   BatchNormGroup batch_norm_;
   std::function<void()> before_backward_;
   SlotRing slots_;

@@ -40,6 +40,7 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
                           &worker.setup_.link_codecs);
     neighbours.set_routes(send_routes(segment.schedule->lowered, worker.communicator_->rank()));
     internal::StageExecutor executor(*held, context_, *update, std::move(neighbours),
+                                     internal::TiedRelay(*held, context_, *worker.communicator_),
                                      std::move(batch_norm), [this] { measure_stash(); });
     WeightCasts casts(
         [versions = &held->versions](const at::Tensor& tensor) { return versions->holds(tensor); });
@@ -65,6 +66,7 @@ void Worker::Training::finish() {
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
     stage->executor.end_segment();
     stage->update->end_segment();
+    stage->executor.ties().end_segment();
   }
   worker_.loss_scale_ = context_.loss_scale();
 }
@@ -229,6 +231,9 @@ double Worker::Training::squared_gradient_norm() {
 
 // Part of a step's first NORM or STEP, which a flush puts after all of the rank's reductions.
 Transfer Worker::Training::sum_tied_gradients(const Action& action) {
+  if (!context_.flushes()) {
+    return {};
+  }
   const int64_t step = context_.step_of(action.last);
   return std::exchange(ties_summed_for_, step) == step ? Transfer{}
                                                        : worker_.ties_.sum(worker_.stages_);
@@ -277,6 +282,7 @@ bool Worker::Training::reports_norm() const {
 void Worker::Training::finish_pass(const Action& action, int64_t samples, double start_s) {
   const HeldStage& held = stage_of(action).held;
   Transfer transfer{.wait_s = context_.take_load_wait_s()};
+  transfer += stage_of(action).executor.ties().take_transfer();
   if (held.sharded != nullptr) {
     transfer += held.sharded->take_transfer();
   }

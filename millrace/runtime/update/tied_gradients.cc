@@ -13,7 +13,6 @@
 namespace millrace {
 namespace {
 
-constexpr uint8_t kTieMessage = 114;
 // A larger parameter is summed in windows of this size, which bounds the copies in flight.
 constexpr int64_t kTieWindowElements = 2 << 20;
 

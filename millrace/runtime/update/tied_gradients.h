@@ -1,5 +1,5 @@
 // TiedGradients: adds up the gradients of a tied parameter that several stages hold, so that all
-// its copies take the same update.
+// its copies take the same update. Needs a flush; see internal/tied_relay.h otherwise.
 //
 // It runs after the replicas' reductions, and adds in stage order, so the copies stay bitwise equal
 // for any numbers of replicas and under ZeRO. One object per rank, used from its thread.
@@ -14,6 +14,8 @@
 #include "millrace/runtime/held_stage.h"
 
 namespace millrace {
+
+inline constexpr uint8_t kTieMessage = 114;
 
 // False if no parameter can be held by several stages.
 bool may_tie_stages(const WorkerSetup& setup);

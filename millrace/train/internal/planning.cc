@@ -224,11 +224,6 @@ void Planning::restrict_layout() {
   const std::string tie = tie_of_both_ends(job_.model());
   if (!tie.empty() && layout.stages > 1) {
     layout.tie_across_stages = tie;
-  } else if (!tie.empty() && !config.stages && config.workers > 1 && !one_stage && deals() &&
-             !has_flush(*find_schedule(config.schedule).builtin)) {
-    config.stages = 1;
-    job_.add_important_note(fmt::format(
-        "the plan has one stage, because {} and schedule {} has no flush", tie, config.schedule));
   }
   // A planner that searches would only report that it found no plan.
   const bool decided =

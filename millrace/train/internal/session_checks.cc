@@ -15,9 +15,45 @@
 #include "millrace/train/session/setup.h"
 
 namespace millrace::internal {
+namespace {
+
+// Without a flush, a tied weight travels with the forward passes and its gradient with the backward
+// passes.
+void check_relayed_ties(const Model& model, const std::vector<std::vector<int>>& stages,
+                        const LoweredSchedule& lowered) {
+  std::map<std::string, std::size_t> stage_of;
+  for (std::size_t s = 0; s < stages.size(); ++s) {
+    for (const int l : stages[s]) {
+      stage_of[model.layers[l]->name()] = s;
+    }
+  }
+  const bool splits_backward = std::ranges::any_of(lowered.ranks, [](const ActionList& actions) {
+    return std::ranges::count(actions, ActionKind::kWeightGradient, &Action::kind) > 0;
+  });
+  for (const LayerPtr& layer : model.layers) {
+    for (const BorrowedParameter& borrowed : layer->borrowed()) {
+      const std::size_t owner = stage_of.at(borrowed.layer);
+      const std::size_t user = stage_of.at(layer->name());
+      if (owner > user || (owner < user && splits_backward)) {
+        throw Error(
+            ErrorCode::kUnsupported,
+            fmt::format("layer \"{}\" uses a weight of layer \"{}\" in another stage, which "
+                        "without a flush requires {}; use a schedule with a flush such as 1f1b",
+                        layer->name(), borrowed.layer,
+                        owner > user ? "that stage to come first" : "unsplit backward passes"))
+            .at_key("parallel.schedule");
+      }
+    }
+  }
+}
+
+}  // namespace
 
 void check_backward_weights(const Model& model, const std::vector<std::vector<int>>& stages,
                             const LoweredSchedule& lowered) {
+  if (!lowered.flush) {
+    check_relayed_ties(model, stages, lowered);
+  }
   // A mix is no version; the annotation names but one part of it.
   const bool mixes = find_policy(lowered.policy).stale_share != nullptr;
   std::vector<std::string> layers(stages.size());  // per stage, one that cannot

@@ -14,6 +14,7 @@ namespace millrace::internal {
 
 // A schedule in which a backward reads other weights than its forward where a layer of that stage
 // cannot do that. `stages`: indices of each stage's layers.
+// Also rejects the ties across stages that a schedule without a flush cannot train.
 void check_backward_weights(const Model& model, const std::vector<std::vector<int>>& stages,
                             const LoweredSchedule& lowered);
 

@@ -116,7 +116,10 @@ StepReference delayed_reference(const VerifiedRun& run) {
   const ScheduleBuiltin* builtin = registered_schedule(run.shard_plan.schedule);
   const int delay_factor =
       builtin != nullptr && run.shard_plan.max_replicas() == 1 ? builtin->delay_factor : 0;
-  if ((schedule.name == "pipedream" || delay_factor > 0) &&
+  const bool has_ties = std::ranges::any_of(run.layers, [&run](const std::vector<int>& layers) {
+    return !tie_across(run.job.model(), layers).empty();
+  });
+  if (!has_ties && (schedule.name == "pipedream" || delay_factor > 0) &&
       (vertical_sync || schedule.policy == "stash")) {
     const auto oracle = std::make_shared<DelayedSgdOracle>(
         run.job.model(), run.shard_plan, vertical_sync, config.train, rates_of(run));

@@ -82,8 +82,9 @@ void describe_coverage(const VerifiedRun& run, const RunConfig& configured,
                                        run.schedule.policy, plan.rule, describe(plan)));
   for (int s = 0; s < plan.num_stages(); ++s) {
     if (std::ranges::any_of(run.stage(s).slots(), &ParameterSlot::is_copy)) {
-      result.covered.push_back(
-          fmt::format("tied weights: the copies in stage {} against their owners, bit for bit", s));
+      result.covered.push_back(fmt::format("tied weights: the copies in stage {} {}", s,
+                                           run.schedule.flush ? "against their owners, bit for bit"
+                                                              : "read their owners' versions"));
     }
   }
   describe_aggregation(run, result);

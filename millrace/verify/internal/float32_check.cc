@@ -88,8 +88,10 @@ void Float32Check::check_gradients(int64_t step, const std::vector<RunUpdate>& u
     allowed.push_back(codec.encodings > 0 ? codec.of_mean(own.magnitude, update.call.samples)
                                           : at::zeros_like(expected.back()));
   }
-  add_tied(run_, updates, expected);
-  add_tied(run_, updates, allowed);
+  if (run_.schedule.flush) {  // otherwise the reference has given the sum to the owner
+    add_tied(run_, updates, expected);
+    add_tied(run_, updates, allowed);
+  }
   for (std::size_t u = 0; u < updates.size(); ++u) {
     const RunUpdate& update = updates[u];
     compare_.by_layer(step, update.stage, run_.stage(update.stage).slots(), "gradient of ", "",

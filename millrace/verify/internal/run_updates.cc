@@ -131,8 +131,10 @@ std::vector<std::vector<RunUpdate>> collect_updates(const VerifiedRun& run,
       steps.at(static_cast<std::size_t>(step)).push_back(std::move(first));
     }
   }
-  for (const std::vector<RunUpdate>& updates : steps) {
-    compare_tied_copies(run, updates, bitwise);
+  if (run.schedule.flush) {  // otherwise only the owner trains a tied weight
+    for (const std::vector<RunUpdate>& updates : steps) {
+      compare_tied_copies(run, updates, bitwise);
+    }
   }
   return steps;
 }
