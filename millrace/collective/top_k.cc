@@ -10,7 +10,7 @@
 namespace millrace {
 namespace {
 
-class TopKCodec final : public Codec {
+class TopKCodec final : public Sparsifier {
  public:
   explicit TopKCodec(int64_t ratio) : values_per_entry_(2 * ratio) {}
 
@@ -45,10 +45,17 @@ class TopKCodec final : public Codec {
     internal::check_sizes(*this, values.size(), bytes.size());
     std::fill(values.begin(), values.end(), 0.0F);
     for (std::size_t offset = 0; offset < bytes.size(); offset += sizeof(Entry)) {
-      Entry entry{};
-      std::memcpy(&entry, bytes.data() + offset, sizeof(Entry));
-      MILLRACE_CHECK(entry.index < values.size(), "a top-k index lies outside its block");
+      const Entry entry = read_entry(bytes.data() + offset, values.size());
       values[entry.index] = entry.value;
+    }
+  }
+
+  void replace_values(std::span<const float> values, std::span<std::byte> bytes) const override {
+    internal::check_sizes(*this, values.size(), bytes.size());
+    for (std::size_t offset = 0; offset < bytes.size(); offset += sizeof(Entry)) {
+      Entry entry = read_entry(bytes.data() + offset, values.size());
+      entry.value = values[entry.index];
+      std::memcpy(bytes.data() + offset, &entry, sizeof(Entry));
     }
   }
 
@@ -63,6 +70,13 @@ class TopKCodec final : public Codec {
     uint32_t magnitude;  // the k-th largest
     int64_t ties;        // how many values of exactly that magnitude are kept
   };
+
+  static Entry read_entry(const std::byte* bytes, std::size_t num_values) {
+    Entry entry{};
+    std::memcpy(&entry, bytes, sizeof(Entry));
+    MILLRACE_CHECK(entry.index < num_values, "a top-k index lies outside its block");
+    return entry;
+  }
 
   // As bits, which have the order of magnitudes and give NaN a place in it.
   static uint32_t magnitude_of(float value) {
@@ -82,7 +96,7 @@ class TopKCodec final : public Codec {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_top_k(int64_t ratio) {
+std::unique_ptr<Sparsifier> make_top_k(int64_t ratio) {
   MILLRACE_CHECK(ratio >= kMinTopKRatio && ratio <= kMaxTopKRatio, "the ratio of top-k");
   return std::make_unique<TopKCodec>(ratio);
 }

@@ -2,18 +2,28 @@
 // The rest decodes to zero. Of equal magnitudes the first is kept, and NaN counts as the largest.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <span>
 
 #include "millrace/collective/codec.h"
 
 namespace millrace {
 
-inline constexpr int64_t kDefaultTopKRatio = 100;
+inline constexpr int64_t kDefaultTopKRatio = 4;
 inline constexpr int64_t kMinTopKRatio = 2;
 inline constexpr int64_t kMaxTopKRatio = 1'000'000;
 
+// A codec that drops values. These had no effect on the loss, so a tensor's gradient is sent at the
+// indices that the tensor kept.
+class Sparsifier : public Codec {
+ public:
+  // `bytes` is an encoded block of as many values. Keeps its indices, and takes `values` at them.
+  virtual void replace_values(std::span<const float> values, std::span<std::byte> bytes) const = 0;
+};
+
 // Sends 1/ratio of the bytes: of n values it keeps n / (2 ratio), rounded up.
-std::unique_ptr<Codec> make_top_k(int64_t ratio);
+std::unique_ptr<Sparsifier> make_top_k(int64_t ratio);
 
 }  // namespace millrace

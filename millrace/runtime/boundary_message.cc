@@ -70,6 +70,18 @@ at::Tensor encode_boundary(const Codec& codec, const TensorSpec& spec, const at:
   return message;
 }
 
+at::Tensor encode_sparse_gradient(const Sparsifier& codec, const at::Tensor& forward_message,
+                                  const at::Tensor& gradient) {
+  const at::Tensor values = on_host(gradient).contiguous();
+  at::Tensor message = on_host(forward_message).clone();
+  const std::span<std::byte> bytes(static_cast<std::byte*>(message.data_ptr()), message.nbytes());
+  const auto block_bytes = static_cast<std::size_t>(codec.wire_bytes(values.numel()));
+  MILLRACE_CHECK(block_bytes <= bytes.size(), "a gradient is larger than its tensor");
+  codec.replace_values({values.const_data_ptr<float>(), static_cast<std::size_t>(values.numel())},
+                       bytes.last(block_bytes));
+  return message;
+}
+
 at::Tensor decode_boundary(const Codec& codec, const TensorSpec& spec, int64_t samples,
                            const at::Tensor& message) {
   MILLRACE_CHECK(message.scalar_type() == at::kByte, "a boundary tensor arrived uncompressed");

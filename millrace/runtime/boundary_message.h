@@ -8,6 +8,7 @@
 #include <cstdint>
 
 #include "millrace/collective/codec.h"
+#include "millrace/collective/top_k.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
@@ -16,6 +17,10 @@ namespace millrace {
 bool is_compressible(const TensorSpec& spec);
 
 at::Tensor encode_boundary(const Codec& codec, const TensorSpec& spec, const at::Tensor& tensor);
+
+// The gradient of the tensor that arrived as `forward_message`, at that message's indices.
+at::Tensor encode_sparse_gradient(const Sparsifier& codec, const at::Tensor& forward_message,
+                                  const at::Tensor& gradient);
 
 // A contiguous tensor on the host. `samples` counts only where the shape is not dynamic. Throws
 // Error(kInternal) if the message does not fit the shape.

@@ -122,6 +122,16 @@ const Codec* Neighbours::codec_of(const Action& action, const Border& border) co
   return found == codecs_->end() ? nullptr : found->second.get();
 }
 
+at::Tensor Neighbours::take_sparse_input(const MessageTag& tag) {
+  const auto found = sparse_inputs_.find({tag.microbatch, tag.to_stage, tag.tensor});
+  if (found == sparse_inputs_.end()) {
+    return {};
+  }
+  at::Tensor message = std::move(found->second);
+  sparse_inputs_.erase(found);
+  return message;
+}
+
 Transfer Neighbours::transmit(std::vector<PostedSend> sends,
                               const std::vector<PostedReceive>* group) {
   if (!sends.empty() && routes_.contains(sends.front().to)) {
@@ -150,8 +160,12 @@ void Neighbours::send(const Action& action, Tensors& tensors,
     at::Tensor message = kept ? tensor : std::move(tensor);
     const auto i = static_cast<std::size_t>(index);
     const Border& border = forward ? stage_.outputs()[i] : stage_.inputs()[i];
+    const at::Tensor sparse_input = take_sparse_input(tag);
     if (const Codec* codec = codec_of(action, border); codec != nullptr && message.defined()) {
-      message = encode_boundary(*codec, border.spec, message);
+      message = sparse_input.defined()
+                    ? encode_sparse_gradient(dynamic_cast<const Sparsifier&>(*codec), sparse_input,
+                                             message)
+                    : encode_boundary(*codec, border.spec, message);
     }
     sends.push_back({action.peer, tag, std::move(message)});
     ++tag.tensor;
@@ -168,6 +182,7 @@ void Neighbours::send_failure(const Action& action, const std::vector<PostedRece
                                         ? borders_.to(action.peer_stage)
                                         : borders_.from(action.peer_stage);
   for (MessageTag tag = first_tag_of(action); tag.tensor < std::ssize(borders); ++tag.tensor) {
+    take_sparse_input(tag);
     sends.push_back({action.peer, tag, at::zeros(kFailureShape, at::kShort)});
   }
   transmit(std::move(sends), group);
@@ -196,6 +211,9 @@ std::optional<at::Tensor> Neighbours::receive_one(const Action& action, const Bo
                                    fingerprint_of(tensor));
   }
   if (codec != nullptr && tensor.defined()) {
+    if (!is_gradient && dynamic_cast<const Sparsifier*>(codec) != nullptr) {
+      sparse_inputs_[{action.first, action.peer_stage, index}] = tensor;
+    }
     tensor = decode_boundary(*codec, border.spec, samples, tensor);
   }
   move_to(tensor, stage_.store().device());

@@ -6,7 +6,9 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
+#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -77,6 +79,8 @@ class Neighbours {
   Transfer transmit(std::vector<PostedSend> sends, const std::vector<PostedReceive>* group);
   // Null if that tensor and its gradient travel uncompressed.
   const Codec* codec_of(const Action& action, const Border& border) const;
+  // Undefined unless `tag` is that of a sparse input's gradient.
+  at::Tensor take_sparse_input(const MessageTag& tag);
   // Nothing after send_failure().
   std::optional<at::Tensor> receive_one(const Action& action, const Border& border,
                                         bool is_gradient, int64_t samples, int32_t index,
@@ -87,6 +91,9 @@ class Neighbours {
   Communicator& communicator_;
   Recorder* recorder_;
   const LinkCodecs* codecs_;
+  // Sparse inputs as they arrived, until their gradients are sent. By microbatch, source stage and
+  // number on the link.
+  std::map<std::tuple<int64_t, int32_t, int32_t>, at::Tensor> sparse_inputs_;
   SendRoutes routes_;
 };
 

@@ -53,6 +53,16 @@ TEST(TopK, KeepsNonFiniteValuesSoThatDivergenceIsSeen) {
               ElementsAre(0.0F, -infinity, 0.0F, ::testing::IsNan(), 0.0F));
 }
 
+TEST(TopK, ReplacedValuesKeepTheIndicesEvenOfZeros) {
+  const std::unique_ptr<Sparsifier> codec = make_top_k(2);
+  std::vector<std::byte> bytes(codec->wire_bytes(5));
+  codec->encode(std::vector<float>{0, 0, 0, -3, 0}, bytes);
+  std::vector<float> gradient = {1, 9, 8, 2, 7};
+  codec->replace_values(gradient, bytes);
+  codec->decode(bytes, gradient);
+  EXPECT_THAT(gradient, ElementsAre(1.0F, 0.0F, 0.0F, 2.0F, 0.0F));
+}
+
 TEST(TopK, RejectsAnIndexOutsideTheBlock) {
   const std::vector<std::byte> bytes(8, std::byte{0xff});
   std::vector<float> values(4);
@@ -68,11 +78,11 @@ TEST(BoundaryCodec, OnlyAdaTopKDependsOnTheLinksTime) {
   EXPECT_EQ(sent({}, 1), 8000);
   EXPECT_EQ(sent({.name = "accept"}, 0.01), 2001);
   EXPECT_EQ(sent({.name = "accept", .options = {{"codec_mantissa_bits", 10}}}, 1), 4001);
-  EXPECT_EQ(sent({.name = "top-k"}, 0.01), 80);
+  EXPECT_EQ(sent({.name = "top-k"}, 0.01), 2000);
   EXPECT_EQ(sent({.name = "top-k", .ratio = 10}, 1), 800);
-  EXPECT_EQ(sent({.name = "ada-top-k"}, 1), 80);
-  EXPECT_EQ(sent({.name = "ada-top-k"}, 0.1), 800);
-  EXPECT_EQ(sent({.name = "ada-top-k"}, 0.01), 8000);
+  EXPECT_EQ(sent({.name = "ada-top-k", .ratio = 100}, 1), 80);
+  EXPECT_EQ(sent({.name = "ada-top-k", .ratio = 100}, 0.1), 800);
+  EXPECT_EQ(sent({.name = "ada-top-k", .ratio = 100}, 0.01), 8000);
 }
 
 TEST(BoundaryCodec, RejectsUnknownNamesAndMisplacedRatios) {

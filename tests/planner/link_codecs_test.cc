@@ -91,8 +91,9 @@ TEST(LinkCodecs, AdaTopKCompressesEachLinkByItsTime) {
     return bytes_by_link(simulation, ActionKind::kSendForward);
   };
   using ::testing::ElementsAre;
-  EXPECT_THAT(sent({0, 1, 2, 3}, {.name = "top-k"}), ElementsAre(4000, 4000, 4000));
-  EXPECT_THAT(sent({0, 1, 2, 3}, {.name = "ada-top-k"}), ElementsAre(200'000, 4000, 200'000));
+  EXPECT_THAT(sent({0, 1, 2, 3}, {.name = "top-k", .ratio = 100}), ElementsAre(4000, 4000, 4000));
+  EXPECT_THAT(sent({0, 1, 2, 3}, {.name = "ada-top-k", .ratio = 100}),
+              ElementsAre(200'000, 4000, 200'000));
   EXPECT_THAT(sent({0, 1, 2, 3}, {.name = "ada-top-k", .ratio = 10}),
               ElementsAre(400'000, 40'000, 400'000));
   EXPECT_THAT(sent({0, 2, 3, 1}, {.name = "ada-top-k", .ratio = 10}),
@@ -119,7 +120,7 @@ TEST(LinkCodecs, PlannersCutWhereOnlyCompressionMakesItPay) {
                         .microbatches = 4,
                         .splits = false};
     EXPECT_EQ(make_plan(planner, request).num_stages(), 1) << planner;
-    request.run.boundary_codec.name = "top-k";
+    request.run.boundary_codec = {.name = "top-k", .ratio = 100};
     EXPECT_EQ(make_plan(planner, request).num_stages(), 2) << planner;
   }
 }

@@ -55,8 +55,8 @@ std::pair<double, double> gradients_through(const BoundaryCodec& codec) {
 TEST(BoundaryCodecRun, GradientsAreThoseWorkedOutByHand) {
   // h = (1.75, -3, 2, 0.5), g = (1.75, -3, -4.5, 0.5), C(g) = (1.75, -3, -4, 0.5).
   EXPECT_EQ(gradients_through({.name = "accept"}), std::pair(5.28125, 3.3125));
-  // h = (0, -3.25, 0, 0), g = (0, -3.25, -6.5, 0), C(g) = (0, 0, -6.5, 0).
-  EXPECT_EQ(gradients_through({.name = "top-k", .ratio = 2}), std::pair(-13.0, 10.5625));
+  // h = (0, -3.25, 0, 0), g = (0, -3.25, -6.5, 0), and at h's index C(g) = (0, -3.25, 0, 0).
+  EXPECT_EQ(gradients_through({.name = "top-k", .ratio = 2}), std::pair(10.5625, 10.5625));
 }
 
 // Four stages on two emulated sites. Every boundary tensor of a microbatch has 4 x 100 values.
@@ -112,8 +112,8 @@ TEST(BoundaryCodecRun, SendsExactlyThePredictedBytes) {
   const std::map<std::string, std::vector<int64_t>> expected = {{"none", {1600, 1600, 1600}},
                                                                 {"accept", {401, 401, 401}},
                                                                 {"quantize8", {408, 408, 408}},
-                                                                {"top-k", {16, 16, 16}},
-                                                                {"ada-top-k", {800, 16, 800}}};
+                                                                {"top-k", {400, 400, 400}},
+                                                                {"ada-top-k", {1600, 400, 1600}}};
   for (const auto& [codec, bytes] : expected) {
     const ResolvedRun job = prepare_two_sites({"parallel.boundary_codec=" + codec});
     EXPECT_EQ(message_bytes_by_link(job.predicted.trace), bytes) << codec;
@@ -137,8 +137,9 @@ TEST(BoundaryCodecRun, VerifyChecksAutodiffAcrossSitesWithoutTheCodec) {
 }
 
 TEST(BoundaryCodecRun, NotesSayWhatIsCompressedOrWhyNothingIs) {
-  EXPECT_THAT(prepare_two_sites({"parallel.boundary_codec=ada-top-k"}).notes,
-              Contains(HasSubstr("2x between stages 0 and 1, 100x between stages 1 and 2")));
+  EXPECT_THAT(
+      prepare_two_sites({"parallel.boundary_codec=ada-top-k", "parallel.boundary_ratio=100"}).notes,
+      Contains(HasSubstr("2x between stages 0 and 1, 100x between stages 1 and 2")));
   EXPECT_THAT(prepare_two_sites({"parallel.boundary_codec=accept", "parallel.stages=1"}).notes,
               Contains(HasSubstr("boundary_codec accept has no effect")));
 

@@ -32,7 +32,7 @@ void add_boundary_codec(Subcommand& command, BoundaryCodec& codec) {
       .text("--boundary-codec", codec.name, "NAME",
             "compress the messages between stages: a codec, top-k or ada-top-k")
       .option("--boundary-ratio", &codec.ratio, "N",
-              "compression ratio of top-k and ada-top-k (default: 100)");
+              "compression ratio of top-k and ada-top-k (default: 4)");
 }
 
 void add_memory(Subcommand& command, MemoryArgs& memory) {
