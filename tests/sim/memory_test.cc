@@ -99,6 +99,16 @@ TEST(SimulatedMemory, PipedreamKeepsAVersionForEachMinibatchInFlight) {
   EXPECT_EQ(simulate({latest, costs, cluster, "bsp", 12}).ranks[0].peak_weight_versions, 1);
 }
 
+TEST(SimulatedMemory, ExtrapolationAddsOneCopyToEachStaleStage) {
+  const Cluster cluster = free_cluster(2);
+  const LoweredSchedule lowered = lower(make_schedule("pipedream", {2, 1}, "stash_extrapolate"), 8);
+  std::vector<StageCost> costs(2);
+  costs[0].parameter_bytes = costs[1].parameter_bytes = 100;
+  const Simulation simulation = simulate({lowered, costs, cluster, "bsp", 8});
+  EXPECT_EQ(simulation.ranks[0].memory.weight_bytes, 300);
+  EXPECT_EQ(simulation.ranks[1].memory.weight_bytes, 100);
+}
+
 TEST(SimulatedMemory, AggregationKeepsTheVersionsThatItAverages) {
   const Cluster cluster = free_cluster(5);
   const auto versions = [&](const ScheduleConfig& config, const char* policy) {

@@ -85,6 +85,36 @@ TEST(VerifyTied, AgreesOnEveryLayout) {
   expect_tied_agrees(tied_gpt("1f1b", {2, 1}));
 }
 
+TEST(VerifyTied, AgreesBitForBitWithoutAFlush) {
+  struct Layout {
+    const char* schedule;
+    const char* policy;
+    std::vector<int> replicas;
+  };
+  const std::vector<Layout> layouts = {
+      {"pipedream", "stash", {1, 1, 1}},          {"pipedream", "stash", {1, 2}},
+      {"pipedream", "stash_extrapolate", {2, 1}}, {"pipedream-2bw", "extrapolate", {2, 2}},
+      {"pipedream-2bw", "stash", {1, 1}},         {"i-timeprest", "blend", {1, 1}}};
+  for (const Layout& layout : layouts) {
+    SCOPED_TRACE(fmt::format("{} with {}", layout.schedule, layout.policy));
+    RunConfig config = tied_gpt(layout.schedule, layout.replicas);
+    config.parallel.policy = layout.policy;
+    config.train.batch = 4;
+    const VerifyResult result = verify(config, {.profile_s = 0.0}, {.steps = 9});
+    EXPECT_TRUE(result.equal) << explain(result);
+    EXPECT_EQ(result.steps, 9);
+    EXPECT_EQ(result.tolerance, 0);
+    EXPECT_THAT(result.covered, Contains(HasSubstr("tied weights")));
+  }
+}
+
+TEST(VerifyTied, HoldsInFloat32WithRecomputationAndWithoutAFlush) {
+  RunConfig config = tied_gpt("pipedream-2bw", {1, 1});
+  config.parallel.policy = "extrapolate";
+  config.parallel.recompute = Recompute::kStage;
+  expect_float32_passes_and_fault_fails(config);
+}
+
 TEST(VerifyTied, AgreesWhenSharded) {
   for (const Shard shard : {Shard::kZero1, Shard::kZero3}) {
     SCOPED_TRACE(static_cast<int>(shard));
