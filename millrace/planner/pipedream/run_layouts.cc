@@ -78,15 +78,26 @@ std::vector<Plan> run_layouts(const PlanRequest& request, bool flush) {
   const int workers = request.workers;
   PartitionProblem on_all = flat_run_problem(request, cuts, {workers, 1}, flush);
   const bool any_depth = !on_all.stages;
-  add(on_all);
-  if (any_depth && 1.0 * cuts.count() * cuts.count() * workers <= kMaxShallowSearchSize) {
-    for (int depth = 2; depth <= std::min({kShallowDepth, workers, cuts.whole()}); ++depth) {
-      on_all.stages = depth;
-      add(on_all);
+  const bool any_replicas = on_all.replicas.empty() && on_all.stages != workers;
+  const bool is_small = 1.0 * cuts.count() * cuts.count() * workers <= kMaxShallowSearchSize;
+  const int max_depth =
+      any_depth && is_small ? std::min({kShallowDepth, workers, cuts.whole()}) : 1;
+  const auto add_depths = [&](PartitionProblem problem) {
+    for (int depth = 2; depth <= max_depth; ++depth) {
+      problem.stages = depth;
+      add(problem);
     }
+  };
+  add_depths(on_all);
+  add(on_all);
+  if (any_replicas) {
+    // With enough minibatches in flight, activations and gradients cross a link at the same time.
+    on_all.network.levels.front().bandwidth_bytes_per_s *= 2;
+    add_depths(on_all);
+    add(on_all);
   }
   const int machine = request.cluster.levels.front().size;
-  if (machine > 1 && machine < workers && request.replicas.empty() && !request.straight) {
+  if (machine > 1 && machine < workers && any_replicas) {
     add(flat_run_problem(request, cuts, {workers, machine}, flush));
     if (any_depth) {
       add(flat_run_problem(request, cuts, {machine, 1}, flush));

@@ -620,7 +620,7 @@ std::string Planning::split_note() const {
 
 // By the planner's free choice, under what this run runs under.
 Plan Planning::alternative_plan(const std::string& planner, const PlanRequest& request) const {
-  Plan plan = make_run_plan(planner, request);
+  Plan plan = make_plan(planner, request);
   apply_config(plan);
   plan.shard = Shard::kNothing;
   const bool replicated = std::any_of(plan.stages.begin(), plan.stages.end(),
@@ -663,7 +663,7 @@ void Planning::add_alternatives() {
     const char* name;
     const char* planner;
   };
-  const Choice choices[] = {{"pipedream, unconstrained", "pipedream"},
+  const Choice choices[] = {{"pipedream's formula", "pipedream"},
                             {kDataParallelAlternative, "data-parallel"},
                             {"one worker", "one"}};
   for (const Choice& choice : choices) {
