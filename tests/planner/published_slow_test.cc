@@ -10,6 +10,7 @@
 #include "millrace/base/document.h"
 #include "millrace/base/file.h"
 #include "millrace/core/pipedream_graph.h"
+#include "tests/planner/open_layouts.h"
 #include "tests/planner/planner_testing.h"
 
 namespace millrace {
@@ -96,6 +97,39 @@ TEST_F(Published, VggKeepsItsLinearLayersInOneMachine) {
   }
   EXPECT_EQ(std::set<int>(machines.begin(), machines.end()).size(), 1U);
   std::cout << describe(plan) << "\n";
+}
+
+TEST_F(Published, ARunFindsThePapersLayouts) {
+  const Cluster cluster = cluster_of({4, 4}, {12e9, 1.25e9});
+  const Profile vgg = profile("vgg16");
+  const Plan plan =
+      make_run_plan("pipedream", testing::open_request(vgg, cluster, 16, "pipedream"));
+  EXPECT_EQ(testing::shape(plan), "32x15 9x1");
+  EXPECT_NEAR(plan.objective_s, 50.0e-3, 0.05e-3);
+  const Profile resnet = profile("resnet50");
+  EXPECT_EQ(make_run_plan("pipedream", testing::open_request(resnet, cluster, 16, "pipedream"))
+                .num_used_ranks(),
+            16);
+}
+
+TEST_F(Published, ARunIsNeverSlowerThanDataParallelism) {
+  for (const char* name : {"alexnet", "vgg16", "resnet50", "gnmt"}) {
+    SCOPED_TRACE(name);
+    const Profile graph = profile(name);
+    for (const Cluster& cluster :
+         {cluster_of({64}, {1.25e9}), cluster_of({4, 16}, {12e9, 1.25e9})}) {
+      for (const int workers : {2, 3, 4, 6, 8, 16, 32, 64}) {
+        testing::expect_no_slower_than_replicas(
+            "pipedream", testing::open_request(graph, cluster, workers, "pipedream"));
+        const PlanRequest flushed =
+            testing::open_request(graph, cluster, workers, "1f1b", workers <= 16 ? 4 : 1);
+        testing::expect_no_slower_than_replicas("pipedream", flushed);
+        if (workers == 4 || workers == 64) {
+          testing::expect_no_slower_than_replicas("auto", flushed);
+        }
+      }
+    }
+  }
 }
 
 TEST_F(Published, EveryProfileIsPlannedOnSixteenWorkers) {
