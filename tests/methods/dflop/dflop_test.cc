@@ -153,7 +153,13 @@ TEST(SizedSimulation, AStepWaitsForTheLargestMicrobatch) {
 TEST(Dflop, GivesTheHeavierPartMoreRanks) {
   for (const auto& [image_s, expected] : {std::pair(1e-2, 3), {2.2e-4, 1}}) {
     const ProfiledVlm vlm(image_s);
-    const Plan plan = make_plan("dflop", vlm.request(4));
+    PlanRequest request = vlm.request(4);
+    request.refuses = [](const Plan& candidate) {
+      const bool separate = std::ranges::any_of(
+          candidate.stages, [](const PlanStage& stage) { return stage.layers.back() == "l3"; });
+      return separate ? std::nullopt : std::optional<std::string>("shared");
+    };
+    const Plan plan = make_plan("dflop", request);
     int layers = 0;
     int encoder_ranks = 0;
     for (std::size_t s = 0; layers < kEncoderLayers; ++s) {
@@ -165,10 +171,10 @@ TEST(Dflop, GivesTheHeavierPartMoreRanks) {
   }
 }
 
-// Every separate layout on at most 5 ranks. A part's layers are alike, so its cuts are even.
+// Data parallelism, and every separate layout on at most 5 ranks, with even cuts within a part.
 TEST(Dflop, IsWithinATenthOfTheExhaustiveSimulatedBest) {
   const ProfiledVlm vlm(1e-3);
-  double best_s = std::numeric_limits<double>::infinity();
+  double best_s = vlm.best_step_s({kVlmLayers}, {5});
   for (int code = 0; code < 256; ++code) {
     const int encoder_stages = 1 + code % 4;
     const int encoder_replicas = 1 + code / 4 % 4;
@@ -190,6 +196,44 @@ TEST(Dflop, IsWithinATenthOfTheExhaustiveSimulatedBest) {
     best_s = std::min(best_s, vlm.best_step_s(ends, ranks));
   }
   EXPECT_LE(make_plan("dflop", vlm.request(5)).objective_s, 1.1 * best_s);
+}
+
+TEST(Dflop, SharesTheRanksWhereThatIsFaster) {
+  const ProfiledVlm vlm(1e-3);
+  EXPECT_EQ(shape(make_plan("dflop", vlm.request(2))), "12x2");
+}
+
+// The language model has a layer that only fits in halves, and three workers have no shared degree.
+TEST(Dflop, GivesEachPartItsOwnTensorDegree) {
+  ProfiledVlm vlm(1e-3);
+  vlm.profile.layers.back().parameter_bytes = 100'000'000;
+  vlm.profile.layers.back().most_parts = 2;
+  vlm.cluster.memory_bytes = 200e6;
+  PlanRequest request = vlm.request(3);
+  request.microbatches = 4;
+  const Plan plan = make_plan("dflop", request);
+  ASSERT_EQ(shape(plan), "4x1 8x2");
+  EXPECT_EQ(plan.parts_of(0), 1);
+  EXPECT_EQ(plan.parts_of(1), 2);
+  EXPECT_THAT(plan.stages[1].ranks, ::testing::ElementsAre(0, 1));
+  request.splits = false;
+  EXPECT_THROW(make_plan("dflop", request), Error);
+}
+
+// The model's state takes 14.4 MB. The baseline is four stages of equal time with two replicas.
+TEST(Dflop, BeatsASharedPipelineWithRandomMicrobatchesOnEightWorkers) {
+  ProfiledVlm vlm(1e-3);
+  for (LayerProfile& layer : vlm.profile.layers) {
+    layer.most_parts = 2;
+  }
+  vlm.cluster.memory_bytes = 14e6;
+  const double own_s = make_plan("dflop", vlm.request(8)).objective_s;
+  vlm.load.balanced = false;
+  PlanRequest shared = vlm.request(8);
+  shared.stages = 4;
+  shared.splits = false;
+  shared.encoder_layers = 0;
+  EXPECT_GE(make_plan("dflop", shared).objective_s, 1.3 * own_s);
 }
 
 TEST(Dflop, KeepsRestrictionsAndSaysWhyThereIsNoPlan) {
