@@ -39,39 +39,34 @@ void read_in_threads(const FeatureTable& table, std::span<const Node> nodes, flo
   }
 }
 
+int64_t feature_cache_slots(const Graph& graph, const std::string& policy, double share) {
+  MILLRACE_CHECK(policy == "fifo" || policy == "degree" || policy == "none", policy);
+  MILLRACE_CHECK(share >= 0 && share <= 1);
+  return policy == "none" ? 0 : std::llround(share * static_cast<double>(graph.num_nodes()));
+}
+
 }  // namespace
 
 FeatureCache::FeatureCache(const Graph& graph, const std::string& policy, double share)
-    : table_(*graph.features), width_(table_.width()), replaces_(policy == "fifo") {
-  MILLRACE_CHECK(policy == "fifo" || policy == "degree" || policy == "none", policy);
-  MILLRACE_CHECK(share >= 0 && share <= 1);
-  const int64_t capacity = std::llround(share * static_cast<double>(graph.num_nodes()));
-  if (policy == "none" || capacity == 0) {
-    return;
-  }
-  slot_of_node_.assign(graph.num_nodes(), kAbsent);
-  rows_.resize(capacity * width_);
-  if (replaces_) {
-    node_in_slot_.assign(capacity, kAbsent);
-    return;
-  }
-  node_in_slot_ = nodes_of_highest_degree(graph.neighbours, capacity);
-  table_.read(node_in_slot_, rows_.data());
-  for (Node slot = 0; slot < capacity; ++slot) {
-    slot_of_node_[node_in_slot_[slot]] = slot;
+    : table_(*graph.features),
+      width_(table_.width()),
+      replaces_(policy == "fifo"),
+      rows_(graph.num_nodes(), width_, feature_cache_slots(graph, policy, share)) {
+  if (policy == "degree") {
+    load_feature_rows(table_, nodes_of_highest_degree(graph.neighbours, rows_.capacity()), rows_);
   }
 }
 
 int64_t FeatureCache::read(std::span<const Node> nodes, float* out, int threads) {
-  if (node_in_slot_.empty()) {
+  if (rows_.capacity() == 0) {
     read_in_threads(table_, nodes, out, threads);
     return 0;
   }
   std::vector<Node> missed;
   std::vector<float*> destinations;
   for (const Node node : nodes) {
-    if (const Node slot = slot_of_node_[node]; slot != kAbsent) {
-      std::copy_n(rows_.data() + slot * width_, width_, out);
+    if (const float* row = rows_.find(node)) {
+      std::copy_n(row, width_, out);
     } else {
       missed.push_back(node);
       destinations.push_back(out);
@@ -84,19 +79,10 @@ int64_t FeatureCache::read(std::span<const Node> nodes, float* out, int threads)
     const float* row = fetched.get() + i * width_;
     std::copy_n(row, width_, destinations[i]);
     if (replaces_) {
-      insert(missed[i], row);
+      rows_.insert(missed[i], row);
     }
   }
   return std::ssize(nodes) - std::ssize(missed);
-}
-
-void FeatureCache::insert(Node node, const float* row) {
-  if (const Node evicted = std::exchange(node_in_slot_[oldest_slot_], node); evicted != kAbsent) {
-    slot_of_node_[evicted] = kAbsent;
-  }
-  slot_of_node_[node] = static_cast<Node>(oldest_slot_);
-  std::copy_n(row, width_, rows_.data() + oldest_slot_ * width_);
-  oldest_slot_ = (oldest_slot_ + 1) % std::ssize(node_in_slot_);
 }
 
 }  // namespace millrace::gnn

@@ -1,15 +1,16 @@
 // FeatureCache: a copy of some nodes' features, which saves reads of the graph's FeatureTable.
 //
 // After Liu et al., "BGL: GPU-Efficient GNN Training by Optimizing Graph Data I/O and
-// Preprocessing", NSDI 2023, with one level instead of two. Used by one thread at a time.
+// Preprocessing", NSDI 2023. This is the first level; graph_shard.h has the second.
+// Used by one thread at a time.
 #pragma once
 
 #include <cstdint>
 #include <span>
 #include <string>
-#include <vector>
 
 #include "millrace/gnn/graph.h"
+#include "millrace/methods/gnn/sampling/fifo_rows.h"
 
 namespace millrace::gnn {
 
@@ -25,17 +26,10 @@ class FeatureCache {
   int64_t read(std::span<const Node> nodes, float* out, int threads = 1);
 
  private:
-  static constexpr Node kAbsent = -1;
-
-  void insert(Node node, const float* row);
-
   const FeatureTable& table_;
   int64_t width_;
   bool replaces_;
-  std::vector<Node> node_in_slot_;
-  std::vector<Node> slot_of_node_;
-  std::vector<float> rows_;  // by slot
-  int64_t oldest_slot_ = 0;
+  FifoRows rows_;
 };
 
 }  // namespace millrace::gnn

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/base/random.h"
 
 namespace millrace::gnn {
 namespace {
@@ -59,16 +60,11 @@ void append_sample(std::span<const Node> row, int64_t fanout, const RandomKey& k
   }
 }
 
-Block sample_hop(const Adjacency& neighbours, std::span<const Node> targets, int64_t fanout,
-                 const RandomKey& key) {
+Block block_of_sample(std::span<const Node> targets, Adjacency sample, int64_t num_nodes) {
   Block block;
+  block.neighbours = std::move(sample);
   std::vector<Node>& columns = block.neighbours.columns;
-  for (const Node target : targets) {
-    append_sample(neighbours.row(target), fanout, key, target, columns);
-    block.neighbours.offsets.push_back(std::ssize(columns));
-  }
-  NodeNumbering numbering(
-      std::min(std::ssize(targets) + std::ssize(columns), neighbours.num_rows()));
+  NodeNumbering numbering(std::min(std::ssize(targets) + std::ssize(columns), num_nodes));
   for (int64_t row = 0; row < std::ssize(targets); ++row) {
     const Node place = numbering.place_of(targets[row]);
     MILLRACE_CHECK(place == row, "a minibatch has a node twice");
@@ -82,12 +78,25 @@ Block sample_hop(const Adjacency& neighbours, std::span<const Node> targets, int
 
 }  // namespace
 
+Adjacency sample_neighbours(const Adjacency& neighbours, std::span<const Node> nodes,
+                            const NeighbourDraw& draw) {
+  const RandomKey key = RandomKey(draw.seed).with("neighbours").with(draw.step).with(draw.hop);
+  Adjacency sample;
+  for (const Node node : nodes) {
+    append_sample(neighbours.row(node), draw.fanout, key, node, sample.columns);
+    sample.offsets.push_back(std::ssize(sample.columns));
+  }
+  return sample;
+}
+
 NeighbourSampler::NeighbourSampler(const Adjacency& neighbours, int num_hops,
-                                   std::vector<int64_t> fanouts, uint64_t seed)
+                                   std::vector<int64_t> fanouts, uint64_t seed,
+                                   SampleNeighbours remote)
     : neighbours_(neighbours),
       num_hops_(num_hops),
       fanouts_(std::move(fanouts)),
-      key_(RandomKey(seed).with("neighbours")) {
+      seed_(seed),
+      remote_(std::move(remote)) {
   MILLRACE_CHECK(num_hops >= 1 && !fanouts_.empty() && std::ranges::min(fanouts_) >= 1);
   fanouts_.resize(num_hops, int64_t{fanouts_.back()});
 }
@@ -95,8 +104,9 @@ NeighbourSampler::NeighbourSampler(const Adjacency& neighbours, int num_hops,
 std::vector<Block> NeighbourSampler::sample(std::span<const Node> nodes, int64_t step) const {
   std::vector<Block> sampled(num_hops_);
   for (int hop = num_hops_ - 1; hop >= 0; --hop) {
-    sampled[hop] =
-        sample_hop(neighbours_, nodes, fanouts_[num_hops_ - 1 - hop], key_.with(step).with(hop));
+    const NeighbourDraw draw{seed_, step, hop, fanouts_[num_hops_ - 1 - hop]};
+    Adjacency rows = remote_ ? remote_(nodes, draw) : sample_neighbours(neighbours_, nodes, draw);
+    sampled[hop] = block_of_sample(nodes, std::move(rows), neighbours_.num_rows());
     nodes = sampled[hop].sources;
   }
   return sampled;
