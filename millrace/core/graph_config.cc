@@ -34,6 +34,14 @@ std::string graph_option_among(Reader& reader, const char* key,
   return name;
 }
 
+double graph_cache_share(Reader& reader, const char* key, double fallback) {
+  const double share = reader.number(key, fallback);
+  if (share < 0 || share > 1) {
+    throw reader.error(key, fmt::format("expected 0 to 1, found {}", share));
+  }
+  return share;
+}
+
 void read_sampling_options(Reader& reader, GraphConfig& config) {
   if (reader.raw("fanouts") != nullptr) {
     config.fanouts = reader.integers("fanouts");
@@ -41,10 +49,9 @@ void read_sampling_options(Reader& reader, GraphConfig& config) {
   if (config.fanouts.empty() || std::ranges::min(config.fanouts) < 1) {
     throw reader.error("fanouts", "expected one or more numbers of at least 1, such as [10, 5]");
   }
-  config.cache_share = reader.number("cache_share", config.cache_share);
-  if (config.cache_share < 0 || config.cache_share > 1) {
-    throw reader.error("cache_share", fmt::format("expected 0 to 1, found {}", config.cache_share));
-  }
+  config.store = graph_option_among(reader, "store", {"replicated", "partitioned"}, config.store);
+  config.host_cache_share = graph_cache_share(reader, "host_cache_share", config.host_cache_share);
+  config.cache_share = graph_cache_share(reader, "cache_share", config.cache_share);
   config.cache_policy =
       graph_option_among(reader, "cache_policy", {"fifo", "degree", "none"}, config.cache_policy);
   config.ordering =
@@ -101,6 +108,8 @@ Value to_value(const GraphConfig& config, GraphMethod method) {
     table.set("ordering", Value::of(config.ordering));
     table.set("partitioner", Value::of(config.partitioner));
     table.set("loader_threads", Value::of(config.loader_threads));
+    table.set("store", Value::of(config.store));
+    table.set("host_cache_share", Value::of(config.host_cache_share));
   }
   return table;
 }

@@ -24,6 +24,8 @@ struct GraphConfig {
   std::string ordering = "proximity";  // of the training nodes; or "random"
   std::string partitioner = "bgl";     // or "random", "metis"
   int loader_threads = 0;              // per replica; 0: by the number of cores
+  std::string store = "replicated";    // or "partitioned" among the processes
+  double host_cache_share = 0.2;  // of the graph's nodes; only a partitioned store has this cache
 
   GraphPlan plan_for(GraphMethod method) const;  // with the options that it uses
   bool operator==(const GraphConfig&) const = default;

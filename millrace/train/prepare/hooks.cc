@@ -84,8 +84,9 @@ std::function<Batch(int64_t)> profiled_batch_maker(const RunConfig& config,
 
 void release_unused_data(ResolvedRun& run, Workload& workload, const World& world) {
   MILLRACE_CHECK(&workload == run.workload.get(), "the run's own workload");
-  if (const FullBatchPlanner* planner = find_full_batch_planner(run.config)) {
-    planner->release(run, workload, world);
+  const PlanningMode* mode = find_planning_mode(run.config);
+  if (mode != nullptr && mode->release != nullptr) {
+    mode->release(run, workload, world);
   }
 }
 

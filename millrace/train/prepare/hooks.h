@@ -40,8 +40,6 @@ struct FullBatchPlanner {
   std::string (*describe)(const ResolvedRun& run);  // whole lines, in place of that on the batch
   std::string (*describe_briefly)(const Plan& plan);
   const char* memory_remedy;
-  // See release_unused_data().
-  void (*release)(ResolvedRun& run, Workload& workload, const World& world);
 };
 
 // Of a run whose samples depend on each other, so that the usual pipelines, boundary codecs and
@@ -51,6 +49,8 @@ struct PlanningMode {
   const char* model_kind;  // likewise, with its article
   Batch (*profiled_batch)(const RunConfig& config, const Workload& workload, int64_t samples);
   const FullBatchPlanner* full_batch = nullptr;  // null: the usual planners, with one stage
+  // See release_unused_data(); optional.
+  void (*release)(ResolvedRun& run, Workload& workload, const World& world) = nullptr;
 };
 
 // Every member is optional. The first three run in this order.
@@ -88,8 +88,8 @@ const FullBatchPlanner* find_full_batch_planner(const RunConfig& config);
 std::function<Batch(int64_t)> profiled_batch_maker(const RunConfig& config,
                                                    const Workload& workload);
 
-// Frees the data that the run's session has copied. No further session can then be made of a
-// full-batch run. `workload` is the run's, which only its owner may change.
+// Frees the data that the run's session has copied. If there is any, no further session can be
+// made of the run. `workload` is the run's, which only its owner may change.
 void release_unused_data(ResolvedRun& run, Workload& workload, const World& world);
 
 }  // namespace millrace

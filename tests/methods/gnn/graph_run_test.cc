@@ -104,6 +104,8 @@ TEST(GraphRun, RejectsAKeyThatTheMethodDoesNotUseOrAValueOutOfRange) {
       {"bgl", "parallel.stages=2"},
       {"bgl", "graph.fanouts=[0]"},
       {"bgl", "graph.cache_share=2"},
+      {"bgl", "graph.host_cache_share=-1"},
+      {"bgl", "graph.store=remote"},
       {"bgl", "graph.cache_policy=lru"},
       {"bgl", "graph.loader_threads=2"},
       {"bgl", "parallel.graph=metis"},

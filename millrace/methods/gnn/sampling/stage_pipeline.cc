@@ -57,7 +57,7 @@ int64_t StagePipeline::next() {
   MILLRACE_CHECK(returned_ < count_);
   released_ = returned_;
   changed_.notify_all();
-  // This waits only for computation in this process, so it needs no deadline.
+  // A stage that waits for another process has its own deadline, so this needs none.
   changed_.wait(lock, [this] {
     return failure_ ||
            (returned_ < begun_.back() && passed_[returned_ % window_] == std::ssize(stages_));

@@ -9,12 +9,22 @@
 
 namespace millrace::gnn {
 
-Sampling::Sampling(const Graph& whole, const SamplingSetup& chosen)
-    : graph(whole),
-      setup(chosen),
-      order(graph, setup.config.ordering, setup.batch, setup.seed, setup.drop_last),
-      sampler(graph.neighbours, setup.hops, setup.config.fanouts, setup.seed),
-      owners(place_nodes(graph, setup.config.partitioner, setup.replicas, setup.seed)) {}
+Sampling::Sampling(const Graph& whole, const SamplingSetup& chosen,
+                   const OpenGraphStore& open_store)
+    : setup(chosen),
+      order(whole, setup.config.ordering, setup.batch, setup.seed, setup.drop_last),
+      owners(place_nodes(whole, setup.config.partitioner, setup.replicas, setup.seed)),
+      store(open_store ? open_store(owners) : nullptr),
+      graph(store != nullptr ? store->outline() : whole),
+      sampler(sampler_with(setup.config.fanouts)) {}
+
+NeighbourSampler Sampling::sampler_with(std::vector<int64_t> fanouts) const {
+  SampleNeighbours remote;
+  if (store != nullptr) {
+    remote = std::bind_front(&GraphStore::sample, store.get());
+  }
+  return {graph.neighbours, setup.hops, std::move(fanouts), setup.seed, std::move(remote)};
+}
 
 double SamplingCounts::hit_ratio() const {
   return static_cast<double>(hits) / static_cast<double>(std::max<int64_t>(rows, 1));

@@ -7,11 +7,13 @@
 
 #include <array>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <vector>
 
 #include "millrace/core/graph_config.h"
 #include "millrace/methods/gnn/sampling/feature_cache.h"
+#include "millrace/methods/gnn/sampling/graph_store.h"
 #include "millrace/methods/gnn/sampling/order.h"
 #include "millrace/methods/gnn/sampling/sampler.h"
 #include "millrace/methods/gnn/sampling/stage_pipeline.h"
@@ -28,15 +30,22 @@ struct SamplingSetup {
   int microbatches = 1;  // per replica and step
 };
 
-// What the loaders of all replicas share. The graph outlives it.
-struct Sampling {
-  Sampling(const Graph& whole, const SamplingSetup& chosen);
+// Given each node's replica. Null: this process keeps the whole graph.
+using OpenGraphStore =
+    std::function<std::unique_ptr<const GraphStore>(const std::vector<int32_t>& owners)>;
 
-  const Graph& graph;
+// What the loaders of all replicas share. Without a store, the graph outlives it.
+struct Sampling {
+  Sampling(const Graph& whole, const SamplingSetup& chosen, const OpenGraphStore& open_store = {});
+
+  NeighbourSampler sampler_with(std::vector<int64_t> fanouts) const;
+
   const SamplingSetup setup;
   const TrainingOrder order;
-  const NeighbourSampler sampler;
   const std::vector<int32_t> owners;  // per node: a replica
+  const std::unique_ptr<const GraphStore> store;
+  const Graph& graph;  // the store's outline, if there is a store
+  const NeighbourSampler sampler;
 };
 
 // A microbatch requests the neighbour list of each target of each block, and the features of each

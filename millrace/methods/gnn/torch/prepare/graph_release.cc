@@ -25,4 +25,12 @@ void release_whole_graph(ResolvedRun& run, Workload& workload, const World& worl
   return_freed_memory();
 }
 
+void release_stored_graph(ResolvedRun& run, Workload& workload, const World& world) {
+  if (run.config.graph.store == "partitioned" && world.spans_processes() &&
+      !run.config.parallel.replicates()) {
+    release_graph(workload.data, [](gnn::Node /*node*/) { return true; });
+    return_freed_memory();
+  }
+}
+
 }  // namespace millrace

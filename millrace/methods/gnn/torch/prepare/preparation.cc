@@ -29,13 +29,12 @@ constexpr FullBatchPlanner kFullGraphPlanner = {
     .plan = internal::plan_full_graph,
     .describe = internal::describe_full_graph,
     .describe_briefly = summarize_full_graph,
-    .memory_remedy = "use more workers, or graph = \"bgl\"",
-    .release = release_whole_graph};
+    .memory_remedy = "use more workers, or graph = \"bgl\""};
 
 constexpr PlanningMode kFullGraphPlanning = {"full-graph training", "a graph model", graph_sample,
-                                             &kFullGraphPlanner};
-constexpr PlanningMode kSampledGraphPlanning = {"neighbour sampling", "a graph model",
-                                                graph_sample};
+                                             &kFullGraphPlanner, release_whole_graph};
+constexpr PlanningMode kSampledGraphPlanning = {"neighbour sampling", "a graph model", graph_sample,
+                                                nullptr, release_stored_graph};
 
 const PlanningMode* graph_planning_mode(const RunConfig& config) {
   if (config.parallel.graph == GraphMethod::kNoGraph) {

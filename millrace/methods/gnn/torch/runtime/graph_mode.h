@@ -43,7 +43,7 @@ class GraphMode : public DataMode {
 // made; otherwise the graph outlives the session.
 DataModeFactory full_graph_mode(const DataSplits& data, const gnn::Graph& graph,
                                 const std::shared_ptr<const gnn::Division>& division);
-// The graph outlives the session.
+// The graph outlives the session, unless several processes share a partitioned store.
 DataModeFactory sampled_graph_mode(const DataSplits& data, const gnn::Graph& graph,
                                    const GraphConfig& options);
 

@@ -56,8 +56,9 @@ class SampledFeed final : public Feed {
 }  // namespace
 
 ReplicaLoaders::ReplicaLoaders(const gnn::Graph& graph, const gnn::SamplingSetup& setup,
-                               const std::vector<int>& replicas, int threads)
-    : sampling_(graph, setup) {
+                               const std::vector<int>& replicas, int threads,
+                               const gnn::OpenGraphStore& open_store)
+    : sampling_(graph, setup, open_store) {
   for (const int replica : replicas) {
     loaders_.try_emplace(replica, sampling_, replica, threads);
   }
@@ -72,9 +73,9 @@ std::shared_ptr<const Feed> SampledSource::feed(int64_t first_step, int64_t part
   return std::make_shared<SampledFeed>(*loaders_, model_, first_step, max_steps(first_step), parts);
 }
 
-NeighbourhoodFeed::NeighbourhoodFeed(const gnn::Graph& graph, const Model& model,
+NeighbourhoodFeed::NeighbourhoodFeed(const gnn::Sampling& sampling, const Model& model,
                                      std::span<const gnn::Node> nodes, int64_t size, bool targets)
-    : Feed(1), graph_(graph), model_(model), nodes_(nodes), size_(size), targets_(targets) {}
+    : Feed(1), sampling_(sampling), model_(model), nodes_(nodes), size_(size), targets_(targets) {}
 
 int64_t NeighbourhoodFeed::step_samples(int64_t step) const {
   return std::clamp<int64_t>(std::ssize(nodes_) - step * size_, 0, size_);
@@ -84,9 +85,8 @@ Batch NeighbourhoodFeed::part(int64_t microbatch) const {
   const std::span<const gnn::Node> nodes =
       nodes_.subspan(static_cast<std::size_t>(microbatch * size_),
                      static_cast<std::size_t>(step_samples(microbatch)));
-  const gnn::NeighbourSampler sampler(graph_.neighbours, model_.num_hops(), {gnn::kAllNeighbours},
-                                      /*seed=*/0);
-  Batch batch = sampled_batch(graph_, model_, sampler.blocks(nodes, /*step=*/0), nodes);
+  const gnn::NeighbourSampler sampler = sampling_.sampler_with({gnn::kAllNeighbours});
+  Batch batch = sampled_batch(sampling_.graph, model_, sampler.blocks(nodes, /*step=*/0), nodes);
   if (!targets_) {
     batch.target.reset();
   }

@@ -15,9 +15,10 @@ namespace millrace {
 // The loaders of one process's replicas. They keep their caches and load ahead between segments.
 class ReplicaLoaders {
  public:
-  // The graph outlives this. `threads` is per replica, as SubgraphLoader takes it.
+  // See Sampling for the graph and its store. `threads` is per replica, as SubgraphLoader takes it.
   ReplicaLoaders(const gnn::Graph& graph, const gnn::SamplingSetup& setup,
-                 const std::vector<int>& replicas, int threads);
+                 const std::vector<int>& replicas, int threads,
+                 const gnn::OpenGraphStore& open_store);
   ReplicaLoaders(const ReplicaLoaders&) = delete;
   ReplicaLoaders& operator=(const ReplicaLoaders&) = delete;
 
@@ -54,14 +55,14 @@ class NeighbourhoodFeed final : public Feed {
  public:
   // `nodes` ascend. The first three arguments outlive the feed. Without `targets`, the batches have
   // none.
-  NeighbourhoodFeed(const gnn::Graph& graph, const Model& model, std::span<const gnn::Node> nodes,
-                    int64_t size, bool targets);
+  NeighbourhoodFeed(const gnn::Sampling& sampling, const Model& model,
+                    std::span<const gnn::Node> nodes, int64_t size, bool targets);
 
   int64_t step_samples(int64_t step) const override;
   Batch part(int64_t microbatch) const override;
 
  private:
-  const gnn::Graph& graph_;
+  const gnn::Sampling& sampling_;
   const Model& model_;
   std::span<const gnn::Node> nodes_;
   int64_t size_;

@@ -7,6 +7,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <functional>
 #include <optional>
 #include <utility>
 
@@ -15,6 +16,7 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/methods/gnn/torch/runtime/sampled_feed.h"
+#include "millrace/methods/gnn/torch/runtime/shard_service.h"
 #include "millrace/train/session/evaluator.h"
 
 namespace millrace {
@@ -52,10 +54,39 @@ gnn::SamplingCounts counts_of_all_processes(const ReplicaLoaders& loaders, World
   return all;
 }
 
+// These counts include evaluation and prefetching. Collective.
+void add_graph_store_notes(const gnn::GraphStore& store, const ShardService& service, World& world,
+                           std::vector<std::string>& lines) {
+  gnn::StoreCounts all;
+  int64_t all_bytes = 0;
+  for (const auto& [counts, bytes] :
+       all_gather(world, std::pair(store.counts(), service.bytes_sent()), kPatienceS)) {
+    all.remote_samples += counts.remote_samples;
+    all.remote_rows += counts.remote_rows;
+    all.cache_lookups += counts.cache_lookups;
+    all.cache_hits += counts.cache_hits;
+    all_bytes += bytes;
+  }
+  lines.push_back(fmt::format(
+      "graph store: {} feature rows and {} neighbour lists came from other processes; {} sent",
+      format_count(all.remote_rows), format_count(all.remote_samples),
+      format_bytes(static_cast<double>(all_bytes))));
+  if (all.cache_lookups > 0) {
+    lines.push_back(fmt::format("host cache: {} of {} rows were hits", format_count(all.cache_hits),
+                                format_count(all.cache_lookups)));
+  }
+}
+
 class SampledGraphMode final : public GraphMode {
  public:
   SampledGraphMode(const LocalRanks& ranks, Evaluator& evaluator, const DataSplits& data,
                    const gnn::Graph& graph, GraphConfig options);
+  // The loaders may be prefetching from a process that has stopped answering.
+  ~SampledGraphMode() override {
+    if (service_ != nullptr) {
+      service_->stop();
+    }
+  }
 
   std::unique_ptr<BatchSource> source(const Dataset& /*train*/) const override {
     return std::make_unique<SampledSource>(loaders_, ranks_.model());
@@ -66,23 +97,21 @@ class SampledGraphMode final : public GraphMode {
   at::Tensor predict_nodes(const at::Tensor& nodes) override;
 
  private:
+  std::unique_ptr<const gnn::GraphStore> open_store(const gnn::Graph& graph,
+                                                    const std::vector<int32_t>& replica_of_node);
   LossSums forward_neighbourhoods(std::span<const gnn::Node> nodes, std::vector<Tensors>* outputs);
 
   const LocalRanks& ranks_;
   Evaluator& evaluator_;
-  const gnn::Graph& graph_;
   GraphConfig options_;
+  std::shared_ptr<ShardService> service_;    // shared with the store; null without one
   std::shared_ptr<ReplicaLoaders> loaders_;  // shared with the sources
 };
 
 SampledGraphMode::SampledGraphMode(const LocalRanks& ranks, Evaluator& evaluator,
                                    const DataSplits& data, const gnn::Graph& graph,
                                    GraphConfig options)
-    : GraphMode(data),
-      ranks_(ranks),
-      evaluator_(evaluator),
-      graph_(graph),
-      options_(std::move(options)) {
+    : GraphMode(data), ranks_(ranks), evaluator_(evaluator), options_(std::move(options)) {
   MILLRACE_CHECK(ranks_.plan().num_stages() == 1, "neighbour sampling runs on one stage");
   const gnn::SamplingSetup sampling{.config = options_,
                                     .hops = ranks_.model().num_hops(),
@@ -98,8 +127,30 @@ SampledGraphMode::SampledGraphMode(const LocalRanks& ranks, Evaluator& evaluator
     }
   }
   loaders_ = std::make_shared<ReplicaLoaders>(
-      graph_, sampling, replicas, num_loader_threads(ranks_.setup(), options_, ranks_.world()));
-  check_same_partitions(ranks_.world(), loaders_->sampling().owners);
+      graph, sampling, replicas, num_loader_threads(ranks_.setup(), options_, ranks_.world()),
+      [&](const std::vector<int32_t>& owners) {
+        check_same_partitions(ranks_.world(), owners);
+        return open_store(graph, owners);
+      });
+}
+
+std::unique_ptr<const gnn::GraphStore> SampledGraphMode::open_store(
+    const gnn::Graph& graph, const std::vector<int32_t>& replica_of_node) {
+  World& world = ranks_.world();
+  if (options_.store != "partitioned" || !world.spans_processes()) {
+    return nullptr;
+  }
+  gnn::StorePlacement placement{.process = world.process(),
+                                .owners = replica_of_node,
+                                .host_processes = processes_of_own_host(world),
+                                .host_cache_share = options_.host_cache_share};
+  for (int32_t& owner : placement.owners) {
+    owner = world.process_of(ranks_.rank_of(0, owner));
+  }
+  service_ = std::make_shared<ShardService>(world, gnn::make_graph_shard(graph, placement),
+                                            ranks_.setup().timeout_s);
+  return std::make_unique<gnn::GraphStore>(graph, std::move(placement),
+                                           std::bind_front(&ShardService::ask, service_));
 }
 
 std::vector<std::string> SampledGraphMode::notes() const {
@@ -112,9 +163,13 @@ std::vector<std::string> SampledGraphMode::notes() const {
                   100 * counts.hit_ratio(), format_count(counts.rows), options_.cache_policy,
                   options_.ordering)};
   if (ranks_.num_replicas(0) > 1) {
-    lines.push_back(fmt::format(
-        "cross-partition requests: {:.1f}% of {} (partitioner {}; counted, but served locally)",
-        100 * counts.cross_partition_ratio(), format_count(counts.requests), options_.partitioner));
+    lines.push_back(fmt::format("cross-partition requests: {:.1f}% of {} (partitioner {}{})",
+                                100 * counts.cross_partition_ratio(), format_count(counts.requests),
+                                options_.partitioner,
+                                service_ == nullptr ? "; counted, but served locally" : ""));
+  }
+  if (service_ != nullptr) {
+    add_graph_store_notes(*loaders_->sampling().store, *service_, ranks_.world(), lines);
   }
   const auto& loaders = loaders_->all();
   if (!loaders.empty() && !loaders.begin()->second.allocation().empty()) {
@@ -132,9 +187,9 @@ LossSums SampledGraphMode::forward_neighbourhoods(std::span<const gnn::Node> nod
   std::optional<NeighbourhoodFeed> feed;
   const auto next_window = [&](int64_t max_batches) {
     const int64_t count = std::min<int64_t>(max_batches * size, std::ssize(nodes));
-    const Feed* window =
-        &feed.emplace(graph_, ranks_.model(), nodes.first(static_cast<std::size_t>(count)), size,
-                      /*targets=*/outputs == nullptr);
+    const Feed* window = &feed.emplace(loaders_->sampling(), ranks_.model(),
+                                       nodes.first(static_cast<std::size_t>(count)), size,
+                                       /*targets=*/outputs == nullptr);
     nodes = nodes.subspan(static_cast<std::size_t>(count));
     return std::pair(window, (count + size - 1) / size);
   };
