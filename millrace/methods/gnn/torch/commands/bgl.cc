@@ -208,7 +208,7 @@ class BglBench {
     for (int run = 0; run < 2 * repeats_; ++run) {
       items_s[run % 2].push_back(emulated_item_s(work_s, threads[run % 2]));
     }
-    TextTable table({"allocation", "threads", "predicted", "measured", "speedup"});
+    TextTable table({"allocation", "threads", "predicted", "emulated", "speedup"});
     Value rows = Value::list();
     for (std::size_t way = 0; way < threads.size(); ++way) {
       const char* name = way == 0 ? "even" : "brute force";
