@@ -1,37 +1,46 @@
-"""FusionLLM: OP-Fence's placement and AdaTopK, on two emulated sites with a slow link between them."""
+"""FusionLLM: OP-Fence's placement and AdaTopK, on two hosts with a slow link between them."""
 
-from statistics import fmean
+from .harness import Context, Criterion, Experiment, Outcome, Settings, Tables, Training
+from .harness.losses import smoothed_losses, steps_to_loss
 
-from .harness import ROOT, Context, Experiment, Outcome, Settings, Training
+GPT: Tables = {
+    "model": {"name": "gpt", "layers": 4, "heads": 4, "length": 32, "dropout": 0.0},
+    "data": {"name": "text", "length": 32},
+    "parallel": {"microbatches": 4},
+    "train": {
+        "epochs": 2,
+        "batch": 16,
+        "optimizer": "adam",
+        "lr": 0.001,
+        "eval_every_epochs": 0,
+        "checkpoint_every_epochs": 0,
+    },
+}
+SHUFFLED_RANKS = [0, 2, 1, 3]  # every stage boundary lies between the hosts
+PAPER_RATIO = 100
+LOSS_FACTOR = 1.1  # on the uncompressed run's final loss
 
-EXAMPLE = "examples/ada_top_k.toml"
-SHUFFLED_RANKS = [0, 2, 1, 3]  # every stage boundary lies between the sites
-MILD_RATIO = 5
 
-
-def losses(run: Training) -> str:
-    """Of the last ten training steps, and of the test set."""
-    training = fmean(step["loss"] for step in run.events("step")[-10:])
-    return f"{training:.2f} / {run.events('eval')[-1]['loss']:.2f}"
+def final_loss(run: Training) -> float:
+    return float(run.events("eval")[-1]["loss"])
 
 
 def run(context: Context) -> Outcome:
-    steps = context.size(full=100, short=2)
-    # A plan file takes the place of `stages`.
-    config = context.scratch / "run.toml"
-    config.write_text((ROOT / EXAMPLE).read_text().replace("stages = 4\n", ""))
-    flags = [] if context.short else ["--processes=4"]
+    link = context.linked("20mbit", workers_per_host=2)
+    steps, width = context.size(full=(120, 128), short=(2, 16))
 
     def train(codec: str, settings: Settings) -> Training:
-        common = {"parallel.boundary_codec": codec, "parallel.threads": 1, "train.max_steps": steps}
-        return context.train(str(config), {**common, **settings}, *flags)
+        common = {"parallel.boundary_codec": codec, "model.width": width, "train.max_steps": steps}
+        return link.train(GPT, {**common, **settings})
 
-    dense = train("none", {"parallel.stages": 4})
+    dense = train("none", {"parallel.plan": "fusion-llm", "parallel.stages": 4})
     plan = dense.read("plan.json")
     same_stages = {"parallel.plan": context.write("fence.json", {"stages": plan["stages"]})}
     adaptive = train("ada-top-k", same_stages)
-    uniform = train("top-k", same_stages)
-    mild = train("ada-top-k", {**same_stages, "parallel.boundary_ratio": MILD_RATIO})
+    sparse, uniform = (
+        train(codec, {**same_stages, "parallel.boundary_ratio": PAPER_RATIO})
+        for codec in ("ada-top-k", "top-k")
+    )
 
     layers = [layer for stage in plan["stages"] for layer in stage["layers"]]
     stages = [
@@ -40,24 +49,31 @@ def run(context: Context) -> Outcome:
     ]
     shuffled_plan = context.write("shuffled.json", {"stages": stages})
     shuffled = train("none", {"parallel.plan": shuffled_plan, "train.max_steps": min(steps, 8)})
+
+    # Placement changes only the time of a step, and compression also the number of steps.
+    placement = shuffled.step_s / dense.step_s
+    target = LOSS_FACTOR * smoothed_losses(dense)[-1]
+    dense_s, adaptive_s = (steps_to_loss(each, target) * each.step_s for each in (dense, adaptive))
     return Outcome(
-        figure=f"OP-Fence has {shuffled.step_s / dense.step_s:.2f}x the throughput of equal stages on "
-        f"shuffled devices, and AdaTopK adds {dense.step_s / adaptive.step_s:.2f}x. Training / test loss "
-        f"{losses(adaptive)}, against {losses(uniform)} for uniform Top-K and "
-        f"{losses(dense)} uncompressed. At ratio {MILD_RATIO}, AdaTopK adds "
-        f"{dense.step_s / mild.step_s:.2f}x, with loss {losses(mild)}",
-        setting=f"GPT of 4 blocks and width 64, {steps} steps, ratio 100, two emulated sites of two devices, "
-        "1 Gbit/s within a site and 20 Mbit/s between them",
+        figure=f"OP-Fence {placement:.2f}x; AdaTopK adds {dense_s / adaptive_s:.2f}x to training loss "
+        f"{target:.2f}, and ends at test loss {final_loss(adaptive):.2f} against {final_loss(dense):.2f}. "
+        f"At ratio {PAPER_RATIO}: {dense.step_s / sparse.step_s:.2f}x per step, loss "
+        f"{final_loss(sparse):.2f} (uniform Top-K {final_loss(uniform):.2f})",
+        setting=f"GPT of width {width}, {steps} steps of Adam (beta1 0.9), 2 hosts of 2 stages at 20 Mbit/s",
+        gains=[placement * dense_s / adaptive_s],
+        condition_met=final_loss(adaptive) <= LOSS_FACTOR * final_loss(dense),
     )
 
 
 EXPERIMENT = Experiment(
     paper="FusionLLM",
     claim="1.45x to 9.39x as fast as the baselines on 48 GPUs with links of 8 Mbit/s to 10 Gbit/s",
-    kind="measured",
-    differences="The links are emulated, and the four stages share this machine's cores. Uniform Top-K sends "
-    "the same bytes between the sites, and fewer within them. At width 64, ratio 100 keeps less than one "
-    "value per token, so the model learns little. Evaluation is uncompressed, which a model trained "
-    "with Top-K is not adapted to. Which codec has the lower test loss changes between invocations.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion(
+        "speed to a loss over shuffled equal stages", paper=1.45, condition="test loss within 10%"
+    ),
+    differences="One seed. The stages share cores.",
+    chosen_after="ratio 4, not 100; gradients at the forward indices",
     run=run,
 )

@@ -1,38 +1,86 @@
-"""PipeDream-2BW: a pipeline without flushes, with two weight versions, against GPipe."""
+"""PipeDream-2BW against GPipe under Adam, with and without weight extrapolation."""
 
 from functools import partial
+from statistics import fmean
 
-from .harness import Context, Experiment, Outcome, Training
+from speed.timing import alternate
 
-LR = 0.001
-LOWER_LR = 0.0003
+from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Tables, Training
+
+EPOCHS = 12
+GPT: Tables = {
+    "model": {
+        "name": "gpt",
+        "layers": 2,
+        "width": 64,
+        "heads": 4,
+        "length": 32,
+        "dropout": 0.0,
+        "tied": True,
+    },
+    "data": {"name": "text", "length": 32},
+    "train": {
+        "epochs": EPOCHS,
+        "batch": 32,
+        "optimizer": "adam",
+        "lr": 0.002,
+        "lr_schedule": "cosine",
+        "warmup_steps": 30,
+        "eval_every_epochs": 0,
+        "checkpoint_every_epochs": 0,
+    },
+}
+SCHEDULES = {"flush": "gpipe", "extrapolate": "pipedream-2bw", "double_buffer": "pipedream-2bw"}  # by policy
+
+
+def train_policies(
+    context: Context, config: str | Tables, settings: Settings, rounds: int
+) -> dict[str, list[Training]]:
+    """Each round has its own seed."""
+    seeds = dict.fromkeys(SCHEDULES, 0)
+
+    def train(policy: str) -> Training:
+        seeds[policy] += 1
+        own = {
+            "parallel.workers": 2,
+            "parallel.stages": 2,
+            "parallel.microbatches": 2,
+            "parallel.schedule": SCHEDULES[policy],
+            "parallel.policy": policy,
+            "train.seed": seeds[policy],
+        }
+        limit = {"train.max_steps": 4, "train.warmup_steps": 0} if context.short else {}
+        return context.train(config, {**settings, **own, **limit})
+
+    return alternate({policy: partial(train, policy) for policy in SCHEDULES}, rounds)
+
+
+def accuracies(runs: dict[str, list[Training]]) -> str:
+    return " / ".join(f"{fmean(run.accuracy for run in runs[policy]):.1%}" for policy in SCHEDULES)
 
 
 def run(context: Context) -> Outcome:
-    steps = context.size(full=100, short=4)
-
-    def train(schedule: str, lr: float = LR) -> Training:
-        settings = {"parallel.schedule": schedule, "parallel.microbatches": 2, "train.max_steps": steps}
-        return context.train("examples/pipeline.toml", {**settings, "train.lr": lr})
-
-    runs = context.paired(partial(train, "pipedream-2bw"), partial(train, "gpipe"))
-    lower = context.paired(
-        partial(train, "pipedream-2bw", LOWER_LR), partial(train, "gpipe", LOWER_LR), rounds=1
-    )
+    gpt = train_policies(context, GPT, {}, context.rounds)
+    mlp = train_policies(context, "examples/pipeline.toml", {"model.width": 128}, context.rounds)
+    pairs = [Paired(runs["extrapolate"], runs["flush"]) for runs in (gpt, mlp)]
     return Outcome(
-        figure=f"{runs.speedup()} the throughput of gpipe; accuracy {runs.accuracies()} at learning rate "
-        f"{LR}, and {lower.accuracies()} at {LOWER_LR}",
-        setting=f"an MLP on Fashion-MNIST, 2 stages, 2 microbatches, {steps} steps of Adam without warm-up",
+        figure=f"with extrapolation, {pairs[0].speedup()} the throughput of gpipe. Accuracy of gpipe / "
+        f"extrapolated / plain 2BW: GPT {accuracies(gpt)}, MLP {accuracies(mlp)}",
+        setting=f"2 stages, 2 microbatches, Adam (beta1 0.9), {context.rounds} seeds; tied GPT, "
+        f"{EPOCHS} epochs with warm-up and decay; MLP, one without",
+        gains=pairs[0].ratios(),
+        condition_met=all(pair.within(2) for pair in pairs),
     )
 
 
 EXPERIMENT = Experiment(
     paper="PipeDream-2BW",
     claim="up to 3.2x the throughput of GPipe and 20x that of tensor parallelism, at similar model quality",
-    kind="measured",
-    differences="The paper trains BERT and GPT on up to 64 GPUs, with deeper pipelines. "
-    "With 2 stages and 2 microbatches, the flush is a third of GPipe's step. Weights that are one "
-    "step old slow down the first steps of Adam, and our runs end there.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("GPT's throughput over gpipe", paper=3.2, condition="accuracies within 2 points"),
+    differences="The paper has deeper pipelines; ours can gain at most 1.5x.",
+    chosen_after="extrapolation, which the paper lacks",
     run=run,
     confirmed=False,
 )
