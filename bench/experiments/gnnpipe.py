@@ -1,6 +1,6 @@
 """GNNPipe: a pipeline over the layers of a deep graph network, against partitioning the graph."""
 
-from .harness import Context, Experiment, Outcome
+from .harness import Context, Criterion, Experiment, Outcome
 from .harness.graphs import against_partition
 
 
@@ -11,6 +11,8 @@ def run(context: Context) -> Outcome:
         figure=f"{runs.speedup()} the throughput of partition parallelism, which sends {saving:.2f}x the "
         f"bytes; accuracy {runs.accuracies()}",
         setting=f"16 GCNII layers, {setting}",
+        gains=runs.ratios(),
+        condition_met=runs.within(1),
     )
 
 
@@ -18,8 +20,11 @@ EXPERIMENT = Experiment(
     paper="GNNPipe",
     claim="up to 2.45x the throughput of graph parallelism (mean 1.58x), which sends up to 22.89x "
     "the bytes (mean 8.69x)",
-    kind="measured",
-    differences="The paper has real graphs and more devices. Halo traffic grows with the number of "
-    "partitions and of layers, and ours has two partitions.",
+    kind="real",
+    pytorch="no",
+    criterion=Criterion(
+        "throughput over partition parallelism", paper=1.58, condition="accuracy within 1 point"
+    ),
+    differences="The paper has real graphs, more partitions and initial epochs without staleness.",
     run=run,
 )

@@ -1,11 +1,16 @@
 """GPipe: throughput over the number of stages, with activation checkpointing."""
 
-from .harness import Context, Experiment, Outcome
+from functools import partial
+
+from speed.program import Tables
+
+from .harness import Context, Criterion, Experiment, Outcome
 from .harness.profiles import profile, transformer
 from .harness.simulation import Cluster, Simulation
 
 
-def run(context: Context) -> Outcome:
+def simulated_speedups(context: Context) -> str:
+    """At the paper's size, on 2, 4 and 8 stages."""
     layers = transformer(blocks=48, width=2048, length=1024)
     batch = 32
 
@@ -16,10 +21,32 @@ def run(context: Context) -> Outcome:
         return model.step_s(model.plan("--planner=equal-time", f"--stages={stages}", *schedule), batch)
 
     baseline_s = step_s(stages=2, microbatches=1)
-    speedups = ", ".join(f"{baseline_s / step_s(stages, batch):.1f}x" for stages in (2, 4, 8))
+    return ", ".join(f"{baseline_s / step_s(stages, batch):.1f}x" for stages in (2, 4, 8))
+
+
+def run(context: Context) -> Outcome:
+    width, length, steps = context.size(full=(128, 128, 6), short=(8, 8, 2))
+    tables: Tables = {
+        "model": {"name": "gpt", "layers": 4, "width": width, "heads": 4, "length": length},
+        "data": {"name": "text", "path": "/usr/share/common-licenses/GPL-3", "length": length},
+        "parallel": {
+            "workers": 2,
+            "threads": 1,
+            "plan": "equal-time",
+            "stages": 2,
+            "schedule": "gpipe",
+            "recompute": "stage",
+        },
+        "train": {"batch": 32, "optimizer": "adam", "lr": 0.001, "max_steps": steps},
+    }
+    runs = context.paired(
+        partial(context.train, tables, {"parallel.microbatches": 32}),
+        partial(context.train, tables, {"parallel.microbatches": 1}),
+    )
     return Outcome(
-        figure=f"{speedups} on 2, 4 and 8 stages",
-        setting="48 transformer blocks of width 2048, 32 microbatches, 50 TFLOP/s, links of 70 GB/s",
+        figure=f"{runs.speedup()} on 2 stages; simulated with 48 blocks: {simulated_speedups(context)}",
+        setting=f"4 transformer blocks of width {width}, one core per stage, Adam; both sides recompute",
+        gains=runs.ratios(),
     )
 
 
@@ -27,9 +54,10 @@ EXPERIMENT = Experiment(
     paper="GPipe",
     claim="a transformer with 32 microbatches has 1.8x, 3.4x, 6.3x on 2, 4 and 8 TPUs, relative to "
     "2 TPUs with one microbatch",
-    kind="simulated",
-    differences="Our blocks are all equal, and their time is proportional to the microbatch size. The "
-    "paper's times are measured.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("throughput of 32 microbatches over one, on 2 stages", paper=1.8),
+    differences="Small microbatches also fit a CPU's cache better.",
     run=run,
     confirmed=False,
 )

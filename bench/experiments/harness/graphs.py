@@ -5,7 +5,6 @@ from functools import partial
 from speed.program import Tables
 
 from .context import Context, Paired, Training
-from .simulation import GBIT
 
 
 def against_partition(context: Context, method: str, model: dict[str, object]) -> tuple[Paired, str]:
@@ -14,13 +13,11 @@ def against_partition(context: Context, method: str, model: dict[str, object]) -
     tables: Tables = {
         "model": model,
         "data": {"name": "communities", "nodes": nodes, "mixing": 0.15},
-        "parallel": {"workers": 2},
         "train": {"epochs": steps},
-        "emulate": {"link": [{"from": 0, "to": 1, "bandwidth_bytes_per_s": GBIT}]},
     }
 
     def train(name: str) -> Training:
-        return context.train(tables, {"parallel.graph": name})
+        return context.linked("1gbit").train(tables, {"parallel.graph": name})
 
     runs = context.paired(partial(train, method), partial(train, "partition"))
-    return runs, f"{nodes:,} nodes in random communities, 2 workers, an emulated 1 Gbit/s link, {steps} steps"
+    return runs, f"{nodes:,} nodes in random communities, 2 hosts at 1 Gbit/s, {steps} steps of Adam"
