@@ -37,7 +37,8 @@ def run(context: Context) -> Outcome:
     runs = context.paired(train, partial(train, UNCACHED_METIS))
     rows = remote_rows(runs.ours[-1]) / remote_rows(runs.baseline[-1])
     return Outcome(
-        figure=f"{runs.speedup()} the throughput and {rows:.2f}x the remote rows; accuracy {runs.accuracies()}",
+        figure=f"{runs.speedup()} the throughput and {rows:.2f}x the remote rows; "
+        f"accuracy {runs.accuracies()}",
         setting=f"GraphSAGE, {nodes:,} nodes in random communities, stored on 2 hosts at 100 Mbit/s, "
         f"caches of 10% and 20%, {steps} steps of Adam",
         gains=runs.ratios(),

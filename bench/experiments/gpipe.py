@@ -57,7 +57,7 @@ EXPERIMENT = Experiment(
     kind="real",
     pytorch="yes",
     criterion=Criterion("throughput of 32 microbatches over one, on 2 stages", paper=1.8),
-    differences="Small microbatches also fit a CPU's cache better.",
+    differences="The real model is far smaller, and the microbatch size also changes its kernels' speed.",
     run=run,
     confirmed=False,
 )
