@@ -302,7 +302,7 @@ TEST(Synthetic, OptionsAreChecked) {
 TEST(Datasets, UnknownNameIsAnsweredWithTheNearest) {
   EXPECT_THAT(message_of([] { find_dataset("fashion_mnist"); }, ErrorCode::kInvalidArgument),
               AllOf(HasSubstr("\"fashion_mnist\""), HasSubstr("`fashion-mnist`")));
-  std::size_t expected = 5;
+  std::size_t expected = 6;
 #define DATASET(...) ++expected;
 #include "millrace/methods/registered.def"
 #undef DATASET
