@@ -11,6 +11,8 @@
 #include "millrace/cli/commands.h"
 #include "millrace/cli/method_command.h"
 #include "millrace/config/parse.h"
+#include "millrace/config/run_candidates.h"
+#include "millrace/report/curves.h"
 #include "millrace/report/input_files.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/schedule/language/language.h"
@@ -53,6 +55,19 @@ std::vector<OutputFile> train_outputs(const TrainArgs& args) {
   return outputs;
 }
 
+std::vector<OutputFile> until_files(const RunArgs& run, const UntilArgs& args, InputFiles& inputs) {
+  if (args.target.empty()) {
+    return {};
+  }
+  for (const RunCandidate& candidate : read_candidates(run, args.candidates)) {
+    add_config(inputs, run.config, candidate.settings);
+  }
+  inputs.file(args.baseline);
+  const fs::path folder = args.output;
+  return {OutputFile{(folder / kCurvesFile).string()},
+          drawing_file((folder / kCurvesPlotFile).string(), "svg")};
+}
+
 // Returns the command's outputs, and adds its inputs to `inputs`.
 std::vector<OutputFile> list_command_files(const Options& options, InputFiles& inputs) {
   switch (options.command) {
@@ -78,6 +93,8 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
       add_config(inputs, options.train.run.config, all_settings(options.train))
           .file(options.train.profile);
       return train_outputs(options.train);
+    case Command::kCompare:
+      return until_files(options.compare.run, options.until, inputs);
     case Command::kProfile:
       add_config(inputs, options.profile.run.config, options.profile.run.set)
           .file(options.profile.from);

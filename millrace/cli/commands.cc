@@ -7,6 +7,7 @@
 #include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
 #include "millrace/config/process_workers.h"
+#include "millrace/config/run_candidates.h"
 #include "millrace/launch/gpu_defaults.h"
 #include "millrace/launch/plan_launch.h"
 #include "millrace/launch/restart.h"
@@ -26,6 +27,12 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
   if (options.command == Command::kVerify) {
     const RunConfig config = read_run_config(options.verify.run.config, options.verify.run.set);
     return plan_launch(options.verify.launch, stated_workers(config.parallel), std::getenv);
+  }
+  if (options.command == Command::kCompare && !options.until.target.empty()) {
+    const RunConfig config =
+        read_candidates(options.compare.run, options.until.candidates).front().config;
+    return plan_launch(with_gpu_defaults(options.until.launch, config),
+                       stated_workers(config.parallel), std::getenv);
   }
   if (options.command == Command::kOfMethod) {
     return options.method.args->processes();

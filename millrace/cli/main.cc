@@ -32,7 +32,9 @@ constexpr const char* kTorchProgram = "millrace-torch";
 void check_input(const Options& options) {
   switch (options.command) {
     case Command::kCompare:
-      millrace::read_run_config(options.compare.run.config, options.compare.run.set);
+      if (options.until.target.empty()) {  // processes_to_start() has read the candidates
+        millrace::read_run_config(options.compare.run.config, options.compare.run.set);
+      }
       break;
     case Command::kProfile:
       millrace::read_run_config(options.profile.run.config, options.profile.run.set);

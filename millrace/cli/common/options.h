@@ -114,6 +114,20 @@ struct VerifyArgs {
   bool as_configured = false;  // use the configured dtype and codec
 };
 
+// Of `compare --until`.
+struct UntilArgs {
+  std::string target{};  // empty: compare step times instead
+  std::vector<std::string> candidates{};
+  int seeds = 3;
+  std::vector<double> rates{};            // --lr
+  std::optional<int64_t> eval_samples{};  // --eval-every
+  std::optional<double> max_s{};
+  std::string baseline{};
+  std::string output = "comparison";
+  bool resume = false;
+  LaunchOptions launch{};
+};
+
 struct ProfileArgs {
   RunArgs run;
   std::string from;  // --from: a layer graph of PipeDream's profiler, in place of a run
@@ -202,6 +216,7 @@ struct Options {
   TrainArgs train;
   VerifyArgs verify;
   CompareArgs compare;
+  UntilArgs until;
   ProfileArgs profile;
   EvalArgs eval;
   DoctorArgs doctor;

@@ -44,7 +44,7 @@ std::vector<OverviewSection> builtin_sections() {
           {"Train and analyze",
            {{"train", "profile, plan and train a model"},
             {"verify", "compare loss and gradients with a sequential reference"},
-            {"compare", "compare predicted and measured performance of schedules"},
+            {"compare", "compare step times, or the time to reach an accuracy"},
             {"eval", "evaluate a checkpoint on its test set"},
             {"predict", "run a trained model on new files"},
             {"export", "write a checkpoint's weights as a PyTorch state dict"},

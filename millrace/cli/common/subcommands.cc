@@ -8,6 +8,7 @@
 #include "millrace/cli/method_command.h"
 #include "millrace/config/command_hooks.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/report/curves.h"
 
 namespace millrace::cli {
 namespace {
@@ -57,6 +58,48 @@ void add_predict_benchmark(Subcommand& command, PredictArgs& args) {
       .count("--batches", args.batches, "with --benchmark: batch sizes; default: 1,8,64")
       .comma_separated()
       .needs("--benchmark");
+}
+
+void add_until(Subcommand& command, UntilArgs& args) {
+  command
+      .text("--until", args.target, "METRIC=X",
+            "instead, time candidates to a test accuracy or loss, such as accuracy=0.85; the "
+            "options below need it")
+      .excludes("--schedules")
+      .excludes("--steps")
+      .excludes("--repeats")
+      .texts("--candidate", args.candidates, "NAME:KEY=VALUE,...",
+             "a name and its configuration keys; may be repeated; default: RUN itself")
+      .count("--seeds", args.seeds, "runs per candidate, with seeds from train.seed on")
+      .number("--lr", args.rates, 1e-30, 1e30,
+              "learning rates to try on each candidate's first seed, such as 0.03,0.01,0.1")
+      .comma_separated()
+      .count("--eval-every", args.eval_samples,
+             "training samples between evaluations; default: an epoch")
+      .number("--max-seconds", args.max_s, 1e-9, 1e9,
+              "give a run up at the first evaluation after this much training")
+      .text("--baseline", args.baseline, "FILE",
+            "also show this curves.json, of an earlier comparison or another trainer")
+      .text("-o,--output", args.output, "DIR", "folder for curves.json and curves.svg")
+      .flag("--resume", args.resume, "reuse the finished runs in that folder");
+  add_launch(command, args.launch);
+}
+
+void check_until(const Subcommand& command, const UntilArgs& args) {
+  if (command.given("--until")) {
+    parse_quality_target(args.target);
+    if (!args.launch.backend.empty()) {
+      check_engine(args.launch.backend);
+    }
+    return;
+  }
+  for (const char* flag :
+       {"--candidate", "--seeds", "--lr", "--eval-every", "--max-seconds", "--baseline", "--output",
+        "--resume", "--processes", "--backend", "--hosts", "--env"}) {
+    if (command.given(flag)) {
+      throw command.refusal(fmt::format("{} requires --until", flag));
+    }
+  }
 }
 
 void check_profile(const Subcommand& command, const ProfileArgs& args) {
@@ -179,6 +222,9 @@ void Subcommands::check_and_complete(const Subcommand& command) {
   }
   if (options_.command == Command::kVerify && !options_.verify.launch.backend.empty()) {
     check_engine(options_.verify.launch.backend);
+  }
+  if (options_.command == Command::kCompare) {
+    check_until(command, options_.until);
   }
   if (verify_workers_) {
     options_.verify.run.set.push_back(fmt::format("parallel.workers={}", *verify_workers_));
@@ -361,10 +407,13 @@ void Subcommands::add_training() {
       .count("-n,--workers", verify_workers_, "number of workers; overrides [parallel] workers");
   add_launch(verify, options_.verify.launch);
 
-  Subcommand& compare = add(Command::kCompare, "compare",
-                            "Compare the predicted and measured performance of pipeline schedules",
-                            "millrace compare examples/pipeline.toml --schedules 1f1b,zb-h1 "
-                            "--set parallel.microbatches=4");
+  Subcommand& compare =
+      add(Command::kCompare, "compare",
+          "Compare the step times of pipeline schedules, or the times to reach an accuracy",
+          "millrace compare examples/pipeline.toml --schedules 1f1b,zb-h1 "
+          "--set parallel.microbatches=4\n  millrace compare examples/pipeline.toml "
+          "--until accuracy=0.8 --eval-every 5120 --candidate 1f1b: "
+          "--candidate 2bw:parallel.schedule=pipedream-2bw");
   add_run(compare, options_.compare.run);
   std::string compared = "schedules to compare";
   for (const CommandHooks& hooks : command_hooks()) {
@@ -378,6 +427,7 @@ void Subcommands::add_training() {
       .count("--steps", options_.compare.steps,
              "steps per measurement; default: enough for about one second")
       .count("--repeats", options_.compare.repeats, "measurements per schedule, interleaved");
+  add_until(compare, options_.until);
 }
 
 void Subcommands::add_profile_and_tune() {

@@ -26,7 +26,9 @@ int run_with_torch(const cli::Options& options, Output& output) {
     case Command::kVerify:
       return run_verify(options.verify, output);
     case Command::kCompare:
-      return bench::run_compare(options.compare, output);
+      return options.until.target.empty()
+                 ? bench::run_compare(options.compare, output)
+                 : run_compare_until(options.compare.run, options.until, output);
     case Command::kProfile:
       return run_profile(options.profile, output);
     case Command::kTune:
