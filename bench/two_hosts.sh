@@ -8,17 +8,19 @@
 # RATE as tc(8) writes it: 1gbit, 100mbit. Prints what process 0 prints. Needs root (ip, tc), else
 # ends with status 77; the namespaces are removed whatever happens. MILLRACE names the program (default:
 # build/release/bin/millrace), ENGINE what joins the processes: gloo (default) or mpi; CONGESTION
-# TCP's congestion control on the link (default: reno, which every kernel has).
+# TCP's congestion control on the link (default: reno, which every kernel has). SUBCOMMAND replaces
+# `train --verbose`.
 set -euo pipefail
 
 if (($# < 2)); then
-  sed -n '2,12s/^# \{0,1\}//p' "$0"
+  sed -n '2,13s/^# \{0,1\}//p' "$0"
   exit 2
 fi
 rate=$1
 config=$2
 shift 2
 millrace=${MILLRACE:-build/release/bin/millrace}
+read -ra subcommand <<< "${SUBCOMMAND:-train --verbose}"
 
 # Names of this run alone, so that two runs at once do not meet.
 left=millrace-$$-a
@@ -62,12 +64,12 @@ if [[ ${ENGINE:-gloo} == mpi ]]; then
   ip netns exec "$left" mpirun --allow-run-as-root --bind-to none -n 2 -H 10.77.0.1:1,10.77.0.2:1 \
     --mca plm_rsh_agent "$agent" --mca rtc_hwloc_vmhole none --mca pml ob1 --mca btl tcp,self \
     --mca btl_tcp_if_include "$network" --mca oob_tcp_if_include "$network" \
-    "$millrace" train "$config" --verbose --engine mpi "$@"
+    "$millrace" "${subcommand[@]}" "$config" --engine mpi "$@"
   rm -f "$agent"
   exit
 fi
 export WORLD_SIZE=2 MASTER_ADDR=10.77.0.1 MASTER_PORT=29500 LOCAL_RANK=0
 export TORCHELASTIC_RUN_ID=two-hosts-$$
-RANK=1 ip netns exec "$right" "$millrace" train "$config" --verbose "$@" > /dev/null 2> >(sed 's/^/process 1: /' >&2) &
-RANK=0 ip netns exec "$left" "$millrace" train "$config" --verbose "$@"
+RANK=1 ip netns exec "$right" "$millrace" "${subcommand[@]}" "$config" "$@" > /dev/null 2> >(sed 's/^/process 1: /' >&2) &
+RANK=0 ip netns exec "$left" "$millrace" "${subcommand[@]}" "$config" "$@"
 wait
