@@ -1,28 +1,28 @@
-"""DiLoCo: an outer step every few updates, against an all-reduce at every update."""
+"""DiLoCo: time to a loss against DDP, as bench/time_to_accuracy.py has published it."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.accuracy import accuracy_against_bsp
-from .harness.profiles import profile, vgg16
-from .harness.simulation import GBIT, Cluster, Simulation
+from until.baseline import DDP
+from until.published import gains, published_links
 
-TAU = 20
+from .harness import Context, Criterion, Experiment, Outcome, times
 
 
-def run(context: Context) -> Outcome:
-    cluster = Cluster(hosts=8, per_host=1, network_bytes_per_s=GBIT)
-    vgg = Simulation(context, profile(vgg16(), samples=32, flops_per_s=2e12), cluster)
-    speedup = vgg.data_parallel_s() / vgg.data_parallel_s("diloco", tau=TAU)
+def run(_: Context) -> Outcome:
+    fast, slow = (gains(link, "DiLoCo", DDP) for link in published_links("distilgpt2"))
     return Outcome(
-        figure=f"{speedup:.1f}x the throughput of bsp. {accuracy_against_bsp(context, f'diloco:tau={TAU}')}",
-        setting=f"VGG-16, 32 samples per host, tau {TAU}, 2 TFLOP/s, {cluster}",
+        figure=f"the target loss {times(slow)} as fast as DDP; {times(fast)} at 10 Gbit/s",
+        setting="[distilgpt2](time-to-accuracy.md), 2 hosts at 100 Mbit/s, AdamW, tau 4, outer momentum 0.9",
+        gains=slow,
     )
 
 
 EXPERIMENT = Experiment(
     paper="DiLoCo",
     claim="on 8 workers, the perplexity of synchronous training on C4 with 500 times less communication",
-    kind="simulated",
-    differences="The paper trains language models with AdamW and tau 500. Our runs are too short for that.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("speed to the loss over DDP", paper=None),
+    differences="The paper has tau 500. Our runs have at most 24 steps.",
     run=run,
     confirmed=False,
+    chosen_after="the target loss",
 )

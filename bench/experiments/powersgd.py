@@ -1,27 +1,28 @@
-"""PowerSGD: all-reducing gradients as factors of rank 2, against all-reducing them whole."""
+"""PowerSGD: time to a loss against DDP, as bench/time_to_accuracy.py has published it."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.accuracy import accuracy_against_bsp
-from .harness.profiles import profile, resnet50
-from .harness.simulation import Cluster, Simulation
+from until.baseline import DDP
+from until.published import gains, published_links
+
+from .harness import Context, Criterion, Experiment, Outcome, times
 
 
-def run(context: Context) -> Outcome:
-    cluster = Cluster(hosts=8, per_host=2)
-    resnet = Simulation(context, profile(resnet50(), samples=32, flops_per_s=6e12), cluster)
-    speedup = resnet.data_parallel_s("gradient-flow") / resnet.data_parallel_s("powersgd", rank=2)
+def run(_: Context) -> Outcome:
+    fast, slow = (gains(link, "PowerSGD", DDP) for link in published_links("distilgpt2"))
     return Outcome(
-        figure=f"{speedup:.2f}x the throughput of an overlapped all-reduce. "
-        f"{accuracy_against_bsp(context, 'powersgd:rank=2')}",
-        setting=f"ResNet-50, 32 samples per device, rank 2, 6 TFLOP/s, {cluster}",
+        figure=f"the target loss {times(slow)} as fast as DDP; {times(fast)} at 10 Gbit/s",
+        setting="[distilgpt2](time-to-accuracy.md), 2 hosts at 100 Mbit/s, AdamW, rank 4",
+        gains=slow,
     )
 
 
 EXPERIMENT = Experiment(
     paper="PowerSGD",
     claim="at rank 2, ResNet-18 on 16 GPUs keeps its CIFAR-10 accuracy with 23% less time per batch",
-    kind="simulated",
-    differences="Compression takes no time in the simulation, and each layer counts as one square matrix.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("speed to the loss over DDP", paper=None),
+    differences="Our link is far slower, so the ratios are not comparable. Runs have at most 24 steps.",
     run=run,
     confirmed=False,
+    chosen_after="the target loss",
 )

@@ -1,26 +1,30 @@
-"""Theano-MPI: the speedup of synchronous data parallelism on one host."""
+"""Theano-MPI: its exchanges by time to an accuracy, as bench/time_to_accuracy.py has published it."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.accuracy import accuracy_against_bsp
-from .harness.profiles import alexnet, profile
-from .harness.simulation import Cluster, Simulation
+from until.published import gains, published_links
+
+from .harness import Context, Criterion, Experiment, Outcome, times
 
 
-def run(context: Context) -> Outcome:
-    cluster = Cluster(hosts=1, per_host=8, host_bytes_per_s=6e9)
-    model = Simulation(context, profile(alexnet(), samples=128, flops_per_s=1.1e12), cluster)
-    speedup = cluster.devices * model.one_device_s / model.data_parallel_s()
+def run(_: Context) -> Outcome:
+    (link,) = published_links("theano-mpi")
+    ratios = gains(link, "asa with fp16", "host-staged")
     return Outcome(
-        figure=f"{speedup:.1f}x one device. {accuracy_against_bsp(context, 'easgd:tau=2,alpha=0.5')}",
-        setting=f"AlexNet, 128 samples per device, rule bsp, 1.1 TFLOP/s, {cluster}",
+        figure=f"asa reaches 80% accuracy {times(gains(link, 'asa', 'host-staged'))} as fast as MPI's "
+        f"all-reduce, and {times(ratios)} with fp16; EASGD {times(gains(link, 'EASGD', 'overlapped bsp'))} "
+        "as fast as bsp",
+        setting=f"[A narrow VGG-16](time-to-accuracy.md), 2 hosts at {link['mbit']} Mbit/s, momentum 0.9",
+        gains=ratios,
     )
 
 
 EXPERIMENT = Experiment(
     paper="Theano-MPI",
-    claim="AlexNet with BSP on 8 K80 GPUs takes 3.24 s per 5,120 images against 20.5 s on one: 6.3x",
-    kind="simulated",
-    differences="The FLOP rate gives about the paper's time on one GPU. The bandwidth is assumed, and "
-    "each pair of devices has its own link, where the GPUs share PCIe switches.",
+    claim="on 8 GPUs, ASA communicates about 3x as fast as a host-staged all-reduce, and 6x with fp16",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("speed to the accuracy of asa with fp16 over MPI's all-reduce", paper=None),
+    differences="Our times include computation, and CPUs have no copies to the host for ASA to save.",
     run=run,
+    confirmed=False,
+    chosen_after="batch norm",
 )
