@@ -115,6 +115,7 @@ void run(const ResolvedRun& job, Contender& contender) {
   const SampleOrder order(job.data().train->size(), config.train.batch, config.train.seed,
                           config.train.drop_last);
   Session session(session_setup(job));
+  session.state().load(job.workload->initial);
   int64_t left = total_steps(config.train, order.steps_per_epoch());
   double train_s = 0;
   for (int64_t epoch = 0; left > 0; ++epoch) {
