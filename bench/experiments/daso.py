@@ -1,29 +1,45 @@
 """DASO: all-reduce within hosts and occasional averaging between them, against all-reduce everywhere."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.accuracy import accuracy_against_bsp
-from .harness.profiles import profile, resnet50
-from .harness.simulation import GBIT, Cluster, Simulation
+from .harness import Context, Criterion, Experiment, Outcome, Settings, times
+from .harness.accuracy import MOMENTUM, Study
+from .harness.data_parallel import OVERLAPPED, UNTIMED_STEPS, Testbed
+
+LINK_RATIO = 0.8  # ResNet-50 on 16 hosts at 25 Gbit/s, with 64 samples per device at 20 TFLOP/s
+TIMED_STEPS = 20
+
+
+def daso(steps: int, first: int = 0) -> Settings:
+    """The first and last 5% of these steps block, like the paper's four epochs at either end."""
+    blocking = steps // 20
+    return {
+        "parallel.rule": "daso",
+        "rule.node_size": 2,
+        "rule.warmup": first + blocking,
+        "rule.cooldown": first + steps - blocking,
+    }
 
 
 def run(context: Context) -> Outcome:
-    hosts = context.size(full=16, short=2)
-    cluster = Cluster(hosts, per_host=4, network_bytes_per_s=25 * GBIT, host_bytes_per_s=200e9)
-    model = Simulation(context, profile(resnet50(), samples=64, flops_per_s=20e12), cluster)
-    ours_s = model.data_parallel_s("daso", node_size=4)
+    testbed = Testbed.of(context, LINK_RATIO, hosts=2, workers_per_host=2, steps=TIMED_STEPS)
+    steps = testbed.paired(daso(TIMED_STEPS, UNTIMED_STEPS), OVERLAPPED)
+    study = Study.of(context)
+    accuracies = study.accuracies({"daso": daso(study.steps), "bsp": {}})
     return Outcome(
-        figure=f"step time {ours_s / model.data_parallel_s('gradient-flow') - 1:+.0%} against an overlapped "
-        f"all-reduce, and {ours_s / model.data_parallel_s() - 1:+.0%} against a blocking one. "
-        f"{accuracy_against_bsp(context, 'daso:node_size=2')}",
-        setting=f"ResNet-50, 64 samples per device, an average every 4 steps, 20 TFLOP/s, {cluster}",
+        figure=f"{times(steps.gains())} the throughput of overlapped bsp; accuracy: {accuracies}",
+        setting=f"10% blocking steps, {testbed}; tuned MLP, momentum {MOMENTUM}, {study.steps} steps",
+        gains=steps.gains(),
+        condition_met=accuracies.within(1, "daso", "bsp"),
     )
 
 
 EXPERIMENT = Experiment(
     paper="DASO",
     claim="up to 34% less training time than Horovod, at the same accuracy",
-    kind="simulated",
-    differences="The network is assumed, and the baseline has none of Horovod's coordination costs. Ours "
-    "covers only DASO's main phase, without its blocking warm-up and cool-down.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion(
+        "throughput over overlapped bsp", paper=1 / 0.66, condition="accuracy within 1 point"
+    ),
+    differences="Both sides send float32, and the averaging interval stays at 4.",
     run=run,
 )

@@ -1,21 +1,30 @@
-"""From Promise to Practice: exchanging weights with neighbours, against all-reduce."""
+"""From Promise to Practice: AccumAdam with exchanges between neighbours, against Adam with all-reduce."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.accuracy import accuracy_against_bsp
-from .harness.profiles import profile, transformer
-from .harness.simulation import GBIT, Cluster, Simulation
+from .harness import Context, Criterion, Experiment, Outcome, Settings, times
+from .harness.accuracy import ADAM, Study
+from .harness.data_parallel import OVERLAPPED, Testbed
+
+HOSTS = 4
+WORKERS_PER_HOST = 2
+DECENTRALIZED: Settings = {
+    "parallel.rule": "decentralized",
+    "rule.topology": "alternating",
+    "rule.node_size": WORKERS_PER_HOST,
+    "train.optimizer": "accum-adam",
+}
+LINK_RATIO = 1.5  # GPT-2 small on 4 hosts at 25 Gbit/s, with 30 samples per device at 150 TFLOP/s
 
 
 def run(context: Context) -> Outcome:
-    hosts = context.size(full=4, short=2)
-    cluster = Cluster(hosts, per_host=4, network_bytes_per_s=25 * GBIT, host_bytes_per_s=200e9)
-    layers = transformer(blocks=12, width=768, length=1024, vocabulary=50_257)
-    gpt2 = Simulation(context, profile(layers, samples=30, flops_per_s=150e12), cluster)
-    ours_s = gpt2.data_parallel_s("decentralized", topology="alternating", node_size=4)
+    testbed = Testbed.of(context, LINK_RATIO, hosts=HOSTS, workers_per_host=WORKERS_PER_HOST)
+    steps = testbed.paired({**ADAM, **DECENTRALIZED}, {**ADAM, **OVERLAPPED})
+    study = Study.of(context, ADAM, replicas=HOSTS * WORKERS_PER_HOST)
+    accuracies = study.accuracies({"decentralized AccumAdam": DECENTRALIZED, "Adam": {}})
     return Outcome(
-        figure=f"{1e3 * ours_s:.0f} ms per step, {gpt2.data_parallel_s('gradient-flow') / ours_s:.2f}x the "
-        f"throughput of an overlapped all-reduce. {accuracy_against_bsp(context, 'decentralized')}",
-        setting=f"GPT-2 small, 30 samples per device, alternating topology, 150 TFLOP/s, {cluster}",
+        figure=f"{times(steps.gains())} the throughput of overlapped bsp; accuracy: {accuracies}",
+        setting=f"alternating topology, {testbed}; tuned MLP, beta1 0.9, {study.steps} steps",
+        gains=steps.gains(),
+        condition_met=accuracies.within(1, "decentralized AccumAdam", "Adam"),
     )
 
 
@@ -23,8 +32,9 @@ EXPERIMENT = Experiment(
     paper="From Promise to Practice",
     claim="faster steps than all-reduce at equal or better quality; about 178 ms per step for GPT-2 "
     "on 16 A100",
-    kind="simulated",
-    differences="Our compute times do not vary, so avoiding the global barrier gains nothing. The network "
-    "is assumed. The accuracy is of SGD on a ring, not of the paper's Adam.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("throughput over overlapped bsp", paper=None, condition="accuracy within 1 point"),
+    differences="Our workers share cores, so waiting for a slow one costs little.",
     run=run,
 )

@@ -3,8 +3,9 @@
 from collections import Counter
 from itertools import pairwise
 
-from .harness import Context, Experiment, Outcome, Settings, Training
-from .harness.profiles import profile, transformer
+from .harness import Context, Criterion, Experiment, Outcome, Settings, Training
+from .harness.accuracy import MOMENTUM, Study
+from .harness.data_parallel import gpt
 
 MODES: dict[str, Settings] = {
     "DDP": {"parallel.rule": "bsp"},
@@ -13,7 +14,6 @@ MODES: dict[str, Settings] = {
     "bounded server": {"parallel.rule": "server-bounded", "rule.staleness": 3},
     "asynchronous server": {"parallel.rule": "server-async"},
 }
-ASYNCHRONOUS = ("bounded server", "asynchronous server")
 
 
 def staleness(run: Training) -> Counter[int]:
@@ -27,47 +27,33 @@ def staleness(run: Training) -> Counter[int]:
     )
 
 
-def with_straggler(context: Context, mode: str, steps: int) -> Training:
-    costs = profile(transformer(blocks=12, width=512, length=128), samples=16, flops_per_s=10e12)
-    settings = {
-        "emulate.profile": context.write("profile.json", costs),
-        "parallel.workers": 4,
-        "parallel.replicas": 4,
-        "parallel.deal": "on-demand" if mode in ASYNCHRONOUS else "fixed",
-        "emulate.speeds": [0.5, 1.0, 1.0, 1.0],
-        "train.momentum": 0.5,
-        "train.max_steps": steps,
-    }
-    return context.train("examples/stragglers.toml", {**settings, **MODES[mode]})
-
-
-def accuracy(context: Context, mode: str, steps: int) -> float:
-    small = {"data.name": "synthetic", "data.test_samples": 32} if context.short else {}
-    return context.train("examples/rules.toml", {"train.max_steps": steps, **small, **MODES[mode]}).accuracy
+def state_bytes(run: Training) -> float:
+    memory = run.read("plan.json")["memory"][0]
+    return float(memory["weight_bytes"] + memory["gradient_bytes"] + memory["optimizer_bytes"])
 
 
 def run(context: Context) -> Outcome:
-    timed_steps, trained_steps = context.size(full=(40, 200), short=(3, 2))
-    runs = {mode: with_straggler(context, mode, timed_steps) for mode in MODES}
-    figures = []
-    for mode, each in runs.items():
-        memory = each.read("plan.json")["memory"][0]
-        state_bytes = memory["weight_bytes"] + memory["gradient_bytes"] + memory["optimizer_bytes"]
-        figure = (
-            f"{mode}: {each.train_s / runs['synchronous server'].train_s:.2f}x the time, "
-            f"{state_bytes / 1e6:.0f} MB of state, "
-            f"accuracy {accuracy(context, mode, trained_steps):.1%}"
-        )
-        if mode in ASYNCHRONOUS:
-            counts = (f"{count} at {stale}" for stale, count in sorted(staleness(each).items()))
-            figure += f", updates by staleness ({', '.join(counts)})"
-        figures.append(figure)
-    data = "random images" if context.short else "Fashion-MNIST"
+    hosts = context.size(full=4, short=2)
+    link, tables = context.linked("1gbit", hosts), gpt(context, hosts, steps=6)
+    runs = {mode: link.train(tables, settings) for mode, settings in MODES.items()}
+    # The whole run, because asynchronous replicas have no common step.
+    seconds = {mode: float(each.trace["window_s"]) for mode, each in runs.items()}
+    saving = state_bytes(runs["DDP"]) / state_bytes(runs["FSDP"])
+
+    study = Study.of(context)
+    servers = {mode.removesuffix(" server"): each for mode, each in MODES.items() if "server" in mode}
+    accuracies = study.accuracies(servers)
+    # Without a link, because a trace does not say when a delayed push reaches the server.
+    local = context.train(study.config, {**study.settings, **servers["asynchronous"], "train.lr": 0.001})
+    stale = sorted(staleness(local).elements())
+    durations = ", ".join(f"{mode} {each:.2f} s" for mode, each in seconds.items())
     return Outcome(
-        figure="; ".join(figures),
-        setting=f"a transformer of 12 blocks, 4 workers, one at half speed, {timed_steps} steps, times "
-        "relative to the synchronous server. "
-        f"Accuracy is measured: LeNet on {data}, 4 equal workers, {trained_steps} steps, one seed",
+        figure=f"{durations}; FSDP plans {saving:.1f}x less state; accuracy: {accuracies} (median staleness "
+        f"{stale[len(stale) // 2]}, at most {stale[-1]})",
+        setting=f"a small GPT, {tables['train']['max_steps']} steps of Adam, {hosts} hosts, 1 Gbit/s; "
+        f"tuned MLP, momentum {MOMENTUM}, {study.steps} steps",
+        gains=[seconds["synchronous server"] / seconds["asynchronous server"]],
+        condition_met=saving > 1 and seconds["FSDP"] > seconds["DDP"],
     )
 
 
@@ -75,9 +61,14 @@ EXPERIMENT = Experiment(
     paper="Ovi",
     claim="on GPU clusters, FSDP needs 4 to 6x less memory than DDP but is slower, and an asynchronous "
     "server takes up to 28% less time than a synchronous one at 4 to 17% lower accuracy",
-    kind="emulated",
-    differences="The paper's models were not available. Our links cost no time, so the "
-    "straggler decides the times and FSDP's extra traffic does not show.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion(
+        "asynchronous over synchronous throughput",
+        paper=1 / 0.72,
+        condition="FSDP smaller and slower than DDP",
+    ),
+    differences="The paper's models were not available. All modes are Millrace's.",
     run=run,
     confirmed=False,
 )

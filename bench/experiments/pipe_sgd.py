@@ -1,28 +1,43 @@
-"""Pipe-SGD: a compressed all-reduce that overlaps with the next step."""
+"""Pipe-SGD: an all-reduce that overlaps with the next step. Every baseline has the same codec."""
 
-from .harness import Context, Experiment, Outcome
-from .harness.accuracy import accuracy_against_bsp
-from .harness.profiles import alexnet, profile
-from .harness.simulation import Cluster, Simulation
+from .harness import Context, Criterion, Experiment, Outcome, Settings, times
+from .harness.accuracy import MOMENTUM, Study
+from .harness.data_parallel import BLOCKING, OVERLAPPED, Testbed
+
+RULE: Settings = {"parallel.rule": "pipe-sgd"}
+CODEC: Settings = {"parallel.codec": "quantize8", "parallel.collective": "ring"}
+LINK_RATIO = 4  # AlexNet on the paper's 4 hosts at 10 Gbit/s, with 64 samples each at 4 TFLOP/s
 
 
 def run(context: Context) -> Outcome:
-    cluster = Cluster(hosts=context.size(full=4, short=2), per_host=1)
-    model = Simulation(context, profile(alexnet(), samples=64, flops_per_s=4e12), cluster)
-    ours_s = model.all_reduce_step_s("ring", "quantize8", "pipe-sgd")
+    testbed = Testbed.of(context, LINK_RATIO)
+    steps = testbed.paired({**RULE, **CODEC}, {**BLOCKING, **CODEC})
+    overlapped_s = testbed.step_s({**OVERLAPPED, **CODEC})
+    server_s = testbed.step_s({**BLOCKING, **CODEC, "parallel.collective": "server"})
+
+    study = Study.of(context)
+    tuned = study.tuned({"pipe-sgd": {**RULE, "rule.warmup": study.steps // 20}, "bsp": BLOCKING})
+    processes = f"--processes={context.size(full=4, short=2)}"  # a codec acts only between processes
+    ours, baseline = (
+        context.train(study.config, {**study.settings, **settings, **CODEC}, processes).accuracy
+        for settings in tuned.values()
+    )
     return Outcome(
-        figure=f"{model.data_parallel_s('server-sync') / ours_s:.1f}x the throughput of a parameter server, "
-        f"and {model.data_parallel_s() / ours_s:.1f}x that of bsp. "
-        f"{accuracy_against_bsp(context, 'pipe-sgd')}",
-        setting=f"AlexNet, 64 samples per host, 8-bit gradients, 4 TFLOP/s, {cluster}",
+        figure=f"{times(steps.gains())} the throughput of blocking bsp, {steps.over(overlapped_s)} of "
+        f"overlapped bsp, {steps.over(server_s)} of a server; accuracy {ours:.1%} against {baseline:.1%}",
+        setting=f"{testbed}; tuned MLP, reported for one seed in processes, momentum {MOMENTUM}, "
+        f"{study.steps} steps, 5% synchronous",
+        gains=steps.gains(),
+        condition_met=baseline - ours <= 0.01,
     )
 
 
 EXPERIMENT = Experiment(
     paper="Pipe-SGD",
     claim="up to 5.4x as fast as conventional training on 4 GPU hosts",
-    kind="simulated",
-    differences="Encoding takes no time in the simulation, and the server shares a worker's link. The "
-    "accuracy is of a short run, without compression or warm-up.",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("throughput over blocking bsp", paper=None, condition="accuracy within 1 point"),
+    differences="Our baselines also send 8 bits, so compression adds nothing to the gain.",
     run=run,
 )
