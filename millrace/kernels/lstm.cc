@@ -33,6 +33,10 @@ StepRange time_block(const Lstm& lstm, int64_t block) {
   return {first, std::min(lstm.options.input_steps, lstm.steps - first)};
 }
 
+const float* used_input(const LstmLayer& layer) {
+  return layer.input_mask == nullptr ? layer.input : layer.masked_input;
+}
+
 // The products of one pass with one [4 hidden, width] weight.
 class GateProducts {
  public:
@@ -113,8 +117,13 @@ class LstmLayerPass {
   int64_t products() const { return input_.count() + recurrent_.count(); }
 
   void forward_input(StepRange steps) {
+    const int64_t first = input_offset(steps.first);
+    if (layer_.input_mask != nullptr) {
+      lstm_mask.on(lstm_.set)(layer_.input + first, layer_.input_mask + first,
+                              input_offset(steps.count), layer_.masked_input + first);
+    }
     if (layer_.input != nullptr) {
-      input_.forward(steps.count * lstm_.batch, layer_.input + input_offset(steps.first),
+      input_.forward(steps.count * lstm_.batch, used_input(layer_) + first,
                      {layer_.gates + 4 * steps.first * units_, 4 * layer_.hidden, layer_.bias, 0});
     }
   }
@@ -167,11 +176,20 @@ class LstmLayerPass {
 
   // From the layer's output and from the next step.
   const float* state_gradient(int64_t t) {
-    const float* given = layer_.gradients.states + t * units_;
+    const LstmGradients& d = layer_.gradients;
+    const float* given = d.states + t * units_;
+    if (d.states_mask != nullptr) {
+      lstm_mask.on(lstm_.set)(given, d.states_mask + t * units_, units_, dstate_.data());
+      given = dstate_.data();
+    }
+    if (t + 1 == lstm_.steps && d.final_state != nullptr) {
+      std::transform(given, given + units_, d.final_state, dstate_.data(), std::plus<>());
+      given = dstate_.data();
+    }
     if (t + 1 == lstm_.steps) {
       return given;
     }
-    recurrent_.backward(lstm_.batch, layer_.gradients.gates + 4 * (t + 1) * units_,
+    recurrent_.backward(lstm_.batch, d.gates + 4 * (t + 1) * units_,
                         {dstate_.data(), layer_.hidden, given, layer_.hidden});
     return dstate_.data();
   }
@@ -228,9 +246,14 @@ using LstmStage = void (LstmLayerPass::*)(StepRange);
 int64_t run_lstm_pass(const Lstm& lstm, LstmStage first, LstmStage second, bool reversed) {
   MILLRACE_CHECK(lstm.steps > 0 && lstm.batch > 0 && lstm.options.input_steps > 0 &&
                  lstm.options.wavefront_threads > 0);
+  const int64_t lanes = std::min(lstm.options.wavefront_threads, std::ssize(lstm.layers));
+  Lstm within_task = lstm;
+  if (lanes > 1 || lstm.options.input_thread) {
+    within_task.threads = Threads();
+  }
   std::vector<LstmLayerPass> passes;
   for (const LstmLayer& layer : lstm.layers) {
-    passes.emplace_back(lstm, layer);
+    passes.emplace_back(within_task, layer);
   }
   const auto place = [reversed](int64_t i, int64_t count) { return reversed ? count - 1 - i : i; };
   const auto run = [&](const GridTask& task) {
@@ -238,7 +261,9 @@ int64_t run_lstm_pass(const Lstm& lstm, LstmStage first, LstmStage second, bool 
                 passes[place(task.stage / 2, std::ssize(passes))],
                 time_block(lstm, place(task.block, time_blocks(lstm))));
   };
-  run_task_grid(lstm_tasks(lstm), run, kLstmTimeoutS);
+  // Two threads that share several layers wait for each other, which a team does not allow.
+  const bool suits_team = !lstm.options.input_thread || lanes == std::ssize(lstm.layers);
+  run_task_grid(lstm_tasks(lstm), run, kLstmTimeoutS, suits_team ? lstm.threads : Threads());
   int64_t products = 0;
   for (const LstmLayerPass& pass : passes) {
     products += pass.products();
@@ -284,8 +309,8 @@ int64_t lstm_weight_gradients(const Lstm& lstm) {
   int64_t products = 0;
   for (const LstmLayer& layer : lstm.layers) {
     const LstmGradients& d = layer.gradients;
-    products +=
-        add_lstm_products(lstm, layer, {0, lstm.steps}, layer.input, layer.inputs, d.weight_input);
+    products += add_lstm_products(lstm, layer, {0, lstm.steps}, used_input(layer), layer.inputs,
+                                  d.weight_input);
     // A step reads the state of the step before.
     products += add_lstm_products(lstm, layer, {1, lstm.steps - 1}, layer.states, layer.hidden,
                                   d.weight_hidden);

@@ -15,8 +15,8 @@
 
 namespace millrace::kernels {
 
-// The defaults are the fastest setting for one thread, which is what training uses. The two options
-// that add threads do not change a result's bits.
+// The defaults are the fastest setting for one thread. The two options that add threads do not
+// change a result's bits.
 struct LstmOptions {
   static constexpr int64_t kAllSteps = INT64_MAX;
 
@@ -34,9 +34,11 @@ struct LstmOptions {
 
 // What the backward pass reads and writes. Each has the shape of its value.
 struct LstmGradients {
-  const float* states = nullptr;      // given, or the next layer's `input`
-  const float* final_cell = nullptr;  // given; null is zero
-  float* gates = nullptr;             // before their activations
+  const float* states = nullptr;       // given, or the next layer's `input`
+  const float* states_mask = nullptr;  // multiplies `states`; null is one
+  const float* final_state = nullptr;  // given; null is zero
+  const float* final_cell = nullptr;   // likewise
+  float* gates = nullptr;              // before their activations
   // Null if not needed.
   float* input = nullptr;
   float* initial_state = nullptr;
@@ -56,12 +58,14 @@ struct LstmLayer {
   // [T, B, E]: given, or the previous layer's `states`. If it is null, `gates` already holds its
   // product with `weight_input`, plus the bias.
   const float* input = nullptr;
+  const float* input_mask = nullptr;     // [T, B, E], of dropout; null is one
   const float* initial_state = nullptr;  // [B, N]; null is zero
   const float* initial_cell = nullptr;   // likewise
   // The forward pass writes these.
-  float* gates = nullptr;   // [T, B, 4 N], activated
-  float* cells = nullptr;   // [T, B, N]
-  float* states = nullptr;  // [T, B, N]; the layer's output
+  float* masked_input = nullptr;  // [T, B, E]; only with `input_mask`
+  float* gates = nullptr;         // [T, B, 4 N], activated
+  float* cells = nullptr;         // [T, B, N]
+  float* states = nullptr;        // [T, B, N]; the layer's output
   LstmGradients gradients = {};
 };
 
@@ -71,7 +75,7 @@ struct Lstm {
   std::vector<LstmLayer> layers = {};
   LstmOptions options = {};
   InstructionSet set = instruction_sets().back();
-  Threads threads = {};  // divide each product's columns
+  Threads threads = {};  // those that the options ask for, or else they divide each product
 };
 
 // Each needs the results of the one before, and returns the number of its matrix products.

@@ -25,6 +25,8 @@ struct LstmCellGradients {
 
 MILLRACE_KERNEL(lstm_cell_forward, void(const LstmCell&, float* state));
 MILLRACE_KERNEL(lstm_cell_backward, void(const LstmCell&, const LstmCellGradients&));
+// out = x mask, element by element.
+MILLRACE_KERNEL(lstm_mask, void(const float* x, const float* mask, int64_t count, float* out));
 // Adds the rows of the gates' gradients, [rows, columns], to `sum`.
 MILLRACE_KERNEL(lstm_bias_gradient,
                 void(const float* gates, int64_t rows, int64_t columns, float* sum));

@@ -72,7 +72,8 @@ class GridProgress {
 }  // namespace
 
 void run_task_grid(const std::vector<GridTask>& tasks,
-                   const std::function<void(const GridTask&)>& run, double timeout_s) {
+                   const std::function<void(const GridTask&)>& run, double timeout_s,
+                   const Threads& team) {
   int64_t stages = 0;
   int64_t threads = 0;
   for (const GridTask& task : tasks) {
@@ -92,6 +93,11 @@ void run_task_grid(const std::vector<GridTask>& tasks,
       progress.fail();
     }
   };
+  if (threads > 1 && threads <= team.count) {
+    team.run(threads, work);
+    progress.rethrow_failure();
+    return;
+  }
   std::vector<std::jthread> others;
   try {
     for (int64_t thread = 1; thread < threads; ++thread) {

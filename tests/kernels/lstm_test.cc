@@ -278,5 +278,22 @@ TEST(LstmKernel, WeightGradientsAddToTheirSums) {
   expect_lstm_results(run_lstm(lstm), expected);
 }
 
+TEST(LstmKernel, AWavefrontRunsOnATeamEvenIfThatIsSerial) {
+  static int64_t team_parts = 0;
+  const auto one_by_one = [](int64_t parts, const Threads::Part& part) {
+    team_parts = parts;
+    for (int64_t index = 0; index < parts; ++index) {
+      part(index);
+    }
+  };
+  for (const int64_t count : {2, 6}) {
+    RandomLstm lstm({.layers = 3, .steps = 7, .batch = 3, .inputs = 6, .hidden = 19}, 1);
+    lstm.options = {.input_thread = count == 6, .input_steps = 2, .wavefront_threads = count};
+    lstm.threads = {count, one_by_one};
+    expect_lstm_results(run_lstm(lstm), reference_lstm(lstm));
+    EXPECT_EQ(team_parts, count);
+  }
+}
+
 }  // namespace
 }  // namespace millrace::kernels

@@ -105,6 +105,12 @@ void lstm_cell_backward(const LstmCell& cell, const LstmCellGradients& gradients
       [=](LstmUnits u) { u.set(dc, u.get(dc) * u.get(gates, kForgetGate)); });
 }
 
+void lstm_mask(const float* x, const float* mask, int64_t count, float* out) {
+  for (int64_t i = 0; i < count; i += kLanes) {
+    store(out + i, load(x + i, count - i) * load(mask + i, count - i), count - i);
+  }
+}
+
 void lstm_bias_gradient(const float* gates, int64_t rows, int64_t columns, float* sum) {
   constexpr int64_t kRowsPerPartialSum = 8;
   for (int64_t first = 0; first < rows; first += kRowsPerPartialSum) {
