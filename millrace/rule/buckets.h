@@ -14,6 +14,7 @@
 #include <memory>
 #include <string_view>
 
+#include "millrace/rule/message_plan.h"
 #include "millrace/rule/rule.h"
 
 namespace millrace {
@@ -21,6 +22,8 @@ namespace millrace {
 // Synchronous data parallelism that starts an all-reduce whenever `bucket_bytes` are ready. If it
 // `divides`, no all-reduce is larger than that.
 std::unique_ptr<Rule> bucketed_rule(int64_t bucket_bytes, bool divides);
+// The same with these buckets, of which there is at least one.
+std::unique_ptr<Rule> bucketed_rule(MessagePlan messages);
 
 // Whether a plan's bucket_bytes changes what this rule does.
 bool uses_buckets(std::string_view rule, int64_t bucket_bytes);

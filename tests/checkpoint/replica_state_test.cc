@@ -199,6 +199,11 @@ TEST_F(Kept, HoldsReplicasAndServer) {
   EXPECT_EQ(*saved["stage1.replica2.part0/rule/updates"].data_ptr<double>(), 11);
 }
 
+TEST_F(Kept, FitsWithoutAnOptionThatCameLater) {
+  const Value layout = session_of({.rule = "gradient-flow"})->replicas().layout();
+  EXPECT_EQ(layout.find("options")->find("messages"), nullptr);
+}
+
 TEST_F(Kept, IsLeftOutWhereRuleOrLayoutDiffer) {
   const RuleCase easgd{.rule = "easgd", .options = {{"tau", Value::of(3)}}};
   const auto session = session_of(easgd);

@@ -20,6 +20,8 @@
 // With density < 1 the rule makes the step itself; the run's optimizer is not asked. So `momentum`
 // and `decay` are the run's, for whoever makes the rule to fill in; -1, unset, counts as 0.
 // Replicas must tell of their ranges in the same order, as any reduction needs it.
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <cmath>
 #include <memory>
@@ -242,6 +244,17 @@ std::unique_ptr<Rule> gradient_flow(const RuleConfig& config) {
   options.ramp = whole_number(config, "ramp", 0);
   options.momentum = optimizer_key(config, "momentum", 1);
   options.decay = optimizer_key(config, "decay", INFINITY);
+  if (const std::string& text = config.options.word("messages"); text != "none") {
+    const std::optional<MessagePlan> messages = parse_message_plan(text);
+    if (!messages) {
+      refuse_option(config, "messages",
+                    fmt::format("BYTES/PARTS,... with 1 to {} parts", kMaxMessageParts));
+    }
+    if (options.density < 1) {
+      refuse_option(config, "messages", "none at a density below 1");
+    }
+    return bucketed_rule(*messages);
+  }
   if (options.density == 1) {
     return bucketed_rule(options.threshold_bytes, false);
   }

@@ -70,7 +70,10 @@ Value ReplicaStates::layout() const {
   const Plan& plan = ranks_.plan();
   Value result = Value::map();
   result.set("rule", Value::of(plan.rule));
-  result.set("options", settle_rule(find_rule(plan.rule), plan.rule_options).values());
+  Value options = settle_rule(find_rule(plan.rule), plan.rule_options).values();
+  // An unset option must not distinguish this layout from one saved before the option existed.
+  std::erase_if(options.object, [](const auto& option) { return option.second.string == "none"; });
+  result.set("options", std::move(options));
   result.set("parts", Value::of(plan.split_parts));
   if (!plan.layer_splits.empty()) {
     result.set("layer_splits", layer_splits_value(plan.layer_splits));

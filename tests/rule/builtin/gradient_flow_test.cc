@@ -125,6 +125,24 @@ TEST(GradientFlow, DenseMessagesAreFusedAtTheThreshold) {
   }
 }
 
+TEST(GradientFlow, PlannedMessagesAreFusedAndPartitioned) {
+  WorldConfig config = config_of(2, 700, {});
+  config.is_double = false;
+  config.num_ranges = 7;  // of 400 bytes
+  RuleWorld bsp("bsp", Value::map(), config);
+  bsp.run(3);
+  for (const auto& [messages, per_update] :
+       {std::pair{"400/1,1200/3,1200/2", 6}, std::pair{"400/2", 2}, std::pair{"9999/3,400/5", 3},
+        std::pair{"400/128,2400/1", 101}}) {
+    Value options = Value::map();
+    options.set("messages", Value::of(messages));
+    RuleWorld world("gradient-flow", options, config);
+    world.run(3);
+    EXPECT_EQ(world.counts(1).reductions, 3 * per_update) << messages;
+    EXPECT_EQ(world.settled(), bsp.settled()) << messages;
+  }
+}
+
 std::unique_ptr<Rule> make(const Options& options) {
   const RuleEntry& entry = find_rule("gradient-flow");
   return entry.make({2, 0, settle_rule(entry, options.value())});
@@ -384,7 +402,9 @@ TEST(GradientFlow, RefusesOptionsOutsideTheirBounds) {
         std::pair{"chunk", Value::of(0)}, std::pair{"threshold_kib", Value::of(-1)},
         std::pair{"warmup", Value::of(-1)}, std::pair{"ramp", Value::of(-1)},
         std::pair{"momentum", Value::of(1.0)}, std::pair{"momentum", Value::of(-0.5)},
-        std::pair{"decay", Value::of(-2.0)}}) {
+        std::pair{"decay", Value::of(-2.0)}, std::pair{"messages", Value::of("")},
+        std::pair{"messages", Value::of("8/1,8")}, std::pair{"messages", Value::of("8/0")},
+        std::pair{"messages", Value::of("8k/1")}, std::pair{"messages", Value::of("8/1025")}}) {
     Value given = Value::map();
     given.set(key, value);
     const Error error = caught([&] { entry.make({2, 0, settle_rule(entry, given)}); });
