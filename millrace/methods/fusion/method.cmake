@@ -1,0 +1,1 @@
+set(SETUP fusion_config.cc)
