@@ -71,6 +71,36 @@ Fusion threshold_fusion(const std::vector<ReadyTensor>& tensors, const MessageSe
   return fusion;
 }
 
+MessagePlan to_message_plan(const std::vector<ReadyTensor>& tensors,
+                            const std::vector<FusedMessage>& messages) {
+  MessagePlan plan;
+  for (const FusedMessage& message : messages) {
+    plan.push_back({0, message.parts});
+    for (int k = message.first; k <= message.last; ++k) {
+      plan.back().bytes += static_cast<int64_t>(tensors[static_cast<std::size_t>(k)].bytes);
+    }
+  }
+  return plan;
+}
+
+std::vector<FusedMessage> planned_messages(const std::vector<ReadyTensor>& tensors,
+                                           const MessagePlan& plan) {
+  std::vector<FusedMessage> messages;
+  double bytes = 0;
+  for (std::size_t k = 0; k < tensors.size(); ++k) {
+    const PlannedMessage& next = plan.at(messages.size());
+    bytes += tensors[k].bytes;
+    const bool is_full =
+        messages.size() + 1 < plan.size() && bytes >= static_cast<double>(next.bytes);
+    if (is_full || k + 1 == tensors.size()) {
+      messages.push_back(
+          {messages.empty() ? 0 : messages.back().last + 1, static_cast<int>(k), next.parts});
+      bytes = 0;
+    }
+  }
+  return messages;
+}
+
 bool operator_fusion_is_sound(double q_s, double p1_s, double p2_s, double fused_s) {
   return q_s <= p1_s + p2_s - fused_s;
 }

@@ -10,6 +10,8 @@
 #include <functional>
 #include <vector>
 
+#include "millrace/rule/message_plan.h"
+
 namespace millrace {
 
 struct ReadyTensor {
@@ -40,6 +42,12 @@ Fusion best_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds
 // What a rule does that joins tensors until `threshold_bytes` are together (gradient-flow).
 Fusion threshold_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds& seconds,
                         double threshold_bytes);
+
+// The plan that sends these messages, and the messages that a plan sends, without their `end_s`.
+MessagePlan to_message_plan(const std::vector<ReadyTensor>& tensors,
+                            const std::vector<FusedMessage>& messages);
+std::vector<FusedMessage> planned_messages(const std::vector<ReadyTensor>& tensors,
+                                           const MessagePlan& plan);
 
 // Whether joining operators n-1 and n, which last p1 and p2 and joined `fused`, cannot make the end
 // of all messages later, where the gradient of n-1, whose message lasts q, then is ready only with

@@ -11,6 +11,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/replay/operator_fusion.h"
 #include "millrace/replay/regroup.h"
 
 namespace millrace {
@@ -72,120 +73,83 @@ std::string basis(const std::vector<StageGradients>& stages) {
   return join(parts, "; ");
 }
 
+// All stages follow one list of messages, so each stage's best is tried on the whole run.
 std::optional<Proposal> propose_partition(const ProposalInput& input,
                                           const std::vector<StageGradients>& stages) {
   constexpr int kMostParts = 16;
-  Recording recording = input.recording;
-  int most = 1;
-  for (const StageGradients& own : stages) {
-    const Fusion fusion = best_fusion(own.readiness.tensors, seconds_of(own.line), kMostParts);
-    for (const FusedMessage& message : fusion.messages) {
-      most = std::max(most, message.parts);
-    }
-    recording = regroup(std::move(recording), own.stage, own.readiness, fusion.messages, own.line);
-  }
-  Proposal proposal;
-  proposal.kind = "partition";
-  proposal.step_s = step_s(recording, input);
-  proposal.what =
-      fmt::format("the best contiguous fusion, each message in up to {}", counted(most, "part"));
-  proposal.note = most > 1 ? ""
-                           : "no message is partitioned: the channel carries one message at a "
-                             "time, so every extra part adds the fixed cost again";
-  return proposal;
-}
-
-// Layers of a stage that follow each other directly, of which the second is short.
-struct LayerPair {
-  int stage = 0;
-  const LayerProfile* first = nullptr;
-  const LayerProfile* second = nullptr;
-  double saved_s = 0;  // at most, of forward and backward of one part
-};
-
-std::vector<LayerPair> pairs_of(const ProposalInput& input) {
-  const Profile& profile = input.profile;
-  const double scale = input.samples_per_part / static_cast<double>(profile.samples_per_microbatch);
-  const auto layer = [&](const std::string& name) {
-    return std::find_if(profile.layers.begin(), profile.layers.end(),
-                        [&](const LayerProfile& each) { return each.name == name; });
-  };
-  const auto uses = [&](const std::string& name) {
-    return std::count_if(profile.edges.begin(), profile.edges.end(),
-                         [&](const ProfileEdge& edge) { return edge.from == name; });
-  };
-  std::vector<LayerPair> pairs;
-  for (int stage = 0; stage < input.plan.num_stages(); ++stage) {
-    const std::vector<std::string>& names =
-        input.plan.stages[static_cast<std::size_t>(stage)].layers;
-    for (const ProfileEdge& edge : profile.edges) {
-      const bool here = std::find(names.begin(), names.end(), edge.from) != names.end() &&
-                        std::find(names.begin(), names.end(), edge.to) != names.end();
-      const auto first = layer(edge.from);
-      const auto second = layer(edge.to);
-      // A layer with parameters of its own does arithmetic that does not vanish.
-      if (!here || uses(edge.from) != 1 || second->parameter_bytes > 0) {
-        continue;
-      }
-      pairs.push_back({stage, &*first, &*second,
-                       std::min(first->time_factor(scale) * first->compute_s(),
-                                second->time_factor(scale) * second->compute_s())});
-    }
-  }
-  std::sort(pairs.begin(), pairs.end(),
-            [](const LayerPair& a, const LayerPair& b) { return a.saved_s > b.saved_s; });
-  return pairs;
-}
-
-std::vector<Proposal> propose_operators(const ProposalInput& input,
-                                        const std::vector<StageGradients>& stages) {
-  constexpr std::size_t kMost = 3;
-  std::vector<Proposal> proposals;
-  const std::vector<StageCost> costs =
-      stage_costs(input.plan, input.profile, input.samples_per_part);
-  const double scale =
-      input.samples_per_part / static_cast<double>(input.profile.samples_per_microbatch);
-  for (const LayerPair& pair : pairs_of(input)) {
-    if (proposals.size() == kMost) {
-      break;
-    }
-    // A backward runs the second layer first; what it makes ready is delayed, where it has any.
-    const auto own = std::find_if(stages.begin(), stages.end(), [&](const StageGradients& each) {
-      return each.stage == pair.stage;
-    });
-    const double p1 = pair.second->time_factor(scale) * pair.second->backward_s();
-    const double p2 = pair.first->time_factor(scale) * pair.first->backward_s();
-    const double q = own == stages.end() || pair.second->parameter_bytes == 0
-                         ? 0
-                         : own->line.seconds(static_cast<double>(pair.second->parameter_bytes));
-    if (!operator_fusion_is_sound(q, p1, p2, std::max(p1, p2))) {
-      continue;
-    }
-    const StageCost& cost = costs[static_cast<std::size_t>(pair.stage)];
-    const double whole_s = cost.forward_s + cost.input_gradient_s + cost.weight_gradient_s;
-    if (whole_s <= 0) {
-      continue;
-    }
+  std::optional<Proposal> best;
+  for (const StageGradients& source : stages) {
+    const std::vector<ReadyTensor>& tensors = source.readiness.tensors;
+    const MessagePlan messages = to_message_plan(
+        tensors, best_fusion(tensors, seconds_of(source.line), kMostParts).messages);
     Recording recording = input.recording;
-    const double factor = 1 - pair.saved_s / whole_s;
-    for (std::vector<RecordedAction>& actions : recording.actions) {
-      for (RecordedAction& each : actions) {
-        if (each.action.stage == pair.stage && is_compute(each.action.kind)) {
-          each.own_s *= factor;
-          for (Ask& ask : each.asks) {
-            ask.after_s *= factor;
-          }
+    for (const StageGradients& own : stages) {
+      recording = regroup(std::move(recording), own.stage, own.readiness,
+                          planned_messages(own.readiness.tensors, messages), own.line);
+    }
+    const double seconds = step_s(recording, input);
+    if (best && best->step_s <= seconds) {
+      continue;
+    }
+    const int most = std::ranges::max(messages, {}, &PlannedMessage::parts).parts;
+    best = Proposal{
+        "partition",
+        fmt::format("{} per update, each in up to {}", counted(std::ssize(messages), "message"),
+                    counted(most, "part")),
+        fmt::format("parallel.rule=gradient-flow rule.messages={}", format_message_plan(messages)),
+        seconds,
+        most > 1 ? ""
+                 : "no message is partitioned: the channel carries one message at a "
+                   "time, so every extra part adds the fixed cost again"};
+  }
+  return best;
+}
+
+void scale_stage_compute(Recording& recording, int stage, double factor) {
+  for (std::vector<RecordedAction>& actions : recording.actions) {
+    for (RecordedAction& each : actions) {
+      if (each.action.stage == stage && is_compute(each.action.kind)) {
+        each.own_s *= factor;
+        for (Ask& ask : each.asks) {
+          ask.after_s *= factor;
         }
       }
     }
-    proposals.push_back(
-        {"operator fusion",
-         fmt::format("{} into {} (stage {})", pair.second->name, pair.first->name, pair.stage), "",
-         step_s(recording, input),
-         "best case: assumes that the shorter of the two operators costs nothing; needs a fused "
-         "kernel"});
   }
-  return proposals;
+}
+
+std::optional<Proposal> propose_operators(const ProposalInput& input) {
+  const auto is_fused = [](const LayerProfile& layer) { return layer.kind == "fused"; };
+  if (std::ranges::any_of(input.profile.layers, is_fused)) {
+    return std::nullopt;  // the setting would replace the run's own
+  }
+  const std::vector<StageCost> costs =
+      stage_costs(input.plan, input.profile, input.samples_per_part);
+  Recording recording = input.recording;
+  std::vector<std::string> ranges;
+  for (int stage = 0; stage < input.plan.num_stages(); ++stage) {
+    const auto s = static_cast<std::size_t>(stage);
+    const double whole_s =
+        costs[s].forward_s + costs[s].input_gradient_s + costs[s].weight_gradient_s;
+    if (whole_s <= 0 || input.plan.parts_of(stage) > 1) {  // a fused layer cannot be split
+      continue;
+    }
+    double saved_s = 0;
+    for (const FusedLayers& fused :
+         choose_fused_layers(input.profile, input.plan.stages[s].layers, input.samples_per_part,
+                             fit_reductions(input.recording, stage))) {
+      ranges.push_back(fmt::format("\"{}..{}\"", fused.first, fused.last));
+      saved_s += fused.saved_s;
+    }
+    scale_stage_compute(recording, stage, 1 - saved_s / whole_s);
+  }
+  if (ranges.empty()) {
+    return std::nullopt;
+  }
+  return Proposal{"operator fusion", counted(std::ssize(ranges), "range") + " of layers",
+                  fmt::format("train.fusion.layers=[{}]", join(ranges, ",")),
+                  step_s(recording, input),
+                  "the fused layers' times are estimated from the profile"};
 }
 
 // Most microbatches of a stage on one rank between their F and their B.
@@ -309,12 +273,15 @@ std::vector<Proposal> propose(const ProposalInput& input) {
                      best->threshold_kib, best->num_messages),
          fmt::format("parallel.rule=gradient-flow rule.threshold_kib={}", best->threshold_kib),
          best->step_s, basis(stages) + "; by KiB: " + join(others, ", ")});
+    if (input.plan.rule_options.find("messages") != nullptr) {
+      proposals.back().settings += " rule.messages=none";
+    }
     if (std::optional<Proposal> partition = propose_partition(input, stages)) {
       proposals.push_back(std::move(*partition));
     }
   }
-  for (Proposal& each : propose_operators(input, stages)) {
-    proposals.push_back(std::move(each));
+  if (std::optional<Proposal> operators = propose_operators(input)) {
+    proposals.push_back(std::move(*operators));
   }
   if (std::optional<Proposal> recompute = propose_recompute(input)) {
     proposals.push_back(std::move(*recompute));

@@ -1,5 +1,5 @@
 // Proposals: what would make a recorded run faster or smaller, each with the step that the replayed
-// graph predicts for it and, where a setting does it, that setting. Pure functions.
+// graph predicts for it and the settings that apply it. Pure functions.
 //
 // Source: Hu et al., dPRO, MLSys 2022, arXiv:2205.02473, optimizer: tensor fusion and partition,
 // operator fusion, recomputation. In place of its search along the critical path every proposal is
@@ -18,7 +18,7 @@ namespace millrace {
 struct Proposal {
   std::string kind;      // "gradient fusion", "partition", "operator fusion", "recompute"
   std::string what;      // in words
-  std::string settings;  // for --set, separated by blanks; empty: no setting does it
+  std::string settings;  // for --set, separated by blanks
   double step_s = 0;     // predicted
   std::string note;      // what the prediction stands on; may be empty
 };

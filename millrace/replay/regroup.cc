@@ -181,8 +181,8 @@ Recording regroup(Recording recording, int stage, const Readiness& readiness,
       reduction.beside = true;
       reduction.number = static_cast<int>(g);
       reduction.bytes = std::llround(bytes * 2 * (ranks - 1) / ranks);
-      reduction.own_s = line.seconds(bytes);
-      reduction.latency_s = std::min(line.fixed_s, reduction.own_s);
+      reduction.own_s = messages[g].parts * line.seconds(bytes / messages[g].parts);
+      reduction.latency_s = std::min(messages[g].parts * line.fixed_s, reduction.own_s);
       added.push_back(static_cast<int>(recording.reductions.size()));
       recording.reductions.push_back(reduction);
     }

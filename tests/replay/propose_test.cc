@@ -94,6 +94,8 @@ TEST(ProposeTest, RegroupedReductionsOverlapTheBackward) {
   EXPECT_NEAR(replay(split, 1).step_s, 4.0, 1e-9);
   // Joined again, as it was; whatever was asked for before is gone.
   EXPECT_NEAR(replay(regroup(split, 0, readiness, {{0, 1}}, line), 1).step_s, 4.5, 1e-9);
+  // Three parts pay the fixed 0.2 s three times.
+  EXPECT_NEAR(replay(regroup(split, 0, readiness, {{0, 1, 3}}, line), 1).step_s, 4.9, 1e-9);
   // Asks of a run that asked for each are taken as recorded.
   const Readiness again = readiness_of(split, 0, costs[0].pieces);
   EXPECT_TRUE(again.recorded);
@@ -135,13 +137,16 @@ TEST(ProposeTest, ProposesTheThresholdThatIsFastest) {
   EXPECT_EQ(proposals[0].kind, "gradient fusion");
   EXPECT_EQ(proposals[0].settings, "parallel.rule=gradient-flow rule.threshold_kib=0");
   EXPECT_NEAR(proposals[0].step_s, 4.0, 1e-9);
+  EXPECT_EQ(proposals.at(1).settings,
+            "parallel.rule=gradient-flow rule.messages=1048576/1,1048576/1");
+  EXPECT_NEAR(proposals.at(1).step_s, 4.0, 1e-9);
   // Recompute: a forward of 1 s more, and stashes of what the stage takes.
   const auto recompute = std::find_if(proposals.begin(), proposals.end(), [](const Proposal& each) {
     return each.kind == "recompute";
   });
   ASSERT_NE(recompute, proposals.end());
   EXPECT_NEAR(recompute->step_s, 5.5, 1e-9);
-  // No layer without parameters, so no operators to join.
+  // Layers of unknown kinds are not fused.
   EXPECT_TRUE(std::none_of(proposals.begin(), proposals.end(),
                            [](const Proposal& each) { return each.kind == "operator fusion"; }));
 }
