@@ -1,4 +1,5 @@
 // bench lstm: the optimizations of kernels/lstm.h, added one by one as in the paper's table.
+#include <ATen/ops/full.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -9,6 +10,7 @@
 #include "millrace/base/text.h"
 #include "millrace/bench/bench.h"
 #include "millrace/kernels/random_lstm.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace::bench {
 namespace {
@@ -143,6 +145,37 @@ void time_lstm_row(kernels::Lstm& lstm, LstmRow& row) {
   row.forward_s.push_back(middle_s - start_s);
 }
 
+// The paper's baseline calls a library for each of the eight products, and a separate kernel for
+// each bias, sum and activation. Returns the time of that forward pass in libtorch's operators.
+double time_library_lstm(const kernels::LstmSize& size) {
+  const double scale = 1.0 / static_cast<double>(size.hidden);
+  const std::vector<at::Tensor> weights =
+      at::full({8 * size.layers, size.hidden, size.hidden}, scale, at::kFloat)
+          .transpose(1, 2)
+          .unbind();
+  const at::Tensor bias = at::full({size.hidden}, scale, at::kFloat);
+  std::vector<at::Tensor> sequence =
+      at::full({size.steps, size.batch, size.hidden}, 0.5, at::kFloat).unbind();
+  const at::Tensor initial = sequence.front();
+  const double start_s = monotonic_s();
+  for (int64_t layer = 0; layer < size.layers; ++layer) {
+    at::Tensor state = initial;
+    at::Tensor cell = initial;
+    for (at::Tensor& x : sequence) {
+      const auto gate = [&](int64_t g) -> at::Tensor {
+        return x.mm(weights[8 * layer + g])
+            .add_(state.mm(weights[8 * layer + 4 + g]))
+            .add_(bias)
+            .add_(bias);
+      };
+      cell = gate(1).sigmoid_().mul_(cell).add_(gate(0).sigmoid_().mul_(gate(2).tanh_()));
+      state = gate(3).sigmoid_().mul_(cell.tanh());
+      x = state;
+    }
+  }
+  return monotonic_s() - start_s;
+}
+
 void report_lstm_rows(const kernels::LstmSize& size, const std::vector<LstmRow>& rows,
                       Output& output, Value& answer) {
   TextTable table({"setting", "threads", "products per step", "forward ms", "speedup",
@@ -173,7 +206,8 @@ void report_lstm_rows(const kernels::LstmSize& size, const std::vector<LstmRow>&
   answer.set("settings", settings);
 }
 
-void report_lstm_ratios(const std::vector<LstmRow>& rows, Output& output, Value& answer) {
+void report_lstm_ratios(const std::vector<LstmRow>& rows, double library_s, Output& output,
+                        Value& answer) {
   const auto report = [&](const char* key, const char* text, double ratio, double target) {
     output.text(fmt::format("{}: {:.2f}x (target {:.1f}x)\n", text, ratio, target));
     answer.set(key, Value::of(ratio));
@@ -181,6 +215,8 @@ void report_lstm_ratios(const std::vector<LstmRow>& rows, Output& output, Value&
   const double forward_s = interpolated_median(rows[kLstmOneThread].forward_s);
   report("one_thread_speedup", "training's setting against the baseline, forward",
          interpolated_median(rows[kLstmBaseline].forward_s) / forward_s, 2);
+  report("library_speedup", "the same against the baseline in libtorch's operators",
+         library_s / forward_s, 2);
   report("wavefront_speedup", "wavefront on two threads against one thread, forward",
          forward_s / interpolated_median(rows[kLstmWavefront].forward_s), 1.3);
   report("weight_gradient_speedup", "batched weight gradients, whole backward pass",
@@ -200,15 +236,19 @@ void bench_lstm(const BenchArgs& args, Output& output, Value& answer) {
                           size.hidden, size.batch, size.steps, kernels::name_of(lstm.set)));
   LstmRow warm_up{"", {}};
   time_lstm_row(lstm, warm_up);
+  set_intra_op_threads(1);
+  time_library_lstm(size);
+  std::vector<double> library_s;
   std::vector<LstmRow> rows = lstm_rows(request.options);
   for (int repeat = 1; repeat <= args.repeats; ++repeat) {
     output.progress(fmt::format("run {} of {}", repeat, args.repeats));
     for (LstmRow& row : rows) {
       time_lstm_row(lstm, row);
     }
+    library_s.push_back(time_library_lstm(size));
   }
   report_lstm_rows(size, rows, output, answer);
-  report_lstm_ratios(rows, output, answer);
+  report_lstm_ratios(rows, interpolated_median(library_s), output, answer);
 }
 
 }  // namespace millrace::bench

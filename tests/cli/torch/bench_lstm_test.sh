@@ -5,7 +5,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 "$MILLRACE" bench lstm --repeats 1 --set lstm.hidden=8 --set lstm.steps=4 --set lstm.stack_gates=false --json \
   > out 2> err || complain "bench: $(tail -n 1 err)"
 for part in '"products_per_step": 8' '"products_per_step": 1.5' '"products_per_step": 5' \
-  '"one_thread_speedup"' '"wavefront_speedup"' '"weight_gradient_speedup"'; do
+  '"one_thread_speedup"' '"library_speedup"' '"wavefront_speedup"' '"weight_gradient_speedup"'; do
   grep -qF "$part" out || complain "expected $part in $(head -c 300 out)"
 done
 
