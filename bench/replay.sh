@@ -3,7 +3,7 @@
 #
 #   bench/replay.sh step        two processes on this machine: replayed and measured step, clocks
 #   bench/replay.sh link        an emulated link halved and doubled: asked of one run, then run
-#   bench/replay.sh fusion      thresholds of gradient-flow: promised from one run, then run
+#   bench/replay.sh fusion      thresholds, messages and fused layers: promised from one run, then run
 #
 # All three without an argument. MILLRACE names the program (default: build/release/bin/millrace), REPEATS
 # how often each run is made (default 3; the median counts). Runs go to a folder that is removed.
@@ -92,6 +92,15 @@ fusion() {
     echo "  threshold_kib=$kib: measured $(ms "$(measured "kib-$kib")")"
   done
   echo "promise against measured: $(off "$promised" "$(measured "kib-$chosen")")"
+  local messages layers
+  messages=$(grep -o 'rule.messages=[0-9/,]*' "$work/each.json")
+  layers=$(grep -o 'train.fusion.layers=[^]]*]' "$work/each.json" | tr -d '\\')
+  promised=$(tr -d '\n' < "$work/each.json" | grep -o '"kind": "partition".*' |
+    grep -o '"step_s": [^,}]*' | head -1 | sed 's/.*: //')
+  run messages examples/fusion.toml --set parallel.rule=gradient-flow --set "$messages"
+  run fused examples/fusion.toml --set parallel.rule=gradient-flow --set "$messages" --set "$layers"
+  echo "$messages: promised $(ms "$promised"), measured $(ms "$(measured messages)")" \
+    "($(off "$promised" "$(measured messages)")); with fused layers $(ms "$(measured fused)")"
 }
 
 if (($# == 0)); then

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from .harness import Context, Experiment, Outcome, Tables, Training
+from .harness import Context, Criterion, Experiment, Outcome, Tables, Training
 
 
 def run(context: Context) -> Outcome:
@@ -20,14 +20,17 @@ def run(context: Context) -> Outcome:
     runs = context.paired(partial(train, "auto"), partial(train, "libtorch"))
     return Outcome(
         figure=f"Millrace's kernels give {runs.speedup()} the throughput of libtorch's",
-        setting=f"ResNet-18 of width {width} with the focal loss, batch 16, one thread, {steps} steps",
+        setting=f"ResNet-18 of width {width} with the focal loss, batch 16, one thread, no momentum",
+        gains=runs.ratios(),
     )
 
 
 EXPERIMENT = Experiment(
     paper="ProfileDNN",
     claim="profile-guided fixes make RetinaNet-ResNeXt50 train 2x as fast on Xeon processors",
-    kind="measured",
+    kind="real",
+    pytorch="yes",
+    criterion=Criterion("throughput over libtorch's kernels", paper=2),
     differences="Ours is a classifier, and the fixes are Millrace's convolution and matrix kernels. Both "
     "of our runs have the fused focal loss, which is one of the paper's fixes.",
     run=run,
