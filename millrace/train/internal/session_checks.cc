@@ -5,12 +5,13 @@
 #include <algorithm>
 #include <cstddef>
 #include <map>
+#include <set>
 #include <string>
 #include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/model/graph/converted.h"
-#include "millrace/model/stage.h"
+#include "millrace/model/split.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/train/session/setup.h"
 
@@ -97,26 +98,33 @@ void check_mixed_degrees(const Model& model, const Plan& plan) {
   if (!plan.has_mixed_degrees()) {
     return;
   }
-  std::map<std::pair<int, int>, TensorSpec> sent;  // by producer and output
-  int index = 0;
   for (const std::vector<int>& layers : stage_layers(plan, model)) {
     if (const std::string tie = tie_across(model, layers); !tie.empty()) {
       throw Error(
           ErrorCode::kUnsupported,
           tie + "; put them in one stage, or give all stages the same tensor-parallel degree");
     }
-    const Stage stage(model, layers, StagePart{.parts = plan.parts_of(index++)});
-    for (const Border& input : stage.inputs()) {
-      if (input.producer != kModelInput && sent.at({input.producer, input.output}) != input.spec) {
-        throw Error(
-            ErrorCode::kUnsupported,
-            fmt::format("the tensor-parallel degree changes after layer \"{}\", whose output is "
-                        "sharded; end the stage with its attention or feed-forward block",
-                        model.layers[input.producer]->name()));
-      }
+  }
+  std::map<std::string, int> degree_of;
+  std::map<int, std::set<std::string>> sharded;  // by degree
+  for (const PlanStage& stage : plan.stages) {
+    const int degree = plan.parts_of(stage);
+    if (!sharded.contains(degree)) {
+      sharded[degree] = layers_with_sharded_output(model, degree);
     }
-    for (const Border& output : stage.outputs()) {
-      sent[{output.producer, output.output}] = output.spec;
+    for (const std::string& layer : stage.layers) {
+      degree_of[layer] = degree;
+    }
+  }
+  for (const ProfileEdge& edge : model.edges()) {
+    const int from = degree_of.at(edge.from);
+    const int to = degree_of.at(edge.to);
+    if (from != to &&
+        (sharded.at(from).contains(edge.from) || sharded.at(to).contains(edge.from))) {
+      throw Error(ErrorCode::kUnsupported,
+                  fmt::format("the tensor-parallel degree changes after layer \"{}\", whose output "
+                              "is sharded; end the stage with its attention or feed-forward block",
+                              edge.from));
     }
   }
 }

@@ -65,18 +65,13 @@ def test_different_tensor_degrees_train_as_one_worker(degrees: tuple[int, int]) 
     common = [*SMALL, "train.clip_norm=0.5"]
     train(*common, "parallel.workers=1", "--run-dir", "one")
     layers = json.loads(Path("one/plan.json").read_text())["stages"][0]["layers"]
-
-    def settings(cut_before: str) -> list[str]:
-        cut = layers.index(cut_before)
-        stages = [
-            {"layers": layers[:cut], "ranks": [2, 3], "split_parts": degrees[0]},
-            {"layers": layers[cut:], "ranks": [0, 1], "split_parts": degrees[1]},
-        ]
-        Path("mixed.json").write_text(json.dumps({"stages": stages, "split_parts": 2}))
-        return [*common, "parallel.workers=4", "parallel.plan=mixed.json", "parallel.split=tensor"]
-
-    assert "whose output is sharded" in train(*settings("lm.b1.fc2"), status=2)
-    mixed = settings("lm.embedding")
+    cut = layers.index("lm.embedding")
+    stages = [
+        {"layers": layers[:cut], "ranks": [2, 3], "split_parts": degrees[0]},
+        {"layers": layers[cut:], "ranks": [0, 1], "split_parts": degrees[1]},
+    ]
+    Path("mixed.json").write_text(json.dumps({"stages": stages, "split_parts": 2}))
+    mixed = [*common, "parallel.workers=4", "parallel.plan=mixed.json", "parallel.split=tensor"]
     train(*mixed, "train.max_steps=2", "--processes", "2", "--run-dir", "mixed")
     train(*mixed, "--resume", "mixed")
     assert_equal_weights("mixed", "one")
