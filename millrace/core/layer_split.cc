@@ -1,7 +1,10 @@
 #include "millrace/core/layer_split.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
+#include <algorithm>
+#include <set>
 #include <utility>
 #include <vector>
 
@@ -17,27 +20,46 @@ constexpr std::pair<const char*, int LayerSplit::*> kSplitDimensions[] = {
     {"rows", &LayerSplit::rows},
     {"channels", &LayerSplit::channels}};
 
+std::vector<int> task_ranks_from(Reader& item, int tasks, int parts) {
+  const std::vector<int64_t> ranks = item.integers("ranks");
+  const std::set<int64_t> distinct(ranks.begin(), ranks.end());
+  if (std::ssize(ranks) != tasks || distinct.size() != ranks.size() || *distinct.begin() < 0 ||
+      *distinct.rbegin() >= parts) {
+    throw item.error(
+        "ranks",
+        fmt::format(
+            "expected samples x rows x channels = {} different ranks of the group, from 0 to {}",
+            tasks, parts - 1));
+  }
+  return {ranks.begin(), ranks.end()};
+}
+
 LayerSplit layer_split_from(Reader& item, int parts) {
   LayerSplit degrees;
   for (const auto& [key, member] : kSplitDimensions) {
     degrees.*member = static_cast<int>(bounded_count(item, key, 1, parts, 1));
   }
+  const double tasks = static_cast<double>(degrees.samples) * degrees.rows * degrees.channels;
+  if (tasks > parts) {
+    throw item.error(
+        degrees.channels > 1 ? "channels" : "rows",
+        fmt::format("samples x rows x channels = {:.0f} exceeds split_parts = {}; lower one", tasks,
+                    parts));
+  }
+  if (item.raw("ranks") != nullptr) {
+    degrees.ranks = task_ranks_from(item, degrees.tasks(), parts);
+  }
   item.finish();
-  const int64_t tiles = int64_t{degrees.samples} * degrees.rows;
-  if (degrees.channels > 1 && (degrees.channels != parts || tiles > 1)) {
-    throw item.error("channels",
-                     fmt::format("a split by channels needs the whole group; set "
-                                 "channels to split_parts = {}, without samples or rows",
-                                 parts));
-  }
-  if (tiles > parts) {
-    throw item.error("rows", fmt::format("samples x rows = {} exceeds split_parts = {}; lower one",
-                                         tiles, parts));
-  }
   return degrees;
 }
 
 }  // namespace
+
+int LayerSplit::task_of(int rank) const {
+  const int task =
+      ranks.empty() ? rank : static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin());
+  return task < tasks() ? task : -1;
+}
 
 LayerSplit split_of(const LayerSplits& splits, const std::string& layer) {
   const auto found = splits.find(layer);
@@ -71,6 +93,13 @@ Value layer_splits_value(const LayerSplits& splits) {
         item.set(key, Value::of(degrees.*member));
       }
     }
+    if (!degrees.ranks.empty()) {
+      Value ranks = Value::list();
+      for (const int rank : degrees.ranks) {
+        ranks.push(Value::of(rank));
+      }
+      item.set("ranks", std::move(ranks));
+    }
     list.push(std::move(item));
   }
   return list;
@@ -85,7 +114,12 @@ std::string describe_splits(const LayerSplits& splits) {
         words.push_back(fmt::format("{} {}", key, degrees.*member));
       }
     }
-    layers.push_back(fmt::format("{} ({})", layer, words.empty() ? "whole" : join(words, " x ")));
+    std::string text = words.empty() ? "whole" : join(words, " x ");
+    if (!degrees.ranks.empty()) {
+      text += fmt::format(" on rank{} {}", degrees.ranks.size() > 1 ? "s" : "",
+                          fmt::join(degrees.ranks, " "));
+    }
+    layers.push_back(fmt::format("{} ({})", layer, text));
   }
   return join(layers, ", ");
 }

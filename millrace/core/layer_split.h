@@ -4,19 +4,28 @@
 
 #include <map>
 #include <string>
+#include <vector>
 
 #include "millrace/base/document.h"
 
 namespace millrace {
 
-// Either `channels` is the size of the group, or the layer's output is cut into samples x rows
-// tiles for the group's first ranks. With all degrees 1, every rank computes the whole layer.
+// The layer's output is cut into samples x rows tiles, and `channels` ranks compute each tile
+// together. Task (sample x rows + row) x channels + channel runs on one rank of the group.
 struct LayerSplit {
   int samples = 1;
   int rows = 1;
   int channels = 1;
+  std::vector<int> ranks{};  // of each task, all different; empty: the group's first ones
 
   int tiles() const { return samples * rows; }
+  int tasks() const { return tiles() * channels; }
+  int rank_of(int task) const { return ranks.empty() ? task : ranks[task]; }
+  int task_of(int rank) const;  // -1 if it has none
+  // Whether every rank computes the whole layer.
+  bool is_replicated() const { return tasks() == 1 && ranks.empty(); }
+  // Whether ranks without a task keep a copy of the weights too.
+  bool keeps_weights_everywhere() const { return channels == 1 && ranks.empty(); }
   bool operator==(const LayerSplit&) const = default;
 };
 
@@ -29,7 +38,7 @@ LayerSplit split_of(const LayerSplits& splits, const std::string& layer);
 LayerSplits layer_splits_from(Reader& plan, int parts);
 Value layer_splits_value(const LayerSplits& splits);
 
-// "conv1 (samples 2 x rows 2), fc1 (channels 4)"
+// "conv1 (samples 2 x rows 2), fc1 (channels 2 on ranks 3 1)"
 std::string describe_splits(const LayerSplits& splits);
 
 }  // namespace millrace

@@ -110,7 +110,10 @@ LayerProfile layer_from(Reader& reader) {
   layer.most_parts = reader.count("most_parts", 1, 1);
   layer.tiles = {.splits_samples = reader.boolean("splits_samples", false),
                  .most_rows = reader.count("most_rows", 1, 1),
-                 .halo_rows = reader.count("halo_rows", 0, 0)};
+                 .halo_rows = reader.count("halo_rows", 0, 0),
+                 .most_channels = reader.count("most_channels", 1, 1),
+                 .gathered_channels = reader.count("gathered_channels", 0, 0),
+                 .is_tied = reader.boolean("tied", false)};
   if (reader.has("block")) {
     layer.block = block_from(reader.object("block"), layer.parameter_bytes);
   }
@@ -378,6 +381,13 @@ Value to_value(const Profile& profile) {
       item.set("splits_samples", Value::of(layer.tiles.splits_samples));
       item.set("most_rows", Value::of(layer.tiles.most_rows));
       item.set("halo_rows", Value::of(layer.tiles.halo_rows));
+    }
+    if (layer.tiles.most_channels > 1 || layer.tiles.gathered_channels > 0) {
+      item.set("most_channels", Value::of(layer.tiles.most_channels));
+      item.set("gathered_channels", Value::of(layer.tiles.gathered_channels));
+    }
+    if (layer.tiles.is_tied) {
+      item.set("tied", Value::of(true));
     }
     if (!layer.block.degrees.empty()) {
       item.set("block", block_value(layer.block));

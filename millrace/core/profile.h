@@ -24,11 +24,16 @@ struct BlockProfile {
   bool operator==(const BlockProfile&) const = default;
 };
 
-// How a layer's output can be divided by samples and image rows; see core/layer_split.h.
+// How a plan's layer_splits can divide a layer; see core/layer_split.h.
 struct TileProfile {
   bool splits_samples = false;
   int64_t most_rows = 1;  // the rows of its output, if they can be divided
   int64_t halo_rows = 0;  // input rows that two adjacent tiles both read
+  // Of a layer whose products are split by channels one by one: the least and the sum of their
+  // widths.
+  int64_t most_channels = 1;
+  int64_t gathered_channels = 0;
+  bool is_tied = false;  // shares a weight with another layer, so every rank holds its weights
   bool operator==(const TileProfile&) const = default;
 };
 

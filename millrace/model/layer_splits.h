@@ -1,4 +1,4 @@
-// Applies a plan's layer_splits to a model: each layer is divided by samples and rows, or by
+// Applies a plan's layer_splits to a model: each layer is divided by samples, rows and
 // channels, as in "Beyond Data and Model Parallelism for Deep Neural Networks" (FlexFlow), SysML
 // 2019. Pure functions.
 #pragma once
@@ -8,7 +8,7 @@
 
 #include "millrace/core/layer_split.h"
 #include "millrace/core/profile.h"
-#include "millrace/model/model.h"
+#include "millrace/model/stage.h"
 
 namespace millrace {
 
@@ -16,14 +16,20 @@ namespace millrace {
 TileProfile profile_tiles(const Model& model, const std::vector<TensorSpecs>& outputs, int layer);
 
 // Throws Error(kInvalidArgument) for an unknown layer, or one that cannot be divided as listed.
-void check_layer_splits(const Model& model, const LayerSplits& splits);
+void check_layer_splits(const Model& model, const LayerSplits& splits, int parts);
 
-// By index: shard `part` of each layer that is split by channels.
-std::map<int, LayerPtr> channel_shards(const Model& model, const LayerSplits& splits, int part);
+// By index: this rank's shard of each layer that is split by channels. `trained` has the same
+// parameters, and decides which are sharded.
+std::map<int, LayerPtr> channel_shards(const Model& model, const StagePart& part,
+                                       const Model& trained);
 
-// Puts into `rewritten` the layers of `stage` (ascending) that are split by samples or rows. One
-// that is there already is wrapped. An output stays in tiles if only such layers take it.
-void tile_layers(const Model& model, const LayerSplits& splits, const std::vector<int>& stage,
+// Puts into `rewritten` the layers of `stage` (ascending) of which some rank does not compute the
+// whole output. One that is there already is wrapped. An output stays in tiles if only such layers
+// take it.
+void tile_layers(const Model& model, const StagePart& part, const std::vector<int>& stage,
                  const std::vector<TensorSpecs>& outputs, std::map<int, LayerPtr>& rewritten);
+
+// ParameterSlot::is_repeat, from the slot's other fields.
+bool is_repeated_slot(const Model& model, const StagePart& part, const ParameterSlot& slot);
 
 }  // namespace millrace

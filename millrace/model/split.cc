@@ -9,18 +9,6 @@
 namespace millrace {
 namespace {
 
-// One place for the weight of both: it stays whole.
-bool is_tied(const Model& model, const Layer& layer) {
-  for (const LayerPtr& user : model.layers) {
-    for (const BorrowedParameter& borrowed : user->borrowed()) {
-      if (user->name() == layer.name() || borrowed.layer == layer.name()) {
-        return true;
-      }
-    }
-  }
-  return false;
-}
-
 // Profiles describe blocks up to this degree.
 constexpr int kMostProfiledDegree = 64;
 
@@ -40,6 +28,17 @@ BlockProfile block_profile(const Model& model, const Layer& layer,
 }
 
 }  // namespace
+
+bool is_tied(const Model& model, const Layer& layer) {
+  for (const LayerPtr& user : model.layers) {
+    for (const BorrowedParameter& borrowed : user->borrowed()) {
+      if (user->name() == layer.name() || borrowed.layer == layer.name()) {
+        return true;
+      }
+    }
+  }
+  return false;
+}
 
 int most_parts(const Model& model, const Layer& layer) {
   if (is_tied(model, layer)) {

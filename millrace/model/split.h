@@ -17,6 +17,9 @@
 
 namespace millrace {
 
+// Whether it shares a weight with another layer. That weight stays whole.
+bool is_tied(const Model& model, const Layer& layer);
+
 // In how many parts Layer::split() splits a layer of the model at most; 1 where it stays whole.
 int most_parts(const Model& model, const Layer& layer);
 

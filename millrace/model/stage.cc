@@ -244,7 +244,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   stash.context.accumulators = {};
   set_kernel_settings(stash.context, *model_);
   stash.context.kernels = kernels_;  // with_model() keeps the original's
-  if (has_local_loss_) {
+  if (has_local_loss_ || (is_last_ && model_->converted == nullptr)) {
     stash.context.target = target;
   }
   stash.context.store = store_.device().is_cpu() ? nullptr : &store_;
@@ -421,8 +421,8 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
     // A block with batch norm has large gradients, which interleaving uses while they are cached.
     // On a device, both halves at once take fewer operator calls.
     const bool gains = step.layer->mixes_samples() || !store_.device().is_cpu();
-    const bool interleaves = done || (pass == Pass::kBackward && gains &&
-                                      dynamic_cast<const GraphLayer*>(&*step.runner) != nullptr);
+    const bool interleaves = (done || (pass == Pass::kBackward && gains)) &&
+                             dynamic_cast<const GraphLayer*>(&*step.runner) != nullptr;
     if (interleaves && model_->converted != nullptr && step.need_input_gradient &&
         !step.layer->has_local_loss()) {
       back = step_back_interleaved(i, stash, parameters, grads, done);

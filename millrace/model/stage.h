@@ -65,7 +65,12 @@ struct ParameterSlot {
   std::vector<StridedRange> in_whole = {};  // of a shard; see ranges_in_whole()
   std::string name = {};                    // in checkpoints: Layer::tensor_name() of its owner
   bool is_copy = false;                     // of a tied parameter whose owner is in another stage
+  bool is_repeat = false;  // another rank of the tensor-parallel group supplies its values
   bool is_shard() const { return !in_whole.empty(); }
+  // The original slots of a replica hold each element of the model once.
+  bool is_original() const { return !is_copy && !is_repeat; }
+  // Whether its layer is placed on other ranks.
+  bool is_absent() const { return is_shard() && elements == 0; }
 };
 
 // A buffer of a layer (batch norm's running statistics), in the order of Stage::new_buffers().

@@ -113,7 +113,7 @@ std::vector<TensorSpecs> Stage::rewrite_layers() {
   const Model& trained = part_.trained != nullptr ? *part_.trained : *model_;
   std::map<int, LayerPtr> layers = part_.splits.empty()
                                        ? shard_layers(*model_, part_.part, part_.parts, trained)
-                                       : channel_shards(*model_, part_.splits, part_.part);
+                                       : channel_shards(*model_, part_, trained);
   for (const auto& [l, shard] : layers) {
     specs[l] = shard->outputs(layer_inputs(*model_, whole, l));
   }
@@ -128,7 +128,7 @@ std::vector<TensorSpecs> Stage::rewrite_layers() {
     }
   }
   if (!part_.splits.empty()) {
-    tile_layers(*model_, part_.splits, layers_, specs, layers);
+    tile_layers(*model_, part_, layers_, specs, layers);
   }
   for (const int l : layers_) {
     if (layers.contains(l)) {
@@ -267,7 +267,14 @@ void Stage::place_parameters(std::size_t index, ParameterPlaces& places) {
     slots_.push_back({step.layer->name(), parameter.name, parameter.shape, flat_elements_,
                       parameter.elements(), ranges_in_whole(parameter),
                       owner.tensor_name(parameter.name), &owner != step.layer});
+    slots_.back().is_repeat = is_repeated_slot(*model_, part_, slots_.back());
     initial_.emplace_back(owner.name(), parameter);
+    // A layer made of several calls its parameters "layer.parameter". They keep their draws.
+    if (const std::size_t dot = parameter.name.rfind('.');
+        dot != std::string::npos && slots_.back().name == parameter.name) {
+      initial_.back().first = parameter.name.substr(0, dot);
+      initial_.back().second.name = parameter.name.substr(dot + 1);
+    }
     flat_elements_ += aligned(parameter.elements());
   };
   step.flat_begin = flat_elements_;

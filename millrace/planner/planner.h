@@ -61,6 +61,7 @@ struct PlannerTraits {
   bool simulates = false;         // judges plans in the simulator, and not by a formula
   int max_workers = 1 << 18;      // less where planning for more would take minutes
   const char* in_runs = nullptr;  // the planner that a run uses in place of this one
+  bool splits_layers = false;     // chooses layer_splits, even where the degree is fixed
 };
 
 struct PlannerEntry {

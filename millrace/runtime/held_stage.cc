@@ -148,14 +148,14 @@ at::Tensor HeldStage::reduced_gradient(ShardRange range) const {
 
 Tensors HeldStage::counted_gradients() const {
   Tensors counted;
-  if (part == 0 && std::ranges::none_of(stage.slots(), &ParameterSlot::is_copy)) {
+  if (part == 0 && std::ranges::all_of(stage.slots(), &ParameterSlot::is_original)) {
     for (const ShardRange range : updated_ranges()) {
       counted.push_back(reduced_gradient(range));
     }
     return counted;
   }
   for (const ParameterSlot& slot : stage.slots()) {
-    if (!slot.is_copy && (part == 0 || slot.is_shard())) {
+    if (slot.is_original()) {
       const ShardRange all{slot.offset, slot.offset + slot.elements};
       counted.push_back(reduced_gradient(sharded == nullptr ? all : sharded->layout().own(slot)));
     }

@@ -65,11 +65,14 @@ at::Tensor StagePeers::gather(const at::Tensor& own, int64_t dim) {
 
 Tensors StagePeers::exchange(const Tensors& outgoing, const std::vector<bool>& incoming,
                              at::Device device) {
-  const MessageTag tag{.kind = kPartMessage, .stage = stage_, .microbatch = number_++};
+  const auto next_tag = [this](int64_t& count) {
+    return MessageTag{.kind = kPartMessage, .stage = stage_, .microbatch = count++};
+  };
   const auto self = static_cast<std::size_t>(part_);
   for (std::size_t part = 0; part < ranks_.size(); ++part) {
     if (part != self && outgoing[part].defined()) {
-      const Transfer sent = communicator_.send(ranks_[part], tag, outgoing[part]);
+      const Transfer sent =
+          communicator_.send(ranks_[part], next_tag(num_sent_[part]), outgoing[part]);
       transfer_.wait_s += sent.wait_s;
       transfer_.bytes += sent.bytes;
     }
@@ -79,8 +82,9 @@ Tensors StagePeers::exchange(const Tensors& outgoing, const std::vector<bool>& i
   for (std::size_t part = 0; part < ranks_.size(); ++part) {
     if (part != self && incoming[part]) {
       Transfer received;
-      tensors[part] =
-          on_device(communicator_.receive(ranks_[part], tag, nullptr, &received), device);
+      tensors[part] = on_device(
+          communicator_.receive(ranks_[part], next_tag(num_received_[part]), nullptr, &received),
+          device);
       transfer_.wait_s += received.wait_s;
     }
   }

@@ -40,7 +40,9 @@ class StagePeers final : public LayerPeers {
   int part_;
   int stage_;
   std::unique_ptr<Group> group_;
-  int64_t number_ = 0;  // of the next exchange; every part counts alike
+  // Messages are numbered per peer, so that an exchange involves only the ranks that it names.
+  std::vector<int64_t> num_sent_ = std::vector<int64_t>(ranks_.size());
+  std::vector<int64_t> num_received_ = std::vector<int64_t>(ranks_.size());
   Transfer transfer_;
 };
 

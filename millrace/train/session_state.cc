@@ -65,7 +65,7 @@ class ParameterLister {
     const bool in_shards = layout != nullptr && slot.elements > 0;
     const ShardRange own =
         in_shards ? layout->own(slot) : ShardRange{slot.offset, slot.offset + slot.elements};
-    if (in_shards && own.size() == 0) {
+    if (slot.is_absent() || (in_shards && own.size() == 0)) {
       return;
     }
     const at::Tensor values =
@@ -73,9 +73,8 @@ class ParameterLister {
     HeldTensor tensor = held_part(model_, slot, own.begin - slot.offset, values);
     tensor.whole.name += suffix;
     tensor.place = place;
-    const bool is_original = !slot.is_copy && (held_.part == 0 || slot.is_shard());
-    tensor.is_offered = is_original && (in_shards || held_.replica == 0);
-    tensor.is_replicated = is_original && layout == nullptr;
+    tensor.is_offered = slot.is_original() && (in_shards || held_.replica == 0);
+    tensor.is_replicated = slot.is_original() && layout == nullptr;
     tensors_.push_back(std::move(tensor));
   }
 
@@ -85,6 +84,9 @@ class ParameterLister {
     HeldTensor tensor{{slot.name + "/updates", slot.layer, "float64", {}},
                       at::zeros({1}, at::kDouble)};
     tensor.place = next_place_++;
+    if (slot.is_absent()) {
+      return;
+    }
     bool supplies = held_.replica == 0;
     if (held_.sharded == nullptr) {
       tensor.values = held_.optimizer->updates().narrow(0, static_cast<int64_t>(index), 1);
@@ -97,7 +99,8 @@ class ParameterLister {
       tensor.values = held_.optimizer->updates().narrow(0, found - layout.slots().begin(), 1);
       supplies = layout.own(slot).begin == slot.offset;
     }
-    tensor.is_offered = supplies && !slot.is_copy && held_.part == 0;
+    tensor.is_offered =
+        supplies && slot.is_original() && (!slot.is_shard() || slot.in_whole.front().begin == 0);
     tensors_.push_back(std::move(tensor));
   }
 
@@ -126,7 +129,9 @@ std::vector<HeldTensor> gathered_weights(const Model& model, const HeldStage& he
   if (held.sharded != nullptr && !held.sharded->shards_weights()) {
     for (const ParameterSlot& slot : held.stage.slots()) {
       const at::Tensor values = held.versions.newest().narrow(0, slot.offset, slot.elements);
-      tensors.push_back(held_part(model, slot, 0, values));
+      if (!slot.is_absent()) {
+        tensors.push_back(held_part(model, slot, 0, values));
+      }
     }
   }
   return tensors;
@@ -355,7 +360,7 @@ StateDict SessionState::gradients() {
   std::vector<StatePiece> offered;
   for (const HeldStage* held : ranks_.held_stages()) {
     for (const ParameterSlot& slot : held->stage.slots()) {
-      if (held->replica == 0 && !slot.is_copy && (held->part == 0 || slot.is_shard())) {
+      if (held->replica == 0 && slot.is_original()) {
         HeldTensor tensor = held_part(ranks_.model(), slot, 0,
                                       held->gradient.narrow(0, slot.offset, slot.elements));
         offered.push_back({std::move(tensor.whole), held->index, std::move(tensor.ranges),

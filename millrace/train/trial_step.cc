@@ -16,11 +16,11 @@ namespace {
 // The mean gradients of the first replica's tensor shards that are in this process.
 class GradientRecorder final : public UpdateObserver {
  public:
-  explicit GradientRecorder(int parts) : parts_(parts) {}
+  explicit GradientRecorder(Plan plan) : plan_(std::move(plan)) {}
 
   void before_update(int stage, int replica, int64_t /*step*/, const at::Tensor& gradient_sum,
                      double samples, const at::Tensor& /*before*/) override {
-    if (replica < parts_) {
+    if (replica < plan_.parts_of(stage)) {
       const std::lock_guard lock(mutex_);
       gradients_[{stage, replica}] = gradient_sum.div(samples);
     }
@@ -34,7 +34,7 @@ class GradientRecorder final : public UpdateObserver {
     for (const auto& [place, flat] : gradients_) {
       const auto [stage, part] = place;
       for (const ParameterSlot& slot : session.ranks().held(stage, 0, part).stage.slots()) {
-        if (!slot.is_copy && (part == 0 || slot.is_shard())) {
+        if (slot.is_original()) {
           pieces.push_back(
               {{slot.name, slot.layer, dtype_name(model.dtype()), whole_shape(model, slot)},
                stage,
@@ -53,7 +53,7 @@ class GradientRecorder final : public UpdateObserver {
   }
 
  private:
-  int parts_;
+  Plan plan_;
   std::mutex mutex_;
   std::map<std::pair<int, int>, at::Tensor> gradients_;  // by stage and part
 };
@@ -72,7 +72,7 @@ TrialStep StepRunner::try_step(const StepInput& input) {
   setup.train.precision = Precision::kFull;
   active_.restart_session(setup, state);
 
-  GradientRecorder recorder(active_.run().plan.split_parts);
+  GradientRecorder recorder(active_.run().plan);
   const auto restore = [&] {
     active_.restart_session(session_setup(active_.run(), active_.processes()), state);
     active_.session().replicas().load(replicas);

@@ -51,6 +51,23 @@ class LayerSplitRuns : public ::testing::Test {
     return testing::state_of(session);
   }
 
+  void expect_verified(const std::string& name, int parts, const LayerSplits& splits) const {
+    RunConfig config = small_run(name, "1f1b", {1});
+    const ResolvedRun whole = prepare(config, options_);
+    const auto layers = static_cast<int>(whole.model().layers.size());
+    Plan plan = split_plan(testing::plan_of(whole.model(), {layers}, 1, "1f1b"), parts);
+    plan.layer_splits = splits;
+    const ScratchFolder folder;
+    config.parallel.plan = folder.file("plan.json");
+    write_file_atomically(config.parallel.plan, to_json(to_value(plan)));
+    config.parallel.workers = parts;
+    config.parallel.split = "tensor";
+    config.parallel.stages.reset();
+    config.parallel.replicas.clear();
+    const VerifyResult result = verify(config, options_, {.steps = 2});
+    EXPECT_TRUE(result.equal) << explain(result);
+  }
+
   const PrepareOptions options_{.cache_dir = "", .fresh = false, .profile_s = 0.0};
   const ResolvedRun job_ = prepare(in_float64(small_run("mlp", "1f1b", {1})), options_);
   Model model_;
@@ -72,9 +89,16 @@ TEST_F(LayerSplitRuns, EqualWholeLayers) {
                              {"flatten", {.samples = 3}},
                              {"dropout", {.samples = 2}},
                              {"fc", {.samples = 4}}};
+  const LayerSplits placed = {{"conv1", {.rows = 2, .channels = 2, .ranks = {2, 0, 3, 1}}},
+                              {"tanh", {.rows = 2, .channels = 2}},
+                              {"conv2", {.samples = 2, .channels = 2}},
+                              {"add", {.ranks = {2}}},
+                              {"strided", {.channels = 3, .ranks = {3, 1, 2}}},
+                              {"dropout", {.samples = 2, .ranks = {1, 0}}},
+                              {"fc", {.samples = 2, .ranks = {3, 2}}}};
   Plan recomputed = testing::plan_of(model_, {9}, 1, "1f1b", 2);
   recomputed.recompute = Recompute::kLayer;
-  for (const LayerSplits& splits : {by_rows, mixed}) {
+  for (const LayerSplits& splits : {by_rows, mixed, placed}) {
     for (const Plan& layout : {recomputed, testing::plan_of(model_, {2, 7}, 1, "zb-h1", 2)}) {
       Plan plan = split_plan(layout, 4);
       plan.layer_splits = splits;
@@ -88,28 +112,31 @@ TEST_F(LayerSplitRuns, EqualWholeLayers) {
 }
 
 TEST_F(LayerSplitRuns, APlanFileIsVerified) {
-  RunConfig config = small_run("lenet", "1f1b", {2});
-  Plan plan = split_plan(testing::plan_of(prepare(config, options_).model(), {10}, 1, "1f1b"), 2);
-  plan.layer_splits = {{"conv1", {.rows = 2}}, {"relu1", {.rows = 2}},    {"pool1", {.rows = 2}},
-                       {"conv2", {.rows = 2}}, {"relu2", {.samples = 2}}, {"fc1", {.channels = 2}}};
-  const ScratchFolder folder;
-  config.parallel.plan = folder.file("plan.json");
-  write_file_atomically(config.parallel.plan, to_json(to_value(plan)));
-  config.parallel.split = "tensor";
-  config.parallel.stages.reset();
-  config.parallel.replicas.clear();
-  const VerifyResult result = verify(config, options_, {.steps = 2});
-  EXPECT_TRUE(result.equal) << explain(result);
+  expect_verified("lenet", 2,
+                  {{"conv1", {.rows = 2}},
+                   {"relu1", {.rows = 2}},
+                   {"pool1", {.rows = 2}},
+                   {"conv2", {.rows = 2}},
+                   {"relu2", {.samples = 2}},
+                   {"fc1", {.channels = 2}},
+                   {"fc2", {.ranks = {1}}}});
+}
+
+TEST_F(LayerSplitRuns, EmbeddingsAndLstmsSplitBySamplesAndChannels) {
+  expect_verified("lstm-lm", 4,
+                  {{"tokens", {.samples = 2, .channels = 2}},
+                   {"lstm1", {.samples = 2, .channels = 2, .ranks = {3, 0, 1, 2}}},
+                   {"projection", {.channels = 3}}});
 }
 
 TEST_F(LayerSplitRuns, ASplitThatALayerLacksIsRejected) {
   for (const auto& [splits, message] : std::vector<std::pair<LayerSplits, std::string>>{
            {LayerSplits{{"fc", {.rows = 2}}}, "2 ways by rows; use at most 1"},
            {LayerSplits{{"pool", {.rows = 3}}}, "3 ways by rows; use at most 2"},
-           {LayerSplits{{"tanh", {.channels = 2}}}, "2 ways by channels"},
+           {LayerSplits{{"conv1", {.channels = 5}}}, "5 ways by channels; use at most 4"},
            {LayerSplits{{"fc9", {.samples = 2}}}, "has no layer"}}) {
     try {
-      check_layer_splits(model_, splits);
+      check_layer_splits(model_, splits, 8);
       ADD_FAILURE() << message;
     } catch (const Error& error) {
       EXPECT_THAT(error.what(), ::testing::HasSubstr(message));

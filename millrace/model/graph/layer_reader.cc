@@ -143,8 +143,11 @@ struct ConvertedLayerReader {
   // Returns their number.
   std::size_t read_output_specs() {
     TensorSpecs specs;
+    layer.splits_samples = true;  // as far as its outputs go; model/layer_splits checks the rest
     for (Reader& output : reader.objects("outputs")) {
       specs.push_back(output_spec(output, parts.signature));
+      const auto& shape = output.raw("shape")->array;
+      layer.splits_samples = layer.splits_samples && !shape.empty() && shape.front().string == "B";
     }
     if (specs.empty()) {
       throw reader.error("outputs", "expected at least one output");

@@ -1,5 +1,5 @@
-// A layer that computes only this rank's samples and rows of its output. Every rank has all its
-// weights, and the weight-gradient pass all-reduces their gradients.
+// A layer that computes only this rank's samples and rows of its outputs, or nothing. The
+// weight-gradient pass all-reduces among the ranks that hold the same weights.
 #pragma once
 
 #include <vector>
@@ -9,14 +9,27 @@
 
 namespace millrace::internal {
 
-struct TiledLayout {
-  LayerSplit split;
-  TensorSpecs inputs;                    // of the whole layer
-  std::vector<LayerSplit> input_splits;  // how each arrives; without tiles it is whole
-  TensorSpec output;
-  bool gathers_output = false;  // else it returns its tile
+struct TiledInput {
+  TensorSpec spec;          // of the whole tensor
+  LayerSplit held;          // how it arrives
+  bool has_samples = true;  // else every tile reads all of it
+  bool has_rows = true;     // else every tile reads all rows of its samples
+  bool has_gradient = true;
 };
 
-LayerPtr tiled_layer(LayerDefinition whole, TiledLayout layout);
+struct TiledLayout {
+  LayerSplit split;
+  RowWindow window;  // if rows are split
+  std::vector<TiledInput> inputs;
+  TensorSpecs outputs;
+  LayerSplit held;            // how the outputs are returned: as `split`, or replicated
+  bool is_converted = false;  // its last input is then the symbols, of which the first is B
+  bool sums_outputs = false;  // each tile returns its share of the loss
+  bool all_hold_weights = true;
+  bool holds_weights = true;  // this rank
+};
+
+// `inner` is the whole layer, or this rank's shard of its channels.
+LayerPtr tiled_layer(LayerDefinition inner, TiledLayout layout);
 
 }  // namespace millrace::internal

@@ -56,6 +56,7 @@ LayerPtr embedding(std::string name, int64_t rows, int64_t width, at::ScalarType
   }
   LayerDefinition layer{.name = std::move(name), .kind = "embedding", .joins_kept = true};
   layer.host_inputs = {0};
+  layer.splits_samples = true;
   layer.parameters = {{"weight", {rows, width}, std::sqrt(3.0) * deviation}};
   layer.outputs = [width, dtype](const Layer& self, const TensorSpecs& inputs) {
     const TensorSpec& input = internal::one_input(self, inputs);

@@ -253,6 +253,7 @@ LayerPtr lstm_layer(std::string name, const LstmShape& shape) {
             (length - 1) * static_cast<double>(shape.hidden));
   };
   layer.graphs = [shape](std::size_t) { return lstm_graphs(shape); };
+  layer.splits_samples = true;
   layer.split = [shape, whole = layer.name](int part, int parts) {
     const LstmShape shard{shape.in, shape.hidden, rows_of_part(shape.hidden, part, parts)};
     return shape.hidden >= parts ? lstm_layer(whole, shard) : nullptr;

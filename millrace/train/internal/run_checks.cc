@@ -168,15 +168,16 @@ void check_split(const ResolvedRun& job) {
   if (parts == 1) {
     return;
   }
-  if (parallel.workers % parts != 0) {
+  if (parallel.workers % parts != 0 && !job.plan.has_mixed_degrees()) {
     refuse(ErrorCode::kInvalidArgument, "split_parts",
            fmt::format("{} workers are not a multiple of the tensor-parallel degree {}; make "
                        "workers = replicas x stages x split_parts",
                        parallel.workers, parts));
   }
   if (parallel.plan_is_file() && !job.plan.layer_splits.empty()) {
-    check_layer_splits(job.model(), job.plan.layer_splits);
-  } else if (split_layers(job.model(), parts).empty()) {
+    check_layer_splits(job.model(), job.plan.layer_splits, parts);
+  } else if (!planner_traits(parallel.plan).splits_layers &&
+             split_layers(job.model(), parts).empty()) {
     refuse(ErrorCode::kUnsupported, "split",
            fmt::format("no layer of {} can be split into {} shards; tensor parallelism needs {}",
                        job.model().name, parts,
@@ -223,7 +224,7 @@ void check_rule(const ResolvedRun& job, const TellNote& note) {
   const RuleEntry& rule = find_rule(job.plan.rule);
   int most = 1;
   for (const PlanStage& stage : job.plan.stages) {
-    const int replicas = static_cast<int>(stage.ranks.size()) / job.plan.split_parts;
+    const int replicas = job.plan.replicas_of(stage);
     most = std::max(most, replicas);
     if (replicas > 1) {
       RuleConfig config;
