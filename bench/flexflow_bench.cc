@@ -28,7 +28,7 @@ void delta_and_full(benchmark::State& state, bool search) {
   std::mt19937 random(static_cast<unsigned>(num_layers));
   const Profile profile = random_operators(num_layers, random);
   const Cluster cluster = two_levels(8, 4, 12e9, 1.25e9);
-  const internal::SoapProblem problem = internal::soap_problem(profile, cluster, 32);
+  const internal::SoapProblem problem = testing::one_group(profile, cluster);
   internal::TaskGraph graph(problem, internal::data_parallel_strategy(problem));
   const double beta = 200 / graph.cost_s();
   double delta_s = 0;
@@ -84,13 +84,13 @@ BENCHMARK_CAPTURE(delta_and_full, search, true)
     ->Iterations(200)
     ->Unit(benchmark::kMicrosecond);
 
-// Five operators on four devices: 759,375 strategies tried, then 40 searches of 4,000 proposals.
+// Five operators on four devices: 1,048,576 strategies tried, then 40 searches of 4,000 proposals.
 void optimum(benchmark::State& state) {
   for (auto _ : state) {
     std::mt19937 random(static_cast<unsigned>(state.range(0)));
     const Profile profile = random_operators(5, random, {"Linear"});
     const Cluster cluster = flat(4, 2e9);
-    const internal::SoapProblem problem = internal::soap_problem(profile, cluster, 4);
+    const internal::SoapProblem problem = testing::one_group(profile, cluster);
     int64_t strategies = 0;
     const double optimum_s = testing::exhaustive_optimum_s(problem, strategies);
     const double start_s =
@@ -102,7 +102,7 @@ void optimum(benchmark::State& state) {
 }
 BENCHMARK(optimum)->DenseRange(1, 6)->Iterations(1)->Unit(benchmark::kSecond);
 
-// The plan and the strategies in its note, beside data parallel.
+// The plan beside data parallel.
 void plan(benchmark::State& state, const Profile& profile, const Cluster& cluster) {
   for (auto _ : state) {
     const int workers = cluster.num_devices();

@@ -1,108 +1,70 @@
 // The cost of a plan's layer_splits; see profile_of_part in sim/split.h.
+#include <fmt/format.h>
+
 #include <algorithm>
-#include <map>
-#include <numeric>
-#include <string>
-#include <utility>
 #include <vector>
 
+#include "millrace/base/error.h"
+#include "millrace/sim/soap/task_graph.h"
 #include "millrace/sim/split.h"
 
 namespace millrace {
 namespace {
 
-// The share of the largest of `parts` ranges.
-double largest_tile_share(int64_t count, int parts) {
-  count = std::max<int64_t>(count, 1);
-  const int64_t largest = (count + parts - 1) / parts;
-  return static_cast<double>(largest) / static_cast<double>(count);
+constexpr int kMostSimulatedParts = 4096;  // the links of all pairs are tabulated
+
+// Each layer takes what its largest part takes. The stage's transfers and waits are then spread
+// over the layers in proportion.
+void set_split_times(const internal::SoapProblem& problem, const internal::Strategy& strategy,
+                     Profile& part) {
+  double forward_s = 0;
+  double backward_s = 0;
+  for (int op = 0; op < std::ssize(strategy); ++op) {
+    LayerProfile& layer = part.layers[problem.operators[op].layers.front()];
+    const internal::TaskCost cost = internal::task_cost(problem, op, strategy[op]);
+    const double fixed_s =
+        layer.fixed_share * layer.compute_s() / cost.shards + cost.weight_gradient.messages_s;
+    layer.forward_s = cost.forward.total_s();
+    layer.input_gradient_s = cost.input_gradient.total_s();
+    layer.weight_gradient_s = cost.weight_gradient.total_s();
+    layer.fixed_share = fixed_s > 0 ? std::min(1.0, fixed_s / layer.compute_s()) : 0;
+    layer.update_s /= cost.shards;
+    layer.parameter_bytes = (layer.parameter_bytes + cost.shards - 1) / cost.shards;
+    forward_s += layer.forward_s;
+    backward_s += layer.backward_s();
+  }
+  const internal::TaskGraph graph(problem, strategy);
+  const double forward_factor = forward_s > 0 ? graph.forward_s() / forward_s : 0;
+  const double backward_factor =
+      backward_s > 0 ? (graph.cost_s() - graph.forward_s()) / backward_s : 0;
+  for (const internal::SoapOperator& op : problem.operators) {
+    LayerProfile& layer = part.layers[op.layers.front()];
+    layer.forward_s *= forward_factor;
+    layer.input_gradient_s *= backward_factor;
+    layer.weight_gradient_s *= backward_factor;
+  }
 }
 
-class TileCosts {
- public:
-  TileCosts(const Profile& profile, const Plan& plan, const Cluster& cluster)
-      : profile_(profile),
-        cluster_(cluster),
-        link_(slowest_group_link(cluster, plan.split_parts)),
-        devices_(static_cast<std::size_t>(plan.split_parts)) {
-    std::iota(devices_.begin(), devices_.end(), 0);
-    for (const LayerProfile& layer : profile.layers) {
-      layers_[layer.name] = {.profile = &layer, .split = split_of(plan.layer_splits, layer.name)};
-    }
-    for (int stage = 0; stage < plan.num_stages(); ++stage) {
-      for (const std::string& name : plan.stages[stage].layers) {
-        layers_[name].stage = stage;
-      }
-    }
-    for (const ProfileEdge& edge : profile.edges) {
-      Placed& from = layers_.at(edge.from);
-      Placed& to = layers_.at(edge.to);
-      from.gathers = from.gathers || to.split.tiles() == 1 || to.stage != from.stage;
-      to.producers.push_back(&from);
-    }
-    layers_.at(profile.layers.back().name).gathers = true;
-  }
-
-  void apply(LayerProfile& layer) const {
-    const Placed& placed = layers_.at(layer.name);
-    const LayerSplit& degrees = placed.split;
-    if (degrees.tiles() == 1) {
-      return;
-    }
-    const double factor =
-        layer.time_factor(largest_tile_share(profile_.samples_per_microbatch, degrees.samples) *
-                          largest_tile_share(layer.tiles.most_rows, degrees.rows));
-    const bool has_input_gradient = layer.input_gradient_s > 0;
-    layer.forward_s *= factor;
-    layer.input_gradient_s *= factor;
-    layer.weight_gradient_s *= factor;
-    if (layer.parameter_bytes > 0) {
-      layer.weight_gradient_s +=
-          cluster_.all_reduce_s(devices_, static_cast<double>(layer.parameter_bytes));
-    }
-    layer.forward_s += placed.gathers ? gather_s(*placed.profile, degrees) : 0;
-    for (const Placed* from : placed.producers) {
-      const bool is_whole = from->gathers || from->split.tiles() == 1;
-      const double seconds = is_whole ? gather_s(*from->profile, degrees) : move_s(*from, placed);
-      layer.forward_s += is_whole ? 0 : seconds;
-      layer.input_gradient_s += has_input_gradient ? seconds : 0;
-    }
-  }
-
- private:
-  struct Placed {
-    const LayerProfile* profile = nullptr;
-    LayerSplit split{};
-    int stage = 0;
-    bool gathers = false;  // its output, if it has tiles
-    std::vector<const Placed*> producers{};
+void keep_weights_of_fullest_rank(const internal::SoapProblem& problem, const LayerSplits& splits,
+                                  Profile& part) {
+  const auto holds = [&splits](const LayerProfile& layer, int rank) {
+    const LayerSplit split = split_of(splits, layer.name);
+    return split.keeps_weights_everywhere() || layer.tiles.is_tied || split.task_of(rank) >= 0;
   };
-
-  // Every tile of the producer's output, or of its gradient, goes to all other ranks.
-  double gather_s(const LayerProfile& producer, const LayerSplit& degrees) const {
-    return link_.seconds(static_cast<double>(producer.output_bytes) / degrees.tiles() *
-                         static_cast<double>(devices_.size() - 1));
-  }
-
-  // Between equal tilings only halos move. Otherwise a whole tile is counted.
-  double move_s(const Placed& from, const Placed& to) const {
-    const auto bytes = static_cast<double>(from.profile->output_bytes);
-    if (from.split != to.split) {
-      return link_.seconds(bytes / std::min(from.split.tiles(), to.split.tiles()));
+  std::vector<int64_t> bytes(static_cast<std::size_t>(problem.num_devices));
+  for (const internal::SoapOperator& op : problem.operators) {
+    for (int rank = 0; rank < problem.num_devices; ++rank) {
+      bytes[rank] += holds(op.profile, rank) ? part.layers[op.layers.front()].parameter_bytes : 0;
     }
-    const int64_t halo_rows = to.split.rows > 1 ? to.profile->tiles.halo_rows : 0;
-    return halo_rows == 0
-               ? 0
-               : link_.seconds(bytes / to.split.samples * static_cast<double>(halo_rows) /
-                               static_cast<double>(from.profile->tiles.most_rows));
   }
-
-  const Profile& profile_;
-  const Cluster& cluster_;
-  GroupLink link_;
-  std::vector<int> devices_;
-  std::map<std::string, Placed> layers_;
-};
+  const auto fullest = static_cast<int>(std::ranges::max_element(bytes) - bytes.begin());
+  for (const internal::SoapOperator& op : problem.operators) {
+    if (!holds(op.profile, fullest)) {
+      part.layers[op.layers.front()].parameter_bytes = 0;
+      part.layers[op.layers.front()].update_s = 0;
+    }
+  }
+}
 
 }  // namespace
 
@@ -110,19 +72,32 @@ Profile profile_of_part(const Profile& profile, const Plan& plan, const Cluster&
   if (plan.has_mixed_degrees()) {
     return profile_of_mixed_degrees(profile, plan, cluster);
   }
+  const int parts = plan.split_parts;
   if (plan.layer_splits.empty()) {
-    return profile_of_part(profile, plan.split_parts, cluster);
+    return profile_of_part(profile, parts, cluster);
   }
-  Profile by_channels = profile;
-  for (LayerProfile& layer : by_channels.layers) {
-    layer.block = {};
-    layer.most_parts = split_of(plan.layer_splits, layer.name).channels;
+  if (const int most = std::min(cluster.num_devices(), kMostSimulatedParts); parts > most) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        fmt::format("with layer_splits on this cluster, split_parts must be at most {}, found {}",
+                    most, parts));
   }
-  Profile part = profile_of_part(by_channels, plan.split_parts, cluster);
-  const TileCosts costs(profile, plan, cluster);
+  Profile part = profile;
+  for (const PlanStage& stage : plan.stages) {
+    const internal::SoapProblem problem =
+        internal::group_problem(profile, stage.layers, cluster, parts);
+    internal::Strategy strategy;
+    for (const internal::SoapOperator& op : problem.operators) {
+      strategy.push_back(
+          internal::configuration_of(split_of(plan.layer_splits, op.profile.name), parts));
+    }
+    set_split_times(problem, strategy, part);
+    keep_weights_of_fullest_rank(problem, plan.layer_splits, part);
+  }
   for (LayerProfile& layer : part.layers) {
-    costs.apply(layer);
+    layer.block = {};
     layer.tiles = {};
+    layer.most_parts = 1;
   }
   return part;
 }

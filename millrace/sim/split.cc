@@ -16,10 +16,23 @@
 namespace millrace {
 namespace {
 
-// How often the parts of a layer meet in a forward.
-double meetings(const LayerProfile& layer) {
-  const bool recurrent = layer.kind == "lstm" && !layer.output_shape.empty();
-  return recurrent ? std::max(1.0, static_cast<double>(layer.output_shape.front())) : 1;
+// The slowest link among devices 0..parts-1, when all send at once.
+struct GroupLink {
+  double latency_s = 0;
+  double second_per_byte = 0;
+  double seconds(double bytes) const { return latency_s + bytes * second_per_byte; }
+};
+
+GroupLink slowest_group_link(const Cluster& cluster, int parts) {
+  const Cluster shared = cluster_of_part(cluster, parts);
+  GroupLink link;
+  for (int a = 0; a < parts; ++a) {
+    for (int b = a + 1; b < parts; ++b) {
+      link.second_per_byte = std::max(link.second_per_byte, 1 / shared.bandwidth_between(a, b));
+      link.latency_s = std::max(link.latency_s, cluster.latency_between(a, b));
+    }
+  }
+  return link;
 }
 
 // One rank's share of the computation, and of `sharded_bytes` of the parameters.
@@ -33,16 +46,9 @@ void divide_layer(LayerProfile& layer, int64_t sharded_bytes, int parts) {
 
 }  // namespace
 
-GroupLink slowest_group_link(const Cluster& cluster, int parts) {
-  const Cluster shared = cluster_of_part(cluster, parts);
-  GroupLink link;
-  for (int a = 0; a < parts; ++a) {
-    for (int b = a + 1; b < parts; ++b) {
-      link.second_per_byte = std::max(link.second_per_byte, 1 / shared.bandwidth_between(a, b));
-      link.latency_s = std::max(link.latency_s, cluster.latency_between(a, b));
-    }
-  }
-  return link;
+double gathers_per_pass(const LayerProfile& layer) {
+  const bool recurrent = layer.kind == "lstm" && !layer.output_shape.empty();
+  return recurrent ? std::max(1.0, static_cast<double>(layer.output_shape.front())) : 1;
 }
 
 Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster) {
@@ -85,12 +91,29 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
       layer.output_bytes /= block.shards_output ? parts : 1;
       continue;
     }
-    const double n = meetings(layer);
+    const double n = gathers_per_pass(layer);
     const double bytes = static_cast<double>(layer.output_bytes) / n;
     const double others = static_cast<double>(parts - 1) / parts;
     layer.forward_s += n * link.seconds(bytes * others);
     layer.input_gradient_s =
         layer.input_gradient_s + input_s + (n - 1) * cluster.all_reduce_s(devices, bytes);
+  }
+  return part;
+}
+
+Profile profile_of_mixed_degrees(const Profile& profile, const Plan& plan, const Cluster& cluster) {
+  std::map<int, Profile> of_degree;
+  Profile part = profile;
+  for (const PlanStage& stage : plan.stages) {
+    const int degree = plan.parts_of(stage);
+    if (!of_degree.contains(degree)) {
+      of_degree.emplace(degree, profile_of_part(profile, degree, cluster));
+    }
+    for (std::size_t l = 0; l < part.layers.size(); ++l) {
+      if (std::ranges::count(stage.layers, part.layers[l].name) > 0) {
+        part.layers[l] = of_degree.at(degree).layers[l];
+      }
+    }
   }
   return part;
 }
@@ -154,8 +177,8 @@ void spread_over_parts(Simulation& simulation, const Plan& plan) {
   const std::vector<std::vector<int>> ranks = ranks_of_parts(plan);
   for (std::size_t rank = 0; rank < simulation.ranks.size(); ++rank) {
     for (std::size_t part = 1; part < ranks.size(); ++part) {
-      if (ranks[part][rank] < 0) {
-        continue;
+      if (ranks[part][rank] < 0 || std::cmp_equal(ranks[part][rank], rank)) {
+        break;  // not a first part, or its stage has no more parts
       }
       const auto other = static_cast<std::size_t>(ranks[part][rank]);
       simulation.ranks[other] = simulation.ranks[rank];
@@ -172,6 +195,13 @@ void spread_over_parts(Simulation& simulation, const Plan& plan) {
   }
   simulation.total_slots *= plan.split_parts;
   simulation.idle_slots *= plan.split_parts;
+  if (plan.has_mixed_degrees() && simulation.window_s > 0) {
+    simulation.idle_slots = simulation.total_slots = plan.num_used_ranks() * simulation.window_s;
+    for (const RankSimulation& rank : simulation.ranks) {
+      simulation.idle_slots -= rank.busy_s;
+    }
+    simulation.bubble_fraction = simulation.idle_slots / simulation.total_slots;
+  }
 }
 
 }  // namespace millrace

@@ -24,17 +24,15 @@ namespace millrace {
 // A layer in a block (LayerProfile::block) has that block's all-reduces instead.
 Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster);
 
-// The same for a plan, which may have layer_splits. A layer with tiles then takes the time of its
-// largest tile, its transfers, and an all-reduce of its weight gradients in W.
+// The same for a plan, which may have layer_splits. A stage's passes then take what its task graph
+// takes (sim/soap), and its parameters are those of the rank that holds most.
 Profile profile_of_part(const Profile& profile, const Plan& plan, const Cluster& cluster);
 
-// The slowest link among devices 0..parts-1, when all send at once.
-struct GroupLink {
-  double latency_s = 0;
-  double second_per_byte = 0;
-  double seconds(double bytes) const { return latency_s + bytes * second_per_byte; }
-};
-GroupLink slowest_group_link(const Cluster& cluster, int parts);
+// The same for a plan whose stages have different degrees.
+Profile profile_of_mixed_degrees(const Profile& profile, const Plan& plan, const Cluster& cluster);
+
+// The n above.
+double gathers_per_pass(const LayerProfile& layer);
 
 // What is left of a cluster's links for one part: the parts in one machine all send at once, over
 // the link that they share. Every `parts` devices in a row keep pace with their slowest.

@@ -6,7 +6,6 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/base/text.h"
 #include "millrace/planner/flexflow/layer_search.h"
 #include "millrace/planner/flexflow/soap_search.h"
 #include "millrace/schedule/split.h"
@@ -52,15 +51,10 @@ std::optional<SoapStages> pipedream_stages(const SoapProblem& problem, const Pla
   }
 }
 
-// Numbers of parts above 1 that divide the workers and that some layer has.
+// Numbers of parts above 1 that divide the workers.
 std::vector<int> offered_parts(const PlanRequest& request) {
   std::vector<int> offered;
   for (int parts = 2; request.splits && parts <= request.workers; ++parts) {
-    if (std::ranges::none_of(request.profile.layers, [parts](const LayerProfile& layer) {
-          return layer.can_split(parts);
-        })) {
-      continue;
-    }
     // Meetings are timed on the first replica's devices, so all must lie in the network alike.
     int devices = 1;
     bool alike = request.workers % parts == 0;
@@ -75,26 +69,46 @@ std::vector<int> offered_parts(const PlanRequest& request) {
   return offered;
 }
 
-// A chain over stages for each number of parts, which share the work of `limits`; `plan` becomes
-// the best that beats it. So may a single stage whose layers are each split in their own way.
-void try_splits(const PlanRequest& request, SearchLimits limits, Plan& plan) {
+// Equal strategies differ by the rounding of their tasks, and the simpler plan comes first.
+void keep_faster_plan(std::optional<Plan> candidate, Plan& plan) {
+  if (candidate && candidate->objective_s < plan.objective_s * (1 - 1e-6)) {
+    plan = std::move(*candidate);
+  }
+}
+
+// Stages whose groups shard every layer that they can.
+std::optional<Plan> search_sharded_stages(const PlanRequest& request, int parts,
+                                          const SearchLimits& limits) {
+  if (std::ranges::none_of(request.profile.layers,
+                           [parts](const LayerProfile& layer) { return layer.can_split(parts); })) {
+    return std::nullopt;
+  }
+  const SoapProblem problem =
+      soap_problem(profile_of_part(request.profile, parts, request.cluster),
+                   cluster_of_replicas(request.cluster, parts), request.workers / parts);
+  const SearchResult found = search_stages(problem, best_start(problem), limits);
+  Plan plan =
+      split_plan(plan_of(problem, request.profile, stages_of(problem, found.best).value()), parts);
+  plan.objective_s = found.best_s;
+  return plan;
+}
+
+// Of one among `searches` that share the work.
+SearchLimits shared_limits(const Profile& profile, int64_t tasks, int64_t searches) {
+  return {.proposals = kProposalsAnOperator * std::ssize(profile.layers) / searches,
+          .simulated_tasks = tasks / searches};
+}
+
+void try_splits(const PlanRequest& request, bool free_placement, Plan& plan) {
   const std::vector<int> offered = offered_parts(request);
-  limits.simulated_tasks /= std::max<int64_t>(1, std::ssize(offered));
   for (const int parts : offered) {
-    const SoapProblem problem =
-        soap_problem(profile_of_part(request.profile, parts, request.cluster),
-                     cluster_of_replicas(request.cluster, parts), request.workers / parts);
-    const SearchResult found = search_stages(problem, best_start(problem), limits);
-    if (found.best_s < plan.objective_s) {
-      plan = split_plan(plan_of(problem, request.profile, stages_of(problem, found.best).value()),
-                        parts);
-      plan.objective_s = found.best_s;
-    }
-    std::optional<Plan> by_layer =
-        search_layer_splits(request.profile, request.cluster, request.workers, parts);
-    if (by_layer && by_layer->objective_s < plan.objective_s) {
-      plan = std::move(*by_layer);
-    }
+    SearchLimits limits = shared_limits(request.profile, kTasksOverStages, std::ssize(offered));
+    keep_faster_plan(search_sharded_stages(request, parts, limits), plan);
+    limits = shared_limits(request.profile, kTasksOverStrategies, std::ssize(offered));
+    limits.free_placement = free_placement;
+    keep_faster_plan(
+        search_layer_splits(request.profile, request.cluster, request.workers, parts, limits),
+        plan);
   }
 }
 
@@ -115,38 +129,29 @@ Plan plan_by_flexflow(const PlanRequest& request, const char* name, bool free_pl
   limits.proposals = kProposalsAnOperator * static_cast<int64_t>(problem.operators.size());
   limits.simulated_tasks = kTasksOverStages;
   const SearchResult staged = search_stages(problem, start, limits);
-  SoapStages stages = stages_of(problem, staged.best).value();
-  double stages_s = staged.best_s;
-
-  limits.simulated_tasks = kTasksOverStrategies;
-  limits.free_placement = free_placement;
-  const SearchResult general = search_strategies(problem, staged.best, limits);
-  if (std::optional<SoapStages> said = stages_of(problem, general.best)) {
-    const double said_s = TaskGraph(problem, strategy_of(problem, *said)).cost_s();
-    if (said_s < stages_s) {
-      stages = std::move(*said);
-      stages_s = said_s;
-    }
-  }
-
-  Plan plan = plan_of(problem, request.profile, stages);
-  plan.objective_s = stages_s;
-  limits.simulated_tasks = kTasksOverStages;
-  try_splits(request, limits, plan);
-  if (general.best_s < plan.objective_s) {
-    plan.notes.push_back(
-        fmt::format("in FlexFlow's model, with a link between each pair of devices and a free "
-                    "choice for each operator, this strategy takes {} and is {:.2f}x as fast as "
-                    "the plan; the runtime cannot execute it in that way: {}",
-                    format_seconds(general.best_s), plan.objective_s / general.best_s,
-                    describe(problem, request.profile, general.best)));
-  }
-  if (problem.operators.size() < request.profile.layers.size()) {
+  Plan plan = plan_of(problem, request.profile, stages_of(problem, staged.best).value());
+  plan.objective_s = staged.best_s;
+  try_splits(request, free_placement, plan);
+  if (plan.layer_splits.empty() && problem.operators.size() < request.profile.layers.size()) {
     plan.notes.push_back(
         fmt::format("{} layers were planned as {} operators by merging adjacent layers; the layers "
                     "of one operator are parallelized in the same way",
                     request.profile.layers.size(), problem.operators.size()));
   }
+  return plan;
+}
+
+Plan with_layer_splits(Plan plan, const PlanRequest& request) {
+  SearchLimits limits = shared_limits(request.profile, kTasksOverStrategies, 1);
+  limits.free_placement = plan.planner == "flexflow-free";
+  Plan best = plan;
+  keep_faster_plan(search_layer_splits(request.profile, request.cluster, request.workers,
+                                       plan.split_parts, limits),
+                   best);
+  plan.stages = std::move(best.stages);
+  plan.layer_splits = std::move(best.layer_splits);
+  plan.objective_s = best.objective_s;
+  plan.minibatch_s = pipedream_minibatch_s(plan, request.profile, request.cluster);
   return plan;
 }
 

@@ -6,12 +6,13 @@
 #include "millrace/core/cluster.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
+#include "millrace/planner/flexflow/soap_search.h"
 
 namespace millrace::internal {
 
 // A plan of one stage whose replicas have `parts` ranks each, with layer_splits and objective_s.
-// Nothing if no layer can be split by samples or rows, or if it is best to split none.
+// Nothing if it is best to split no layer, or if the group is too large to search.
 std::optional<Plan> search_layer_splits(const Profile& profile, const Cluster& cluster, int workers,
-                                        int parts);
+                                        int parts, const SearchLimits& limits);
 
 }  // namespace millrace::internal

@@ -6,7 +6,6 @@
 #include <utility>
 
 #include "millrace/base/random.h"
-#include "millrace/planner/internal/search_size.h"
 
 namespace millrace::internal {
 namespace {
@@ -25,24 +24,10 @@ class Draws {
   uint64_t next_ = 0;
 };
 
-// At least so many transfers lead to the consumers that read all channels, after `edits`.
-int64_t all_to_all_tasks(const SoapProblem& problem, const Strategy& strategy,
-                         const std::vector<TaskGraph::Edit>& edits) {
-  const auto degrees_of = [&](int op) {
-    const auto edit = std::ranges::find(edits, op, &TaskGraph::Edit::first);
-    return edit == edits.end() ? strategy[op].degrees : edit->second.degrees;
-  };
-  int64_t tasks = 0;
-  for (const SoapEdge& edge : problem.edges) {
-    if (!problem.operators[edge.to].own_channels) {
-      const Degrees from = degrees_of(edge.from);
-      const Degrees to = degrees_of(edge.to);
-      tasks += int64_t{2} * (from[kChannels] - 1) * to[kChannels] *
-               std::max(from[kSamples], to[kSamples]) * std::max(from[kRows], to[kRows]);
-    }
-  }
-  return tasks;
-}
+// After so many proposals per operator without progress, a chain accepts the next few whatever they
+// cost.
+constexpr int64_t kStuckProposals = 40;
+constexpr int kRandomSteps = 4;
 
 // `propose(draws)` gives the edits that lead to a neighbour, none where it is the same state;
 // `keep()` says that it became the state.
@@ -54,6 +39,10 @@ SearchResult anneal(const SoapProblem& problem, const Strategy& start, const Sea
   const RandomKey key = RandomKey(limits.seed).with("flexflow").with(chain);
   const double beta = limits.beta / graph.cost_s();
   const auto work = [&graph] { return graph.num_simulated() + graph.num_shifted() / 4; };
+  const int64_t patience = kStuckProposals * std::ssize(problem.operators);
+  int64_t last_progress = 0;
+  double lowest_s = graph.cost_s();  // since the last random step
+  int random_steps = 0;
   for (; result.proposals < limits.proposals && work() < limits.simulated_tasks;
        ++result.proposals) {
     Draws draws(key, result.proposals);
@@ -62,13 +51,15 @@ SearchResult anneal(const SoapProblem& problem, const Strategy& start, const Sea
     if (edits.empty()) {
       continue;
     }
-    // On a huge cluster, one proposal can take several times the work of the whole search.
-    if (problem.num_devices > kAlwaysSearchedWorkers &&
-        work() + all_to_all_tasks(problem, graph.strategy(), edits) > limits.simulated_tasks) {
-      break;
+    if (result.proposals - last_progress > patience) {
+      random_steps = kRandomSteps;
     }
     const double new_s = graph.edit(edits);
-    if (new_s > old_s && draws.uniform() >= std::exp(beta * (old_s - new_s))) {
+    if (random_steps > 0 || new_s < lowest_s) {
+      random_steps = std::max(0, random_steps - 1);
+      last_progress = result.proposals;
+      lowest_s = new_s;
+    } else if (new_s > old_s && draws.uniform() >= std::exp(beta * (old_s - new_s))) {
       graph.undo();
       continue;
     }
@@ -83,11 +74,10 @@ SearchResult anneal(const SoapProblem& problem, const Strategy& start, const Sea
 
 Configuration draw_configuration(const SoapProblem& problem, int op, bool free_placement,
                                  Draws& draws) {
-  const std::vector<Degrees>& choices = problem.operators[op].choices;
-  Configuration drawn;
-  drawn.degrees = choices[draws.below(static_cast<int>(choices.size()))];
+  const std::vector<Configuration>& choices = problem.operators[op].choices;
+  Configuration drawn = choices[draws.below(static_cast<int>(choices.size()))];
   const int parts = num_parts(drawn.degrees);
-  if (!free_placement) {
+  if (!free_placement || drawn.degrees[kChannels] == problem.num_devices) {
     drawn.first = parts == problem.num_devices ? 0 : draws.below(problem.num_devices);
     return drawn;
   }
@@ -156,9 +146,14 @@ SearchResult search_strategies(const SoapProblem& problem, const Strategy& start
   const auto propose = [&](Draws& draws, const Strategy& now) {
     std::vector<TaskGraph::Edit> edits;
     const int op = draws.below(static_cast<int>(problem.operators.size()));
-    Configuration drawn = draw_configuration(problem, op, limits.free_placement, draws);
-    if (drawn != now[op]) {
-      edits.emplace_back(op, std::move(drawn));
+    const Configuration drawn = draw_configuration(problem, op, limits.free_placement, draws);
+    // Neighbours gain most from sharing a tiling, which changes of single operators would not find.
+    const int end =
+        op + 1 + (draws.below(3) == 0 ? draws.below(static_cast<int>(now.size()) - op) : 0);
+    for (int next = op; next < end; ++next) {
+      if (Configuration own = nearest_choice(problem.operators[next], drawn); own != now[next]) {
+        edits.emplace_back(next, std::move(own));
+      }
     }
     return edits;
   };

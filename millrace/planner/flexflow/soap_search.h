@@ -1,18 +1,19 @@
-// Markov chains over strategies, as FlexFlow searches: over all of them, and over those that a plan
-// can say. Used by builtin/flexflow.cc. Pure functions, but for the clock that may end them early.
+// Markov chains over strategies, as FlexFlow searches: within a group, and over stages. Pure
+// functions.
 //
 // Source: "Beyond Data and Model Parallelism for Deep Neural Networks" (FlexFlow), SysML 2019,
 // section 6: a proposal gives one operator, drawn at random, another configuration; it is accepted
 // with probability min(1, exp(beta (old cost - new cost))). Our own: beta is 200 over the start's
 // cost; degrees are drawn first, then the devices, so that wide splits, of which there are few on
-// runs of devices, are proposed as often as narrow ones; and the chain over stages, whose proposals
-// move a cut, change replicas, split a stage or join two.
+// runs of devices, are proposed as often as narrow ones; some proposals cover adjacent operators; a
+// chain that is stuck takes a few random steps; and the chain over stages, whose proposals move a
+// cut, change replicas, split a stage or join two.
 #pragma once
 
 #include <cstdint>
 
 #include "millrace/planner/flexflow/soap_stages.h"
-#include "millrace/planner/flexflow/task_graph.h"
+#include "millrace/sim/soap/task_graph.h"
 
 namespace millrace::internal {
 

@@ -1,11 +1,7 @@
 #include "millrace/planner/flexflow/soap_stages.h"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <numeric>
-
-#include "millrace/base/text.h"
 
 namespace millrace::internal {
 namespace {
@@ -103,23 +99,6 @@ Plan plan_of(const SoapProblem& problem, const Profile& profile, const SoapStage
     plan.stages.push_back(std::move(stage));
   }
   return plan;
-}
-
-std::string describe(const SoapProblem& problem, const Profile& profile, const Strategy& strategy) {
-  std::vector<std::string> groups;
-  for (std::size_t op = 0; op < strategy.size();) {
-    std::size_t end = op + 1;
-    while (end < strategy.size() && strategy[end] == strategy[op]) {
-      ++end;
-    }
-    const std::string& first = profile.layers[problem.operators[op].layers.front()].name;
-    const std::string& last = profile.layers[problem.operators[end - 1].layers.back()].name;
-    const std::string configuration = describe(strategy[op], problem.num_devices);
-    groups.push_back(first == last ? fmt::format("{}: {}", first, configuration)
-                                   : fmt::format("{}..{}: {}", first, last, configuration));
-    op = end;
-  }
-  return join(groups, "; ");
 }
 
 }  // namespace millrace::internal

@@ -1,4 +1,4 @@
-// Strategies that a plan can say: consecutive operators on the same devices, split by samples only,
+// Strategies of whole stages: consecutive operators on the same devices, split by samples only,
 // as stages with replicas. Used by FlexFlow's planner. Pure functions.
 #pragma once
 
@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/core/plan.h"
-#include "millrace/planner/flexflow/soap.h"
+#include "millrace/sim/soap/soap.h"
 
 namespace millrace::internal {
 
@@ -30,9 +30,5 @@ std::optional<SoapStages> stages_of(const SoapProblem& problem, const Profile& p
                                     const Plan& plan);
 
 Plan plan_of(const SoapProblem& problem, const Profile& profile, const SoapStages& stages);
-
-// "conv1..relu1: samples 4 on 0-3; fc1: channels 2 on 0-1": operators of one configuration that
-// follow each other, together.
-std::string describe(const SoapProblem& problem, const Profile& profile, const Strategy& strategy);
 
 }  // namespace millrace::internal

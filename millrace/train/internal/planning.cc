@@ -16,6 +16,7 @@
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/planner/flexflow/flexflow.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/placed.h"
 #include "millrace/schedule/registry.h"
@@ -416,6 +417,9 @@ void Planning::make_stages(const PlanRequest& whole) {
   }
   if (parts > 1) {
     job_.plan = split_plan(job_.plan, parts);
+    if (planner_traits(parallel().plan).splits_layers && deals()) {
+      job_.plan = with_layer_splits(job_.plan, whole);
+    }
   }
 }
 

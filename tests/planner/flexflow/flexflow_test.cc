@@ -1,7 +1,8 @@
-// FlexFlow's planner from end to end: plans that a run can take, and what their notes tell.
+// FlexFlow's planner from end to end: plans that a run can take.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <array>
 #include <random>
 
 #include "tests/base/caught.h"
@@ -30,10 +31,12 @@ TEST(Flexflow, PlansAreNeverWorseThanDataParallelOrOneWorker) {
       const Plan plan = make_plan(planner, {profile, cluster, 6, {}, {}, false});
       EXPECT_NO_THROW(check_plan(plan, layer_names(profile), profile.edges));
       const internal::SoapProblem problem = internal::soap_problem(profile, cluster, 6);
-      const auto stages = internal::stages_of(problem, profile, plan);
-      ASSERT_TRUE(stages.has_value());
-      EXPECT_EQ(plan.objective_s,
-                cost_s(profile, cluster, 6, internal::strategy_of(problem, *stages)));
+      if (plan.split_parts == 1) {
+        const auto stages = internal::stages_of(problem, profile, plan);
+        ASSERT_TRUE(stages.has_value());
+        EXPECT_EQ(plan.objective_s,
+                  cost_s(profile, cluster, 6, internal::strategy_of(problem, *stages)));
+      }
       const auto n = static_cast<int>(profile.layers.size());
       for (const int replicas : {1, 6}) {
         EXPECT_LE(plan.objective_s,
@@ -46,7 +49,7 @@ TEST(Flexflow, PlansAreNeverWorseThanDataParallelOrOneWorker) {
 
 // The published example of what the paper is about: a large linear layer wants its parameters
 // split, the layers before it their samples. Stages can only take it to fewer workers.
-TEST(Flexflow, TellsWhatSplitsWouldReach) {
+TEST(Flexflow, SplitsALargeLinearLayerByChannelsAndOthersBySamples) {
   Profile profile;
   profile.samples_per_microbatch = 64;
   for (const char* name : {"conv1", "relu1", "fc1"}) {
@@ -59,14 +62,41 @@ TEST(Flexflow, TellsWhatSplitsWouldReach) {
   }
   profile.layers[0].parameter_bytes = 100'000;
   profile.layers[2].parameter_bytes = 400'000'000;
+  profile.layers[2].most_parts = 1000;
   make_chain(profile);
   const Cluster cluster = flat(4, 1e9);
   const Plan plan = make_plan("flexflow", {profile, cluster, 4, {}, {}, false});
-  ASSERT_EQ(plan.notes.size(), 1U);
-  EXPECT_THAT(plan.notes[0], HasSubstr("fc1: channels 4 on 0-3"));
-  EXPECT_EQ(plan.stages.back().ranks.size(), 1U);  // else 0.6 s of reduction
-  const internal::Strategy said = {{{4, 1, 1}, 0, {}}, {{4, 1, 1}, 0, {}}, {{1, 1, 4}, 0, {}}};
-  EXPECT_LT(cost_s(profile, cluster, 4, said), plan.objective_s);
+  EXPECT_EQ(plan.layer_splits,
+            (LayerSplits{
+                {"conv1", {.samples = 4}}, {"relu1", {.samples = 4}}, {"fc1", {.channels = 4}}}));
+  EXPECT_NEAR(simulate_plan(plan, profile, cluster, 64).step_s, plan.objective_s, 1e-9);
+}
+
+TEST(Flexflow, BeatsDataParallelismForAlexNetOnSixteenDevices) {
+  constexpr int64_t kBatch = 16 * 128;
+  // Weights, the positions at which they are applied, and outputs after pooling.
+  const std::vector<std::array<int64_t, 3>> shapes = {
+      {23'232, 3025, 46'656}, {307'200, 729, 32'448}, {663'552, 169, 64'896},
+      {884'736, 169, 43'264}, {589'824, 169, 9216},   {37'748'736, 1, 4096},
+      {16'777'216, 1, 4096},  {4'096'000, 1, 1000}};
+  Profile profile;
+  profile.samples_per_microbatch = kBatch;
+  for (const auto& [weights, positions, outputs] : shapes) {
+    LayerProfile& layer = profile.layers.emplace_back();
+    layer.name = std::to_string(profile.layers.size());
+    layer.forward_s = static_cast<double>(2 * weights * positions * kBatch) / 8e12;
+    layer.input_gradient_s = layer.weight_gradient_s = layer.forward_s;
+    layer.output_bytes = 4 * outputs * kBatch;
+    layer.parameter_bytes = 4 * weights;
+    layer.most_parts = 64;
+  }
+  make_chain(profile);
+  const Cluster cluster = two_levels(4, 4, 12e9, 1.25e9);
+  const double gain =
+      cost_s(profile, cluster, 16, internal::Strategy(shapes.size(), {.degrees = {16, 1, 1}})) /
+      make_plan("flexflow", {profile, cluster, 16, {}, {}, false}).objective_s;
+  EXPECT_GE(gain, 1.2);
+  EXPECT_LE(gain, 4);
 }
 
 // Replicas would reduce for 1.2 s, stages take turns; four parts compute a quarter each.
@@ -101,6 +131,9 @@ TEST(Flexflow, SplitsParametersWhereThatIsFasterAndAllowed) {
 TEST(Flexflow, SplitsSamplesNoFurtherThanThereAre) {
   std::mt19937 random(3);
   Profile profile = random_operators(4, random, {"ReLU"});
+  for (LayerProfile& layer : profile.layers) {
+    layer.tiles.most_rows = 1;
+  }
   profile.samples_per_microbatch = 3;
   const Cluster cluster = flat(8, 1e12);
   const Plan plan = make_plan("flexflow", {profile, cluster, 8, {}, {}, false});
@@ -118,7 +151,7 @@ TEST(Flexflow, TakesNeighboursTogetherWhereTheGraphWouldBeTooLarge) {
   double seconds[2] = {0, 0};
   int layer = 0;
   for (const internal::SoapOperator& op : coarse.operators) {
-    seconds[0] += op.forward_s + op.backward_s;
+    seconds[0] += op.profile.compute_s();
     EXPECT_LE(op.layers.size(), 4U);
     for (const int l : op.layers) {
       EXPECT_EQ(l, layer++);

@@ -19,7 +19,7 @@ inline Profile random_operators(int num_layers, std::mt19937& random,
     return std::uniform_real_distribution<double>(low, high)(random);
   };
   Profile profile;
-  profile.samples_per_microbatch = 1;
+  profile.samples_per_microbatch = 3072;
   for (int l = 0; l < num_layers; ++l) {
     LayerProfile layer;
     const std::string& type = types[random() % types.size()];
@@ -28,6 +28,8 @@ inline Profile random_operators(int num_layers, std::mt19937& random,
     layer.input_gradient_s = uniform(1e-3, 20e-3);
     layer.output_bytes = static_cast<int64_t>(uniform(1e5, 1e7));
     layer.parameter_bytes = type == "ReLU" ? 0 : static_cast<int64_t>(uniform(1e5, 5e7));
+    layer.most_parts = type == "ReLU" ? 1 : 1024;
+    layer.tiles = {.splits_samples = true, .most_rows = type == "Linear" ? 1 : 96};
     profile.layers.push_back(layer);
   }
   make_chain(profile);
@@ -37,12 +39,16 @@ inline Profile random_operators(int num_layers, std::mt19937& random,
   return profile;
 }
 
+// All layers in one tensor-parallel group of all devices.
+inline internal::SoapProblem one_group(const Profile& profile, const Cluster& cluster) {
+  return internal::group_problem(profile, layer_names(profile), cluster, cluster.num_devices());
+}
+
 // Any of an operator's configurations, runs of devices or free ones.
 inline internal::Configuration random_configuration(const internal::SoapProblem& problem, int op,
                                                     bool free, std::mt19937& random) {
   const auto& choices = problem.operators[op].choices;
-  internal::Configuration drawn;
-  drawn.degrees = choices[random() % choices.size()];
+  internal::Configuration drawn = choices[random() % choices.size()];
   if (internal::num_parts(drawn.degrees) < problem.num_devices) {
     drawn.first = static_cast<int>(random() % problem.num_devices);
   }

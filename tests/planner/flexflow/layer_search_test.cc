@@ -2,6 +2,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
 #include "tests/planner/flexflow/flexflow_testing.h"
 
@@ -37,16 +38,42 @@ TEST(LayerSearch, SplitsConvolutionsByRowsAndTheLinearLayerByChannels) {
   const Plan plan = make_plan("flexflow", {profile, cluster, 2, {}, {}, false});
   EXPECT_EQ(plan.layer_splits,
             (LayerSplits{{"conv1", {.rows = 2}}, {"conv2", {.rows = 2}}, {"fc", {.channels = 2}}}));
-  // Half the computation, a halo, two all-gathers and two all-reduces.
-  EXPECT_NEAR(plan.objective_s, 24e-3 + (800'000 + 2 * 2000 + 2 * 1000) / 1e9, 1e-9);
+  // Half the computation, one row of halo, two all-gathers and two all-reduces.
+  EXPECT_NEAR(plan.objective_s, 24e-3 + (400'000 + 2 * 2000 + 2 * 1000) / 1e9, 1e-9);
   EXPECT_NEAR(simulate_plan(plan, profile, cluster, 1).step_s, plan.objective_s, 1e-9);
   EXPECT_EQ(plan_from({"plan.json", to_value(plan)}).layer_splits, plan.layer_splits);
   EXPECT_EQ(profile_from({"profile.json", to_value(profile)}).layers, profile.layers);
 }
 
+TEST(LayerSearch, TheSimulatorChargesWhatTheSearchDoes) {
+  std::mt19937 random(1);
+  const Profile profile = testing::random_operators(6, random);
+  const Cluster cluster = testing::flat(4, 2e9);
+  const internal::SoapProblem problem = testing::one_group(profile, cluster);
+  Plan plan = split_plan(make_plan("one", {profile, cluster, 1, {}, {}, false}), 4);
+  plan.schedule = "1f1b";
+  for (int round = 0; round < 30; ++round) {
+    internal::Strategy strategy;
+    for (int op = 0; op < 6; ++op) {
+      strategy.push_back(testing::random_configuration(problem, op, true, random));
+      if (strategy.back().degrees[internal::kChannels] == 4) {
+        strategy.back().devices.clear();  // as in the search
+      }
+      plan.layer_splits[profile.layers[op].name] = internal::layer_split_of(strategy.back(), 4);
+    }
+    EXPECT_NEAR(simulate_plan(plan, profile, cluster, profile.samples_per_microbatch).step_s,
+                internal::TaskGraph(problem, strategy).cost_s(), 1e-9)
+        << describe_splits(plan.layer_splits);
+    EXPECT_EQ(plan_from({"plan.json", to_value(plan)}).layer_splits, plan.layer_splits);
+  }
+}
+
 TEST(LayerSearch, APlanFileNamesTheSplitThatCannotRun) {
   for (const auto& [splits, message] : std::map<std::string, std::string>{
-           {R"({"layer": "a", "channels": 2})", "needs the whole group"},
+           {R"({"layer": "a", "samples": 3, "channels": 2})", "exceeds split_parts = 4"},
+           {R"({"layer": "a", "channels": 2, "ranks": [1, 1]})", "2 different ranks"},
+           {R"({"layer": "a", "ranks": []})", "different ranks"},
+           {R"({"layer": "a", "ranks": [4]})", "from 0 to 3"},
            {R"({"layer": "a", "samples": 2, "rows": 3})", "exceeds split_parts = 4"},
            {R"({"layer": "a"}, {"layer": "a"})", "listed twice"},
            {R"({"layer": "b", "rows": 2})", "is in no stage"}}) {

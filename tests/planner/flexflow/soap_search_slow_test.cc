@@ -15,19 +15,19 @@ using millrace::testing::random_configuration;
 using millrace::testing::random_operators;
 using millrace::testing::searches_that_find;
 
-// Two dimensions on four devices: 1, 2 or 4 parts, 15 configurations an operator. bench/ does the
-// same with five operators.
+// Two dimensions on four devices: 1, 2 or 4 parts or replicated, 16 configurations an operator.
+// bench/ does the same with five operators.
 TEST(SoapSearch, FindsTheOptimumOfFourOperatorsOnFourDevices) {
   int found = 0;
   for (unsigned seed = 1; seed <= 2; ++seed) {
     std::mt19937 random(seed);
     const Profile profile = random_operators(4, random, {"Linear"});
     const Cluster cluster = flat(4, 2e9);
-    const SoapProblem problem = soap_problem(profile, cluster, 4);
-    EXPECT_EQ(configurations(problem, 0).size(), 15U);
+    const SoapProblem problem = millrace::testing::one_group(profile, cluster);
+    EXPECT_EQ(configurations(problem, 0).size(), 16U);
     int64_t strategies = 0;
     const double optimum_s = exhaustive_optimum_s(problem, strategies);
-    EXPECT_EQ(strategies, 50625);
+    EXPECT_EQ(strategies, 65536);
     EXPECT_LT(optimum_s, TaskGraph(problem, data_parallel_strategy(problem)).cost_s());
     found += searches_that_find(problem, optimum_s, 50);
   }
@@ -40,7 +40,7 @@ TEST(SoapSearch, IsNeverWorseThanItsStartAndTellsTheCostOfItsBest) {
   for (int round = 0; round < 40; ++round) {
     const Profile profile = random_operators(2 + round % 9, random);
     const Cluster cluster = flat(4, 5e8);
-    const SoapProblem problem = soap_problem(profile, cluster, 4);
+    const SoapProblem problem = millrace::testing::one_group(profile, cluster);
     Strategy start;
     for (std::size_t op = 0; op < problem.operators.size(); ++op) {
       start.push_back(random_configuration(problem, static_cast<int>(op), false, random));
@@ -64,7 +64,7 @@ TEST(SoapSearch, EndsWhenItHasSimulatedEnough) {
   std::mt19937 random(9);
   const Profile profile = random_operators(6, random);
   const Cluster cluster = flat(4, 5e8);
-  const SoapProblem problem = soap_problem(profile, cluster, 4);
+  const SoapProblem problem = millrace::testing::one_group(profile, cluster);
   SearchLimits limits;
   limits.simulated_tasks = 2000;
   const SearchResult result = search_strategies(problem, data_parallel_strategy(problem), limits);

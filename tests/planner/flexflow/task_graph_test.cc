@@ -1,5 +1,5 @@
 // FlexFlow's task graph: tasks and seconds counted by hand; delta simulation against building anew.
-#include "millrace/planner/flexflow/task_graph.h"
+#include "millrace/sim/soap/task_graph.h"
 
 #include <gtest/gtest.h>
 
@@ -33,12 +33,19 @@ Profile chain_of(std::vector<LayerProfile> layers) {
   return profile;
 }
 
-int transfers(const TaskGraph& graph, int num_devices, int from, int to) {
-  int count = 0;
-  for (const TaskTime& task : graph.times()) {
-    count += task.queue == num_devices + from * num_devices + to ? 1 : 0;
+int tasks_on_link(const TaskGraph& graph, int num_devices, int device) {
+  return static_cast<int>(
+      std::ranges::count(graph.times(), num_devices + device, &TaskTime::queue));
+}
+
+double group_cost_s(Profile profile, const std::vector<LayerSplit>& splits) {
+  profile.samples_per_microbatch = 8;
+  const SoapProblem problem = millrace::testing::one_group(profile, flat(4, 10));
+  Strategy strategy;
+  for (const LayerSplit& split : splits) {
+    strategy.push_back(configuration_of(split, 4));
   }
-  return count;
+  return TaskGraph(problem, strategy).cost_s();
 }
 
 TEST(TaskGraph, HandsOverWhatPartsOnOtherDevicesNeed) {
@@ -49,8 +56,7 @@ TEST(TaskGraph, HandsOverWhatPartsOnOtherDevicesNeed) {
   const TaskGraph graph(problem, {{{2, 1, 1}, 0, {}}, {{1, 1, 1}, 1, {}}});
   // Forward 2 + 1 parts, backward as many, one transfer of 40 bytes each way.
   EXPECT_EQ(graph.num_tasks(), 8);
-  EXPECT_EQ(transfers(graph, 2, 0, 1), 1);
-  EXPECT_EQ(transfers(graph, 2, 1, 0), 1);
+  EXPECT_EQ(tasks_on_link(graph, 2, 1), 2);
   // 0..1 forward of a, 1..5 over the link, 5..8 and 8..13 b, 13..17 back, 17..19 backward of a.
   EXPECT_EQ(graph.cost_s(), 19);
 }
@@ -63,38 +69,29 @@ TEST(TaskGraph, ReducesParametersThatSeveralHold) {
   const TaskGraph samples(problem, {{{3, 1, 1}, 0, {}}});
   EXPECT_EQ(samples.num_tasks(), 9);
   EXPECT_EQ(samples.cost_s(), 1 + 2 + 8);
-  EXPECT_EQ(transfers(samples, 3, 2, 0), 1);
-  // By channels each holds a third of its own, and there is nothing to reduce.
-  const TaskGraph channels(problem, {{{1, 1, 3}, 0, {}}});
-  EXPECT_EQ(channels.num_tasks(), 6);
-  EXPECT_EQ(channels.cost_s(), 3);
+  EXPECT_EQ(tasks_on_link(samples, 3, 2), 1);
 }
 
-TEST(TaskGraph, ChannelsAreReadWholeByLinearLayersAndOneByOneByPointwiseOnes) {
-  const Profile profile = chain_of({layer("a:Linear", 1, 1, 40, 8), layer("b:ReLU", 1, 1, 40, 0),
-                                    layer("c:Linear", 1, 1, 40, 8)});
-  const Cluster cluster = flat(2, 10);
-  const SoapProblem problem = soap_problem(profile, cluster, 2);
-  const Configuration split{{1, 1, 2}, 0, {}};
-  const TaskGraph graph(problem, {split, split, split});
-  EXPECT_EQ(transfers(graph, 2, 0, 1), 2);  // of b to c: 20 bytes, and the gradient of the others
-  EXPECT_EQ(transfers(graph, 2, 1, 0), 2);
-  // Three forwards of 0.5 s, 2 s of transfers, three backwards and 2 s back.
-  EXPECT_EQ(graph.cost_s(), 3 * 0.5 + 2 + 3 * 0.5 + 2);
+TEST(TaskGraph, ChannelsGatherTheirTileAndTilesReduceTheirWeights) {
+  const Profile profile = chain_of({layer("a", 4, 8, 80, 200), layer("b", 4, 8, 0, 400)});
+  const LayerSplit mixed{.samples = 2, .channels = 2};
+  // A quarter of 24 s. Pairs gather a's tile of 40 bytes, sum its gradient, and sum half the
+  // weights.
+  EXPECT_EQ(group_cost_s(profile, {mixed, mixed}), 6 + 2 + 4 + 10 + 20);
+  EXPECT_EQ(group_cost_s(profile, {LayerSplit{}, LayerSplit{}}), 24);
+  // A placed layer reduces nothing; its output and gradient cross once.
+  EXPECT_EQ(group_cost_s(profile, {LayerSplit{.ranks = {3}}, LayerSplit{.ranks = {1}}}),
+            24 + 2 * 8);
 }
 
-TEST(TaskGraph, RowsAlignBetweenConvolutions) {
-  const Profile profile =
-      chain_of({layer("a:Conv2d", 1, 1, 40, 0), layer("b:Conv2d", 1, 1, 40, 0)});
-  const Cluster cluster = flat(4, 10);
-  const SoapProblem problem = soap_problem(profile, cluster, 4);
-  const TaskGraph same(problem, {{{1, 4, 1}, 0, {}}, {{1, 4, 1}, 0, {}}});
-  EXPECT_EQ(same.num_tasks(), 16);
-  const TaskGraph halves(problem, {{{1, 4, 1}, 0, {}}, {{1, 2, 1}, 0, {}}});
-  // Quarters 0 to 3 on 0 to 3, halves on 0 and 1: quarter 1 goes to 0, quarters 2 and 3 to 1.
-  EXPECT_EQ(transfers(halves, 4, 1, 0) + transfers(halves, 4, 2, 1) + transfers(halves, 4, 3, 1),
-            3);
-  EXPECT_EQ(halves.num_tasks(), 4 + 2 + 4 + 2 + 6);
+TEST(TaskGraph, EqualRowSplitsExchangeOnlyHalos) {
+  Profile profile = chain_of({layer("a", 2, 2, 80, 0), layer("b", 2, 2, 0, 0)});
+  for (LayerProfile& each : profile.layers) {
+    each.tiles = {.splits_samples = true, .most_rows = 8, .halo_rows = 2};
+  }
+  const LayerSplit halves{.rows = 2};
+  EXPECT_EQ(group_cost_s(profile, {halves, halves}), 4 + 2 * 1);
+  EXPECT_EQ(group_cost_s(profile, {halves, LayerSplit{.rows = 2, .ranks = {1, 0}}}), 4 + 2 * 4);
 }
 
 TEST(TaskGraph, UsesSpeedsLevelsAndLatencies) {
@@ -129,7 +126,7 @@ int compare(int devices, int layers, int edits, bool free, unsigned seed) {
   const Profile profile = random_operators(layers, random);
   const Cluster cluster =
       devices > 8 ? two_levels(8, devices / 8, 12e9, 1.25e9) : flat(devices, 2e9);
-  const SoapProblem problem = soap_problem(profile, cluster, devices);
+  const SoapProblem problem = millrace::testing::one_group(profile, cluster);
   TaskGraph graph(problem, data_parallel_strategy(problem));
   int64_t simulated = graph.num_simulated();
   int equal = 0;
@@ -171,9 +168,9 @@ TEST(TaskGraph, TimesDependOnTheStrategyNotOnTheWayToIt) {
   std::mt19937 random(6);
   Profile profile = random_operators(11, random);
   const Cluster cluster = flat(4, 2e9);
-  const SoapProblem problem = soap_problem(profile, cluster, 4);
+  const SoapProblem problem = millrace::testing::one_group(profile, cluster);
   std::shuffle(profile.edges.begin(), profile.edges.end(), random);
-  const SoapProblem shuffled = soap_problem(profile, cluster, 4);
+  const SoapProblem shuffled = millrace::testing::one_group(profile, cluster);
   Strategy target;
   for (int op = 0; op < 11; ++op) {
     target.push_back(random_configuration(problem, op, false, random));
@@ -202,7 +199,7 @@ TEST(TaskGraph, DeltaIsExactWhereTasksTakeNoTime) {
     }
   }
   const Cluster cluster = free_cluster(4);
-  const SoapProblem problem = soap_problem(profile, cluster, 4);
+  const SoapProblem problem = millrace::testing::one_group(profile, cluster);
   TaskGraph graph(problem, data_parallel_strategy(problem));
   for (int n = 0; n < 500; ++n) {
     const int op = static_cast<int>(random() % 9);

@@ -1,8 +1,9 @@
-#include "millrace/planner/flexflow/task_graph.h"
+#include "millrace/sim/soap/task_graph.h"
 
 #include <algorithm>
 #include <cmath>
 #include <limits>
+#include <numeric>
 
 namespace millrace::internal {
 namespace {
@@ -16,30 +17,12 @@ void mark(Block& block, int place) {
   }
 }
 
-// order[count[k]..count[k + 1]] are the indices i with key(i) = k, ascending.
-template <typename Key>
-void sort_by(std::size_t size, int num_keys, const Key& key, std::vector<int>& order,
-             std::vector<int>& count) {
-  count.assign(num_keys + 1, 0);
-  for (std::size_t i = 0; i < size; ++i) {
-    ++count[key(i) + 1];
-  }
-  for (int k = 0; k < num_keys; ++k) {
-    count[k + 1] += count[k];
-  }
-  order.resize(size);
-  std::vector<int> next(count.begin(), count.end() - 1);
-  for (std::size_t i = 0; i < size; ++i) {
-    order[next[key(i)]++] = static_cast<int>(i);
-  }
-}
-
 }  // namespace
 
 TaskGraph::TaskGraph(const SoapProblem& problem, Strategy strategy)
     : problem_(problem), strategy_(std::move(strategy)) {
   const auto devices = static_cast<std::size_t>(problem_.num_devices);
-  free_s_.resize(devices + devices * devices);
+  free_s_.resize(2 * devices);
   for (std::size_t op = 0; op < problem_.operators.size(); ++op) {
     operators_.push_back(make_operator(static_cast<int>(op)));
   }
@@ -66,88 +49,95 @@ TaskGraph::Task TaskGraph::make_task(Kind kind, int owner, int index, int queue,
 
 TaskGraph::OperatorTasks TaskGraph::make_operator(int op) const {
   const Configuration& configuration = strategy_[op];
-  const SoapOperator& what = problem_.operators[op];
+  const TaskCost cost = task_cost(problem_, op, configuration);
   const int num_operators = static_cast<int>(problem_.operators.size());
   OperatorTasks block;
   block.fresh = true;
   block.parts = num_parts(configuration.degrees);
   block.shards = configuration.degrees[kChannels];
-  block.holders = block.parts / block.shards;
-  block.reduces = block.holders > 1 && what.parameter_bytes > 0;
+  const double later_s = problem_.is_group ? cost.weight_gradient.compute_s : 0;
+  block.reduces = later_s > 0 || cost.weight_gradient.messages_s > 0;
   block.tasks.reserve(static_cast<std::size_t>(block.parts) * (block.reduces ? 3 : 2));
-  const auto device = [&](int part) { return configuration.device(part, problem_.num_devices); };
-  const auto add_compute = [&](Kind kind, double seconds, int rank) {
+  const auto add = [&](Kind kind, const TaskCost::Seconds& seconds, int rank) {
+    const int first_queue = kind == Kind::kReduce && !problem_.is_group ? problem_.num_devices : 0;
     for (int part = 0; part < block.parts; ++part) {
-      const int where = device(part);
-      block.tasks.push_back(make_task(kind, op, part, where,
-                                      seconds / block.parts / problem_.speeds[where], rank, part));
+      const int device = configuration.device(part, problem_.num_devices);
+      block.tasks.push_back(
+          make_task(kind, op, part, first_queue + device,
+                    seconds.compute_s / problem_.speeds[device] + seconds.messages_s,
+                    2 * static_cast<int>(problem_.edges.size()) + rank, part));
     }
   };
-  add_compute(Kind::kForward, what.forward_s, op);
-  add_compute(Kind::kBackward, what.backward_s, 2 * num_operators - 1 - op);
+  TaskCost::Seconds backward = cost.input_gradient;
+  backward.compute_s += cost.weight_gradient.compute_s - later_s;
+  const int backward_rank = 3 * num_operators - 2 * op;
+  add(Kind::kForward, cost.forward, op);
+  add(Kind::kBackward, backward, backward_rank);
   if (block.reduces) {
-    const double bytes = static_cast<double>(what.parameter_bytes) / block.shards;
-    for (int part = 0; part < block.parts; ++part) {
-      const int from = device(part);
-      const int to = device((part + block.shards) % block.parts);
-      block.tasks.push_back(make_task(
-          Kind::kReduce, op, part, problem_.num_devices + from * problem_.num_devices + to,
-          problem_.link(from, to).reduce_s(bytes, block.holders), 2 * num_operators + op, part));
-    }
+    add(Kind::kReduce, {later_s, cost.weight_gradient.messages_s}, backward_rank + 1);
   }
   return block;
 }
 
-TaskGraph::EdgeTasks TaskGraph::make_edge(int edge) const {
-  const auto [from, to] = problem_.edges[edge];
-  const Configuration& producer = strategy_[from];
-  const Configuration& consumer = strategy_[to];
-  const Degrees& a = producer.degrees;
-  const Degrees& b = consumer.degrees;
-  const double bytes = static_cast<double>(problem_.operators[from].output_bytes);
+// The channels of a tile hold equal copies of it. The sender is chosen as in model/internal/tiles.
+TaskGraph::Flow TaskGraph::make_flow(int edge, Kind kind, const std::vector<TileOverlap>& overlaps,
+                                     std::vector<Task>& tasks) const {
+  const auto [producer, consumer] = problem_.edges[edge];
+  const bool back = kind == Kind::kBackwardTransfer;
+  const Configuration& from = strategy_[back ? consumer : producer];
+  const Configuration& to = strategy_[back ? producer : consumer];
+  const bool sends =
+      !back || !problem_.is_group || problem_.operators[consumer].profile.input_gradient_s > 0;
+  const bool fans_out = num_parts(from.degrees) < num_parts(to.degrees);
   const int devices = problem_.num_devices;
+  const int copies = from.degrees[kChannels];
+  std::vector<int> part_on(devices, -1);
+  for (int part = 0; part < num_parts(from.degrees); ++part) {
+    part_on[from.device(part, devices)] = part;
+  }
+  Flow flow{
+      {}, std::vector<int>(num_parts(from.degrees) + 1), std::vector<int>(num_parts(to.degrees))};
+  for (const TileOverlap& overlap : overlaps) {
+    const int tile = back ? overlap.consumer : overlap.producer;
+    const int first = (back ? overlap.producer : overlap.consumer) * to.degrees[kChannels];
+    for (int part = first; part < first + to.degrees[kChannels]; ++part) {
+      const int here = to.device(part, devices);
+      const bool has_tile = part_on[here] >= 0 && part_on[here] / copies == tile;
+      Route route{has_tile ? part_on[here] : tile * copies + here % copies, part, -1};
+      if (sends && !has_tile) {
+        const int there = from.device(route.from, devices);
+        route.transfer = static_cast<int>(tasks.size());
+        tasks.push_back(make_task(
+            kind, edge, part, (problem_.is_group ? 0 : devices) + (fans_out ? there : here),
+            problem_.link(there, here).transfer_s(overlap.bytes), 2 * edge + (back ? 1 : 0),
+            static_cast<uint64_t>(route.from) * devices + part));
+      }
+      flow.routes.push_back(route);
+      ++flow.first[route.from + 1];
+      ++flow.arrivals[part];
+    }
+  }
+  std::ranges::sort(flow.routes, {}, &Route::from);
+  std::partial_sum(flow.first.begin(), flow.first.end(), flow.first.begin());
+  return flow;
+}
+
+TaskGraph::EdgeTasks TaskGraph::make_edge(int edge) const {
+  const std::vector<TileOverlap> overlaps =
+      tile_overlaps(problem_, problem_.edges[edge], strategy_);
   EdgeTasks block;
   block.fresh = true;
-  std::vector<Pair> pairs;
-  std::vector<double> share;
-  const auto rows = overlaps(a[kRows], b[kRows], true);
-  const auto channels = overlaps(a[kChannels], b[kChannels], problem_.operators[to].own_channels);
-  for (const Overlap& s : overlaps(a[kSamples], b[kSamples], true)) {
-    for (const Overlap& r : rows) {
-      for (const Overlap& c : channels) {
-        pairs.push_back({(s.producer * a[kRows] + r.producer) * a[kChannels] + c.producer,
-                         (s.consumer * b[kRows] + r.consumer) * b[kChannels] + c.consumer, -1});
-        share.push_back(s.share * r.share * c.share);
-      }
-    }
-  }
-  std::vector<int> order;
-  sort_by(
-      pairs.size(), num_parts(a), [&](std::size_t i) { return pairs[i].producer; }, order,
-      block.of_producer);
-  const int rank = 3 * static_cast<int>(problem_.operators.size()) + 2 * edge;
-  block.pairs.reserve(pairs.size());
-  for (const int i : order) {
-    Pair pair = pairs[i];
-    const int there = producer.device(pair.producer, devices);
-    const int here = consumer.device(pair.consumer, devices);
-    if (there != here) {
-      pair.transfer = static_cast<int>(block.tasks.size());
-      const int index = static_cast<int>(block.pairs.size());
-      const uint64_t part = static_cast<uint64_t>(pair.producer) * num_parts(b) + pair.consumer;
-      block.tasks.push_back(
-          make_task(Kind::kForwardTransfer, edge, index, devices + there * devices + here,
-                    problem_.link(there, here).transfer_s(bytes * share[i]), rank, part));
-      block.tasks.push_back(
-          make_task(Kind::kBackwardTransfer, edge, index, devices + here * devices + there,
-                    problem_.link(here, there).transfer_s(bytes * share[i]), rank + 1, part));
-    }
-    block.pairs.push_back(pair);
-  }
-  sort_by(
-      block.pairs.size(), num_parts(b), [&](std::size_t i) { return block.pairs[i].consumer; },
-      block.by_consumer, block.of_consumer);
+  block.forward = make_flow(edge, Kind::kForwardTransfer, overlaps, block.tasks);
+  block.backward = make_flow(edge, Kind::kBackwardTransfer, overlaps, block.tasks);
   return block;
+}
+
+double TaskGraph::forward_s() const {
+  double end_s = 0;
+  for (const Task* task : order_) {
+    end_s = task->kind == Kind::kForward ? std::max(end_s, task->end_s) : end_s;
+  }
+  return end_s;
 }
 
 double TaskGraph::earliest_effect_s(const std::vector<Edit>& edits) const {

@@ -1,16 +1,17 @@
 // The task graph of one training iteration under a strategy, and its simulation: all of it, or
-// after an edit only what comes later than the edit. Used by the search of FlexFlow's planner. One
-// thread.
+// after an edit only what comes later than the edit. One thread.
 //
 // Source: "Beyond Data and Model Parallelism for Deep Neural Networks" (FlexFlow), SysML 2019,
 // section 5: full and delta simulation; every device and link takes tasks in the order in which
 // they become ready. Of the tasks, and of what is simulated again, this much is our reconstruction:
-// - a forward and a backward task a part; one transfer each way for every pair of parts of a
-//   producer and a consumer that have bytes in common and are on different devices; for the
-//   parameters of a part that s parts hold in all, a ring over these s, one reduction a link of it,
-//   which starts when the backward tasks at both its ends are done. Updates are not counted.
-// - every ordered pair of devices has a queue of its own. Tasks that become ready at one moment are
-//   taken by key: phase and operator, then parts, whatever order tasks were made in.
+// - A part has a forward and a backward task (task_cost.h). A third task reduces its weight
+//   gradients, once it and the next holder of its weights have run backward. In a group, that task
+//   also computes them. Updates are not counted.
+// - A part receives what it reads of each tile that its device lacks, and gradients likewise.
+// - A transfer occupies the link of the device at the end with fewer parts. In a group it occupies
+//   the device itself, and so does a reduction.
+// - Tasks that become ready at one moment are taken by key: transfers, then phase and operator,
+//   then parts, whatever order tasks were made in.
 // - delta simulation rewinds: the tasks that were ready before the earliest end among the producers
 //   of what was edited cannot have changed and are kept. From there on it simulates until nothing
 //   is left of the edit but a shift: every task that may still matter ended as much later (or
@@ -23,14 +24,15 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/planner/flexflow/soap.h"
+#include "millrace/sim/soap/soap.h"
+#include "millrace/sim/soap/task_cost.h"
 
 namespace millrace::internal {
 
 // One task, as tests see it.
 struct TaskTime {
   uint64_t key = 0;  // of all tasks of a strategy, different
-  int queue = 0;     // a device, or num_devices + from x num_devices + to
+  int queue = 0;     // a device, or num_devices + a device for its link
   double ready_s = 0;
   double end_s = 0;
   bool operator==(const TaskTime&) const = default;
@@ -46,6 +48,7 @@ class TaskGraph {
   TaskGraph& operator=(const TaskGraph&) = delete;
 
   double cost_s() const { return cost_s_; }  // the last end
+  double forward_s() const;                  // the last end of a forward task
   const Strategy& strategy() const { return strategy_; }
   int64_t num_tasks() const { return static_cast<int64_t>(order_.size()); }
   // Tasks simulated, and shifted, so far, by the constructor and all edits.
@@ -67,7 +70,7 @@ class TaskGraph {
   struct Task {
     Kind kind = Kind::kForward;
     int owner = 0;  // operator, or edge of a transfer
-    int index = 0;  // part, or pair of a transfer
+    int index = 0;  // part, or the part that receives a transfer
     int queue = 0;
     int waits_for = 0;  // tasks that are not done
     int place = -1;     // in before_; -1: made by the edit in work; kGone: taken away by it
@@ -76,27 +79,29 @@ class TaskGraph {
     double ready_s = 0;
     double end_s = 0;
   };
-  // tasks: forward of each part, backward of each part, then the reduction of each part's link to
-  // the next holder of its parameters, where there are several.
+  // tasks: forward of each part, backward of each part, then the reduction of each, if any.
   struct OperatorTasks {
     int parts = 0;
-    int shards = 0;   // parts of the parameters
-    int holders = 0;  // of each
+    int shards = 0;  // parts of the parameters
     bool reduces = false;
     bool fresh = false;  // made by the edit in work
     std::vector<Task> tasks;
   };
-  struct Pair {
-    int producer = 0;
-    int consumer = 0;
-    int transfer = -1;  // tasks[transfer] forwards, the next one back; -1: on one device
+  struct Route {
+    int from = 0;  // parts
+    int to = 0;
+    int transfer = -1;  // in the edge's tasks; -1: nothing is sent
+  };
+  // One direction of an edge.
+  struct Flow {
+    std::vector<Route> routes;  // those from part i are first[i]..first[i + 1]
+    std::vector<int> first;
+    std::vector<int> arrivals;  // the number of routes to each part
   };
   struct EdgeTasks {
     bool fresh = false;
-    std::vector<Pair> pairs;       // by producer
-    std::vector<int> of_producer;  // pairs of part i: of_producer[i]..of_producer[i + 1]
-    std::vector<int> by_consumer;  // pairs by consumer
-    std::vector<int> of_consumer;
+    Flow forward;
+    Flow backward;
     std::vector<Task> tasks;
   };
   struct Ready {
@@ -132,6 +137,8 @@ class TaskGraph {
 
   OperatorTasks make_operator(int op) const;
   EdgeTasks make_edge(int edge) const;
+  Flow make_flow(int edge, Kind kind, const std::vector<TileOverlap>& overlaps,
+                 std::vector<Task>& tasks) const;
   Task make_task(Kind kind, int owner, int index, int queue, double duration_s, int rank,
                  uint64_t part) const;
   double earliest_effect_s(const std::vector<Edit>& edits) const;
@@ -140,6 +147,7 @@ class TaskGraph {
   template <typename Tasks, typename WaitsFor>
   void rewind(Tasks& block, double begin_s, const WaitsFor& waits_for);
   void release(Task& task, double end_s);
+  void release_routes(EdgeTasks& edge, const Flow& flow, const Task& task, Task* receivers);
   void finish(const Task& task);
   void note_end(const Task& task);
   void note_ends(const Shifted& ends);

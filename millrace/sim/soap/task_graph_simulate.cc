@@ -4,7 +4,7 @@
 #include <functional>
 #include <limits>
 
-#include "millrace/planner/flexflow/task_graph.h"
+#include "millrace/sim/soap/task_graph.h"
 
 namespace millrace::internal {
 namespace {
@@ -48,16 +48,14 @@ void TaskGraph::rewind_all(double begin_s) {
       int count = 0;
       if (task.kind == Kind::kForward) {
         for (const int edge : incoming) {
-          const std::vector<int>& pairs = edges_[edge].of_consumer;
-          count += pairs[task.index + 1] - pairs[task.index];
+          count += edges_[edge].forward.arrivals[task.index];
         }
         return count;
       }
       for (const int edge : outgoing) {
-        const std::vector<int>& pairs = edges_[edge].of_producer;
-        count += pairs[task.index + 1] - pairs[task.index];
+        count += edges_[edge].backward.arrivals[task.index];
       }
-      return outgoing.empty() ? 1 : count;  // a consumer's backward is behind our forward anyway
+      return count + 1;  // and its own forward
     });
   }
   for (EdgeTasks& edge : edges_) {
@@ -112,10 +110,7 @@ void TaskGraph::simulate_from(double begin_s) {
     finish(task);
     ++num_simulated_;
   }
-  // Every pair of devices has a queue, and few of them were used.
-  for (const Task* task : order_) {
-    free_s_[task->queue] = 0;
-  }
+  std::ranges::fill(free_s_, 0.0);
 }
 
 // Of a task just simulated.
@@ -250,21 +245,22 @@ void TaskGraph::release(Task& task, double end_s) {
   }
 }
 
+void TaskGraph::release_routes(EdgeTasks& edge, const Flow& flow, const Task& task,
+                               Task* receivers) {
+  for (int k = flow.first[task.index]; k < flow.first[task.index + 1]; ++k) {
+    const Route& route = flow.routes[k];
+    release(route.transfer >= 0 ? edge.tasks[route.transfer] : receivers[route.to], task.end_s);
+  }
+}
+
 void TaskGraph::finish(const Task& task) {
   switch (task.kind) {
     case Kind::kForward: {
-      if (problem_.outgoing[task.owner].empty()) {
-        OperatorTasks& self = operators_[task.owner];
-        release(self.tasks[self.parts + task.index], task.end_s);
-      }
+      OperatorTasks& self = operators_[task.owner];
+      release(self.tasks[self.parts + task.index], task.end_s);
       for (const int e : problem_.outgoing[task.owner]) {
-        EdgeTasks& edge = edges_[e];
-        OperatorTasks& consumer = operators_[problem_.edges[e].to];
-        for (int k = edge.of_producer[task.index]; k < edge.of_producer[task.index + 1]; ++k) {
-          const Pair& pair = edge.pairs[k];
-          release(pair.transfer >= 0 ? edge.tasks[pair.transfer] : consumer.tasks[pair.consumer],
-                  task.end_s);
-        }
+        release_routes(edges_[e], edges_[e].forward, task,
+                       operators_[problem_.edges[e].to].tasks.data());
       }
       return;
     }
@@ -276,26 +272,18 @@ void TaskGraph::finish(const Task& task) {
         release(self.tasks[2 * self.parts + before], task.end_s);
       }
       for (const int e : problem_.incoming[task.owner]) {
-        EdgeTasks& edge = edges_[e];
         OperatorTasks& producer = operators_[problem_.edges[e].from];
-        for (int k = edge.of_consumer[task.index]; k < edge.of_consumer[task.index + 1]; ++k) {
-          const Pair& pair = edge.pairs[edge.by_consumer[k]];
-          release(pair.transfer >= 0 ? edge.tasks[pair.transfer + 1]
-                                     : producer.tasks[producer.parts + pair.producer],
-                  task.end_s);
-        }
+        release_routes(edges_[e], edges_[e].backward, task, &producer.tasks[producer.parts]);
       }
       return;
     }
     case Kind::kForwardTransfer: {
-      const int consumer = edges_[task.owner].pairs[task.index].consumer;
-      release(operators_[problem_.edges[task.owner].to].tasks[consumer], task.end_s);
+      release(operators_[problem_.edges[task.owner].to].tasks[task.index], task.end_s);
       return;
     }
     case Kind::kBackwardTransfer: {
-      const int part = edges_[task.owner].pairs[task.index].producer;
       OperatorTasks& producer = operators_[problem_.edges[task.owner].from];
-      release(producer.tasks[producer.parts + part], task.end_s);
+      release(producer.tasks[producer.parts + task.index], task.end_s);
       return;
     }
     case Kind::kReduce:
