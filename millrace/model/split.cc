@@ -98,6 +98,21 @@ std::vector<std::string> replicated_matrices(const Model& model, int parts) {
   return names;
 }
 
+std::set<std::string> layers_with_sharded_output(const Model& model, int parts) {
+  std::set<std::string> names;
+  if (parts == 1) {
+    return names;
+  }
+  const internal::ShardableModel shardable(model);
+  const internal::BlockWeights weights = shardable.find_blocks(parts);
+  for (const auto& [l, graphs] : shardable.shard(weights, 0, parts)) {
+    if (std::ranges::any_of(graphs.outputs, &internal::Placement::has_value)) {
+      names.insert(model.layers[l]->name());
+    }
+  }
+  return names;
+}
+
 std::vector<BlockProfile> profile_blocks(const Model& model) {
   const internal::ShardableModel shardable(model);
   std::vector<BlockProfile> blocks(model.layers.size());

@@ -32,6 +32,9 @@ std::set<std::string> split_layers(const Model& model, int parts);
 // The names of the parameters with several dimensions that every rank has whole.
 std::vector<std::string> replicated_matrices(const Model& model, int parts);
 
+// The names of the layers inside a block: each rank has only a shard of some output of theirs.
+std::set<std::string> layers_with_sharded_output(const Model& model, int parts);
+
 // Per layer, for predictions.
 std::vector<BlockProfile> profile_blocks(const Model& model);
 
