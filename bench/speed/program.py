@@ -30,7 +30,7 @@ class Millrace:
     def output(self, arguments: Sequence[str], spaces: Sequence[str] = ()) -> str:
         """What a command prints to stdout. It runs in ROOT, because the examples name files from there.
 
-        With network namespaces, it runs as one process in each, and the output is that of process 0.
+        With network namespaces, it runs as one process per entry, and the output is that of process 0.
         """
         file = self.folder / "last.out"
 
@@ -81,7 +81,11 @@ class Millrace:
         return [
             (
                 ["ip", "netns", "exec", spaces[rank], *command] if spaces else command,
-                shared | {"RANK": str(rank), "LOCAL_RANK": "0" if spaces else str(rank)},
+                shared
+                | {
+                    "RANK": str(rank),
+                    "LOCAL_RANK": str(spaces[:rank].count(spaces[rank]) if spaces else rank),
+                },
             )
             for rank in range(processes)
         ]

@@ -113,13 +113,15 @@ class Context:
     short: bool
     network: Network | None = None
 
-    def linked(self, rate: str, hosts: int = 2, workers_per_host: int = 1) -> "Context":
-        """Runs each command as one process per host, over real links of a rate such as "100mbit".
+    def linked(
+        self, rate: str, hosts: int = 2, workers_per_host: int = 1, processes_per_host: int = 1
+    ) -> "Context":
+        """Runs each command on several hosts, over real links of a rate such as "100mbit".
 
         The hosts are network namespaces, which need root. `train` replaces the configuration's cluster and
         workers, and gives each worker one thread; its `settings` override these.
         """
-        return replace(self, network=Network(rate, hosts, workers_per_host))
+        return replace(self, network=Network(rate, hosts, workers_per_host, processes_per_host))
 
     def size(self, *, full: T, short: T) -> T:
         return short if self.short else full
@@ -149,7 +151,9 @@ class Context:
         if self.network is None:
             return self.millrace.output(words)
         with linked_namespaces(self.network.rate, self.network.hosts) as spaces:
-            return self.millrace.output(words, spaces)
+            return self.millrace.output(
+                words, [space for space in spaces for _ in range(self.network.processes_per_host)]
+            )
 
     def write(self, name: str, value: object) -> Path:
         """Writes a run configuration, cluster, profile or plan to the scratch folder, as JSON."""

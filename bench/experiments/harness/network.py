@@ -11,6 +11,7 @@ class Network:
     rate: str  # of each host's link in each direction, as tc(8) writes it: "100mbit"
     hosts: int
     workers_per_host: int
+    processes_per_host: int  # a divisor of workers_per_host
 
     def cluster(self) -> dict[str, Any]:
         """A cluster file with nominal figures, which saves each run the seconds of measuring a slow link."""
