@@ -1,12 +1,11 @@
 """Plans and simulates a profile on a hypothetical cluster."""
 
-import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from .context import Context
-from .profiles import PASSES, Profile
+from .profiles import Profile
 
 GBIT = 1e9 / 8  # bytes
 Plan = dict[str, Any]  # as in plan.json
@@ -64,11 +63,6 @@ class Simulation:
         return [layer["name"] for layer in self.profile["layers"]]
 
     @property
-    def one_device_s(self) -> float:
-        """The passes of one microbatch through the whole model."""
-        return math.fsum(layer[key] for layer in self.profile["layers"] for key in PASSES)
-
-    @property
     def profile_file(self) -> Path:
         return self.context.write("profile.json", self.profile)
 
@@ -99,15 +93,3 @@ class Simulation:
         ]
         plan = {"stages": stages, "schedule": schedule, "microbatches": microbatches}
         return self.step_s(plan, self.samples * microbatches)
-
-    def data_parallel_s(self, rule: str = "bsp", shard: str = "none", **options: object) -> float:
-        """A step with one microbatch per device. Rule gradient-flow is bsp with overlapped all-reduces."""
-        stage = {"layers": self.layers, "ranks": list(range(self.cluster.devices))}
-        plan = {"stages": [stage], "rule": rule, "rule_options": options, "shard": shard}
-        return self.step_s(plan, self.samples * self.cluster.devices)
-
-    def all_reduce_step_s(self, collective: str, codec: str = "none", rule: str = "bsp") -> float:
-        """The same step with this collective and codec."""
-        plan = {"stages": [{"layers": self.layers, "ranks": list(range(self.cluster.devices))}], "rule": rule}
-        flags = [f"--collective={collective}", f"--codec={codec}"]
-        return self.step_s(plan, self.samples * self.cluster.devices, *flags)
