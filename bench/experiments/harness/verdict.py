@@ -36,4 +36,4 @@ class Criterion:
 
     def __str__(self) -> str:
         paper = "" if self.paper is None else f" (paper: {self.paper:.3g}x)"
-        return self.gain + paper + (f", with {self.condition}" if self.condition else "")
+        return self.gain + paper + (f"; condition: {self.condition}" if self.condition else "")
