@@ -35,7 +35,7 @@ Rounds = dict[str, list[dict[str, Any]]]
 
 def measure(job: TorchrunJob, steps: int) -> dict[str, Any]:
     """The slower process's time, and the larger one's memory."""
-    replies = job.ask(steps)
+    replies: list[dict[str, Any]] = job.ask(steps)
     return replies[0] | {key: max(reply[key] for reply in replies) for key in ("step_s", "peak_bytes")}
 
 

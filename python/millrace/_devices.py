@@ -32,7 +32,7 @@ def _moved(part: Any, device: torch.device) -> Any:
     if isinstance(part, Tensor):
         return part if part.is_meta or part.device == device else part.to(device)
     if isinstance(part, PackedSequence):  # its sizes stay on the host
-        return part.to(device)
+        return part.to(device)  # type: ignore[arg-type]
     if not isinstance(part, Mapping | list | tuple):
         return part
     before = list(part.values() if isinstance(part, Mapping) else part)

@@ -45,7 +45,7 @@ class _Block(nn.Module):
         query, key, value = self.project(x).unflatten(2, (-1, _HEAD_WIDTH)).transpose(1, 2).chunk(3, 1)
         attended = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
         x = x + self.mix(attended.transpose(1, 2).flatten(2))
-        return x.add(self.mlp(x))
+        return torch.add(x, self.mlp(x))
 
 
 def _transformer(

@@ -382,10 +382,10 @@ class Trainer:
         self, data: Any, size: int | None, collate_fn: Collate | None, training: bool = False
     ) -> Batches:
         train = self._run.settings.get("train", self._run.config.train)
-        order = (self._run.seed(), train.get("drop_last", False)) if training else (None, False)
+        seed, drop_last = (self._run.seed(), train.get("drop_last", False)) if training else (None, False)
         reading = Reading() if self._run.engine.in_call else self._reading  # callbacks run in process 0
         if not training and self._run.engine.launched and (whole := undistributed(data)) is not data:
             data = whole
             reading = dataclasses.replace(reading, mode="global") if reading.mode == "local" else reading
         default_size = train.get("batch") and max(1, train["batch"] // reading.shards)
-        return Batches(data, size, collate_fn, default_size, *order, reading)
+        return Batches(data, size, collate_fn, default_size, seed, drop_last, reading)

@@ -10,8 +10,8 @@ namespace millrace {
 namespace {
 
 template <class T>
-class SumTest : public testing::Test {};
-using Dtypes = testing::Types<float, double>;
+class SumTest : public ::testing::Test {};
+using Dtypes = ::testing::Types<float, double>;
 TYPED_TEST_SUITE(SumTest, Dtypes);
 
 constexpr int64_t kSizes[] = {0, 1, 7, 15, 16, 17, 1023, 4096, 10007};

@@ -133,7 +133,7 @@ TEST(Neighbours, TheLossOfAProcessWithoutGlooConnectionsEndsEveryWait) {
   for (const int rank : {0, 3}) {
     const auto comm = worlds[static_cast<std::size_t>(rank)]->communicator(rank);
     EXPECT_THAT([&] { comm->receive(4, {}, nullptr, nullptr); },
-                testing::ThrowsMessage<Error>(testing::HasSubstr("process 4 (rank 4)")));
+                ::testing::ThrowsMessage<Error>(::testing::HasSubstr("process 4 (rank 4)")));
   }
   close_all(worlds);
 }
