@@ -1,7 +1,8 @@
 #include "millrace/comm/counters.h"
 
 #include <filesystem>
-#include <iterator>
+#include <fstream>
+#include <string>
 #include <system_error>
 #include <utility>
 #include <vector>
@@ -26,9 +27,16 @@ constexpr std::array kCounterKeys = {"tensor_bytes_sent",
                                      "sockets"};
 static_assert(kCounterKeys.size() == kNumCounters + 2);
 
+// Without autograd's idle threads, which only the processes that converted the model have.
 int64_t count_process_threads() {
   std::error_code ignored;
-  return std::distance(std::filesystem::directory_iterator("/proc/self/task", ignored), {});
+  int64_t count = 0;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/task", ignored)) {
+    std::string name;
+    std::ifstream(entry.path() / "comm") >> name;
+    count += name.starts_with("pt_autograd") ? 0 : 1;
+  }
+  return count;
 }
 
 int64_t count_process_sockets() {
