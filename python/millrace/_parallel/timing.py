@@ -53,7 +53,11 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         return tracing.run_eagerly(module, given, own.objects, conversion.trace)
 
     def seconds(forward: Callable[[Invocation], Values]) -> float:
-        with state.isolated(module, conversion.records_gradients):
+        with (
+            state.isolated(module, conversion.records_gradients),  # turns multithreading on
+            # A GPU's autograd thread would wait for the workers' lock, which this thread holds.
+            torch.autograd.set_multithreading_enabled(False),
+        ):
             state.copy_buffers(module)
             given = [
                 tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in invocation.given
@@ -67,8 +71,6 @@ def _speedup(module: Module, invocation: Invocation) -> float:
 
     ours, theirs = [], []
     with (
-        # A GPU's autograd thread would wait for the workers' lock, which this thread holds.
-        torch.autograd.set_multithreading_enabled(False),
         converting(),
         checks.without_hooks(tensors.values()),
         state.patched(variant, "is_guessing", False),
