@@ -58,7 +58,11 @@ bool StreamChecker::precedes(const Clock& event, Stream stream) const {
 void StreamChecker::free(const History& history) {
   Clock uses;
   for (const Access& access : history.accesses) {
-    if (access.stream == history.owner || !history.recorded.contains(access.stream)) {
+    // The allocator waits for each recorded stream, and so for all that this stream waited for.
+    const bool is_awaited = std::ranges::any_of(history.recorded, [&](Stream stream) {
+      return stream != history.owner && covers(clocks_[stream], access.stream, access.number);
+    });
+    if (access.stream == history.owner || !is_awaited) {
       uses[access.stream] = access.number;
     }
   }
