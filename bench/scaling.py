@@ -28,7 +28,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 }
 SIMULATED_PLANS = {
     "auto": ["--planner=auto", "--schedule=1f1b", "--rule=bsp"],
-    "zero-3": ["--planner=data-parallel", "--shard=zero-3", "--recompute=layer"],
+    "zero-3": ["--planner=data-parallel", "--schedule=1f1b", "--shard=zero-3", "--recompute=layer"],
 }
 
 Counts = dict[str, list[float]]  # by column, then by process
