@@ -51,7 +51,7 @@ std::optional<at::Tensor> mask_for_fused_kernel(const AttentionCall& call) {
   if (!call.mask.defined()) {
     return std::nullopt;
   }
-  const at::Tensor mask = call.has_boolean_mask() ? call.mask : call.mask.type_as(call.query);
+  at::Tensor mask = call.has_boolean_mask() ? call.mask : call.mask.type_as(call.query);
   if (!call.is_causal) {
     return mask;
   }
