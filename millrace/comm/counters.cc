@@ -27,7 +27,7 @@ constexpr std::array kCounterKeys = {"tensor_bytes_sent",
                                      "sockets"};
 static_assert(kCounterKeys.size() == kNumCounters + 2);
 
-// Without autograd's idle threads, which only the processes that converted the model have.
+// Without autograd's idle threads, which PyTorch starts in only some of the processes.
 int64_t count_process_threads() {
   std::error_code ignored;
   int64_t count = 0;
