@@ -43,6 +43,7 @@ class Result(NamedTuple):
     checkpoint_bytes: int
     step_s: float
     stall_s: float
+    first_stall_s: float  # includes the allocation of the copy
     cost_s: float
 
 
@@ -70,7 +71,9 @@ def measure(program: Path, options: argparse.Namespace) -> Result:
         saved = range(interval - 1, steps - 1, interval)
         return statistics.median(ends_s[at + count] - ends_s[at] - count * step_s for at in saved)
 
-    return Result(size, step_s, delay_s(1), delay_s(interval))
+    return Result(
+        size, step_s, delay_s(1), ends_s[interval] - ends_s[interval - 1] - step_s, delay_s(interval)
+    )
 
 
 def main() -> None:
@@ -89,7 +92,7 @@ def main() -> None:
         print(
             f"{program}: {result.checkpoint_bytes / 1e9:.2f} GB, step {result.step_s:.3f} s, "
             f"stall {result.stall_s:.3f} s ({result.stall_s / results[0].stall_s:.2f}x), "
-            f"cost {result.cost_s:.3f} s"
+            f"first stall {result.first_stall_s:.3f} s, cost {result.cost_s:.3f} s"
         )
 
 

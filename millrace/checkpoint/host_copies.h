@@ -1,6 +1,7 @@
-// Host memory for the tensors of a checkpoint that is written in the background. It is one mapping
-// of huge pages, because page faults would take longer than the copying. A forked process, such as
-// a DataLoader's worker, does not inherit it. For one thread at a time.
+// Host memory for the tensors of checkpoints that are written in the background. Page faults take
+// several times as long as the copying, so it is one mapping of huge pages that serves one save
+// after another. A forked process, such as a DataLoader's worker, does not inherit it. For one
+// thread at a time.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -15,18 +16,23 @@ class HostCopies {
   // The capacity that a tensor of this size takes.
   static int64_t padded(int64_t bytes) { return (bytes + 63) / 64 * 64; }
 
-  explicit HostCopies(int64_t capacity_bytes);
-  ~HostCopies();
+  HostCopies() = default;
+  ~HostCopies() { release(); }
   HostCopies(const HostCopies&) = delete;
   HostCopies& operator=(const HostCopies&) = delete;
 
-  // False if the system has refused the memory.
-  bool is_allocated() const { return memory_ != nullptr; }
-  // A contiguous copy of a tensor on any device. It is valid while this object lives.
+  // Makes room for copies of this total size. False if the system refuses the memory.
+  bool reserve(int64_t bytes);
+  // A contiguous copy of a tensor on any device. reserve(), clear() and release() invalidate it.
   at::Tensor add(const at::Tensor& tensor);
+  // Keeps the pages, but lets the system take them if it runs short of memory.
+  void clear();
+  void release();
+
+  int64_t capacity_bytes() const { return static_cast<int64_t>(capacity_bytes_); }
 
  private:
-  std::size_t capacity_bytes_;
+  std::size_t capacity_bytes_ = 0;
   std::size_t used_bytes_ = 0;
   char* memory_ = nullptr;
 };

@@ -142,6 +142,33 @@ TEST_F(SessionSaveTest, ABackgroundSaveCommitsItsOwnStepWhileTrainingGoesOn) {
   }
 }
 
+TEST_F(SessionSaveTest, BackgroundSavesShareMemoryThatABlockingSaveReleases) {
+  in_processes(replicas(1), 1, [&](Session& session) {
+    const auto memory = std::make_shared<HostCopies>();
+    for (const int step : {0, 1, 2}) {
+      train(session, step);
+      SaveRequest sharing = request(step + 1, step < 2);
+      sharing.memory = memory;
+      SessionSave(session, model_, config_, sharing).finish(session.world());
+      expect_latest_holds(session, testing::state_of(session));
+      EXPECT_EQ(memory->capacity_bytes() > 0, step < 2);
+    }
+  });
+}
+
+TEST(StateCopies, TheirMemoryGrowsAndIsReused) {
+  HostCopies memory;
+  const at::Tensor large = at::randn({9'000'001});
+  ASSERT_TRUE(memory.reserve(64));
+  ASSERT_TRUE(memory.reserve(HostCopies::padded(4 * large.numel())));
+  const at::Tensor copy = memory.add(large);
+  EXPECT_TRUE(at::equal(copy, large));
+  memory.clear();
+  ASSERT_TRUE(memory.reserve(64));
+  EXPECT_EQ(memory.add(at::ones({3})).data_ptr(), copy.data_ptr());
+  EXPECT_FALSE(memory.reserve(int64_t{1} << 60));
+}
+
 TEST_F(SessionSaveTest, AllStreamIfOneProcessHasNoRoom) {
   in_processes(replicas(2), 2, [&](Session& session) {
     SessionSave save(session, model_, config_, request(0, session.world().leads()));

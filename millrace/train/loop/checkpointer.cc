@@ -98,9 +98,10 @@ void Checkpointer::write(const std::string& run_dir, SaveKind kind) {
   });
   request.dir = checkpoints_of(run_dir);
   request.manifest = manifest_with(recorded);
+  request.memory = copies_;
   if (kind == SaveKind::kPeriodic && allows_background()) {
     request.may_copy = [this](int64_t bytes) {
-      return should_copy_state(active_.run(), active_.world(), bytes);
+      return should_copy_state(active_.run(), active_.world(), bytes, copies_->capacity_bytes());
     };
   }
   auto saving = std::make_unique<SessionSave>(active_.session(), active_.run().model(),

@@ -71,6 +71,7 @@ class Checkpointer {
   std::string saved_in_;  // the checkpoint that holds the state at `saved_at_`
   std::optional<RunPosition> saved_at_;
   double saved_s_ = 0;  // when the timer was restarted
+  std::shared_ptr<HostCopies> copies_ = std::make_shared<HostCopies>();
   std::unique_ptr<SessionSave> pending_;
   bool reported_ = false;  // whether on_checkpoint was called for it
   std::string last_note_;

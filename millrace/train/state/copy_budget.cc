@@ -45,12 +45,12 @@ std::vector<int64_t> state_bytes_by_rank(const ResolvedRun& run) {
   return bytes;
 }
 
-double free_host_share_bytes(World& world) {
+double free_host_share_bytes(World& world, double kept_bytes) {
   std::vector<MemoryPool> pools = host_memory_pools(1);
   pools.push_back(available_memory_pool());
   std::vector<std::tuple<std::string, double, double>> own;
   for (const MemoryPool& pool : pools) {
-    own.emplace_back(pool.id, pool.bytes, pool.used_bytes);
+    own.emplace_back(pool.id, pool.bytes, std::max(0.0, pool.used_bytes - kept_bytes));
   }
   std::vector<std::vector<MemoryPool>> by_process;
   for (const auto& sent : all_gather(world, own, kPatienceS)) {
@@ -77,12 +77,12 @@ double unplanned_rank_bytes(const ResolvedRun& run, const World& world) {
 
 }  // namespace
 
-bool should_copy_state(const ResolvedRun& run, World& world, int64_t bytes) {
+bool should_copy_state(const ResolvedRun& run, World& world, int64_t bytes, int64_t kept_bytes) {
   const int64_t total_bytes = all_reduce(world, bytes, std::plus<>(), kPatienceS);
   if (!is_copy_wanted(run.config.train, total_bytes)) {
     return false;
   }
-  double free_bytes = free_host_share_bytes(world);
+  double free_bytes = free_host_share_bytes(world, static_cast<double>(kept_bytes));
   if (run.config.train.device == "cpu") {
     free_bytes = std::min(free_bytes, unplanned_rank_bytes(run, world));
   }

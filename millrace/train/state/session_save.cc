@@ -93,7 +93,8 @@ SessionSave::SessionSave(Session& session, const Model& model, const TrainConfig
                          SaveRequest request)
     : step_(request.manifest.step),
       recovers_(session.recovers()),
-      requires_finite_(config.on_nonfinite != "continue") {
+      requires_finite_(config.on_nonfinite != "continue"),
+      memory_(request.memory) {
   const TransientMemory transient;
   World& world = session.world();
   const std::vector<std::string> names = parameter_names(model);
@@ -203,6 +204,7 @@ void SessionSave::take_whole_state(World& world, std::vector<StatePiece> pieces,
 void SessionSave::choose_background(World& world, const std::vector<TensorEntry>& own,
                                     const SaveRequest& request) {
   if (!request.may_copy) {
+    memory_->release();
     return;
   }
   int64_t bytes = 0;
@@ -214,10 +216,10 @@ void SessionSave::choose_background(World& world, const std::vector<TensorEntry>
       bytes += HostCopies::padded(static_cast<int64_t>(tensor.nbytes()));
     }
   });
-  const bool fits = request.may_copy(bytes) && memory_.emplace(bytes).is_allocated();
+  const bool fits = request.may_copy(bytes) && memory_->reserve(bytes);
   in_background_ = !any_process(world, !fits, kPatienceS);
   if (!in_background_) {
-    memory_.reset();
+    memory_->release();
     return;
   }
   attempt([this] {
@@ -278,7 +280,7 @@ void SessionSave::run_in_background() {
     finish_files();
   });
   copies_.clear();
-  memory_.reset();
+  memory_->clear();
   if (!parts_) {
     attempt([this] { commit({receipt_}); });
     return;

@@ -9,6 +9,7 @@
 #include <atomic>
 #include <cstdint>
 #include <functional>
+#include <memory>
 #include <optional>
 #include <set>
 #include <string>
@@ -23,7 +24,7 @@
 
 namespace millrace {
 
-// Only process 0's values count, except for `may_copy` and the manifest's step.
+// Only process 0's values count, except for `may_copy`, `memory` and the manifest's step.
 struct SaveRequest {
   std::string dir;
   CheckpointManifest manifest;  // without tensors and aliases
@@ -32,6 +33,8 @@ struct SaveRequest {
   // Called by all processes at once, with the size of their copies. The save runs in the background
   // if it returns true in all. Unset: it does not.
   std::function<bool(int64_t bytes)> may_copy{};
+  // For the copies. Saves that follow each other should share it.
+  std::shared_ptr<HostCopies> memory = std::make_shared<HostCopies>();
 };
 
 class SessionSave {
@@ -92,7 +95,7 @@ class SessionSave {
 
   // Only the thread uses these while it runs.
   std::optional<SafetensorsWriter> own_part_;
-  std::optional<HostCopies> memory_;
+  const std::shared_ptr<HostCopies> memory_;
   std::vector<NamedTensor> copies_;
   StateDict user_tensors_;
   StateDict data_tensors_;
