@@ -100,6 +100,22 @@ TEST_F(TwoStreams, FreedMemoryIsReusedUnlessItsReaderIsRecorded) {
   EXPECT_THAT(produce(), HasSubstr("a freed tensor"));
 }
 
+TEST_F(TwoStreams, ARecordedStreamProtectsOnlyTheReadsThatItWaitedFor) {
+  const c10::Stream recorded = background_stream(device_);
+  ASSERT_EQ(produce(), "");
+  ASSERT_EQ(consume(), "");
+  run_on(recorded, [&] {
+    done_.wait();
+    record_on_stream(tensor_);
+  });
+  tensor_.reset();
+  ASSERT_EQ(produce(), "");
+  ASSERT_EQ(consume(), "");
+  run_on(recorded, [&] { record_on_stream(tensor_); });
+  tensor_.reset();
+  EXPECT_THAT(produce(), HasSubstr("a freed tensor"));
+}
+
 TEST_F(TwoStreams, NewMemoryBelongsToTheStreamThatAllocatedIt) {
   ASSERT_EQ(produce(), "");
   tensor_.reset();
