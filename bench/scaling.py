@@ -22,7 +22,8 @@ STEPS, REPLICA_BATCH, DEPTH, WIDTH = 8, 32, 8, 512
 TIMEOUT_S = 900
 
 LAYOUTS: dict[str, dict[str, Any]] = {
-    "data-parallel": {"plan": "data-parallel", "bucket_bytes": 6 << 20},  # one large, one small
+    # A bucket of six layers takes the backend's all-reduce. The rest is small enough for Millrace's ring.
+    "data-parallel": {"plan": "data-parallel", "bucket_bytes": 6 * (WIDTH + 1) * WIDTH * 4},
     "zero-3": {"plan": "data-parallel", "shard": "zero-3"},
     "two-stages": {"plan": "equal-layers", "stages": 2, "microbatches": 2, "shard": "zero-1"},
 }
