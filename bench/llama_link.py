@@ -20,14 +20,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from scaling import publish
 from speed.link import linked_namespaces
-from speed.link_systems import BATCHES, LAYOUTS, PEERS
+from speed.link_systems import BATCHES, COMPUTE_BOUND_LAYOUTS, LAYOUTS, PEERS
 from speed.processes import RunError
 from speed.timing import alternate
 from speed.torchrun import TorchrunJob
 
 # Each of Millrace's layouts is compared with the faster of these peers.
-RIVALS = {"data-parallel": ["ddp"], "zero-3": ["fsdp2"], "planned": PEERS}
+RIVALS = {
+    "data-parallel": ["ddp"],
+    "zero-3": ["fsdp2"],
+    "planned": PEERS,
+    "zero-3-recompute": ["fsdp2"],
+    "native": ["ddp"],
+}
+RESULTS = Path(__file__).parent / "speed/link_results.json"
 LOSS_TOLERANCE = 1e-4  # relative; the systems differ in the order of float32 sums
 
 Rounds = dict[str, list[dict[str, Any]]]
@@ -40,7 +48,7 @@ def measure(job: TorchrunJob, steps: int) -> dict[str, Any]:
 
 
 def compare(args: argparse.Namespace, regime: str, spaces: list[str], ports: Iterator[int]) -> Rounds:
-    layouts = [name for name in args.layouts if name != "planned" or regime == "link-bound"]
+    layouts = [name for name in args.layouts if name in COMPUTE_BOUND_LAYOUTS or regime == "link-bound"]
     peers = [peer for peer in PEERS if any(peer in RIVALS[name] for name in layouts)]
     with contextlib.ExitStack() as stack:
         jobs, losses = {}, {}
@@ -70,16 +78,23 @@ def rows(regime: str, rounds: Rounds) -> Iterator[str]:
         )
 
 
+def table(results: dict[str, Rounds]) -> str:
+    lines = ["| batch | Millrace / peer | step, s | speed | peak MB per process |", "| --- " * 5 + "|"]
+    lines += [row for regime, rounds in results.items() for row in rows(regime, rounds)]
+    return "".join(line + "\n" for line in lines)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rate", default="1gbit", help="as tc(8) writes it")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--steps", type=int, default=3, help="timed steps per round")
+    parser.add_argument("--steps", type=int, default=2, help="timed steps per round")
     parser.add_argument("--regimes", nargs="+", choices=BATCHES, default=list(BATCHES))
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
     parser.add_argument("--compile", action="store_true", help="apply torch.compile to the peers' blocks")
     parser.add_argument("--set", action="append", default=[], metavar="TABLE.KEY=VALUE", help="for Millrace")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write every round to this file")
+    parser.add_argument("--publish", action="store_true", help="replace the results in docs/scaling.md")
     args = parser.parse_args()
     if min(args.rounds, args.steps) < 1:
         parser.error("rounds and steps must be at least 1")
@@ -92,10 +107,12 @@ def main() -> None:
                 results[regime] = compare(args, regime, spaces, ports)
             except RunError as error:
                 sys.exit(str(error))
-            print("\n| batch | Millrace / peer | step, s | speed | peak MB per process |")
-            print("| --- " * 5 + "|", *rows(regime, results[regime]), "", sep="\n", flush=True)
+            print(table({regime: results[regime]}), flush=True)
             if args.json:
                 args.json.write_text(json.dumps(results, indent=1) + "\n")
+    if args.publish:
+        RESULTS.write_text(json.dumps(results, indent=1) + "\n")
+        publish("link", table(results))
 
 
 if __name__ == "__main__":

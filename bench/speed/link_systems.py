@@ -14,7 +14,10 @@ LAYOUTS: dict[str, list[str]] = {
     "data-parallel": ["parallel.plan=data-parallel"],
     "zero-3": ["parallel.plan=data-parallel", "parallel.shard=zero-3"],
     "planned": [],  # Trainer's default, which has a flush and rule bsp
+    "zero-3-recompute": ["parallel.plan=data-parallel", "parallel.shard=zero-3", "parallel.recompute=layer"],
+    "native": ["parallel.plan=data-parallel", "parallel.collective=native"],
 }
+COMPUTE_BOUND_LAYOUTS = ["data-parallel", "zero-3"]
 
 
 def link_llama(batch: int) -> Workload:

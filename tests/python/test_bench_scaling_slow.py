@@ -11,6 +11,7 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
+import llama_link  # noqa: E402
 import scaling  # noqa: E402
 
 
@@ -44,6 +45,7 @@ def test_process_0_is_typical_of_1024_simulated_ones(plan, tmp_path):
 
 def test_every_system_trains_the_same_llama_over_the_link(tmp_path):
     options = ["--regimes=link-bound", "--rounds=1", "--steps=1", f"--json={tmp_path}/rounds.json"]
+    options += ["--layouts", "data-parallel", "zero-3", "planned"]
     done = subprocess.run([sys.executable, BENCH / "llama_link.py", *options], timeout=1200, check=False)
     if done.returncode == 77:
         pytest.skip("cannot make network namespaces")
@@ -51,3 +53,7 @@ def test_every_system_trains_the_same_llama_over_the_link(tmp_path):
     rounds = json.loads((tmp_path / "rounds.json").read_text())["link-bound"]
     assert set(rounds) == {"ddp", "fsdp2", "data-parallel", "zero-3", "planned"}
     assert "shard zero-3" in rounds["zero-3"][0]["layout"]
+
+
+def test_the_manual_shows_the_committed_link_results():
+    assert llama_link.table(json.loads(llama_link.RESULTS.read_text())) in scaling.PAGE.read_text()
