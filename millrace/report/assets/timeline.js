@@ -359,6 +359,7 @@ function millraceTimeline(box, timeline, paints) {
 
   new ResizeObserver(redraw).observe(canvas);
   show(steady);
+  draw();  // a hidden tab gets no animation frames
   return {
     recolor() {
       hatch = null;
