@@ -19,7 +19,7 @@ constexpr int kRepeats = 5;
 // Work of a given length for one core, a product of small matrices at a time.
 class Work {
  public:
-  explicit Work(double seconds) {
+  explicit Work(double seconds) : limit_s_(10 * seconds) {
     constexpr int kTries = 20;
     run(kTries);  // caches warm up
     std::vector<double> seconds_each;
@@ -34,12 +34,14 @@ class Work {
  private:
   double run(int count) {
     const double start_s = monotonic_s();
-    for (int i = 0; i < count; ++i) {
+    for (int i = 0; i < count && monotonic_s() - start_s < limit_s_; ++i) {
       at::mm_out(product_, factor_, factor_);
     }
     return monotonic_s() - start_s;
   }
 
+  // On busy cores, each product's threads may wait for a time slice while the peer's timeout runs.
+  double limit_s_;
   at::Tensor factor_ = at::full({128, 128}, 0.01);
   at::Tensor product_ = at::ones({128, 128});
   int count_ = 1;
