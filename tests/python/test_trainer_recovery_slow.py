@@ -124,7 +124,9 @@ def test_a_script_that_torchrun_starts_again_resumes(start):
     assert "anybody can join" not in Path("log").read_text()
 
 
-def test_torchrun_adds_and_removes_a_host(start):
+def test_torchrun_adds_and_removes_a_host(start, monkeypatch):
+    # With a shared store, torchrun itself hangs when a host joins, whatever program it runs.
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     launcher = [*TORCHRUN, "--nnodes=1:2", "--rdzv-backend=c10d", "--rdzv-conf=last_call_timeout=5"]
     launcher += ["--rdzv-id=elastic", f"--rdzv-endpoint=127.0.0.1:{free_port()}"]
     arguments, secret = (launcher, "await_other_hosts", {"max_restarts": 3}), secrets.token_hex()
