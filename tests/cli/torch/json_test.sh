@@ -23,5 +23,5 @@ gives profile '^\{ *"artifact": "profile",.*\}$' profile run.toml -o profile.jso
 gives kernels '^\{ *"artifact": "kernels",.*"rows": \[.*"findings": \[.*\}$' profile run.toml --kernels
 [[ -s kernels.json ]] || complain "kernels: nothing written to kernels.json"
 gives doctor '^\{ *"machine": .*\}$' doctor
-[[ $(grep -c '^data .*: reads your own files$' err) == 3 ]] || complain "doctor: $(cat err)"
+[[ $(grep -cE '^data +(csv|image-folder): reads your own files$' err) == 2 ]] || complain "doctor: $(cat err)"
 finish "stdout is JSON"

@@ -1,6 +1,7 @@
 // Full-graph methods through the training loop, against one worker and against counted bytes.
 #include <ATen/ops/equal.h>
 #include <ATen/ops/tensor.h>
+#include <dlfcn.h>
 #include <fmt/format.h>
 #include <gmock/gmock.h>
 #include <malloc.h>
@@ -166,6 +167,10 @@ void expect_same_training(const GraphOutcome& found, const GraphOutcome& expecte
 
 // Allocated and not yet freed, by all threads.
 double heap_bytes_in_use() {
+  // The address sanitizer replaces malloc and keeps its own count.
+  if (void* count = ::dlsym(RTLD_DEFAULT, "__sanitizer_get_current_allocated_bytes")) {
+    return static_cast<double>(reinterpret_cast<std::size_t (*)()>(count)());
+  }
   const struct mallinfo2 heap = ::mallinfo2();
   return static_cast<double>(heap.uordblks + heap.hblkhd);
 }
