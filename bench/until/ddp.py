@@ -45,7 +45,9 @@ class Replica:
         inputs, targets = self.data["test.input"], self.data["test.target"]
         self.model.eval()
         with torch.no_grad():
-            for rows in torch.arange(dist.get_rank(), len(inputs), size).split(self.study.train["batch"]):
+            for rows in torch.split(
+                torch.arange(dist.get_rank(), len(inputs), size), self.study.train["batch"]
+            ):
                 logits, target = self.model(inputs[rows]), targets[rows]
                 sums[0] += loss(logits, target) * target.numel()
                 sums[1] += (logits.argmax(-1) == target).sum()
@@ -73,7 +75,7 @@ class Replica:
         )
         torch.manual_seed(seed)
         orders = [torch.randperm(len(self.data["train.input"])) for _ in range(study.train["epochs"])]
-        batches = [rows for order in orders for rows in order.split(batch) if len(rows) == batch]
+        batches = [rows for order in orders for rows in torch.split(order, batch) if len(rows) == batch]
         batches = batches[: study.train.get("max_steps")]
         torch.manual_seed(1000 * seed + dist.get_rank())  # for dropout
         points: list[dict[str, float]] = []

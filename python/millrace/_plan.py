@@ -2,10 +2,11 @@
 
 import html
 import json
+from collections.abc import Mapping
 from typing import Any
 
 
-def stage_replicas(plan: dict[str, Any]) -> list[int]:
+def stage_replicas(plan: Mapping[str, Any]) -> list[int]:
     """The replicas of each stage of a plan file. A tensor-parallel group is one replica."""
     degree = plan.get("split_parts", 1)
     return [len(stage["ranks"]) // stage.get("split_parts", degree) for stage in plan["stages"]]
