@@ -339,6 +339,7 @@ TEST(RunConfigTest, StagesReplicasAndWorkersMustFit) {
   EXPECT_EQ(read_parallel("workers = 5\nstages = 2\nreplicas = [1, 4]").parallel.replicas,
             (std::vector<int>{1, 4}));
   EXPECT_NO_THROW(read_parallel("workers = 5\nstages = 2\nreplicas = 2"));
+  EXPECT_NO_THROW(read_parallel("workers = 4\nstages = 4\nreplicas = 2\nchunks = 2"));
   expect_refused("workers = 2\nstages = 3", "", "parallel.stages", "3 stages need as many workers");
   expect_refused("workers = 5\nstages = 3\nreplicas = 2", "", "parallel.replicas",
                  "need 6 workers");

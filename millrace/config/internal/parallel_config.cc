@@ -66,7 +66,9 @@ void check_ranks(const ParallelConfig& config, const Reader& reader) {
     }
     return;
   }
-  if (config.stages && *config.stages > config.workers) {
+  // schedule_config() checks the layouts in which a rank holds several stages.
+  const bool has_chunks = config.chunks.value_or(1) > 1;
+  if (!has_chunks && config.stages && *config.stages > config.workers) {
     throw reader.error("stages", fmt::format("{} stages need as many workers, found workers = {}",
                                              *config.stages, config.workers));
   }
@@ -86,7 +88,7 @@ void check_ranks(const ParallelConfig& config, const Reader& reader) {
   if (config.replicas.size() == 1) {
     ranks *= config.stages.value_or(1);
   }
-  if (ranks > config.workers) {
+  if (!has_chunks && ranks > config.workers) {
     throw reader.error("replicas", fmt::format("the stages' replicas need {}, found workers = "
                                                "{}; lower replicas or raise workers",
                                                counted(ranks, "worker"), config.workers));
