@@ -120,6 +120,27 @@ TEST(KernelRecorder, CountsWhatAProductAndAConvolutionTake) {
   EXPECT_EQ(convolved, 2.0 * (2 * 5 * 6 * 6) * (3 * 3 * 3));
 }
 
+TEST(KernelRecorder, FlopsDoNotDependOnWhereTheThreadIsPreempted) {
+  const at::Tensor images = at::ones({2, 3, 8, 8});
+  const at::Tensor filters = at::ones({5, 3, 3, 3});
+  int readings = 1;
+  for (int pause_at = 0; pause_at < readings; ++pause_at) {
+    readings = 0;
+    KernelRecorder recorder([&] {
+      ++readings;
+      return readings + (readings > pause_at ? 1e6 : 0.0);
+    });
+    recorder.begin_step();
+    at::convolution(images, filters, {}, {1, 1}, {0, 0}, {1, 1}, false, {0, 0}, 1);
+    recorder.end_step();
+    double flops = 0;
+    for (const RecordedRow& one : recorder.rows()) {
+      flops += one.row.flops;
+    }
+    EXPECT_EQ(flops, 2.0 * (2 * 5 * 6 * 6) * (3 * 3 * 3)) << pause_at;
+  }
+}
+
 TEST(KernelRecorder, TellsTheGradientsOfAConvolutionApart) {
   KernelRecorder recorder;
   const at::Tensor images = at::ones({2, 3, 8, 8});

@@ -241,6 +241,11 @@ void KernelRecorder::leave_operator(const std::vector<c10::IValue>& outputs) {
     recorded_row.row.bytes =
         (views_only && !in_place) || only_makes_room(name) ? 0 : bytes_of(recorded_row.call);
   }
+  if (recorded_row.row.flops > 0) {
+    for (const Frame& outer : frames_) {
+      rows_[outer.row].delegates_flops |= outer.row != frame.row;
+    }
+  }
   const bool outer_pointwise = !frames_.empty() && frames_.back().in_pointwise;
   if (!outer_pointwise && ((!views_only || in_place) || is_pointwise(name))) {
     note_chain(frame, is_pointwise(name), seconds, outputs);
@@ -287,9 +292,12 @@ std::vector<RecordedRow> KernelRecorder::rows() const {
   std::vector<RecordedRow> result = rows_;
   const auto steps = static_cast<double>(std::max<int64_t>(1, steps_));
   for (RecordedRow& one : result) {
-    // What mostly calls others does none of it itself. Counted by calls, since one that is put off
-    // by the machine may last longer than all others together.
-    if (2 * static_cast<double>(one.own_calls) < one.row.calls) {
+    // FLOPs belong to the innermost operator that has any. Another operator is a wrapper if most of
+    // its calls spend their time in nested ones; a sum of times would depend on one preemption.
+    const bool is_wrapper = one.row.flops > 0
+                                ? one.delegates_flops
+                                : 2 * static_cast<double>(one.own_calls) < one.row.calls;
+    if (is_wrapper) {
       one.row.flops = 0;
       one.row.bytes = 0;
     }

@@ -27,6 +27,7 @@ struct RecordedRow {
   OperatorCall call;  // of an operator: the first call
   int64_t own_calls =
       0;  // that spent most of their time themselves, not in others that they called
+  bool delegates_flops = false;  // an operator that it calls counts the same FLOPs
 };
 
 class KernelRecorder {
