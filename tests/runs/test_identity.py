@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from PIL import Image
-from runs import TWO_STAGES, events, finish, start, start_hosts, train, weights
+from runs import TWO_STAGES, events, finish, latest, start, start_hosts, train, weights
 
 TEXT = """
 [model]
@@ -53,6 +53,20 @@ def write_images(folder, rows=None):
 def evaluate(run, cwd="."):
     output = finish(start("eval", run, "--json", cwd=cwd))  # with the text of standard error
     return json.JSONDecoder().raw_decode(output, output.index("{"))[0]
+
+
+def test_a_run_that_omits_the_top_k_ratio_keeps_the_default_of_its_release():
+    top_k = [*TWO_STAGES, "parallel.microbatches=1", "parallel.boundary_codec=top-k"]
+    train(*top_k, "--run-dir", "new")
+    shutil.copytree("new", "old")
+    file = latest("old") / "manifest.json"
+    manifest = json.loads(file.read_text())
+    del manifest["identity"]["values"]["parallel.boundary_ratio"]
+    file.write_text(json.dumps(manifest))
+    for run, ratio in (("new", 4), ("old", 100)):
+        assert "boundary_ratio" not in train(*top_k, "train.epochs=2", "--resume", run)
+        assert f"boundary_ratio = {ratio}\n" in Path(run, "config.toml").read_text()
+    assert weights("old") != weights("new")
 
 
 def test_model_options_and_data_must_stay_and_other_changes_are_listed():

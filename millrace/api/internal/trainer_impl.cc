@@ -252,6 +252,10 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
                                  "and the same number of workers"));
   }
   config.train.init_weights.clear();
+  if (!config.parallel.boundary_ratio &&
+      config.parallel.boundary_codec == config_.parallel.boundary_codec) {
+    config.parallel.boundary_ratio = run().config.parallel.boundary_ratio;  // may be a checkpoint's
+  }
   loop().replace_run([&] {
     if (control_.has_external_model()) {
       membership_.continue_alone();
