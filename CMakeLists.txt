@@ -73,7 +73,7 @@ millrace_folder(train TORCH DEPS device kernels tune collective schedule rule si
 millrace_folder(call TORCH DEPS schedule model comm runtime train)
 millrace_folder(verify TORCH DEPS device collective schedule rule model data optim comm runtime profiler checkpoint train)
 millrace_folder(bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
-millrace_folder(api TORCH DEPS device schedule replay report config launch model data optim collective comm checkpoint train)
+millrace_folder(api TORCH DEPS device schedule replay report config launch model data optim comm checkpoint train)
 
 include(MillracePrograms)
 include(MillraceAsanLibrary)

@@ -24,6 +24,7 @@
 #include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/init_weights.h"
 #include "millrace/train/state/checkpoint_model.h"
+#include "millrace/train/state/earlier_defaults.h"
 #include "millrace/train/state/identity.h"
 
 namespace millrace {

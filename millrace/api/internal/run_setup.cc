@@ -8,12 +8,12 @@
 #include "millrace/api/internal/table_advice.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/resume.h"
-#include "millrace/collective/top_k.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/model_memory.h"
+#include "millrace/train/state/earlier_defaults.h"
 #include "millrace/train/state/identity.h"
 #include "millrace/train/step_rule.h"
 
@@ -84,28 +84,6 @@ int64_t model_memory_of(const RunSetup& setup, const std::optional<ResumePoint>&
   return point ? recorded_model_memory(point->manifest.identity).value_or(available) : available;
 }
 
-constexpr const char* kBoundaryRatioKey = "parallel.boundary_ratio";
-constexpr int64_t kEarlierTopKRatio = 100;  // a default that its release did not record
-
-// States a sparsifier's default ratio, so that the run records it. A run that was trained under the
-// earlier default keeps that.
-void settle_boundary_ratio(const std::optional<ResumePoint>& point, ParallelConfig& config) {
-  if (config.boundary_ratio || !config.boundary_codec.ends_with("top-k")) {
-    return;
-  }
-  config.boundary_ratio = kDefaultTopKRatio;
-  if (!point) {
-    return;
-  }
-  const auto& saved = point->manifest.identity.values;
-  const auto codec = saved.find("parallel.boundary_codec");
-  const auto ratio = saved.find(kBoundaryRatioKey);
-  if (codec != saved.end() && codec->second == config.boundary_codec &&
-      (ratio == saved.end() || ratio->second == std::to_string(kEarlierTopKRatio))) {
-    config.boundary_ratio = kEarlierTopKRatio;
-  }
-}
-
 void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
   const Workload& workload = *setup.workload;
   CheckpointManifest compared = point.manifest;
@@ -151,7 +129,7 @@ PreparedRun set_up_run(RunSetup setup) {
   if (point) {
     inherit_data_options(point->manifest, setup.config);
   }
-  settle_boundary_ratio(point, setup.config.parallel);
+  set_codec_defaults(point ? &point->manifest : nullptr, setup.config.parallel);
   const int64_t model_memory = model_memory_of(setup, point);
   if (setup.workload == nullptr) {
     setup.workload = std::make_shared<Workload>(load_sized_workload(setup.config, model_memory));
@@ -166,9 +144,8 @@ PreparedRun set_up_run(RunSetup setup) {
     broadcast_initial_weights(*world, workload.model);
   }
   RunIdentity identity = run_identity(setup.config, workload);
-  if (point && !point->manifest.identity.values.contains(kBoundaryRatioKey) &&
-      setup.config.parallel.boundary_ratio == kEarlierTopKRatio) {
-    identity.values.erase(kBoundaryRatioKey);  // nothing has changed, so the stored plan holds
+  if (point) {
+    omit_inherited_defaults(point->manifest, identity);
   }
   if (world != nullptr) {
     check_same_identity(*world, identity);

@@ -10,7 +10,6 @@
 #include <fstream>
 #include <map>
 #include <optional>
-#include <tuple>
 
 #include "millrace/base/file.h"
 #include "millrace/base/host_name.h"
@@ -31,18 +30,6 @@ using IdentityValues = std::map<std::string, std::string>;
 
 constexpr int64_t kDigestSamples = 16;
 constexpr int64_t kDigestBlockBytes = 1 << 16;
-
-std::string setting_text(const Value& value) {
-  if (value.kind == Value::Kind::kString) {
-    return value.string;
-  }
-  if (value.kind == Value::Kind::kFloat) {
-    return fmt::format("{}", value.number);  // 1.0 reads as the integer does
-  }
-  constexpr std::size_t kLongest = 80;
-  const std::string text = to_json(value, -1);
-  return text.size() <= kLongest ? text : "digest " + digest_of(text);
-}
 
 // `options`: "depth=8 width=256".
 void add_defaults(const std::string& table, const std::string& options, IdentityValues& values) {
@@ -251,23 +238,16 @@ void check_same_identity(World& world, const RunIdentity& identity) {
   }
 }
 
-void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config) {
-  const bool version_1 = checkpoint.version == 1;
-  const bool undescribed = !checkpoint.identity.values.contains(kPreprocessingKey);
-  for (const auto& [dataset, key, value, was_default] :
-       {std::tuple("image-folder", "split", Value::of("row"), version_1),
-        std::tuple("fashion-mnist", "classes", Value::of(10), version_1),
-        std::tuple("image-folder", "missing", Value::list(), undescribed),
-        std::tuple("graph", "detect", Value::of(false), undescribed),
-        std::tuple("csv", "detect", Value::of(false), undescribed),
-        std::tuple("csv", "header", Value::of(true), undescribed)}) {
-    const auto saved = checkpoint.identity.values.find(fmt::format("data.{}", key));
-    const bool had_it = was_default || (saved != checkpoint.identity.values.end() &&
-                                        saved->second == setting_text(value));
-    if (had_it && config.data.name == dataset && config.data.options.find(key) == nullptr) {
-      config.data.options.set(key, value);
-    }
+std::string setting_text(const Value& value) {
+  if (value.kind == Value::Kind::kString) {
+    return value.string;
   }
+  if (value.kind == Value::Kind::kFloat) {
+    return fmt::format("{}", value.number);  // 1.0 reads as the integer does
+  }
+  constexpr std::size_t kLongest = 80;
+  const std::string text = to_json(value, -1);
+  return text.size() <= kLongest ? text : "digest " + digest_of(text);
 }
 
 }  // namespace millrace

@@ -17,9 +17,8 @@ RunIdentity run_identity(const RunConfig& config, const Workload& workload);
 // Collective. Throws Error(kInvalidArgument), naming a host and what differs there.
 void check_same_identity(World& world, const RunIdentity& identity);
 
-// A checkpoint of an earlier release, and any that continues from one, was trained under other
-// defaults of [data]. Sets those, unless `config` has its own.
-void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config);
+// A setting's value as an identity records it.
+std::string setting_text(const Value& value);
 
 // Eight hexadecimal digits.
 std::string digest_of(const std::string& text);

@@ -1,0 +1,66 @@
+#include "millrace/train/state/earlier_defaults.h"
+
+#include <fmt/format.h>
+
+#include <string>
+#include <tuple>
+
+#include "millrace/checkpoint/checkpoint.h"
+#include "millrace/collective/top_k.h"
+#include "millrace/train/state/identity.h"
+
+namespace millrace {
+namespace {
+
+constexpr const char* kBoundaryRatioKey = "parallel.boundary_ratio";
+constexpr int64_t kEarlierTopKRatio = 100;
+
+bool records_value(const RunIdentity& identity, const std::string& key, const std::string& value) {
+  const auto found = identity.values.find(key);
+  return found != identity.values.end() && found->second == value;
+}
+
+bool records_earlier_ratio(const RunIdentity& identity) {
+  return records_value(identity, kBoundaryRatioKey, std::to_string(kEarlierTopKRatio));
+}
+
+}  // namespace
+
+void inherit_data_options(const CheckpointManifest& checkpoint, RunConfig& config) {
+  const bool version_1 = checkpoint.version == 1;
+  const bool undescribed = !checkpoint.identity.values.contains(kPreprocessingKey);
+  for (const auto& [dataset, key, value, was_default] :
+       {std::tuple("image-folder", "split", Value::of("row"), version_1),
+        std::tuple("fashion-mnist", "classes", Value::of(10), version_1),
+        std::tuple("image-folder", "missing", Value::list(), undescribed),
+        std::tuple("graph", "detect", Value::of(false), undescribed),
+        std::tuple("csv", "detect", Value::of(false), undescribed),
+        std::tuple("csv", "header", Value::of(true), undescribed)}) {
+    const bool had_it =
+        was_default ||
+        records_value(checkpoint.identity, fmt::format("data.{}", key), setting_text(value));
+    if (had_it && config.data.name == dataset && config.data.options.find(key) == nullptr) {
+      config.data.options.set(key, value);
+    }
+  }
+}
+
+void set_codec_defaults(const CheckpointManifest* checkpoint, ParallelConfig& config) {
+  if (config.boundary_ratio || !config.boundary_codec.ends_with("top-k")) {
+    return;
+  }
+  const bool inherits =
+      checkpoint != nullptr &&
+      records_value(checkpoint->identity, "parallel.boundary_codec", config.boundary_codec) &&
+      (!checkpoint->identity.values.contains(kBoundaryRatioKey) ||
+       records_earlier_ratio(checkpoint->identity));
+  config.boundary_ratio = inherits ? kEarlierTopKRatio : kDefaultTopKRatio;
+}
+
+void omit_inherited_defaults(const CheckpointManifest& checkpoint, RunIdentity& identity) {
+  if (!checkpoint.identity.values.contains(kBoundaryRatioKey) && records_earlier_ratio(identity)) {
+    identity.values.erase(kBoundaryRatioKey);
+  }
+}
+
+}  // namespace millrace
