@@ -92,6 +92,11 @@ bool uses_buckets(std::string_view rule, int64_t bucket_bytes) {
   return rule == "bsp" && bucket_bytes > 0;
 }
 
+bool updates_by_bucket(std::string_view rule, const Value& options, int64_t bucket_bytes) {
+  const Value* messages = options.find("messages");
+  return uses_buckets(rule, bucket_bytes) || (messages != nullptr && messages->string != "none");
+}
+
 RuleTraits planned_traits(const RuleEntry& rule, int64_t bucket_bytes) {
   RuleTraits traits = rule.traits;
   traits.overlaps = traits.overlaps || uses_buckets(rule.name, bucket_bytes);

@@ -28,6 +28,10 @@ std::unique_ptr<Rule> bucketed_rule(MessagePlan messages);
 // Whether a plan's bucket_bytes changes what this rule does.
 bool uses_buckets(std::string_view rule, int64_t bucket_bytes);
 
+// Whether the optimizer may update a bucket while later ones are on the link: under a plan's
+// bucket_bytes, and under a MessagePlan in the rule's options.
+bool updates_by_bucket(std::string_view rule, const Value& options, int64_t bucket_bytes);
+
 // The traits and an object of `rule` under a plan with this bucket_bytes.
 RuleTraits planned_traits(const RuleEntry& rule, int64_t bucket_bytes);
 std::unique_ptr<Rule> planned_rule(const RuleEntry& rule, const RuleConfig& config,

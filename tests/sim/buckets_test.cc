@@ -45,6 +45,16 @@ TEST(SimulatedBuckets, AnUpdateOverlapsNoReductionThatNeedsTheWholeCore) {
   EXPECT_NEAR(bucketed_step_s(100, 1, 1, 1), 3 + 1 + 1, 1e-9);
 }
 
+TEST(SimulatedBuckets, OnlyTheLastPartsUpdateFollowsAPartitionedMessage) {
+  const LoweredSchedule lowered = testing::flat(2);
+  const Cluster cluster = testing::network(2, 50, 0);
+  SimulationInput input{.lowered = lowered, .costs = {testing::unit_cost(1)}, .cluster = cluster};
+  input.rule = "gradient-flow";
+  input.rule_options.set("messages", Value::of("400/4"));
+  input.fuses_updates = true;
+  EXPECT_NEAR(simulate(input).step_s, 3 + 8 + 0.25, 1e-9);
+}
+
 // Four ranks and four microbatches. On every stage F takes 1 s, B 2 s and the all-reduce 1 s.
 double chunked_step_s(const char* name, int64_t bucket_bytes) {
   const LoweredSchedule lowered = lower(make_schedule(name, {4, 4}), 1);

@@ -8,6 +8,7 @@
 #include "millrace/base/error.h"
 #include "millrace/model/device.h"
 #include "millrace/optim/clip.h"
+#include "millrace/rule/buckets.h"
 #include "millrace/runtime/update/early_update.h"
 #include "millrace/runtime/update/nonfinite.h"
 
@@ -189,7 +190,10 @@ class ReplicatedUpdate final : public UpdateBase {
         // An emulated device has no per-layer timing to overlap with.
         overlaps_(exchange_.traits().overlaps && !context.setup().device),
         // Stages that had to agree before their reductions could not overlap these.
-        updates_early_(overlaps_ && context.setup().rule == "bsp" && may_fuse() &&
+        updates_early_(overlaps_ &&
+                       updates_by_bucket(context.setup().rule, context.setup().rule_options,
+                                         context.setup().buckets.bytes) &&
+                       may_fuse() &&
                        (!context.segment().atomic || context.setup().stage_replicas.size() == 1)),
         checks_own_(!exchange_.traits().sums_gradients ||
                     (updates_early_ && context.segment().atomic)),

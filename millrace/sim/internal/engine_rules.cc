@@ -77,7 +77,8 @@ StagePorts::UpdateFusion Engine::fusion_of(const std::vector<int>& ranks,
   if (shares_update(ranks)) {
     return {.sums_in_update = input_.fuses_updates};
   }
-  if (!input_.fuses_updates || input_.own_rule || !uses_buckets(input_.rule, input_.bucket_bytes)) {
+  if (!input_.fuses_updates || input_.own_rule ||
+      !updates_by_bucket(input_.rule, input_.rule_options, input_.bucket_bytes)) {
     return {};
   }
   const auto bytes = static_cast<double>(cost.parameter_bytes);
