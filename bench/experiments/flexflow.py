@@ -1,10 +1,16 @@
 """FlexFlow: a searched strategy against data parallelism, and the cost model against real runs."""
 
+import json
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import combinations
-from statistics import mean
+from pathlib import Path
+from statistics import mean, median
 
+from speed.processes import Processes
 from speed.program import Tables
+from speed.timing import Length, Training, alternate
 
 from .harness import Context, Criterion, Experiment, Outcome
 
@@ -22,7 +28,9 @@ SPLITS: dict[str, dict[str, object]] = {
     "first": {"ranks": [0]},
     "second": {"ranks": [1]},
 }
-STRATEGIES = [  # a split for each block
+Timing = tuple[float, list[float]]  # seconds per step: predicted, and measured in each turn
+Strategy = tuple[str, str, str]  # a split for each block
+STRATEGIES: list[Strategy] = [
     ("samples", "samples", "channels"),
     ("first", "second", "first"),
     ("whole", "whole", "whole"),
@@ -36,7 +44,7 @@ STRATEGIES = [  # a split for each block
 ]
 
 
-def predicted_and_measured_s(context: Context, strategy: tuple[str, ...]) -> tuple[float, float]:
+def endless_run(strategy: Strategy, folder: Path) -> Tables:
     splits = [
         {"layer": layer, **SPLITS[name]}
         for block, name in zip(BLOCKS, strategy, strict=True)
@@ -47,17 +55,41 @@ def predicted_and_measured_s(context: Context, strategy: tuple[str, ...]) -> tup
         "split_parts": 2,
         "layer_splits": splits,
     }
-    settings = {"parallel.plan": context.write("plan.json", plan), "parallel.split": "tensor"}
-    training = context.train(LENET, context.timed_steps(16) | settings)
-    return training.read("prediction.json")["step_s"], training.step_s
+    (folder / "plan.json").write_text(json.dumps(plan))
+    return LENET | {
+        "data": {"name": "synthetic", "samples": 1 << 20},
+        "parallel": LENET["parallel"] | {"plan": str(folder / "plan.json"), "split": "tensor"},
+    }
 
 
-def cost_model_accuracy(context: Context) -> str:
-    strategies = context.size(full=STRATEGIES, short=STRATEGIES[:2])
-    pairs = [predicted_and_measured_s(context, strategy) for strategy in strategies]
+def time_strategies(context: Context, strategies: Sequence[Strategy]) -> list[Timing]:
+    """The runs share one profile. They take turns of a few steps, because a machine's speed drifts."""
+    millrace = context.millrace
+    predicted, turns = [], {}
+    with ExitStack() as stack:
+        for strategy in strategies:
+            folder = context.scratch / "-".join(strategy)
+            folder.mkdir()
+            jobs = millrace.jobs(endless_run(strategy, folder), folder)
+            processes = stack.enter_context(Processes(jobs, millrace.log, millrace.timeout_s))
+            turns[folder.name] = partial(Training(processes, batch=1).measure, Length(seconds=0))
+            turns[folder.name]()  # warms it up, and pauses it
+            predicted.append(json.loads((folder / "run/prediction.json").read_text())["step_s"])
+        rounds = alternate(turns, context.size(full=24, short=1))
+    measured = [[1 / turn.samples_per_s for turn in own] for own in rounds.values()]
+    return list(zip(predicted, measured, strict=True))
+
+
+def quickest_quarter(seconds: Sequence[float]) -> float:
+    """The profiler's statistic, which leaves out the times when other programs slowed a core."""
+    return mean(sorted(seconds)[: max(1, len(seconds) // 4)])
+
+
+def accuracy_of(timings: Sequence[Timing], statistic: Callable[[Sequence[float]], float]) -> str:
+    pairs = [(predicted, statistic(turns)) for predicted, turns in timings]
     tau = mean(1.0 if (a[0] - b[0]) * (a[1] - b[1]) > 0 else -1.0 for a, b in combinations(pairs, 2))
     error = max(abs(predicted / measured - 1) for predicted, measured in pairs)
-    return f"{len(pairs)} strategies on two threads predicted within {error:.0%}, Kendall's tau {tau:.2f}"
+    return f"within {error:.0%}, Kendall's tau {tau:.2f}"
 
 
 def run(context: Context) -> Outcome:
@@ -67,8 +99,11 @@ def run(context: Context) -> Outcome:
         partial(train, context.timed_steps(12) | {"parallel.plan": "data-parallel"}),
     )
     workers = sum(len(stage["ranks"]) for stage in runs.ours[-1].read("plan.json")["stages"])
+    timings = time_strategies(context, context.size(full=STRATEGIES, short=STRATEGIES[:2]))
     return Outcome(
-        figure=f"{runs.speedup()} the throughput of data parallelism; {cost_model_accuracy(context)}",
+        figure=f"{runs.speedup()} the throughput of data parallelism; {len(timings)} strategies on two "
+        f"threads predicted {accuracy_of(timings, quickest_quarter)}, in the quickest quarter of their steps "
+        f"(median step: {accuracy_of(timings, median)})",
         setting=f"LeNet, batch 128, momentum 0.9, 2 hosts at 1 Gbit/s, of which the plan uses {workers}",
         gains=runs.ratios(),
     )
@@ -82,4 +117,5 @@ EXPERIMENT = Experiment(
     criterion=Criterion("throughput over data parallelism", paper=3.8),
     differences="Ours is one small network. The paper's figure is its best case.",
     run=run,
+    chosen_after="the cost model's terms for copies and repeated work, and timing the quickest quarter",
 )
