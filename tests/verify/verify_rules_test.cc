@@ -137,6 +137,7 @@ TEST(VerifyRules, AtOtherOptions) {
       {"diloco", {{"tau", Value::of(3)}, {"outer_lr", Value::of(0.4)}}},
       {"pipe-sgd", {{"width", Value::of(1)}}},
       {"pipe-sgd", {{"width", Value::of(4)}}},
+      {"pipe-sgd", {{"width", Value::of(3)}, {"warmup", Value::of(2)}}},
       {"powersgd", {{"rank", Value::of(1)}, {"warmup", Value::of(2)}}},
       {"powersgd", {{"rank", Value::of(3)}}},
       {"gradient-flow", {{"threshold_kib", Value::of(0)}}},

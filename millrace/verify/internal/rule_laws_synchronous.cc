@@ -192,7 +192,7 @@ void check_pipe_sgd(const StageRun& run, Judge& judge) {
   };
   for (int64_t step = 0; step < run.num_steps(); ++step) {
     under_way.push_back({sum_of_gradients(run, step), run.all(step), step});
-    if (under_way.size() == width) {
+    if (under_way.size() == width || step < run.options.integer("warmup")) {
       apply(step);
     }
     judge.expect_all_after(step, weights);
