@@ -1,18 +1,48 @@
 """AutoTVM: training with tuned kernel schedules, against the library's kernels and the untuned ones."""
 
 import json
+from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
+from statistics import median
+from tempfile import mkdtemp
 
-from speed.timing import alternate
+from speed.processes import Processes
+from speed.timing import Length, Training
 
-from .harness import Context, Criterion, Experiment, Outcome, Paired, Tables
+from .harness import Context, Criterion, Experiment, Outcome, Tables, times
+
+TURN = Length(seconds=0.08)
+
+
+def endless(tables: Tables, plan: Path, kernels: str = "auto") -> Tables:
+    train = {"kernels": kernels, "epochs": 1_000_000, "eval_every_epochs": 0, "checkpoint_every_epochs": 0}
+    return tables | {"parallel": tables["parallel"] | {"plan": str(plan)}, "train": tables["train"] | train}
+
+
+def tuned_over(context: Context, runs: Mapping[str, Tables]) -> dict[str, float]:
+    """The runs take short turns, because the machine's speed drifts by more than tuning gains."""
+    with ExitStack() as stack:
+        turns = {}
+        for name, tables in runs.items():
+            jobs = context.millrace.jobs(tables, Path(mkdtemp(dir=context.scratch)))
+            processes = stack.enter_context(Processes(jobs, context.millrace.log, context.millrace.timeout_s))
+            turns[name] = partial(Training(processes, tables["train"]["batch"]).measure, TURN)
+            turns[name]()  # warms the run up, and pauses it
+        # A fixed order, so that no run has two turns in a row and finds the caches warm.
+        cycles = [
+            {name: turn().samples_per_s for name, turn in turns.items()}
+            for _ in range(context.size(full=20, short=1))
+        ]
+    return {name: median(cycle["tuned"] / cycle[name] for cycle in cycles) for name in runs}
 
 
 def run(context: Context) -> Outcome:
-    trials, steps = context.size(full=(48, 60), short=(16, 4))
+    trials = context.size(full=48, short=16)
     tables: Tables = {
         "model": {"name": "mlp", "depth": 1} if context.short else {"name": "lenet"},
-        "data": {"name": "synthetic", "samples": 24 * steps, "test_samples": 24},
+        "data": {"name": "synthetic", "samples": 24_000, "test_samples": 24},
         "parallel": {"workers": 1, "threads": 1},
         "train": {"batch": 24},
     }
@@ -23,23 +53,20 @@ def run(context: Context) -> Outcome:
     plan = json.loads(tuned.read_text())
     plan.pop("kernels", None)  # a plan file without schedules runs the defaults
     untuned = context.write("untuned.json", plan)
-    train = partial(context.train, tables)
-    runs = alternate(
-        {
-            "tuned": partial(train, {"parallel.plan": tuned}),
-            "untuned": partial(train, {"parallel.plan": untuned}),
-            "libtorch": partial(train, {"parallel.plan": untuned, "train.kernels": "libtorch"}),
-        },
-        context.rounds,
-    )
-    library, default = (Paired(runs["tuned"], runs[name]) for name in ("libtorch", "untuned"))
+    runs = {
+        "untuned": endless(tables, untuned),
+        "tuned": endless(tables, tuned),
+        "libtorch": endless(tables, untuned, "libtorch"),
+    }
+    rounds = [tuned_over(context, runs) for _ in range(context.rounds)]
+    library, default = ([each[name] for each in rounds] for name in ("libtorch", "untuned"))
     improved = sum(task["used"] for task in tasks)
     return Outcome(
-        figure=f"{library.speedup()} the throughput of libtorch's kernels, and {default.speedup()} that of "
-        f"Millrace's untuned ones; {improved} of {len(tasks)} tasks improved",
+        figure=f"{times(library)} the throughput of libtorch's kernels, and {times(default)} that of "
+        f"Millrace's untuned ones; {improved} of {len(tasks)} tasks use a tuned schedule",
         setting=f"training {tables['model']['name']}, {trials} trials per task, one thread, no momentum",
-        gains=library.ratios(),
-        condition_met=improved > 0 and min(default.ratios()) > 1,
+        gains=library,
+        condition_met=improved > 0 and min(default) > 1,
     )
 
 
