@@ -1,23 +1,25 @@
-"""DiLoCo: an outer step every few updates, against an all-reduce at every update."""
+"""DiLoCo: the published time to a loss against DDP, and the accuracy of a longer run."""
+
+from until.baseline import DDP
+from until.published import gains, published_links
 
 from .harness import Context, Criterion, Experiment, Outcome, Settings, times
 from .harness.accuracy import ADAM, Study
-from .harness.data_parallel import OVERLAPPED, Testbed
 
-LINK_RATIO = 5
 TAU = 20
 DILOCO: Settings = {"parallel.rule": "diloco", "rule.tau": TAU}
 
 
 def run(context: Context) -> Outcome:
-    testbed = Testbed.of(context, LINK_RATIO, hosts=2, steps=TAU)
-    steps = testbed.paired(DILOCO, OVERLAPPED)
+    fast, slow = (gains(link, "DiLoCo", DDP) for link in published_links("distilgpt2"))
     study = Study.of(context, ADAM)
     accuracies = study.accuracies({"diloco": DILOCO, "bsp": {}})
     return Outcome(
-        figure=f"{times(steps.gains())} the throughput of overlapped bsp; accuracy: {accuracies}",
-        setting=f"tau {TAU}, outer momentum 0.9, {testbed}; tuned MLP, Adam, {study.steps} steps",
-        gains=steps.gains(),
+        figure=f"distilgpt2's target loss {times(slow)} as fast as DDP, {times(fast)} at 10 Gbit/s; "
+        f"an MLP's accuracy: {accuracies}",
+        setting="[distilgpt2](time-to-accuracy.md), 2 hosts at 100 Mbit/s, AdamW, tau 4, outer momentum 0.9; "
+        f"tuned MLP, Adam, tau {TAU}, {study.steps} steps",
+        gains=slow,
         condition_met=accuracies.within(1, "diloco", "bsp"),
     )
 
@@ -27,8 +29,9 @@ EXPERIMENT = Experiment(
     claim="on 8 workers, the perplexity of synchronous training on C4 with 500 times less communication",
     kind="real",
     pytorch="yes",
-    criterion=Criterion("throughput over overlapped bsp", paper=None, condition="accuracy within 1 point"),
-    differences="The paper trains language models with tau 500. Our runs are too short for that.",
+    criterion=Criterion("speed to the loss over DDP", paper=None, condition="accuracy within 1 point"),
+    differences="The paper has tau 500. Our timed runs have at most 24 steps.",
     run=run,
     confirmed=False,
+    chosen_after="the target loss",
 )
