@@ -243,10 +243,8 @@ const std::vector<PolicyEntry>& policies() {
        true,
        annotate_vertical_sync,
        {{"aggregate_every", kDefaultAggregationInterval}}},
-      {"extrapolate", "double_buffer, on weights that are extrapolated by one update", false, true,
-       true, annotate_double_buffer},
-      {"stash_extrapolate", "stash, on weights that are extrapolated by the stage's staleness",
-       false, false, true, annotate_stash},
+      {"extrapolate", "stash, on weights that are extrapolated by the stage's staleness", false,
+       false, true, annotate_stash},
   };
   return entries;
 }
@@ -288,8 +286,10 @@ int64_t aggregation_interval(const MethodOptions& options) {
   return static_cast<int64_t>(steps);
 }
 
+// One d for all microbatches needs one buffer per version. The fresher ones then look ahead, as in
+// Nesterov's method. A GPT under Adam learns more slowly with their own or their mean staleness.
 int64_t extrapolated_updates(const LoweredSchedule& lowered, int stage) {
-  if (lowered.policy != "extrapolate" && lowered.policy != "stash_extrapolate") {
+  if (lowered.policy != "extrapolate") {
     return 0;
   }
   int64_t staleness = 0;

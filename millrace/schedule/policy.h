@@ -35,9 +35,9 @@ namespace millrace {
 //         2110.02781), weight aggregation.
 // vertical_aggregate: reads as vertical_sync, and aggregates the last S versions on every stage.
 //         Same source.
-// extrapolate, stash_extrapolate: annotated as double_buffer and as stash. In place of version v,
-//         passes read W(v) + d (W(v) - W(v-1)), where d is the stage's staleness: an estimate of
-//         the weights to which their gradient will be applied.
+// extrapolate: annotated as stash. In place of version v, passes read W(v) + d (W(v) - W(v-1)),
+//         where d is the stage's largest staleness: an estimate of the weights to which the stalest
+//         gradient will be applied.
 struct PolicyEntry {
   std::string name;
   std::string text;
@@ -65,7 +65,7 @@ int aggregated_versions(const std::string& policy, int num_stages, int stage);
 // number of at least 1.
 int64_t aggregation_interval(const MethodOptions& options);
 
-// The d of an extrapolating policy: the most updates that the stage makes between the version that
+// The d of policy extrapolate: the most updates that the stage makes between the version that
 // a forward reads and the one that its gradient is applied to. 0 under other policies.
 int64_t extrapolated_updates(const LoweredSchedule& lowered, int stage);
 

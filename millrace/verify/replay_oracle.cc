@@ -156,15 +156,14 @@ void ReplayOracle::watch(const Schedule& schedule, const std::string& policy) {
   for (Part& part : parts_) {
     for (auto& [m, seen] : part.seen) {
       const int64_t b = minibatch(m);
-      if (policy == "double_buffer" || policy == "extrapolate") {
+      if (policy == "double_buffer") {
         seen.forward = seen.backward = std::max<int64_t>(0, b - 1);
       } else if (policy == "vertical_sync" || policy == "vertical_aggregate") {
         seen.forward = seen.backward = entered.at(b);
       } else if (policy == "vertical_newest") {
         seen.forward = entered.at(b);
         seen.backward = std::max<int64_t>(0, b + 1 - lag);
-      }
-      if (policy == "extrapolate" || policy == "stash_extrapolate") {
+      } else if (policy == "extrapolate") {
         part.extrapolated = std::max(part.extrapolated, m / part.round - seen.forward);
       }
     }

@@ -145,8 +145,8 @@ TEST(Policy, ExtrapolatesByTheStalenessOfEachStage) {
     return std::vector<int64_t>{extrapolated_updates(lowered, 0), extrapolated_updates(lowered, 1),
                                 extrapolated_updates(lowered, 2)};
   };
-  EXPECT_EQ(updates("pipedream", 1, "stash_extrapolate"), (std::vector<int64_t>{2, 1, 0}));
-  EXPECT_EQ(updates("pipedream-2bw", 4, "extrapolate"), (std::vector<int64_t>{1, 1, 1}));
+  EXPECT_EQ(updates("pipedream", 1, "extrapolate"), (std::vector<int64_t>{2, 1, 0}));
+  EXPECT_EQ(updates("pipedream-2bw", 4, "extrapolate"), (std::vector<int64_t>{1, 1, 0}));
   EXPECT_EQ(updates("pipedream-2bw", 4, "double_buffer"), (std::vector<int64_t>{0, 0, 0}));
 }
 

@@ -387,7 +387,7 @@ class Rehearsal {
     if (lowered_.policy == "vertical_sync" || lowered_.policy == "vertical_aggregate") {
       return in(entered_on_, m);
     }
-    if (lowered_.policy == "double_buffer" || lowered_.policy == "extrapolate") {
+    if (lowered_.policy == "double_buffer") {
       return std::max<int64_t>(0, update_of(state, m) - 1);
     }
     if (lowered_.policy == "vertical_newest") {
@@ -404,7 +404,7 @@ class Rehearsal {
       return std::max<int64_t>(0, update_of(state, m) + 1 - lag);
     }
     if (!forward && (lowered_.policy == "stash" || lowered_.policy == "blend" ||
-                     lowered_.policy == "aggregate" || lowered_.policy == "stash_extrapolate")) {
+                     lowered_.policy == "aggregate" || lowered_.policy == "extrapolate")) {
       return in(state.read, m);
     }
     return state.newest;

@@ -66,7 +66,7 @@ class IntegerStages : public ActionHandler {
     }
     const std::string& policy = lowered_.policy;
     EXPECT_LE(action.version, stage.newest);
-    if (policy == "double_buffer" || policy == "extrapolate") {
+    if (policy == "double_buffer") {
       EXPECT_LE(stage.newest - action.version, 1) << "needs a third buffer";
     } else if (!policy.starts_with("vertical_")) {
       EXPECT_EQ(action.version == kNone ? stage.newest : action.version, stage.newest);

@@ -101,12 +101,15 @@ TEST(SimulatedMemory, PipedreamKeepsAVersionForEachMinibatchInFlight) {
 
 TEST(SimulatedMemory, ExtrapolationAddsOneCopyToEachStaleStage) {
   const Cluster cluster = free_cluster(2);
-  const LoweredSchedule lowered = lower(make_schedule("pipedream", {2, 1}, "stash_extrapolate"), 8);
   std::vector<StageCost> costs(2);
   costs[0].parameter_bytes = costs[1].parameter_bytes = 100;
-  const Simulation simulation = simulate({lowered, costs, cluster, "bsp", 8});
-  EXPECT_EQ(simulation.ranks[0].memory.weight_bytes, 300);
-  EXPECT_EQ(simulation.ranks[1].memory.weight_bytes, 100);
+  for (const Schedule& schedule : {make_schedule("pipedream", {2, 1}, "extrapolate"),
+                                   make_schedule("pipedream-2bw", {2, 4}, "extrapolate")}) {
+    const LoweredSchedule lowered = lower(schedule, 8);
+    const Simulation simulation = simulate({lowered, costs, cluster, "bsp", 8});
+    EXPECT_EQ(simulation.ranks[0].memory.weight_bytes, 300) << schedule.name;
+    EXPECT_EQ(simulation.ranks[1].memory.weight_bytes, 100) << schedule.name;
+  }
 }
 
 TEST(SimulatedMemory, AggregationKeepsTheVersionsThatItAverages) {

@@ -92,9 +92,9 @@ TEST(VerifyTied, AgreesBitForBitWithoutAFlush) {
     std::vector<int> replicas;
   };
   const std::vector<Layout> layouts = {
-      {"pipedream", "stash", {1, 1, 1}},          {"pipedream", "stash", {1, 2}},
-      {"pipedream", "stash_extrapolate", {2, 1}}, {"pipedream-2bw", "extrapolate", {2, 2}},
-      {"pipedream-2bw", "stash", {1, 1}},         {"i-timeprest", "blend", {1, 1}}};
+      {"pipedream", "stash", {1, 1, 1}},    {"pipedream", "stash", {1, 2}},
+      {"pipedream", "extrapolate", {2, 1}}, {"pipedream-2bw", "extrapolate", {2, 2}},
+      {"pipedream-2bw", "stash", {1, 1}},   {"i-timeprest", "blend", {1, 1}}};
   for (const Layout& layout : layouts) {
     SCOPED_TRACE(fmt::format("{} with {}", layout.schedule, layout.policy));
     RunConfig config = tied_gpt(layout.schedule, layout.replicas);

@@ -83,7 +83,8 @@ ActionList TiedRelay::passes_of(int rank, int stage, ActionKind kind) const {
   return passes;
 }
 
-// No message serves two steps, because a segment may end between them.
+// A weight is sent once per version, from the second step on. No gradient waits for another step,
+// because a segment may end before it.
 std::vector<TiedRelay::Route> TiedRelay::find_routes(int owner_stage, int copy_stage) const {
   const LoweredSchedule& lowered = context_.segment().schedule->lowered;
   std::vector<Route> routes(
@@ -93,7 +94,14 @@ std::vector<TiedRelay::Route> TiedRelay::find_routes(int owner_stage, int copy_s
       routes.at(pass.first) = {.owner_rank = rank, .version = pass.version};
     }
   }
-  const auto share_messages = [&](const Action& a, const Action& b) {
+  const auto share_weight = [&](const Action& a, const Action& b) {
+    const Route& earlier = routes.at(a.first);
+    const Route& later = routes.at(b.first);
+    const int64_t step = context_.step_of(a.first);
+    return step > 0 && step <= context_.step_of(b.first) &&
+           earlier.owner_rank == later.owner_rank && earlier.version == later.version;
+  };
+  const auto share_gradient = [&](const Action& a, const Action& b) {
     return context_.step_of(a.first) == context_.step_of(b.first) &&
            routes.at(a.first).owner_rank == routes.at(b.first).owner_rank;
   };
@@ -102,14 +110,13 @@ std::vector<TiedRelay::Route> TiedRelay::find_routes(int owner_stage, int copy_s
     for (std::size_t i = 0; i < forwards.size(); ++i) {
       Route& route = routes.at(forwards[i].first);
       route.copy_rank = rank;
-      const bool has_weight = i > 0 && share_messages(forwards[i - 1], forwards[i]) &&
-                              routes.at(forwards[i - 1].first).version == route.version;
+      const bool has_weight = i > 0 && share_weight(forwards[i - 1], forwards[i]);
       route.sends_weight = !has_weight && context_.step_of(forwards[i].first) > 0;
     }
     const ActionList backwards = passes_of(rank, copy_stage, ActionKind::kBackward);
     for (std::size_t i = 0; i < backwards.size(); ++i) {
       routes.at(backwards[i].first).returns_gradient =
-          i + 1 == backwards.size() || !share_messages(backwards[i], backwards[i + 1]);
+          i + 1 == backwards.size() || !share_gradient(backwards[i], backwards[i + 1]);
     }
   }
   return routes;

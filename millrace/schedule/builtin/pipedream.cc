@@ -45,8 +45,7 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
 }
 
 std::vector<std::string> policies() {
-  return {"stash",     "vertical_sync",      "latest",
-          "aggregate", "vertical_aggregate", "stash_extrapolate"};
+  return {"stash", "vertical_sync", "latest", "aggregate", "vertical_aggregate", "extrapolate"};
 }
 
 // The steady period is one forward and one backward on every rank: nobody waits.
