@@ -100,6 +100,37 @@ TEST(LinkCodecs, AdaTopKCompressesEachLinkByItsTime) {
               ElementsAre(40'000, 400'000, 40'000));
 }
 
+// FusionLLM's smallest published gain is 1.45x.
+TEST(LinkCodecs, OpFenceBeatsShuffledStagesAndAdaTopKAddsToIt) {
+  const Profile profile = four_wide_layers();
+  const Cluster sites = levels_of_two({125e6, 2.5e6});
+  const Plan fenced = make_plan("fusion-llm", {.profile = profile,
+                                               .cluster = sites,
+                                               .workers = 4,
+                                               .stages = 4,
+                                               .replicas = {},
+                                               .schedule = "gpipe",
+                                               .rule = "bsp",
+                                               .microbatches = 4,
+                                               .splits = false});
+  ASSERT_EQ(fenced.num_stages(), 4);
+  int crossings = 0;
+  for (std::size_t s = 1; s < 4; ++s) {
+    crossings += fenced.stages[s - 1].ranks[0] / 2 == fenced.stages[s].ranks[0] / 2 ? 0 : 1;
+  }
+  EXPECT_EQ(crossings, 1);
+
+  Plan shuffled = fenced;
+  shuffled.stages[1].ranks.swap(shuffled.stages[2].ranks);
+  const auto step_s = [&](const Plan& plan, const BoundaryCodec& codec) {
+    return simulate_plan(plan, profile, sites, 4 * kBoundarySamples, {.boundary_codec = codec})
+        .step_s;
+  };
+  const double fenced_s = step_s(fenced, {});
+  EXPECT_GE(step_s(shuffled, {}) / fenced_s, 1.45);
+  EXPECT_GE(fenced_s / step_s(fenced, {.name = "ada-top-k", .ratio = 100}), 1.3);
+}
+
 TEST(LinkCodecs, OneStageHasNone) {
   EXPECT_TRUE(simulate_compressed({0}, levels_of_two({kHundredMegabit}), {.name = "top-k"})
                   .link_codecs.empty());
