@@ -6,6 +6,7 @@ from statistics import fmean
 from speed.timing import alternate
 
 from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Tables, Training
+from .harness.accuracy import Study
 
 EPOCHS = 12
 GPT: Tables = {
@@ -23,7 +24,6 @@ GPT: Tables = {
         "epochs": EPOCHS,
         "batch": 32,
         "optimizer": "adam",
-        "lr": 0.002,
         "lr_schedule": "cosine",
         "warmup_steps": 30,
         "eval_every_epochs": 0,
@@ -31,28 +31,23 @@ GPT: Tables = {
     },
 }
 SCHEDULES = {"flush": "gpipe", "extrapolate": "pipedream-2bw", "double_buffer": "pipedream-2bw"}  # by policy
+LAYOUT: Settings = {"parallel.workers": 2, "parallel.stages": 2, "parallel.microbatches": 2}
 
 
-def train_policies(
-    context: Context, config: str | Tables, settings: Settings, rounds: int
-) -> dict[str, list[Training]]:
-    """Each round has its own seed."""
+def train_policies(context: Context, config: str, settings: Settings) -> dict[str, list[Training]]:
+    """Each policy has its own tuned learning rate, and each round its own seed."""
+    limit = {"train.max_steps": 4, "train.warmup_steps": 0} if context.short else {}
+    common = {**LAYOUT, **settings, **limit}
+    tuned = Study(context, config, common, steps=0).tuned(
+        {policy: {"parallel.schedule": name, "parallel.policy": policy} for policy, name in SCHEDULES.items()}
+    )
     seeds = dict.fromkeys(SCHEDULES, 0)
 
     def train(policy: str) -> Training:
         seeds[policy] += 1
-        own = {
-            "parallel.workers": 2,
-            "parallel.stages": 2,
-            "parallel.microbatches": 2,
-            "parallel.schedule": SCHEDULES[policy],
-            "parallel.policy": policy,
-            "train.seed": seeds[policy],
-        }
-        limit = {"train.max_steps": 4, "train.warmup_steps": 0} if context.short else {}
-        return context.train(config, {**settings, **own, **limit})
+        return context.train(config, {**common, **tuned[policy], "train.seed": seeds[policy]})
 
-    return alternate({policy: partial(train, policy) for policy in SCHEDULES}, rounds)
+    return alternate({policy: partial(train, policy) for policy in SCHEDULES}, context.rounds)
 
 
 def accuracies(runs: dict[str, list[Training]]) -> str:
@@ -60,14 +55,14 @@ def accuracies(runs: dict[str, list[Training]]) -> str:
 
 
 def run(context: Context) -> Outcome:
-    gpt = train_policies(context, GPT, {}, context.rounds)
-    mlp = train_policies(context, "examples/pipeline.toml", {"model.width": 128}, context.rounds)
+    gpt = train_policies(context, str(context.write("gpt.json", GPT)), {"train.lr": 0.004})
+    mlp = train_policies(context, "examples/pipeline.toml", {"model.width": 128, "train.lr": 0.004})
     pairs = [Paired(runs["extrapolate"], runs["flush"]) for runs in (gpt, mlp)]
     return Outcome(
         figure=f"with extrapolation, {pairs[0].speedup()} the throughput of gpipe. Accuracy of gpipe / "
         f"extrapolated / plain 2BW: GPT {accuracies(gpt)}, MLP {accuracies(mlp)}",
-        setting=f"2 stages, 2 microbatches, Adam (beta1 0.9), {context.rounds} seeds; tied GPT, "
-        f"{EPOCHS} epochs with warm-up and decay; MLP, one without",
+        setting=f"2 stages, 2 microbatches, Adam (beta1 0.9) at tuned rates, {context.rounds} seeds; "
+        f"tied GPT, {EPOCHS} epochs with warm-up and decay; MLP, one without",
         gains=pairs[0].ratios(),
         condition_met=all(pair.within(2) for pair in pairs),
     )
@@ -79,8 +74,8 @@ EXPERIMENT = Experiment(
     kind="real",
     pytorch="yes",
     criterion=Criterion("GPT's throughput over gpipe", paper=3.2, condition="accuracies within 2 points"),
-    differences="The paper has deeper pipelines; ours can gain at most 1.5x.",
-    chosen_after="extrapolation, which the paper lacks",
+    differences="The paper has deeper pipelines; removing our bubble gains about 1.5x.",
+    chosen_after="extrapolation, which the paper lacks, as the best of four rules",
     run=run,
     confirmed=False,
 )
