@@ -137,6 +137,28 @@ def _check_parallelize(device: torch.device, rows: slice = slice(None)) -> str:
     return f"a transformer differs from eager PyTorch by {differences[0]:.2g}"
 
 
+def _check_dropout(device: torch.device) -> str:
+    """The gradient of a recomputed layer must have the output's mask."""
+    width, keep = 256, 0.75
+    linear = nn.Linear(width, width)
+    model = nn.Sequential(linear, nn.Dropout(1 - keep)).to(device)
+    inputs = torch.eye(width).to(device)
+    scaled = linear(inputs).detach() / keep
+    layout = {"workers": 1, "microbatches": 2, "recompute": "layer"}
+    parallelize(model, parallel=layout, train={"fallback": "error"}, verbose=False)
+    output = model(inputs)
+    output.sum().backward()
+    release(model)
+    kept = output.ne(0).float()
+    for found, expected in ((output, scaled * kept), (linear.weight.grad, kept.T / keep)):
+        torch.testing.assert_close(found, expected, rtol=_TOLERANCE, atol=_TOLERANCE)
+    if abs((share := float(kept.mean())) - keep) > 0.02:  # over ten standard deviations
+        raise ArithmeticError(f"dropout keeps {share:.1%} of the elements, not {keep:.0%}")
+    if torch.equal(*kept.chunk(2)):
+        raise ArithmeticError("two microbatches have the same mask")
+    return f"dropout keeps {share:.1%} of the elements, and the same ones when recomputed"
+
+
 def _check_module_memory(device: torch.device) -> str:
     model, batch = _transformer(device)
     weight = max(model.parameters(), key=Tensor.numel)
@@ -196,6 +218,7 @@ def _check_speed(device: torch.device) -> str:
 _CHECKS: dict[str, Callable[[torch.device], str]] = {
     "converted": _check_trainer,
     "converted-processes": functools.partial(_check_trainer, processes=2),
+    "converted-dropout": _check_dropout,
     "parallelize": _check_parallelize,
     "parallelize-torchrun": _check_torchrun,
     "module-memory": _check_module_memory,

@@ -14,6 +14,7 @@ from torch.utils import _pytree as pytree
 from training import eager_loss, flat, sgd
 
 import millrace
+from millrace import _native, _self_test
 from millrace._convert import convert_training, eager_step
 
 SAMPLES, LENGTH, HEADS, BLOCKS, STEPS = 4, 64, 2, 2, 2
@@ -102,6 +103,8 @@ def measure(name):
     batches = [moved(make(SAMPLES, LENGTH if name in TRANSFORMERS else 12, 0), "cpu") for make in makers]
     expected, _ = train(case, batches, "cpu")
     found, steps = train(case, batches, mock_device.NAME)
+    if name in WITH_CPU_MASKS and "aten::_fused_dropout" in steps[0]:
+        found, _ = _native.call_exactly(lambda: train(case, batches, mock_device.NAME))
     return {
         "error": float((found - expected).abs().max()),
         "change": float((expected - flat(case.model)).abs().max()),
@@ -131,7 +134,7 @@ def convert_from(device):
     conversion = convert_training(model, batch, loss)
     assert all(old is new for old, new in zip(before, model.parameters(), strict=True))
     assert {each.device.type for each in model.state_dict().values()} == {device}
-    assert all(each.is_cpu for each in (*conversion.tensors.values(), *conversion.flatten(batch)))
+    assert all(each.is_cpu for each in conversion.tensors.values())
     assert not list(conversion.guards.changes())
     value, gradients = eager_step(model, batch, loss, conversion, seed=0, step=0, part_sizes=[6])
     tensors = [{name: t.tolist() for name, t in each.items()} for each in (conversion.tensors, gradients)]
@@ -149,10 +152,37 @@ def count_single_steps():
         return mock_device.take_counts()
 
 
+def train_with_dropout(steps, recompute="none", precision="full", **options):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 16), nn.Dropout(), nn.Linear(16, 16), nn.Dropout(), nn.Linear(16, 2))
+    batch = torch.randn(SAMPLES, 3), torch.randn(SAMPLES, 2)
+    options["parallel"] = {"workers": 1, "microbatches": 2, "recompute": recompute}
+    options["train"] = {"device": mock_device.NAME, "seed": 1, "precision": precision}
+    with millrace.Trainer(model, sgd(model), loss=F.mse_loss, verbose=False, **options) as trainer:
+        for _ in range(steps):
+            mock_device.take_counts()
+            trainer.step(batch)
+        counts = mock_device.take_counts()
+    assert counts["aten::_fused_dropout"] and not counts["aten::_philox_randint_"], counts
+    return flat(model).tolist()
+
+
+def repeat_dropout():
+    _self_test._check_dropout(torch.device(mock_device.NAME, 0))
+    train_with_dropout(2, precision="bf16")
+    train_with_dropout(2, run_dir="stopped")
+    resumed = train_with_dropout(2, run_dir="stopped", resume="auto")
+    return [resumed, *(train_with_dropout(4, recompute) for recompute in ("none", "layer", "stage"))]
+
+
 def measure_all():
     conversions = [convert_from(device) for device in (mock_device.NAME, "cpu")]
     models = {name: measure(name) for name in MODELS}
-    return models | {"conversions": conversions, "single_steps": count_single_steps()}
+    return models | {
+        "conversions": conversions,
+        "single_steps": count_single_steps(),
+        "dropout": repeat_dropout(),
+    }
 
 
 @pytest.fixture(scope="module")
@@ -199,8 +229,13 @@ def test_attention_gets_a_mask_only_for_a_padded_batch(measured, name):
 
 def test_each_dropout_draws_with_one_kernel(measured):
     for step in measured["gpt2"]["steps"]:
-        assert step["aten::_philox_randint_"] == 1 + 2 * BLOCKS
-        assert step["aten::native_dropout_backward"] == 2 * step["aten::_philox_randint_"]
+        assert step["aten::_fused_dropout"] == step["aten::native_dropout_backward"] == 1 + 2 * BLOCKS
+        assert "aten::_philox_randint_" not in step
+
+
+def test_resumed_and_recomputed_steps_draw_the_same_masks(measured):
+    resumed, *others = measured["dropout"]
+    assert others == [resumed] * 3
 
 
 def test_batch_norm_uses_the_operators_that_choose_cudnn(measured):

@@ -7,7 +7,9 @@ import sys
 import pytest
 
 
-@pytest.mark.parametrize("check", ["converted", "converted-processes", "parallelize", "parallelize-torchrun"])
+@pytest.mark.parametrize(
+    "check", ["converted", "converted-processes", "converted-dropout", "parallelize", "parallelize-torchrun"]
+)
 def test_it_passes(check):
     command = [sys.executable, "-m", "millrace", "doctor", "--self-test", "--device=cpu", "--json"]
     ran = subprocess.run([*command, f"--check={check}"], capture_output=True, text=True, timeout=1000)

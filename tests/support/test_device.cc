@@ -208,6 +208,9 @@ class MockHooks final : public at::PrivateUse1HooksInterface {
     static const at::Generator generator = at::detail::createCPUGenerator();
     return generator;
   }
+  at::Generator getNewGenerator(c10::DeviceIndex /*index*/) const override {
+    return at::detail::createCPUGenerator();
+  }
   bool isPinnedPtr(const void* data) const override {
     const std::lock_guard lock(state().mutex);
     return state().pinned.contains(data);
@@ -224,8 +227,10 @@ struct MockEvent {
   bool has_timing = false;
 };
 
+// As on CUDA, it ignores a storage that only borrows its memory, such as one from DLPack.
 void record_block(const c10::DataPtr& data, const c10::Stream& stream) {
-  if (ignored_calls != IgnoredDeviceCalls::Kind::kRecordOnStream) {
+  if (ignored_calls != IgnoredDeviceCalls::Kind::kRecordOnStream &&
+      data.get_deleter() == memory().raw_deleter()) {
     const std::lock_guard lock(state().mutex);
     locate(data.get()).first->history.recorded.insert(key_of(stream));
   }

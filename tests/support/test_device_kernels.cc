@@ -15,6 +15,7 @@
 #include <limits>
 #include <optional>
 #include <tuple>
+#include <utility>
 #include <vector>
 
 #include "tests/support/test_device.h"
@@ -157,6 +158,13 @@ ThreeTensors lstm_cell_backward(const MaybeTensor& of_hidden, const MaybeTensor&
   return {of_gates, dc.mul(ifgo[1]), has_bias ? of_gates.sum(0) : at::Tensor()};
 }
 
+// As on CUDA, it takes the probability of keeping, and the mask has bytes.
+std::tuple<at::Tensor, at::Tensor> dropout_on_host(const at::Tensor& self, double keep,
+                                                   std::optional<at::Generator> generator) {
+  const at::Tensor mask = at::empty(self.sizes()).uniform_(0, 1, std::move(generator)).lt(keep);
+  return {self.mul(mask).mul(1 / keep), mask.to(at::kByte)};
+}
+
 }  // namespace
 
 void register_fused_kernels() {
@@ -167,6 +175,7 @@ void register_fused_kernels() {
                              __LINE__);
   host.impl(kAttention, torch::CppFunction::makeFromBoxedFunction<&attention_on_host>());
   host.impl(kBackward, torch::CppFunction::makeFromBoxedFunction<&attention_backward_on_host>());
+  host.impl("_fused_dropout", &dropout_on_host);
   host.impl("_thnn_fused_lstm_cell", &lstm_cell);
   host.impl("_thnn_fused_lstm_cell_backward_impl", &lstm_cell_backward);
 

@@ -15,6 +15,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/model/float32_mode.h"
 #include "millrace/model/opaque.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/train/prepare.h"
@@ -50,7 +51,7 @@ struct DeviceRun {
 
 constexpr int64_t kSteps = 6;
 constexpr int64_t kScalarBytes = 8;
-constexpr int64_t kDropoutKeyBytes = 2 * 16;  // per sample, forward and backward
+constexpr int64_t kDropoutKeyBytes = 16;  // per sample
 
 int64_t num_parameter_tensors(const Model& model) {
   return std::ssize(Stage(model, 0, static_cast<int>(model.layers.size())).slots());
@@ -245,6 +246,7 @@ TEST(ComputeDevice, AUsersLayersAndLossRunOnTheHost) {
 }
 
 TEST(ComputeDevice, ImageLayersAgree) {
+  const ExactFloat32 exact;  // for the CPU's dropout masks
   Model model;
   model.name = "images";
   model.input = {{2, 8, 8}, at::kDouble};
@@ -284,6 +286,7 @@ TEST(ComputeDevice, ImageLayersAgree) {
 
 // Both models have dropout.
 TEST(ComputeDevice, TokenLayersAgree) {
+  const ExactFloat32 exact;
   std::string text;
   for (int i = 0; i < 60; ++i) {
     text += "the quick brown fox " + std::to_string(i * i);

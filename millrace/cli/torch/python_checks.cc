@@ -55,6 +55,7 @@ SelfTestCheck python_check(const char* name, int processes = 1, bool needs_devic
 std::vector<SelfTestCheck> python_checks() {
   return {python_check("converted"),
           python_check("converted-processes", 2),
+          python_check("converted-dropout"),
           python_check("parallelize"),
           python_check("parallelize-torchrun", 2),
           python_check("module-memory", 1, /*needs_device=*/true),

@@ -264,9 +264,9 @@ class GraphLayer::Program {
   void rewrite_for_device(const std::string& layer) {
     choose_layouts();
     internal::use_fused_attention(roles_);
+    internal::use_keyed_dropout(roles_);
     if (roles_.symbols.defined()) {
       masks_ = internal::take_batch_masks(roles_, layer);
-      internal::use_keyed_dropout(roles_);
       internal::use_taped_recurrence(roles_);
       overwritten_ = internal::update_buffers_in_place(roles_);
     }

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "millrace/kernels/philox.h"
+#include "millrace/model/gpu/keyed_dropout.h"
 #include "millrace/model/gpu/random_words.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/builtin_layer.h"
@@ -39,9 +40,10 @@ void drop_from_sample(const T* from, T* to, int64_t count, const RandomKey& key,
 }
 
 // The same elements fall for an input and for its gradient. A sample's draws begin with a block
-// of their own, so that they do not depend on which samples stand beside it.
-at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& key,
-                         int64_t first_place) {
+// of their own, so that they do not depend on which samples stand beside it. Returns the output
+// and, on a device, the mask.
+Tensors drop_elements(const at::Tensor& tensor, double p, const RandomKey& key,
+                      int64_t first_place) {
   const at::Tensor source = tensor.contiguous();
   const int64_t samples = source.size(0);
   const int64_t elements = samples == 0 ? 0 : source.numel() / samples;
@@ -52,8 +54,9 @@ at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& ke
     for (int64_t n = 0; n < samples; ++n) {
       rows.push_back({key, (first_place + n) * blocks});
     }
-    const at::Tensor kept = internal::RandomWords(rows, elements, source.device()).at_least(bound);
-    return at::native_dropout_backward(source, kept.view(source.sizes()), 1.0 / (1.0 - p));
+    const at::Tensor kept =
+        internal::RandomWords(rows, elements, source.device()).at_least(bound).view(source.sizes());
+    return {at::native_dropout_backward(source, kept, 1.0 / (1.0 - p)), kept};
   }
   at::Tensor out = at::empty_like(source);
   internal::with_float_type(source.scalar_type(), [&](auto zero) {
@@ -69,20 +72,32 @@ at::Tensor drop_elements(const at::Tensor& tensor, double p, const RandomKey& ke
       }
     });
   });
-  return out;
+  return {out, at::Tensor()};
 }
 
-Tensors dropout_kernel(const KernelCall& call) {
+Tensors dropout_with_mask_kernel(const KernelCall& call) {
   const LayerContext& context = call.context;
+  const at::Tensor& input = call.tensor(0);
   if (!context.training) {
-    return {call.tensor(0)};
+    return {input, at::Tensor()};
   }
-  return {drop_elements(call.tensor(0), call.arguments[1].toDouble(),
-                        context.draws(call.arguments[2].toStringRef()), context.first_place)};
+  const double p = call.arguments[1].toDouble();
+  const RandomKey key = context.draws(call.arguments[2].toStringRef());
+  if (!context.device().is_cpu() && internal::can_fuse_dropout(input, context)) {
+    return internal::fused_dropout(input.contiguous(), 1 - p,
+                                   key.with(static_cast<uint64_t>(context.first_place)));
+  }
+  return drop_elements(input, p, key, context.first_place);
 }
+
+Tensors dropout_kernel(const KernelCall& call) { return {dropout_with_mask_kernel(call).front()}; }
 
 const InternalOperator kDropoutOperator(
     "millrace::dropout(Tensor self, float p, str site) -> Tensor", &dropout_kernel);
+// Replaces it on a device; see use_keyed_dropout().
+const InternalOperator kDropoutWithMaskOperator(
+    "millrace::dropout_with_mask(Tensor self, float p, str site) -> (Tensor, Tensor)",
+    &dropout_with_mask_kernel);
 
 LayerGraphs dropout_graphs(const std::string& site, double p) {
   internal::LayerBuilder g;

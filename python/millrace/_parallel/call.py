@@ -115,6 +115,10 @@ class Call:
         if program.graphs.mixes_samples:  # batch normalization needs two, and the same ones when repeated
             earlier = len(self._normalized) if program.plan.normalizes_parts else 0
             used = min(used, earlier or max(1, samples // 2))
+        if self._parts and self._trace.draws and self._device.type != "cpu":  # its masks depend on the parts
+            if (filled := sum(map(bool, self._parts))) > used:
+                raise Error("its repetition would have fewer microbatches", code="unsupported")
+            used = filled
         parts = [samples // used + (index < samples % used) for index in range(used)]
         if used > 1 and program.graphs.skips_rows and self._device.type == "cpu":
             parts = program.loaded.native.balanced_sizes(self._tensors, self._inputs) or parts

@@ -7,6 +7,7 @@
 #include <gtest/gtest.h>
 
 #include <cmath>
+#include <map>
 #include <string>
 #include <utility>
 #include <vector>
@@ -17,6 +18,7 @@
 #include "millrace/model/graph/autocast.h"
 #include "millrace/model/graph/graph_layer.h"
 #include "millrace/model/graph/operators.h"
+#include "millrace/model/layers.h"
 #include "tests/support/test_device.h"
 #include "tests/support/test_device_kernels.h"
 
@@ -234,23 +236,74 @@ TEST(FusedOnADevice, RandomWordsAreTheHosts) {
   }
 }
 
-TEST(FusedOnADevice, DropoutHasTheCpusMaskInFewCalls) {
-  for (const int columns : {7, 1}) {  // of the mask
-    LayerGraphs graphs = graphs_with_symbols(1);
-    const GraphBuilder op(graphs, graphs.forward);
-    const GraphValue draws = op("millrace::uniform", {GraphList{8, columns}, 0, 2, graphs.key});
-    const GraphValue flags =
-        op("aten::_to_copy", {op("aten::lt.Scalar", {draws, 0.6}), static_cast<int>(at::kDouble)});
-    const GraphValue noise = op("aten::div.Scalar", {flags, 0.6});
-    graphs.forward.outputs.push_back(op("aten::mul.Tensor", {graphs.inputs[0], noise}));
-    graphs.input_gradient.outputs.push_back(GraphBuilder(graphs, graphs.input_gradient)(
-        "aten::mul.Tensor", {graphs.gradients[0], noise}));
-    mock::DeviceCounts counts = expect_cpu_results(*layer_running(graphs), {wave_of({8, 7}, 0.83)});
+constexpr double kKeptShare = 0.75;
+
+// Of 64 samples, with a mask of so many columns that is drawn in another shape.
+LayerPtr traced_dropout(int columns, double divisor = kKeptShare) {
+  LayerGraphs graphs = graphs_with_symbols(1);
+  const GraphBuilder op(graphs, graphs.forward);
+  const GraphValue draws = op("millrace::uniform", {GraphList{64, 1, columns}, 0, 2, graphs.key});
+  const GraphValue kept =
+      op("aten::lt.Scalar", {op("aten::reshape", {draws, GraphList{64, -1}}), kKeptShare});
+  const GraphValue noise = op(
+      "aten::div.Scalar", {op("aten::_to_copy", {kept, static_cast<int>(at::kDouble)}), divisor});
+  graphs.forward.outputs.push_back(op("aten::mul.Tensor", {graphs.inputs[0], noise}));
+  graphs.input_gradient.outputs.push_back(GraphBuilder(graphs, graphs.input_gradient)(
+      "aten::mul.Tensor", {graphs.gradients[0], noise}));
+  return layer_running(graphs);
+}
+
+// Ten standard deviations of the share of 64 x 70 elements are 0.065.
+void expect_one_dropout_kernel(const Layer& layer) {
+  const at::Tensor input = wave_of({64, 70}, 0.83).add(2);
+  mock::take_device_counts();
+  const Tensors found = both_passes_on(mock::test_device(), layer, {input});
+  const std::map<std::string, int64_t> expected = {
+      {"aten::_fused_dropout", 1},
+      {"aten::native_dropout_backward", 1},
+      {"aten::copy_", 3}};  // the input and the two results
+  EXPECT_EQ(mock::take_device_counts().calls, expected);
+  const at::Tensor kept = found[0].ne(0).to(at::kDouble);
+  EXPECT_NEAR(kept.mean().item<double>(), kKeptShare, 0.065);
+  const at::Tensor output = input.mul(kept).div(kKeptShare);
+  expect_all_within(found, {output, output.div(kKeptShare)}, 1e-12);
+}
+
+TEST(FusedOnADevice, DropoutIsOneKernelPerPass) {
+  expect_one_dropout_kernel(*traced_dropout(70));
+  expect_one_dropout_kernel(*dropout("drop", 1 - kKeptShare));
+}
+
+TEST(FusedOnADevice, DropoutDependsOnSeedStepSiteAndMicrobatchAlone) {
+  const at::Device device = mock::test_device();
+  const auto output = [&device](const LayerPtr& layer, const LayerContext& context) {
+    return both_passes_on(device, *layer, {wave_of({64, 7}, 0.83)}, context)[0];
+  };
+  at::Generator generator = at::globalContext().defaultGenerator(device);
+  for (const LayerPtr& layer : {traced_dropout(7), dropout("drop", 0.5)}) {
+    const at::Tensor first = output(layer, {});
+    generator.set_current_seed(generator.current_seed() + 1);
+    EXPECT_TRUE(output(layer, {}).equal(first));
+    EXPECT_FALSE(output(layer, {.seed = 1}).equal(first));
+    EXPECT_FALSE(output(layer, {.step = 1}).equal(first));
+    EXPECT_FALSE(output(layer, {.first_place = 64}).equal(first));
+  }
+  EXPECT_FALSE(output(dropout("one", 0.5), {}).equal(output(dropout("other", 0.5), {})));
+}
+
+TEST(FusedOnADevice, UnfusedDropoutHasTheCpusMask) {
+  const Tensors inputs = {wave_of({64, 7}, 0.83)};
+  expect_cpu_results(*traced_dropout(/*columns=*/1), inputs);
+  expect_cpu_results(*traced_dropout(7, /*divisor=*/0.5), inputs);
+  for (const LayerPtr& layer : {traced_dropout(7), dropout("drop", 0.5)}) {
+    IdlePeers peers;
+    expect_all_within(both_passes_on(mock::test_device(), *layer, inputs, {.peers = &peers}),
+                      both_passes_on(at::kCPU, *layer, inputs), 1e-12);
+    const ExactFloat32 exact;
+    mock::DeviceCounts counts = expect_cpu_results(*layer, inputs);
     EXPECT_EQ(counts.calls["aten::_philox_randint_"], 1);
-    EXPECT_EQ(counts.host_waits, 2);  // for the two results
-    if (columns > 1) {
-      EXPECT_LT(counts.operator_calls, 10);  // with the input's and the results' copies
-    }
+    EXPECT_EQ(counts.host_waits, 2);       // for the two results
+    EXPECT_LT(counts.operator_calls, 10);  // with the input's and the results' copies
   }
 }
 
