@@ -23,7 +23,7 @@ constexpr uint8_t kGatherMessage = kFirstProcessKind;
 constexpr std::size_t kMostErrorBytes = 1 << 16;
 
 uint32_t checksum_with_shape(const at::Tensor& tensor, uint32_t sum = 0) {
-  const at::Tensor dense = tensor.contiguous();
+  const at::Tensor dense = tensor.cpu().contiguous();
   if (dense.numel() > 0) {
     sum = crc32_of(dense.sizes().data(), dense.sizes().size() * sizeof(int64_t), sum);
     sum = crc32_of(dense.data_ptr(), dense.nbytes(), sum);

@@ -6,6 +6,10 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include <utility>
+
+#include "millrace/model/graph/signature.h"
+
 namespace millrace {
 
 namespace py = pybind11;
@@ -27,11 +31,19 @@ inline at::Tensor shared_tensor(py::handle tensor) {
   return result;
 }
 
+// A tensor with its own storage, which DLPack would hide. Needs the GIL.
+inline at::Tensor original_tensor(py::handle tensor) {
+  const py::object detached = tensor.attr("detach")();
+  auto* impl = static_cast<c10::TensorImpl*>(PyLong_AsVoidPtr(detached.attr("_cdata").ptr()));
+  return at::Tensor(
+      c10::intrusive_ptr<c10::TensorImpl, c10::UndefinedTensorImpl>::reclaim_copy(impl));
+}
+
 }  // namespace millrace
 
 // Tensors cross through DLPack, which shares their memory. The C++ tensor then has no Python
 // object, so worker threads can free it without the GIL. None stands for an undefined tensor.
-// An argument on a GPU is copied to the host, where the library expects batches and state.
+// An argument on a GPU is copied to the host, where the library expects state.
 template <>
 struct pybind11::detail::type_caster<at::Tensor> {
   PYBIND11_TYPE_CASTER(at::Tensor, const_name("torch.Tensor"));
@@ -54,5 +66,27 @@ struct pybind11::detail::type_caster<at::Tensor> {
     }
     const capsule shared(at::toDLPack(tensor), "dltensor");
     return module_::import("torch").attr("from_dlpack")(shared).release();
+  }
+};
+
+// A list of tensors in the manifest's order. Those on a GPU stay there. They keep their storages,
+// because record_on_stream() has no effect on borrowed memory.
+template <>
+struct pybind11::detail::type_caster<millrace::Batch> {
+  PYBIND11_TYPE_CASTER(millrace::Batch, const_name("list[torch.Tensor]"));
+
+  bool load(handle source, bool /*convert*/) {
+    const object tensor_class = module_::import("torch").attr("Tensor");
+    millrace::Tensors tensors;
+    for (const handle item : source) {
+      if (!isinstance(item, tensor_class)) {
+        return false;
+      }
+      tensors.push_back(item.attr("is_cpu").cast<bool>()
+                            ? millrace::shared_tensor(item)
+                            : millrace::original_tensor(item).variable_data());
+    }
+    value = millrace::batch_of(std::move(tensors));
+    return true;
   }
 };

@@ -25,14 +25,11 @@ namespace {
 // A manifest, and the inputs that get gradients.
 using CallGraphs = std::pair<std::string, std::vector<std::size_t>>;
 
-// A module's tensors with their own storages, which DLPack would hide. Needs the GIL.
+// Needs the GIL.
 StateDict originals(const py::dict& tensors) {
   StateDict result;
   for (const auto& [name, tensor] : tensors) {
-    const py::object detached = tensor.attr("detach")();
-    auto* impl = static_cast<c10::TensorImpl*>(PyLong_AsVoidPtr(detached.attr("_cdata").ptr()));
-    result[name.cast<std::string>()] = at::Tensor(
-        c10::intrusive_ptr<c10::TensorImpl, c10::UndefinedTensorImpl>::reclaim_copy(impl));
+    result[name.cast<std::string>()] = original_tensor(tensor);
   }
   return result;
 }
@@ -135,9 +132,9 @@ void bind_calls(py::module_& module) {
            });
   py::class_<Call>(module, "Call")
       .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
-                       const Tensors& inputs, const std::vector<int64_t>& sizes, uint64_t seed) {
-        return std::make_unique<Call>(std::move(program), read_only_views(tensors), inputs, sizes,
-                                      seed);
+                       const Batch& batch, const std::vector<int64_t>& sizes, uint64_t seed) {
+        return std::make_unique<Call>(std::move(program), read_only_views(tensors),
+                                      tensors_of(batch), sizes, seed);
       }));
   py::class_<Snapshot>(module, "Snapshot")
       .def(py::init(

@@ -138,9 +138,7 @@ void bind_model(py::module_& module) {
         return converted_model(parse_json(manifest, "the converted model"), tensors);
       }))
       .def("check",
-           [](const Model& model, const Tensors& inputs) {
-             model.converted->signature.check(batch_of(inputs));
-           })
+           [](const Model& model, const Batch& batch) { model.converted->signature.check(batch); })
       .def(
           "microbatch",
           [](const Model& model, const Tensors& inputs, int64_t first, int64_t count) {

@@ -56,12 +56,12 @@ class PythonShards final : public ShardReader {
     call<void>("follow", epoch, skipped, start);
   }
   std::optional<BatchShard> peek() override {
-    const auto item = call<std::optional<std::tuple<int64_t, Tensors, std::string>>>("peek");
+    const auto item = call<std::optional<std::tuple<int64_t, Batch, std::string>>>("peek");
     if (!item) {
       return std::nullopt;
     }
-    const auto& [samples, tensors, structure] = *item;
-    return BatchShard{samples, tensors.empty() ? std::nullopt : std::optional(batch_of(tensors)),
+    const auto& [samples, batch, structure] = *item;
+    return BatchShard{samples, batch.input.defined() ? std::optional(batch) : std::nullopt,
                       structure};
   }
   std::optional<std::vector<OptimizerSettings>> take() override {
@@ -104,8 +104,8 @@ class PythonStream final : public PausingStream {
   }
   std::optional<StepInput> next() override {
     const py::gil_scoped_acquire gil;
-    const auto item = source_.attr("next")().cast<std::optional<std::pair<Tensors, GroupValues>>>();
-    return item ? std::optional(StepInput{batch_of(item->first), group_settings(item->second)})
+    const auto item = source_.attr("next")().cast<std::optional<std::pair<Batch, GroupValues>>>();
+    return item ? std::optional(StepInput{item->first, group_settings(item->second)})
                 : std::nullopt;
   }
   std::string id() const override {
@@ -327,8 +327,8 @@ void bind_trainer(py::module_& module) {
           without_gil)
       .def(
           "compute_gradients",
-          [](BoundTrainer& self, const Tensors& batch) {
-            const StepGradients step = self.compute_gradients(batch_of(batch));
+          [](BoundTrainer& self, const Batch& batch) {
+            const StepGradients step = self.compute_gradients(batch);
             return std::pair(step.loss, step.gradients);
           },
           without_gil)
@@ -341,8 +341,8 @@ void bind_trainer(py::module_& module) {
           without_gil)
       .def(
           "step",
-          [](BoundTrainer& self, const Tensors& batch, const GroupValues& groups) {
-            return self.step(batch_of(batch), group_settings(groups));
+          [](BoundTrainer& self, const Batch& batch, const GroupValues& groups) {
+            return self.step(batch, group_settings(groups));
           },
           without_gil)
       .def(
@@ -354,8 +354,8 @@ void bind_trainer(py::module_& module) {
           without_gil)
       .def(
           "try_step",
-          [](BoundTrainer& self, const Tensors& batch, const GroupValues& groups) {
-            const TrialStep trial = self.try_step(batch_of(batch), group_settings(groups));
+          [](BoundTrainer& self, const Batch& batch, const GroupValues& groups) {
+            const TrialStep trial = self.try_step(batch, group_settings(groups));
             return std::tuple(trial.loss, trial.gradients, trial.weights, trial.lr_scale,
                               trial.part_sizes);
           },
@@ -369,7 +369,12 @@ void bind_trainer(py::module_& module) {
             return to_json(to_value(self.evaluate(stream)), -1);
           },
           without_gil)
-      .def("predict", &Trainer::predict_all, without_gil)
+      .def(
+          "predict",
+          [](BoundTrainer& self, const Batch& batch) {
+            return self.predict_all(tensors_of(batch));
+          },
+          without_gil)
       .def("state_dict", &Trainer::state_dict, without_gil)
       .def("optimizer_state", &Trainer::optimizer_state, without_gil)
       .def("read_state", &Trainer::read_state, without_gil)

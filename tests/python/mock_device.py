@@ -1,5 +1,6 @@
 """The device of tests/support/test_device.h. It cannot be unloaded, so it needs an interpreter of its own."""
 
+import contextlib
 import ctypes
 import functools
 import importlib
@@ -39,6 +40,15 @@ def take_counts():
     visitor = ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_int64)
     _library().millrace_take_mock_counts(visitor(lambda name, count: counts.update({name.decode(): count})))
     return counts
+
+
+@contextlib.contextmanager
+def ignoring_stream_waits():
+    _library().millrace_ignore_mock_calls(1)  # IgnoredDeviceCalls::Kind::kStreamWaits
+    try:
+        yield
+    finally:
+        _library().millrace_ignore_mock_calls(0)
 
 
 def run(function, *args):

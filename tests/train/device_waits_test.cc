@@ -1,4 +1,6 @@
 // On a device, a rank's host waits once per step. The mock checks that events order the rest.
+#include <ATen/ops/ones.h>
+#include <c10/core/StreamGuard.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -10,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/runtime/feed/queued_batch.h"
 #include "millrace/train/session.h"
 #include "tests/base/caught.h"
 #include "tests/support/test_device.h"
@@ -126,6 +129,28 @@ TEST_F(DeviceWaits, TrainingFailsWithoutItsEventsOrItsHostWait) {
   EXPECT_THAT(failure_without(Ignored::Kind::kStreamWaits), HasSubstr("stream race"));
   // A download that is read too early holds NaN.
   EXPECT_THAT(failure_without(Ignored::Kind::kHostWaits), HasSubstr("is NaN"));
+}
+
+// A rank's stream reads a batch, and the caller's stream then frees it and allocates again.
+void pass_queued_batch(testing::IgnoredDeviceCalls::Kind kind) {
+  const at::Device device = testing::test_device();
+  const testing::IgnoredDeviceCalls ignored(kind);
+  const c10::StreamGuard caller(background_stream(device));
+  {
+    const QueuedBatch batch(Batch{at::ones({4}), at::ones({4}, device)});
+    const c10::StreamGuard rank(background_stream(device));
+    batch.acquire().target.sum();
+  }
+  at::ones({4}, device);
+}
+
+TEST_F(DeviceWaits, AQueuedBatchNeedsItsEventAndItsRecordButNoHostWait) {
+  using Kind = testing::IgnoredDeviceCalls::Kind;
+  testing::take_device_counts();
+  pass_queued_batch(Kind::kNothing);
+  EXPECT_EQ(testing::take_device_counts().host_waits, 0);
+  EXPECT_THROW(pass_queued_batch(Kind::kStreamWaits), c10::Error);
+  EXPECT_THROW(pass_queued_batch(Kind::kRecordOnStream), c10::Error);
 }
 
 TEST_F(DeviceWaits, ReadingAStageWaitsForTheLastUpdate) {

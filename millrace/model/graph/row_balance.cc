@@ -5,6 +5,7 @@
 #include <numeric>
 
 #include "millrace/core/run_config.h"
+#include "millrace/device/copies.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/graph/graph_layer.h"
 
@@ -16,7 +17,8 @@ constexpr double kLeastBalancingGain = 1.02;
 // Element i estimates the FLOPs of the samples before sample i.
 std::vector<double> cumulative_row_loads(const Model& model, const Batch& whole) {
   const int64_t samples = whole.samples();
-  const Tensors inputs = microbatch_of(model, whole, 0, samples).inputs();
+  Tensors inputs = microbatch_of(model, whole, 0, samples).inputs();
+  std::ranges::transform(inputs, inputs.begin(), on_host);
   std::vector<double> loads(samples + 1);
   for (const LayerPtr& layer : model.layers) {
     const auto* graph = dynamic_cast<const GraphLayer*>(layer.get());

@@ -1,5 +1,6 @@
 #include "millrace/model/graph/signature.h"
 
+#include <ATen/ops/empty.h>
 #include <ATen/ops/tensor.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -9,6 +10,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/device/copies.h"
 #include "millrace/model/graph/additive_statistics.h"
 #include "millrace/model/graph/compiled_graph.h"
 #include "millrace/model/graph/graph_reader.h"
@@ -43,6 +45,15 @@ Batch assemble_microbatch(Tensors tensors, const Tensors& statistics,
   return {tensors.front(),
           at::tensor({sizes[kMicrobatchSymbol], sizes[kWholeBatchSymbol]}, at::kLong),
           Tensors(tensors.begin() + 1, tensors.end())};
+}
+
+void drop_unread_values(const Graph& graph, Tensors& values) {
+  const ValueSet reads = free_values(graph);
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    if (!reads.contains(GraphValue{i})) {
+      values[i].reset();
+    }
+  }
 }
 
 // Per row of a boolean matrix, the position after its last true element; 0 if it has none.
@@ -109,7 +120,7 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
   }
   internal::GraphScope scope{symbols_};
   for (const std::string& name : value_names_) {
-    statistics_values_.emplace_back();
+    statistics_values_.push_back(at::empty({0}));  // stands for the input
     scope.add(name);
   }
   for (const auto& [name, tensor] : constants) {
@@ -123,6 +134,7 @@ BatchSignature::BatchSignature(Reader& manifest, const StateDict& constants) {
   has_additive_statistics_ =
       statistics.outputs.empty() || internal::are_additive_statistics(*manifest.raw("statistics"));
   statistics_values_.resize(scope.values.size());
+  drop_unread_values(statistics, statistics_values_);
   for (std::size_t i = 0; i < statistics.outputs.size(); ++i) {
     value_names_.push_back(fmt::format("statistic.{}", i));
   }
@@ -252,11 +264,25 @@ Tensors BatchSignature::as_inputs(Tensors tensors) const {
   return tensors;
 }
 
+// On a device if any operand is there, so that the host waits for none.
 Tensors BatchSignature::run_statistics(const Tensors& inputs,
                                        const std::vector<int64_t>& sizes) const {
   Tensors values = statistics_values_;
-  std::ranges::copy(inputs, values.begin());
-  return statistics_->run(values, sizes);
+  for (std::size_t i = 0; i < inputs.size(); ++i) {
+    if (values[i].defined()) {
+      values[i] = inputs[i];
+    }
+  }
+  const auto away = std::ranges::find_if(
+      values, [](const at::Tensor& value) { return value.defined() && !value.is_cpu(); });
+  if (away == values.end()) {
+    return statistics_->run(values, sizes);
+  }
+  const ParameterStore store(at::kFloat, away->device());
+  for (at::Tensor& value : values) {
+    move_to(value, store.device());
+  }
+  return statistics_->run(values, sizes, {.store = &store});
 }
 
 Batch BatchSignature::microbatch(const Batch& whole, int64_t first, int64_t count) const {

@@ -5,6 +5,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/assignment.h"
+#include "millrace/device/copies.h"
 #include "millrace/model/graph/converted.h"
 
 namespace millrace {
@@ -18,7 +19,10 @@ Batch PaddedFeed::part(int64_t microbatch) const { return assigned(microbatch).b
 
 std::vector<PaddedFeed::Assigned> PaddedFeed::divide(int64_t step) const {
   const BatchSignature& signature = model_.converted->signature;
-  const Batch all = whole_.part(step);
+  Batch all = whole_.part(step);
+  // The host needs the lengths, and the result serves ranks on other streams too.
+  all.input = on_host(all.input);
+  std::ranges::transform(all.extra, all.extra.begin(), on_host);
   const std::vector<int64_t> lengths = signature.unpadded_lengths(all);
   std::vector<Assigned> microbatches;
   int64_t first = 0;

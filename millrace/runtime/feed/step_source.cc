@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "millrace/model/graph/row_balance.h"
+#include "millrace/runtime/feed/queued_batch.h"
 
 namespace millrace {
 namespace {
@@ -15,14 +16,14 @@ class WholeStepBatch final : public StepBatch {
   int64_t samples() const override { return whole_.samples(); }
   std::vector<int64_t> part_sizes(const Model& model, int64_t parts,
                                   bool balances_rows) const override {
-    return balanced_sizes(model, whole_, balances_rows ? parts : 1);
+    return balanced_sizes(model, whole_.acquire(), balances_rows ? parts : 1);
   }
   Batch microbatch(const Model& model, int64_t first, int64_t count) const override {
-    return microbatch_of(model, whole_, first, count);
+    return microbatch_of(model, whole_.acquire(), first, count);
   }
 
  private:
-  Batch whole_;
+  QueuedBatch whole_;
 };
 
 }  // namespace

@@ -11,7 +11,9 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/device/copies.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/runtime/feed/queued_batch.h"
 
 namespace millrace {
 namespace {
@@ -21,6 +23,16 @@ constexpr uint8_t kBatchRowsMessage = kFirstProcessKind + 3;
 
 bool input_has_rows(const Model& model, std::size_t input) {
   return model.converted == nullptr || model.converted->signature.has_samples(input);
+}
+
+// Received rows are on the host, and this process's own may be on a device.
+at::Tensor join_row_pieces(Tensors pieces) {
+  const auto away = std::ranges::find_if_not(pieces, &at::Tensor::is_cpu);
+  const at::Device device = away == pieces.end() ? at::Device(at::kCPU) : away->device();
+  for (at::Tensor& piece : pieces) {
+    move_to(piece, device);
+  }
+  return at::cat(pieces);
 }
 
 }  // namespace
@@ -34,10 +46,10 @@ class RowExchange::SpreadBatch final : public StepBatch {
     bounds_.resize(shards.size() + 1);
     std::partial_sum(shards.begin(), shards.end(), bounds_.begin() + 1);
     if (shards[process_] > 0) {
-      own_ = tensors_of(own);
-    }
-    for (std::size_t i = 0; i < own_.size(); ++i) {
-      has_rows_.push_back(input_has_rows(model, i));
+      own_.emplace(own);
+      for (std::size_t i = 0, count = tensors_of(own).size(); i < count; ++i) {
+        has_rows_.push_back(input_has_rows(model, i));
+      }
     }
     if (header.statistics) {
       statistics_ = tensor_list_from(*header.statistics);
@@ -60,7 +72,7 @@ class RowExchange::SpreadBatch final : public StepBatch {
   }
 
   void send_rows(const std::vector<int64_t>& sizes, const MicrobatchRanks& ranks) override {
-    if (own_.empty()) {
+    if (!own_) {
       return;
     }
     if (header_.needs_whole) {
@@ -95,7 +107,7 @@ class RowExchange::SpreadBatch final : public StepBatch {
   }
 
   Tensors own_rows(const RowsKey& key) const {
-    Tensors rows = own_;
+    Tensors rows = tensors_of(own_->acquire());
     for (std::size_t i = 0; i < rows.size(); ++i) {
       if (has_rows_[i]) {
         rows[i] = rows[i].narrow(0, std::get<1>(key) - bounds_[process_], std::get<2>(key));
@@ -132,7 +144,7 @@ class RowExchange::SpreadBatch final : public StepBatch {
         for (const Tensors& piece : pieces) {
           column.push_back(piece.at(i));
         }
-        joined[i] = at::cat(column);
+        joined[i] = join_row_pieces(std::move(column));
       }
     }
     return batch_of(std::move(joined));
@@ -143,8 +155,8 @@ class RowExchange::SpreadBatch final : public StepBatch {
   const int64_t step_;
   const StepHeader header_;
   std::vector<int64_t> bounds_;  // process p has read the rows from element p to element p + 1
-  Tensors own_;
-  std::vector<bool> has_rows_;  // of each of these
+  std::optional<QueuedBatch> own_;
+  std::vector<bool> has_rows_;  // of each of its tensors
   Tensors statistics_;
   std::set<std::pair<int, RowsKey>> sent_;  // with the receiving process
 };

@@ -112,7 +112,7 @@ ShardHeader describe_shard(const BatchShard& shard, const Model* model) {
   const Tensors inputs = tensors_of(*shard.batch);
   for (std::size_t i = 0; i < inputs.size(); ++i) {
     if (!signature.has_samples(i) && inputs[i].numel() > 0) {
-      const at::Tensor dense = inputs[i].contiguous();
+      const at::Tensor dense = inputs[i].cpu().contiguous();
       header.shared_inputs = crc32_of(dense.const_data_ptr(), dense.nbytes(), header.shared_inputs);
     }
   }

@@ -44,8 +44,8 @@ class Conversion:
     _from_device: bool = False
 
     def flatten(self, batch: Any) -> list[Tensor]:
-        """The batch's tensors on the host, in the order of the manifest's inputs."""
-        return host.to_host(self._signature.flatten(batch))
+        """The batch's tensors, in the order of the manifest's inputs."""
+        return self._signature.flatten(batch)
 
     def unflatten(self, tensors: Sequence[Tensor]) -> Any:
         """The last layer's outputs in the structure that the model returns."""
@@ -130,7 +130,7 @@ def eager_step(
     Batch normalization in training mode normalizes each part separately. The module must hold its
     weights, and stays unchanged. ``jitter`` is the sign of an ``eager.Jitter``.
     """
-    inputs = conversion.flatten(batch)
+    inputs = host.to_host(conversion.flatten(batch))
     task = Task(
         model=model,
         loss=loss,

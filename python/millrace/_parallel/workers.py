@@ -1,7 +1,6 @@
 """The ranks of a parallelized model: threads of this process, and of the processes that it started."""
 
 import itertools
-import json
 import os
 import threading
 import weakref
@@ -52,9 +51,7 @@ class Workers:
             except BaseException:
                 self._stop()
                 raise
-        on_host = _read_on_host(graphs[0], tensors)
-        tensors = tensors | {name: tensors[name].cpu() for name in on_host}
-        loaded = Loaded(self, self.runner.load(graphs, tensors, plan), on_host)
+        loaded = Loaded(self, self.runner.load(graphs, tensors, plan))
         self.everywhere(lambda runner: None, "load", loaded.number, graphs, tensors, plan)
         return loaded
 
@@ -105,18 +102,11 @@ class Workers:
             torch.set_num_threads(torch.get_num_threads())  # ranks set the default of new threads to 1
 
 
-def _read_on_host(manifest: str, tensors: dict[str, Tensor]) -> list[str]:
-    """A GPU's tensors that a loss's denominators need, such as class weights. The host computes those."""
-    names = [name for name, tensor in tensors.items() if not tensor.is_cpu]
-    statistics = json.dumps(json.loads(manifest).get("statistics")) if names else ""
-    return [name for name in names if json.dumps(f"tensor.{name}") in statistics]
-
-
 class Loaded:
     """A program on the workers."""
 
-    def __init__(self, workers: Workers, native: _native.Program, on_host: list[str]) -> None:
-        self.workers, self.native, self.on_host = workers, native, on_host
+    def __init__(self, workers: Workers, native: _native.Program) -> None:
+        self.workers, self.native = workers, native
         self.number, self._generation = workers.number_for(self), workers.generation
 
     @property
@@ -131,7 +121,6 @@ class Pending:
         self, program: Loaded, tensors: dict[str, Tensor], inputs: list[Tensor], parts: list[int], seed: int
     ) -> None:
         self._workers = program.workers
-        tensors = tensors | {name: tensors[name].cpu() for name in program.on_host}
         self._native = _native.Call(program.native, tensors, inputs, parts, seed)
         self._number = self._workers.number_for(self)
         self._start: Any = (program.number, tensors, inputs, parts, seed)

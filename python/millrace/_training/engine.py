@@ -208,5 +208,5 @@ class Engine:
 
 def _portable(argument: Any) -> Any:
     if isinstance(argument, list):  # pickling a view would send all of its storage
-        return [item.detach().clone() if isinstance(item, Tensor) else item for item in argument]
+        return [item.detach().to("cpu", copy=True) if isinstance(item, Tensor) else item for item in argument]
     return NoStream() if isinstance(argument, Stream) else argument

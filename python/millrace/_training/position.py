@@ -16,6 +16,7 @@ from .data_sources import Generators, Samplers, announce_epoch, resumable_stream
 from .serialization import Packer, decode, encode, equal, pack, unpack
 
 Read = Callable[[int, int], Iterator[Any]]
+Digest = int | Callable[[], int]  # deferred for a batch on a GPU, because reading it makes the host wait
 
 _MAX_PREFETCH = 1024  # batches that the trainer may have read beyond the last trained one
 _DIGEST_ELEMENTS = 64
@@ -38,7 +39,7 @@ class Position:
         self._after_first: dict[str, Any] | None = None  # the generators, after one batch
         self._offset = 0  # steps of this epoch that were made on other data
         self._count = 0  # this and the next are of the last batch read
-        self._digest: int | None = None
+        self._digest: Digest | None = None
         self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=_MAX_PREFETCH)
         self._restored: dict[str, Any] | None = None
         self.on_note: Callable[[str], None] = lambda text: None
@@ -87,6 +88,8 @@ class Position:
         if epoch != self._epoch:
             return encode(state)
         mark = dict(self._recent).get(steps) or (self._mark() if steps == self._count else {})
+        if callable(mark.get("digest")):
+            mark["digest"] = mark["digest"]()
         generators = pack(mark.get("generators", {}))
         draws = self._after_first is not None and not equal(pack(self._after_first), generators)
         return encode(
@@ -157,7 +160,7 @@ class Position:
                 self._after_first = self._recent[-1][1]["generators"]
             if (batch := next(batches, _END)) is _END:
                 return
-            self._count, self._digest = self._count + 1, None if seeks else batch_digest(batch)
+            self._count, self._digest = self._count + 1, None if seeks else _start_digest(batch)
             yield batch
 
     def _mark(self) -> dict[str, Any]:
@@ -177,13 +180,34 @@ def only_count(state: str) -> str:
 
 def batch_digest(part: Any) -> int:
     """Of a sample of a batch's numbers."""
+    return _finished(_start_digest(part))
+
+
+def _start_digest(part: Any) -> Digest:
     values: Any = None
-    if isinstance(part, Mapping):
-        values = sorted(map(batch_digest, part.values()))
-    elif isinstance(part, list | tuple):
-        values = list(map(batch_digest, part))
-    elif isinstance(part, NumberLists):
+    if isinstance(part, Mapping | list | tuple):
+        is_unordered = isinstance(part, Mapping)
+        items = list(map(_start_digest, part.values() if isinstance(part, Mapping) else part))
+
+        def combined() -> int:
+            digests = list(map(_finished, items))
+            return _checksum(sorted(digests) if is_unordered else digests)
+
+        return combined if any(map(callable, items)) else combined()
+    if isinstance(part, NumberLists):
         values = part.rows[0]
     elif isinstance(part, Tensor) and part.layout == torch.strided and not part.is_nested:
-        values = part.flatten()[:: part.numel() // _DIGEST_ELEMENTS + 1].tolist()
+        sample = part.flatten()[:: part.numel() // _DIGEST_ELEMENTS + 1]
+        if not (sample.is_cpu or sample.is_meta):
+            kept = sample.detach().clone()
+            return lambda: _checksum(kept.tolist())
+        values = sample.tolist()
+    return _checksum(values)
+
+
+def _finished(digest: Digest) -> int:
+    return digest() if callable(digest) else digest
+
+
+def _checksum(values: Any) -> int:
     return zlib.crc32(repr(values).encode())

@@ -13,7 +13,6 @@ from torch import Tensor
 
 from .._convert import Conversion
 from .._convert.padding import PaddingCheck
-from .._devices import moved
 from .._errors import Error, invalid
 from .model_changes import changed_value
 
@@ -49,9 +48,9 @@ class Variant:
 
     def flatten(self, batch: Any) -> list[Tensor]:
         """Raises if the batch has another structure."""
-        tensors: list[Tensor] = moved(self.conversion.flatten(batch), "cpu")
-        if any(tensor.device.type != "cpu" or tensor.layout != torch.strided for tensor in tensors):
-            raise invalid("a batch must hold dense tensors on the CPU")
+        tensors = self.conversion.flatten(batch)
+        if any(tensor.is_meta or tensor.layout != torch.strided for tensor in tensors):
+            raise invalid("a batch must hold dense tensors on the CPU or a GPU")
         return tensors
 
     def tensors(self, batch: Any) -> list[Tensor]:

@@ -1,6 +1,7 @@
 // The test device as a library that tests/python/mock_device.py loads.
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <string>
 
 #include "tests/support/test_device.h"
@@ -8,10 +9,20 @@
 
 extern "C" void millrace_register_mock_device() { millrace::testing::test_device(); }
 
+// `kind` is an IgnoredDeviceCalls::Kind, and holds until the next call.
+extern "C" void millrace_ignore_mock_calls(int kind) {
+  using millrace::testing::IgnoredDeviceCalls;
+  static std::optional<IgnoredDeviceCalls> ignored;
+  ignored.emplace(static_cast<IgnoredDeviceCalls::Kind>(kind));
+}
+
 // Calls `visit` with each count since the last call.
 extern "C" void millrace_take_mock_counts(void (*visit)(const char* name, int64_t count)) {
   const millrace::testing::DeviceCounts counts = millrace::testing::take_device_counts();
   const millrace::testing::AttentionCounts attention = millrace::testing::take_attention_counts();
+  const millrace::testing::DeviceTraffic traffic = millrace::testing::take_device_traffic();
+  visit("bytes_to_device", traffic.to_device);
+  visit("bytes_to_host", traffic.to_host);
   visit("host_waits", counts.host_waits);
   visit("operator_calls", counts.operator_calls);
   visit("largest_allocation_bytes", counts.largest_allocation_bytes);
