@@ -108,6 +108,9 @@ function(millrace_mock_cuda_driver)
     set_target_properties(millrace_mock_driver PROPERTIES OUTPUT_NAME cuda SOVERSION 1
       LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests/mock_driver")
     add_dependencies(millrace_base_test millrace_mock_driver)
+    if(TARGET millrace_model_test)
+      add_dependencies(millrace_model_test millrace_mock_driver)
+    endif()
   endif()
 endfunction()
 

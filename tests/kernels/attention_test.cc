@@ -180,6 +180,31 @@ TEST(AttentionKernel, AgreesWithFloat64WithMasksDropoutDeadQueriesAndSharedKeyHe
   }
 }
 
+// A traced model passes its causal mask in full. Even a weight of 0 would spread the last value.
+TEST(AttentionKernel, SkipsTheKeysThatACausalMaskHides) {
+  constexpr int64_t kTokens = 512;
+  const std::vector<float> ones(kTokens, 1);
+  std::vector<float> values = ones;
+  values.back() = NAN;
+  const auto visible = std::make_unique<bool[]>(kTokens * kTokens);
+  for (int64_t i = 0; i < kTokens; ++i) {
+    std::fill_n(visible.get() + i * kTokens, i + 1, true);
+  }
+  Attention attention{.queries = kTokens,
+                      .keys = kTokens,
+                      .query = {ones.data(), 0, 0, 1},
+                      .key = {ones.data(), 0, 0, 1},
+                      .value = {values.data(), 0, 0, 1}};
+  attention.visible = {visible.get(), 0, 0, kTokens};
+  for (const InstructionSet set : instruction_sets()) {
+    std::vector<float> output(kTokens);
+    std::vector<float> log_sums(kTokens);
+    attention_forward.on(set)(attention, {output.data(), 0, 0, 1}, log_sums.data(), {});
+    EXPECT_NEAR(output[kTokens / 2], 1, 1e-5) << name_of(set);
+    EXPECT_TRUE(std::isnan(output.back())) << name_of(set);
+  }
+}
+
 TEST(AttentionKernel, ANanScoreReachesTheOutput) {
   const std::vector<float> query = {NAN};
   const std::vector<float> ones = {1, 1};

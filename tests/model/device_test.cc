@@ -3,8 +3,11 @@
 
 #include <ATen/ops/arange.h>
 #include <ATen/ops/ones.h>
+#include <dlfcn.h>
 #include <gmock/gmock.h>
 
+#include <cstdlib>
+#include <filesystem>
 #include <memory>
 #include <string>
 #include <vector>
@@ -43,6 +46,23 @@ TEST(OnADevice, TheTestDeviceRejectsMixedTensorsAndCountsReads) {
   take_device_traffic();
   EXPECT_DOUBLE_EQ(there.mul(2).sum().item<double>(), 2 * host.sum().item<double>());
   EXPECT_EQ(take_device_traffic().to_host, 8);
+}
+
+// Exits with 0 if the GPUs of the mock driver have their UUIDs as identities.
+[[noreturn]] void identify_mock_gpus() {
+  const std::filesystem::path driver =
+      std::filesystem::canonical("/proc/self/exe").replace_filename("mock_driver/libcuda.so.1");
+  const bool has_uuids = ::dlopen(driver.c_str(), RTLD_NOW) != nullptr &&
+                         device_identity({at::kCUDA, 0}) == "010101010101010101010101010101a0" &&
+                         device_identity({at::kCUDA, 1}) == "010101010101010101010101010101a1";
+  std::_Exit(has_uuids ? 0 : 1);
+}
+
+// So containers that each see another GPU as cuda:0 do not share a memory pool.
+TEST(OnADevice, AGpusIdentityIsItsUuidAlone) {
+  GTEST_FLAG_SET(death_test_style, "threadsafe");  // a process asks for the driver only once
+  EXPECT_EXIT(identify_mock_gpus(), ::testing::ExitedWithCode(0), "");
+  EXPECT_NE(device_identity(test_device(0)), device_identity(test_device(1)));
 }
 
 TEST(OnADevice, DropoutDrawsTheHostsMaskFromAKeyPerSample) {

@@ -1,0 +1,49 @@
+"""What a wheel bundles, and where it runs. tests/packages installs the real one."""
+
+import importlib.metadata
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+import zipfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PROVIDED = ["libtorch_cuda.so", "libc10_cuda.so", "libnccl.so.2", "libcudart.so.13", "libmpi.so.40"]
+
+
+def link(name, *needed):
+    command = ["cc", "-shared", "-o", name, f"-Wl,-soname,{name},--no-as-needed", *needed, "-xc", os.devnull]
+    subprocess.run(command, check=True, timeout=60)
+
+
+def test_the_script_bundles_no_library_of_pytorch_nccl_or_mpi(tmp_path, monkeypatch):
+    """A stand-in for pip supplies a tiny wheel."""
+    monkeypatch.chdir(tmp_path)
+    for name in (needed := [*PROVIDED, "libother.so.1"]):
+        link(name)
+    link("native.so", *needed)
+    tag = "py3-none-" + sysconfig.get_platform().replace("-", "_")
+    with zipfile.ZipFile(plain := tmp_path / f"tiny-1-{tag}.whl", "w") as wheel:
+        wheel.write("native.so", "tiny/native.so")
+        wheel.writestr("tiny-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tiny\nVersion: 1\n")
+        wheel.writestr("tiny-1.dist-info/WHEEL", f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {tag}\n")
+        wheel.writestr("tiny-1.dist-info/RECORD", "".join(f"{name},,\n" for name in wheel.namelist()))
+    Path("pip").write_text(
+        f'#!/bin/sh -e\nwhile [ "$1" != --wheel-dir ]; do shift; done\ncp "{plain}" "$2"\n'
+    )
+    Path("pip").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{Path(sys.executable).parent}", prepend=":")
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path), prepend=":")
+    subprocess.run([ROOT / "scripts/build_wheel.sh", "dist"], check=True, timeout=120)
+    (repaired,) = Path("dist").glob("*manylinux*.whl")
+    with zipfile.ZipFile(repaired) as wheel:
+        assert re.findall(r"tiny\.libs/(\w+)", " ".join(wheel.namelist())) == ["libother"]
+
+
+def test_releases_need_no_newer_glibc_than_pytorch():
+    workflow = (ROOT / ".github/workflows/release.yml").read_text()
+    (ours,) = re.findall(r"BUILD_IMAGE: \S+/manylinux_2_(\d+)", workflow)
+    theirs = re.findall(r"manylinux_2_(\d+)", importlib.metadata.distribution("torch").read_text("WHEEL"))
+    assert int(ours) <= min(map(int, theirs))
