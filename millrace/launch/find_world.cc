@@ -175,7 +175,15 @@ class Finder {
           fmt::format("expected at least {} characters; `openssl rand -hex 32` makes a secret",
                       kMinLength));
     }
-    return text(kSecretVariable);
+    return has(kSecretVariable) ? text(kSecretVariable) : open_mpi_key();
+  }
+
+  // Open MPI 4's mpirun draws 128 random bits for each job, and gives them to all its processes.
+  // Version 5, which lacks the first variable, does not promise every host a key.
+  std::string open_mpi_key() const {
+    return launcher() == &kOpenMpi && has("OMPI_MCA_ess_base_jobid")
+               ? text("OMPI_MCA_orte_precondition_transports")
+               : "";
   }
 
   // Process, number of processes and local process; one process, and nothing else of the place is

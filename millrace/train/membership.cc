@@ -16,6 +16,7 @@
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/child.h"
 #include "millrace/launch/mpirun.h"
+#include "millrace/launch/secret_warning.h"
 #include "millrace/launch/torchrun_secret.h"
 #include "millrace/train/coordination.h"
 
@@ -68,9 +69,7 @@ std::string secret_of(const WorldPlace& place) {
     secret = torchrun_secret(variable_or_empty("TORCHELASTIC_ERROR_FILE"));
   }
   if (secret.empty() && place.process == 0 && place.engine != "mpi") {
-    print_launcher_line(
-        fmt::format("warning: anybody can join this job; give all its processes one random {}",
-                    kSecretVariable));
+    print_launcher_line(secret_warning(place.started_by));
   }
   return secret;
 }

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/launch/secret_warning.h"
 
 namespace millrace {
 namespace {
@@ -299,6 +300,26 @@ TEST(SlurmPortTest, JobsThatFollowEachOtherHaveOtherPortsBelowTheSystemsOwn) {
     ports.insert(port);
   }
   EXPECT_EQ(ports.size(), 100U);
+}
+
+TEST(FindWorld, TheKeyOfOpenMpi4IsTheDefaultSecret) {
+  const std::string key = "0123456789abcdef-fedcba9876543210";
+  const Variables only_key = {{"OMPI_MCA_orte_precondition_transports", key}};
+  const Variables version_4 = with(only_key, {{"OMPI_MCA_ess_base_jobid", "1234"}});
+  EXPECT_EQ(find(with(kMpirun, version_4)).secret, key);
+  EXPECT_EQ(find(with(kMpirun, only_key)).secret, "");
+  const std::string own(16, 's');
+  EXPECT_EQ(find(with(with(kMpirun, version_4), {{"MILLRACE_SECRET", own}})).secret, own);
+  // Each host's torchrun may have been started by another mpirun.
+  EXPECT_EQ(find(with(kTorchrun, with(kMpirun, version_4))).secret, "");
+}
+
+TEST(FindWorld, TheWarningWithoutASecretNamesTheLaunchersRemedy) {
+  EXPECT_THAT(secret_warning(find(kSrun).started_by), HasSubstr("32) srun --export=ALL"));
+  EXPECT_THAT(secret_warning(find(kMpirun).started_by), HasSubstr("mpirun -x MILLRACE_SECRET"));
+  EXPECT_THAT(secret_warning(find(kHydra).started_by), HasSubstr("mpiexec -genvall"));
+  EXPECT_THAT(secret_warning(find(kTorchrun).started_by), HasSubstr("torchrun on each host"));
+  EXPECT_THAT(secret_warning(""), HasSubstr("each process"));
 }
 
 TEST(FindWorld, ReadsTheSecretAndTheJoinTimeout) {
