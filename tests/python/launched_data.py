@@ -6,6 +6,8 @@ import io
 import itertools
 import json
 import os
+import random
+import re
 import statistics
 import subprocess
 import sys
@@ -15,7 +17,15 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, TensorDataset
+from torch.utils.data import (
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    TensorDataset,
+    WeightedRandomSampler,
+    default_collate,
+)
 from training import TiedModel, assert_same_weights, mlp, points, sgd, token_batch, token_loss, train_eagerly
 
 import millrace
@@ -92,6 +102,62 @@ def traffic():
             threads = counted(trainer, "threads")
             assert threads[0] <= threads[1] + 2 * DIRECT_PEERS, threads
     assert_trained_on(model, expected, F.cross_entropy, batches * 3)
+
+
+def seed_all(seed):
+    torch.manual_seed(seed)
+    random.seed(seed)
+
+
+def mixup(samples):
+    (inputs, target), share = default_collate(samples), random.random()
+    return share * inputs + (1 - share) * inputs[torch.randperm(len(inputs))], target
+
+
+def collated_traffic():
+    """The processes are seeded differently, and train on the batches that PyTorch gives process 0."""
+    torch.manual_seed(0)
+    count = ROWS * SIZE * STEPS
+    data = TensorDataset(torch.randn(count, WIDTH).double() / 50, torch.randint(3, (count,)))
+    expected = nn.Linear(WIDTH, 3).double()
+    model, batches = copy.deepcopy(expected), []
+    weighted = WeightedRandomSampler(range(1, count + 1), count)
+    with trainer_of(model) as trainer:
+        for options in (
+            {"shuffle": True},
+            {"sampler": weighted, "num_workers": 1, "persistent_workers": True},
+        ):
+            loader, twin = (DataLoader(data, ROWS * SIZE, collate_fn=mixup, **options) for _ in range(2))
+            seed_all(0)
+            batches += [*twin, *twin]
+            seed_all(RANK)
+            trainer.fit(loader, epochs=2)
+            for direction in ("sent", "received") * (RANK == 0):
+                moved = counted(trainer, f"tensor_bytes_{direction}")
+                assert 0 < moved[0] <= 1.2 * statistics.median(moved), moved
+                assert max(moved) < 2 * STEPS * ROWS * WIDTH * 8, moved
+    assert RANK == 0 or random.random() == random.Random(RANK).random()
+    assert_trained_on(model, expected, F.cross_entropy, batches)
+
+
+def unequal_copies():
+    """Process 0's batch counts where another process collates it differently, or cannot."""
+    inputs, target = points(32)
+
+    def shifting(indices):
+        return inputs[indices] + RANK * (16 in indices), target[indices]
+
+    def failing(indices):
+        if RANK == 1 and 8 in indices:
+            raise OSError("not on this host")
+        return inputs[indices], target[indices]
+
+    model, output = mlp(), io.StringIO()
+    with contextlib.redirect_stdout(output), trainer_of(model, verbose=True) as trainer:
+        for collate in (shifting, failing):
+            trainer.fit(DataLoader(range(32), 8, collate_fn=collate), epochs=2)
+    assert output.getvalue().count("different batches") == (RANK == 0)
+    assert_trained_on(model, mlp(), F.cross_entropy, [*DataLoader(TensorDataset(inputs, target), 8)] * 4)
 
 
 def padded(shards):
@@ -174,22 +240,46 @@ class Pooled(nn.Module):
 
 
 def collators():
-    """A known collator is read everywhere. Process 0 reads for an unknown one, and says so once."""
     from transformers import DataCollatorWithPadding
 
     samples = [{"input_ids": [2 + i] * (2 + i % 11), "label": i % 3} for i in range(26)]
     pad, model, expected = DataCollatorWithPadding(tokenizer()), Pooled(), Pooled()
     optimizer, output = sgd(expected), io.StringIO()
     with contextlib.redirect_stdout(output), trainer_of(model, None, verbose=2) as trainer:
-        for collate in (pad, *[lambda rows: pad(rows[::-1])] * 2):
+        for collate in (pad, lambda rows: pad(rows[::-1])):
             loader = DataLoader(samples, 8, collate_fn=collate)
             trainer.fit(loader)
-            assert output.getvalue().count("DistributedSampler") == (RANK == 0 and collate is not pad)
             for batch in loader:
                 optimizer.zero_grad()
                 expected(**batch).backward()
                 optimizer.step()
+    assert not re.search("process 0 (reads|sent)", output.getvalue())
     assert_same_weights(model, expected)
+
+
+def copies_across_conversions_and_a_resume():
+    def collate(samples):
+        inputs, target = mixup(samples)
+        return (inputs, len(samples) // 8 + 1), target  # the last batch needs another conversion
+
+    def loader():
+        seed_all(0)
+        return DataLoader(TensorDataset(*points(35)), 8, True, collate_fn=collate)
+
+    def stop(event):
+        if event.step == 2:
+            trainer.stop()
+
+    options, output = {"run_dir": "copied", "resume": "auto", "callbacks": [stop]}, io.StringIO()
+    for model in (Scaled(), Scaled()):
+        with (
+            contextlib.redirect_stdout(output),
+            trainer_of(model, parallel=PIPELINES, verbose=2, **options) as trainer,
+        ):
+            trainer.fit(loader(), epochs=2)
+    assert "different batches" not in output.getvalue()
+    expected, batches = Scaled(), loader()
+    assert_trained_on(model, expected, F.cross_entropy, [*batches, *batches])
 
 
 def rounds_without_flush():

@@ -33,7 +33,7 @@ def lists(batches):
 
 
 def test_four_processes_move_equal_bytes_and_train_uneven_shards():
-    cases.launch(4, cases.traffic, cases.uneven_shards)
+    cases.launch(4, cases.traffic, cases.collated_traffic, cases.unequal_copies, cases.uneven_shards)
 
 
 @pytest.mark.parametrize("own_generator", [False, True])
@@ -98,7 +98,7 @@ def test_augmentation_differs_between_processes_and_survives_a_resume(workers):
     assert read(2, 1) == shards[-1:]
 
 
-def test_process_0_reads_what_cannot_be_divided():
+def test_what_cannot_be_divided_has_no_digest():
     assert reader_of(Noise()).digest(0)
     assert reader_of(DataLoader(torch.ones(9), 4)).digest(0) != reader_of(
         DataLoader(torch.zeros(9), 4)

@@ -7,10 +7,13 @@ import transformers
 from test_trainer_shards import reader_of
 from torch.utils.data import DataLoader
 
+from millrace._training.copies import read_copies
+from millrace._training.data import Batches
+
 
 @pytest.mark.parametrize("processes", [8, 16])
 def test_process_0_moves_no_more_than_the_others(processes):
-    cases.launch(processes, cases.traffic)
+    cases.launch(processes, cases.traffic, cases.collated_traffic)
 
 
 @pytest.mark.parametrize(
@@ -19,6 +22,7 @@ def test_process_0_moves_no_more_than_the_others(processes):
         "shuffled_order",
         "differing_data",
         "collators",
+        "copies_across_conversions_and_a_resume",
         "rounds_without_flush",
         "other_reductions",
         "variants",
@@ -29,20 +33,9 @@ def test_four_processes(name):
     cases.launch(4, getattr(cases, name))
 
 
-@pytest.mark.parametrize("side", ["left", "right"])
-def test_shards_make_up_the_batches_of_transformers_collators(side):
-    tokenizer = cases.tokenizer(side)
-    texts = [{"input_ids": [2 + i] * (1 + i % 5)} for i in range(23)]
-    tagged = [text | {"labels": text["input_ids"]} for text in texts]
-    blocks = [{"input_ids": [i, i + 1], "label": i % 2} for i in range(23)]
-    for samples, collate in [
-        (blocks, transformers.default_data_collator),
-        (blocks, transformers.DefaultDataCollator()),
-        (texts, transformers.DataCollatorWithPadding(tokenizer, pad_to_multiple_of=2)),
-        (texts, transformers.DataCollatorForLanguageModeling(tokenizer, mlm=False)),
-        (tagged, transformers.DataCollatorForTokenClassification(tokenizer)),
-        (tagged, transformers.DataCollatorForSeq2Seq(tokenizer)),
-    ]:
+def test_shards_make_up_the_batches_of_transformers_default_collators():
+    samples = [{"input_ids": [i, i + 1], "label": i % 2} for i in range(23)]
+    for collate in (transformers.default_data_collator, transformers.DefaultDataCollator()):
         loader = DataLoader(samples, 7, True, collate_fn=collate)
         torch.manual_seed(0)
         expected, reader = list(loader), reader_of(loader)
@@ -56,16 +49,23 @@ def test_shards_make_up_the_batches_of_transformers_collators(side):
                 assert torch.cat([shard[step][key] for shard in shards if step < len(shard)]).equal(column)
 
 
-def test_process_0_reads_for_other_collators():
-    class DataCollatorWithPadding(transformers.DataCollatorWithPadding):
-        pass
-
-    for collate in (
-        DataCollatorWithPadding(cases.tokenizer()),
-        transformers.DataCollatorForLanguageModeling(cases.tokenizer()),
-        transformers.DataCollatorWithFlattening(),
-    ):
-        assert "collate_fn" in reader_of(DataLoader([{"input_ids": [1]}], collate_fn=collate)).objection()
+@pytest.mark.parametrize("side", ["left", "right"])
+def test_copies_equal_the_batches_of_transformers_other_collators(side):
+    tokenizer = cases.tokenizer(side)
+    texts = [{"input_ids": [2 + i] * (1 + i % 5)} for i in range(23)]
+    tagged = [text | {"labels": text["input_ids"]} for text in texts]
+    for samples, collate in [
+        (texts, transformers.DataCollatorWithPadding(tokenizer, pad_to_multiple_of=2)),
+        (texts, transformers.DataCollatorForLanguageModeling(tokenizer)),
+        (texts, transformers.DataCollatorWithFlattening()),
+        (tagged, transformers.DataCollatorForTokenClassification(tokenizer)),
+        (tagged, transformers.DataCollatorForSeq2Seq(tokenizer)),
+    ]:
+        loader = DataLoader(samples, 7, True, collate_fn=collate)
+        assert reader_of(loader).digest(0) == ""
+        batches = Batches(loader, None, None, None, None)
+        position, expected = batches.position.state(0, 0), list(map(dict, loader))
+        torch.testing.assert_close(list(map(dict, read_copies(batches, 0, 0, position))), expected)
 
 
 def test_a_distributed_sampler_resumes_on_fewer_processes():

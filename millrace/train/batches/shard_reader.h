@@ -32,13 +32,21 @@ struct ShardedEpochState {
   std::set<int> converted{};  // in process 0: whose shards were rejected since the last step
 };
 
+// Training data that cannot be divided is read whole by every process. The others' streams get
+// process 0's state(), and then yield copies of its batches, or nothing if they cannot.
+struct CopiedEpochState {
+  bool is_active = false;           // until a copy is missing or differs
+  bool has_differed = false;        // in process 0, in any epoch
+  std::optional<StepInput> next{};  // outside process 0; it outlasts a pause
+};
+
 class ShardReader {
  public:
   virtual ~ShardReader() = default;
 
   // Whether the caller gave each process its own data. Otherwise all can read the same by index.
   virtual bool is_local() const = 0;
-  // Of data that is not local. Unless it is equal everywhere and not empty, process 0 reads alone.
+  // Of data that is not local. Unless it is equal everywhere and not empty, there are no shards.
   virtual std::string digest(int64_t epoch) = 0;
 
   // These replace BatchStream::begin(). Process 0 leads, and returns each process's `start`.
@@ -59,8 +67,9 @@ class ShardReader {
   // then includes.
   virtual void keep_positions(const std::vector<std::string>& states) = 0;
 
-  // Kept by SharedEpoch. Nothing while process 0 reads alone.
+  // Kept by SharedEpoch. Nothing in an epoch without shards.
   std::optional<ShardedEpochState> epoch_state;
+  CopiedEpochState copies;
 };
 
 }  // namespace millrace

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/error_text.h"
+#include "millrace/base/file.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/graph/row_balance.h"
@@ -57,6 +58,11 @@ class CheckedStream final : public BatchStream {
 
 std::string step_groups_text(const std::vector<OptimizerSettings>& groups) {
   return encode_overrides({std::nullopt, groups});
+}
+
+ShardHeader describe_batch_copy(const Batch& whole) {
+  const std::string bytes = tensor_list_bytes(tensors_of(whole));
+  return {.structure = fmt::format("{} {}", bytes.size(), crc32_of(bytes.data(), bytes.size()))};
 }
 
 }  // namespace
@@ -110,22 +116,37 @@ bool SharedEpoch::needs_whole_batches() const {
 
 // Collective. Agreeing on every step would make an asynchronous rule wait for its slowest replica.
 bool SharedEpoch::reads_by_index(int64_t epoch) {
-  const bool is_asynchronous = active_.session().has_flush() && !active_.can_pause();
   const bool gains =
       shards_ != nullptr &&
-      (use_ == Use::kEvaluation || (!is_asynchronous && !needs_whole_batches() &&
+      (use_ == Use::kEvaluation || (!is_asynchronous() && !needs_whole_batches() &&
                                     model().converted->signature.has_additive_statistics()));
   const std::string digest = gains ? shards_->digest(epoch) : std::string();
   return all_equal(world_, digest, kPatienceS) && !digest.empty();
 }
 
+// Collective, once process 0's stream has begun.
+void SharedEpoch::begin_copies(int64_t epoch, int64_t skipped) {
+  const std::string state =
+      broadcast(world_, leads() ? stream_.state(epoch, skipped) : std::string(), kPatienceS);
+  if (!leads()) {
+    stream_.restore(state);
+    stream_.begin(epoch, skipped);
+  }
+  shards_->copies.is_active = true;
+}
+
 void SharedEpoch::begin(int64_t epoch, int64_t skipped) {
   if (shards_ != nullptr) {
     shards_->epoch_state.reset();
+    shards_->copies.is_active = false;
+    shards_->copies.next.reset();
   }
   if (world_ == nullptr || !(is_local_ || reads_by_index(epoch))) {
     if (leads()) {
       attempt([&] { stream_.begin(epoch, skipped); });
+    }
+    if (world_ != nullptr && shards_ != nullptr && use_ == Use::kTraining && !is_asynchronous()) {
+      begin_copies(epoch, skipped);
     }
     return;
   }
@@ -155,7 +176,7 @@ std::optional<StepInput> SharedEpoch::read_whole() {
   return use_ == Use::kTraining ? checked_->next() : microbatches_.next();
 }
 
-// In process 0, where it reads alone.
+// In process 0, where there are no shards.
 StepHeader SharedEpoch::describe_whole() {
   std::optional<StepInput> input = read_whole();
   if (!input) {
@@ -189,6 +210,28 @@ ShardHeader SharedEpoch::read_shard() {
   } catch (...) {
     return {.failure = to_text(error_of(std::current_exception()), kMostShardErrorBytes)};
   }
+}
+
+// Outside process 0.
+ShardHeader SharedEpoch::read_copy() {
+  std::optional<StepInput>& copy = shards_->copies.next;
+  if (!copy) {
+    copy = stream_.next();
+  }
+  return copy ? describe_batch_copy(copy->batch) : ShardHeader();
+}
+
+// In process 0. If all have its batch, the header asks for no rows and has no statistics.
+void SharedEpoch::compare_copies() {
+  const std::string expected = describe_batch_copy(own_).structure;
+  for (std::size_t process = 1; process < shard_headers_.size(); ++process) {
+    if (const std::string& found = shard_headers_[process].structure; found != expected) {
+      met_unequal_copy_ = !found.empty() && !std::exchange(shards_->copies.has_differed, true);
+      return;
+    }
+  }
+  decided_.needs_whole = false;
+  decided_.statistics.reset();
 }
 
 // In process 0, once every process has described its shard.
@@ -228,11 +271,15 @@ StepHeader SharedEpoch::decide() {
 }
 
 std::optional<StepHeader> SharedEpoch::lead(double timeout_s) {
-  if (is_sharded() && num_headers_ == 0) {
-    shard_headers_.front() = read_shard();
+  if (num_headers_ == 0) {
+    if (is_sharded()) {
+      shard_headers_.front() = read_shard();
+    } else {
+      attempt([this] { decided_ = describe_whole(); });
+    }
     num_headers_ = 1;
   }
-  for (; is_sharded() && num_headers_ < world_->num_processes(); ++num_headers_) {
+  for (; all_read() && num_headers_ < world_->num_processes(); ++num_headers_) {
     const std::optional<BatchChannel::Received> message = headers_->poll(timeout_s);
     if (!message) {
       return std::nullopt;
@@ -240,8 +287,12 @@ std::optional<StepHeader> SharedEpoch::lead(double timeout_s) {
     shard_headers_.at(static_cast<std::size_t>(message->process)) =
         shard_header_from(message->bytes);
   }
-  StepHeader header;
-  attempt([&] { header = is_sharded() ? decide() : describe_whole(); });
+  if (is_sharded()) {
+    attempt([this] { decided_ = decide(); });
+  } else if (is_copied() && !decided_.shards.empty()) {
+    compare_copies();
+  }
+  StepHeader header = std::exchange(decided_, StepHeader());
   const std::string bytes = header_bytes(header);
   for (int process = 1; process < world_->num_processes(); ++process) {
     headers_->send(process, bytes);
@@ -250,8 +301,8 @@ std::optional<StepHeader> SharedEpoch::lead(double timeout_s) {
 }
 
 std::optional<StepHeader> SharedEpoch::follow(double timeout_s) {
-  if (is_sharded() && num_headers_ == 0) {
-    headers_->send(0, header_bytes(read_shard()));
+  if (all_read() && num_headers_ == 0) {
+    headers_->send(0, header_bytes(is_sharded() ? read_shard() : read_copy()));
     num_headers_ = 1;
   }
   const std::optional<BatchChannel::Received> message = headers_->poll(timeout_s);
@@ -262,6 +313,15 @@ std::optional<StepHeader> SharedEpoch::follow(double timeout_s) {
 }
 
 void SharedEpoch::add_steps(const StepHeader& header) {
+  if (is_copied()) {
+    const std::optional<StepInput> copy = std::exchange(shards_->copies.next, std::nullopt);
+    if (!header.needs_whole && !header.statistics) {
+      agreed_.push_back(*whole_step(
+          StepInput{copy ? copy->batch : own_, decode_overrides(header.groups).groups}));
+      return;
+    }
+    shards_->copies.is_active = false;
+  }
   if (use_ == Use::kTraining) {
     if (is_sharded() && !leads()) {
       shards_->take();

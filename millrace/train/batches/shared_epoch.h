@@ -4,6 +4,7 @@
 // stream has a ShardReader; otherwise process 0's shard is the whole batch. They agree on each step
 // through process 0 (step_header.h), a few steps ahead of the ranks, and then only the rows that
 // another process runs move (row_exchange.h). An epoch lasts until every process's data has ended.
+// No row moves if every process has read a copy of process 0's whole batch, as checksums show.
 //
 // Each process makes the same calls, from the thread that calls the trainer.
 #pragma once
@@ -38,19 +39,28 @@ class SharedEpoch final : public StepSource {
   // a bad batch ends the epoch, and is thrown here as a RecoverableError.
   void read(const std::function<void()>& use_steps);
 
+  // In process 0: whether this object has met the stream's first copy that differs.
+  bool met_unequal_copy() const { return met_unequal_copy_; }
+
   bool ready(double timeout_s) override;
   std::optional<SourcedStep> next() override;
 
  private:
   bool leads() const { return world_ == nullptr || world_->leads(); }
   bool is_sharded() const { return shards_ != nullptr && shards_->epoch_state.has_value(); }
+  bool is_copied() const { return shards_ != nullptr && shards_->copies.is_active; }
+  bool all_read() const { return is_sharded() || is_copied(); }
+  bool is_asynchronous() const { return active_.session().has_flush() && !active_.can_pause(); }
   const Model& model() const;
   bool needs_whole_batches() const;
   bool reads_by_index(int64_t epoch);
+  void begin_copies(int64_t epoch, int64_t skipped);
   void attempt(const std::function<void()>& work);
   std::optional<StepInput> read_whole();
   StepHeader describe_whole();
   ShardHeader read_shard();
+  ShardHeader read_copy();
+  void compare_copies();
   StepHeader decide();
   std::optional<StepHeader> lead(double timeout_s);
   std::optional<StepHeader> follow(double timeout_s);
@@ -72,11 +82,13 @@ class SharedEpoch final : public StepSource {
 
   // Of the step that is being agreed on.
   Batch own_;
+  StepHeader decided_;                      // in process 0
   std::vector<ShardHeader> shard_headers_;  // in process 0, by process
   int num_headers_ = 0;                     // this process's own comes first
 
   std::deque<SourcedStep> agreed_;
   bool ended_ = false;
+  bool met_unequal_copy_ = false;
   std::exception_ptr failure_;  // in process 0
 };
 

@@ -16,6 +16,7 @@
   pass.
 - Evaluation and prediction are separate models with the same layers and flat buffers (`model_for`).
 - Under a launcher, `shards` lets every process read its part of a batch: the user's, or that of `indexed`.
+  Otherwise each reads whole batches through `copies`.
 - With `processes=N`, the other processes run no user code. They get the graphs and repeat process 0's
   native calls.
 - The calling thread's OpenMP team ends before a long step (``_openmp``), because an idle team makes the

@@ -91,6 +91,10 @@ class Batches:
         """Whether each process has its own data."""
         return self.shards > 1
 
+    @property
+    def is_indexed(self) -> bool:
+        return _is_indexed(self.data.dataset if isinstance(self.data, DataLoader) else self.data)
+
     def length(self) -> int:
         """Batches per epoch; 0 if unknown."""
         try:

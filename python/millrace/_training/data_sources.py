@@ -57,6 +57,14 @@ class Generators:
             else:
                 each.bit_generator.state = states[path]
 
+    @contextlib.contextmanager
+    def restoring(self) -> Iterator[None]:
+        before = self.get()
+        try:
+            yield
+        finally:
+            self.set(before)
+
 
 class Samplers:
     """The state that samplers and streams carry from one epoch to the next.

@@ -5,14 +5,14 @@ import itertools
 import random
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from .collators import pads_tokens, stacks_samples
+from .collators import stacks_samples
 from .data import Batches, loader_like
 from .data_sources import Generators, announce_epoch
 from .position import batch_digest
@@ -39,18 +39,13 @@ class IndexedReader:
         self._batches, self._divides = batches, divides
         self._loader = batches.data if isinstance(batches.data, DataLoader) else None
 
-    def objection(self) -> str:
-        """What about this kind of data needs a single reader; empty if nothing does."""
-        if not (self._batches.seeks if self._loader is None else _has_plain_order(self._loader)):
-            return "the data is a stream, a list of batches or has a custom sampler"
-        function = self._template().collate_fn
-        if self._divides and not (stacks_samples(function) or pads_tokens(function)):
-            return "the collate_fn may give other rows for a part of a batch"
-        return ""
+    def _has_independent_parts(self) -> bool:
+        is_plain = self._batches.seeks if self._loader is None else _has_plain_order(self._loader)
+        return is_plain and (not self._divides or stacks_samples(self._template().collate_fn))
 
     def digest(self, epoch: int) -> str:
-        """Of the batching and a few samples. Empty if only one process can read the data."""
-        if self.objection():
+        """Of the batching and a few samples. Empty if the data cannot be read in parts."""
+        if not self._has_independent_parts():
             return ""
         announce_epoch(self._batches.data, epoch)
         loader = self._template()
@@ -78,7 +73,7 @@ class IndexedReader:
         if loader.persistent_workers and loader._iterator is not None:
             generator = generator.clone_state()
         elif loader.persistent_workers:  # started workers tell it and `Position` that the seed is drawn
-            with _restoring(Generators(loader)):
+            with Generators(loader).restoring():
                 iter(loader)
         seed = int(torch.empty((), dtype=torch.int64).random_(generator=generator))
         shuffler = self._shuffler()
@@ -89,11 +84,6 @@ class IndexedReader:
         own = self._global_indices(order, process)
         if not self._divides:
             own = itertools.islice(own, process, None, order.processes)
-        elif pads_tokens(self._template().collate_fn):
-            # The longest sample decides the padding, so all collate the same whole batch.
-            own = (indices for indices in own if len(indices) > process)
-            batches = self._load(own, order.first, _mixed(order.seed, order.epoch))
-            return (_part(batch, process, order.processes) for batch in batches)
         else:
             own = filter(None, (_part(indices, process, order.processes) for indices in own))
         return self._load(own, order.first, _mixed(order.seed, order.epoch, process))
@@ -149,10 +139,8 @@ def _has_plain_order(loader: DataLoader[Any]) -> bool:
     return type(sampler) is SequentialSampler
 
 
-def _part(rows: Any, process: int, processes: int) -> Any:
-    """Of a list, a tensor or named columns. Larger parts come first, as among microbatches."""
-    if isinstance(rows, Mapping):
-        return {key: None if each is None else _part(each, process, processes) for key, each in rows.items()}
+def _part(rows: list[int], process: int, processes: int) -> list[int]:
+    """Larger parts come first, as among microbatches."""
     size, larger = divmod(len(rows), processes)
     first = process * size + min(process, larger)
     return rows[first : first + size + (process < larger)]
@@ -165,7 +153,7 @@ def _mixed(*numbers: int) -> int:
 def _seeding_each(batches: Iterator[Any], first: int, seed: int) -> Iterator[Any]:
     """Processes that were seeded alike must not augment alike."""
     for number in itertools.count(first):
-        with _restoring(Generators()):
+        with Generators().restoring():
             own = _mixed(seed, number)
             torch.default_generator.manual_seed(own)
             random.seed(own)
@@ -175,12 +163,3 @@ def _seeding_each(batches: Iterator[Any], first: int, seed: int) -> Iterator[Any
         if not found:
             return
         yield found[0]
-
-
-@contextlib.contextmanager
-def _restoring(generators: Generators) -> Iterator[None]:
-    before = generators.get()
-    try:
-        yield
-    finally:
-        generators.set(before)

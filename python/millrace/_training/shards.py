@@ -3,6 +3,7 @@
 The native trainer decides for each epoch whether it does; see millrace/train/batches/shard_reader.h.
 """
 
+import contextlib
 import dataclasses
 import itertools
 import json
@@ -15,6 +16,7 @@ from torch import Tensor
 from .._convert.batch import copy_batch
 from .._errors import invalid
 from .._optimizer import Settings
+from .copies import can_copy, read_copies
 from .data import Batches, Stream
 from .indexed import IndexedReader, Order
 from .serialization import decode, encode
@@ -42,13 +44,33 @@ class ShardedStream(Stream):
         self._run, self._purpose = run, purpose
         self._indexed = IndexedReader(batches, divides=purpose == "train")
         self._can_read = False
+        self._leading_position = ""
+
+    def restore(self, state: str) -> None:
+        if self._run.leads:
+            super().restore(state)
+        else:
+            self._leading_position = state
 
     def begin(self, epoch: int, skipped: int) -> None:
-        if self._purpose == "train" and self._batches.reading.mode == "global" and not self.has_begun:
+        """An epoch without shards. The other processes read copies of process 0's batches."""
+        if not self._run.leads:
+            self._iterator = read_copies(self._batches, epoch, skipped, self._leading_position)
+            return
+        if self._purpose == "train" and self._batches.reading.mode == "global":
             self._note_single_reader()
         if self._can_read:  # a shard may be left
             self.waiting, self._can_read = [], False
         super().begin(epoch, skipped)
+
+    def next(self) -> tuple[list[Tensor], list[Settings]] | None:
+        if self._run.leads:
+            return super().next()
+        # Without a copy, process 0 sends its batch. It raises the exception if it meets it too.
+        with self._listener.keeping_errors(may_hang=True), contextlib.suppress(Exception):
+            for batch in self._iterator if can_copy(self._batches) else ():
+                return self._run.graphs.training.flatten(self._run.columns.adapt(batch)), []
+        return None
 
     def is_local(self) -> bool:
         return self._batches.is_local
@@ -129,12 +151,12 @@ class ShardedStream(Stream):
         self._other_positions = states[1:]
 
     def _note_single_reader(self) -> None:
-        if self._run.has_noted_single_reader:
+        if self._run.has_noted_single_reader or self._batches.is_indexed:
             return
         self._run.has_noted_single_reader = True
-        processes, reason = self._batches.reading.processes, self._indexed.objection()
+        processes = self._batches.reading.processes
         self._listener.console.note(
-            f"process 0 reads all batches and sends the others their rows{reason and ', because ' + reason}. "
+            "process 0 reads all batches and sends the others their rows, because the data is a stream. "
             f"For each process to read its own, divide the batch size by {processes}, and use a DataLoader "
             f'with DistributedSampler(dataset, {processes}, rank), or sharded data with batches="local"'
         )
