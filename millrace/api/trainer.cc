@@ -8,11 +8,13 @@
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/config/load.h"
 #include "millrace/model/float32_mode.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/train/coordination.h"
 #include "millrace/train/indexed_input.h"
 #include "millrace/train/prepare/hooks.h"
 
@@ -265,6 +267,20 @@ StepGradients Trainer::compute_gradients(const Batch& batch) {
       impl_->collective({"compute_gradients", {}, internal::numbered(tensors_of(checked))},
                         [&] { return impl_->loop().runner().compute_gradients(checked); });
   return {loss, std::move(gradients)};
+}
+
+int64_t Trainer::keep_recovery_point(bool renews) {
+  const auto lock = impl_->lock_outside_callbacks("keep_recovery_point");
+  return impl_->guarded([&] { return impl_->keep_recovery_point(renews); });
+}
+
+void Trainer::recover() { impl_->recover(); }
+
+double Trainer::all_reduce_max(double value) {
+  const auto lock = impl_->lock_outside_callbacks("all_reduce_max");
+  return impl_->guarded([&] {
+    return millrace::all_reduce_max(impl_->loop().active().processes(), value, kPatienceS);
+  });
 }
 
 EvalEvent Trainer::evaluate() {

@@ -152,6 +152,17 @@ class Trainer {
   // The forward and backward passes of a step, without its update. Limited as set_update() is.
   StepGradients compute_gradients(const Batch& batch);
 
+  // For a caller that can repeat its steps; call it before each. Takes the checkpoint of
+  // max_restarts and the replicas in memory if they are due, or if any process `renews` them, as
+  // the first call must. Returns a step before which no recovery will go. Until the next fit(), a
+  // loss that the other processes can survive leaves the trainer open, but only for recover().
+  int64_t keep_recovery_point(bool renews);
+  // In all survivors: plans for them, and goes back to steps_done().
+  void recover();
+  // The largest value that any process passes. Survivors may have failed in different calls, and
+  // can agree through this.
+  double all_reduce_max(double value);
+
   // Loss and accuracy, counting every sample once. Throws kInterrupted after a stop request.
   EvalEvent evaluate();  // on the test set
   EvalEvent evaluate(const Dataset& dataset);

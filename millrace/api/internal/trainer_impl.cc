@@ -121,6 +121,9 @@ void Trainer::Impl::run_guarded(const std::function<void()>& work) {
   if (closed_) {
     throw Error(ErrorCode::kInvalidArgument, "the trainer is closed, or an earlier call failed");
   }
+  if (loss_) {
+    throw Error(*loss_);
+  }
   events_.rethrow_fatal();
   if (depth_ == 0 && loop_) {
     loop_->caller_state().seal_checkpoints();
@@ -154,6 +157,12 @@ void Trainer::Impl::handle_failure(const Error& error) {
       loop_->session().world().abort(error);
     }
     events_.set_fatal(std::current_exception());
+    return;
+  }
+  if (caller_recovers_ && loop_ && loop_->recovery().can_recover_from(error)) {
+    events_.set_fatal(nullptr);
+    loss_ = membership_.world()->first_cause().value_or(error);
+    membership_.world()->abort(*loss_);  // `error` may be an interruption, which would replace it
     return;
   }
   const bool by_stop =
@@ -209,7 +218,41 @@ StepRunner& Trainer::Impl::single_steps() {
   return loop().runner();
 }
 
+int64_t Trainer::Impl::keep_recovery_point(bool renews) {
+  if (config_.parallel.max_restarts > 0 || !options_.run_dir.empty()) {
+    start();
+  }
+  const int64_t oldest = loop().recovery().keep_point(run_dir_, renews);
+  caller_recovers_ = true;
+  return oldest;
+}
+
+void Trainer::Impl::recover() {
+  const auto held = lock_outside_callbacks("recover");
+  if (!caller_recovers_) {
+    throw Error(ErrorCode::kInvalidArgument, "recover() needs an earlier keep_recovery_point()");
+  }
+  // This process may have finished the call in which the others failed.
+  const Error loss = std::exchange(loss_, std::nullopt)
+                         .value_or(Error(ErrorCode::kPeerLost, "another process was lost"));
+  const ScopedValue last_chance(caller_recovers_, false);
+  guarded([&] {
+    if (!loop().recovery().can_recover_from(loss)) {
+      throw RecoverableError(Error(ErrorCode::kInvalidArgument,
+                                   "recover() needs several processes, and replication or "
+                                   "max_restarts with min_workers"));
+    }
+    loop_->recovery().recover(loss, [this](const RecoveryEvent& event) {
+      loop_->relay().run_callbacks([&] { callback_.on_recovery(event); });
+      if (started_) {
+        callback_.on_replan(run().plan);
+      }
+    });
+  });
+}
+
 DoneEvent Trainer::Impl::fit(const EpochStreams* streams) {
+  caller_recovers_ = false;
   control_.stops_early = false;
   start([&] { return loop().active().progress().is_finished(streams); });
   if (World* world = membership_.world()) {
@@ -251,6 +294,7 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
                                  "replace_model() needs a trainer that was given an example batch, "
                                  "and the same number of workers"));
   }
+  caller_recovers_ = false;
   config.train.init_weights.clear();
   if (!config.parallel.boundary_ratio &&
       config.parallel.boundary_codec == config_.parallel.boundary_codec) {
@@ -281,6 +325,9 @@ void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> wo
 
 void Trainer::Impl::close() {
   const auto held = lock_outside_callbacks("close");
+  if (loss_) {
+    fail(*loss_);
+  }
   if (!closed_) {
     guarded([this] {
       loop_.reset();

@@ -76,6 +76,8 @@ class Trainer::Impl {
   TrainingLoop& loop();
   const Model& trained_model() { return loop_ ? loop_->active().model() : run().model(); }
   StepRunner& single_steps();
+  int64_t keep_recovery_point(bool renews);
+  void recover();
   DoneEvent fit(const EpochStreams* streams);
   void replace_model(RunConfig config, std::shared_ptr<Workload> workload,
                      const StateDict& optimizer_state);
@@ -134,7 +136,9 @@ class Trainer::Impl {
   std::optional<TrainingLoop> loop_;
   std::vector<std::string> start_notes_;  // printed before the log began
   int64_t first_step_ = 0;
-  std::string run_dir_;  // in process 0
+  std::string run_dir_;        // in process 0
+  std::optional<Error> loss_;  // of a process, until recover()
+  bool caller_recovers_ = false;
   bool joined_ = false;
   bool started_ = false;
   bool keeps_records_ = false;

@@ -23,6 +23,26 @@ void Recovery::begin_streams(const std::string& run_dir, bool trains) {
   }
 }
 
+int64_t Recovery::keep_point(const std::string& run_dir, bool renews) {
+  const ParallelConfig& parallel = active_.config().parallel;
+  const bool all = active_.in_any_process(renews);
+  const int64_t step = active_.step();
+  if (parallel.max_restarts > 0 && (all || checkpointer_.is_due())) {
+    checkpointer_.save_unless_saved(run_dir);
+    restart_dir_ = run_dir;
+    kept_step_ = step;
+  }
+  replicate(all);
+  int64_t oldest = parallel.max_restarts > 0 ? kept_step_ : step;
+  for (const int64_t interval :
+       {parallel.chain_replication_steps, parallel.global_replication_steps}) {
+    if (interval > 0) {
+      oldest = std::min(oldest, step - step % interval);
+    }
+  }
+  return all || active_.processes() == nullptr ? step : oldest;
+}
+
 void Recovery::replicate(bool all) {
   const ParallelConfig& parallel = active_.config().parallel;
   for (const bool global : {false, true}) {

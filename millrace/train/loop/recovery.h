@@ -25,7 +25,7 @@ struct Survivors {
   std::vector<int> lost{};  // RecoveryEvent::lost_processes
 };
 
-// What the owner of the world does when fit() recovers.
+// What the owner of the world does when a run recovers.
 struct RecoveryHooks {
   // Destroys the failed world and joins the survivors in a new one.
   std::function<Survivors(const Error& failure, const ResolvedRun& run)> regroup;
@@ -48,6 +48,8 @@ class Recovery {
   // Collective, before a fit() trains on streams. It cannot return to an earlier call, whose data
   // is gone, so under max_restarts this saves a checkpoint.
   void begin_streams(const std::string& run_dir, bool trains);
+  // Collective, between single steps; see Trainer::keep_recovery_point().
+  int64_t keep_point(const std::string& run_dir, bool renews);
 
   // Collective. Takes the snapshots that are due; with `all`, those of both kinds.
   void replicate(bool all);
@@ -77,7 +79,8 @@ class Recovery {
   Replication replication_;
   const std::optional<int> min_workers_ =
       active_.config().parallel.min_workers;  // a new plan may lower it
-  std::optional<std::string> restart_dir_;    // once it has a checkpoint of this fit()
+  std::optional<std::string> restart_dir_;    // once it has a checkpoint to return to
+  int64_t kept_step_ = 0;                     // of keep_point()'s last checkpoint
   int64_t recovered_at_ = -1;                 // the furthest step before the last recovery
 };
 

@@ -57,6 +57,7 @@ class TrainingLoop {
   Checkpointer& checkpointer() { return checkpointer_; }
   StepRunner& runner() { return runner_; }
   RunEvaluator& evaluator() { return evaluator_; }
+  Recovery& recovery() { return recovery_; }
 
  private:
   BatchStream* begin_streams(const EpochStreams& streams);
