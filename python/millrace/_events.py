@@ -1,6 +1,7 @@
 """Receives a run's events: shows progress, calls the user's callbacks, and holds what stops the run."""
 
 import contextlib
+import functools
 import json
 import math
 import signal
@@ -66,6 +67,9 @@ class Listener:
         self._may_hang: object | None = None  # identifies the running piece of user code
         self._after_event: Callable[[str], None] | None = None  # during fit
         self._in_event = False
+        self._has_finished: dict[tuple[str, int], bool] = {}  # see call_once
+        self._skipped: set[tuple[str, int]] = set()
+        self.was_stopping = False  # when the last native call ended
         self.metrics = ""  # the user's, of the current evaluation
         self.summary = ""  # the plan in full
         self.brief = ""  # the plan in a few lines, until it has been printed
@@ -117,17 +121,38 @@ class Listener:
                 text = event["text"] = for_trainer(text)
             if kind not in self.handlers or not self.handlers[kind](event):
                 self._show(kind, text, brief)
-                self._call_back("note" if kind == "detail" else kind, event)
+                self.call_back("note" if kind == "detail" else kind, event)
             if self._after_event is not None and kind in _BETWEEN_STEPS and not is_nested:
                 self._after_event(kind)
         self._in_event = is_nested
 
-    def _call_back(self, kind: str, event: Event) -> None:
+    def call_back(self, kind: str, event: Event) -> None:
         if functions := self._functions(kind):
             around = self.around_callbacks if kind in _BETWEEN_STEPS else contextlib.nullcontext
             with around(kind), self.keeping_errors(may_hang=True):
-                for function in functions:
-                    function(event)
+                for index, function in enumerate(functions):
+                    self.call_once(kind, functools.partial(function, event), index)
+
+    def call_once(self, kind: str, function: Callable[[], Any], index: int = 0) -> None:
+        """Runs user code, unless it has finished in an earlier attempt at the same native call."""
+        if (kind, index) not in self._skipped or kind in ("recovery", "note"):
+            self._has_finished[kind, index] = False
+            function()
+            self._has_finished[kind, index] = True
+
+    @contextlib.contextmanager
+    def remembering_calls(self) -> Iterator[None]:
+        """Around all attempts at a native call."""
+        self._has_finished = {}
+        try:
+            yield
+        finally:
+            self._skipped = set()
+
+    def skip_finished_calls(self) -> bool:
+        """Before another attempt. Returns whether user code was interrupted."""
+        self._skipped = {key for key, has_finished in self._has_finished.items() if has_finished}
+        return not all(self._has_finished.values())
 
     def update(self, gradients: dict[str, Any], loss: float) -> dict[str, Any] | None:
         with self.keeping_errors():
@@ -212,6 +237,7 @@ class Listener:
                 raise
         finally:
             ended.set()
+            self.was_stopping = self.is_stopping
             pending, self._pending = self._pending, None
         if pending is not None:
             raise pending

@@ -4,12 +4,14 @@ The others run none of the user's code, so a script needs no ``__main__`` guard 
 """
 
 import contextlib
+import math
 import os
 import pickle
 import pkgutil
 import secrets
 import signal
 import socket
+import struct
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -30,6 +32,7 @@ class LocalProcesses:
         self._listener.setblocking(False)
         self._count, self._secret = count, secrets.token_hex()
         self._children: dict[int, tuple[subprocess.Popen[bytes], Connection]] = {}
+        self._tolerates_losses = False
         environment = os.environ | {
             "OMP_NUM_THREADS": "1",
             "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
@@ -56,12 +59,25 @@ class LocalProcesses:
         port, listener = self._listener.getsockname()[1], self._listener.fileno() if process == 0 else -1
         return (process, self._count, port, listener, self._secret, backend or "gloo", restarts, cause)
 
+    def tolerate_losses(self, timeout_s: float) -> None:
+        """``send`` then kills and skips a process that takes no message, and the backend reports the loss."""
+        self._tolerates_losses = True
+        for connection in self.connections:
+            with socket.socket(fileno=os.dup(connection.fileno())) as ours:
+                ours.setblocking(True)  # whatever the program's default timeout
+                ours.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", math.ceil(timeout_s), 0)
+                )
+
     def send(self, method: str, *arguments: Any) -> None:
         message = pickle.dumps((method, arguments))
         for process, (child, connection) in self._children.items():
             try:
                 connection.send_bytes(message)
             except OSError as error:
+                if self._tolerates_losses:
+                    child.kill()
+                    continue
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     child.wait(_EXIT_S)
                 raise Error(

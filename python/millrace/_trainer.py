@@ -22,13 +22,13 @@ from ._optimizer import OptimizerReader, Optimizers
 from ._placement import place_trainer
 from ._plan import Plan
 from ._training.data import Batches, Collate, Reading, test_batching, undistributed
-from ._training.engine import Engine
 from ._training.evaluation import Evaluation
 from ._training.export import copy_of_module, current_state, export
 from ._training.fallback import split_fallback
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
 from ._training.recovery import resume_for_restarts
+from ._training.replay import ReplayingEngine
 from ._training.run import Run
 from ._training.schedulers import Schedulers
 from ._training.updates import Updates
@@ -144,7 +144,7 @@ class Trainer:
         listener = Listener(list(callbacks), int(verbose or 0) if process == 0 else 0)
         run_dir = os.fspath(run_dir or "")
         resume = resume_for_restarts(config.parallel, run_dir, os.fspath(resume or ""), processes, launched)
-        engine = Engine(max(launched, processes), launched > 1, listener, run_dir, resume, backend)
+        engine = ReplayingEngine(max(launched, processes), launched > 1, listener, run_dir, resume, backend)
         self._run = Run(
             model, loss, source, updates, config, engine, listener, live, process == 0, forbids_fallback
         )
@@ -180,6 +180,7 @@ class Trainer:
     @property
     def global_step(self) -> int:
         """The steps made so far, including those before ``resume``."""
+        self._run.single_steps.knows_position = True
         return self._run.position.step
 
     @property
@@ -201,7 +202,7 @@ class Trainer:
     def step(self, batch: Any) -> float:
         """One optimizer step; returns the global batch's loss. Needs a schedule with a flush."""
         with self._calling("step", in_callbacks=False) as run:
-            return run.step(batch, self._reading)
+            return run.single_steps.step(batch, self._reading)
 
     def fit(
         self,

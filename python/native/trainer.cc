@@ -383,6 +383,9 @@ void bind_trainer(py::module_& module) {
       .def("export_weights", &Trainer::export_weights, without_gil)
       .def("close", &Trainer::close, without_gil)
       .def("save_checkpoint", &Trainer::save_checkpoint, py::arg("run_dir") = "", without_gil)
+      .def("keep_recovery_point", &Trainer::keep_recovery_point, without_gil)
+      .def("recover", &Trainer::recover, without_gil)
+      .def("all_reduce_max", &Trainer::all_reduce_max, without_gil)
       .def("is_closed", &Trainer::is_closed)
       .def(
           "abort",

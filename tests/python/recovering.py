@@ -1,6 +1,7 @@
 """A run whose result depends on its data order, schedulers and a callback's state, and its PyTorch twin.
 
-As a script under a launcher, it takes a fault's name and the table ``parallel`` as JSON.
+As a script under a launcher, it takes a fault's name and the table ``parallel`` as JSON. The variable
+EXPERIMENT may name another class.
 """
 
 import contextlib
@@ -69,6 +70,58 @@ class Experiment:
         return self.model
 
 
+class Loop(Experiment):
+    """A user's own loop, which edits a weight and shuffles with the generator that its evaluations use."""
+
+    def fit(self, trainer, after_step=lambda step: None):
+        def step(batch):
+            loss = trainer.step(batch)
+            after_step(trainer.global_step)
+            return loss
+
+        self._run(step, lambda loader: trainer.evaluate(loader)["loss"])
+
+    def trainer(self, *callbacks, **options):
+        defaults = {"loss": F.cross_entropy, "run_dir": "run", "train": {"checkpoint_every_steps": 4}}
+        options |= {"callbacks": [self.decay, *callbacks], "lr_scheduler": self.schedulers[0]}
+        return millrace.Trainer(self.model, self.optimizer, **(defaults | options))
+
+    def in_pytorch(self, *callbacks):
+        def step(batch):
+            (loss,) = train_eagerly(self.model, self.optimizer, F.cross_entropy, [batch], self.schedulers[0])
+            for callback in (self.decay.on_step, *callbacks):
+                callback(None)
+            return loss
+
+        self._run(step, lambda loader: sum(F.cross_entropy(self.model(x), y).item() for x, y in loader))
+        return self.model
+
+    def shrink(self, event):
+        self.model[2].weight.data.mul_(0.9)
+
+    def _run(self, step, evaluate):
+        # Under a launcher, only process 0 draws in an evaluation.
+        generator = None if "RANK" in os.environ else self.loader.generator
+        self.losses, test = [], DataLoader(TensorDataset(*TEST_BATCH), 6, generator=generator)
+        for _ in range(EPOCHS):
+            for index, batch in enumerate(self.loader):
+                self.losses.append(step(batch))
+                if index == 1:
+                    self.model.load_state_dict({"0.bias": batch[0][:2].flatten()}, strict=False)
+            self.losses.append(evaluate(test))
+            self.schedulers[1].step(self.losses[-1])
+
+
+class RestartedLoop(Loop):
+    def fit(self, trainer):
+        for step in range(trainer.global_step, STEPS):
+            trainer.step(points(6, step))
+
+    def _run(self, step, evaluate):
+        for number in range(STEPS):
+            step(points(6, number))
+
+
 class Faults:
     """Signals a trainer's last process once after each of these steps and evaluations."""
 
@@ -88,7 +141,10 @@ class Faults:
         os.waitid(os.P_PID, pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
 
     def on_step(self, event):
-        self._strike_once(self._steps, event.step)
+        self.after_step(event.step)
+
+    def after_step(self, step):
+        self._strike_once(self._steps, step)
 
     def on_eval(self, event):
         self._strike_once(self._evaluations, event.step)
@@ -128,7 +184,7 @@ def await_other_hosts(event):
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: os._exit(1))  # no last checkpoint
-    rank, experiment = os.environ["RANK"], Experiment()
+    rank, experiment = os.environ["RANK"], globals()[os.environ.get("EXPERIMENT", "Experiment")]()
     Path(f"{rank}.pid").write_text(str(os.getpid()))
     with experiment.trainer(globals()[sys.argv[1]], parallel=json.loads(sys.argv[2])) as trainer:
         experiment.fit(trainer)

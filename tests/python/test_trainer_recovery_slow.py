@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import recovering
 import torch
-from recovering import STEPS, TEST_BATCH, Experiment, Faults, await_file
-from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp
+from recovering import STEPS, TEST_BATCH, Experiment, Faults, Loop, RestartedLoop, await_file
+from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp, points
 
 import millrace
 
@@ -71,6 +71,97 @@ def test_a_loss_after_the_last_restart_fails():
     assert not faults.processes()
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "keys", "workers"),
+    [
+        (torch.optim.AdamW, {"max_restarts": 2, "min_workers": 2}, [2, 3]),
+        (torch.optim.Adamax, {"global_replication_steps": 5}, [2, 1]),
+    ],
+)
+def test_a_live_loop_runs_each_callback_once(optimizer, keys, workers):
+    loop, expected, faults = Loop(optimizer), Loop(optimizer), Faults(steps=[3], evaluations=[14])
+    parallel = {"plan": "data-parallel"} | keys
+    with loop.trainer(loop.shrink, faults, parallel=parallel, processes=3, live=True) as trainer:
+        loop.fit(trainer)
+    assert [each[2] for each in faults.recoveries] == workers
+    assert_same_weights(loop.model, expected.in_pytorch(expected.shrink))
+
+
+def test_a_loop_survives_losses_in_its_optimizer_and_after_a_callback_has_saved():
+    def save(event):
+        if event.step == 10:
+            trainer.save_checkpoint()
+            faults.strike()
+            trainer.state_dict()
+
+    loop, expected, faults = Loop(), Loop(), Faults(steps=[2])
+    loop.optimizer.register_step_post_hook(lambda *_: faults.after_step(loop.decay.seen))
+    with (
+        pytest.warns(UserWarning, match="a callback, which has not finished"),
+        loop.trainer(save, parallel={"max_restarts": 2, "min_workers": 1}, processes=3) as trainer,
+    ):
+        loop.fit(trainer)
+    assert_same_weights(loop.model, expected.in_pytorch())
+    assert loop.losses == pytest.approx(expected.losses, abs=1e-8)
+
+
+def test_a_loop_between_fits_ends_a_frozen_process():
+    def train(strike, **options):
+        loop = Loop()
+        with loop.trainer(run_dir=None, **options) as trainer:
+            trainer.fit(loop.loader)
+            trainer.step(next(iter(loop.loader)))
+            strike()
+            trainer.step(points(50_000))  # more than a socket holds
+            strike()
+            trainer.fit(loop.loader)
+        return loop.model
+
+    parallel = {"max_restarts": 2, "min_workers": 1, "timeout_s": 3}
+    model = train(Faults(number=signal.SIGSTOP).strike, parallel=parallel, processes=3)
+    assert_same_weights(model, train(lambda: None, parallel=TWO_STAGES))
+
+
+def test_a_replay_repeats_dropout_and_batch_norm():
+    def train(faults):
+        loop = Loop()
+        loop.model.extend([torch.nn.BatchNorm1d(3, affine=False).double(), torch.nn.Dropout()])
+        parallel = TWO_STAGES | {"max_restarts": 1, "microbatches": 1}
+        with loop.trainer(parallel=parallel, processes=2, run_dir=None) as trainer:
+            loop.fit(trainer, faults.after_step)
+        return loop.model
+
+    assert_same_weights(train(Faults(steps=[11])), train(Faults()))
+
+
+def test_a_replay_that_differs_warns():
+    loop, faults = Loop(), Faults(steps=[20])
+    parallel = DATA_PARALLEL | {"chain_replication_steps": 100, "rule": "easgd"}
+    with (
+        pytest.warns(UserWarning, match="differs from an unbroken one"),
+        loop.trainer(parallel=parallel, processes=2) as trainer,
+    ):
+        loop.fit(trainer, faults.after_step)
+
+
+def test_a_loop_is_told_what_cannot_be_repeated():
+    loop, faults = Loop(), Faults()
+    loop.model[0].requires_grad_(False)
+    trainer = loop.trainer(parallel={"plan": "data-parallel", "global_replication_steps": 5}, processes=3)
+    trainer.step(TEST_BATCH)
+    trainer.evaluate([TEST_BATCH])
+    faults.strike()
+    with pytest.raises(millrace.Error, match="cannot read a generator"):
+        trainer.evaluate(iter([TEST_BATCH]))
+    trainer.step(TEST_BATCH)
+    faults.strike()
+    loop.model[0].bias.add_(1)
+    with pytest.raises(millrace.Error, match=r"the frozen tensor 0\.bias changed"):
+        trainer.step(TEST_BATCH)
+    with pytest.warns(UserWarning, match="the run failed"):
+        trainer.close()
+
+
 @pytest.fixture
 def start():
     """Starts recovering.py. All processes append their output to the file `log`."""
@@ -94,11 +185,11 @@ def free_port():
         return probe.getsockname()[1]
 
 
-def assert_ends_unbroken(process, rank):
+def assert_ends_unbroken(process, rank, experiment=Experiment):
     assert process.wait(300) == 0, Path("log").read_text()
     model = mlp()
     model.load_state_dict(torch.load(f"{rank}.pt"))
-    assert_same_weights(model, Experiment().in_pytorch())
+    assert_same_weights(model, experiment().in_pytorch())
 
 
 @pytest.mark.parametrize(
@@ -122,6 +213,23 @@ def test_a_script_that_torchrun_starts_again_resumes(start):
     assert_ends_unbroken(start(launcher, "kill_process_1", {"max_restarts": 3}), 1)
     assert "resumed from" in Path("log").read_text()
     assert "anybody can join" not in Path("log").read_text()
+
+
+@pytest.mark.parametrize("keys", [{"chain_replication_steps": 6}, {"max_restarts": 1, "min_workers": 2}])
+def test_the_loops_of_survivors_continue(start, keys, monkeypatch):
+    world = {"WORLD_SIZE": 3, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "EXPERIMENT": "Loop"}
+    processes = [start([], "kill_process_1", keys, RANK=rank, **world) for rank in range(3)]
+    monkeypatch.setenv("RANK", "0")  # the twin draws as under a launcher
+    for rank in (0, 2):
+        assert_ends_unbroken(processes[rank], rank, Loop)
+    assert processes[1].wait(60) == -signal.SIGKILL
+
+
+def test_a_loop_that_torchrun_starts_again_resumes(start):
+    launcher = [*TORCHRUN, "--standalone", "--nproc-per-node=2"]
+    process = start(launcher, "kill_process_1", {"max_restarts": 3}, EXPERIMENT="RestartedLoop")
+    assert_ends_unbroken(process, 1, RestartedLoop)
+    assert "after step 8" in " ".join(Path("log").read_text().split())
 
 
 def test_torchrun_adds_and_removes_a_host(start, monkeypatch):

@@ -11,6 +11,7 @@
   call and callback, through `live_state` (aliases, else copies) or `private_state` (warnings, and a
   write-back on closing). Under a launcher that is collective outside callbacks, so it may not depend on
   what only process 0 knows.
+- After a lost process, `recovery` takes ``fit`` back, and `replay` makes single steps again.
 - With the caller's own optimizer, each step is a segment that leaves its mean gradient in place.
 - Workers keep float32 masters of trained 16-bit weights, which model/graph/layer_reader rounds in each
   pass.

@@ -284,6 +284,17 @@ class Stream:
         self.prepend(untrained)
         self._continues = True
 
+    def rewind(self) -> None:
+        """For repeating an evaluation after a recovery, with the same random numbers."""
+        if self._batches.is_local or isinstance(self._batches.data, Iterator):
+            raise Error(
+                "the trainer has recovered from a lost process, but cannot read a generator or that "
+                "process's shard again; repeat the evaluation",
+                code="unsupported",
+            )
+        if self.has_begun:
+            self._batches.position.rewind()
+
     def release(self) -> None:
         """Ends a loader's workers."""
         self._iterator = iter(())

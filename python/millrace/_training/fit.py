@@ -73,6 +73,7 @@ class Fit:
     def run(self, previous: "Fit | None") -> Event:
         run = self._run
         with run.workers():
+            run.engine.end_log()
             at, repeats = run.position, run.state.is_repeating
             self._last_epoch = run.state.begin_fit(self._options.epochs, at)
         is_behind = (self._last_epoch, 0) < (at.epoch, at.step_in_epoch)

@@ -2,6 +2,7 @@
 
 The native trainer regroups the survivors if it can. Otherwise ``Engine`` starts its processes again, and
 repeats the call. Both end in a ``recovery`` event in process 0, at which the saved ``RunState`` is available.
+That holds for ``fit``; `replay` covers loops of single steps.
 """
 
 import contextlib
@@ -16,11 +17,15 @@ from .._errors import Error, invalid, warn
 from .._events import Event
 from .checkpoint import find_checkpoint
 from .data import Batches, Stream
+from .replay import ReplayOptions
 
 if TYPE_CHECKING:
     from .run import Run
 
 _REPLICATION_KEYS = ("chain_replication_steps", "global_replication_steps")
+_LOST_SHARD = "no survivor could read a lost process's shard; pass global data, or use torchrun"
+_DEFAULT_TIMEOUT_S = 60  # of parallel.timeout_s
+_SAVING_CALLS = ("fit", "save_checkpoint", "keep_recovery_point")
 _READING_CALLS = ("evaluate", "predict", "set_graphs", "read_state", "state_dict", "export_weights")
 
 
@@ -69,14 +74,40 @@ class Recovery:
             if isinstance(batches.data, Iterator):
                 reason = "a generator cannot go back with the weights; pass an IterableDataset or DataLoader"
             elif batches.is_local:
-                reason = "no survivor could read a lost process's shard; pass global data, or use torchrun"
+                reason = _LOST_SHARD
             else:
                 continue
             raise Error(reason, code="unsupported", key=f"parallel.{key}")
 
-    def note_single_step(self) -> None:
-        if key := self._key_in_effect():
-            self._run.warn_once(f"{key} covers only fit(), because Millrace cannot take your loop back")
+    def before_single_step(self) -> None:
+        run, engine = self._run, self._run.engine
+        if not (key := self._key_in_effect()):
+            if self._max_restarts:
+                self._save_for_launcher()
+        elif run.shards > 1:
+            run.warn_once(f"{key} does not cover step() here, because {_LOST_SHARD}")
+        elif run.updates.needs_closure():
+            run.warn_once(f"{key} does not cover step() if the optimizer evaluates the loss again; use fit()")
+        elif engine.is_logging:
+            engine.shorten_log()
+        else:
+            timeout_s = run.config.parallel.get("timeout_s", _DEFAULT_TIMEOUT_S)
+            engine.begin_log(ReplayOptions(self._max_restarts, timeout_s, self._after_replay))
+
+    def _save_for_launcher(self) -> None:
+        run = self._run
+        if any(run.config.train.get(key) for key in ("checkpoint_every_steps", "checkpoint_every_s")):
+            run.engine.call("keep_recovery_point", False)
+        else:
+            run.warn_once(
+                "a restarted loop of step() calls returns to your last save_checkpoint(); set "
+                'train["checkpoint_every_steps"] to save regularly'
+            )
+
+    def _after_replay(self, recoveries: list[Event]) -> None:
+        self._keeps_state |= any(event.method == "restart" for event in recoveries)
+        self._run.forget_plan()
+        _ = self._run.plan
 
     @contextlib.contextmanager
     def fitting(self, stream: Stream, continue_here: Callable[[], None]) -> Iterator[None]:
@@ -141,7 +172,7 @@ class Recovery:
 
     def _loses_nothing(self, method: str) -> bool:
         run = self._run
-        if method not in ("fit", "save_checkpoint", *_READING_CALLS) or (run.live and method == "read_state"):
+        if method not in (*_SAVING_CALLS, *_READING_CALLS) or (run.live and method == "read_state"):
             return False
         saved = find_checkpoint("", str(run.listener.run_dir or ""))
         return saved is not None and saved.progress == run.position and not run.link.has_unsaved_weights()

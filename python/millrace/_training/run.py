@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import _native
 from .._config import Config, check_replacement, describe_batch_norm
 from .._convert.batch import Loss, copy_batch
 from .._convert.graph import Json
@@ -27,9 +26,7 @@ from .._plan import Plan
 from .attached_model import AttachedModel, StepResult
 from .checkpoint import Progress, find_checkpoint
 from .columns import Columns
-from .data import Batches, Reading
 from .eager_model import EagerModel
-from .engine import Engine
 from .explanation import explain_run
 from .fallback import Fallback
 from .graphs import Graphs
@@ -38,8 +35,9 @@ from .model_link import ModelLink
 from .pinned_weights import PinnedWeights
 from .placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
 from .recovery import Recovery
+from .replay import ReplayingEngine
 from .run_state import RunState
-from .shards import open_stream
+from .single_steps import SingleSteps
 from .updates import Updates
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
@@ -64,7 +62,7 @@ class Run:
     weights: Weights
     updates: Updates
     config: Config
-    engine: Engine
+    engine: ReplayingEngine
     listener: Listener
     live: bool
     leads: bool
@@ -88,6 +86,7 @@ class Run:
         self._checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)
         self._position = self._checkpoint.progress if self._checkpoint else Progress()
         self._first_step = self._position.step
+        self.single_steps = SingleSteps(self, self._first_step if self._checkpoint else None)
         self._flags: dict[str, bool] = {}  # of an attached model, at the last checkpoint
         self._graphs: Graphs | None = None
         self._plan: Plan | None = None
@@ -257,42 +256,6 @@ class Run:
             yield
         finally:
             self.listener.handlers = before
-
-    def step(self, batch: Any, reading: Reading) -> float:
-        self.shards = reading.shards
-        self.start(batch)
-        if not _native.has_flush(self.plan.schedule):
-            raise Error(
-                f"step() needs a schedule with a flush, and {self.plan.schedule} has none; "
-                "call fit(), or use 1f1b",
-                code="unsupported",
-                key="parallel.schedule",
-            )
-        self.recovery.note_single_step()
-        for name in self.updates.schedulers.names("epoch", "evaluation"):
-            self.warn_once(
-                f"step() has no epochs, so it does not advance the lr_scheduler {name}; call its step "
-                'yourself, and pass lr_interval="manual"'
-            )
-        with self.workers(trains=True):
-            step = self.position.step
-            if self._checkpoint is not None and step == self._checkpoint.progress.step:
-                self.listener.console.note(
-                    f"your loop must continue its data and random generators after step {step}"
-                )
-            if self.shards > 1:
-                own = Batches([batch], None, None, None, None, reading=reading)
-                stream = open_stream(self, own, "train", lambda batch: False)
-                stream.groups_for = lambda batch: self.groups(step)
-                loss = float(self.engine.call("step_on", stream))
-            else:
-                self.batches = {step: copy_batch(batch)}
-                tensors = self.training_tensors(self.batches[step])
-                loss = float(self.engine.call("step", tensors, self.groups(step)))
-            self.updates.after_step(step + 1)  # only process 0 has had the event
-            if self.listener.has_callbacks("step"):
-                self.reject_changes_of_one_process()
-        return loss
 
     def predict(self, inputs: Any) -> Any:
         with self.workers():
@@ -584,7 +547,7 @@ class Run:
                 )
 
         with self.link.optimizer():
-            self.updates.step_in_python(gradients, loss, recompute)
+            self.listener.call_once("update", lambda: self.updates.step_in_python(gradients, loss, recompute))
 
     def _after_checkpoint(self, event: Event) -> None:
         self.link.watch_edits(True)

@@ -46,6 +46,9 @@ class Updates:
         has_one = any("initial_lr" in group for _, group in self.optimizer.groups())
         return has_one and not self.schedulers.all
 
+    def needs_closure(self) -> bool:
+        return self.in_python and any(map(_needs_closure, self.optimizer.optimizers))
+
     def step_in_python(self, gradients: Mapping[str, Tensor], loss: float, recompute: Recompute) -> None:
         def again() -> float:
             value, found = recompute()
