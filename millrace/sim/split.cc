@@ -12,6 +12,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/schedule/split.h"
+#include "millrace/sim/soap/part_time.h"
 
 namespace millrace {
 namespace {
@@ -36,10 +37,12 @@ GroupLink slowest_group_link(const Cluster& cluster, int parts) {
 }
 
 // One rank's share of the computation, and of `sharded_bytes` of the parameters.
-void divide_layer(LayerProfile& layer, int64_t sharded_bytes, int parts) {
-  layer.forward_s /= parts;
-  layer.input_gradient_s /= parts;
-  layer.weight_gradient_s /= parts;
+void divide_layer(LayerProfile& layer, int64_t sharded_bytes, const internal::LayerPart& shard) {
+  const int parts = shard.shards;
+  const internal::PartTime time = internal::part_time(layer, shard);
+  layer.forward_s = time.forward_s;
+  layer.input_gradient_s = time.input_gradient_s;
+  layer.weight_gradient_s = time.weight_gradient_s;
   layer.update_s /= parts;
   layer.parameter_bytes += (sharded_bytes + parts - 1) / parts - sharded_bytes;
 }
@@ -73,6 +76,7 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
   for (const ProfileEdge& edge : profile.edges) {
     input_bytes[edge.to] += output_bytes.at(edge.from);
   }
+  const double copy_s_per_byte = internal::copy_s_per_byte(profile);
   Profile part = profile;
   for (LayerProfile& layer : part.layers) {
     const bool in_block = layer.is_in_block(parts);
@@ -83,14 +87,19 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
     // The first layer's input needs no gradient; a recurrent one's states do.
     const double input_s =
         layer.input_gradient_s > 0 ? cluster.all_reduce_s(devices, input_bytes[layer.name]) : 0;
-    divide_layer(layer, in_block ? block.parameter_bytes : layer.parameter_bytes, parts);
     if (in_block) {
+      divide_layer(layer, block.parameter_bytes, {.shards = parts});
       layer.forward_s += static_cast<double>(block.forward_all_reduces) *
                          cluster.all_reduce_s(devices, output_bytes[layer.name]);
       layer.input_gradient_s += static_cast<double>(block.backward_all_reduces) * input_s;
       layer.output_bytes /= block.shards_output ? parts : 1;
       continue;
     }
+    divide_layer(layer, layer.parameter_bytes,
+                 {.shards = parts,
+                  .input_bytes = input_bytes[layer.name],
+                  .gathered_bytes = output_bytes[layer.name],
+                  .copy_s_per_byte = copy_s_per_byte});
     const double n = gathers_per_pass(layer);
     const double bytes = static_cast<double>(layer.output_bytes) / n;
     const double others = static_cast<double>(parts - 1) / parts;

@@ -9,9 +9,9 @@
 
 namespace millrace {
 
-// The profile of one of `parts` parts. Of a layer that has as many (most_parts), compute, update
-// and parameters are 1/parts of the whole's, and F and I last besides what its parts spend meeting,
-// on devices 0..parts-1:
+// The profile of one of `parts` parts. Of a layer that has as many (most_parts), update and
+// parameters are 1/parts of the whole's, and compute is that of soap/part_time.h. F and I last
+// besides what its parts spend meeting, on devices 0..parts-1:
 //
 // F: n (latency + (output bytes / n) (parts-1)/parts / bandwidth), of their slowest link: each part
 //    is sent the others' outputs

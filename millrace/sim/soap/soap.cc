@@ -5,6 +5,7 @@
 #include <map>
 #include <set>
 
+#include "millrace/sim/soap/part_time.h"
 #include "millrace/sim/split.h"
 
 namespace millrace::internal {
@@ -112,7 +113,7 @@ double tick_for(const SoapProblem& problem) {
     const double bytes = static_cast<double>(op.profile.parameter_bytes) + op.input_bytes +
                          2 * op.gathered_bytes +
                          devices * (op.entering_bytes + (op.leaves ? op.gathered_bytes : 0));
-    longest_s += devices * op.profile.compute_s() / speed;
+    longest_s += devices * (op.profile.compute_s() + 4 * bytes * problem.copy_s_per_byte) / speed;
     longest_s += 2 * devices * bytes / slowest.bandwidth_bytes_per_s +
                  4 * gathers_per_pass(op.profile) * devices * devices * slowest.latency_s;
   }
@@ -233,6 +234,7 @@ SoapProblem group_problem(const Profile& profile, const std::vector<std::string>
   problem.samples = profile.samples_per_microbatch;
   problem.most_samples = static_cast<int>(std::min<int64_t>(parts, problem.samples));
   problem.cluster = cluster;
+  problem.copy_s_per_byte = copy_s_per_byte(profile);
   const Cluster shared = cluster_of_part(cluster, parts);
   for (int device = 0; device < parts; ++device) {
     problem.speeds.push_back(cluster.speed_of(device) / shared.speed_of(device));

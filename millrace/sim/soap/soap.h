@@ -80,6 +80,7 @@ struct SoapProblem {
   int64_t samples = 1;
   int most_samples = 1;  // parts along that dimension
   Cluster cluster;
+  double copy_s_per_byte = 0;  // in a group; see part_time.h
   double tick_s = 0;  // durations of tasks are rounded to whole ticks, a power of two of seconds
   std::vector<double> speeds;              // of each device
   std::vector<SoapOperator> operators;     // in an order that respects the edges

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "millrace/sim/soap/part_time.h"
 #include "millrace/sim/split.h"
 
 namespace millrace::internal {
@@ -124,22 +125,26 @@ TaskCost task_cost(const SoapProblem& problem, int op, const Configuration& conf
                                         : 1.0 / samples;
   TaskCost cost;
   cost.shards = configuration.weights_everywhere || layer.parameter_bytes == 0 ? 1 : channels;
-  const double factor = layer.time_factor(share) / cost.shards;
+  const PartTime time = part_time(layer, {.share = share,
+                                          .rows = rows,
+                                          .shards = cost.shards,
+                                          .input_bytes = what.input_bytes,
+                                          .gathered_bytes = what.gathered_bytes,
+                                          .sums_weights = configuration.tiles() > 1,
+                                          .copy_s_per_byte = problem.copy_s_per_byte});
   const PartCollectives shards(problem, configuration, cost.shards, 1);
   const double gathers = gathers_per_pass(layer);
   const double bytes = what.gathered_bytes * share / gathers;
   const double leaving_bytes = what.leaves ? static_cast<double>(layer.output_bytes) : 0;
-  cost.forward = {
-      layer.forward_s * factor,
-      gathers * shards.gather_s(bytes) + stage_border_s(problem, configuration, leaving_bytes)};
-  cost.input_gradient = {layer.input_gradient_s * factor,
+  cost.forward = {time.forward_s, gathers * shards.gather_s(bytes) +
+                                      stage_border_s(problem, configuration, leaving_bytes)};
+  cost.input_gradient = {time.input_gradient_s,
                          gathers > 1 ? (gathers - 1) * shards.sum_s(bytes) : 0};
   if (layer.input_gradient_s > 0) {
     cost.input_gradient.messages_s += shards.sum_s(what.input_bytes * share) +
                                       stage_border_s(problem, configuration, what.entering_bytes);
   }
-  cost.weight_gradient = {layer.weight_gradient_s * factor,
-                          weight_sum_s(problem, layer, configuration)};
+  cost.weight_gradient = {time.weight_gradient_s, weight_sum_s(problem, layer, configuration)};
   return cost;
 }
 

@@ -35,6 +35,17 @@ TEST(SoapSearch, FindsTheOptimumOfFourOperatorsOnFourDevices) {
   std::cout << found << " of 100 searches\n";
 }
 
+TEST(SoapSearch, FindsTheOptimumOfFiveOperatorsOnTwoAndThreeDevices) {
+  for (const int devices : {2, 3}) {
+    std::mt19937 random(devices);
+    const SoapProblem problem =
+        millrace::testing::one_group(random_operators(5, random), flat(devices, 2e9));
+    int64_t strategies = 0;
+    EXPECT_GE(searches_that_find(problem, exhaustive_optimum_s(problem, strategies), 40), 38)
+        << devices << " devices";
+  }
+}
+
 TEST(SoapSearch, IsNeverWorseThanItsStartAndTellsTheCostOfItsBest) {
   std::mt19937 random(8);
   for (int round = 0; round < 40; ++round) {
