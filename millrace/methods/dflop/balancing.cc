@@ -215,14 +215,19 @@ Assignment assign_balanced(std::span<const SampleLoad> loads, int64_t microbatch
   return packing.result();
 }
 
+SampleLoad microbatch_load(std::span<const SampleLoad> loads,
+                           std::span<const std::size_t> samples) {
+  SampleLoad sum;
+  for (const std::size_t sample : samples) {
+    sum = load_sum(sum, loads[sample]);
+  }
+  return sum;
+}
+
 double peak_load(std::span<const SampleLoad> loads, const Assignment& assignment) {
   double peak = 0;
   for (const std::vector<std::size_t>& microbatch : assignment) {
-    SampleLoad sum;
-    for (const std::size_t sample : microbatch) {
-      sum = load_sum(sum, loads[sample]);
-    }
-    peak = std::max(peak, larger_load(sum));
+    peak = std::max(peak, larger_load(microbatch_load(loads, microbatch)));
   }
   return peak;
 }

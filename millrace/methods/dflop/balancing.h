@@ -31,6 +31,7 @@ Assignment assign_longest_first(std::span<const SampleLoad> loads, int64_t micro
 // Never worse than assign_longest_first(), and optimal for small steps.
 Assignment assign_balanced(std::span<const SampleLoad> loads, int64_t microbatches);
 
+SampleLoad microbatch_load(std::span<const SampleLoad> loads, std::span<const std::size_t> samples);
 // The objective of assign_balanced(): the largest sum of either load over a microbatch.
 double peak_load(std::span<const SampleLoad> loads, const Assignment& assignment);
 

@@ -6,17 +6,17 @@
 #include <string_view>
 
 #include "millrace/base/error.h"
-#include "millrace/methods/dflop/balancing.h"
+#include "millrace/methods/dflop/step_assignment.h"
 
 namespace millrace {
 namespace {
 
-std::vector<SizeTotals> microbatch_totals(const SizedLoad& load, int64_t parts) {
+std::vector<SizeTotals> microbatch_totals(const SizedLoad& load, const StepLayout& layout) {
   std::vector<SizeTotals> all;
   for (const std::vector<SampleSize>& sizes : load.steps) {
     const Assignment assignment = load.balanced
-                                      ? assign_balanced(sample_loads(sizes, load.weights), parts)
-                                      : assign_in_order(sizes.size(), parts);
+                                      ? assign_step(sample_loads(sizes, load.weights), layout)
+                                      : assign_in_order(sizes.size(), layout.microbatches);
     for (const std::vector<std::size_t>& microbatch : assignment) {
       SizeTotals& totals = all.emplace_back();
       for (const std::size_t sample : microbatch) {
@@ -57,7 +57,7 @@ PlanLoad SizedLoad::of_plan(const LoadRequest& request) const {
   }
   MILLRACE_CHECK(layers.size() == request.profile.layers.size() && !steps.empty());
   const std::vector<SizeTotals> microbatches =
-      microbatch_totals(*this, lowered.microbatches_per_step);
+      microbatch_totals(*this, step_layout(lowered.ranks, lowered.microbatches_per_step));
   const std::vector<LayerDuration> durations =
       stage_durations(*this, request.plan, request.profile);
   PlanLoad load{.distinct_steps = std::ssize(steps)};

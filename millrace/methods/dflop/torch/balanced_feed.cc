@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/methods/dflop/balancing.h"
 
 namespace millrace {
 
@@ -28,11 +27,11 @@ std::vector<SampleSize> sample_sizes(const Dataset& dataset, std::span<const int
 }
 
 BalancedStep balance_step(const Dataset& dataset, const SizeWeights& weights,
-                          std::span<const int64_t> indices, int64_t parts) {
+                          std::span<const int64_t> indices, const StepLayout& layout) {
   BalancedStep step;
   step.starts.push_back(0);
   for (const std::vector<std::size_t>& microbatch :
-       assign_balanced(sample_loads(sample_sizes(dataset, indices), weights), parts)) {
+       assign_step(sample_loads(sample_sizes(dataset, indices), weights), layout)) {
     for (const std::size_t sample : microbatch) {
       step.indices.push_back(indices[sample]);
     }
@@ -43,17 +42,18 @@ BalancedStep balance_step(const Dataset& dataset, const SizeWeights& weights,
 
 BalancedFeed::BalancedFeed(const Dataset& sized, const Dataset& dataset,
                            std::shared_ptr<const std::vector<int64_t>> order, int64_t batch,
-                           int64_t first_step, int64_t parts, const Model& model)
-    : Feed(parts),
+                           int64_t first_step, const StepLayout& layout, const Model& model)
+    : Feed(layout.microbatches),
       sized_(sized),
       dataset_(dataset),
       order_(std::move(order)),
       batch_(batch),
       first_step_(first_step),
-      num_parts_(parts),
+      layout_(layout),
       weights_(model.size_weights),
       dtype_(model.dtype()) {
-  MILLRACE_CHECK(batch >= 1 && parts >= 1 && first_step >= 0 && model.converted == nullptr);
+  MILLRACE_CHECK(batch >= 1 && layout.microbatches >= 1 && first_step >= 0 &&
+                 model.converted == nullptr);
 }
 
 int64_t BalancedFeed::step_samples(int64_t step) const {
@@ -62,7 +62,7 @@ int64_t BalancedFeed::step_samples(int64_t step) const {
 
 std::shared_ptr<const BalancedStep> BalancedFeed::step_of(int64_t microbatch) const {
   constexpr std::size_t kKeptSteps = 16;
-  const int64_t step = microbatch / num_parts_;
+  const int64_t step = microbatch / layout_.microbatches;
   const std::lock_guard lock(mutex_);
   if (const auto known = recent_.find(step); known != recent_.end()) {
     return known->second;
@@ -74,16 +74,16 @@ std::shared_ptr<const BalancedStep> BalancedFeed::step_of(int64_t microbatch) co
   const std::span<const int64_t> indices(order_->data() + begin,
                                          static_cast<std::size_t>(step_samples(step)));
   return recent_[step] =
-             std::make_shared<BalancedStep>(balance_step(sized_, weights_, indices, num_parts_));
+             std::make_shared<BalancedStep>(balance_step(sized_, weights_, indices, layout_));
 }
 
 int64_t BalancedFeed::first_place(int64_t microbatch) const {
-  return step_of(microbatch)->starts[static_cast<std::size_t>(microbatch % num_parts_)];
+  return step_of(microbatch)->starts[static_cast<std::size_t>(microbatch % layout_.microbatches)];
 }
 
 int64_t BalancedFeed::part_samples(int64_t microbatch) const {
   const std::shared_ptr<const BalancedStep> step = step_of(microbatch);
-  const auto own = static_cast<std::size_t>(microbatch % num_parts_);
+  const auto own = static_cast<std::size_t>(microbatch % layout_.microbatches);
   return step->starts[own + 1] - step->starts[own];
 }
 

@@ -1,5 +1,5 @@
 // BalancedFeed: the steps of a DatasetFeed, with each step's samples assigned to its microbatches
-// by their sizes (balancing.h). A step is solved when it is first asked for, usually by a
+// by their sizes (step_assignment.h). A step is solved when it is first asked for, usually by a
 // loader thread ahead of training. Every process finds the same assignment without a message.
 #pragma once
 
@@ -10,6 +10,7 @@
 #include <span>
 #include <vector>
 
+#include "millrace/methods/dflop/step_assignment.h"
 #include "millrace/runtime/feed.h"
 
 namespace millrace {
@@ -23,7 +24,7 @@ struct BalancedStep {
 std::vector<SampleSize> sample_sizes(const Dataset& dataset, std::span<const int64_t> indices);
 
 BalancedStep balance_step(const Dataset& dataset, const SizeWeights& weights,
-                          std::span<const int64_t> indices, int64_t parts);
+                          std::span<const int64_t> indices, const StepLayout& layout);
 
 class BalancedFeed final : public Feed {
  public:
@@ -31,7 +32,7 @@ class BalancedFeed final : public Feed {
   // an epoch. Both and the model outlive the feed.
   BalancedFeed(const Dataset& sized, const Dataset& dataset,
                std::shared_ptr<const std::vector<int64_t>> order, int64_t batch, int64_t first_step,
-               int64_t parts, const Model& model);
+               const StepLayout& layout, const Model& model);
 
   int64_t step_samples(int64_t step) const override;
   Batch part(int64_t microbatch) const override;
@@ -46,7 +47,7 @@ class BalancedFeed final : public Feed {
   std::shared_ptr<const std::vector<int64_t>> order_;
   int64_t batch_;
   int64_t first_step_;
-  int64_t num_parts_;
+  StepLayout layout_;
   SizeWeights weights_;
   at::ScalarType dtype_;
 

@@ -13,8 +13,9 @@ namespace millrace {
 namespace {
 
 void order_as_balanced(const internal::VerifiedRun& run, std::span<int64_t> indices) {
-  const BalancedStep step = balance_step(*run.job.data().train, run.job.model().size_weights,
-                                         indices, run.schedule.num_microbatches);
+  const BalancedStep step =
+      balance_step(*run.job.data().train, run.job.model().size_weights, indices,
+                   step_layout(run.schedule.period, run.schedule.num_microbatches));
   MILLRACE_CHECK(std::ranges::is_permutation(step.indices, indices),
                  "the balanced microbatches do not hold the step's samples");
   std::ranges::copy(step.indices, indices.begin());

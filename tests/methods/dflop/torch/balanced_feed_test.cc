@@ -37,7 +37,8 @@ TEST(BalancedFeed, AStepsMicrobatchesHoldExactlyItsSamples) {
   const DataSplits data = captioned_synthetic_images();
   const auto order = SampleOrder(30, kBatch, 1).shared_epoch(0);
   const Model model{};
-  const BalancedFeed feed(*data.train, *data.train, order, kBatch, 1, kParts, model);
+  const BalancedFeed feed(*data.train, *data.train, order, kBatch, 1,
+                          {kParts, true, {{0, 2}, {1, 3}}}, model);
   const auto append_rows = [](const Batch& batch, std::vector<std::vector<int64_t>>& rows) {
     for (const at::Tensor& row : batch.input.unbind(0)) {
       const int64_t* tokens = row.const_data_ptr<int64_t>();
