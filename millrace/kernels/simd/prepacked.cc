@@ -10,6 +10,8 @@ namespace {
 // A block of the left operand and a panel stay in the L2 cache.
 constexpr int64_t kPrepackedRows = 48;
 constexpr int64_t kPrepackedDepth = 1024;
+// A matrix of up to 256 KB stays there whole.
+constexpr int64_t kCachedMatrixFloats = 1 << 16;
 
 }  // namespace
 
@@ -26,6 +28,12 @@ PrepackedMatrix prepack(const MatrixView& matrix, int64_t depth, int64_t columns
 
 void multiply_prepacked(int64_t rows, const MatrixView& left, const PrepackedMatrix& right,
                         const ProductOutput& output) {
+  if (right.depth <= kPrepackedDepth && right.depth * right.columns <= kCachedMatrixFloats) {
+    // Needs no prefetching, and writes the output along its rows.
+    multiply_block({rows, right.columns, right.depth}, left,
+                   Panels{right.panels.get(), kPanelColumns, right.depth * kPanelColumns}, output);
+    return;
+  }
   for (int64_t i = 0; i < rows; i += kPrepackedRows) {
     const float* panel = right.panels.get();
     for (int64_t k = 0; k < right.depth; k += kPrepackedDepth) {
