@@ -10,6 +10,7 @@ namespace {
 constexpr std::size_t kFinalists = 5;
 constexpr int kFinalRounds = 3;
 constexpr int kConfirmationRounds = 12;
+constexpr int kStepRounds = 24;
 constexpr double kMinSpeedup = 1.03;
 
 bool beats_in_pairs(const std::vector<double>& own_s, const std::vector<double>& rival_s) {
@@ -49,6 +50,19 @@ void confirm_winner(const KernelKnobs& winner, const ScheduleCost& cost,
   record.default_s = median(times_s[1]);
   record.library_s = median(times_s[2]);
   record.used = beats_in_pairs(times_s[0], times_s[1]) && beats_in_pairs(times_s[0], times_s[2]);
+}
+
+bool speeds_up_steps(const std::function<double(bool tuned)>& steps_s) {
+  int wins = 0;
+  for (int round = 0; round < kStepRounds; ++round) {
+    const bool tuned_first = round % 2 == 0;
+    const double first_s = steps_s(tuned_first);
+    const double second_s = steps_s(!tuned_first);
+    if (tuned_first ? first_s < second_s : second_s < first_s) {
+      ++wins;
+    }
+  }
+  return 3 * wins >= 2 * kStepRounds;
 }
 
 TuningRecord tune_task(const KernelTask& task, const SearchBudget& budget,

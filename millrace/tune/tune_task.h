@@ -14,6 +14,10 @@ KernelKnobs pick_winner(std::vector<Trial> trials, const ScheduleCost& cost);
 void confirm_winner(const KernelKnobs& winner, const ScheduleCost& cost,
                     const std::function<double()>& library_s, TuningRecord& record);
 
+// A schedule that wins alone can lose in a training step, which leaves other data in the caches.
+// Times steps with and without the winners in turn. They must be faster in two rounds of three.
+bool speeds_up_steps(const std::function<double(bool tuned)>& steps_s);
+
 // On this machine. `progress` is told the share of the trials that is done.
 TuningRecord tune_task(const KernelTask& task, const SearchBudget& budget,
                        const std::vector<TuningRecord>& history, const LibraryKernel& library,

@@ -35,6 +35,8 @@ def test_a_damaged_record_is_reported_and_only_its_task_is_tuned_again():
     assert "damaged tuning record" in tune(*ONE_RANK, flags=["-o", "plan.json"])
     after = records()
     assert after.pop(damaged)["shape"] == before.pop(damaged)["shape"]
+    for record in (*before.values(), *after.values()):
+        del record["used"]  # the winners are timed together again
     assert after == before
     assert Path(f"{damaged}.damaged").read_text() == "{"
     assert len(kernels(".").get("schedules", [])) == sum(record["used"] for record in records().values())

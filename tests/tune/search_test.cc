@@ -132,5 +132,20 @@ TEST(Winner, IsUsedOnlyIfItBeatsBothRivalsClearlyAndSteadily) {
   EXPECT_FALSE(is_used({1, 1, 3}, 2, 2));
 }
 
+TEST(SpeedsUpSteps, FindsASmallGainAndDoesNotTakeDriftForOne) {
+  const auto is_faster = [](double tuned_share, double drift) {
+    double untuned_s = 1;
+    return speeds_up_steps([&](bool tuned) {
+      untuned_s *= drift;
+      return tuned ? tuned_share * untuned_s : untuned_s;
+    });
+  };
+  for (const double drift : {0.99, 1.0, 1.01}) {
+    EXPECT_TRUE(is_faster(0.98, drift)) << drift;
+    EXPECT_FALSE(is_faster(1, drift)) << drift;
+    EXPECT_FALSE(is_faster(1.02, drift)) << drift;
+  }
+}
+
 }  // namespace
 }  // namespace millrace::tune

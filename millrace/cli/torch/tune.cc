@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/clock.h"
 #include "millrace/base/file.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/library_kernel.h"
@@ -62,6 +63,33 @@ std::vector<KernelTask> executed_tasks(const ResolvedRun& run, Model& model) {
   return tasks;
 }
 
+KernelSchedules winning_schedules(const std::vector<tune::TuningRecord>& records) {
+  KernelSchedules schedules;
+  for (const tune::TuningRecord& record : records) {
+    if (record.used) {
+      schedules[record.task] = record.best.knobs;
+    }
+  }
+  return schedules;
+}
+
+// Repeats the run's first steps. `model` is the run's.
+bool trains_faster_with(const KernelSchedules& schedules, const ResolvedRun& run, Model& model) {
+  constexpr int64_t kTimedSteps = 4;
+  const TrainConfig& config = run.config.train;
+  const SampleOrder order(run.data().train->size(), config.batch, config.seed, config.drop_last);
+  const int64_t steps = std::min(kTimedSteps * run.plan.max_replicas(), order.steps_per_epoch());
+  SessionSetup setup = session_setup(run);
+  setup.train.lr *= 1e-6;  // against divergence; not 0, because parameter groups divide by it
+  Session session(setup);
+  return tune::speeds_up_steps([&](bool tuned) {
+    model.tuning.schedules = tuned ? schedules : KernelSchedules();
+    const double start_s = monotonic_s();
+    session.train(*run.data().train, order, 0, 0, steps, Callback());
+    return monotonic_s() - start_s;
+  });
+}
+
 class TuneCommand {
  public:
   TuneCommand(const TuneArgs& args, const std::string& cache_dir, Output& output)
@@ -73,11 +101,11 @@ class TuneCommand {
         cache_(tuning_cache(cache_dir, [](const std::string& /*warning*/) {})) {}
 
   // A task that has a record with enough trials is not searched again.
-  void tune_all(const ResolvedRun& run, const std::vector<KernelTask>& tasks) {
-    const std::string& model = run.model().name;
-    const std::vector<tune::TuningRecord> known = cache_.records(model);
+  void tune_all(const ResolvedRun& run, Model& model, const std::vector<KernelTask>& tasks) {
+    const std::vector<tune::TuningRecord> known = cache_.records(model.name);
     std::vector<tune::TuningRecord> history = cache_.all_records();
     std::vector<tune::TuningRecord> results;
+    bool searched = false;
     for (const KernelTask& task : tasks) {
       const auto cached = std::ranges::find(known, task, &tune::TuningRecord::task);
       if (cached != known.end() && !args_.run.fresh &&
@@ -87,8 +115,12 @@ class TuneCommand {
       }
       results.push_back(tuned(task, args_.trials, history,
                               fmt::format("task {} of {}", results.size() + 1, tasks.size())));
-      cache_.store(model, results.back());
+      cache_.store(model.name, results.back());
       history.push_back(results.back());
+      searched = true;
+    }
+    if (searched) {
+      confirm_in_steps(run, model, results);
     }
     output_.end_progress();
     report(run, results);
@@ -125,6 +157,21 @@ class TuneCommand {
                            [&](double share) { progress_.on_progress(what, share); });
   }
 
+  void confirm_in_steps(const ResolvedRun& run, Model& model,
+                        std::vector<tune::TuningRecord>& results) const {
+    const KernelSchedules schedules = winning_schedules(results);
+    output_.progress("timing training steps");
+    if (schedules.empty() || trains_faster_with(schedules, run, model)) {
+      return;
+    }
+    for (tune::TuningRecord& record : results) {
+      if (std::exchange(record.used, false)) {
+        cache_.store(model.name, record);
+      }
+    }
+    output_.text("the tuned schedules did not speed up training steps, so the defaults stay\n");
+  }
+
   // The first task, with transfer from the next three.
   tune::ComparisonReport compared(const std::vector<KernelTask>& tasks) const {
     constexpr std::size_t kTransferTasks = 3;
@@ -154,16 +201,13 @@ class TuneCommand {
 
   void report(const ResolvedRun& run, const std::vector<tune::TuningRecord>& results) const {
     Plan plan = run.plan;
-    plan.kernels->schedules.clear();
+    plan.kernels->schedules = winning_schedules(results);
     Value answer = Value::map();
     const std::string folder = cache_.folder_of(run.model().name);
     answer.set("cache", Value::of(folder));
     Value& list = answer.set("tasks", Value::list());
     for (const tune::TuningRecord& record : results) {
       list.push(tune::summary_value(record));
-      if (record.used) {
-        plan.kernels->schedules[record.task] = record.best.knobs;
-      }
     }
     if (!args_.output.empty()) {
       write_file_atomically(args_.output, to_json(to_value(plan)) + "\n");
@@ -206,7 +250,7 @@ int run_tune(const TuneArgs& args, Output& output) {
   if (args.compare) {
     command.compare(tasks);
   } else {
-    command.tune_all(run, tasks);
+    command.tune_all(run, workload->model, tasks);
   }
   return 0;
 }
