@@ -1,8 +1,8 @@
 """GradientFlow: fused, sparse all-reduces against dense ones, both in half precision."""
 
 from .harness import Context, Criterion, Experiment, Outcome, Settings, times
-from .harness.accuracy import MOMENTUM, Study
-from .harness.data_parallel import OVERLAPPED, Testbed
+from .harness.accuracy import MOMENTUM, THREE_EPOCHS, Study, both_momenta
+from .harness.data_parallel import Testbed
 
 # Small chunks give these small models hundreds to choose from.
 SPARSE: Settings = {"parallel.rule": "gradient-flow", "rule.density": 0.1, "rule.chunk": 256}
@@ -12,17 +12,18 @@ LINK_RATIO = 3  # AlexNet on the paper's 64 hosts at 56 Gbit/s, with 128 samples
 
 def run(context: Context) -> Outcome:
     testbed = Testbed.of(context, LINK_RATIO)
-    steps = testbed.paired({**SPARSE, **CODEC}, {**OVERLAPPED, **CODEC})
-    study = Study.of(context)
+    steps = testbed.paired({**SPARSE, **CODEC}, testbed.tuned_bsp(CODEC))
+    study = Study.of(context, steps=THREE_EPOCHS)
     ramp = study.steps // 20
-    accuracies = study.accuracies({"sparse": {**SPARSE, "rule.ramp": ramp}, "bsp": {}})
+    sparse, dense = both_momenta("sparse", {**SPARSE, "rule.ramp": ramp}), both_momenta("bsp", {})
+    accuracies = study.accuracies({**sparse, **dense})
     return Outcome(
-        figure=f"{times(steps.gains())} the throughput of overlapped bsp, {steps.over(testbed.compute_s)} of "
+        figure=f"{times(steps.gains())} the throughput of tuned bsp, {steps.over(testbed.compute_s)} of "
         f"training without a network; accuracy: {accuracies}",
         setting=f"density 0.1, both in fp16, {testbed}; tuned MLP in float32, momentum {MOMENTUM}, "
         f"{study.steps} steps, of which {ramp} ramp down from dense",
         gains=steps.gains(),
-        condition_met=accuracies.within(1, "sparse", "bsp"),
+        condition_met=accuracies.within(1, accuracies.best(sparse), accuracies.best(dense)),
     )
 
 
@@ -31,7 +32,8 @@ EXPERIMENT = Experiment(
     claim="AlexNet on 512 GPUs at 56 Gbit/s trains 410x as fast as on one",
     kind="real",
     pytorch="yes",
-    criterion=Criterion("throughput over overlapped bsp", paper=None, condition="accuracy within 1 point"),
-    differences="We time sparse steps, not scaling.",
+    criterion=Criterion("throughput over tuned bsp", paper=None, condition="accuracy within 1 point"),
+    differences="We time sparse steps, not scaling. Our momentum correction is a reconstruction.",
     run=run,
+    chosen_after="three epochs and each side's better momentum; 400 steps at 0.9 lost four points",
 )

@@ -1,8 +1,8 @@
 """Pipe-SGD: an all-reduce that overlaps with the next step. Every baseline has the same codec."""
 
 from .harness import Context, Criterion, Experiment, Outcome, Settings, times
-from .harness.accuracy import MOMENTUM, Study
-from .harness.data_parallel import BLOCKING, OVERLAPPED, Testbed
+from .harness.accuracy import MOMENTUM, THREE_EPOCHS, Accuracies, Study, both_momenta
+from .harness.data_parallel import BLOCKING, Testbed
 
 RULE: Settings = {"parallel.rule": "pipe-sgd"}
 CODEC: Settings = {"parallel.codec": "quantize8", "parallel.collective": "ring"}
@@ -12,23 +12,24 @@ LINK_RATIO = 4  # AlexNet on the paper's 4 hosts at 10 Gbit/s, with 64 samples e
 def run(context: Context) -> Outcome:
     testbed = Testbed.of(context, LINK_RATIO)
     steps = testbed.paired({**RULE, **CODEC}, {**BLOCKING, **CODEC})
-    overlapped_s = testbed.step_s({**OVERLAPPED, **CODEC})
+    tuned_s = testbed.step_s(testbed.tuned_bsp(CODEC))
     server_s = testbed.step_s({**BLOCKING, **CODEC, "parallel.collective": "server"})
 
-    study = Study.of(context)
-    tuned = study.tuned({"pipe-sgd": {**RULE, "rule.warmup": study.steps // 20}, "bsp": BLOCKING})
+    study = Study.of(context, steps=THREE_EPOCHS)
+    delayed = both_momenta("pipe-sgd", {**RULE, "rule.warmup": study.steps // 20})
+    synchronous = both_momenta("bsp", {})
+    tuned = study.tuned({**delayed, **synchronous})
+    accuracies = Accuracies(study.repeat(tuned))
+    ours, baseline = accuracies.best(delayed), accuracies.best(synchronous)
     processes = f"--processes={context.size(full=4, short=2)}"  # a codec acts only between processes
-    ours, baseline = (
-        context.train(study.config, {**study.settings, **settings, **CODEC}, processes).accuracy
-        for settings in tuned.values()
-    )
+    coded = context.train(study.config, {**study.settings, **tuned[ours], **CODEC}, processes).accuracy
     return Outcome(
-        figure=f"{times(steps.gains())} the throughput of blocking bsp, {steps.over(overlapped_s)} of "
-        f"overlapped bsp, {steps.over(server_s)} of a server; accuracy {ours:.1%} against {baseline:.1%}",
-        setting=f"{testbed}; tuned MLP, reported for one seed in processes, momentum {MOMENTUM}, "
-        f"{study.steps} steps, 5% synchronous",
+        figure=f"{times(steps.gains())} the throughput of blocking bsp, {steps.over(tuned_s)} of "
+        f"tuned bsp, {steps.over(server_s)} of a server; accuracy in float32: {accuracies}; "
+        f"{ours} in 8 bits {coded:.1%} (one seed)",
+        setting=f"{testbed}; tuned MLP, momentum {MOMENTUM}, {study.steps} steps, 5% synchronous",
         gains=steps.gains(),
-        condition_met=baseline - ours <= 0.01,
+        condition_met=accuracies.within(1, ours, baseline) and accuracies.mean(baseline) - coded <= 0.01,
     )
 
 
@@ -40,4 +41,5 @@ EXPERIMENT = Experiment(
     criterion=Criterion("throughput over blocking bsp", paper=None, condition="accuracy within 1 point"),
     differences="Our baselines also send 8 bits, so compression adds nothing to the gain.",
     run=run,
+    chosen_after="three epochs and each side's better momentum; 400 steps at 0.9 lost five points",
 )

@@ -2,7 +2,7 @@
 
 from .harness import Context, Criterion, Experiment, Outcome, Settings, times
 from .harness.accuracy import MOMENTUM, Study
-from .harness.data_parallel import OVERLAPPED, Testbed
+from .harness.data_parallel import Testbed
 
 SLIM: Settings = {"parallel.rule": "slim", "rule.alpha": 0.2, "rule.beta": 0.1}
 SERVER: Settings = {"parallel.rule": "server-sync"}
@@ -14,12 +14,12 @@ def run(context: Context) -> Outcome:
     steps = testbed.paired(SLIM, SERVER)
     # Two steps are too few to subtract one run's time from another's.
     gains = steps.gains(without_s=context.size(full=testbed.compute_s, short=0.0))
-    bsp_s = testbed.step_s(OVERLAPPED)
+    bsp_s = testbed.step_s(testbed.tuned_bsp())
     study = Study.of(context)
     accuracies = study.accuracies({"slim": SLIM, "server-sync": SERVER})
     return Outcome(
         figure=f"exchanges {times(gains)} as fast as server-sync; {times(steps.gains())} its throughput, "
-        f"{steps.over(bsp_s)} of overlapped bsp; accuracy: {accuracies}",
+        f"{steps.over(bsp_s)} of tuned bsp; accuracy: {accuracies}",
         setting=f"alpha 0.2, beta 0.1, {testbed}; tuned MLP, momentum {MOMENTUM}, {study.steps} steps",
         gains=gains,
         condition_met=accuracies.within(0.5, "slim", "server-sync"),

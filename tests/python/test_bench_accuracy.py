@@ -8,7 +8,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
-from experiments.harness import Context, RunError, Training
+from experiments.harness import Context, RunError, Training, data_parallel
 from experiments.harness.accuracy import TUNING_SEED, Accuracies, Study, Trial, crossing_s, speedups
 from experiments.harness.data_parallel import mean_step_s
 
@@ -32,6 +32,22 @@ def test_tuning_finds_each_best_rate_also_from_rates_that_diverge():
     rates = [1 / 16, 1, 8]
     tuned = study_of(result).tuned({str(rate): {"best": rate} for rate in rates})
     assert [each["train.lr"] for each in tuned.values()] == rates
+
+
+def test_tuning_starts_from_a_candidates_own_rate():
+    study = study_of(lambda run: Trial(0.9, 1) if run["train.lr"] == 600 else DIVERGED)
+    assert study.tuned({"a": {"train.lr": 300}}) == {"a": {"train.lr": 600}}
+
+
+@pytest.mark.parametrize("fastest", [0, 256 * 1024])
+def test_the_baseline_gets_its_fastest_bucket_size_under_its_own_codec(fastest):
+    class Known(data_parallel.Testbed):
+        def step_s(self, settings):
+            assert settings["parallel.codec"] == "fp16"
+            return 1 + abs(settings["parallel.bucket_bytes"] - fastest)
+
+    tuned = Known(Context(None, Path(), short=False), {}, 1, "").tuned_bsp({"parallel.codec": "fp16"})
+    assert tuned == {"parallel.codec": "fp16", "parallel.bucket_bytes": fastest}
 
 
 def test_each_candidate_gets_its_own_trials_of_three_seeds():

@@ -4,7 +4,7 @@ import gzip
 import json
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +16,8 @@ FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 MOMENTUM = 0.9
 SGD: Settings = {"train.optimizer": "sgd", "train.momentum": MOMENTUM, "train.lr": 0.04}
 ADAM: Settings = {"train.optimizer": "adam", "train.lr": 0.004}
+NO_MOMENTUM: Settings = {"train.momentum": 0, "train.lr": 0.32}
+THREE_EPOCHS = 1400  # steps
 TUNING_SEED = 100  # the reported seeds count from 1
 MAX_SEARCH_ROUNDS = 6
 
@@ -39,6 +41,9 @@ class Accuracies:
         if self._diverged(baseline):
             raise RunError(f"the baseline {baseline} diverged at its tuned learning rate")
         return 100 * (self.mean(baseline) - self.mean(ours)) <= points
+
+    def best(self, names: Iterable[str]) -> str:
+        return max(names, key=self.mean)
 
     def _diverged(self, name: str) -> bool:
         return any(math.isinf(trial.train_s) for trial in self.trials[name])
@@ -89,7 +94,7 @@ class Study:
 
     def tuned(self, candidates: Candidates) -> dict[str, Settings]:
         """Adds a learning rate to each that is at least as accurate as half and twice that rate."""
-        best = dict.fromkeys(candidates, float(str(self.settings["train.lr"])))
+        best = {name: float(str({**self.settings, **each}["train.lr"])) for name, each in candidates.items()}
         tried: dict[str, dict[float, float]] = {name: {} for name in candidates}
         for _ in range(self.context.size(full=MAX_SEARCH_ROUNDS, short=0)):
             nearby = [(name, best[name] * factor) for name in candidates for factor in (0.5, 1, 2)]
@@ -129,6 +134,11 @@ class Study:
             for key, trial in zip(pending, self.trials(runs), strict=True):
                 curves[key].append(trial)
         return {name: [crossing_s(curves[name, seed], target) for seed in seeds] for name in candidates}
+
+
+def both_momenta(name: str, settings: Settings) -> Candidates:
+    """For comparisons with delayed gradients, whose largest stable rate is far lower with momentum."""
+    return {name: settings, f"{name} without momentum": {**settings, **NO_MOMENTUM}}
 
 
 def crossing_s(curve: Sequence[Trial], target: float) -> float:

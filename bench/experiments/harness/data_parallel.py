@@ -12,7 +12,7 @@ from .context import Context, Settings, Training
 
 UNTIMED_STEPS = 2
 BLOCKING: Settings = {"parallel.bucket_bytes": 0}
-OVERLAPPED: Settings = {"parallel.bucket_bytes": 128 * 1024}  # about a fifth of the ResNet's gradients
+BUCKET_KIB = [0, 128, 256, 512]  # the ResNet has about 700 KiB of gradients
 
 
 def mean_step_s(run: Training) -> float:
@@ -101,6 +101,12 @@ class Testbed:
 
     def step_s(self, settings: Settings) -> float:
         return mean_step_s(self.link.train(self.tables, {"parallel.collective": "ring", **settings}))
+
+    def tuned_bsp(self, settings: Settings | None = None) -> Settings:
+        """Adds the fastest bucket size. Small buckets overlap more, but each message takes CPU time."""
+        sizes = self.link.size(full=BUCKET_KIB, short=BUCKET_KIB[-1:])
+        candidates = [{**(settings or {}), "parallel.bucket_bytes": 1024 * kib} for kib in sizes]
+        return min(candidates, key=self.step_s)
 
     def paired(self, ours: Settings, baseline: Settings) -> StepTimes:
         runs = {"ours": partial(self.step_s, ours), "baseline": partial(self.step_s, baseline)}
