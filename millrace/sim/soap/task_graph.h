@@ -120,11 +120,17 @@ class TaskGraph {
     bool gone = false;  // taken away
     bool done = false;  // simulated or shifted
   };
-  // Latest ends of the tasks done so far that one shift moved from before to now.
-  struct Shifted {
-    double shift_s = 0;
-    double before_s = 0;
-    double now_s = 0;
+  // Of tasks that an edit has moved, each by its own shift.
+  class LatestEnds {
+   public:
+    void add(double shift_s, double end_s);
+    // The latest end of those that moved by another shift.
+    double except_s(double shift_s) const { return shift_s == shift_s_ ? other_s_ : latest_s_; }
+
+   private:
+    double latest_s_ = 0;
+    double shift_s_ = 0;  // of the latest
+    double other_s_ = 0;  // the latest end with another shift
   };
   // What undo() needs.
   struct Journal {
@@ -150,7 +156,6 @@ class TaskGraph {
   void release_routes(EdgeTasks& edge, const Flow& flow, const Task& task, Task* receivers);
   void finish(const Task& task);
   void note_end(const Task& task);
-  void note_ends(const Shifted& ends);
   bool only_shifted(double& shift_s) const;
   void shift_on(double shift_s);
 
@@ -169,7 +174,8 @@ class TaskGraph {
   std::size_t passed_ = 0;         // all of before_ before it are done or gone
   int64_t ahead_ = 0;              // done behind it
   int64_t made_ = 0;               // tasks that the edit made and that are not done
-  std::vector<Shifted> shifted_;   // first, of no one shift: made, taken away, and many others
+  LatestEnds old_ends_;            // of the tasks that are done or passed
+  LatestEnds new_ends_;
   bool shifting_ = false;
   std::vector<Task*> released_;  // while shifting
   std::vector<double> free_s_;   // of each queue

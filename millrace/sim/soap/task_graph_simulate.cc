@@ -10,8 +10,8 @@ namespace millrace::internal {
 namespace {
 
 constexpr int kDone = std::numeric_limits<int>::max();  // waits_for of tasks that are kept
-constexpr std::size_t kMostShifts = 8;
-constexpr std::size_t kWorthShifting = 16;  // tasks
+constexpr double kNoShift = std::numeric_limits<double>::infinity();  // of tasks made or gone
+constexpr std::size_t kWorthShifting = 16;                            // tasks
 
 }  // namespace
 
@@ -91,7 +91,9 @@ void TaskGraph::simulate_from(double begin_s) {
     cost_s_ = std::max(cost_s_, task->end_s);
     finish(*task);
   }
-  shifted_.assign({{}, {0, cost_s_, cost_s_}});  // what is kept is shifted by nothing
+  old_ends_ = {};
+  old_ends_.add(0, cost_s_);  // what is kept is shifted by nothing
+  new_ends_ = old_ends_;
   std::make_heap(heap_.begin(), heap_.end(), std::greater<>());
   while (!heap_.empty()) {
     double shift_s = 0;
@@ -117,7 +119,7 @@ void TaskGraph::simulate_from(double begin_s) {
 void TaskGraph::note_end(const Task& task) {
   if (task.place < 0) {
     --made_;
-    shifted_[0].now_s = std::max(shifted_[0].now_s, task.end_s);
+    new_ends_.add(kNoShift, task.end_s);
     return;
   }
   Before& before = before_[task.place];
@@ -125,35 +127,25 @@ void TaskGraph::note_end(const Task& task) {
   ++ahead_;
   for (; passed_ < before_.size() && (before_[passed_].done || before_[passed_].gone); ++passed_) {
     if (before_[passed_].gone) {
-      shifted_[0].before_s = std::max(shifted_[0].before_s, before_[passed_].end_s);
+      old_ends_.add(kNoShift, before_[passed_].end_s);
       ++next_gone_;
     } else {
       --ahead_;
     }
   }
   const double shift_s = task.end_s - before.end_s;
-  note_ends({shift_s, before.end_s, task.end_s});
+  old_ends_.add(shift_s, before.end_s);
+  new_ends_.add(shift_s, task.end_s);
 }
 
-void TaskGraph::note_ends(const Shifted& ends) {
-  auto found = std::find_if(shifted_.begin() + 1, shifted_.end(), [&ends](const Shifted& known) {
-    return known.shift_s == ends.shift_s;
-  });
-  if (found == shifted_.end()) {
-    if (shifted_.size() <= kMostShifts) {
-      shifted_.push_back(ends);
-      return;
-    }
-    // The one that ended first is the least likely to be met again.
-    found = std::min_element(shifted_.begin() + 1, shifted_.end(),
-                             [](const Shifted& a, const Shifted& b) { return a.now_s < b.now_s; });
-    shifted_[0].before_s = std::max(shifted_[0].before_s, found->before_s);
-    shifted_[0].now_s = std::max(shifted_[0].now_s, found->now_s);
-    *found = ends;
-    return;
+void TaskGraph::LatestEnds::add(double shift_s, double end_s) {
+  if (shift_s != shift_s_) {
+    other_s_ = std::max(other_s_, std::min(latest_s_, end_s));
   }
-  found->before_s = std::max(found->before_s, ends.before_s);
-  found->now_s = std::max(found->now_s, ends.now_s);
+  if (end_s > latest_s_) {
+    latest_s_ = end_s;
+    shift_s_ = shift_s;
+  }
 }
 
 // Whether all that follows happens as before, `shift_s` later. It does when the same tasks are done
@@ -170,14 +162,7 @@ bool TaskGraph::only_shifted(double& shift_s) const {
   }
   const double ready_s = heap_.front().ready_s;
   shift_s = ready_s - next.ready_s;
-  for (std::size_t k = 0; k < shifted_.size(); ++k) {
-    const Shifted& shifted = shifted_[k];
-    if ((k == 0 || shifted.shift_s != shift_s) &&
-        (shifted.before_s > next.ready_s || shifted.now_s > ready_s)) {
-      return false;
-    }
-  }
-  return true;
+  return old_ends_.except_s(shift_s) <= next.ready_s && new_ends_.except_s(shift_s) <= ready_s;
 }
 
 // Shifts what comes next, up to a task that is gone or to one that the edit made. Tasks are
@@ -193,7 +178,8 @@ void TaskGraph::shift_on(double shift_s) {
   std::make_heap(heap_.begin(), heap_.end(), std::greater<>());
   const bool to_the_end = made_ == 0 && gone_[next_gone_] == before_.size();
   const std::size_t begin = passed_;
-  Shifted shifted{shift_s, 0, 0};
+  double old_end_s = 0;
+  double new_end_s = 0;
   shifting_ = true;
   for (; passed_ < gone_[next_gone_]; ++passed_) {
     Before& before = before_[passed_];
@@ -206,22 +192,23 @@ void TaskGraph::shift_on(double shift_s) {
     before.done = true;
     task.ready_s = ready_s;
     free_s_[task.queue] = task.end_s = before.end_s + shift_s;
-    shifted.before_s = std::max(shifted.before_s, before.end_s);
-    shifted.now_s = std::max(shifted.now_s, task.end_s);
+    old_end_s = std::max(old_end_s, before.end_s);
+    new_end_s = std::max(new_end_s, task.end_s);
     order_.push_back(&task);
     if (!to_the_end) {
       finish(task);
     }
   }
   shifting_ = false;
-  cost_s_ = std::max(cost_s_, shifted.now_s);
-  note_ends(shifted);
+  cost_s_ = std::max(cost_s_, new_end_s);
+  old_ends_.add(shift_s, old_end_s);
+  new_ends_.add(shift_s, new_end_s);
   num_shifted_ += static_cast<int64_t>(passed_ - begin);
   if (to_the_end) {
     return;
   }
   for (; passed_ < before_.size() && before_[passed_].gone; ++passed_) {
-    shifted_[0].before_s = std::max(shifted_[0].before_s, before_[passed_].end_s);
+    old_ends_.add(kNoShift, before_[passed_].end_s);
     ++next_gone_;
   }
   for (Task* task : released_) {
