@@ -75,13 +75,13 @@ BENCHMARK_CAPTURE(delta_and_full, random_walk, false)
     ->Arg(20)
     ->Arg(60)
     ->Arg(120)
-    ->Iterations(200)
+    ->Iterations(2000)
     ->Unit(benchmark::kMicrosecond);
 BENCHMARK_CAPTURE(delta_and_full, search, true)
     ->Arg(20)
     ->Arg(60)
     ->Arg(120)
-    ->Iterations(200)
+    ->Iterations(2000)
     ->Unit(benchmark::kMicrosecond);
 
 // Five operators on four devices: 1,048,576 strategies tried, then 40 searches of 4,000 proposals.
@@ -127,7 +127,10 @@ void published(benchmark::State& state, const std::string& name, const Cluster& 
     return;
   }
   const std::string file = std::string(folder) + "/" + name + ".graph.txt";
-  plan(state, profile_from_pipedream_graph(read_file(file), file, name, 64), cluster);
+  // Under data parallelism, each device takes the profiled batch.
+  constexpr int64_t kBatch = 64;
+  const Profile profile = profile_from_pipedream_graph(read_file(file), file, name, kBatch);
+  plan(state, with_samples(profile, kBatch * cluster.num_devices()), cluster);
 }
 BENCHMARK_CAPTURE(published, alexnet, "alexnet", two_levels(4, 4, 12e9, 1.25e9))
     ->Iterations(1)
