@@ -2,6 +2,8 @@
 
 from functools import partial
 
+from speed.timing import alternate
+
 from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Training
 
 SMALL: Settings = {
@@ -14,16 +16,17 @@ SMALL: Settings = {
 }
 IN_ORDER: Settings = {"parallel.assignment": "in-order"}
 DATA_PARALLEL: Settings = {"parallel.plan": "data-parallel"}
+# With two stages, auto chooses the cut and the microbatches.
+PIPELINE: Settings = {"parallel.plan": "auto", "parallel.stages": 2, "parallel.schedule": "1f1b"}
+SHORT_TAILS: Settings = {"model.width": 256, "data.max_images": 8, "data.max_words": 64}
 
 
-def simulated_gain(context: Context) -> float:
-    """Over planner auto with random microbatches, on devices too small for the whole model's state."""
+def simulated_gain(context: Context, workload: Settings) -> float:
+    """Over planner auto with random microbatches, under a memory limit."""
     workers = context.size(full=8, short=2)
     level = {"size": workers, "bandwidth_bytes_per_s": 1e9, "latency_s": 5e-6}
     common: Settings = {
-        "model.width": 256,
-        "data.max_images": 8,
-        "data.max_words": 64,
+        **workload,
         "parallel.cluster": context.write("small.json", {"device": {"memory_bytes": 48e6}, "level": [level]}),
         "parallel.workers": workers,
         "parallel.threads": 1,
@@ -55,14 +58,19 @@ def run(context: Context) -> Outcome:
     def train(settings: Settings) -> Training:
         return context.train("examples/dflop.toml", {**common, **settings})
 
-    runs = context.paired(partial(train, {}), partial(train, {**DATA_PARALLEL, **IN_ORDER}))
-    # With two stages, auto chooses the cut and the microbatches.
-    two_stages = {"parallel.plan": "auto", "parallel.stages": 2, "parallel.schedule": "1f1b"}
-    pipeline = Paired(runs.ours[-1:], [train({**two_stages, **IN_ORDER})])
+    sides: dict[str, Settings] = {
+        "ours": {},
+        "replicas": {**DATA_PARALLEL, **IN_ORDER},
+        "pipeline": {**PIPELINE, **IN_ORDER},
+    }
+    found = alternate({name: partial(train, settings) for name, settings in sides.items()}, context.rounds)
+    runs = Paired(found["ours"], found["replicas"])
+    pipeline = Paired(found["ours"], found["pipeline"])
     return Outcome(
         figure=f"{runs.speedup()} the throughput of data parallelism and {pipeline.speedup()} a pipeline's, "
-        f"both with random microbatches; simulated on 8 workers of 48 MB, {simulated_gain(context):.2f}x "
-        "planner auto's",
+        f"both with random microbatches; simulated on 8 workers of 48 MB, {simulated_gain(context, {}):.2f}x "
+        f"planner auto's, or {simulated_gain(context, SHORT_TAILS):.2f}x with a wider model and "
+        "shorter tails",
         setting=f"a small vision-language model, generated captions, Adam, 2 workers, {steps} steps",
         gains=runs.ratios(),
     )
@@ -74,7 +82,8 @@ EXPERIMENT = Experiment(
     kind="real",
     pytorch="partly",
     criterion=Criterion("throughput over data parallelism with random microbatches", paper=3.6),
-    differences="The paper's models need pipelines to fit in memory; our real run's does not.",
-    chosen_after="the planner also tries shared layouts",
+    differences="The paper's models need pipelines to fit in memory; ours does not, and random halves of "
+    "its batch are nearly equal.",
+    chosen_after="the planner also tries shared layouts; simulating the real run's workload too",
     run=run,
 )
