@@ -17,6 +17,14 @@ class BucketedRule final : public Rule {
   explicit BucketedRule(MessagePlan messages) : messages_(std::move(messages)) {}
 
   Task gradients_ready(Port& port, Range range, bool last) override {
+    // A single all-reduce overlaps with nothing, so handing it to another thread only costs time.
+    if (messages_.size() == 1 && planned_parts() == 1) {
+      if (last) {
+        const Range whole{0, port.num_elements()};
+        co_await port.all_reduce(port.gradient(), whole);
+      }
+      co_return;
+    }
     const int64_t bucket = bucket_elements(port);
     if (const std::optional<Range> joined = ready_.add(range, bucket)) {
       start(port, *joined,

@@ -133,7 +133,7 @@ TEST(GradientFlow, PlannedMessagesAreFusedAndPartitioned) {
   bsp.run(3);
   for (const auto& [messages, per_update] :
        {std::pair{"400/1,1200/3,1200/2", 6}, std::pair{"400/2", 2}, std::pair{"9999/3,400/5", 3},
-        std::pair{"400/128,2400/1", 101}}) {
+        std::pair{"400/128,2400/1", 101}, std::pair{"400/1", 1}}) {
     Value options = Value::map();
     options.set("messages", Value::of(messages));
     RuleWorld world("gradient-flow", options, config);
