@@ -18,6 +18,7 @@
 #include "millrace/cli/commands.h"
 #include "millrace/config/command_hooks.h"
 #include "millrace/config/parse.h"
+#include "millrace/core/optimizer_keys.h"
 #include "millrace/core/run_config.h"
 #include "millrace/replay/align.h"
 #include "millrace/replay/graph.h"
@@ -144,6 +145,15 @@ std::vector<std::string> actions_of(const Replay& replay) {
   return actions;
 }
 
+// A norm, a skipped step and a sum over tied stages need the whole gradient first.
+bool can_fuse_updates(const RunConfig& config, const Plan& plan, const Profile& profile) {
+  const TrainConfig& train = config.train;
+  const auto is_tied = [](const LayerProfile& layer) { return layer.tiles.is_tied; };
+  return train.device.starts_with("cpu") && !config.emulate && !updates_whole_matrices(train) &&
+         !train.clip_norm && train.on_nonfinite != "skip" && !train.scales_loss() &&
+         (plan.num_stages() == 1 || std::ranges::none_of(profile.layers, is_tied));
+}
+
 std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, int64_t steps_each) {
   const auto path = [&](const char* file) { return (fs::path(run.dir) / file).string(); };
   Profile profile = profile_from(read_document(path(kProfileFile)));
@@ -157,7 +167,9 @@ std::vector<Proposal> proposals_of(const Run& run, const Recording& recording, i
                   .steps_each = steps_each,
                   .plan = run.plan,
                   .profile = profile,
-                  .samples_per_part = samples_per_part(schedule, config.train.batch)});
+                  .samples_per_part = samples_per_part(schedule, config.train.batch),
+                  .cluster = run.cluster ? &*run.cluster : nullptr,
+                  .fuses_updates = can_fuse_updates(config, run.plan, profile)});
 }
 
 Answer make_answer(const Run& run, const ReplayArgs& args) {

@@ -4,28 +4,9 @@
 #include <limits>
 #include <utility>
 
-#include "millrace/base/error.h"
-
 namespace millrace {
-namespace {
 
-double fastest(const MessageSeconds& seconds, double bytes, int most_parts, int& parts) {
-  double best_s = std::numeric_limits<double>::infinity();
-  for (int count = 1; count <= most_parts; ++count) {
-    const double each_s = seconds(bytes, count);
-    if (each_s < best_s) {
-      best_s = each_s;
-      parts = count;
-    }
-  }
-  return best_s;
-}
-
-}  // namespace
-
-Fusion best_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds& seconds,
-                   int most_parts) {
-  MILLRACE_CHECK(most_parts >= 1);
+Fusion best_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds& seconds) {
   const std::size_t n = tensors.size();
   // best[j]: the end of the first j tensors' messages, and the last of these.
   std::vector<FusedMessage> best(n + 1);
@@ -34,12 +15,11 @@ Fusion best_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds
     double bytes = 0;
     for (std::size_t i = j; i-- > 0;) {
       bytes += tensors[i].bytes;
-      int parts = 1;
       const double start_s =
           i == 0 ? tensors[j - 1].ready_s : std::max(tensors[j - 1].ready_s, best[i].end_s);
-      const double end_s = start_s + fastest(seconds, bytes, most_parts, parts);
+      const double end_s = start_s + seconds(bytes);
       if (end_s < best[j].end_s) {
-        best[j] = {static_cast<int>(i), static_cast<int>(j) - 1, parts, end_s};
+        best[j] = {static_cast<int>(i), static_cast<int>(j) - 1, 1, end_s};
       }
     }
   }
@@ -62,7 +42,7 @@ Fusion threshold_fusion(const std::vector<ReadyTensor>& tensors, const MessageSe
     if (bytes >= threshold_bytes || i + 1 == tensors.size()) {
       const double start_s =
           fusion.messages.empty() ? tensors[i].ready_s : std::max(tensors[i].ready_s, fusion.end_s);
-      fusion.end_s = start_s + seconds(bytes, 1);
+      fusion.end_s = start_s + seconds(bytes);
       fusion.messages.push_back({first, static_cast<int>(i), 1, fusion.end_s});
       first = static_cast<int>(i) + 1;
       bytes = 0;

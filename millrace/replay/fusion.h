@@ -1,7 +1,7 @@
 // Gradient fusion as a problem by itself: tensors that become ready one after another, and one
 // channel that carries messages one at a time. Pure functions.
 //
-// Source: Hu et al., dPRO, MLSys 2022, arXiv:2205.02473, tensor fusion and partition, operator
+// Source: Hu et al., dPRO, MLSys 2022, arXiv:2205.02473, tensor fusion and operator
 // fusion. In place of its pairwise rule, which never joins more than it sees at once, the best of
 // all contiguous fusions by a dynamic program, E(j) = min over i of max(p_j, E(i)) + t(size of
 // i+1..j): our reconstruction, equal to brute force in tests.
@@ -19,8 +19,8 @@ struct ReadyTensor {
   double bytes = 0;
 };
 
-// Seconds of a message of so many bytes in so many parts, one after another.
-using MessageSeconds = std::function<double(double bytes, int parts)>;
+// Seconds of a message of so many bytes.
+using MessageSeconds = std::function<double(double bytes)>;
 
 struct FusedMessage {
   int first = 0;  // tensors [first, last]
@@ -34,10 +34,9 @@ struct Fusion {
   double end_s = 0;                    // of the last one; 0 without tensors
 };
 
-// The contiguous fusion whose last message ends first, each message in whichever of 1..most_parts
-// parts is fastest. O(n^2). Of equal ones: the last message with the fewest tensors.
-Fusion best_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds& seconds,
-                   int most_parts = 1);
+// The contiguous fusion whose last message ends first. O(n^2). Of equal ones: the last message with
+// the fewest tensors.
+Fusion best_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds& seconds);
 
 // What a rule does that joins tensors until `threshold_bytes` are together (gradient-flow).
 Fusion threshold_fusion(const std::vector<ReadyTensor>& tensors, const MessageSeconds& seconds,

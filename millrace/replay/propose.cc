@@ -10,9 +10,12 @@
 #include <utility>
 
 #include "millrace/base/counted.h"
+#include "millrace/base/median.h"
 #include "millrace/base/text.h"
 #include "millrace/replay/operator_fusion.h"
+#include "millrace/replay/partition.h"
 #include "millrace/replay/regroup.h"
+#include "millrace/rule/buckets.h"
 
 namespace millrace {
 namespace {
@@ -24,6 +27,37 @@ struct StageGradients {
   ReductionLine line{};
   double bytes = 0;
 };
+
+// If the run updated bucket by bucket, its STEPs hold only the last bucket's update.
+Recording with_whole_updates(const ProposalInput& input) {
+  Recording recording = input.recording;
+  const Plan& plan = input.plan;
+  if (!input.fuses_updates || !updates_by_bucket(plan.rule, plan.rule_options, plan.bucket_bytes)) {
+    return recording;
+  }
+  const std::vector<StageCost> costs = stage_costs(plan, input.profile, input.samples_per_part);
+  for (std::vector<RecordedAction>& actions : recording.actions) {
+    for (RecordedAction& each : actions) {
+      if (each.action.kind == ActionKind::kStep) {
+        each.own_s =
+            std::max(each.own_s, costs.at(static_cast<std::size_t>(each.action.stage)).update_s);
+      }
+    }
+  }
+  return recording;
+}
+
+double median_update_s(const Recording& recording, int stage) {
+  std::vector<double> seconds;
+  for (const std::vector<RecordedAction>& actions : recording.actions) {
+    for (const RecordedAction& each : actions) {
+      if (each.action.kind == ActionKind::kStep && each.action.stage == stage) {
+        seconds.push_back(each.own_s);
+      }
+    }
+  }
+  return median(std::move(seconds));
+}
 
 std::vector<StageGradients> gradients_of(const ProposalInput& input) {
   const std::vector<StageCost> costs =
@@ -40,8 +74,14 @@ std::vector<StageGradients> gradients_of(const ProposalInput& input) {
     const std::vector<GradientPiece>& pieces = costs.at(static_cast<std::size_t>(stage)).pieces;
     StageGradients own{.stage = stage};
     own.readiness = readiness_of(input.recording, stage, pieces);
-    own.line = fit_reductions(input.recording, stage);
-    for (const ReadyTensor& tensor : own.readiness.tensors) {
+    own.line = fit_reductions(input.recording, stage, input.cluster);
+    if (uses_buckets(input.plan.rule, input.plan.bucket_bytes)) {
+      own.line.contention_s = 0;  // the first bucket was slow because the second shared its link
+    }
+    for (ReadyTensor& tensor : own.readiness.tensors) {
+      // Its message waits for a core, at most until the backward pass ends.
+      tensor.ready_s =
+          std::min(tensor.ready_s + own.line.contention_s, own.readiness.tensors.back().ready_s);
       own.bytes += tensor.bytes;
     }
     if (!own.readiness.tensors.empty()) {
@@ -52,7 +92,7 @@ std::vector<StageGradients> gradients_of(const ProposalInput& input) {
 }
 
 MessageSeconds seconds_of(const ReductionLine& line) {
-  return [line](double bytes, int parts) { return line.fixed_s * parts + line.byte_s * bytes; };
+  return [line](double bytes) { return line.seconds(bytes); };
 }
 
 double step_s(const Recording& recording, const ProposalInput& input) {
@@ -76,16 +116,20 @@ std::string basis(const std::vector<StageGradients>& stages) {
 // All stages follow one list of messages, so each stage's best is tried on the whole run.
 std::optional<Proposal> propose_partition(const ProposalInput& input,
                                           const std::vector<StageGradients>& stages) {
-  constexpr int kMostParts = 16;
+  const Recording whole = with_whole_updates(input);
   std::optional<Proposal> best;
   for (const StageGradients& source : stages) {
     const std::vector<ReadyTensor>& tensors = source.readiness.tensors;
+    const double update_s = input.fuses_updates ? median_update_s(whole, source.stage) : 0;
     const MessagePlan messages = to_message_plan(
-        tensors, best_fusion(tensors, seconds_of(source.line), kMostParts).messages);
-    Recording recording = input.recording;
+        tensors, choose_messages(tensors, source.line, update_s / std::max(source.bytes, 1.0)));
+    Recording recording = whole;
     for (const StageGradients& own : stages) {
       recording = regroup(std::move(recording), own.stage, own.readiness,
                           planned_messages(own.readiness.tensors, messages), own.line);
+      if (input.fuses_updates) {
+        recording = with_early_updates(std::move(recording), own.stage);
+      }
     }
     const double seconds = step_s(recording, input);
     if (best && best->step_s <= seconds) {
@@ -98,9 +142,10 @@ std::optional<Proposal> propose_partition(const ProposalInput& input,
                     counted(most, "part")),
         fmt::format("parallel.rule=gradient-flow rule.messages={}", format_message_plan(messages)),
         seconds,
-        most > 1 ? ""
-                 : "no message is partitioned: the channel carries one message at a "
-                   "time, so every extra part adds the fixed cost again"};
+        most > 1 ? "the optimizer updates each part while the next is on the link"
+        : input.fuses_updates
+            ? "no message is partitioned: a part would cost more than updating it early saves"
+            : "no message is partitioned: this run's optimizer waits for the whole gradient"};
   }
   return best;
 }
@@ -137,7 +182,7 @@ std::optional<Proposal> propose_operators(const ProposalInput& input) {
     double saved_s = 0;
     for (const FusedLayers& fused :
          choose_fused_layers(input.profile, input.plan.stages[s].layers, input.samples_per_part,
-                             fit_reductions(input.recording, stage))) {
+                             fit_reductions(input.recording, stage, input.cluster))) {
       ranges.push_back(fmt::format("\"{}..{}\"", fused.first, fused.last));
       saved_s += fused.saved_s;
     }
@@ -225,7 +270,7 @@ std::vector<Promise> promises(const ProposalInput& input,
   constexpr int64_t kKib = 1024;
   for (int64_t kib = 0; !stages.empty(); kib = kib == 0 ? 1 : 2 * kib) {
     Promise promise{.threshold_kib = kib};
-    Recording recording = input.recording;
+    Recording recording = with_whole_updates(input);
     std::vector<int> grouping;
     for (const StageGradients& own : stages) {
       const Fusion fusion = threshold_fusion(own.readiness.tensors, seconds_of(own.line),

@@ -29,6 +29,8 @@ struct ProposalInput {
   const Plan& plan;
   const Profile& profile;
   double samples_per_part = 1;
+  const Cluster* cluster = nullptr;
+  bool fuses_updates = false;  // the optimizer can update a part of the gradient by itself
 };
 
 // Gradient fusion first, the fastest setting before others.

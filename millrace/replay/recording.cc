@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/replay/internal/links.h"
+#include "millrace/replay/reduction_line.h"
 
 namespace millrace {
 namespace {
@@ -169,6 +170,20 @@ void add_reductions(const Trace& trace, const Matches& matches, const Cluster* c
   }
 }
 
+// A cluster's latency leaves out waking threads and waiting for cores, which no bandwidth shortens
+// either. Reductions of several sizes show how long that takes.
+void raise_latencies(const Cluster& cluster, Recording& recording) {
+  std::map<int, ReductionLine> lines;  // by stage
+  for (RecordedReduction& each : recording.reductions) {
+    if (!lines.contains(each.stage)) {
+      lines[each.stage] = fit_reductions(recording, each.stage, &cluster);
+    }
+    if (const ReductionLine& line = lines[each.stage]; line.num_sizes > 1) {
+      each.latency_s = std::max(each.latency_s, each.own_s - line.byte_s * vector_bytes(each));
+    }
+  }
+}
+
 }  // namespace
 
 double RecordedAction::total_s() const {
@@ -186,6 +201,9 @@ Recording take_apart(const Trace& trace, const Matches& matches, const Cluster* 
   }
   add_messages(trace, matches, cluster, recording);
   add_reductions(trace, matches, cluster, recording);
+  if (cluster != nullptr) {
+    raise_latencies(*cluster, recording);
+  }
   return recording;
 }
 

@@ -2,8 +2,11 @@
 
 #include <algorithm>
 #include <cmath>
+#include <functional>
+#include <iterator>
 #include <map>
 #include <numeric>
+#include <utility>
 
 #include "millrace/base/median.h"
 
@@ -51,61 +54,104 @@ std::vector<std::vector<Member>> updates_of(const Recording& recording, int stag
   return whole;
 }
 
-}  // namespace
-
-ReductionLine fit_reductions(const Recording& recording, int stage) {
-  std::map<int64_t, std::vector<double>> seconds;  // by bytes moved
-  double members = 2;
-  double latency_s = 0;
-  for (const RecordedReduction& reduction : recording.reductions) {
-    if (reduction.stage == stage) {
-      seconds[reduction.bytes].push_back(reduction.own_s);
-      members = static_cast<double>(reduction.ranks.size());
-      latency_s = reduction.latency_s;
+// One reduction for each part of each message, among the ranks of `reduction`.
+std::vector<int> add_parts(Recording& recording, RecordedReduction reduction,
+                           const MessagePlan& plan, const ReductionLine& line) {
+  const auto ranks = static_cast<double>(reduction.ranks.size());
+  std::vector<int> added;
+  for (const PlannedMessage& message : plan) {
+    const double bytes = static_cast<double>(message.bytes) / message.parts;
+    reduction.beside = true;
+    reduction.bytes = std::llround(bytes * 2 * (ranks - 1) / ranks);
+    reduction.own_s = line.seconds(bytes);
+    reduction.latency_s = line.fixed_s;
+    for (int part = 0; part < message.parts; ++part) {
+      reduction.number = static_cast<int>(added.size());
+      added.push_back(static_cast<int>(recording.reductions.size()));
+      recording.reductions.push_back(reduction);
     }
   }
-  ReductionLine line;
-  line.num_sizes = static_cast<int>(seconds.size());
-  // Least squares of (a + b x) / t - 1.
-  double ww = 0;
-  double wx = 0;
-  double xx = 0;
-  double w = 0;
-  double x = 0;
-  for (const auto& [moved, values] : seconds) {
-    const double t = median(values);
-    const double bytes = static_cast<double>(moved) * members / (2 * (members - 1));
-    if (t <= 0) {
-      continue;
-    }
-    ww += 1 / (t * t);
-    wx += bytes / (t * t);
-    xx += bytes * bytes / (t * t);
-    w += 1 / t;
-    x += bytes / t;
-  }
-  if (xx == 0) {
-    line.fixed_s = ww > 0 ? w / ww : 0;
-    return line;
-  }
-  const double determinant = ww * xx - wx * wx;
-  if (line.num_sizes < 2 || determinant <= 1e-9 * ww * xx) {
-    line.num_sizes = std::min(line.num_sizes, 1);
-    line.fixed_s = latency_s;
-    line.byte_s = std::max(0.0, (x - latency_s * wx) / xx);
-    return line;
-  }
-  line.fixed_s = (w * xx - x * wx) / determinant;
-  line.byte_s = (x * ww - w * wx) / determinant;
-  if (line.fixed_s < 0) {
-    line.fixed_s = 0;
-    line.byte_s = x / xx;
-  } else if (line.byte_s < 0) {
-    line.byte_s = 0;
-    line.fixed_s = w / ww;
-  }
-  return line;
+  return added;
 }
+
+// The stretches before the stage's asks stay in their actions.
+void remove_asks(Recording& recording, const Member& member, int stage) {
+  for (std::size_t a = member.backward; a <= member.reduce; ++a) {
+    RecordedAction& action = recording.actions[member.rank][a];
+    double carried_s = 0;
+    std::vector<Ask> kept;
+    for (const Ask& ask : action.asks) {
+      carried_s += ask.after_s;
+      if (recording.reductions[static_cast<std::size_t>(ask.reduction)].stage != stage) {
+        kept.push_back({std::exchange(carried_s, 0), ask.reduction});
+      }
+    }
+    action.asks = kept;
+    action.own_s += carried_s;
+  }
+}
+
+// Asks for what `reduce` awaits: during the backward pass if it is ready before that ends.
+void add_asks(RecordedAction& backward, RecordedAction& reduce, const Readiness& readiness,
+              const std::vector<FusedMessage>& messages) {
+  const double whole_s = backward.total_s();
+  auto reduction = reduce.awaits.begin();
+  for (const FusedMessage& message : messages) {
+    const double ready_s = readiness.tensors[static_cast<std::size_t>(message.last)].ready_s;
+    for (int part = 0; part < message.parts; ++part, ++reduction) {
+      if (ready_s >= readiness.backward_s) {
+        reduce.asks.push_back({0, *reduction});
+        continue;
+      }
+      const double left_s =
+          std::min(backward.own_s, whole_s * (1 - ready_s / readiness.backward_s));
+      backward.asks.push_back({backward.own_s - left_s, *reduction});
+      backward.own_s = left_s;
+    }
+  }
+}
+
+// The median length of the updates' last backward passes, by rank.
+std::map<std::size_t, double> usual_backward_s(const Recording& recording,
+                                               const std::vector<std::vector<Member>>& updates) {
+  std::map<std::size_t, std::vector<double>> seconds;
+  for (const std::vector<Member>& members : updates) {
+    for (const Member& member : members) {
+      seconds[member.rank].push_back(recording.actions[member.rank][member.backward].total_s());
+    }
+  }
+  std::map<std::size_t, double> medians;
+  for (const auto& [rank, values] : seconds) {
+    medians[rank] = median(values);
+  }
+  return medians;
+}
+
+// One action for each reduction that `reduce` awaits. They take their update's time from `step`.
+std::vector<RecordedAction> split_reduce(RecordedAction reduce, RecordedAction& step,
+                                         const std::vector<RecordedReduction>& reductions) {
+  const auto bytes_of = [&](int reduction) {
+    return static_cast<double>(reductions[static_cast<std::size_t>(reduction)].bytes);
+  };
+  const std::vector<int> awaited = std::exchange(reduce.awaits, {});
+  const double bytes =
+      std::transform_reduce(awaited.begin(), awaited.end(), 0.0, std::plus(), bytes_of);
+  const double byte_s = step.own_s / std::max(bytes, 1.0);
+  std::vector<RecordedAction> parts;
+  for (const int reduction : awaited) {
+    RecordedAction& part = parts.emplace_back(reduce);
+    part.awaits.push_back(reduction);
+    if (reduction != awaited.back()) {
+      part.own_s = byte_s * bytes_of(reduction);
+      step.own_s -= part.own_s;
+    }
+    reduce.asks.clear();
+    reduce.gap_s = 0;
+  }
+  return parts;
+}
+
+}  // namespace
 
 Readiness readiness_of(const Recording& recording, int stage,
                        const std::vector<GradientPiece>& pieces) {
@@ -156,11 +202,12 @@ Readiness readiness_of(const Recording& recording, int stage,
     }
     backward_s.push_back(longest_s);
   }
-  const double whole_s = median(backward_s);
+  readiness.backward_s = median(backward_s);
   double before_s = 0;
   for (std::size_t k = 0; k < pieces.size(); ++k) {
     const double share = halves ? pieces[k].half_done : pieces[k].done;
-    before_s = std::max(before_s, readiness.recorded ? median(asked[k]) : share * whole_s);
+    before_s =
+        std::max(before_s, readiness.recorded ? median(asked[k]) : share * readiness.backward_s);
     readiness.tensors[k].ready_s = before_s;
   }
   return readiness;
@@ -168,59 +215,46 @@ Readiness readiness_of(const Recording& recording, int stage,
 
 Recording regroup(Recording recording, int stage, const Readiness& readiness,
                   const std::vector<FusedMessage>& messages, const ReductionLine& line) {
-  for (const std::vector<Member>& members : updates_of(recording, stage)) {
+  const std::vector<std::vector<Member>> updates = updates_of(recording, stage);
+  const std::map<std::size_t, double> usual_s = usual_backward_s(recording, updates);
+  const MessagePlan plan = to_message_plan(readiness.tensors, messages);
+  for (const std::vector<Member>& members : updates) {
     const int first = recording.actions[members[0].rank][members[0].reduce].awaits.front();
-    RecordedReduction reduction = recording.reductions[static_cast<std::size_t>(first)];
-    const auto ranks = static_cast<double>(reduction.ranks.size());
-    std::vector<int> added;
-    for (std::size_t g = 0; g < messages.size(); ++g) {
-      double bytes = 0;
-      for (int k = messages[g].first; k <= messages[g].last; ++k) {
-        bytes += readiness.tensors[static_cast<std::size_t>(k)].bytes;
-      }
-      reduction.beside = true;
-      reduction.number = static_cast<int>(g);
-      reduction.bytes = std::llround(bytes * 2 * (ranks - 1) / ranks);
-      reduction.own_s = messages[g].parts * line.seconds(bytes / messages[g].parts);
-      reduction.latency_s = std::min(messages[g].parts * line.fixed_s, reduction.own_s);
-      added.push_back(static_cast<int>(recording.reductions.size()));
-      recording.reductions.push_back(reduction);
-    }
+    const std::vector<int> added =
+        add_parts(recording, recording.reductions[static_cast<std::size_t>(first)], plan, line);
     for (const Member& member : members) {
-      std::vector<RecordedAction>& actions = recording.actions[member.rank];
-      for (std::size_t a = member.backward; a <= member.reduce; ++a) {
-        // Asks of the stage go; their stretches stay in the action.
-        double carried_s = 0;
-        std::vector<Ask> kept;
-        for (const Ask& ask : actions[a].asks) {
-          carried_s += ask.after_s;
-          if (recording.reductions[static_cast<std::size_t>(ask.reduction)].stage != stage) {
-            kept.push_back({carried_s, ask.reduction});
-            carried_s = 0;
-          }
-        }
-        actions[a].asks = kept;
-        actions[a].own_s += carried_s;
-      }
-      RecordedAction& backward = actions[member.backward];
-      RecordedAction& reduce = actions[member.reduce];
+      RecordedAction& backward = recording.actions[member.rank][member.backward];
+      RecordedAction& reduce = recording.actions[member.rank][member.reduce];
+      const std::size_t num_fewer =
+          backward.asks.size() - std::min(backward.asks.size(), added.size());
+      remove_asks(recording, member, stage);
+      // An unusually long pass lost its core to messages, of which these are gone.
+      backward.own_s -= std::clamp(backward.own_s - usual_s.at(member.rank), 0.0,
+                                   static_cast<double>(num_fewer) * line.contention_s);
       reduce.awaits = added;
-      for (std::size_t g = 0; g < messages.size(); ++g) {
-        const double ready_s =
-            readiness.tensors[static_cast<std::size_t>(messages[g].last)].ready_s;
-        const double asked_s =
-            std::accumulate(backward.asks.begin(), backward.asks.end(), 0.0,
-                            [](double sum, const Ask& ask) { return sum + ask.after_s; });
-        // What is ready with the backward's end, or later, is asked for at REDUCE.
-        if (ready_s - asked_s < backward.own_s) {
-          const double after_s = std::max(0.0, ready_s - asked_s);
-          backward.asks.push_back({after_s, added[g]});
-          backward.own_s -= after_s;
-        } else {
-          reduce.asks.push_back({0, added[g]});
-        }
+      add_asks(backward, reduce, readiness, messages);
+    }
+  }
+  return recording;
+}
+
+Recording with_early_updates(Recording recording, int stage) {
+  const auto is_step = [stage](const RecordedAction& each) {
+    return each.action.stage == stage && each.action.kind == ActionKind::kStep;
+  };
+  for (std::vector<RecordedAction>& actions : recording.actions) {
+    std::vector<RecordedAction> result;
+    for (auto each = actions.begin(); each != actions.end(); ++each) {
+      const bool has_parts = each->action.stage == stage && each->awaits.size() > 1;
+      const auto step = has_parts ? std::find_if(each, actions.end(), is_step) : actions.end();
+      if (step == actions.end()) {
+        result.push_back(*each);
+      } else {
+        std::ranges::move(split_reduce(*each, *step, recording.reductions),
+                          std::back_inserter(result));
       }
     }
+    actions = std::move(result);
   }
   return recording;
 }

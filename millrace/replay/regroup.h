@@ -8,21 +8,10 @@
 
 #include "millrace/replay/fusion.h"
 #include "millrace/replay/recording.h"
+#include "millrace/replay/reduction_line.h"
 #include "millrace/sim/simulate.h"
 
 namespace millrace {
-
-// Seconds of a reduction: fixed_s + byte_s x bytes of its vector.
-struct ReductionLine {
-  double fixed_s = 0;
-  double byte_s = 0;
-  int num_sizes = 0;  // that it was fitted to; 1: fixed_s is the cluster's latency
-  double seconds(double bytes) const { return fixed_s + byte_s * bytes; }
-};
-
-// Of the reductions of a stage's gradients: the line through the medians of each size with the
-// least relative squares, neither part negative.
-ReductionLine fit_reductions(const Recording& recording, int stage);
 
 // When the stage's gradients become ready, from the last layer to the first: seconds from the start
 // of an update's last backward (or W), on the slowest replica. As the run asked for them, where it
@@ -30,6 +19,7 @@ ReductionLine fit_reductions(const Recording& recording, int stage);
 struct Readiness {
   std::vector<ReadyTensor> tensors;
   bool recorded = false;
+  double backward_s = 0;  // the median length of that pass
 };
 Readiness readiness_of(const Recording& recording, int stage,
                        const std::vector<GradientPiece>& pieces);
@@ -39,5 +29,9 @@ Readiness readiness_of(const Recording& recording, int stage,
 // recording does not hold on every replica stays as it is.
 Recording regroup(Recording recording, int stage, const Readiness& readiness,
                   const std::vector<FusedMessage>& messages, const ReductionLine& line);
+
+// The recording in which the stage's optimizer updates each reduction's share as soon as it has
+// arrived, and leaves only the last one's to the STEP. It cannot be regrouped again.
+Recording with_early_updates(Recording recording, int stage);
 
 }  // namespace millrace

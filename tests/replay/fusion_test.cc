@@ -39,7 +39,7 @@ double end_of(const std::vector<ReadyTensor>& tensors, const MessageSeconds& sec
   for (std::size_t i = 0; i < tensors.size(); ++i) {
     bytes += tensors[i].bytes;
     if (i + 1 == tensors.size() || (cuts >> i & 1U) != 0) {
-      end_s = std::max(tensors[i].ready_s, end_s) + seconds(bytes, 1);
+      end_s = std::max(tensors[i].ready_s, end_s) + seconds(bytes);
       bytes = 0;
     }
   }
@@ -54,7 +54,7 @@ TEST(FusionTest, IsTheBestOfAllContiguousFusions) {
     const std::vector<ReadyTensor> tensors = random_tensors(draws, 10);
     const double latency_s = draws.uniform();
     const double byte_s = draws.uniform() / 500;
-    const MessageSeconds seconds = [=](double bytes, int) { return latency_s + byte_s * bytes; };
+    const MessageSeconds seconds = [=](double bytes) { return latency_s + byte_s * bytes; };
     double best_s = std::numeric_limits<double>::infinity();
     for (unsigned cuts = 0; cuts < 1U << (tensors.size() - 1); ++cuts) {
       best_s = std::min(best_s, end_of(tensors, seconds, cuts));
@@ -79,20 +79,8 @@ TEST(FusionTest, IsTheBestOfAllContiguousFusions) {
   EXPECT_GT(num_joined, 300);  // the draws do ask for fusion
 }
 
-TEST(FusionTest, TakesTheFastestNumberOfParts) {
-  // Parts overlap: k parts of a large message are faster until their own cost counts.
-  const MessageSeconds seconds = [](double bytes, int parts) {
-    return bytes / 100 / parts + 0.5 * parts;
-  };
-  const Fusion whole = best_fusion({{0, 800}}, seconds, 1);
-  const Fusion parted = best_fusion({{0, 800}}, seconds, 8);
-  EXPECT_DOUBLE_EQ(whole.end_s, 8.5);
-  EXPECT_EQ(parted.messages.at(0).parts, 4);  // 800/100/4 + 2
-  EXPECT_DOUBLE_EQ(parted.end_s, 4);
-}
-
 TEST(FusionTest, AThresholdJoinsUntilSoManyBytesAreTogether) {
-  const MessageSeconds seconds = [](double bytes, int) { return 1 + bytes / 100; };
+  const MessageSeconds seconds = [](double bytes) { return 1 + bytes / 100; };
   const std::vector<ReadyTensor> tensors = {{1, 100}, {2, 100}, {3, 300}, {4, 50}};
   const Fusion fusion = threshold_fusion(tensors, seconds, 200);
   ASSERT_EQ(fusion.messages.size(), 3U);

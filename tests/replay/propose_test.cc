@@ -4,8 +4,11 @@
 
 #include <algorithm>
 
+#include "millrace/replay/partition.h"
 #include "millrace/replay/regroup.h"
+#include "millrace/replay/what_if.h"
 #include "tests/replay/replay_testing.h"
+#include "tests/sim/rule_testing.h"
 
 namespace millrace {
 namespace {
@@ -149,6 +152,90 @@ TEST(ProposeTest, ProposesTheThresholdThatIsFastest) {
   // Layers of unknown kinds are not fused.
   EXPECT_TRUE(std::none_of(proposals.begin(), proposals.end(),
                            [](const Proposal& each) { return each.kind == "operator fusion"; }));
+}
+
+// The first layer's MiB is ready last. Its all-reduce takes 0.02 + 0.59 s, and its update 0.15 s.
+// In k parts the step takes 3 + 0.59 + 0.02 k + 0.15 / k, which is least at k = 3.
+TEST(ProposeTest, APartitionWinsIfItsPartsAreUpdatedEarly) {
+  Recording taken = recording();
+  for (RecordedReduction& reduction : taken.reductions) {
+    reduction.latency_s = 0.02;
+  }
+  const Plan the_plan = plan();
+  Profile the_profile = profile();
+  for (LayerProfile& layer : the_profile.layers) {
+    layer.update_s = 0.15;
+  }
+  ProposalInput input{.recording = taken, .plan = the_plan, .profile = the_profile};
+  EXPECT_TRUE(propose(input).at(1).settings.ends_with("=1048576/1,1048576/1"));
+  input.fuses_updates = true;
+  const Proposal parted = propose(input).at(1);
+  // The third part gains 5 ms, which is less than 0.2% of the 2.61 s until the last message ends.
+  EXPECT_TRUE(parted.settings.ends_with("=1048576/1,1048576/2")) << parted.settings;
+  EXPECT_NEAR(parted.step_s, 3.705, 1e-9);
+
+  // The simulator executes the rule itself.
+  const LoweredSchedule lowered = testing::flat(2);
+  const Cluster cluster = testing::network(2, kMb / 0.59, 0.01);
+  const auto simulated_s = [&](const char* messages) {
+    SimulationInput run{
+        .lowered = lowered, .costs = stage_costs(the_plan, the_profile, 1), .cluster = cluster};
+    run.rule = "gradient-flow";
+    run.rule_options.set("messages", Value::of(messages));
+    run.fuses_updates = true;
+    return simulate(run).step_s;
+  };
+  EXPECT_NEAR(simulated_s("1048576/1,1048576/2"), parted.step_s, 1e-9);
+  EXPECT_NEAR(simulated_s("1048576/1,1048576/1"), 3.76, 1e-9);
+  EXPECT_NEAR(simulated_s("2097152/1"), 4.5, 1e-9);
+}
+
+TEST(ProposeTest, ThePartsAreTheRootOfTheUpdateOverTheFixedCost) {
+  const std::vector<ReadyTensor> tensor(1, {0, 100});
+  for (const int parts : {1, 2, 5, 7}) {
+    EXPECT_EQ(choose_messages(tensor, {1, 0.5}, parts * parts / 100.0).at(0).parts, parts);
+  }
+}
+
+TEST(ProposeTest, WithoutASpareCoreAMessageMustGainMore) {
+  const std::vector<ReadyTensor> tensors = {{1, 20}, {3, 100}};
+  ReductionLine line{1, 0.01};
+  EXPECT_EQ(choose_messages(tensors, line, 0).size(), 2U);  // which saves 0.2 s
+  line.contention_s = 1;
+  EXPECT_EQ(choose_messages(tensors, line, 0).size(), 1U);
+}
+
+// Two messages per step. Each takes 1 s per MiB, and 0.3 s more in every second step.
+Recording stalling(const Cluster& cluster) {
+  Trace trace = testing::two_processes();
+  for (int step = 0; step < 10; ++step) {
+    const double t = 10.0 * step;
+    const double stall_s = 0.3 * (step % 2);
+    const std::string reduce = std::string("0REDUCE").append(std::to_string(step));
+    for (RankTrace& rank : trace.ranks) {
+      rank.events.push_back({parse_action(reduce), t, t + 5});
+      rank.beside.push_back({parse_action(reduce), t, t + 1 + stall_s, 0, kMb});
+      rank.beside.push_back({parse_action(reduce), t, t + 4 + 2 * stall_s, 0, 3 * kMb});
+    }
+  }
+  return take_apart(trace, match_events(trace, true), &cluster);
+}
+
+TEST(ProposeTest, StallsAreAFixedCostThatNoBandwidthShortens) {
+  const Recording taken = stalling(free_cluster(2));
+  EXPECT_NEAR(fit_reductions(taken, 0).fixed_s, 0.15, 1e-9);
+  const Recording faster = changed(taken, parse_what_if("link.bandwidth=x2"));
+  EXPECT_NEAR(faster.reductions.back().own_s, 0.3 + 1.5, 1e-9);
+}
+
+TEST(ProposeTest, TheLineIsNoFasterThanALinkThatFitsTheRun) {
+  const auto fitted_mib_s = [](double link_mib_s) {
+    const Cluster cluster = testing::network(2, kMb / link_mib_s, 0);
+    return fit_reductions(stalling(cluster), 0, &cluster).byte_s * kMb;
+  };
+  EXPECT_NEAR(fitted_mib_s(0.5), 1, 1e-9);
+  EXPECT_NEAR(fitted_mib_s(1.05), 1.05, 1e-9);
+  EXPECT_NEAR(fitted_mib_s(2), 1, 1e-9);
 }
 
 }  // namespace
