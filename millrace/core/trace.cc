@@ -125,6 +125,7 @@ bool synchronises(ActionKind kind) {
 }
 
 void RankTrace::count(ActionKind kind, double active_s, double waited_s) {
+  active_s = std::max(0.0, active_s);  // a duration less its wait may round below zero
   (synchronises(kind) ? synchronise_s : wait_s) += waited_s;
   if (is_compute(kind)) {
     compute_s += active_s;

@@ -197,6 +197,12 @@ TEST(TraceTest, StageTimesAreOfRanksThatHoldTheSameStages) {
   EXPECT_DOUBLE_EQ(times[2].compute_s, 12.0 / 2 / 2);
 }
 
+TEST(TraceTest, AnActionThatOnlyWaitsLeavesNoNegativeTotal) {
+  RankTrace rank;
+  rank.count(ActionKind::kReduce, 0.3 - 0.1 - 0.2, 0.2);
+  EXPECT_EQ(rank.communicate_s, 0);
+}
+
 TEST(TraceTest, StagesInWords) {
   EXPECT_EQ(describe_stages({}), "idle");
   EXPECT_EQ(describe_stages({3}), "stage 3");
