@@ -48,7 +48,8 @@ def fusions(context: Context, tables: Tables, rounds: int) -> dict[str, list[flo
         step_s = {name: train(variants[name]).step_s for name in sorted(variants, reverse=number % 2 == 0)}
         for name, seconds in (step_s | {"per layer": recorded.step_s}).items():
             ratios[name].append(seconds / step_s["both"])
-        ratios["replay"].append(replay["typical_step_s"] / recorded.step_s)
+        ratios["replay"].append(replay["averaged_step_s"] / recorded.step_s)
+        ratios["medians"].append(replay["typical_step_s"] / recorded.step_s)
         ratios["prediction"].append(predicted_s / step_s["tensors"])
     return ratios
 
@@ -92,7 +93,8 @@ def run(context: Context) -> Outcome:
     return Outcome(
         figure=f"{times(ratios['per layer'])} one message per layer, {times(ratios['bsp'])} default bsp, "
         f"{times(ratios['buckets'])} 256 KiB buckets; operator fusion gives {times(ratios['tensors'])}. "
-        f"Replay is off by {off(ratios['replay'])}, the tensor fusion's prediction by "
+        f"Replay is off by {off(ratios['replay'])} ({off(ratios['medians'])} from medians), "
+        "the tensor fusion's prediction by "
         f"{off(ratios['prediction'])}, and what-if by {bandwidths(context, deep)} the bandwidth. "
         f"{partition(context, mlp(2, width, 16, 10, 'adam'))}",
         setting=f"a {depth}-layer MLP, 2 hosts at 10 Gbit/s, {steps} steps, no momentum; what-if from "
@@ -110,5 +112,6 @@ EXPERIMENT = Experiment(
     criterion=Criterion("throughput over one message per layer", paper=3.48, condition="replay within 5%"),
     differences="The paper compiles fused operators for GPUs.",
     run=run,
-    chosen_after="the links of the what-if and the partition, and the wide layer",
+    chosen_after="replay of means, as in the paper, not medians; "
+    "the links of the what-if and the partition, and the wide layer",
 )

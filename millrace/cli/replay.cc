@@ -21,6 +21,7 @@
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/core/run_config.h"
 #include "millrace/replay/align.h"
+#include "millrace/replay/averaged.h"
 #include "millrace/replay/graph.h"
 #include "millrace/replay/propose.h"
 #include "millrace/replay/undisturbed.h"
@@ -53,6 +54,7 @@ struct Answer {
   double measured_s = 0;
   double replayed_s = 0;
   double typical_s = 0;      // with medians in place of every duration
+  double averaged_s = 0;     // with means
   double undisturbed_s = 0;  // with the quickest tenth
   std::vector<PathShare> path;
   std::vector<std::string> actions;  // on the path, of one step from the middle
@@ -202,6 +204,8 @@ Answer make_answer(const Run& run, const ReplayArgs& args) {
   answer.replayed_s = base.step_s;
   answer.typical_s =
       replay(last_updates(typical(whole), kEnoughUpdates), updates.steps_each).step_s;
+  answer.averaged_s =
+      replay(last_updates(averaged(whole), kEnoughUpdates), updates.steps_each).step_s;
   answer.undisturbed_s = undisturbed_step_s(whole, updates.steps_each);
   answer.path = shares_of(base);
   answer.actions = actions_of(base);
@@ -261,6 +265,7 @@ Value to_value(const Answer& answer) {
   root.set("measured_step_s", Value::of(answer.measured_s));
   root.set("replayed_step_s", Value::of(answer.replayed_s));
   root.set("typical_step_s", Value::of(answer.typical_s));
+  root.set("averaged_step_s", Value::of(answer.averaged_s));
   root.set("undisturbed_step_s", Value::of(answer.undisturbed_s));
   root.set("updates", Value::of(answer.num_updates));
   Value clocks = Value::list();

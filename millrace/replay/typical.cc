@@ -1,5 +1,6 @@
 // One value for what is alike in a recording.
 #include <algorithm>
+#include <functional>
 #include <iterator>
 #include <map>
 #include <numeric>
@@ -7,6 +8,7 @@
 #include <utility>
 
 #include "millrace/base/median.h"
+#include "millrace/replay/averaged.h"
 #include "millrace/replay/recording.h"
 
 namespace millrace {
@@ -36,22 +38,40 @@ Pieces typical_pieces(const std::vector<Pieces>& observed, double share) {
   return observed[static_cast<std::size_t>(chosen - sums.begin())];
 }
 
-void typical_actions(std::vector<RecordedAction>& actions, double share) {
+std::vector<Pieces> means_of_fifths(const std::vector<Pieces>& observed) {
+  const std::size_t groups = std::min<std::size_t>(observed.size(), 5);
+  std::vector<Pieces> means(groups, Pieces(observed.front().size()));
+  for (std::size_t group = 0; group < groups; ++group) {
+    const std::size_t begin = observed.size() * group / groups;
+    const std::size_t end = observed.size() * (group + 1) / groups;
+    for (std::size_t i = begin; i < end; ++i) {
+      for (std::size_t k = 0; k < observed[i].size(); ++k) {
+        means[group][k] += observed[i][k] / static_cast<double>(end - begin);
+      }
+    }
+  }
+  return means;
+}
+
+// What stands for all observations, which are in the run's order.
+using SummarizePieces = std::function<Pieces(const std::vector<Pieces>&)>;
+
+void typical_actions(std::vector<RecordedAction>& actions, const SummarizePieces& summarize) {
   std::map<ActionKey, std::vector<RecordedAction*>> groups;
   for (RecordedAction& each : actions) {
     groups[key_of(each)].push_back(&each);
   }
   for (const auto& [key, group] : groups) {
-    std::vector<double> gaps;
+    std::vector<Pieces> gaps;
     std::vector<Pieces> observed;
     for (const RecordedAction* each : group) {
-      gaps.push_back(each->gap_s);
+      gaps.emplace_back(1, each->gap_s);
       Pieces& pieces = observed.emplace_back();
       std::ranges::transform(each->asks, std::back_inserter(pieces), &Ask::after_s);
       pieces.push_back(each->own_s);
     }
-    const double gap_s = quantile(std::move(gaps), share);
-    const Pieces pieces = typical_pieces(observed, share);
+    const double gap_s = summarize(gaps).front();
+    const Pieces pieces = summarize(observed);
     for (RecordedAction* each : group) {
       each->gap_s = gap_s;
       each->own_s = pieces.back();
@@ -83,7 +103,8 @@ std::vector<Round> rounds_of(std::vector<RecordedReduction>& reductions) {
   return rounds;
 }
 
-void typical_reductions(std::vector<RecordedReduction>& reductions, double share) {
+void typical_reductions(std::vector<RecordedReduction>& reductions,
+                        const SummarizePieces& summarize) {
   using RoundKey = std::tuple<int, std::vector<int>, bool, int, std::vector<int64_t>>;
   std::map<RoundKey, std::vector<Round>> groups;
   for (Round& round : rounds_of(reductions)) {
@@ -99,7 +120,7 @@ void typical_reductions(std::vector<RecordedReduction>& reductions, double share
       std::ranges::transform(round, std::back_inserter(observed.emplace_back()),
                              &RecordedReduction::own_s);
     }
-    const Pieces pieces = typical_pieces(observed, share);
+    const Pieces pieces = summarize(observed);
     for (const Round& round : group) {
       for (std::size_t k = 0; k < round.size(); ++k) {
         round[k]->own_s = pieces[k];
@@ -109,25 +130,37 @@ void typical_reductions(std::vector<RecordedReduction>& reductions, double share
   }
 }
 
-}  // namespace
-
-Recording typical(Recording recording, double share) {
+Recording summarized(Recording recording, const SummarizePieces& summarize) {
   for (std::vector<RecordedAction>& actions : recording.actions) {
-    typical_actions(actions, share);
+    typical_actions(actions, summarize);
   }
-  std::map<std::pair<int, bool>, std::vector<double>> wires;
+  std::map<std::pair<int, bool>, std::vector<Pieces>> wires;
   for (const RecordedMessage& message : recording.messages) {
-    wires[{message.group, message.observed}].push_back(message.wire_s);
+    wires[{message.group, message.observed}].emplace_back(1, message.wire_s);
   }
   std::map<int, double> wire_s;  // of those observed, where there are any
   for (const auto& [key, values] : wires) {
-    wire_s[key.first] = quantile(values, share);  // `true` comes after `false`
+    wire_s[key.first] = summarize(values).front();  // `true` comes after `false`
   }
   for (RecordedMessage& message : recording.messages) {
     message.wire_s = wire_s.at(message.group);
   }
-  typical_reductions(recording.reductions, share);
+  typical_reductions(recording.reductions, summarize);
   return recording;
+}
+
+}  // namespace
+
+Recording typical(Recording recording, double share) {
+  return summarized(std::move(recording), [share](const std::vector<Pieces>& observed) {
+    return typical_pieces(observed, share);
+  });
+}
+
+Recording averaged(Recording recording) {
+  return summarized(std::move(recording), [](const std::vector<Pieces>& observed) {
+    return typical_pieces(means_of_fifths(observed), 0.5);
+  });
 }
 
 }  // namespace millrace

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "millrace/replay/averaged.h"
 #include "millrace/replay/partition.h"
 #include "millrace/replay/regroup.h"
 #include "millrace/replay/what_if.h"
@@ -226,6 +227,12 @@ TEST(ProposeTest, StallsAreAFixedCostThatNoBandwidthShortens) {
   EXPECT_NEAR(fit_reductions(taken, 0).fixed_s, 0.15, 1e-9);
   const Recording faster = changed(taken, parse_what_if("link.bandwidth=x2"));
   EXPECT_NEAR(faster.reductions.back().own_s, 0.3 + 1.5, 1e-9);
+}
+
+TEST(ProposeTest, AveragesCountRecurringStallsButNotTheFirstStep) {
+  Recording taken = stalling(free_cluster(2));
+  taken.reductions.front().own_s += 100;
+  EXPECT_NEAR(averaged(taken).reductions.front().own_s, 1.15, 1e-9);
 }
 
 TEST(ProposeTest, TheLineIsNoFasterThanALinkThatFitsTheRun) {
