@@ -75,7 +75,7 @@ def time_strategies(context: Context, strategies: Sequence[Strategy]) -> list[Ti
             turns[folder.name] = partial(Training(processes, batch=1).measure, Length(seconds=0))
             turns[folder.name]()  # warms it up, and pauses it
             predicted.append(json.loads((folder / "run/prediction.json").read_text())["step_s"])
-        rounds = alternate(turns, context.size(full=24, short=1))
+        rounds = alternate(turns, context.size(full=48, short=1))
     measured = [[1 / turn.samples_per_s for turn in own] for own in rounds.values()]
     return list(zip(predicted, measured, strict=True))
 
@@ -117,5 +117,5 @@ EXPERIMENT = Experiment(
     criterion=Criterion("throughput over data parallelism", paper=3.8),
     differences="Ours is one small network. The paper's figure is its best case.",
     run=run,
-    chosen_after="the cost model's terms for copies and repeated work, and timing the quickest quarter",
+    chosen_after="the cost model's terms for copies and repeated work; the quickest quarter of 48 turns",
 )
