@@ -122,6 +122,17 @@ class RestartedLoop(Loop):
             step(points(6, number))
 
 
+class ShardedLoop(Loop):
+    """Each of two processes passes half of RestartedLoop's batches."""
+
+    def trainer(self, *callbacks, **options):
+        return super().trainer(*callbacks, batches="local", **options)
+
+    def fit(self, trainer):
+        for step in range(STEPS):
+            trainer.step(tuple(each.chunk(2)[int(os.environ["RANK"])] for each in points(6, step)))
+
+
 class Faults:
     """Signals a trainer's last process once after each of these steps and evaluations."""
 
@@ -163,6 +174,10 @@ def await_file(name):
     while not Path(name).exists():
         assert time.monotonic() < deadline, name
         time.sleep(0.05)
+
+
+def no_fault(event):
+    pass
 
 
 def kill_process_1(event):

@@ -162,6 +162,24 @@ def test_a_loop_is_told_what_cannot_be_repeated():
         trainer.close()
 
 
+def test_a_loop_with_a_closure_warns_that_it_cannot_recover():
+    loop, expected = Loop(torch.optim.LBFGS), Loop(torch.optim.LBFGS)
+
+    def closure():
+        expected.optimizer.zero_grad()
+        loss = torch.nn.functional.cross_entropy(expected.model(TEST_BATCH[0]), TEST_BATCH[1])
+        loss.backward()
+        return loss
+
+    expected.optimizer.step(closure)
+    with (
+        pytest.warns(UserWarning, match="max_restarts does not cover .* evaluates the loss again"),
+        loop.trainer(parallel=TWO_STAGES | {"max_restarts": 1}, processes=2) as trainer,
+    ):
+        trainer.step(TEST_BATCH)
+    assert_same_weights(loop.model, expected.model)
+
+
 @pytest.fixture
 def start():
     """Starts recovering.py. All processes append their output to the file `log`."""
@@ -223,6 +241,13 @@ def test_the_loops_of_survivors_continue(start, keys, monkeypatch):
     for rank in (0, 2):
         assert_ends_unbroken(processes[rank], rank, Loop)
     assert processes[1].wait(60) == -signal.SIGKILL
+
+
+def test_a_loop_over_shards_warns_that_it_cannot_recover(start):
+    launcher = [*TORCHRUN, "--standalone", "--nproc-per-node=2"]
+    parallel = DATA_PARALLEL | {"chain_replication_steps": 6}
+    assert_ends_unbroken(start(launcher, "no_fault", parallel, EXPERIMENT="ShardedLoop"), 1, RestartedLoop)
+    assert "chain_replication_steps does not cover step() here" in Path("log").read_text()
 
 
 def test_a_loop_that_torchrun_starts_again_resumes(start):
