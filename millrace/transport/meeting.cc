@@ -157,19 +157,20 @@ void Meeting::State::wait(int member, uint64_t number) {
   if (completed()) {
     return;
   }
-  const bool first = !given_up.has_value();
-  if (first) {
-    given_up = abort.raised() ? *abort.cause()
-                              : timeout_of(member, rounds[number % 2], monotonic_s() - start_s);
+  // Decided under the lock: a member that learns of this timeout may raise the abort flag at once.
+  const bool timed_out = !given_up.has_value() && !abort.raised();
+  if (!given_up.has_value()) {
+    given_up = timed_out ? timeout_of(member, rounds[number % 2], monotonic_s() - start_s)
+                         : *abort.cause();
   }
   const Error cause = *given_up;
   lock.unlock();
   changed.notify_all();
+  if (timed_out) {
+    throw cause;
+  }
   if (abort.raised()) {
     abort.rethrow();
-  }
-  if (first) {
-    throw cause;
   }
   AbortFlag quote;
   quote.raise(cause);

@@ -100,6 +100,21 @@ TEST(Meeting, UnlikeSequenceNumbersAreShownToAll) {
 
 // Two of four stay away: one of the others times out and names them, its companion hears of it, and
 // the late ones do not complete a meeting that somebody has left.
+TEST(Meeting, ATimeoutStaysTheCauseWhenTheOthersAbortFirst) {
+  for (int attempt = 0; attempt < 300; ++attempt) {
+    AbortFlag abort;
+    Meeting meeting(first_ranks(5), 0.001, abort, 0);
+    run_ranks(4, [&](int member) {
+      try {
+        meeting.arrive(member, 0, kFour, nullptr, nullptr);
+      } catch (const Error& error) {
+        abort.raise(error);
+      }
+    });
+    ASSERT_EQ(abort.cause().value().code(), ErrorCode::kTimeout) << "attempt " << attempt;
+  }
+}
+
 TEST(Meeting, TimeoutNamesTheMissing) {
   for (const double spin_s : {0.0, 0.001}) {
     AbortFlag abort;
