@@ -17,25 +17,29 @@ if ! mount -t tmpfs -o size=200k none disk 2> /dev/null; then
   exit 77
 fi
 
-for filled in 0 100 185; do
+# STAGES:KB_TAKEN. The layout is fixed, because the planner would choose it from timings. Without traces and
+# report, a run needs about 96 kB on one stage and 136 kB on two.
+for setting in 1:0 1:96 1:185 2:0 2:52 2:185; do
+  stages=${setting%:*} filled=${setting#*:}
+  name="stages = $stages, $filled kB taken"
   rm -rf disk/*
   head -c "${filled}k" /dev/zero > disk/filler
-  "$MILLRACE" train run.toml --set train.epochs=3 --run-dir disk/run > out 2> err
+  "$MILLRACE" train run.toml --set train.epochs=3 --set "parallel.stages=$stages" --run-dir disk/run > out 2> err
   status=$?
   if ((filled < 185)); then
-    [[ $status == 0 ]] || complain "$filled kB taken: status $status, expected 0: $(cat err)"
+    [[ $status == 0 ]] || complain "$name: status $status, expected 0: $(cat err)"
     grep '^warning: ' out | tr -d '\n' | grep -q 'the report was not written.*No space left' ||
-      complain "$filled kB taken: $(tail -5 out)"
+      complain "$name: $(tail -5 out)"
   else
-    [[ $status == 1 ]] || complain "$filled kB taken: status $status, expected 1"
-    [[ $(wc -l < err) == 1 ]] || complain "$filled kB taken: expected one line, found: $(cat err)"
-    grep -q '^millrace: disk/run.*No space left' err || complain "$filled kB taken: $(cat err)"
+    [[ $status == 1 ]] || complain "$name: status $status, expected 1"
+    [[ $(wc -l < err) == 1 ]] || complain "$name: expected one line, found: $(cat err)"
+    grep -q '^millrace: disk/run.*No space left' err || complain "$name: $(cat err)"
   fi
-  [[ -z $(find disk -name '*.tmp.*' -o -name '.step-*') ]] || complain "$filled kB taken: left $(find disk)"
+  [[ -z $(find disk -name '*.tmp.*' -o -name '.step-*') ]] || complain "$name: left $(find disk)"
   # Whatever was saved before still loads.
   [[ ! -e disk/run/checkpoints/latest ]] || "$MILLRACE" eval disk/run > out 2> err ||
-    complain "$filled kB taken: the last checkpoint does not load: $(cat err)"
-  ((filled < 185)) || [[ ! -e disk/run ]] || complain "$filled kB taken: half a run folder stayed"
+    complain "$name: the last checkpoint does not load: $(cat err)"
+  ((filled < 185)) || [[ ! -e disk/run ]] || complain "$name: half a run folder stayed"
 done
 
 # Checkpoints fill the disk: the run stops with an error, and goes on once there is space.
