@@ -13,8 +13,8 @@ WeightCasts::Scope::Scope(WeightCasts& casts)
 WeightCasts::Scope::~Scope() { current_weight_casts = outer_; }
 
 at::Tensor WeightCasts::cast(const at::Tensor& tensor, at::ScalarType dtype) {
-  if (tensor.is_cpu() || tensor.scalar_type() == dtype || !is_weight_(tensor)) {
-    return tensor.to(dtype);
+  if (tensor.scalar_type() == dtype || !is_weight_(tensor)) {
+    return {};
   }
   at::Tensor& copy =
       copies_[Key(tensor.const_data_ptr(), tensor.sizes().vec(), tensor.strides().vec(), dtype)];
@@ -24,9 +24,13 @@ at::Tensor WeightCasts::cast(const at::Tensor& tensor, at::ScalarType dtype) {
   return copy;
 }
 
+at::Tensor shared_weight_cast(const at::Tensor& tensor, at::ScalarType dtype) {
+  return current_weight_casts == nullptr ? at::Tensor() : current_weight_casts->cast(tensor, dtype);
+}
+
 at::Tensor cast_once(const at::Tensor& tensor, at::ScalarType dtype) {
-  return current_weight_casts == nullptr ? tensor.to(dtype)
-                                         : current_weight_casts->cast(tensor, dtype);
+  const at::Tensor shared = shared_weight_cast(tensor, dtype);
+  return shared.defined() ? shared : tensor.to(dtype);
 }
 
 }  // namespace millrace

@@ -1,5 +1,5 @@
-// WeightCasts: the 16-bit copies of a stage's weights on a device. All passes between two updates
-// share them, so mixed precision casts a weight once per version.
+// WeightCasts: the 16-bit copies of a rank's weights. Its microbatches share them, so mixed
+// precision casts a weight once per version, and a call under autocast once per phase.
 //
 // Used from the rank's thread only.
 #pragma once
@@ -33,6 +33,7 @@ class WeightCasts {
   explicit WeightCasts(std::function<bool(const at::Tensor&)> is_weight)
       : is_weight_(std::move(is_weight)) {}
 
+  // Undefined if the tensor is no weight.
   at::Tensor cast(const at::Tensor& tensor, at::ScalarType dtype);
   void clear() { copies_.clear(); }
 
@@ -44,7 +45,11 @@ class WeightCasts {
   std::map<Key, at::Tensor> copies_;
 };
 
-// tensor.to(dtype). The result may be shared, so it must not be written.
+// The copy in this thread's WeightCasts, which must not be written. Undefined if there is no Scope
+// or the tensor is no weight.
+at::Tensor shared_weight_cast(const at::Tensor& tensor, at::ScalarType dtype);
+
+// That copy, or else tensor.to(dtype).
 at::Tensor cast_once(const at::Tensor& tensor, at::ScalarType dtype);
 
 }  // namespace millrace

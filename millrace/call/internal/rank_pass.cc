@@ -2,7 +2,15 @@
 
 #include <algorithm>
 
+#include "millrace/model/weight_casts.h"
+
 namespace millrace::internal {
+namespace {
+
+// A sum of more gradients than this is kept in float32, because each addition in 16 bits rounds.
+constexpr int64_t kMaxNarrowTerms = 4;
+
+}  // namespace
 
 RankPass::RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& gradients,
                    Communicator& communicator)
@@ -23,6 +31,8 @@ RankPass::RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& grad
 }
 
 void RankPass::run() {
+  WeightCasts casts([this](const at::Tensor& tensor) { return is_reused_weight(tensor); });
+  const WeightCasts::Scope scope(casts);
   unless_failed([this] {
     for (const auto& [index, own] : stages_) {
       prepare_stage(index, own);
@@ -32,13 +42,29 @@ void RankPass::run() {
   for (auto& [index, group] : batch_norm_) {
     group.drain();
   }
+  casts.clear();
+  sums_.clear();
+  unless_failed([this] {
+    for (auto& [name, sum] : named_sums_) {
+      sum = sum.to(call_.tensors.at(name).scalar_type());
+    }
+  });
+}
+
+bool RankPass::is_reused_weight(const at::Tensor& tensor) const {
+  const auto holds_it = [&tensor](const auto& entry) {
+    return entry.second.storage().data() == tensor.storage().data();
+  };
+  return repeats_weights_ && tensor.has_storage() && std::ranges::any_of(call_.tensors, holds_it);
 }
 
 void RankPass::prepare_stage(int index, const CallStage& own) {
-  const auto is_empty = [this](int64_t m) { return call_.microbatches[m].samples == 0; };
-  if (std::ranges::all_of(own.microbatches, is_empty)) {
+  const int64_t microbatches = std::ranges::count_if(
+      own.microbatches, [this](int64_t m) { return call_.microbatches[m].samples > 0; });
+  if (microbatches == 0) {
     return;
   }
+  repeats_weights_ = repeats_weights_ || microbatches > 1 || phase_ == CallPhase::kBoth;
   weights_[index].resize(own.stage.num_layers());
   sums_[index].resize(own.stage.num_layers());
   int layer = 0;
@@ -49,7 +75,10 @@ void RankPass::prepare_stage(int index, const CallStage& own) {
     const at::Tensor& weight = call_.tensors.at(slot.name);
     weights_[index][layer].push_back(weight);
     if (phase_ != CallPhase::kForward) {
-      named_sums_.emplace_back(slot.name, weight.new_zeros(weight.sizes()));
+      const at::ScalarType dtype = microbatches > kMaxNarrowTerms
+                                       ? c10::promoteTypes(weight.scalar_type(), at::kFloat)
+                                       : weight.scalar_type();
+      named_sums_.emplace_back(slot.name, weight.new_zeros(weight.sizes(), dtype));
       sums_[index][layer].push_back(named_sums_.back().second);
     }
   }

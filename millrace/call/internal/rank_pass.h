@@ -45,6 +45,7 @@ class RankPass final : public ActionHandler {
 
  private:
   bool is_in_phase(const Action& action) const;
+  bool is_reused_weight(const at::Tensor& tensor) const;  // or a view of one
   void unless_failed(const std::function<void()>& work);
   void for_microbatches(const Action& action, const std::function<void(int64_t, CallSlot&)>& work);
   void prepare_stage(int index, const CallStage& own);
@@ -62,7 +63,8 @@ class RankPass final : public ActionHandler {
   std::map<int, WeightViews> sums_;
   std::map<int, BatchNormGroup> batch_norm_;
   std::vector<std::pair<std::string, at::Tensor>> named_sums_;
-  bool stopped_ = false;  // by a failure here or on another rank
+  bool repeats_weights_ = false;  // several passes read each weight
+  bool stopped_ = false;          // by a failure here or on another rank
   std::exception_ptr failure_;
 };
 

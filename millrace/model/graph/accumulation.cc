@@ -6,19 +6,42 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/kernels/threads.h"
 #include "millrace/model/cpu/matmul.h"
 #include "millrace/model/cpu/tensors.h"
 #include "millrace/model/cpu/widening.h"
 #include "millrace/model/graph/node_arguments.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/intra_op.h"
 
 namespace millrace {
 namespace {
 
+// In one pass over memory. libtorch would first make a float32 copy of the gradient.
+void add_bfloat16(const at::Tensor& sum, const at::Tensor& gradient) {
+  const auto* from = gradient.const_data_ptr<at::BFloat16>();
+  auto* to = sum.data_ptr<float>();
+  kernels::for_ranges(intra_op_threads(), {sum.numel(), kernels::kElementFlops},
+                      [from, to](kernels::WorkRange range) {
+                        for (int64_t i = range.first; i < range.end(); ++i) {
+                          to[i] += static_cast<float>(from[i]);
+                        }
+                      });
+}
+
 Tensors accumulate_kernel(const KernelCall& call) {
-  if (call.tensor(1).defined()) {
-    call.tensor(0).add_(call.tensor(1));
+  const at::Tensor& sum = call.tensor(0);
+  const at::Tensor& gradient = call.tensor(1);
+  if (!gradient.defined()) {
+    return {};
+  }
+  if (gradient.scalar_type() == at::kBFloat16 && gradient.is_cpu() && !gradient.is_neg() &&
+      internal::is_cpu_float(sum) && sum.is_non_overlapping_and_dense() &&
+      sum.is_same_size(gradient) && sum.strides() == gradient.strides()) {
+    add_bfloat16(sum, gradient);
+  } else {
+    sum.add_(gradient);
   }
   return {};
 }
@@ -237,6 +260,10 @@ class AccumulationPass {
     } else if (lookup != nullptr && is_constant_false(lookup->arguments[4])) {  // no scaling
       const GraphList& given = replace(lookup);
       emit.call("millrace::accumulate_rows_", {sum, given[0], given[1], given[3]}, 0);
+    } else if (const GraphNode* cast = sole_producer(gradient, "aten::_to_copy");
+               cast != nullptr &&
+               internal::equals_integer(cast->arguments[1], static_cast<int>(at::kFloat))) {
+      emit.call("millrace::accumulate_", {sum, replace(cast)[0]}, 0);  // which widens as it adds
     } else {
       emit.call("millrace::accumulate_", {sum, gradient}, 0);
     }

@@ -11,12 +11,14 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/cpu/images.h"
 #include "millrace/model/cpu/pointwise_chain.h"
 #include "millrace/model/cpu/widening.h"
 #include "millrace/model/graph/arguments.h"
 #include "millrace/model/graph/operator_table.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/weight_casts.h"
 
 namespace millrace {
 namespace {
@@ -70,11 +72,27 @@ bool add_in_place(torch::jit::Stack& arguments) {
   return true;
 }
 
+// For aten::_to_copy of a weight to 16 bits, as autocast calls it.
+bool share_weight_cast(torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  if (!self.defined() || arguments[1].isNone() || !arguments.back().isNone() ||
+      !internal::is_16_bit_float(arguments[1].toScalarType())) {
+    return false;
+  }
+  at::Tensor shared = shared_weight_cast(self, arguments[1].toScalarType());
+  if (!shared.defined()) {
+    return false;
+  }
+  arguments[0] = std::move(shared);
+  return true;
+}
+
 OperatorShortcut find_shortcut(const std::string& op) {
   static const std::map<std::string, OperatorShortcut> shortcuts = {
       {"aten::view", &has_that_shape},
       {"aten::reshape", &has_that_shape},
       {"aten::contiguous", &is_contiguous_already},
+      {"aten::_to_copy", &share_weight_cast},
       {"aten::mul.Scalar", &scale_in_place},
       {"aten::add.Tensor", &add_in_place}};
   const auto found = shortcuts.find(op);

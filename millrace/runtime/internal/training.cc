@@ -42,8 +42,10 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
     internal::StageExecutor executor(*held, context_, *update, std::move(neighbours),
                                      internal::TiedRelay(*held, context_, *worker.communicator_),
                                      std::move(batch_norm), [this] { measure_stash(); });
-    WeightCasts casts(
-        [versions = &held->versions](const at::Tensor& tensor) { return versions->holds(tensor); });
+    const bool is_mixed = held->stage.store().precision() != Precision::kFull;
+    WeightCasts casts([is_mixed, versions = &held->versions](const at::Tensor& tensor) {
+      return is_mixed && !tensor.is_cpu() && versions->holds(tensor);
+    });
     stages_.push_back(std::make_unique<LocalStage>(
         LocalStage{*held, std::move(update), std::move(executor), std::move(casts)}));
     by_index_[static_cast<std::size_t>(held->index)] = stages_.back().get();

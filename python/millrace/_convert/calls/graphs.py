@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import cuts, manifest, shares, sizes
+from .. import cuts, half, manifest, shares, sizes
 from ..backward import Differentiator
 from ..graph import Json, Value, dependents, map_leaves, to_json
 from ..rows import skip_dead_rows
@@ -52,12 +52,11 @@ class CallGraphs:
             pieces = [found[microbatch][index] for microbatch in order]
             if len(pieces) == 1 or kind == "first":
                 whole = pieces[0].clone(memory_format=torch.contiguous_format)
-            elif kind == "sum":
-                whole = sum(pieces[1:], pieces[0])
-            elif kind == "mean":
-                whole = torch.zeros_like(pieces[0])
+            elif isinstance(kind, str):
+                whole = torch.zeros_like(pieces[0], dtype=half.widened(pieces[0].dtype))
                 for microbatch, piece in zip(order, pieces, strict=True):
-                    whole.add_(piece, alpha=parts[microbatch] / symbols["B"])
+                    whole.add_(piece, alpha=parts[microbatch] / symbols["B"] if kind == "mean" else 1)
+                whole = whole.to(pieces[0].dtype)
             else:
                 whole = pieces[0].new_empty(shape_at(value, symbols))
                 rows = sizes.evaluate(kind[0], symbols)
