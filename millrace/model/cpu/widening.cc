@@ -1,5 +1,8 @@
 #include "millrace/model/cpu/widening.h"
 
+#include <ATen/Context.h>
+#include <ATen/core/dispatch/Dispatcher.h>
+
 #include <map>
 #include <string>
 
@@ -11,13 +14,29 @@
 namespace millrace::internal {
 namespace {
 
+// False if ONEDNN_MAX_CPU_ISA hides the instructions that `query` asks for.
+bool onednn_allows([[maybe_unused]] const char* query) {
+#if defined(__x86_64__)
+  if (const auto op = c10::Dispatcher::singleton().findSchema({query, ""})) {
+    torch::jit::Stack stack;
+    op->callBoxed(stack);
+    return stack.front().toBool();
+  }
+#endif
+  return true;
+}
+
 bool is_emulated_dtype(at::ScalarType dtype) {
-  if (dtype != at::kBFloat16 && dtype != at::kHalf) {
+  if (!is_16_bit_float(dtype)) {
     return false;
   }
-  static const bool has_bfloat16 = cpu_computes_in(Precision::kBf16);
-  static const bool has_float16 = cpu_computes_in(Precision::kFp16);
-  return !(dtype == at::kHalf ? has_float16 : has_bfloat16);
+  static const bool has_bfloat16 =
+      cpu_computes_in(Precision::kBf16) && onednn_allows("mkldnn::_is_mkldnn_bf16_supported");
+  static const bool has_float16 =
+      cpu_computes_in(Precision::kFp16) && onednn_allows("mkldnn::_is_mkldnn_fp16_supported");
+  // libtorch's fast 16-bit kernels are oneDNN's, which torch.backends.mkldnn can turn off.
+  return !at::globalContext().userEnabledMkldnn() ||
+         !(dtype == at::kHalf ? has_float16 : has_bfloat16);
 }
 
 // The leading results that have the operands' dtype; 0 for an operator that is not widened.
