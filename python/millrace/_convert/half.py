@@ -1,4 +1,4 @@
-"""Models with weights in bfloat16 or float16: their means, and their graphs in float32 for the checks.
+"""Models with 16-bit weights or under autocast: their means, and their graphs in float32 for the checks.
 
 Rounding to 16 bits would hide a wrong graph. So only the trace is compared with the module in 16 bits, where
 both call the same operators. The graphs are compared with the trace in float32, at its tolerance.
@@ -35,9 +35,20 @@ def coarsest(dtypes: Iterable[torch.dtype]) -> torch.dtype | None:
 
 
 def weight_dtype(trace: "Trace") -> torch.dtype | None:
-    """The ``coarsest`` of the weights that the trace reads or, if there are none, of its inputs."""
+    """The ``coarsest`` of the weights, or else the inputs, and of what the operators compute.
+
+    A value that is only rounded to 16 bits and widened again does not count.
+    """
     weights = [value for name, value in trace.sources.items() if name in trace.weights]
-    return coarsest(value.dtype for value in weights or trace.inputs)
+    computing = (node for node in trace.nodes if node.inputs and not node.op.is_view)
+    results = [value for node in computing if node.name != "_to_copy" for value in node.results]
+    return coarsest(value.dtype for value in [*(weights or trace.inputs), *results])
+
+
+def has_float16(trace: "Trace") -> bool:
+    """Whether a gradient may underflow unless the loss is scaled."""
+    values = (value for node in trace.nodes for value in (*node.inputs, *node.results))
+    return any(value.dtype == torch.float16 for value in values)
 
 
 def master_dtype(trained: Iterable[Tensor]) -> torch.dtype:

@@ -1,4 +1,4 @@
-"""The check of a conversion with 16-bit weights. ``half`` explains its two comparisons."""
+"""The check of a conversion that computes in 16 bits. ``half`` explains its two comparisons."""
 
 import contextlib
 import json

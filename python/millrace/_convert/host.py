@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import _disable_current_modes
 
-from . import state
+from . import device_autocast, state
 
 
 def is_on_device(part: Any) -> bool:
@@ -88,5 +88,7 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
                 module._init_flat_weights()
         if torch.get_default_device().type != "cpu":
             stack.enter_context(torch.device("cpu"))
+        if originals:
+            stack.enter_context(device_autocast.emulating(next(iter(originals.values())).device))
         stack.enter_context(copies)
         yield copies

@@ -4,8 +4,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
 
 from .. import _native  # noqa: F401
+from . import device_autocast
 from .rejection import source_line, unsupported
 
 millrace: Any = torch.ops.millrace
@@ -44,6 +46,18 @@ torch.library.register_fake("millrace::rnn_backward", _rnn_backward)
 torch.library.register_autograd("millrace::rnn", _differentiate_rnn, setup_context=_save_rnn)
 
 
+def _dtype_under_autocast(
+    mode: str, of_input: torch.dtype, of_state: torch.dtype, of_weights: torch.dtype
+) -> torch.dtype:
+    """Of a recurrent layer's result. It depends on the kernel that PyTorch chooses, so this runs one."""
+    with _disable_current_modes(), torch._C.DisableTorchFunction():
+        x, state = (torch.zeros(1, 1, 1, dtype=dtype, device="cpu") for dtype in (of_input, of_state))
+        weight = x.new_zeros({"lstm": 4, "gru": 3}.get(mode, 1), 1, dtype=of_weights)
+        initial = (state, state) if mode == "lstm" else state
+        output: Tensor = getattr(torch, mode)(x, initial, [weight] * 2, False, 1, 0.0, True, False, False)[0]
+        return output.dtype
+
+
 def recurrent(path: str, mode: str, x: Tensor, state: Any, weights: Any, *options: Any) -> tuple[Tensor, ...]:
     """``torch.lstm`` and its relatives as one operator per layer, which keeps the length open."""
     if isinstance(state, Tensor) and not state.is_floating_point():
@@ -52,6 +66,12 @@ def recurrent(path: str, mode: str, x: Tensor, state: Any, weights: Any, *option
     has_biases, layers, dropout, training, bidirectional, batch_first = options
     states = list(state) if mode == "lstm" else [state]
     directions, count = 1 + bidirectional, len(weights) // layers
+    if device_autocast.is_active():
+        reason = "it is a recurrent layer under a GPU's autocast"
+        raise unsupported(path, reason, "turn autocast off around it", source_line())
+    if torch.is_autocast_enabled("cpu"):
+        dtype = _dtype_under_autocast(mode, x.dtype, states[0].dtype, weights[0].dtype)
+        x, states, weights = x.to(dtype), [t.to(dtype) for t in states], [t.to(dtype) for t in weights]
     x = x.transpose(0, 1) if batch_first else x
     finals = []
     for layer in range(layers):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from .._convert import sizes
+from .._convert import autocast, sizes
 from .._convert.calls import reference
 from .._convert.graph import Value
 from .._devices import device_among, moved
@@ -61,6 +61,7 @@ class Call:
         self._normalized: list[int] = []  # the parts that have their own batch norm statistics
         self._saved: tuple[Program, Pending] | None = None  # until the backward pass
         self._unscaled: Values | None = None  # the gradients of the model's own loss
+        self._assumed_scale = 1.0  # the loss's gradient in those
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
         self._sums: dict[str, str] = {}  # of the constant tensors, while a repetition is likely
         self._unreachable: set[Value] = set()  # outputs whose node is gone
@@ -68,14 +69,20 @@ class Call:
 
     def run(self, finish: Callable[[Values], Values]) -> Values:
         """The outputs and the buffers' new values. They pass through ``finish`` before they get a history."""
-        variant = self.variant
+        with autocast.disabled():
+            return self._run(finish)
+
+    def _run(self, finish: Callable[[Values], Values]) -> Values:
+        variant, scale = self.variant, self.variant.loss_scale
         deferred = variant.deferred(self._symbols, self._tensors)
         program, pending = self._start(self._seeded, deferred)
         graphs, self.plan = program.graphs, program.plan
         self._free_cores()
-        if variant.is_loss(self._seeded) and variant.expects_backward:
-            ones = {value: torch.ones((), dtype=value.dtype, device=self._device) for value in self._seeded}
-            found, *gradients = pending.run(Phase.BOTH, graphs.split(ones, self._parts, self._symbols))
+        if variant.is_loss(self._seeded) and variant.expects_backward and (not scale or scale.is_predictable):
+            self._assumed_scale = scale.value if scale else 1.0
+            (loss,) = self._seeded
+            seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
+            found, *gradients = pending.run(Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
             self._unscaled = graphs.gradients(*gradients)
         else:
             found = pending.run(Phase.FORWARD, [])[0]
@@ -139,7 +146,7 @@ class Call:
             gradients = self.repeat_in_python(seeds, [], reason)
         else:
             try:
-                with variant.runtime.workers.lock, torch.autocast("cpu", enabled=False):
+                with variant.runtime.workers.lock, autocast.disabled():
                     gradients = self._backward_natively(seeds)
             except Error as error:
                 if error.code != "unsupported":
@@ -161,12 +168,17 @@ class Call:
     def _backward_natively(self, seeds: Values) -> Values:
         variant, seeded = self.variant, frozenset(seeds)
         saved, unscaled = (self._saved, self._unscaled) if seeded == self._seeded else (None, None)
+        if variant.loss_scale and variant.is_loss(seeded):
+            variant.loss_scale.note(float(*seeds.values()))
+            unscaled = unscaled if variant.loss_scale.value == self._assumed_scale else None
         saved = saved if saved is not None and saved[0].loaded.is_usable else None
         has_activations = saved is not None and saved[0].plan.fields["recompute"] == "none"
         self._check(seeds, repeats=unscaled is None and not has_activations)
         self._saved = self._unscaled = None
         variant.deferral.before_update()
         variant.expects_backward, variant.is_guessing = True, False
+        if unscaled is not None and variant.loss_scale:
+            return unscaled
         if unscaled is not None:
             (scale,) = seeds.values()
             if unscaled and not scale.is_cpu:  # reading it would wait for the GPU
@@ -225,7 +237,7 @@ class Call:
         if not is_released:
             report.check_fallback(path, reason)
         creates_graph, parts = torch.is_grad_enabled(), self._normalized or [self._symbols["B"]]
-        with torch.enable_grad(), torch.autocast("cpu", enabled=False):
+        with torch.enable_grad(), autocast.disabled():
             given = reference.given_values(self._trace, self._inputs, self._tensors, self._seed)
             ends = {value: nodes.Substitute.apply(leaf, given[value]) for value, leaf in self.leaves.items()}
             ends |= zip(

@@ -16,7 +16,7 @@ from torch.utils._mode_utils import no_dispatch
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .. import _native
-from .._convert import sizes
+from .._convert import autocast, sizes
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import bytes_at, shape_at
@@ -141,7 +141,7 @@ def _plain_operators() -> Iterator[None]:
         torch._C._DisableFuncTorch(),
         torch.inference_mode(False),
         torch.no_grad(),
-        torch.autocast("cpu", enabled=False),
+        autocast.disabled(),
     ):
         yield
 

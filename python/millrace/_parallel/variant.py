@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from .. import _native
-from .._convert import extensions
+from .._convert import extensions, half
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import CallGraphs
 from .._convert.graph import Value, dependents, needed
@@ -21,6 +21,7 @@ from .report import Report
 from .workers import Loaded, Workers
 
 _MAX_CHAINS, _RECENT_CALLS = 128, 32
+_MAX_CHANGES, _RECENT_SCALES = 8, 64
 
 
 class Chains:
@@ -44,6 +45,26 @@ class Chains:
         if len(self.variants) > _MAX_CHAINS:
             del self.variants[next(iter(self.variants))]
         return self.variants[key]
+
+
+class LossScale:
+    """Predicts the gradient of a loss, for a backward pass that runs before the script calls ``backward``.
+
+    In float16, what underflows or overflows depends on that factor, so the pass must use the very one that
+    a ``GradScaler`` will supply. It changes rarely, and then the pass is repeated.
+    """
+
+    def __init__(self) -> None:
+        self.value = 1.0
+        self._changes = deque[bool](maxlen=_RECENT_SCALES)
+
+    @property
+    def is_predictable(self) -> bool:
+        return sum(self._changes) < _MAX_CHANGES
+
+    def note(self, value: float) -> None:
+        self._changes.append(value != self.value)
+        self.value = value
 
 
 @dataclass
@@ -97,6 +118,7 @@ class Variant:
         }
         self.seeded = frozenset(sorted(self.differentiable, key=lambda value: value.shape != ())[:1])
         self.expects_backward = True
+        self.loss_scale = LossScale() if half.has_float16(trace) else None
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
         self.deferral = Deferral(computation)
         self._graphs: dict[Any, CallGraphs | Error] = {}
@@ -119,7 +141,7 @@ class Variant:
         return bool(ours & theirs & ~self._of_sources)
 
     def is_loss(self, seeded: frozenset[Value]) -> bool:
-        """Whether the gradients can be computed in advance and scaled later."""
+        """Whether the gradients can be computed in advance, and then scaled or found to be right."""
         is_number = all(value.shape == () and value.dtype.is_floating_point for value in seeded)
         return len(seeded) == 1 and is_number and self.computation.is_linear
 

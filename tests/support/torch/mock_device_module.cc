@@ -1,4 +1,8 @@
 // The test device as a library that tests/python/mock_device.py loads.
+#include <ATen/ATen.h>
+#include <ATen/autocast_mode.h>
+#include <torch/library.h>
+
 #include <cstdint>
 #include <map>
 #include <optional>
@@ -6,6 +10,26 @@
 
 #include "tests/support/test_device.h"
 #include "tests/support/test_device_kernels.h"
+
+namespace at::autocast {
+
+// PyTorch's cast lists for GPUs, which differ from those for the CPU.
+TORCH_LIBRARY_IMPL(aten, AutocastPrivateUse1, m){
+#define MILLRACE_LOWER(...) KERNEL_PRIVATEUSEONE(__VA_ARGS__, lower_precision_fp)
+#define MILLRACE_FLOAT32(...) KERNEL_PRIVATEUSEONE(__VA_ARGS__, fp32)
+#define MILLRACE_FLOAT32_RESULT(...) KERNEL_PRIVATEUSEONE(__VA_ARGS__, fp32_set_opt_dtype)
+#define MILLRACE_WIDEST(...) KERNEL_PRIVATEUSEONE(__VA_ARGS__, promote)
+    AT_FORALL_LOWER_PRECISION_FP(MILLRACE_LOWER) AT_FORALL_FP32(MILLRACE_FLOAT32)
+        AT_FORALL_FP32_SET_OPT_DTYPE(MILLRACE_FLOAT32_RESULT)
+            AT_FORALL_DIFFERENT_REDISPATCH_SIGNATURE(
+                KERNEL_DIFFERENT_REDISPATCH_SIGNATURE_PRIVATEUSEONE)
+                AT_FORALL_PROMOTE(MILLRACE_WIDEST)}
+
+TORCH_LIBRARY_IMPL(_, AutocastPrivateUse1, m) {
+  m.fallback(torch::CppFunction::makeFallthrough());
+}
+
+}  // namespace at::autocast
 
 extern "C" void millrace_register_mock_device() { millrace::testing::test_device(); }
 

@@ -1,0 +1,63 @@
+"""``torch.autocast`` during conversion.
+
+Autocast casts an operator's arguments before the recorder sees them, so a trace holds PyTorch's own casts
+as ordinary nodes. Only the model's code may therefore run with the script's ``Settings``. Whatever runs a
+trace again does so with autocast ``disabled``.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from . import device_autocast, threads
+
+_internal: Any = torch._C
+_DEVICE_TYPES = [kind for kind in _internal._autocast_supported_devices() if kind != device_autocast.SPARE]
+
+Settings = tuple[tuple[bool, torch.dtype], ...]
+"""Whether autocast is on, and its dtype, for each device type. Empty if it is left as it is."""
+
+
+def settings() -> Settings:
+    return tuple(
+        [(_internal.is_autocast_enabled(kind), _internal.get_autocast_dtype(kind)) for kind in _DEVICE_TYPES]
+    )
+
+
+def _set(wanted: Settings) -> None:
+    for kind, (is_enabled, dtype) in zip(_DEVICE_TYPES, wanted, strict=False):
+        _internal.set_autocast_enabled(kind, is_enabled)
+        _internal.set_autocast_dtype(kind, dtype)
+    device_autocast.update()
+
+
+@contextlib.contextmanager
+def applied(wanted: Settings) -> Iterator[None]:
+    before = settings()
+    _set(wanted)
+    try:
+        yield
+    finally:
+        _set(before)
+
+
+def disabled() -> contextlib.AbstractContextManager[Any]:
+    """For all device types."""
+    return _internal._DisableAutocast()  # type: ignore[no-any-return]
+
+
+@contextlib.contextmanager
+def isolated() -> Iterator[None]:
+    """Turns off autocast's cache of weight casts, also in regions that the model enters.
+
+    The cache would hand a trace's fake casts to the script, and the script's real ones to a trace.
+    """
+    was_enabled = torch.is_autocast_cache_enabled()
+    torch.set_autocast_cache_enabled(False)
+    try:
+        with threads.replaced(torch, "set_autocast_cache_enabled", bool), device_autocast.redirected():
+            yield
+    finally:
+        torch.set_autocast_cache_enabled(was_enabled)
