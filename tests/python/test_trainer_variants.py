@@ -120,12 +120,12 @@ def test_fit_evaluate_and_resume(tmp_path, kind, options):
 @only_with_full
 def test_a_model_that_loops_over_tokens_goes_over_to_python(options):
     with pytest.warns(UserWarning, match="nearly every batch needs another conversion"):
-        assert_steps_match(LoopsOverTokens(), token_loss, BATCHES[:4], adam, **options)
+        assert_steps_match(LoopsOverTokens(), token_loss, BATCHES, adam, **options)
 
 
 @only_with_full
 def test_a_long_loop_over_tokens_is_not_converted_again_in_python(monkeypatch):
-    monkeypatch.setattr("millrace._parallel.conversions._MANY_OPERATORS", 1)
+    monkeypatch.setattr("millrace._convert.conversion_cache._MANY_OPERATORS", 1)
     with trainer_of(model := LoopsOverTokens(), parallel=TWO_STAGES) as trainer:
         trainer.fit(BATCHES)
     assert millrace.explain(trainer).conversions == 2

@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from .. import _native
-from .._errors import invalid
-from . import cache, cuts, dimensions, eager, half, host, lazy, manifest, rows, shares, sizes, state
+from .._errors import invalid, warn
+from . import cache, cuts, dimensions, eager, effects, half, host, lazy, manifest, rows, shares, sizes, state
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
@@ -62,11 +62,13 @@ def convert_training(
     weights: Weights | None = None,
     earlier_shapes: Sequence[Sequence[int]] = (),
     like: Conversion | None = None,
+    can_fall_back: bool = False,
 ) -> Conversion:
     """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient.
 
     ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
-    With ``like``, the model is cut into the same layers.
+    With ``like``, the model is cut into the same layers. A side effect of the model raises if the caller
+    ``can_fall_back``; otherwise it is left out, with a warning.
     """
     with _task(model, batch, loss, "train", weights or Weights()) as task:
         names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
@@ -75,7 +77,7 @@ def convert_training(
             raise invalid(f"the model has no parameter '{name}'")
         held = every if trained is None else trained
         task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-        conversion = _convert(replace(task, earlier_shapes=earlier_shapes), like)
+        conversion = _convert(task, like, earlier_shapes, can_fall_back)
     conversion.guards.freeze()
     return conversion
 
@@ -86,14 +88,19 @@ def convert_evaluation(
     loss: Loss | None,
     training: Conversion,
     earlier_shapes: Sequence[Sequence[int]] = (),
+    can_fall_back: bool = False,
 ) -> Conversion:
-    return _convert_like(training, model, batch, loss, "evaluate", earlier_shapes)
+    return _convert_like(training, model, batch, loss, "evaluate", earlier_shapes, can_fall_back)
 
 
 def convert_prediction(
-    model: torch.nn.Module, inputs: Any, training: Conversion, earlier_shapes: Sequence[Sequence[int]] = ()
+    model: torch.nn.Module,
+    inputs: Any,
+    training: Conversion,
+    earlier_shapes: Sequence[Sequence[int]] = (),
+    can_fall_back: bool = False,
 ) -> Conversion:
-    return _convert_like(training, model, inputs, None, "predict", earlier_shapes)
+    return _convert_like(training, model, inputs, None, "predict", earlier_shapes, can_fall_back)
 
 
 def _convert_like(
@@ -103,13 +110,14 @@ def _convert_like(
     loss: Loss | None,
     purpose: str,
     earlier_shapes: Sequence[Sequence[int]],
+    can_fall_back: bool,
 ) -> Conversion:
     with _task(model, batch, loss, purpose, training.weights, training) as task:
         # Python may not read what training changes.
         task.trained = {
             entry["name"] for entry in training.manifest["tensors"] if entry["kind"] != "constant"
         }
-        conversion = _convert(replace(task, earlier_shapes=earlier_shapes), training)
+        conversion = _convert(task, training, earlier_shapes, can_fall_back)
     conversion.guards.freeze()
     return conversion
 
@@ -139,7 +147,10 @@ def eager_step(
         example=inputs,
         trained=_parameters(conversion),
     )
-    with host.on_host(model) if conversion._from_device else contextlib.nullcontext():
+    with (
+        host.on_host(model) if conversion._from_device else contextlib.nullcontext(),
+        effects.undone(task.roots),
+    ):
         result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step, jitter)
     return float(result.outputs[0]), result.gradients
 
@@ -179,8 +190,11 @@ def _task(
         )
 
 
-def _convert(task: Task, training: Conversion | None) -> Conversion:
+def _convert(
+    task: Task, training: Conversion | None, earlier_shapes: Sequence[Sequence[int]], can_fall_back: bool
+) -> Conversion:
     """Falls back to fixed lengths for a model that cannot be traced with symbolic ones."""
+    task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
     with torch.inference_mode(False), torch.autocast("cpu", enabled=False, cache_enabled=False):
         try:
             return _attempt(task, training, dynamic=True)
@@ -189,7 +203,7 @@ def _convert(task: Task, training: Conversion | None) -> Conversion:
         try:
             return _attempt(task, training, dynamic=False)
         except TraceError as error:
-            with _reporting_bad_batch():
+            with _reporting_bad_batch(), effects.undone(task.roots):
                 eager.run(task, task.example, [], [len(task.example[0])])
             raise error.rejection from error.__cause__
         except Mismatch as error:
@@ -212,12 +226,15 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     tensors = {name: task.weights.source(name, tensor) for name, tensor in trace.tensors.items()}
     like = training and [training.manifest["layers"], training.manifest["tensors"]]
     key = cache.key(task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like])
-    result = cache.load(key)
+    result = None if trace.effects else cache.load(key)
     if result is None:
         build = functools.partial(_build, task, trace, example, tensors, training)
-        # Each comparison reuses the pages of the one before, unless the model may not fit into memory.
-        result = build() if task.weights.in_files else _native.call_with_pool(build)
+        with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
+            # Each comparison reuses the pages of the one before, unless the model may not fit into memory.
+            result = build() if task.weights.in_files else _native.call_with_pool(build)
         cache.store(key, result)
+    for effect in dict.fromkeys(each.message.removeprefix("cannot convert ") for each in trace.effects):
+        warn(f"millrace: the converted model leaves out a side effect of {effect}")
     result = task.weights.with_formats(result)
     result["example"] = example
     batch_dims = [node.named["batch_dim"] for node in trace.draws]
@@ -233,6 +250,19 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
         batch_dims,
         task.from_device,
     )
+
+
+@contextlib.contextmanager
+def _after_effects(task: Task, trace: Trace) -> Iterator[None]:
+    """Inside, the side effects have happened once, so a check sees whether they change a later result."""
+    with effects.undone(task.roots):
+        with _reporting_bad_batch():
+            eager.run(task, task.example, [], [len(task.example[0])])
+        try:
+            yield
+        except Mismatch as error:
+            effect = trace.effects[0].message.removeprefix("cannot convert ").rpartition("; ")[0]
+            raise Mismatch(error.path, f"{error} ({effect})") from error
 
 
 def _build(

@@ -2,6 +2,7 @@
 
 import contextvars
 import types
+from collections.abc import Iterator
 from typing import Any
 
 
@@ -20,6 +21,23 @@ class Attributes:
 
     def __setitem__(self, name: str, value: Any) -> None:
         setattr(self._owner, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        delattr(self._owner, name)
+
+    def __iter__(self) -> Iterator[str]:
+        is_class = isinstance(self._owner, type)
+        yield from vars(self._owner) if is_class else type(self._owner).__slots__
+
+
+class FunctionParts:
+    """A function's code and defaults, which a notebook's autoreload replaces in place."""
+
+    def __init__(self, function: types.FunctionType) -> None:
+        self._function = function
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return getattr(self._function, name)
 
 
 class Cell:

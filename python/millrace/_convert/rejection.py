@@ -1,6 +1,7 @@
 """The errors of a conversion."""
 
 import linecache
+import sys
 import traceback
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,6 +12,15 @@ import torch
 from .._errors import Error
 
 _LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/", "<")
+
+
+def is_installed(file: object) -> bool:
+    """Whether a source file belongs to an installed package, which a script's author does not edit."""
+    return "-packages/" in str(file)
+
+
+def is_installed_module(module: torch.nn.Module) -> bool:
+    return is_installed(getattr(sys.modules.get(type(module).__module__), "__file__", ""))
 
 
 def module_name(path: str) -> str:

@@ -9,7 +9,7 @@ import threading
 import types
 import warnings
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.utils.checkpoint
@@ -39,21 +39,42 @@ def quiet() -> Iterator[None]:
         yield
 
 
+def named_modules(model: torch.nn.Module, *losses: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
+    """The submodules of a model, and those of a loss under the path ``loss``."""
+    return [
+        *model.named_modules(),
+        *(entry for loss in losses for entry in loss.named_modules(prefix="loss")),
+    ]
+
+
+class Change(NamedTuple):
+    path: str
+    module: torch.nn.Module
+    name: str
+    value: Any
+
+
 class Snapshot:
     """The attributes of every submodule, with the contents of their lists, sets and dicts."""
 
-    def __init__(self, model: torch.nn.Module) -> None:
+    def __init__(self, model: torch.nn.Module, *losses: torch.nn.Module) -> None:
         self._modules = [
-            (path, module, dict(vars(module)), _contents(module)) for path, module in model.named_modules()
+            (path, module, dict(vars(module)), _contents(module))
+            for path, module in named_modules(model, *losses)
         ]
+        self._of_losses = {each for loss in losses for each in loss.modules()} - set(model.modules())
 
-    def changes(self) -> Iterator[tuple[str, str, Any]]:
-        """The submodule, name and value of each attribute that was assigned something else."""
-        for path, module, attributes, _ in self._modules:
-            for name, value in vars(module).items():
+    def changes(self) -> Iterator[Change]:
+        """The attributes that were assigned something else. A loss's buffers count: no run stores them."""
+        for path, module, attributes, contents in self._modules:
+            now = vars(module)
+            if module in self._of_losses:
+                buffers = next(items for container, items in contents if container is module._buffers)
+                now, attributes = now | module._buffers, attributes | buffers
+            for name, value in now.items():
                 old = attributes.get(name)
                 if value is not old and not (isinstance(value, int | float | str) and _equal(value, old)):
-                    yield path, name, value
+                    yield Change(path, module, name, value)
 
     def accept(self, module: torch.nn.Module) -> None:
         """``restore`` will return this submodule to its present state."""

@@ -4,14 +4,13 @@ import abc
 import bisect
 import builtins
 import contextlib
-import functools
 import hashlib
 import itertools
 import math
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -22,7 +21,8 @@ from torch.utils._python_dispatch import _disable_current_modes
 from .._errors import Error
 from . import extensions, functions, half, sizes, state, threads
 from .custom_functions import CustomFunctions
-from .graph import Call, Node, Size, Value, leaves, needed, replay
+from .effects import Effects
+from .graph import Call, Node, Size, Value, aten, leaves, needed, replay
 from .guards import Guards
 from .recorder import Recorder
 from .rejection import source_line, unsupported
@@ -34,13 +34,29 @@ from .weights import Weights
 
 @dataclass(kw_only=True)
 class Traceable(abc.ABC):
-    """A model, and an example of its inputs. The first holds the samples in dimension 0."""
+    """A model, and an example of its inputs. The first holds the samples in dimension 0.
+
+    With ``tolerates_effects``, a trace lists the side effects that it leaves out, instead of being rejected.
+    """
+
+    # Python makes each call. It passes the tensors that the model reads, and looks at the results of checks.
+    is_called_by_python: ClassVar[bool] = False
 
     model: torch.nn.Module
     example: list[Tensor]
     trained: set[str] = field(default_factory=set)
     weights: Weights = field(default_factory=Weights)
     earlier_shapes: Sequence[Sequence[int]] = ()  # of ``example``, in an earlier conversion of this structure
+    tolerates_effects: bool = False
+
+    @property
+    def roots(self) -> dict[str, Any]:
+        """The modules and functions whose code runs, by their names in messages."""
+        return {"model": self.model}
+
+    @property
+    def modules(self) -> list[torch.nn.Module]:
+        return [root for root in self.roots.values() if isinstance(root, torch.nn.Module)]
 
     @property
     @abc.abstractmethod
@@ -63,6 +79,9 @@ class Traceable(abc.ABC):
     def main_input(self) -> Tensor:
         return self.example[0]
 
+    def tensors_of_model(self) -> dict[str, Tensor]:
+        return state.named_tensors(self.model)
+
     @abc.abstractmethod
     def trace(self, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> "Trace":
         """Traces on inputs of these shapes. The model must be ``state.isolated``."""
@@ -76,7 +95,7 @@ class Trace:
     ``guards`` the conditions on sizes, with the source line of those that are Python branches.
     ``fixed`` has the symbols that were read as plain numbers, by the model or by an operator.
     ``watched`` is what the model read beside tensors, ``differentiated`` the inputs that need a gradient,
-    and ``numbers`` the sizes that ``structure`` refers to.
+    ``numbers`` the sizes that ``structure`` refers to, and ``effects`` what the graph leaves out.
     """
 
     nodes: list[Node]
@@ -96,6 +115,7 @@ class Trace:
     watched: Guards
     differentiated: list[Value] = field(default_factory=list)
     numbers: list[Expr] = field(default_factory=list)
+    effects: list[Error] = field(default_factory=list)
 
 
 class TraceError(Exception):
@@ -107,41 +127,53 @@ class TraceError(Exception):
 
 
 class Tracer:
+    """One pass. ``violations`` count the elements for which a check of values fails."""
+
     def __init__(
         self,
         task: Traceable,
         shapes: Sequence[tuple[Expr, ...]],
         hints: Mapping[str, int],
-        tensors: dict[str, Tensor],
         watched: Guards,
-        symbols: Symbols | None = None,
+        first: "Tracer | None" = None,
     ) -> None:
-        symbols = symbols or Symbols(hints)
+        symbols = first.recorder.symbols if first else Symbols(hints)
+        tensors = first.tensors if first else task.tensors_of_model()
+        self.passes: list[Tracer] = first.passes if first else []
+        self.passes.append(self)
         self.task, self.hints, self.watched = task, dict(hints), watched
         self.inputs = [
             Value(tensor.dtype, shape, name=f"input.{index}")
             for index, (tensor, shape) in enumerate(zip(task.example, shapes, strict=True))
         ]
         self._own = tensors
-        self.tensors = dict(tensors)
+        self.tensors: dict[str, Tensor] = dict(tensors)
         self.sources: dict[str, Value] = {}
         self.leftovers: dict[Value, Tensor] = {}  # fake tensors that an earlier pass left in the model
         self.decided: dict[str, Error] = {}  # constants whose values Python has read
-        self.recorder = Recorder(symbols, keeps_detach=task.training, adopt=self.adopt, decide=self._decide)
+        self.recorder: Recorder = Recorder(
+            symbols, keeps_detach=task.training, adopt=self.adopt, decide=self._decide
+        )
+        self.effects = Effects(self.recorder, task.tolerates_effects)
+        self.violations: list[Value] = []
+        self._constants: list[Tensor] = []
         self._custom = CustomFunctions(self.recorder)
         self._names = {id(tensor): name for name, tensor in tensors.items()}
         self._entries: list[tuple[int, str]] = [(-1, "")]  # autograd's node count at each change of scope
 
+    def again(self) -> "Tracer":
+        """For a further pass, which sees what this one has left in the model."""
+        return Tracer(self.task, [value.shape for value in self.inputs], self.hints, Guards(), self)
+
     @contextlib.contextmanager
-    def restoring(self) -> Iterator[state.Snapshot]:
-        model = self.task.model
-        before = state.Snapshot(model)
+    def restoring(self) -> Iterator[None]:
+        before = state.Snapshot(*self.task.modules)
         with contextlib.ExitStack() as stack:
             stack.callback(before.restore)
             stack.callback(_forget_history, [t for t in self._own.values() if not t.requires_grad])
             stack.enter_context(state.patched(builtins, "len", functions.symbolic_len))
             stack.enter_context(state.patched(math, "sqrt", functions.symbolic_sqrt))
-            yield before
+            yield
 
     @contextlib.contextmanager
     def recording(self, watcher: Watcher) -> Iterator[None]:
@@ -151,19 +183,21 @@ class Tracer:
         def observe(func: Any, args: Any, kwargs: Any) -> None:
             for function in extensions.gradient_formula(getattr(func, "default", func)):
                 watcher.add(str(func), function)
-            self.observe(func, args, kwargs)
+            self._observe(func, args, kwargs)
 
+        calls = _Failures(recorder, observe)
         try:
             with (
                 self._scopes(),
-                self._rejecting_seeded_draws(),
                 watcher,
                 recorder,
-                functions.Functions(recorder, observe),
+                calls,
                 state.patched(recorder.symbols, "in_model_code", True),
                 self._custom.recording(),
             ):
                 yield
+            if calls.failures:  # the model has caught it, and has gone another way than with real tensors
+                raise calls.failures[0]
         except Error:
             raise
         except Exception as error:
@@ -176,34 +210,32 @@ class Tracer:
             raise TraceError(unsupported(recorder.path, reason, advice, line)) from error
         finally:
             used = generators.rewind()
+            calls.failures.clear()
         for node in {node.op: node for node in recorder.nodes if node.is_extension}.values():
             extensions.reject_state(node, self.hints)
         for path, name in used:
             reason = f"it draws from {name}, and the draws would be repeated in every step"
             raise unsupported(path, reason, "use torch.rand or torch.randn")
 
-    @contextlib.contextmanager
-    def _rejecting_seeded_draws(self) -> Iterator[None]:
-        """A pass that seeds PyTorch's generator repeats its draws, which Millrace's generator would not."""
-        rejections = []
-
-        def noting(original: Any, *args: Any, **kwargs: Any) -> Any:
-            reason = "it sets PyTorch's generator and draws from it"
-            rejections.append(self.recorder.reject(reason, "keep those numbers in a buffer"))
-            return original(*args, **kwargs)
-
-        with contextlib.ExitStack() as stack:
-            for owner, name in itertools.product((torch, torch.random), ("manual_seed", "set_rng_state")):
-                stack.enter_context(
-                    threads.replaced(owner, name, functools.partial(noting, getattr(owner, name)))
-                )
-            yield
-        if rejections and self.recorder.draws:
-            raise rejections[0]
-
-    def observe(self, func: Any, args: Any, kwargs: Any) -> None:
+    def _observe(self, func: Any, args: Any, kwargs: Any) -> None:
         if func is Tensor.register_hook and self.task.training:
             raise self.recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
+        self.effects.check_function(func, args, kwargs)
+        with state.patched(self.recorder.symbols, "in_model_code", False):
+            self._keep_check(func, args, kwargs)
+
+    def _keep_check(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Keeps the checks of values that PyTorch makes only on real tensors."""
+        is_assertion = func in (torch._is_all_true, Tensor._is_all_true)
+        if not self.task.is_called_by_python:
+            if is_assertion:
+                reason = "it checks values, as torch.distributions does, and the workers would not"
+                self.effects.add(self.recorder.reject(reason, "pass validate_args=False"))
+        elif is_assertion:
+            self.violations.append(self.recorder.value(args[0].logical_not().sum()))
+        elif func is torch.nn.functional.one_hot and args:
+            classes = kwargs.get("num_classes", args[-1])
+            self.violations.append(self.recorder.value(((args[0] < 0) | (args[0] >= classes)).sum()))
 
     def enter(self, scope: tuple[Call, ...]) -> None:
         self.recorder.scope = scope
@@ -236,13 +268,23 @@ class Tracer:
             if tensor.is_meta:
                 reason = "it reads a tensor on the meta device that is no parameter or buffer of the model"
                 raise self.recorder.reject(reason, 'create that tensor with device="cpu"')
-            name, tensor = self.constant(tensor)
+            name, tensor = self._constant(tensor)
             self.tensors[name] = tensor
         value.name = f"tensor.{name}"
         return self.sources.setdefault(name, value)
 
-    def constant(self, tensor: Tensor) -> tuple[str, Tensor]:
+    def written_constants(self) -> list[Tensor]:
+        """The tensors outside the model's state into which the pass has written."""
+        return [tensor for tensor in self._constants if self.recorder.value(tensor).node]
+
+    def _constant(self, tensor: Tensor) -> tuple[str, Tensor]:
         """The name of a tensor that is not the model's, and what the trace keeps of it."""
+        self._constants.append(tensor)
+        if self.task.is_called_by_python:  # each call reads the tensor itself, so equal ones stay apart
+            if tensor.requires_grad and self.task.training:
+                reason = "it reads a tensor that needs a gradient, and is neither an argument nor its own"
+                raise self.recorder.reject(reason, "pass that tensor as an argument")
+            return f"constant.{len(self.sources)}", tensor
         with _disable_current_modes():
             tensor = tensor.detach()
             content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
@@ -254,6 +296,8 @@ class Tracer:
         node = value.node
         if node and node.name == "_is_all_true":  # only assertions use it
             return torch.tensor(True)
+        if node and self.task.is_called_by_python and not value.shape and _tests_finiteness(node):
+            return self._assume_finite(node)
         if node and node.name == "lt" and isinstance(node.args[1], int | float) and node.args[1] <= 0:
             drawn = needed(self.recorder.nodes, [node.args[0]])
             if {step.name for step in drawn} - {"detach", "_to_copy"} == {"uniform"}:
@@ -273,6 +317,13 @@ class Tracer:
         values = {self.sources[name]: self.task.weights.load(self.tensors[name]) for name in names}
         replay(nodes, values, int)
         return values[value]
+
+    def _assume_finite(self, test: Node) -> Tensor:
+        """Assumes that a test for NaN or infinity finds none. A call in which it does runs in Python."""
+        flags, emit = test.args[0], self.recorder.emit
+        flags = emit(aten.logical_not.default, flags, flags) if test.name == "all" else flags
+        self.violations.append(emit(aten.sum.default, Value(torch.int64, ()), flags))
+        return torch.tensor(test.name == "all")
 
     def reject_lost_gradients(self, outputs: Sequence[Tensor]) -> None:
         """Finds custom functions that were not traced, such as one that the forward pass defines."""
@@ -361,7 +412,33 @@ class Tracer:
             fixed=symbols.fixed,
             fixed_by_operator=symbols.fixed_by_operator,
             watched=self.watched,
+            effects=self.effects.found,
         )
+
+
+class _Failures(functions.Functions):
+    """Remembers the exceptions of PyTorch's functions and of the converter, which the model may catch."""
+
+    def __init__(self, recorder: Recorder, observe: Callable[[Any, Any, Any], None]) -> None:
+        super().__init__(recorder, observe)
+        self.failures: list[Exception] = []
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        try:
+            return super().__torch_function__(func, types, args, kwargs)
+        except Exception as error:
+            if not isinstance(error, AttributeError):  # as from hasattr
+                self.failures.append(error)
+            raise
+
+
+def _tests_finiteness(node: Node) -> bool:
+    """``isnan(x).any()``, ``isinf(x).any()``, or ``isfinite(x).all()``, which is a product of two tests."""
+    test = node.args[0].node if node.name in ("any", "all") else None
+    if test is None or node.name == "any":
+        return test is not None and test.name in ("isnan", "isinf")
+    factors = [value.node for value in test.inputs if value.node]
+    return test.name == "mul" and any(each.name == "ne" and each.args[1] == math.inf for each in factors)
 
 
 def _forget_history(buffers: Sequence[Tensor]) -> None:

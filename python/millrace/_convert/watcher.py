@@ -1,29 +1,37 @@
 """Finds the attributes and variables that a model's code reads and changes while it is traced."""
 
+import builtins
 import contextlib
 import contextvars
-import dis
 import enum
 import functools
 import operator
+import os
 import sys
 import threading
 import types
+import weakref
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import Tensor
 from torch.nn import Module
 
+from . import state
+from .bytecode import Names, names_in
 from .guards import CONTAINERS, MISSING, Guards, is_array, items_of
-from .holders import Attributes, Cell, Context
+from .holders import Attributes, Cell, Context, FunctionParts
+from .rejection import is_installed
 
 _REGISTRIES = ("_parameters", "_buffers", "_modules")
 # Their global variables are registries and caches, which no script changes between steps.
 _LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
 _IMMUTABLE_TYPE = 1 << 8
 _NAMESPACES = {"argparse", "collections", "types", "_thread"}  # the standard library's holders of settings
+_READS_ALL = {"__dict__", "attrgetter", "eval", "globals", "vars"}  # names through which any other is read
+_BY_NAME = {"getattr", "hasattr"}
+_MAX_PACKAGE_ITEMS = 64  # a package's larger containers are registries
 
 Setting = tuple[dict[str, Any], str, Any]
 """An object's attribute that was None, and the number or text that the model gave it on first use."""
@@ -41,7 +49,7 @@ class Watcher:
     """Adds to ``guards`` while it is entered, by replacing the attribute access of the watched classes.
 
     An object is watched from the moment that it is read, so this follows references to any depth.
-    ``assigned`` holds the attributes of modules that were assigned, by the module's id.
+    ``assigned`` holds the attributes that were assigned in the roots' own modules.
     """
 
     def __init__(
@@ -49,16 +57,22 @@ class Watcher:
         guards: Guards,
         roots: Mapping[str, Any],
         check: Callable[[str, Any], None] = lambda *_: None,
-        follows_packages: bool = False,
+        is_block: bool = False,
         outer: "Watcher | None" = None,
     ) -> None:
-        """``check`` sees each object before the model does.
+        """``check`` sees each object before the model does. An ``outer`` watcher undoes the patches of both.
 
-        ``follows_packages`` also watches the variables of installed packages. A block needs that, because
-        the code around it may pass values through them. An ``outer`` watcher undoes the patches of both.
+        An installed package may fill its caches, except for a block: the code around that may pass values
+        through them.
         """
-        self._follows_packages, self._outer = follows_packages, outer
-        self.assigned: dict[tuple[int, str], None] = {}
+        self._is_block, self._outer = is_block, outer
+        self._in_package = False  # what is being followed was named by an installed package's code
+        self.assigned: dict[tuple[int, str], tuple[Module, str]] = {}
+        self._own = {each for root in roots.values() if isinstance(root, Module) for each in root.modules()}
+        self._foreign: list[tuple[str, state.Snapshot]] = []  # assignments to other modules
+        self._imports: set[str] = set()
+        self._is_reading_all = False
+        self._keys: list[tuple[str, Any, set[str]]] = []  # of the namespaces, before the pass
         self._guards, self._roots = guards, roots
         self._watched: dict[int, tuple[str, Any]] = {}
         self._contents: list[tuple[str, Any, list[Any]]] = []
@@ -66,7 +80,7 @@ class Watcher:
         self._objects: list[tuple[str, dict[str, Any], dict[str, Any]]] = []
         self._variables: list[tuple[str, Any, str, Any]] = []
         # Whose reads cannot be intercepted. They are guarded by the attribute names in the user's code.
-        self._namespaces: list[tuple[str, Any]] = []
+        self._namespaces: list[tuple[str, Any, bool]] = []
         self._names: set[str] = set()
         self._holders: dict[int, Attributes] = {}
         self._user_classes: set[tuple[type, bool]] = set()
@@ -78,8 +92,8 @@ class Watcher:
         original = Module.__setattr__
 
         def assign(module: Module, name: str, value: Any) -> None:
-            if id(module) in self._watched:
-                self.assigned[id(module), name] = None
+            if id(module) in self._watched and self._thread == threading.get_ident():
+                self._unobserved(self._note_assignment, module, name)
             original(module, name, value)
 
         with contextlib.ExitStack() as self._patches:
@@ -92,15 +106,25 @@ class Watcher:
 
     def __exit__(self, *exception: object) -> None:
         self._thread = None
+        self._follow_imports()  # those that the pass has made for the first time
         self._patches.close()
 
     def add(self, label: str, root: Any) -> None:
         """Watches code that the model reaches through PyTorch's dispatcher."""
+        self._unobserved(self._watch, label, root)
+
+    def _unobserved(self, work: Callable[..., None], *args: Any) -> None:
         thread, self._thread = self._thread, None
         try:
-            self._watch(label, root)
+            work(*args)
         finally:
             self._thread = thread
+
+    def _note_assignment(self, module: Module, name: str) -> None:
+        if module in self._own:
+            self.assigned[id(module), name] = (module, name)
+        else:
+            self._foreign.append((f"{self.label_of(module)}.{name}", state.Snapshot(module)))
 
     def label_of(self, thing: Any) -> str | None:
         """Its name, if it was there before and has been read."""
@@ -113,11 +137,21 @@ class Watcher:
             if holder.get(name, MISSING) is not value:
                 changed.append(label)
                 holder[name] = value
+        for label, holder, before in self._keys:
+            for name in _data_names(holder) - before:
+                changed.append(f"{label}.{name}")
+                del holder[name]
         return changed
 
     def undo_changes(self) -> tuple[list[str], list[Setting]]:
-        """Restores what is watched, apart from modules' attributes. Names the changes that are no setting."""
+        """Restores all that is watched, except the attributes of the roots' own modules.
+
+        Returns the names of what had changed, and separately the settings that were made on first use.
+        """
         changed, settings = [], []
+        for label, snapshot in reversed(self._foreign):
+            changed.append(label)
+            snapshot.restore()
         for label, holder, before in self._objects:
             for name in holder.keys() | before.keys():
                 old, new = before.get(name, MISSING), holder.get(name, MISSING)
@@ -125,8 +159,10 @@ class Watcher:
                     settings.append((holder, name, new))
                 elif old is not new:
                     changed.append(f"{label}.{name}")
-            holder.clear()
-            holder.update(before)
+                if old is MISSING:
+                    del holder[name]
+                elif old is not new:
+                    holder[name] = old
         changed += self.undo_variables()
         for label, container, items in self._contents:
             if is_array(container):
@@ -155,11 +191,7 @@ class Watcher:
 
         def read(owner: Any, name: str) -> Any:
             if id(owner) in self._watched and self._thread == threading.get_ident():
-                thread, self._thread = self._thread, None
-                try:
-                    self._read_attribute(owner, name)
-                finally:
-                    self._thread = thread
+                self._unobserved(self._read_attribute, owner, name)
             return original(owner, name)
 
         if kind not in self._classes:
@@ -191,19 +223,22 @@ class Watcher:
     def _read_variable(self, label: str, holder: Any, name: str) -> None:
         value = holder.get(name, MISSING)
         if value is not MISSING:
-            if not callable(value):  # tracing replaces some functions
+            is_cache = self._in_package and type(value) not in (int, float)
+            if not (callable(value) or is_cache):  # tracing replaces some functions
                 self._variables.append((label, holder, name, value))
-            self._read(label, holder, name)
+            if not (is_cache and isinstance(value, CONTAINERS) and len(value) > _MAX_PACKAGE_ITEMS):
+                self._read(label, holder, name)
 
     def _read(self, label: str, holder: Any, name: str) -> None:
         self._guards.add(label, holder, name)
         self._watch(label, holder.get(name))
 
     def _watch(self, label: str, value: Any) -> None:
-        if id(value) in self._watched or value is None or isinstance(value, int | float | str | enum.Enum):
+        if id(value) in self._watched or isinstance(value, int | float | str | enum.Enum | Watcher | None):
             return
         self._watched[id(value)] = (label, value)
-        self._check(label, value)
+        if not self._in_package:
+            self._check(label, value)
         if isinstance(value, Module):
             self._intercept(Module)
             self._watch_class(type(value), methods=False)
@@ -222,7 +257,9 @@ class Watcher:
             self._watch_class(value, methods=not issubclass(value, Module))
         elif isinstance(value, types.ModuleType | Tensor):
             if vars(value) and not _is_library(vars(value)):
-                self._add_namespace(label, vars(value))
+                self._add_namespace(label, vars(value), _is_package(vars(value)))
+        elif type(value) is weakref.ref:
+            self._watch(label, value())
         elif isinstance(value, contextvars.ContextVar):
             self._read(label, Context(value), "")
         elif is_array(value):
@@ -231,16 +268,19 @@ class Watcher:
             self._watch_object(label, value)
 
     def _watch_object(self, label: str, value: Any) -> None:
-        kind = type(value)
         if isinstance(value, CONTAINERS):
-            self._contents.append((label, value, items_of(value)))
+            self._contents += [] if self._in_package else [(label, value, items_of(value))]
             for item in items_of(value):
                 self._watch(label, item)
+        kind = type(value)
         is_standard = package_of(value) in sys.stdlib_module_names and package_of(value) not in _NAMESPACES
         if is_standard or kind in (OrderedDict, deque) or kind.__module__.startswith(("torch._", "numpy")):
             return
         if kind.__dictoffset__ and not kind.__flags__ & _IMMUTABLE_TYPE:
-            self._objects.append((label, vars(value), dict(vars(value))))
+            if (
+                not self._in_package and package_of(value) != "millrace"
+            ):  # such as a trainer that a loss reads
+                self._objects.append((label, vars(value), dict(vars(value))))
             self._intercept(kind)
         elif hasattr(value, "__dict__"):
             self._add_namespace(label, vars(value))
@@ -254,46 +294,117 @@ class Watcher:
             scope = getattr(sys.modules.get(base.__module__), "__dict__", {})
             if not _is_library(scope) and (base, methods) not in self._user_classes:
                 self._user_classes.add((base, methods))
-                self._add_namespace(base.__name__, Attributes(base, methods))
+                self._add_namespace(base.__name__, Attributes(base, methods), _is_package(scope))
                 for name in ("__init__", "__call__", "forward", "backward") if methods else ():
                     self._read_class(f"{base.__name__}.{name}", base, name)
 
-    def _add_namespace(self, label: str, holder: Any) -> None:
-        self._namespaces.append((label, holder))
-        for name in sorted(self._names):
-            self._read_variable(f"{label}.{name}", holder, name)
+    def _add_namespace(self, label: str, holder: Any, of_package: bool = False) -> None:
+        of_package = self._in_package or (of_package and not self._is_block)
+        self._namespaces.append((label, holder, of_package))
+        if not of_package:
+            self._keys.append((label, holder, _names(holder)))
+        everything = _data_names(holder) if self._is_reading_all and not of_package else set()
+        self._read_names(sorted(self._names | everything), self._namespaces[-1:])
+
+    def _read_names(self, names: list[str], namespaces: list[tuple[str, Any, bool]]) -> None:
+        for label, holder, of_package in namespaces if names else ():
+            with state.patched(self, "_in_package", of_package):
+                for name in names:
+                    self._read_variable(f"{label}.{name}", holder, name)
 
     def _watch_function(self, function: types.FunctionType) -> None:
         self._watch("", getattr(function, "__wrapped__", None))
-        if _is_library(function.__globals__, self._follows_packages):
-            return
         code, scope = function.__code__, function.__globals__
-        instructions = list(_instructions(code))
-        if any(each.opname == "STORE_GLOBAL" for each in instructions):
-            self._contents.append(("a global variable", scope, items_of(scope)))
-        variables: dict[str, Any] = {
-            each.argval: scope for each in instructions if each.opname == "LOAD_GLOBAL"
-        }
-        variables |= zip(code.co_freevars, map(Cell, function.__closure__ or ()), strict=True)
-        for name, holder in variables.items():
-            self._read_variable(f"the variable '{name}'", holder, name)
-        self._read("a default argument", {"": (function.__defaults__, function.__kwdefaults__)}, "")
-        uses = ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "LOAD_CONST")  # the last for getattr
-        for name in (each.argval for each in instructions if each.opname in uses):
-            if isinstance(name, str) and name not in self._names and not name.startswith("__"):
-                self._names.add(name)
-                for label, holder in list(self._namespaces):
-                    self._read_variable(f"{label}.{name}", holder, name)
+        if _is_library(scope):
+            return
+        names, parts = names_in(code), FunctionParts(function)
+        with state.patched(self, "_in_package", _is_package(scope) and not self._is_block):
+            if not self._in_package:
+                self._guards.add(f"the code of {function.__qualname__}", parts, "__code__")  # type: ignore[arg-type]
+                self._add_namespace(function.__qualname__, vars(function))
+                self._follow_indirect_reads(names, scope)
+            for name in ("__defaults__", "__kwdefaults__"):
+                if parts.get(name) or not self._in_package:
+                    self._read("a default argument", parts, name)
+            for name in (*names.variables, *names.stored):
+                if name not in _BY_NAME:
+                    self._read_variable(f"the variable '{name}'", scope, name)
+            for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+                self._read_variable(f"the variable '{name}'", Cell(cell), name)
+        new = [name for name in names.attributes if name not in self._names and not name.startswith("__")]
+        self._names.update(new)
+        self._read_names(new, list(self._namespaces))
+
+    def _follow_indirect_reads(self, names: Names, scope: dict[str, Any]) -> None:
+        """Of a function that imports, computes the names that it reads, or uses the environment."""
+        used = {*names.variables, *names.attributes}
+        if names.stored:
+            self._keys.append(("the global variables", scope, _names(scope)))
+        self._imports.update(_absolute(name, scope) for name in names.imports)
+        if used & {"__import__", "import_module", "modules"}:
+            self._imports.update(names.texts)
+        self._follow_imports()
+        for name in names.texts if used & {"environ", "getenv"} else ():
+            self._guards.add(f"the environment variable {name}", os.environ, name)
+        for name in used & {"stdout", "stderr"} if "sys" in used else ():
+            self._check(f"sys.{name}", getattr(sys, f"__{name}__"))
+        for name in _BY_NAME.intersection(names.variables) - scope.keys():
+            scope[name] = functools.partial(self._read_by_name, getattr(builtins, name))
+            (self._outer or self)._patches.callback(scope.pop, name, None)
+        if used & {"globals", "eval"}:
+            self._add_namespace("the global variables", scope)
+        if used & _READS_ALL and not self._is_reading_all:
+            self._is_reading_all = True
+            for namespace in [each for each in self._namespaces if not each[2]]:
+                self._read_names(sorted(_data_names(namespace[1])), [namespace])
+
+    def _follow_imports(self) -> None:
+        for name in sorted(self._imports & sys.modules.keys()):
+            self._imports.discard(name)
+            self._watch(name, sys.modules[name])
+
+    def _read_by_name(self, builtin: Any, owner: Any, name: str, *default: Any) -> Any:
+        """Takes the place of ``getattr`` and ``hasattr`` in the user's code."""
+
+        def note() -> None:
+            holder = getattr(owner, "__dict__", None)
+            if isinstance(owner, types.SimpleNamespace | types.ModuleType) and holder is not None:
+                self._guards.add(f"{self.label_of(owner)}.{name}", holder, name)  # it may be missing now
+            self._names.add(name)
+            self._read_names([name], list(self._namespaces))
+
+        is_watched = id(owner) in self._watched and self._thread == threading.get_ident()
+        if is_watched and not name.startswith("__"):
+            self._unobserved(note)
+        return builtin(owner, name, *default)
 
 
-def _is_library(scope: Mapping[str, Any], follows_packages: bool = False) -> bool:
-    package, _, rest = str(scope.get("__name__")).partition(".")
-    is_installed = "-packages/" in str(scope.get("__file__")) and bool(rest)
-    return (is_installed and not follows_packages) or package in _LIBRARIES
+def _names(holder: Any) -> set[str]:
+    return {name for name in list(holder) if holder.get(name, MISSING) is not MISSING}
 
 
-def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _instructions(constant)
+def _data_names(holder: Any) -> set[str]:
+    """The names in a namespace, without those of functions, classes and imported modules."""
+    values = {name: holder.get(name, MISSING) for name in list(holder) if not name.startswith("__")}
+    return {
+        name
+        for name, value in values.items()
+        if not (value is MISSING or callable(value) or isinstance(value, types.ModuleType))
+    }
+
+
+def _absolute(name: str, scope: Mapping[str, Any]) -> str:
+    """A module's name, which may start with dots, as imported by code with these global variables."""
+    relative = name.lstrip(".")
+    if relative == name:
+        return name
+    parent = str(scope.get("__package__")).rsplit(".", len(name) - len(relative) - 1)[0]
+    return f"{parent}.{relative}".rstrip(".")
+
+
+def _is_library(scope: Mapping[str, Any]) -> bool:
+    return str(scope.get("__name__")).partition(".")[0] in _LIBRARIES
+
+
+def _is_package(scope: Mapping[str, Any]) -> bool:
+    return is_installed(scope.get("__file__"))

@@ -52,8 +52,13 @@ class Attachment:
             if not path or vars(module).get(_ATTRIBUTE) is None
         ]
 
-    def note_fixed_size(self, operators: int) -> None:
-        self.interceptors[0].dispatcher.conversions.note_fixed_size(operators)
+    @property
+    def dispatcher(self) -> Dispatcher:
+        """Of the model's own calls."""
+        return self.interceptors[0].dispatcher
+
+    def note_fixed_size(self, hand_over: Callable[[Dispatcher], None]) -> None:
+        hand_over(self.dispatcher)
 
     def reach_blocks(self) -> None:
         if (model := self.model()) is not None:
@@ -106,7 +111,7 @@ class _Interceptor:
         return type(None), ()  # for a module whose own __getstate__ keeps this attribute
 
     def remove(self) -> None:
-        self.dispatcher.conversions.forget()
+        self.dispatcher.conversions.cache.clear()
         self._choices.forbid_repetition()
         if self._attributes.get(_ATTRIBUTE) is self:
             del self._attributes[_ATTRIBUTE]

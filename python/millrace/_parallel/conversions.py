@@ -1,4 +1,4 @@
-"""A module's recent conversions and rejections, and the decision whether another one is worth its time."""
+"""A module's recent conversions and rejections, and which of them holds for a call."""
 
 from collections import deque
 from collections.abc import Callable
@@ -12,21 +12,14 @@ from .._convert import lazy
 from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
 from .._convert.calls.tracing import Surroundings
+from .._convert.conversion_cache import MAX_CONVERSIONS, OTHER_ARGUMENTS, OTHER_SIZE, ConversionCache
 from .._convert.guards import Guards
 from .._devices import device_of
 from .._errors import Error
 from .distributed import is_in_backward
-from .invocation import OTHER_SIZE, Invocation, match
+from .invocation import Invocation, match
 from .report import without_numbers
 from .variant import Runtime, Variant
-
-MAX_VARIANTS = 32
-# After so many conversions for one cause, each of which served only a few calls, converting pauses.
-_MAX_SHORT_LIVED, _FEW_CALLS, _FIRST_PAUSE = 6, 4, 32
-# Sizes get more: a model may need one for each range of lengths. One that fits a single size counts more.
-_MAX_FOR_SIZES, _WEIGHT_OF_FIXED_SIZE = 9, 4
-# Converting a long loop over tokens takes as long as hundreds of its calls in Python.
-_MANY_OPERATORS, _LONG_PAUSE = 500, 512
 
 
 class _Form(NamedTuple):
@@ -63,33 +56,30 @@ class InPython(Exception):
 
 class Conversions:
     def __init__(self, runtime: Runtime, path: str) -> None:
-        self.rejections: deque[Rejection] = deque(maxlen=MAX_VARIANTS)
+        self.rejections: deque[Rejection] = deque(maxlen=MAX_CONVERSIONS)
         self._runtime, self._path = runtime, path
-        self._converted: list[_Converted] = []  # the most recently used first
-        self._first_shapes: deque[tuple[_Form, list[torch.Size]]] = deque(maxlen=MAX_VARIANTS)
+        self.cache = ConversionCache[_Converted](lambda entry: entry.conversion.forget_module())
+        self._first_shapes: deque[tuple[_Form, list[torch.Size]]] = deque(maxlen=MAX_CONVERSIONS)
         self._opens_sizes = True
-        self._calls = 0
-        self._history: dict[str, deque[int]] = {}  # the calls that converted, by cause
-        self._pauses: dict[str, tuple[int, int]] = {}  # the call that ends each, and its length
 
     def find(
         self, module: Module, args: Any, kwargs: Any, around: Surroundings | None, prepare: Callable[[], None]
     ) -> Invocation:
         """Calls ``prepare`` before it converts. Raises ``InPython``."""
-        if not self._calls and around is None:
+        if not self.cache.calls and around is None:
             lazy.initialize_for_call(module, args, kwargs)
-        self._calls += 1
+        self.cache.calls += 1
         form, causes = _form_of(module, args, kwargs, around), list[str]()
-        for entry in self._converted:
+        for entry in self.cache:
             if entry.form == form:
                 found = match(entry.conversion, entry.variant, args, kwargs)
                 if not isinstance(found, str):
-                    self._converted.sort(key=lambda other, entry=entry: other is not entry)  # type: ignore[misc]
+                    self.cache.use(entry)
                     return found
                 causes.append(found)
-        if OTHER_SIZE in self._pauses and not self._converted:  # Trainer made the earlier conversions
+        if self.cache.is_paused(OTHER_SIZE) and not self.cache:  # Trainer made the earlier conversions
             causes.append(OTHER_SIZE)
-        causes = [*self._check_rejections(form), *causes, "an argument or the gradient mode"]
+        causes = [*self._check_rejections(form), *causes, OTHER_ARGUMENTS]
         self._check_worthwhile(module, form, causes[0])
         prepare()
         self._runtime.report.converting(self._path, causes[0], is_block=around is not None)
@@ -99,23 +89,16 @@ class Conversions:
             conversion = convert_call(module, args, kwargs, around, earlier, self.must_divide(module))
         except Rejected as rejected:
             raise InPython(str(rejected), True, Rejection(form, rejected.guards, str(rejected))) from None
-        if OTHER_SIZE in self._history and OTHER_SIZE in causes and not conversion.is_open_for(first):
-            self._history[OTHER_SIZE].extend([self._calls] * (_WEIGHT_OF_FIXED_SIZE - 1))
-            self.note_fixed_size(len(conversion.trace.nodes))
+        if causes[0] == OTHER_SIZE and not conversion.is_open_for(first):
+            self.cache.count_fixed_size(len(conversion.trace.nodes))
         if not first:
             self._first_shapes.append((form, conversion.shapes))
         variant = Variant(self._runtime, self._path, conversion.computation, is_block=around is not None)
         found = match(conversion, variant, args, kwargs)
         if isinstance(found, str):
             raise InPython(f"its conversion does not hold for {found}")
-        self._converted.insert(0, _Converted(form, conversion, variant, bool(earlier)))
-        self.forget(keeping=MAX_VARIANTS)
+        self.cache.use(_Converted(form, conversion, variant, bool(earlier)))
         return found
-
-    def note_fixed_size(self, operators: int) -> None:
-        """A conversion with so many operators could not leave a changing size open."""
-        if operators > _MANY_OPERATORS:
-            self._pauses[OTHER_SIZE] = (self._calls + _LONG_PAUSE, _LONG_PAUSE)
 
     def must_divide(self, module: Module) -> bool:
         """Whether Python around divided blocks is better than a conversion that cannot divide the batch."""
@@ -124,15 +107,12 @@ class Conversions:
 
     def keep_sizes_fixed(self) -> bool:
         """After the latest conversion's graphs have failed. Returns whether open sizes may be the cause."""
-        if not self._converted or not self._converted[0].opens_sizes:
+        latest = next(iter(self.cache), None)
+        if latest is None or not latest.opens_sizes:
             return False
-        del self._converted[0]
+        self.cache.drop(latest)
         self._opens_sizes = False
         return True
-
-    def forget(self, keeping: int = 0) -> None:
-        while len(self._converted) > keeping:
-            self._converted.pop().conversion.forget_module()
 
     def _check_rejections(self, form: _Form) -> list[str]:
         """Returns what has changed since those of this form.
@@ -140,7 +120,7 @@ class Conversions:
         A module that has never converted, and has failed twice for one reason, fails for any arguments.
         """
         causes, reasons = [], set[str]()
-        has_converted = any(entry.form.mode == form.mode for entry in self._converted)
+        has_converted = any(entry.form.mode == form.mode for entry in self.cache)
         for rejection in self.rejections:
             if rejection.form == form or (rejection.form.mode == form.mode and not has_converted):
                 if change := next(rejection.guards.changes(), ""):
@@ -160,28 +140,18 @@ class Conversions:
             reject_module(module)
         except Error as error:
             raise InPython(error.message, opens=all(p.is_cpu for p in module.parameters())) from None
-        if not (self._runtime.report.forbids_fallback or is_in_backward()) and self._is_paused(cause):
-            for rejection in self.rejections:
-                if rejection.form == form or not self._converted:
-                    raise InPython(rejection.reason, opens=True)
-            raise InPython(
-                f"{cause} changes with almost every call, and each change needs a conversion; "
-                "pass a changing number as a tensor, and pad what the model loops over to a few lengths"
-            )
-
-    def _is_paused(self, cause: str) -> bool:
-        """Pauses double while the cause persists, so that conversions take a shrinking share of the time."""
-        end, length = self._pauses.get(cause, (0, 0))
-        if self._calls < end:
-            return True
-        limit = _MAX_FOR_SIZES if cause == OTHER_SIZE else _MAX_SHORT_LIVED
-        history = self._history.setdefault(cause, deque(maxlen=limit))
-        history.append(self._calls)
-        is_frequent = len(history) == history.maxlen and self._calls - history[0] < _FEW_CALLS * len(history)
-        if is_frequent or (length and self._calls < end + _FEW_CALLS):
-            length = 2 * length or _FIRST_PAUSE
-            self._pauses[cause] = (self._calls + length, length)
-        return False
+        if self._runtime.report.forbids_fallback or is_in_backward():
+            return
+        if not self.cache.is_paused(cause):
+            self.cache.count_conversion(cause)
+            return
+        for rejection in self.rejections:
+            if rejection.form == form or not self.cache:
+                raise InPython(rejection.reason, opens=True)
+        raise InPython(
+            f"{cause} changes with almost every call, and each change needs a conversion; "
+            "pass a changing number as a tensor, and pad what the model loops over to a few lengths"
+        )
 
 
 def has_matrices(module: Module) -> bool:

@@ -10,12 +10,11 @@ from torch import Tensor
 from .._convert import sizes
 from .._convert.calls import arguments, results
 from .._convert.calls.conversion import CallConversion
+from .._convert.conversion_cache import OTHER_SIZE
 from .._errors import invalid
 from .call import Call, Values
 from .deferred import DeferredTensor
 from .variant import Variant
-
-OTHER_SIZE = "the size of an input"
 
 
 @dataclass

@@ -12,7 +12,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
-from .._convert import lazy, state
+from .._convert import effects, lazy, state
 from .._convert.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
 from .._convert.rejection import unsupported
 from .._devices import device_of, moved
@@ -81,6 +81,7 @@ class EagerModel:
     def restoring_all(self) -> Iterator[None]:
         """For a trial. A forward pass may write into attributes and weights, as a momentum encoder does."""
         with self.restoring_buffers() as stack:
+            stack.enter_context(effects.undone({"model": self.model, "loss": self.loss}))
             for root in self._roots():
                 stack.callback(state.Generators(root).rewind)
                 stack.callback(_restore_attributes, root, state.Snapshot(root))

@@ -7,6 +7,7 @@ from typing import Any
 from .._config import Config, Table
 from .._devices import device_of
 from .._errors import Error, invalid, warn
+from .._parallel.dispatch import Dispatcher
 from .._parallel.layout import Layout
 from .eager_model import EagerModel
 
@@ -54,7 +55,14 @@ class Fallback:
         self._processes, self._launched, self._forbidden = processes, launched, forbidden
         self.reasons: dict[str, str] = {}
         self.conversions = 0  # of the whole model
-        self.fixed_operators = 0  # see Variants; the attached model then does not convert the loop again
+        self.pauses: dict[str, int] = {}  # of converting, by cause
+
+    def hand_over(self, dispatcher: Dispatcher) -> None:
+        """Keeps the attached model from repeating the conversions that have led here."""
+        for cause, calls in self.pauses.items():
+            dispatcher.conversions.cache.pause(cause, calls)
+
+    fixed_operators = hand_over
 
     def layout(self) -> Layout:
         """For the submodules that convert. Raises for a key that they do not support."""

@@ -12,6 +12,7 @@ from .. import _native
 from .._config import check_replacement
 from .._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from .._convert.batch import copy_batch, without_targets
+from .._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from .._convert.extensions import reject_in_other_processes
 from .._convert.graph import Json
 from .._convert.rejection import unsupported
@@ -47,8 +48,9 @@ class Graphs:
         self._eager, self._engine, self._fallback = eager, engine, fallback
         self._optimized, self._trims_padding = trained, trims_padding
         self.example, self.columns = batch, Columns(model)
+        can_fall_back = fallback.is_possible("train")
         self.training = self.columns.convert(
-            batch, lambda b: convert_training(model, b, loss, trained, weights)
+            batch, lambda b: convert_training(model, b, loss, trained, weights, can_fall_back=can_fall_back)
         )
         self._check_operators(self.training)
         self.changes = ModelChanges(model)
@@ -57,9 +59,8 @@ class Graphs:
         # Under a launcher, all processes must choose alike from `_variants`. These are filled during calls.
         self._own = {purpose: Variants() for purpose in self._variants}
         self._first = self._variants["train"].current = Variant(self.training, self.columns.adapt(batch))
-        self._variants["train"].keep(self._first)
-        self._own["train"].keep(self._first)
-        self._variants["train"].count(self._first)
+        self._variants["train"].use(self._first)
+        self._own["train"].use(self._first)
         self._written: tuple[str, ...] | None = None
         eager.note_modes()
         fallback.conversions += 1
@@ -112,7 +113,7 @@ class Graphs:
         self.forget_forward_graphs()
         for caches in (self._variants, self._own):
             caches["train"].clear()
-            caches["train"].keep(self._first)
+            caches["train"].use(self._first)
 
     def tensors(self, purpose: str, batch: Any) -> list[Tensor] | None:
         """The batch's tensors, if the graphs that the workers have accept it."""
@@ -125,7 +126,7 @@ class Graphs:
             return None
         if purpose == "train" and self._trims_padding:
             variants.current.padding.check(tensors)
-        variants.batches += 1
+        variants.calls += 1
         return tensors
 
     def unchecked_tensors(self, purpose: str, shard: Any) -> list[Tensor]:
@@ -164,21 +165,22 @@ class Graphs:
         variants, fallback, adapted = self._cache(purpose), self._fallback, self.columns.adapt(batch)
         if purpose in fallback.reasons:
             return None
+        earlier = variants.earlier_shapes(adapted)
+        cause = OTHER_SIZE if earlier else OTHER_ARGUMENTS
         if objection is not None:
             fallback.check_batch(purpose, batch, objection)
-            if variants.converts_too_often() and fallback.is_possible(purpose):
+            if variants.is_paused(cause) and fallback.is_possible(purpose):
                 fallback.record(purpose, f"nearly every batch needs another conversion ({objection})")
-                fallback.fixed_operators = variants.fixed_operators if purpose == "train" else 0
+                fallback.pauses |= variants.pauses() if purpose == "train" else {}
                 return None
         with fallback.on_failure(purpose, batch), self._reading_initial_weights():
-            earlier = variants.earlier_shapes(adapted)
             variant = Variant(self._convert(purpose, adapted, earlier, plan), adapted)
             variant.tensors(adapted)
             self._check_operators(variant.conversion)
             fallback.conversions += 1
-            variants.keep(variant)
+            variants.use(variant)
             if objection is not None:
-                variants.count(variant, earlier)
+                variants.count(variant, cause, earlier)
             return variant
         return None
 
@@ -198,13 +200,16 @@ class Graphs:
 
     def _convert(self, purpose: str, batch: Any, earlier: Shapes, plan: Plan) -> Conversion:
         model, loss, first = self._eager.model, self._eager.loss, self.training
+        can_fall_back = self._fallback.is_possible(purpose)
         if purpose == "evaluate":
-            return convert_evaluation(model, batch, loss, first, earlier)
+            return convert_evaluation(model, batch, loss, first, earlier, can_fall_back)
         if purpose == "predict":
-            return convert_prediction(model, batch, first, earlier)
+            return convert_prediction(model, batch, first, earlier, can_fall_back)
         for like in (None, first):  # its own cuts send the least between stages
             with self._eager.training_modes():
-                new = convert_training(model, batch, loss, self._optimized, first.weights, earlier, like=like)
+                new = convert_training(
+                    model, batch, loss, self._optimized, first.weights, earlier, like, can_fall_back
+                )
             if _weights_by_layer(new.manifest) == _weights_by_layer(first.manifest):
                 check_replacement(new, plan)
                 _order_like(first.manifest, new.manifest)

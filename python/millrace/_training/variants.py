@@ -1,10 +1,9 @@
-"""A bounded cache of the conversions that a trainer has made for one purpose."""
+"""The conversions that a trainer has made for one purpose, and which of them accepts a batch."""
 
 import contextlib
 import functools
 import json
 import zlib
-from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -12,16 +11,12 @@ import torch
 from torch import Tensor
 
 from .._convert import Conversion
+from .._convert.conversion_cache import ConversionCache
 from .._convert.padding import PaddingCheck
 from .._errors import Error, invalid
 from .model_changes import changed_value
 
 Shapes = Sequence[Sequence[int]]
-
-_MAX_VARIANTS = 16
-# Converting no longer pays after so many conversions within so many batches.
-_MAX_CONVERSIONS, _WINDOW = 8, 64
-_MAX_FIXED, _FIXED_WINDOW = 1, 4  # the same for conversions that could not leave a changed size open
 
 
 def _outline(part: Any) -> Any:
@@ -75,55 +70,39 @@ class Variant:
         ]
 
 
-class Variants:
-    def __init__(self) -> None:
-        self.current: Variant | None = None  # the one that the workers have
-        self.batches = 0
-        self.fixed_operators = 0  # of the last conversion that could not leave a changed size open
-        self._cached: deque[Variant] = deque(maxlen=_MAX_VARIANTS)  # the most recently used first
-        self._converted_at: deque[int] = deque(maxlen=_MAX_CONVERSIONS)
-        self._fixed_at: deque[int] = deque(maxlen=_MAX_FIXED)
+class Variants(ConversionCache[Variant]):
+    current: Variant | None = None  # the one that the workers have
 
     def clear(self) -> None:
         self.current = None
-        self._cached.clear()
+        super().clear()
 
     def find(self, batch: Any) -> Variant | Error | None:
         """A variant that accepts the batch, or else the objection of the most recent one."""
         objection = None
-        for variant in list(self._cached):
+        for variant in self:
             try:
                 variant.tensors(batch)
             except Error as error:
                 objection = objection or error
                 continue
-            self._cached.remove(variant)
             if not changed_value(variant.conversion):
-                self._cached.appendleft(variant)
+                self.use(variant)
                 return variant
+            self.drop(variant)
         return objection
 
     def earlier_shapes(self, batch: Any) -> Shapes:
         """Of the least recently used variant with the batch's structure."""
-        for variant in reversed(self._cached):
+        for variant in reversed(list(self)):
             with contextlib.suppress(Error):
                 variant.conversion.flatten(batch)
                 return variant.shapes
         return ()
 
-    def keep(self, variant: Variant) -> None:
-        self._cached.appendleft(variant)
-
-    def count(self, variant: Variant, earlier: Shapes = ()) -> None:
+    def count(self, variant: Variant, cause: str, earlier: Shapes) -> None:
         """Notes a conversion for a new kind of batch."""
-        self._converted_at.append(self.batches)
+        self.count_conversion(cause)
         if any(size > 1 for _, _, size, _ in variant.other_fixed_sizes(earlier)):
-            self._fixed_at.append(self.batches)
             layers = variant.conversion.manifest["layers"]
-            self.fixed_operators = sum(len(layer["forward"]["nodes"]) for layer in layers)
-
-    def converts_too_often(self) -> bool:
-        return any(
-            len(history) == history.maxlen and self.batches - history[0] < window
-            for history, window in ((self._converted_at, _WINDOW), (self._fixed_at, _FIXED_WINDOW))
-        )
+            self.count_fixed_size(sum(len(layer["forward"]["nodes"]) for layer in layers))

@@ -4,23 +4,25 @@ Tensors that the module keeps in plain attributes, such as a recurrent state, ar
 assigns to attributes is a further result.
 """
 
-import math
-from collections.abc import Iterable, Mapping, Sequence
+import contextlib
+import inspect
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import _disable_current_modes
+from torch.nn import TransformerEncoder
 
-from .. import sizes, state
-from ..graph import Node, Value, aten
+from .. import capture, sizes, threads
+from ..graph import Value, aten
 from ..guards import CONTAINERS, Guards
+from ..recorder import Recorder
 from ..rejection import unsupported
 from ..sizes import Expr
 from ..trace import Trace, Traceable, Tracer
 from ..watcher import Setting, Watcher
-from . import arguments, effects, objects, results
+from . import arguments, objects, results
 
 _ARGUMENT = "an argument"
 
@@ -68,6 +70,8 @@ class CallTask(Traceable):
 
     Each has its samples in the dimension that ``batch_dims`` gives, or has none.
     """
+
+    is_called_by_python = True
 
     form: arguments.Form
     carried: list[Attribute]
@@ -118,26 +122,29 @@ class CallTask(Traceable):
             vars(self.model.get_submodule(path))[name] = value
         return given, tensors
 
+    def tensors_of_model(self) -> dict[str, Tensor]:
+        return dict((*self.model.named_parameters(), *self.model.named_buffers()))
+
     def trace(self, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> Trace:
         self.watched = Guards(versions=False)
-        tensors = dict((*self.model.named_parameters(), *self.model.named_buffers()))
-        tracer = _CallTracer(self, shapes, hints, tensors, self.watched)
-        with tracer.restoring():
-            outputs, structure = tracer.run(self)
-            updates = {name: tracer.computed(value) for name, value in tracer.updates().items()}
-            for name, buffer in self.model.named_buffers():
-                if name in updates and buffer is not tensors[name]:
-                    structure.rebound.add(name)
-                if name in structure.rebound and buffer.requires_grad:
-                    reason = f"the buffer '{name}' carries a gradient to the next call"
-                    raise unsupported("", reason, "detach its new value")
+        return capture.capture(self, shapes, hints, self.watched, self._record)
+
+    def _record(self, tracer: Tracer) -> Trace:
+        call = _Call(self, tracer)
+        outputs, structure = call.run()
+        updates = {name: call.computed(value) for name, value in tracer.updates().items()}
+        for name, buffer in self.model.named_buffers():
+            if name in updates and buffer is not tracer.tensors[name]:
+                structure.rebound.add(name)
+            if name in structure.rebound and buffer.requires_grad:
+                reason = f"the buffer '{name}' carries a gradient to the next call"
+                raise unsupported("", reason, "detach its new value")
         if not outputs:
             raise unsupported("", "it computes no tensor", "parallelize the module that does")
         trace = tracer.result(outputs, structure, updates)
         trace.weights |= self.trained | dict(self.model.named_parameters()).keys()
         trace.tensors |= {name: tracer.tensors[name] for name in structure.decided}
-        trace.numbers = tracer.numbers
-        del tracer.task  # the tracer is in a reference cycle, which must not keep a dropped model alive
+        trace.numbers = call.numbers
         pairs = zip(trace.inputs[1:], self.tensors, strict=True)
         trace.differentiated = [value for value, tensor in pairs if tensor.requires_grad and self.training]
         return trace
@@ -164,13 +171,19 @@ def run_eagerly(
     return {trace.outputs[leaf.key]: part for leaf, part in found if leaf.kind == "output"}
 
 
-def _tests_finiteness(node: Node) -> bool:
-    """``isnan(x).any()``, ``isinf(x).any()``, or ``isfinite(x).all()``, which is a product of two tests."""
-    test = node.args[0].node if node.name in ("any", "all") else None
-    if test is None or node.name == "any":
-        return test is not None and test.name in ("isnan", "isinf")
-    factors = [value.node for value in test.inputs if value.node]
-    return test.name == "mul" and any(each.name == "ne" and each.args[1] == math.inf for each in factors)
+@contextlib.contextmanager
+def _rejecting_nested_tensors(recorder: Recorder) -> Iterator[None]:
+    def encode(self: Any, *args: Any, original: Any = TransformerEncoder.forward, **kwargs: Any) -> Any:
+        given = inspect.signature(original).bind(self, *args, **kwargs).arguments
+        learns = torch.is_grad_enabled() and any(t.requires_grad for t in (given["src"], *self.parameters()))
+        is_padded = given.get("src_key_padding_mask") is not None and given.get("mask") is None
+        if is_padded and self.use_nested_tensor and not self.training and not learns:
+            reason = "PyTorch evaluates it on nested tensors, which set padded positions to 0"
+            raise recorder.reject(reason, "set enable_nested_tensor=False")
+        return original(self, *args, **kwargs)
+
+    with threads.replaced(TransformerEncoder, "forward", encode):
+        yield
 
 
 def _has_aliases(outputs: Iterable[Value]) -> bool:
@@ -183,56 +196,34 @@ def _has_aliases(outputs: Iterable[Value]) -> bool:
     return len({base for base in bases if base.node}) < len(bases)
 
 
-class _CallTracer(Tracer):
-    def __init__(self, task: CallTask, *args: Any) -> None:
-        super().__init__(task, *args)
+class _Call:
+    """Binds the arguments of one trace, and describes its results."""
+
+    def __init__(self, task: CallTask, tracer: Tracer) -> None:
+        self.task, self._tracer, self.recorder = task, tracer, tracer.recorder
         self._objects = objects.Reachable(task.objects)
         self._context = objects.Reachable(task.around.context if task.around else ())
         self._orders: dict[Value, list[int]] = {}
-        self._borrowed: list[Tensor] = []  # numbers in object arguments
         self.numbers: list[Expr] = []
-        self._violations: list[Value] = []
-
-    def observe(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Keeps the checks of values that PyTorch makes only on real tensors."""
-        super().observe(func, args, kwargs)
-        effects.check_function(self.recorder, func, args, kwargs)
-        with state.patched(self.recorder.symbols, "in_model_code", False):
-            if func in (torch._is_all_true, Tensor._is_all_true):
-                self._violations.append(self.recorder.value(args[0].logical_not().sum()))
-            elif func is torch.nn.functional.one_hot and args:
-                classes = kwargs.get("num_classes", args[-1])
-                self._violations.append(self.recorder.value(((args[0] < 0) | (args[0] >= classes)).sum()))
-
-    def _decide(self, value: Value) -> Tensor | None:
-        """Assumes that a test for NaN or infinity finds none. A call in which it does runs in Python."""
-        node, emit = value.node, self.recorder.emit
-        if not node or value.shape or not _tests_finiteness(node):
-            return super()._decide(value)
-        flags = node.args[0]
-        flags = emit(aten.logical_not.default, flags, flags) if node.name == "all" else flags
-        self._violations.append(emit(aten.sum.default, Value(torch.int64, ()), flags))
-        return torch.tensor(node.name == "all")
-
-    def constant(self, tensor: Tensor) -> tuple[str, Tensor]:
-        """Each call reads the tensor itself, so equal ones stay apart."""
-        if tensor.requires_grad and self.task.training:
-            reason = "it reads a tensor that needs a gradient, and is neither an argument nor its own"
-            raise self.recorder.reject(reason, "pass that tensor as an argument")
-        if id(tensor) in self._context.tensors:
-            raise self.recorder.reject("it reads a tensor in a context variable", "pass it as an argument")
-        if id(tensor) in self._objects.tensors:
-            self._borrowed.append(tensor)
-            with _disable_current_modes():
-                tensor = tensor.clone()
-        return f"constant.{len(self.sources)}", tensor
 
     def computed(self, value: Value) -> Value:
         return value if value.node else self.recorder.emit(aten.clone.default, value, value)
 
-    def run(self, task: CallTask) -> tuple[list[Value], Structure]:
-        model, recorder = task.model, self.recorder
-        fakes = [recorder.given(value) for value in self.inputs]
+    def _own_constants(self) -> None:
+        """The objects around a block are new in every call, so the trace keeps copies of their numbers."""
+        tracer = self._tracer
+        if any(id(tensor) in self._objects.tensors for tensor in tracer.written_constants()):
+            capture.report_changes(tracer, [_ARGUMENT])
+        for name, tensor in tracer.tensors.items():
+            if name.startswith("constant.") and id(tensor) in self._context.tensors:
+                raise unsupported("", "it reads a tensor in a context variable", "pass it as an argument")
+            if name.startswith("constant.") and id(tensor) in self._objects.tensors:
+                tracer.tensors[name] = tensor.clone()
+
+    def run(self) -> tuple[list[Value], Structure]:
+        task, tracer = self.task, self._tracer
+        model, recorder, watched = task.model, self.recorder, tracer.watched
+        fakes = [recorder.given(value) for value in tracer.inputs]
         for fake, tensor in zip(fakes[1:], task.tensors, strict=True):
             fake.requires_grad_(tensor.requires_grad)
         with recorder:
@@ -251,34 +242,29 @@ class _CallTracer(Tracer):
             ]
 
         before = describe()
-        of_objects = Watcher(self.watched, {_ARGUMENT: tuple(task.objects)}, effects.check_reachable)
-        watcher = Watcher(
-            self.watched, {"model": model}, effects.check_reachable, bool(task.around), of_objects
-        )
+        of_objects = Watcher(watched, {_ARGUMENT: tuple(task.objects)}, tracer.effects.check_reachable)
         try:
-            with (
-                effects.forbidden(model, recorder),
-                state.without_checkpoints() as checkpoints,
-                of_objects,
-                self.recording(watcher),
-            ):
-                output = model.forward(*given[0], **given[1])
+            with _rejecting_nested_tensors(recorder):
+                done = capture.run(
+                    tracer, lambda: model.forward(*given[0], **given[1]), bool(task.around), of_objects
+                )
             after = describe()
         finally:
-            changed, settings = watcher.undo_changes()
             changes = self._objects.restore()
-            changed += ["a context variable's value" for _ in self._context.restore()]
+            changed = ["a context variable's value" for _ in self._context.restore()]
             changed += of_objects.undo_variables()
-            reads = {id(each): self.watched.discard_all(vars(each)) for each in self._objects.objects()}
+            reads = {id(each): watched.discard_all(vars(each)) for each in self._objects.objects()}
             modules = dict(model.named_modules())
-            carried = [(p, name) for p, name in task.carried if self.watched.discard(vars(modules[p]), name)]
+            carried = [(p, name) for p, name in task.carried if watched.discard(vars(modules[p]), name)]
         changed += [label for label, old, new in zip(labels, before, after, strict=True) if old != new]
-        changed += [_ARGUMENT for tensor in self._borrowed if recorder.value(tensor).node]
-        assigned = self._assigned(watcher, changed)
+        capture.report_changes(tracer, changed)
+        self._own_constants()
+        paths = {module: path for path, module in modules.items()}
+        assigned = [(paths[module], name) for module, name in done.assigned if name in vars(module)]
         use, things = objects.find_use(task.objects, reads, changes)
         known = {id(thing): Leaf("argument", index) for index, thing in enumerate(things)}
         result = (
-            output,
+            done.output,
             [vars(modules[path])[name] for path, name in assigned],
             use.written(things, changes),
         )
@@ -287,18 +273,16 @@ class _CallTracer(Tracer):
         def existed(part: Any) -> bool:
             if id(part) not in known and copied.is_mutable_part(part):
                 raise unsupported("", "it returns or keeps a list or dict of its arguments", "copy that")
-            return id(part) in known or (
-                watcher.label_of(part) is not None and not isinstance(part, CONTAINERS)
-            )
+            return id(part) in known or (done.label_of(part) is not None and not isinstance(part, CONTAINERS))
 
         template, parts = results.take_apart(result, existed)
-        self.reject_lost_gradients([part for part in parts if isinstance(part, Tensor)])
+        tracer.reject_lost_gradients([part for part in parts if isinstance(part, Tensor)])
         outputs, leaves = self._leaves(parts, tensors, known)
         if task.around and _has_aliases(outputs):
             raise unsupported(
                 "", "it returns a view of an argument, a weight or another result", "return a copy"
             )
-        outputs |= dict.fromkeys(self._violations, False)
+        outputs |= dict.fromkeys(tracer.violations, False)
         flags = list(outputs.values())
         return list(outputs), Structure(
             template,
@@ -306,38 +290,17 @@ class _CallTracer(Tracer):
             assigned,
             flags,
             carried,
-            list(self.decided),
-            settings,
-            self._violations,
-            checkpoints.is_set(),
+            list(tracer.decided),
+            done.settings,
+            tracer.violations,
+            done.checkpoints,
             recorder.symbols.chunk_sizes,
             use,
             self._orders,
         )
 
-    def _assigned(self, watcher: Watcher, changed: list[str]) -> list[Attribute]:
-        """Rejects every other side effect."""
-        for name, tensor in list(self.tensors.items()):
-            if name.startswith("constant.") and self.recorder.value(tensor).node:
-                changed += filter(None, [watcher.label_of(tensor)])
-        for label in changed:
-            if "._forward_" not in label:
-                raise unsupported(
-                    "", f"it changes {label} in place", "return the new value, or assign it to an attribute"
-                )
-        modules = {id(module): (path, module) for path, module in self.task.model.named_modules()}
-        assigned = []
-        for owner, name in watcher.assigned:
-            if owner not in modules:
-                raise unsupported("", f"it assigns '{name}' of another module", "make that a submodule")
-            path, module = modules[owner]
-            # A library that installs hooks on first use sets a flag. They are undone, so it must be too.
-            if name in vars(module) and "hooks" not in name:
-                assigned.append((path, name))
-        return assigned
-
     def _example_size(self, size: Any) -> int:
-        return int(sizes.evaluate(self.recorder.symbols.expr(size), self.hints))
+        return int(sizes.evaluate(self.recorder.symbols.expr(size), self._tracer.hints))
 
     def _leaves(
         self, parts: list[Any], tensors: list[Tensor], known: dict[int, Leaf]

@@ -1,0 +1,50 @@
+"""The names that a Python function mentions, read from its bytecode."""
+
+import dis
+import functools
+import types
+from collections.abc import Iterator
+from typing import NamedTuple
+
+_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "IMPORT_FROM")
+
+
+class Names(NamedTuple):
+    """Each in the order of its first use, also in nested functions."""
+
+    variables: list[str]  # global ones that it reads
+    stored: list[str]  # global ones that it assigns
+    attributes: list[str]  # with the texts, which may name one
+    texts: list[str]
+    imports: list[str]  # modules and their packages; a relative name starts with its dots
+
+
+@functools.lru_cache(maxsize=4096)
+def names_in(code: types.CodeType) -> Names:
+    steps = list(_instructions(code))
+
+    def arguments(*kinds: str) -> list[str]:
+        return list(dict.fromkeys(s.argval for s in steps if s.opname in kinds and isinstance(s.argval, str)))
+
+    imports = []
+    for index, step in enumerate(steps):
+        if step.opname == "IMPORT_NAME":
+            level = next(
+                s.argval for s in reversed(steps[:index]) if type(s.argval) is int and "LOAD" in s.opname
+            )
+            imports += ["." * level + name for name in (step.argval, step.argval.partition(".")[0])]
+    texts = [text for text in arguments("LOAD_CONST") if text.replace(".", "_").isidentifier()]
+    return Names(
+        arguments("LOAD_GLOBAL"),
+        arguments("STORE_GLOBAL"),
+        [*arguments(*_ATTRIBUTES), *texts],
+        texts,
+        imports,
+    )
+
+
+def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _instructions(constant)

@@ -1,0 +1,338 @@
+"""Each behaviour of a model, through every interface, against PyTorch.
+
+A case builds a model and a loss. `before_step` changes something between steps, and `seen` returns what the
+script can observe beside the weights. `told` is what an interface says that cannot give PyTorch's result.
+"""
+
+import functools
+import importlib
+import io
+import logging
+import os
+import sys
+import types
+import warnings
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torch
+from converting import Net
+from torch import nn
+from torch._subclasses.fake_tensor import FakeTensor
+from torch.nn.functional import mse_loss
+
+import millrace
+
+STEPS = 4
+STAGES = {"stages": 2, "microbatches": 2}
+
+
+@dataclass
+class Case:
+    model: nn.Module
+    loss: Callable = mse_loss
+    before_step: Callable = lambda step: None
+    seen: Callable = lambda: None
+    told: str | None = None
+    raises: str | None = None
+
+
+def net(function, **attributes):
+    return Net(function, **attributes).double()
+
+
+def changing(read, write):
+    return Case(net(lambda self, h: h * read()), before_step=lambda step: write(1.0 + (step >= 2)))
+
+
+def counter_in_the_loss():
+    class Loss(nn.Module):
+        calls = 0
+
+        def forward(self, output, target):
+            self.calls += 1
+            return mse_loss(output, target) + (output.abs().mean() if self.calls > 50 else 0)
+
+    loss = Loss()
+    return Case(net(lambda self, h: h), loss, seen=lambda: loss.calls, told="'calls' changes")
+
+
+def counter_in_a_buffer_of_the_loss():
+    class Loss(nn.Module):
+        def forward(self, output, target):
+            self.calls = self.calls + 1
+            return mse_loss(output, target) * self.calls
+
+    loss = Loss()
+    loss.register_buffer("calls", torch.zeros(()))
+    return Case(net(lambda self, h: h), loss, seen=lambda: float(loss.calls), told="'calls' changes")
+
+
+def counter_in_a_closure():
+    counts = {"calls": 0}
+
+    def function(self, h):
+        counts["calls"] += 1
+        return h * counts["calls"]
+
+    return Case(net(function), seen=lambda: counts, told="counts")
+
+
+def counter_in_a_dict_attribute():
+    def function(self, h):
+        self.counts["calls"] += 1
+        return h * (1 + (self.counts["calls"] > 2))
+
+    model = net(function, counts={"calls": 0})
+    return Case(model, seen=lambda: model.middle.counts, told="counts")
+
+
+def hook_that_collects_activations():
+    model, kept = net(lambda self, h: h.tanh()), []
+    model.middle.register_forward_hook(lambda module, inputs, output: kept.append(output.detach()))
+    return Case(model, seen=lambda: kept, told="changes the variable 'kept'")
+
+
+def activation_in_an_attribute():
+    def function(self, h):
+        self.latest = h.detach()
+        return h.tanh()
+
+    model = net(function)
+    return Case(model, seen=lambda: model.middle.latest, told="stores a result in 'latest'")
+
+
+def first_call_that_differs():
+    def function(self, h):
+        factor, self.is_first = 3 if self.is_first else 2, False
+        return h * factor
+
+    return Case(net(function, is_first=True), told="first forward pass")
+
+
+def line_in_a_log():
+    lines, log = io.StringIO(), logging.Logger("model")
+    log.addHandler(logging.StreamHandler(lines))
+    return Case(net(lambda self, h: log.warning("%s", len(h)) or h), seen=lines.getvalue, told="log")
+
+
+def negative_scale_of_a_distribution():
+    def function(self, h):
+        return torch.distributions.Normal(h, self.scale).log_prob(h.sin())
+
+    model = net(function, buffers={"scale": torch.ones(8)})
+    scale = model.middle.scale
+    return Case(
+        model, before_step=lambda step: scale.fill_(-1 if step == 2 else 1), told="checks", raises="scale"
+    )
+
+
+def refusal_that_the_model_catches():
+    def function(self, h):
+        try:
+            return h.sin() if h[0, 0] > -100 else h
+        except Exception:
+            return h
+
+    return Case(net(function), told="reads a tensor's value")
+
+
+def mask_in_an_lru_cache():
+    mask = functools.lru_cache(lambda width: torch.ones(width, width, dtype=torch.float64).tril())
+    return Case(net(lambda self, h: h @ mask(h.shape[1])), seen=lambda: mask(8))
+
+
+def mask_in_a_new_class_attribute():
+    class Masks:
+        pass
+
+    def function(self, h):
+        if not hasattr(Masks, "kept"):
+            Masks.kept = torch.arange(8)
+        return h * Masks.kept
+
+    return Case(net(function), seen=lambda: Masks.kept, told="kept")
+
+
+def global_of_an_installed_package():
+    folder = Path("site-packages").resolve()
+    (folder / "scaling").mkdir(parents=True, exist_ok=True)
+    (folder / "scaling/layers.py").write_text("factor = 1.0\ndef scale(self, h):\n    return h * factor\n")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(folder)
+        layers = importlib.import_module("scaling.layers")
+    del sys.modules["scaling.layers"], sys.modules["scaling"]
+    return Case(net(layers.scale), before_step=lambda step: setattr(layers, "factor", 1.0 + (step >= 2)))
+
+
+def setting_in_a_module_that_the_model_imports():
+    def read():
+        import every_path_settings
+
+        return every_path_settings.factor
+
+    settings = sys.modules["every_path_settings"] = types.ModuleType("every_path_settings")
+    return changing(read, functools.partial(setattr, settings, "factor"))
+
+
+def setting_with_a_computed_name():
+    settings, name = types.SimpleNamespace(), "factor".upper()
+    return changing(lambda: getattr(settings, name), functools.partial(setattr, settings, name))
+
+
+def setting_behind_a_weak_reference():
+    settings = type("Settings", (), {})()
+    reference = weakref.ref(settings)
+    return changing(lambda: vars(reference())["factor"], functools.partial(setattr, settings, "factor"))
+
+
+def setting_in_the_environment():
+    return changing(
+        lambda: float(os.environ["EVERY_PATH_FACTOR"]),
+        lambda value: os.environ.update(EVERY_PATH_FACTOR=str(value)),
+    )
+
+
+def function_with_new_code():
+    def read():
+        return 0.0
+
+    codes = {1.0: (lambda: 1.0).__code__, 2.0: (lambda: 2.0).__code__}
+    return changing(read, lambda value: setattr(read, "__code__", codes[value]))
+
+
+CASES = [
+    counter_in_the_loss,
+    counter_in_a_buffer_of_the_loss,
+    counter_in_a_closure,
+    counter_in_a_dict_attribute,
+    hook_that_collects_activations,
+    activation_in_an_attribute,
+    first_call_that_differs,
+    line_in_a_log,
+    negative_scale_of_a_distribution,
+    refusal_that_the_model_catches,
+    mask_in_an_lru_cache,
+    mask_in_a_new_class_attribute,
+    global_of_an_installed_package,
+    setting_in_a_module_that_the_model_imports,
+    setting_with_a_computed_name,
+    setting_behind_a_weak_reference,
+    setting_in_the_environment,
+    function_with_new_code,
+]
+each_case = pytest.mark.parametrize("make", CASES, ids=lambda make: make.__name__)
+pytestmark = pytest.mark.usefixtures("isolated")
+
+
+@pytest.fixture(autouse=True)
+def restore_what_cases_set(monkeypatch):
+    monkeypatch.setenv("EVERY_PATH_FACTOR", "1")
+    monkeypatch.setitem(sys.modules, "every_path_settings", None)
+
+
+def batches():
+    generator = torch.Generator().manual_seed(1)
+    return [
+        tuple(torch.randn(6, width, dtype=torch.float64, generator=generator) for width in (6, 4))
+        for _ in range(STEPS)
+    ]
+
+
+def run_steps(case, step):
+    losses = []
+    for number, batch in enumerate(batches()):
+        case.before_step(number)
+        if case.raises and number == 2:
+            with pytest.raises((ValueError, millrace.Error), match=case.raises):
+                step(batch)
+        else:
+            losses.append(step(batch))
+    return losses
+
+
+def in_pytorch(case):
+    optimizer = torch.optim.SGD(case.model.parameters(), 0.01)
+
+    def step(batch):
+        optimizer.zero_grad()
+        (loss := case.loss(case.model(batch[0]), batch[1])).backward()
+        optimizer.step()
+        return loss.item()
+
+    return run_steps(case, step)
+
+
+def with_parallelize(case):
+    millrace.parallelize(case.model, parallel=STAGES, verbose=False)
+    losses = in_pytorch(case)
+    assert millrace.explain(case.model).native_share > 0.9
+    millrace.release(case.model)
+    return losses
+
+
+def with_trainer(case, parallel=STAGES):
+    optimizer = torch.optim.SGD(case.model.parameters(), 0.01)
+    options = {"loss": case.loss, "parallel": parallel, "live": True, "verbose": False}
+    with millrace.Trainer(case.model, optimizer, **options) as trainer:
+        return run_steps(case, trainer.step)
+
+
+def outcome(make, path):
+    torch.manual_seed(0)
+    case = make()
+    losses, seen = path(case), case.seen()
+    assert not any(isinstance(leaf, FakeTensor) for leaf in torch.utils._pytree.tree_leaves(seen))
+    return (losses, case.model.state_dict()), seen
+
+
+def assert_same_outcome(make, path):
+    (found, seen), (expected, expected_seen) = outcome(make, path), outcome(make, in_pytorch)
+    torch.testing.assert_close(found, expected, atol=1e-9, rtol=1e-9)
+    if isinstance(seen, str | None):
+        assert seen == expected_seen
+    else:
+        torch.testing.assert_close(seen, expected_seen)
+
+
+def what_is_said(work):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            work()
+        except millrace.Error as error:
+            return str(error)
+    return "\n".join(str(each.message) for each in caught)
+
+
+@each_case
+@pytest.mark.parametrize("path", [with_parallelize, with_trainer], ids=["parallelize", "Trainer"])
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_path_with_a_fallback_gives_pytorchs_result(make, path):
+    assert_same_outcome(make, path)
+
+
+@each_case
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_trainer_without_a_fallback_gives_it_or_names_the_cause(make):
+    path = functools.partial(with_trainer, parallel={"replicas": 2, "shard": "zero-1"})
+    if (case := make()).told is None:
+        assert_same_outcome(make, path)
+    else:
+        case.raises = None
+        case.before_step = lambda step: None
+        assert case.told in what_is_said(lambda: path(case))
+
+
+@each_case
+def test_convert_names_what_it_leaves_out_and_changes_nothing(make):
+    def after_converting(case):
+        case.before_step(0)
+        said = what_is_said(lambda: millrace.convert(case.model, batches()[0], "model", case.loss))
+        assert case.told in said if case.told else not said
+        return in_pytorch(case)
+
+    assert_same_outcome(make, after_converting)
