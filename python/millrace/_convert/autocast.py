@@ -6,6 +6,7 @@ trace again does so with autocast ``disabled``.
 """
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,7 +18,14 @@ _internal: Any = torch._C
 _DEVICE_TYPES = [kind for kind in _internal._autocast_supported_devices() if kind != device_autocast.SPARE]
 
 Settings = tuple[tuple[bool, torch.dtype], ...]
-"""Whether autocast is on, and its dtype, for each device type. Empty if it is left as it is."""
+"""Whether autocast is on, and its dtype, for each device type."""
+
+
+class _Thread(threading.local):
+    suspended: Settings | None = None
+
+
+_thread = _Thread()
 
 
 def settings() -> Settings:
@@ -27,7 +35,7 @@ def settings() -> Settings:
 
 
 def _set(wanted: Settings) -> None:
-    for kind, (is_enabled, dtype) in zip(_DEVICE_TYPES, wanted, strict=False):
+    for kind, (is_enabled, dtype) in zip(_DEVICE_TYPES, wanted, strict=True):
         _internal.set_autocast_enabled(kind, is_enabled)
         _internal.set_autocast_dtype(kind, dtype)
     device_autocast.update()
@@ -46,6 +54,21 @@ def applied(wanted: Settings) -> Iterator[None]:
 def disabled() -> contextlib.AbstractContextManager[Any]:
     """For all device types."""
     return _internal._DisableAutocast()  # type: ignore[no-any-return]
+
+
+@contextlib.contextmanager
+def suspended() -> Iterator[None]:
+    """Like ``disabled``, but ``of_script`` still tells the settings."""
+    outer, _thread.suspended = _thread.suspended, of_script()
+    try:
+        with disabled():
+            yield
+    finally:
+        _thread.suspended = outer
+
+
+def of_script() -> Settings:
+    return _thread.suspended or settings()
 
 
 @contextlib.contextmanager

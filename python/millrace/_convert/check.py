@@ -168,7 +168,10 @@ def unequal_parts(count: int, mixes_samples: bool, divides: bool) -> list[int]:
     return [first, count - first] if divides and count >= 2 * first else [count]
 
 
-def tolerance(trace: Trace, dtype: torch.dtype) -> float:
+def tolerance(trace: Trace, dtype: torch.dtype, widened: bool = False) -> float:
+    """For results of ``dtype``. Any 16-bit step makes it coarser, unless both sides ran it ``widened``."""
+    if not widened and (narrow := half.weight_dtype(trace)):
+        return _TOLERANCE[narrow]
     casts = [node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64]
     rounds = any(node.results[0].dtype == torch.float32 for node in casts)
     weights = [value.dtype for name, value in trace.sources.items() if name in trace.weights]
@@ -212,7 +215,7 @@ class Checker:
         self._manifest, self._native = manifest, native
         self._batch_dims = [node.named["batch_dim"] for node in trace.draws]
         self._mixes_samples = any(layer["mixes_samples"] for layer in manifest["layers"])
-        self._tolerance = tolerance(trace, getattr(torch, manifest["dtype"]))
+        self._tolerance = tolerance(trace, getattr(torch, manifest["dtype"]), widened=True)
         self._trials = list(trials(trace, example, self._mixes_samples))
 
     def check(self, program: Program, layers: Sequence[Layer]) -> None:

@@ -13,7 +13,22 @@ from torch.utils import _pytree as pytree
 
 from .. import _native
 from .._errors import invalid, warn
-from . import cache, cuts, dimensions, eager, effects, half, host, lazy, manifest, rows, shares, sizes, state
+from . import (
+    autocast,
+    cache,
+    cuts,
+    dimensions,
+    eager,
+    effects,
+    half,
+    host,
+    lazy,
+    manifest,
+    rows,
+    shares,
+    sizes,
+    state,
+)
 from .batch import Loss, Signature
 from .check import Checker, Mismatch
 from .graph import Json
@@ -195,7 +210,7 @@ def _convert(
 ) -> Conversion:
     """Falls back to fixed lengths for a model that cannot be traced with symbolic ones."""
     task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
-    with torch.inference_mode(False), torch.autocast("cpu", enabled=False, cache_enabled=False):
+    with torch.inference_mode(False), autocast.disabled():
         try:
             return _attempt(task, training, dynamic=True)
         except (TraceError, Mismatch):

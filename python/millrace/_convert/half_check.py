@@ -45,7 +45,7 @@ class HalfChecker(Checker):
 
     def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
         stored = [tensor.to(value.dtype) for tensor, value in zip(inputs, self._trace.inputs, strict=True)]
-        whole, allowed = [sum(parts)], tolerance(self._trace, half.weight_dtype(self._trace) or torch.float32)
+        whole, allowed = [sum(parts)], tolerance(self._trace, torch.float32)
 
         def module(jitter: int) -> Result:
             return eager.run(self._task, stored, self._batch_dims, whole, jitter=jitter)

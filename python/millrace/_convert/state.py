@@ -16,7 +16,7 @@ import torch.utils.checkpoint
 from torch import Tensor
 from torch.nn.modules import transformer
 
-from . import threads
+from . import autocast, threads
 from .rejection import unsupported
 
 
@@ -234,6 +234,7 @@ def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
         stack.callback(Snapshot(model).restore)
         stack.enter_context(without_checkpoints())
         stack.enter_context(without_compilation())
+        stack.enter_context(autocast.isolated())
         # Both shortcuts inspect a mask's values to choose between equivalent kernels.
         stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
         stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))

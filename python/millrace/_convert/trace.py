@@ -392,9 +392,7 @@ class Tracer:
                 reason = "the size of a result of the model depends on the data"
                 raise unsupported(value.node.path, reason, KEEP_ALL_ELEMENTS)
         sources = {name: value for name, value in self.sources.items() if value in read or name in updates}
-        if half.coarsest(
-            value.dtype for value in [sources[n] for n in weights & sources.keys()] or self.inputs
-        ):
+        if half.coarsest(node.results[0].dtype for node in nodes if node.results):
             nodes = needed(half.with_float32_means(nodes), [*outputs, *updates.values()])
         return Trace(
             nodes=nodes,

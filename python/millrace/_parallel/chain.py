@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
+from .._convert import autocast
 from .._convert.calls import reference
 from .._convert.calls.arguments import BatchDim, memory_order
 from .._convert.calls.chains import Output, Source, Wiring, tensor_name
@@ -159,6 +160,7 @@ class Chain:
             torch.set_grad_enabled(self._mode[0]),
             _disable_current_modes(),
             _internal._ForceDispatchKeyGuard(*self._keys),
+            autocast.disabled(),
         ):
             yield
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import Module
 
-from .._convert import lazy
+from .._convert import autocast, lazy
 from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
 from .._convert.calls.tracing import Surroundings
@@ -165,7 +165,7 @@ def has_blocks(module: Module) -> bool:
 
 def _form_of(module: Module, args: Any, kwargs: Any, around: Surroundings | None) -> _Form:
     settings = around and (objects.settings_in(around.context), around.checkpoints)
-    mode = (type(module), torch.is_grad_enabled(), torch.get_default_dtype(), settings)
+    mode = (type(module), torch.is_grad_enabled(), torch.get_default_dtype(), autocast.settings(), settings)
     try:
         form = arguments.flatten((args, kwargs), tensors := list[torch.Tensor](), [] if around else None)
         return _Form(mode, form, list(map(arguments.memory_order, tensors)) if around else [])

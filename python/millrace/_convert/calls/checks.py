@@ -102,8 +102,7 @@ class _Reference:
 
         dtypes = {value.dtype for value in (*self._outputs, *self.leaves)}
         dtype = torch.float32 if torch.float32 in dtypes else torch.float64
-        narrow = None if self._in_float32 else half.weight_dtype(self._trace)
-        tolerance = check.tolerance(self._trace, narrow or dtype)
+        tolerance = check.tolerance(self._trace, dtype, self._in_float32)
         tensors = [entry.tensor for entry in listed(actual)]
         check.compare(tensors, listed(self.expected), lambda sign: listed(self._run(sign)), tolerance)
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import cache, dimensions, sizes, state
+from .. import autocast, cache, dimensions, sizes, state
 from ..check import Mismatch
 from ..custom_functions import nonlinear_gradient
 from ..graph import Json, Value, flops
@@ -87,5 +87,6 @@ def converting() -> Iterator[None]:
             autograd._pop_saved_tensors_default_hooks()
             stack.callback(autograd._push_saved_tensors_default_hooks, *hooks)
         stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(autocast.suspended())
         stack.enter_context(torch.autograd.set_detect_anomaly(False))
         yield

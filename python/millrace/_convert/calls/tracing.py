@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import TransformerEncoder
 
-from .. import capture, sizes, threads
+from .. import autocast, capture, sizes, threads
 from ..graph import Value, aten
 from ..guards import CONTAINERS, Guards
 from ..recorder import Recorder
@@ -61,6 +61,7 @@ class Structure:
     chunk_sizes: set[int]
     use: objects.ObjectUse
     orders: dict[Value, list[int]]  # of the dimensions in memory, for outputs that are not contiguous
+    casts: autocast.Settings
     rebound: set[str] = field(default_factory=set)  # buffers that are assigned, not written into
 
 
@@ -81,6 +82,7 @@ class CallTask(Traceable):
     batch_dims: Sequence[arguments.BatchDim | None]
     orders: list[list[int]]  # of the tensors' dimensions in memory; for a block only
     records_gradients: bool
+    casts: autocast.Settings = field(default_factory=autocast.of_script)
     watched: Guards = field(default_factory=Guards)  # by the latest trace, even if it failed
 
     @property
@@ -150,6 +152,11 @@ class CallTask(Traceable):
         return trace
 
 
+def _forward(model: torch.nn.Module, given: Any, casts: autocast.Settings) -> Any:
+    with autocast.applied(casts):
+        return model.forward(*given[0], **given[1])
+
+
 def run_eagerly(
     model: torch.nn.Module, given: Any, roots: Sequence[Any], trace: Trace
 ) -> dict[Value, Tensor]:
@@ -157,7 +164,7 @@ def run_eagerly(
     structure: Structure = trace.structure
     reachable, things = objects.Reachable(roots), structure.use.match(roots) or []
     try:
-        output = model.forward(*given[0], **given[1])
+        output = _forward(model, given, structure.casts)
     finally:
         changes = reachable.restore()
         for holder, name, _ in structure.settings:
@@ -246,7 +253,7 @@ class _Call:
         try:
             with _rejecting_nested_tensors(recorder):
                 done = capture.run(
-                    tracer, lambda: model.forward(*given[0], **given[1]), bool(task.around), of_objects
+                    tracer, lambda: _forward(model, given, task.casts), bool(task.around), of_objects
                 )
             after = describe()
         finally:
@@ -297,6 +304,7 @@ class _Call:
             recorder.symbols.chunk_sizes,
             use,
             self._orders,
+            task.casts,
         )
 
     def _example_size(self, size: Any) -> int:
