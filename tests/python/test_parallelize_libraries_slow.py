@@ -12,7 +12,8 @@ import safetensors.torch
 import torch
 import transformers
 import trl
-from architectures import ARCHITECTURES, VOCABULARY, text
+from architectures import ARCHITECTURES, text
+from autocasting import sentences, tokenizer
 from parallelizing import (
     LAYOUTS,
     REPLICAS,
@@ -23,7 +24,6 @@ from parallelizing import (
     mlp,
     under_torchrun,
 )
-from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -44,17 +44,6 @@ def logged(trainer, *keys):
     values = [entry[key] for entry in trainer.state.log_history for key in keys if key in entry]
     assert len(values) >= STEPS
     return values
-
-
-def tokenizer():
-    words = Tokenizer(models.WordLevel({f"w{index}": index for index in range(VOCABULARY)}, "w2"))
-    words.pre_tokenizer = pre_tokenizers.Whitespace()
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="w0", eos_token="w1")
-
-
-def sentences():
-    rows = (torch.randint(3, VOCABULARY, (int(length),)) for length in torch.randint(3, 12, (42,)))
-    return ["".join(f" w{index}" for index in row) + " " for row in rows]
 
 
 def lora():

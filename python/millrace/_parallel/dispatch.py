@@ -170,8 +170,6 @@ def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
 def _why_not_here() -> str:
     """The state of PyTorch in which a call has to pass through its dispatcher."""
     internal: Any = torch._C
-    if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
-        return "autocast is on"
     if threads.has_global_hooks():
         return "a hook is registered for all modules"
     if internal._len_torch_dispatch_stack() or internal._get_tracing_state() or torch.compiler.is_compiling():
