@@ -59,7 +59,7 @@ bool is_view_operator(const std::string& op) {
 }
 
 // PyTorch's lists name forward operators. Whatever no list names keeps float32, as it was traced.
-CastPolicy cast_policy(const GraphNode& node) {
+CastPolicy cast_policy(const GraphNode& node, bool allows_autocast) {
 #define MILLRACE_OPERATOR_NAME(name, ...) #name,
   static const std::set<std::string> low = {
       AT_FORALL_LOWER_PRECISION_FP(MILLRACE_OPERATOR_NAME) "convolution_backward", "attention",
@@ -73,12 +73,12 @@ CastPolicy cast_policy(const GraphNode& node) {
   static const std::set<std::string> arithmetic = {"add", "sub", "mul", "div"};
   const std::string name = base_name(node.op);
   if (low.contains(name) || is_fused_attention(node.op) || is_fused_attention_backward(node.op)) {
-    return CastPolicy::kLow;
+    return allows_autocast ? CastPolicy::kLow : CastPolicy::kFloat32;
   }
   if (any_dtype.contains(name) || name.ends_with("pack_rows") || is_view_operator(node.op)) {
     return CastPolicy::kAsGiven;
   }
-  if (float32.contains(name) || !is_elementwise(node.op) ||
+  if (!allows_autocast || float32.contains(name) || !is_elementwise(node.op) ||
       std::ranges::any_of(node.arguments, exceeds_float16)) {
     return CastPolicy::kFloat32;
   }
@@ -173,8 +173,11 @@ class AutocastPass {
       signals_.insert(node.outputs.begin(), node.outputs.end());
     }
     // Tables such as rotary angles need float32, and models turn autocast off for them.
-    const CastPolicy policy = is_signal ? cast_policy(node) : CastPolicy::kAsGiven;
-    if (const auto image = image_argument(node); image && is_signal && for_device_) {
+    const bool allows_autocast = std::ranges::none_of(
+        node.outputs, [this](GraphValue each) { return graphs_.without_autocast.contains(each); });
+    const CastPolicy policy = is_signal ? cast_policy(node, allows_autocast) : CastPolicy::kAsGiven;
+    if (const auto image = image_argument(node);
+        image && is_signal && allows_autocast && for_device_) {
       cast_around_image(node, *image);
     } else if (policy == CastPolicy::kLikeValue) {
       node.arguments[0] = emit("aten::type_as", {node.arguments[0], node.arguments[1]});

@@ -109,6 +109,8 @@ struct LayerGraphs {
   // random draws (docs/model-folder.md).
   GraphValue symbols;
   GraphValue key;
+  // Results of the nodes that mixed precision must leave in float32.
+  ValueSet without_autocast;
   std::size_t num_values = 0;
 
   GraphValue new_value() { return {num_values++}; }

@@ -182,6 +182,10 @@ GraphNode read_node(Reader& reader, GraphScope& scope) {
     return made;
   });
   node.outputs = read_outputs(reader, [&](const std::string& output) { return scope.add(output); });
+  if (!reader.boolean("autocast", true)) {
+    scope.without_autocast.insert(node.outputs.begin(), node.outputs.end());
+    scope.without_autocast.erase(GraphValue());
+  }
   reader.finish();
   return node;
 }

@@ -14,6 +14,7 @@ namespace millrace::internal {
 struct GraphScope {
   std::vector<std::string> symbols;
   std::map<std::string, GraphValue> values{};
+  ValueSet without_autocast{};  // see LayerGraphs
 
   // Throw Error(kBadFile) if the name is taken, or unknown.
   GraphValue add(const std::string& name);

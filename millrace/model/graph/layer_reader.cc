@@ -71,6 +71,7 @@ struct ConvertedLayerReader {
     reader.finish();
     find_host_inputs();
     graphs.num_values = scope.values.size();
+    graphs.without_autocast = scope.without_autocast;
     for (const auto& [name, dtype] : use.quantized) {
       graphs.constants[graphs.new_value()] = {parts.tensors.at(name).value, dtype};
     }

@@ -237,6 +237,9 @@ class ShardRewriter {
       return;
     }
     const GraphValue partial = result_.graphs.new_value();
+    if (whole_.without_autocast.contains(result)) {
+      result_.graphs.without_autocast.insert(partial);
+    }
     node.outputs = {partial};
     graph_->nodes.push_back(std::move(node));
     all_reduce(partial);
