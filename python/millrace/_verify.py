@@ -165,7 +165,7 @@ class Verifier:
 
     @property
     def _half(self) -> torch.dtype | None:
-        return half.coarsest(parameter.dtype for parameter in self.model.parameters())
+        return half.manifest_dtype(self.training.manifest)
 
     def _allow_rounding(
         self, eager: Callable[..., tuple[float, dict[str, Tensor]]], slack: dict[str, Tensor]

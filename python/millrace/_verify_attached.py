@@ -8,7 +8,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from . import _native
-from ._convert import state
+from ._convert import half, state
 from ._training.attached_model import AttachedModel
 from ._training.eager_model import EagerModel
 from ._verify import TOLERANCES, Verification
@@ -18,7 +18,7 @@ _LEAST_SCALE = 1e-2  # of the model's largest gradient; a module's own may be ro
 
 
 class _Draws(TorchDispatchMode):
-    """Finds the modules that draw dropout masks, and whether there are other draws."""
+    """Finds the modules that draw dropout masks, whether there are other draws, and 16-bit casts."""
 
     supports_higher_order_operators = True
 
@@ -26,9 +26,12 @@ class _Draws(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.dropping: set[torch.nn.Module] = set()
         self.has_others = False
+        self.casts: set[torch.dtype] = set()  # as a model's own autocast makes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(func, "_opname", "")
+        if name == "_to_copy" and (kwargs or {}).get("dtype") in half.DTYPES:
+            self.casts.add(kwargs["dtype"])
         if name.startswith(("bernoulli", "native_dropout")):
             callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
             self.dropping.update([each for each in callers if isinstance(each, torch.nn.Module)][:1])
@@ -59,7 +62,7 @@ def _compare(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) 
                 break
             turned_off.update(draws.dropping)
         loss, gradients = attached.try_step(batch, step)
-    dtypes = {each.dtype for each in eager.model.parameters() if each.is_floating_point()}
+    dtypes = {each.dtype for each in eager.model.parameters() if each.is_floating_point()} | draws.casts
     coarsest = max(map(torch.finfo, dtypes or {torch.float32}), key=lambda info: info.eps)
     result = Verification(TOLERANCES.get(coarsest.dtype, _HALF_ROUNDING * coarsest.eps))
     result._note("the loss", abs(loss - expected_loss), abs(expected_loss))

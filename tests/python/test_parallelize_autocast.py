@@ -128,10 +128,30 @@ def two_layers(model, x):
     return model.b(model.a(x).tanh())
 
 
+def in_own_region(model, x):
+    with model.region:
+        return two_layers(model, x).to(x.dtype)
+
+
 def test_autocast_inside_the_forward_pass():
-    forward = torch.autocast("cpu")(two_layers)
-    case = case_of(lambda model, x: forward(model, x).to(x.dtype))
-    assert assert_trains_as_pytorch(case, outside=False).native_share == 1
+    case = case_of(in_own_region, region=torch.autocast("cpu"))
+    explanation = assert_trains_as_pytorch(case, outside=False)
+    assert (explanation.native_share, explanation.conversions) == (1, 1)
+
+
+@pytest.mark.filterwarnings("ignore:millrace.*in Python")
+@pytest.mark.parametrize("whole", [True, False])
+def test_trainer_follows_only_the_models_own_autocast(whole):
+    def forward(model, x):
+        return in_own_region(model, x if whole or x.sum() > 0 else -x) + model.c(model.a(x))
+
+    model, batch = case_of(forward, region=torch.autocast("cpu")).model, rows(4, 0, 0)
+    expected = F.mse_loss(model(batch[0]), batch[1]).item()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    options = {"loss": F.mse_loss, "parallel": PIPELINE, "train": STRICT if whole else {}, "verbose": False}
+    with torch.autocast("cpu", torch.float16), millrace.Trainer(model, optimizer, **options) as trainer:
+        assert trainer.step(batch) == pytest.approx(expected, rel=1e-6)
+        assert trainer.verify(batch)
 
 
 def test_each_setting_has_its_own_conversion():

@@ -76,11 +76,29 @@ def isolated() -> Iterator[None]:
     """Turns off autocast's cache of weight casts, also in regions that the model enters.
 
     The cache would hand a trace's fake casts to the script, and the script's real ones to a trace.
+    A ``torch.autocast`` object that the model keeps is left unchanged, so entering it is no side effect.
     """
+    attributes: list[dict[str, Any]] = []
+
+    def enter(region: Any, original: Any = torch.autocast.__enter__) -> Any:
+        attributes.append(dict(vars(region)))
+        return original(region)
+
+    def leave(region: Any, *exception: Any, original: Any = torch.autocast.__exit__) -> Any:
+        result = original(region, *exception)
+        vars(region).clear()
+        vars(region).update(attributes.pop())
+        return result
+
     was_enabled = torch.is_autocast_cache_enabled()
     torch.set_autocast_cache_enabled(False)
     try:
-        with threads.replaced(torch, "set_autocast_cache_enabled", bool), device_autocast.redirected():
+        with (
+            threads.replaced(torch, "set_autocast_cache_enabled", lambda is_enabled: None),
+            threads.replaced(torch.autocast, "__enter__", enter),
+            threads.replaced(torch.autocast, "__exit__", leave),
+            device_autocast.redirected(),
+        ):
             yield
     finally:
         torch.set_autocast_cache_enabled(was_enabled)

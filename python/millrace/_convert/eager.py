@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from . import randomness, state
+from . import autocast, randomness, state
 from .operators import millrace
 from .task import Task
 
@@ -149,7 +149,7 @@ def run(
     """``batch_dims`` has the batch dimension of each random site."""
     model = task.model
     inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
-    with state.borrowed(model, task.training), contextlib.ExitStack() as stack:
+    with state.borrowed(model, task.training), autocast.disabled(), contextlib.ExitStack() as stack:
         state.copy_buffers(model)
         stack.enter_context(task.weights.loading())
         if jitter:

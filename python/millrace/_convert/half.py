@@ -45,6 +45,13 @@ def weight_dtype(trace: "Trace") -> torch.dtype | None:
     return coarsest(value.dtype for value in [*(weights or trace.inputs), *results])
 
 
+def manifest_dtype(manifest: Json) -> torch.dtype | None:
+    """The ``coarsest`` of its tensors, and of the dtypes that its forward graphs cast to."""
+    nodes = (node for layer in manifest["layers"] for node in layer["forward"]["nodes"])
+    casts = [node["args"][1] for node in nodes if node["op"] == "aten::_to_copy"]
+    return coarsest(getattr(torch, entry["dtype"]) for entry in (*manifest["tensors"], *casts) if entry)
+
+
 def has_float16(trace: "Trace") -> bool:
     """Whether a gradient may underflow unless the loss is scaled."""
     values = (value for node in trace.nodes for value in (*node.inputs, *node.results))

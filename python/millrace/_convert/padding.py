@@ -41,7 +41,7 @@ class PaddingCheck:
         if not padded:
             return
         manifest, tensors = _without_randomness(self._training.manifest), dict(self._training.tensors)
-        if half.coarsest(getattr(torch, entry["dtype"]) for entry in manifest["tensors"]):
+        if half.manifest_dtype(manifest):
             manifest = half.float32_manifest(manifest)
             for name in (name for layer in manifest["layers"] for name in layer["parameters"]):
                 if not (self._training.weights.in_files and tensors[name].dim() > 1):  # else it is mapped
