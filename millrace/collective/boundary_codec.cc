@@ -12,6 +12,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
+#include "millrace/collective/quantize8.h"
 #include "millrace/collective/top_k.h"
 #include "millrace/core/run_config.h"
 
@@ -49,6 +50,9 @@ std::shared_ptr<const Codec> make_link_codec(const BoundaryCodec& choice, double
                   fmt::format("boundary codec {} takes no ratio; remove the ratio, or use top-k or "
                               "ada-top-k",
                               choice.name));
+    }
+    if (choice.name == "quantize8") {
+      return make_grouped_quantize8();
     }
     return choice.compresses() ? codec->make(choice.options) : nullptr;
   }

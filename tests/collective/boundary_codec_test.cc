@@ -85,6 +85,24 @@ TEST(BoundaryCodec, OnlyAdaTopKDependsOnTheLinksTime) {
   EXPECT_EQ(sent({.name = "ada-top-k", .ratio = 100}, 0.01), 8000);
 }
 
+TEST(BoundaryCodec, AnOutlierCoarsensOnlyItsOwn64ValuesUnderQuantize8) {
+  const std::shared_ptr<const Codec> codec = make_link_codec({.name = "quantize8"});
+  for (const int n : {0, 1, 63, 64, 65, 200}) {
+    std::vector<float> values(n);
+    for (int i = 0; i < n; ++i) {
+      values[i] = i == 70 ? 2000.0F : std::sin(static_cast<float>(i + 1));
+    }
+    std::vector<std::byte> bytes(codec->wire_bytes(n));
+    EXPECT_EQ(std::ssize(bytes), n + 4 * ((n + 63) / 64));
+    std::vector<float> decoded(n);
+    codec->encode(values, bytes);
+    codec->decode(bytes, decoded);
+    for (int i = 0; i < n; ++i) {
+      EXPECT_NEAR(decoded[i], values[i], (i / 64 == 1 && n > 70 ? 2000.0 : 1.0) / 253) << i;
+    }
+  }
+}
+
 TEST(BoundaryCodec, RejectsUnknownNamesAndMisplacedRatios) {
   const auto message = [](const BoundaryCodec& choice) {
     return caught([&] { make_link_codec(choice); }).message();

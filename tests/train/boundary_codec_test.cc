@@ -111,7 +111,7 @@ std::vector<int64_t> message_bytes_by_link(const Trace& trace) {
 TEST(BoundaryCodecRun, SendsExactlyThePredictedBytes) {
   const std::map<std::string, std::vector<int64_t>> expected = {{"none", {1600, 1600, 1600}},
                                                                 {"accept", {401, 401, 401}},
-                                                                {"quantize8", {408, 408, 408}},
+                                                                {"quantize8", {428, 428, 428}},
                                                                 {"top-k", {400, 400, 400}},
                                                                 {"ada-top-k", {1600, 400, 1600}}};
   for (const auto& [codec, bytes] : expected) {

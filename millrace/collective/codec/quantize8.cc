@@ -7,20 +7,25 @@
 //
 // Source: Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep Net Training,
 // NeurIPS 2018, its 8-bit scalar quantization; the choice of the scale is ours (a reconstruction).
+#include "millrace/collective/quantize8.h"
+
 #include <algorithm>
 
 #include "millrace/collective/internal/codecs.h"
 
-namespace millrace::builtin_codecs {
+namespace millrace {
 namespace {
 
-constexpr std::size_t kScaleBytes = 8;
 constexpr int32_t kNotFinite = -128;
 // Below this a scale would lose bits as a float.
 constexpr double kLeast = 0x1p-126;
 
+// `Scale` is the type in which the scale is sent.
+template <typename Scale>
 class Quantize8 final : public Codec {
  public:
+  static constexpr std::size_t kScaleBytes = sizeof(Scale);
+
   int64_t wire_bytes(int64_t n) const override {
     return n == 0 ? 0 : n + static_cast<int64_t>(kScaleBytes);
   }
@@ -33,7 +38,7 @@ class Quantize8 final : public Codec {
       return;
     }
     const float scale = scale_of(values);
-    const auto sent = static_cast<double>(scale);
+    const auto sent = static_cast<Scale>(scale);
     std::memcpy(bytes.data(), &sent, kScaleBytes);
     // Adding 1.5 x 2^23 rounds to a whole number, which then stands in the lowest bits.
     constexpr float kRounder = 12582912.0F;
@@ -54,7 +59,7 @@ class Quantize8 final : public Codec {
     if (values.empty()) {
       return;
     }
-    double sent = 0;
+    Scale sent = 0;
     std::memcpy(&sent, bytes.data(), kScaleBytes);
     const auto scale = static_cast<float>(sent);
     const std::byte* from = bytes.data() + kScaleBytes;
@@ -81,8 +86,47 @@ class Quantize8 final : public Codec {
   }
 };
 
+// Encodes each group of values as a block of its own.
+class GroupedQuantize8 final : public Codec {
+ public:
+  int64_t wire_bytes(int64_t n) const override {
+    constexpr auto kValues = static_cast<int64_t>(kGroup);
+    return n / kValues * group_.wire_bytes(kValues) + group_.wire_bytes(n % kValues);
+  }
+  CodecBound bound() const override { return group_.bound(); }
+
+  void encode(std::span<const float> values, std::span<std::byte> bytes) const override {
+    for_each_group(values, bytes, [this](auto group, auto codes) { group_.encode(group, codes); });
+  }
+
+  void decode(std::span<const std::byte> bytes, std::span<float> values) const override {
+    for_each_group(values, bytes, [this](auto group, auto codes) { group_.decode(codes, group); });
+  }
+
+ private:
+  static constexpr std::size_t kGroup = 64;
+
+  template <typename Values, typename Bytes, typename Work>
+  void for_each_group(Values values, Bytes bytes, const Work& work) const {
+    internal::check_sizes(*this, values.size(), bytes.size());
+    while (!values.empty()) {
+      const std::size_t count = std::min(kGroup, values.size());
+      const std::size_t size = count + Quantize8<float>::kScaleBytes;
+      work(values.first(count), bytes.first(size));
+      values = values.subspan(count);
+      bytes = bytes.subspan(size);
+    }
+  }
+
+  Quantize8<float> group_;
+};
+
 }  // namespace
 
-std::unique_ptr<Codec> quantize8(const MethodOptions&) { return std::make_unique<Quantize8>(); }
+std::unique_ptr<Codec> builtin_codecs::quantize8(const MethodOptions&) {
+  return std::make_unique<Quantize8<double>>();
+}
 
-}  // namespace millrace::builtin_codecs
+std::unique_ptr<Codec> make_grouped_quantize8() { return std::make_unique<GroupedQuantize8>(); }
+
+}  // namespace millrace
