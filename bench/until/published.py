@@ -93,9 +93,13 @@ def publish(name: str, links: list[dict[str, Any]], work: Path, root: Path = ROO
     machine = describe_machine(len(os.sched_getaffinity(0)))
     results = read_results(root) | {name: {"machine": machine, "links": list(map(summary, links))}}
     (root / RESULTS).write_text(json.dumps(results, indent=1) + "\n")
+    if not STUDIES[name].in_manual:
+        return
     plot = link_folder(work, name, links[-1]["mbit"]) / "curves.svg"
     shutil.copyfile(plot, root / f"docs/images/until-{name}.svg")
-    sections = [_section(each, results[each]) for each in STUDIES if each in results]
+    sections = [
+        _section(each, results[each]) for each in STUDIES if each in results and STUDIES[each].in_manual
+    ]
     _fill(root / "docs/choosing.md", "\n\n".join(sections))
     if name == "pipedream":
         _fill(root / "README.md", _headline(results[name]["links"]))

@@ -24,6 +24,7 @@ class Study:
     backend: str = "gloo"
     seeds: int = 3
     smoke: bool = False
+    in_manual: bool = True  # as a table and a plot
 
     def shortfall(self, point: dict[str, float]) -> float:
         """0 or less if an evaluation meets the target."""
@@ -92,6 +93,7 @@ DISTILGPT2 = Study(
         "DiLoCo": f"{REPLICAS},parallel.rule=diloco,rule.tau=4",
     },
     ddp_bucket_mb=25,
+    in_manual=False,  # its runs are too short, and its baseline is far from the best one
 )
 
 STUDIES = {"pipedream": PIPEDREAM, "theano-mpi": THEANO_MPI, "distilgpt2": DISTILGPT2}
