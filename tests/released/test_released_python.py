@@ -17,9 +17,18 @@ import millrace
 TOLERANCE = 1e-4  # relative: another libtorch or kernel may round differently
 LOSS = nn.CrossEntropyLoss()
 IMAGES, LABELS = torch.arange(32 * 64.0).sin().view(32, 1, 8, 8), torch.arange(32) % 4
+FOLDERS = sorted(Path(__file__).parent.glob("*/python"))
 
 
-@pytest.fixture(params=sorted(Path(__file__).parent.glob("*/python")), ids=lambda path: path.parent.name)
+def release_name(folder):
+    return folder.parent.name
+
+
+def with_result(name):
+    return [each for each in FOLDERS if name in json.loads((each / "offered.json").read_text())["results"]]
+
+
+@pytest.fixture(params=FOLDERS, ids=release_name)
 def recorded(request, tmp_path, tmp_path_factory, monkeypatch):
     """Enters a copy of a release's folder and returns its offered.json."""
     shutil.copytree(request.param, tmp_path, dirs_exist_ok=True)
@@ -91,6 +100,22 @@ def test_a_trainer_gives_the_recorded_losses(recorded, name, epochs, arguments, 
         after = trainer.evaluate(data, batch_size=8)["loss"]
     closed = LOSS(model.eval()(IMAGES), LABELS).item()
     assert [before, after, closed] == pytest.approx(recorded["results"][name], rel=TOLERANCE)
+
+
+@pytest.mark.parametrize("recorded", with_result("own_loop"), indirect=True, ids=release_name)
+def test_a_loop_around_parallelize_gives_the_recorded_results(recorded):
+    parallel = {"stages": 2, "microbatches": 2}
+    model = millrace.parallelize(network().eval(), parallel=parallel, train={"fallback": "error"})
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        loss = LOSS(model(IMAGES), LABELS)
+        loss.backward()
+        optimizer.step()
+    told = millrace.explain(model)
+    millrace.release(model)
+    found = [loss.item(), told.stages, told.microbatches, told.native_share, len(told.fallbacks)]
+    assert found == pytest.approx(recorded["results"]["own_loop"], rel=TOLERANCE)
 
 
 def test_a_stored_model_folder_trains(recorded):
