@@ -423,12 +423,17 @@ void Trainer::save_checkpoint(const std::string& run_dir) {
 }
 
 void Trainer::export_weights(const std::string& path, int64_t max_shard_bytes) {
+  export_weights(path, max_shard_bytes, {});
+}
+
+void Trainer::export_weights(const std::string& path, int64_t max_shard_bytes,
+                             const std::vector<std::string>& sources) {
   if (path.empty() || max_shard_bytes < 0) {
     throw Error(ErrorCode::kInvalidArgument,
                 "export_weights() needs a path, and a max_shard_bytes of 0 or more");
   }
   const std::optional<Error> failure = impl_->collective(
-      {"export_weights"}, [&] { return impl_->export_weights(path, max_shard_bytes); });
+      {"export_weights"}, [&] { return impl_->export_weights(path, max_shard_bytes, sources); });
   if (failure) {
     throw Error(*failure);
   }

@@ -213,8 +213,12 @@ class Trainer {
 
   // Process 0 writes the tensors of state_dict() as safetensors, a few at a time. If `path` is a
   // folder or ends in '/', or `max_shard_bytes` is above 0, it writes shards (default: 5 GB) and an
-  // index, as Transformers does. A failure to write leaves the trainer open.
+  // index, as Transformers does. It refuses to replace a file that the run reads, or one of
+  // `sources`: the files, indexes and folders from which the caller took the model's weights. A
+  // refusal or a failure to write leaves the trainer open.
   void export_weights(const std::string& path, int64_t max_shard_bytes = 0);
+  void export_weights(const std::string& path, int64_t max_shard_bytes,
+                      const std::vector<std::string>& sources);
 
   // Frees the weights and waits until the other processes close too.
   void close();

@@ -4,11 +4,11 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <array>
 #include <bit>
 #include <utility>
 
 #include "millrace/base/document.h"
+#include "millrace/base/dtypes.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -18,19 +18,6 @@ static_assert(std::endian::native == std::endian::little, "safetensors payloads 
 
 constexpr uint64_t kMaxHeaderBytes = 100'000'000;  // the format's own limit
 
-constexpr std::array<std::pair<const char*, int64_t>, 10> kElementBytes = {{
-    {"BOOL", 1},
-    {"U8", 1},
-    {"I8", 1},
-    {"I16", 2},
-    {"I32", 4},
-    {"I64", 8},
-    {"F16", 2},
-    {"BF16", 2},
-    {"F32", 4},
-    {"F64", 8},
-}};
-
 Error malformed(const std::string& file, const std::string& what) {
   return Error(ErrorCode::kBadFile, what + "; the file is damaged or is not a safetensors file")
       .in_file(file);
@@ -39,11 +26,14 @@ Error malformed(const std::string& file, const std::string& what) {
 int64_t read_element_bytes(Reader& reader) {
   const std::string found = reader.text("dtype");
   std::vector<std::string> names;
-  for (const auto& [name, bytes] : kElementBytes) {
-    if (found == name) {
-      return bytes;
+  for (const DtypeEntry& dtype : kDtypeTable) {
+    if (dtype.safetensors.empty()) {
+      continue;
     }
-    names.emplace_back(name);
+    if (found == dtype.safetensors) {
+      return dtype.bytes;
+    }
+    names.emplace_back(dtype.safetensors);
   }
   throw Error(ErrorCode::kBadFile,
               fmt::format("tensor {} has dtype {}; supported: {}", in_quotes(reader.path()),

@@ -5,14 +5,18 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <fstream>
 #include <functional>
 #include <map>
+#include <set>
 #include <string_view>
 #include <utility>
 
 #include "millrace/base/file.h"
 #include "millrace/base/paths.h"
+#include "millrace/base/safetensors_header.h"
 #include "millrace/checkpoint/safetensors.h"
+#include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
 
@@ -58,6 +62,9 @@ std::vector<WeightsExporter::Item> exported_items(const Model& model) {
   for (const auto& [name, tensor] : model.data_tensors) {
     items.push_back({entry_of({name, "", tensor}), "", tensor});
   }
+  for (const WeightsExporter::Item& item : items) {
+    dtype_of(item.entry);  // throws before anything is written
+  }
   // Widest dtype first, so that every tensor is aligned for readers that map the file.
   std::ranges::stable_sort(items, {}, [](const WeightsExporter::Item& item) {
     return std::pair(-static_cast<int>(c10::elementSize(dtype_of(item.entry))),
@@ -79,6 +86,34 @@ bool is_shard_name(std::string name, const std::string& stem) {
   std::ranges::replace_if(
       name, [](char c) { return c >= '0' && c <= '9'; }, '0');
   return name == std::string("-00000-of-00000") + kSafetensorsSuffix;
+}
+
+// Whether an export of any release wrote this safetensors file. The start of the header tells: the
+// safetensors library writes the same JSON without spaces.
+bool is_exported_file(const std::filesystem::path& file) {
+  constexpr std::string_view kStart = R"({"__metadata__": {"format": "pt")";
+  std::string found(kSafetensorsLengthBytes + kStart.size(), '\0');
+  std::error_code ignored;
+  if (std::filesystem::is_regular_file(file, ignored)) {
+    std::ifstream(file, std::ios::binary).read(found.data(), std::ssize(found));
+  }
+  return found.ends_with(kStart);
+}
+
+// Whether an export wrote all the shards that are left of this index.
+bool is_exported_index(const std::filesystem::path& index) {
+  std::set<std::filesystem::path> shards;
+  try {
+    for (const auto& [tensor, shard] : weight_map_from(read_document(index))) {
+      shards.insert(index.parent_path() / shard);
+    }
+  } catch (const Error&) {
+    return false;
+  }
+  return std::ranges::all_of(shards, [](const std::filesystem::path& shard) {
+    std::error_code ignored;
+    return is_exported_file(shard) || !std::filesystem::exists(shard, ignored);
+  });
 }
 
 }  // namespace
@@ -106,6 +141,7 @@ WeightsExporter::WeightsExporter(const Model& model, const std::string& path,
   }
   if (sharded_) {
     assign_shards(max_shard_bytes > 0 ? max_shard_bytes : kDefaultShardBytes);
+    reject_other_weights();
   } else {
     files_ = {whole_};
   }
@@ -138,6 +174,20 @@ void WeightsExporter::assign_shards(int64_t max_shard_bytes) {
   }
 }
 
+void WeightsExporter::reject_other_weights() const {
+  for (const std::filesystem::path& file : affected_files()) {
+    std::error_code ignored;
+    const bool is_index = has_suffix(file.string(), kShardIndexSuffix);
+    if (std::filesystem::exists(file, ignored) &&
+        !(is_index ? is_exported_index(file) : is_exported_file(file))) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  "the export would overwrite weights that no export wrote; choose another "
+                  "folder, or move this file away")
+          .in_file(file);
+    }
+  }
+}
+
 void WeightsExporter::start_file() {
   if (file_) {
     file_->finish();
@@ -161,7 +211,7 @@ void WeightsExporter::append(const at::Tensor& tensor) {
   if (item.file == num_started_) {
     start_file();
   }
-  const at::Tensor dense = tensor.cpu().contiguous();
+  const at::Tensor dense = tensor.cpu().resolve_conj().resolve_neg().contiguous();
   MILLRACE_CHECK(
       dense.sizes().equals(item.entry.shape) && dense.scalar_type() == dtype_of(item.entry),
       item.entry.name);
@@ -236,7 +286,8 @@ std::vector<std::filesystem::path> WeightsExporter::outdated_files() const {
            std::filesystem::absolute(whole_).parent_path(), ignored)) {
     const std::filesystem::path name = entry.path().filename();
     if (is_shard_name(name.string(), whole_.stem().string()) &&
-        std::ranges::find(files_, whole_.parent_path() / name) == files_.end()) {
+        std::ranges::find(files_, whole_.parent_path() / name) == files_.end() &&
+        is_exported_file(entry.path())) {
       outdated.push_back(entry.path());
     }
   }

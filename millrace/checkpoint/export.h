@@ -24,7 +24,10 @@ struct ExportedFiles {
 // The parameters and buffers that an export needs, by checkpoint name, in the order of the files.
 std::vector<std::string> export_order(const Model& model);
 
-// Throws kNoSpace or kBadFile. An earlier export stays intact until commit().
+// Throws kNoSpace or kBadFile, and kUnsupported for a dtype that the format lacks. An earlier
+// export stays intact until commit(). Shards replace and remove only what an export wrote: the
+// constructor throws kInvalidArgument if other weights have one of their names, or that of the
+// single file.
 class WeightsExporter {
  public:
   // Writes shards if `path` is a folder or ends in '/', or if `max_shard_bytes` is above 0
@@ -54,6 +57,7 @@ class WeightsExporter {
 
  private:
   void assign_shards(int64_t max_shard_bytes);
+  void reject_other_weights() const;
   void append(const at::Tensor& tensor);
   void append_constants();
   void start_file();

@@ -4,8 +4,6 @@
 #include <c10/util/accumulate.h>
 #include <fmt/format.h>
 
-#include <algorithm>
-#include <array>
 #include <cerrno>
 #include <cstring>
 #include <filesystem>
@@ -15,6 +13,7 @@
 #include <utility>
 
 #include "millrace/base/document.h"
+#include "millrace/base/dtypes.h"
 #include "millrace/base/file.h"
 #include "millrace/base/safetensors_header.h"
 #include "millrace/base/text.h"
@@ -23,24 +22,10 @@
 namespace millrace {
 namespace {
 
-constexpr std::array<std::pair<const char*, at::ScalarType>, 10> kDtypes = {{
-    {"BOOL", at::kBool},
-    {"U8", at::kByte},
-    {"I8", at::kChar},
-    {"I16", at::kShort},
-    {"I32", at::kInt},
-    {"I64", at::kLong},
-    {"F16", at::kHalf},
-    {"BF16", at::kBFloat16},
-    {"F32", at::kFloat},
-    {"F64", at::kDouble},
-}};
-
-const std::pair<const char*, at::ScalarType>& safetensors_dtype(const TensorEntry& entry) {
-  for (const auto& known : kDtypes) {
-    if (entry.dtype == dtype_name(known.second)) {
-      return known;
-    }
+const DtypeEntry& safetensors_dtype(const TensorEntry& entry) {
+  const DtypeEntry* known = find_dtype_entry(&DtypeEntry::name, entry.dtype);
+  if (known != nullptr && !known->safetensors.empty()) {
+    return *known;
   }
   throw Error(ErrorCode::kUnsupported,
               fmt::format("tensor {} has dtype {}, which cannot be saved as safetensors",
@@ -51,10 +36,10 @@ std::vector<StoredTensor> read_header(uint64_t file_bytes, const ReadBytes& read
                                       const std::string& file) {
   std::vector<StoredTensor> tensors;
   for (const SafetensorsEntry& entry : read_safetensors_header(file_bytes, read, file)) {
-    const auto known =
-        std::ranges::find_if(kDtypes, [&](const auto& item) { return entry.dtype == item.first; });
-    MILLRACE_CHECK(known != kDtypes.end(), entry.dtype);
-    tensors.push_back({entry.name, known->second, entry.shape, entry.begin, entry.end});
+    const DtypeEntry* known = find_dtype_entry(&DtypeEntry::safetensors, entry.dtype);
+    MILLRACE_CHECK(known != nullptr, entry.dtype);
+    tensors.push_back({entry.name, static_cast<at::ScalarType>(known->number), entry.shape,
+                       entry.begin, entry.end});
   }
   return tensors;
 }
@@ -73,7 +58,9 @@ TensorEntry entry_of(const NamedTensor& item) {
   return {item.name, item.layer, dtype_name(item.tensor.scalar_type()), item.tensor.sizes().vec()};
 }
 
-at::ScalarType dtype_of(const TensorEntry& entry) { return safetensors_dtype(entry).second; }
+at::ScalarType dtype_of(const TensorEntry& entry) {
+  return static_cast<at::ScalarType>(safetensors_dtype(entry).number);
+}
 
 int64_t stored_bytes(const TensorEntry& entry) {
   return c10::multiply_integers(entry.shape) *
@@ -97,7 +84,7 @@ std::string safetensors_header(const std::vector<TensorEntry>& tensors,
       shape.push(Value::of(size));
     }
     Value entry = Value::map();
-    entry.set("dtype", Value::of(safetensors_dtype(item).first));
+    entry.set("dtype", Value::of(std::string(safetensors_dtype(item).safetensors)));
     entry.set("shape", std::move(shape));
     entry.set("data_offsets", Value::list({Value::of(offset), Value::of(offset + bytes)}));
     header.set(item.name, std::move(entry));
@@ -124,7 +111,7 @@ std::string encode_safetensors(const std::vector<NamedTensor>& tensors,
   content.reserve(content.size() + bytes);
   for (const NamedTensor& item : tensors) {
     if (item.tensor.numel() > 0) {
-      const at::Tensor tensor = item.tensor.cpu().contiguous();
+      const at::Tensor tensor = item.tensor.cpu().resolve_conj().resolve_neg().contiguous();
       content.append(static_cast<const char*>(tensor.data_ptr()), tensor.nbytes());
     }
   }
@@ -207,7 +194,7 @@ SafetensorsWriter::SafetensorsWriter(const std::string& path, std::vector<Tensor
 
 uint32_t SafetensorsWriter::write(const at::Tensor& values) {
   const TensorEntry& entry = tensors_.at(checksums_.size());
-  const at::Tensor dense = values.cpu().contiguous();
+  const at::Tensor dense = values.cpu().resolve_conj().resolve_neg().contiguous();
   MILLRACE_CHECK(dense.numel() == c10::multiply_integers(entry.shape) &&
                      dense.scalar_type() == dtype_of(entry),
                  entry.name);

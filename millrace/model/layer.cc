@@ -4,27 +4,13 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <utility>
 
+#include "millrace/base/dtypes.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace {
 namespace {
-
-using DtypeName = std::pair<at::ScalarType, const char*>;
-constexpr auto kDtypeNames = std::to_array<DtypeName>({{at::kFloat, "float32"},
-                                                       {at::kDouble, "float64"},
-                                                       {at::kHalf, "float16"},
-                                                       {at::kBFloat16, "bfloat16"},
-                                                       {at::kLong, "int64"},
-                                                       {at::kInt, "int32"},
-                                                       {at::kShort, "int16"},
-                                                       {at::kChar, "int8"},
-                                                       {at::kByte, "uint8"},
-                                                       {at::kBool, "bool"},
-                                                       {at::kComplexFloat, "complex64"},
-                                                       {at::kComplexDouble, "complex128"}});
 
 int64_t product(const std::vector<int64_t>& shape) {
   int64_t elements = 1;
@@ -37,13 +23,14 @@ int64_t product(const std::vector<int64_t>& shape) {
 }  // namespace
 
 std::string dtype_name(at::ScalarType dtype) {
-  const auto* found = std::ranges::find(kDtypeNames, dtype, &DtypeName::first);
-  return found == kDtypeNames.end() ? c10::toString(dtype) : found->second;
+  const DtypeEntry* found = find_dtype_entry(&DtypeEntry::number, static_cast<int>(dtype));
+  return found == nullptr ? c10::toString(dtype) : std::string(found->name);
 }
 
 std::optional<at::ScalarType> find_dtype(const std::string& name) {
-  const auto* found = std::ranges::find(kDtypeNames, name, &DtypeName::second);
-  return found == kDtypeNames.end() ? std::nullopt : std::optional(found->first);
+  const DtypeEntry* found = find_dtype_entry(&DtypeEntry::name, name);
+  return found == nullptr ? std::nullopt
+                          : std::optional(static_cast<at::ScalarType>(found->number));
 }
 
 at::ScalarType float_dtype(const std::string& name) {

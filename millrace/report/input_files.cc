@@ -14,6 +14,8 @@ namespace {
 
 namespace fs = std::filesystem;
 
+constexpr const char* kSourcesFile = "sources.json";  // of a run from Python: its weights' paths
+
 std::string named_path(const Value* table, const char* key) {
   const Value* value = table == nullptr ? nullptr : table->find(key);
   return value == nullptr ? "" : value->string;
@@ -72,6 +74,13 @@ InputFiles& InputFiles::run_without_checkpoints(const fs::path& dir) {
     files_.push_back(name);
   }
   files_.push_back(dir / kModelFolder);
+  files_.push_back(dir / kSourcesFile);
+  const Document sources = peek_document(dir / kSourcesFile);
+  if (const Value* paths = sources.root.find("weights")) {
+    for (const Value& path : paths->array) {
+      weights(path.string);
+    }
+  }
   return *this;
 }
 
@@ -85,17 +94,25 @@ InputFiles& InputFiles::model(const std::string& folder) {
   return file(folder);
 }
 
-// A safetensors file, an index of shards, or a folder of either.
 InputFiles& InputFiles::weights(const std::string& path) {
-  add_files_in(path, {".safetensors", ".safetensors.index.json"}, files_);
-  const Document index = peek_document(has_suffix(path, ".json") ? path : "");
-  if (const Value* tensors = index.root.find("weight_map")) {
-    std::set<std::string> shards;
-    for (const auto& [tensor, shard] : tensors->object) {
-      shards.insert(fs::path(path).parent_path() / shard.string);
-    }
-    files_.insert(files_.end(), shards.begin(), shards.end());
+  std::error_code ignored;
+  std::vector<std::string> found;
+  if (fs::is_directory(path, ignored)) {
+    weight_folders_.push_back(path);
+    add_files_in(path, {".safetensors", ".safetensors.index.json"}, found);
+  } else {
+    found.push_back(path);
   }
+  std::set<std::string> all(found.begin(), found.end());
+  for (const std::string& name : found) {
+    const Document index = peek_document(has_suffix(name, ".json") ? name : "");
+    if (const Value* tensors = index.root.find("weight_map")) {
+      for (const auto& [tensor, shard] : tensors->object) {
+        all.insert(fs::path(name).parent_path() / shard.string);
+      }
+    }
+  }
+  files_.insert(files_.end(), all.begin(), all.end());
   return file(path);
 }
 
@@ -143,6 +160,19 @@ void InputFiles::dataset(const Value& data) {
 
 void InputFiles::protect_files(const std::string& output) const {
   check_not_an_input(output, files_);
+  // Readers of a folder of weights prefer these names to its other files.
+  std::error_code ignored;
+  const fs::path path = fs::absolute(output, ignored);
+  if (path.filename() != "model.safetensors" && path.filename() != "model.safetensors.index.json") {
+    return;
+  }
+  for (const std::string& folder : weight_folders_) {
+    if (fs::equivalent(path.parent_path(), folder, ignored)) {
+      throw Error(ErrorCode::kInvalidArgument, "the output would be read instead of the input " +
+                                                   folder + "; choose another folder")
+          .in_file(output);
+    }
+  }
 }
 
 void InputFiles::protect_data_folders(const std::string& output) const {

@@ -28,6 +28,8 @@ class InputFiles {
   InputFiles& run(const std::string& path);
   InputFiles& run_without_checkpoints(const std::filesystem::path& dir);
   InputFiles& model(const std::string& folder);
+  // A safetensors file, an index of shards, or a folder of either.
+  InputFiles& weights(const std::string& path);
   InputFiles& schedule(const std::string& name);
   InputFiles& plan(const std::string& path);
   InputFiles& config(const Value& root);
@@ -41,11 +43,11 @@ class InputFiles {
   const std::filesystem::path& data_folder() const { return data_folder_; }
 
  private:
-  InputFiles& weights(const std::string& path);
   void dataset(const Value& data);
 
   std::vector<std::string> files_;
   std::vector<std::string> data_;  // folders, and the files that a dataset finds in its folder
+  std::vector<std::string> weight_folders_;
   std::filesystem::path data_folder_;
 };
 

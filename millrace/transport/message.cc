@@ -5,20 +5,16 @@
 #include <algorithm>
 #include <vector>
 
+#include "millrace/base/dtypes.h"
 #include "millrace/base/text.h"
 #include "millrace/core/action.h"
 
 namespace millrace {
 namespace {
 
-// Numbers of at::ScalarType, which this half cannot include; a test of `comm` holds the two
-// together.
-constexpr std::array<const char*, 16> kDtypeNames = {
-    "uint8",     "int8",      "int16",      "int32", "int64", "float16", "float32", "float64",
-    "complex32", "complex64", "complex128", "bool",  "qint8", "quint8",  "qint32",  "bfloat16"};
-
 std::string dtype_name(uint8_t dtype) {
-  return dtype < kDtypeNames.size() ? kDtypeNames[dtype] : fmt::format("dtype {}", dtype);
+  const DtypeEntry* found = find_dtype_entry(&DtypeEntry::number, int{dtype});
+  return found != nullptr ? std::string(found->name) : fmt::format("dtype {}", dtype);
 }
 
 }  // namespace

@@ -338,6 +338,9 @@ class Trainer:
 
         A model from Transformers also gets its configurations, and one from peft its adapters, so their
         ``from_pretrained`` loads the folder. Under a launcher every process calls this, and process 0 writes.
+
+        It refuses a folder that holds the run's initial weights, or any that no export wrote, and the trainer
+        stays usable. A model from peft writes only its adapters there.
         """
         with self._calling("export_weights") as run:
             if not run.started:

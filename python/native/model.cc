@@ -1,13 +1,16 @@
 // _native.Model: a converted model, run layer by layer to compare it with its PyTorch module;
 // and the mapped tensors that hold its weights.
+#include <map>
 #include <tuple>
 #include <utility>
 
+#include "millrace/base/dtypes.h"
 #include "millrace/checkpoint/export.h"
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/cpu/compact_tensor.h"
 #include "millrace/model/graph/converted.h"
 #include "millrace/model/mapped_tensor.h"
+#include "millrace/report/input_files.h"
 #include "python/native/bindings.h"
 
 namespace millrace {
@@ -102,8 +105,17 @@ Microbatch trimmed_sample_of(const Model& model, const Tensors& inputs, int64_t 
   return {signature.trimmed(all_samples_of(model, inputs), samples, length).inputs(), sample};
 }
 
-void export_initial_weights(const Model& model, const std::string& path, int64_t max_shard_bytes) {
+// The arguments are those of Trainer::export_weights().
+void export_initial_weights(const Model& model, const std::string& path, int64_t max_shard_bytes,
+                            const std::vector<std::string>& sources) {
   WeightsExporter exporter(model, path, max_shard_bytes);
+  InputFiles inputs;
+  for (const std::string& source : sources) {
+    inputs.weights(source);
+  }
+  for (const std::filesystem::path& file : exporter.affected_files()) {
+    inputs.protect_files(file);
+  }
   for (const std::string& name : export_order(model)) {
     exporter.write(model.converted->tensors.at(name).value);
   }
@@ -120,11 +132,23 @@ at::Tensor round_to_format(const at::Tensor& matrix, const std::string& format) 
   throw Error(ErrorCode::kInvalidArgument, "no quantized format is called " + format);
 }
 
+// By PyTorch's names.
+std::map<std::string, std::string> safetensors_dtypes() {
+  std::map<std::string, std::string> codes;
+  for (const DtypeEntry& dtype : kDtypeTable) {
+    if (!dtype.safetensors.empty()) {
+      codes.emplace(dtype.name, dtype.safetensors);
+    }
+  }
+  return codes;
+}
+
 }  // namespace
 
 void bind_model(py::module_& module) {
   using WithoutGil = py::call_guard<py::gil_scoped_release>;
   module.def("map_weights", &map_weights, WithoutGil());
+  module.def("safetensors_dtypes", &safetensors_dtypes);
   module.def("copy_initial", &copy_initial, WithoutGil());
   module.def("as_operand", [](const at::Tensor& tensor, const at::Tensor& like) {
     return as_operand(tensor, like.scalar_type());

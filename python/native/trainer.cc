@@ -380,7 +380,10 @@ void bind_trainer(py::module_& module) {
       .def("read_state", &Trainer::read_state, without_gil)
       .def("load_state", &Trainer::load_state, without_gil)
       .def("aliases", &Trainer::aliases, without_gil)
-      .def("export_weights", &Trainer::export_weights, without_gil)
+      .def("export_weights",
+           py::overload_cast<const std::string&, int64_t, const std::vector<std::string>&>(
+               &Trainer::export_weights),
+           without_gil)
       .def("close", &Trainer::close, without_gil)
       .def("save_checkpoint", &Trainer::save_checkpoint, py::arg("run_dir") = "", without_gil)
       .def("keep_recovery_point", &Trainer::keep_recovery_point, without_gil)

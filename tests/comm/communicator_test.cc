@@ -18,6 +18,9 @@ at::Tensor empty_of(const std::vector<int64_t>& sizes, at::ScalarType dtype = at
 TEST(Fingerprint, NamesAgreeWithLibtorch) {
   const std::map<at::ScalarType, std::string> names = {
       {at::kByte, "uint8"},
+      {at::kUInt16, "uint16"},
+      {at::kUInt32, "uint32"},
+      {at::kUInt64, "uint64"},
       {at::kChar, "int8"},
       {at::kShort, "int16"},
       {at::kInt, "int32"},

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+from pathlib import Path
 
 import datasets
 import peft
@@ -22,29 +23,28 @@ from trainer_scripts import (
 )
 from training import assert_same_weights, mlp, sgd, train_eagerly
 
+import millrace
+
 TOKENS = torch.arange(24).view(4, 6) % 11
 
 
 @pytest.mark.parametrize("kind", ["whole", "peft", "add_adapter"])
 def test_exported_weights_load_in_transformers_and_peft(kind):
-    config = transformers.GPT2Config(
-        vocab_size=11, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
-    )
-    transformers.GPT2LMHeadModel(config).save_pretrained("base")
-    model = transformers.AutoModelForCausalLM.from_pretrained("base")
+    model = saved_base()
     model.generation_config.max_new_tokens = 7
     lora = peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True, modules_to_save=["ln_f"])
     if kind == "peft":
         model = peft.get_peft_model(model, lora)
     elif kind == "add_adapter":
         model.add_adapter(lora)
-    model.save_pretrained("tuned")  # which the export replaces
     initial = copy.deepcopy(model).eval()
     rows = datasets.Dataset.from_dict(
         {"input_ids": TOKENS.tolist(), "labels": TOKENS.tolist(), "text": list("abcd")}
     )
     with trainer_of(model.train(), adam(model), loss=None) as trainer:
-        trainer.fit(rows, epochs=2, batch_size=2)
+        trainer.fit(rows, batch_size=2)
+        trainer.export_weights("tuned", max_shard_bytes=1000)  # which the next export replaces
+        trainer.fit(rows, batch_size=2)
         result = trainer.evaluate(rows, metrics={"top": lambda outputs, labels: outputs.logits.max()})
         trainer.export_weights("tuned")
     loader = peft.AutoPeftModelForCausalLM if kind == "peft" else transformers.AutoModelForCausalLM
@@ -53,6 +53,39 @@ def test_exported_weights_load_in_transformers_and_peft(kind):
     assert not torch.allclose(initial(TOKENS).logits, logits)
     assert result["top"] == pytest.approx(logits.max().item(), abs=1e-5)
     assert transformers.GenerationConfig.from_pretrained("tuned").max_new_tokens == 7
+
+
+def saved_base():
+    config = transformers.GPT2Config(
+        vocab_size=11, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
+    )
+    transformers.GPT2LMHeadModel(config).save_pretrained("base")
+    return transformers.AutoModelForCausalLM.from_pretrained("base")
+
+
+def with_lora(model):
+    return peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True)).train()
+
+
+def test_an_export_into_the_folder_of_the_base_adds_only_adapters():
+    model, batch = saved_base(), {"input_ids": TOKENS, "labels": TOKENS}
+    before = {path: path.read_bytes() for path in Path("base").iterdir()}
+    with trainer_of(model, loss=None) as trainer:
+        trainer.plan(batch)
+        with pytest.raises(millrace.Error, match="choose another"):
+            trainer.export_weights("base")
+    model = with_lora(model)
+    with trainer_of(model, loss=None) as trainer:
+        for _ in range(2):
+            trainer.step(batch)
+            trainer.export_weights("base")
+    assert {path: path.read_bytes() for path in before} == before
+    loaded = peft.AutoPeftModelForCausalLM.from_pretrained("base", is_trainable=True)
+    torch.testing.assert_close(loaded.eval()(TOKENS).logits, model.eval()(TOKENS).logits)
+    with trainer_of(loaded, loss=None) as trainer:
+        trainer.plan(batch)
+        with pytest.raises(millrace.Error, match="overwrite the adapter"):
+            trainer.export_weights("base")
 
 
 @pytest.mark.parametrize("shuffles", [False, True])

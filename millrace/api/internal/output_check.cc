@@ -28,24 +28,43 @@ OutputCheck::OutputCheck(const std::filesystem::path& run_dir, RunConfig config,
   if (config.data.options.find("path") == nullptr && recorded.contains("data.path")) {
     config.data.options.set("path", Value::of(recorded.at("data.path")));  // the default
   }
-  inputs_.run_without_checkpoints(run_dir).config(to_value(config));
-  inputs_.file(run_dir / kCheckpointsFolder / kLatestFile);
-  std::error_code ignored;
-  for (const auto& entry :
-       std::filesystem::directory_iterator(run_dir / kCheckpointsFolder, ignored)) {
-    add_checkpoint(entry.path());
-  }
+  inputs_.config(to_value(config));
+  add_run(run_dir);
   add_checkpoint(checkpoint.path);
   for (const TensorEntry& tensor : checkpoint.manifest.tensors) {
     for (const TensorSlice& slice : tensor.slices) {
       inputs_.file(std::filesystem::path(checkpoint.path) / slice.file);
     }
   }
+  std::error_code ignored;
   const Value* labels = config.data.options.find("labels");
   has_label_table_ = labels != nullptr && std::filesystem::is_regular_file(
                                               inputs_.data_folder() / labels->string, ignored);
   for (const auto& entry : std::filesystem::directory_iterator(inputs_.data_folder(), ignored)) {
     has_label_table_ = has_label_table_ || entry.path().filename().string().starts_with("labels.");
+  }
+}
+
+OutputCheck::OutputCheck(const RunConfig& config, const std::vector<std::string>& folders,
+                         const std::vector<std::string>& weights) {
+  inputs_.config(to_value(config));
+  for (const std::string& folder : folders) {
+    if (!folder.empty()) {
+      add_run(folder);
+      add_checkpoint(folder);
+    }
+  }
+  for (const std::string& path : weights) {
+    inputs_.weights(path);
+  }
+}
+
+void OutputCheck::add_run(const std::filesystem::path& run_dir) {
+  inputs_.run_without_checkpoints(run_dir).file(run_dir / kCheckpointsFolder / kLatestFile);
+  std::error_code ignored;
+  for (const auto& entry :
+       std::filesystem::directory_iterator(run_dir / kCheckpointsFolder, ignored)) {
+    add_checkpoint(entry.path());
   }
 }
 

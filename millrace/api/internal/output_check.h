@@ -1,8 +1,9 @@
-// Keeps the output of `export`, `predict` or `generate` from replacing a file of the saved run.
+// Keeps the output of `export`, `predict` or `generate` from replacing a file of the run.
 #pragma once
 
 #include <filesystem>
 #include <string>
+#include <vector>
 
 #include "millrace/core/run_config.h"
 #include "millrace/report/input_files.h"
@@ -14,11 +15,16 @@ class OutputCheck {
  public:
   OutputCheck(const std::filesystem::path& run_dir, RunConfig config,
               const ResumePoint& checkpoint);
+  // For a run in progress. `folders` are run folders and checkpoints; `weights` are as in
+  // Trainer::export_weights().
+  OutputCheck(const RunConfig& config, const std::vector<std::string>& folders,
+              const std::vector<std::string>& weights);
 
   // Throws Error(kInvalidArgument) if `output` is a file of the run or its data, under any name.
   void check(const std::string& output) const;
 
  private:
+  void add_run(const std::filesystem::path& run_dir);
   void add_checkpoint(const std::filesystem::path& folder);
 
   InputFiles inputs_;

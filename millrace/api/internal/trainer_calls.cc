@@ -4,8 +4,11 @@
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
+#include "millrace/api/internal/output_check.h"
 #include "millrace/api/internal/trainer_impl.h"
+#include "millrace/checkpoint/export.h"
 #include "millrace/model/graph/converted.h"
+#include "millrace/train/between_processes.h"
 #include "millrace/train/indexed_input.h"
 
 namespace millrace {
@@ -37,7 +40,7 @@ void Trainer::Impl::serve(const ForwardedCall& call) {
     save(call.words.front());
   } else {
     MILLRACE_CHECK(method == "export_weights", method);
-    export_weights("", 0);
+    export_weights("", 0, {});
   }
 }
 
@@ -97,8 +100,20 @@ void Trainer::Impl::set_graphs(const std::string& manifest, StateDict tensors) c
   (evaluates ? parts.evaluation : parts.prediction) = std::move(model);
 }
 
-std::optional<Error> Trainer::Impl::export_weights(const std::string& path,
-                                                   int64_t max_shard_bytes) {
+std::optional<Error> Trainer::Impl::export_weights(const std::string& path, int64_t max_shard_bytes,
+                                                   const std::vector<std::string>& sources) {
+  World& world = loop().session().world();
+  try {
+    in_process_0(world, [&] {
+      const internal::OutputCheck outputs(config_, {run_dir_, options_.resume}, sources);
+      const WeightsExporter planned(run().model(), path, max_shard_bytes);
+      for (const std::filesystem::path& file : planned.affected_files()) {
+        outputs.check(file);
+      }
+    });
+  } catch (const RecoverableError& refusal) {
+    return Error(refusal);
+  }
   return export_session(loop().session(), run().model(), path, max_shard_bytes, run().identity);
 }
 

@@ -90,7 +90,8 @@ class Trainer::Impl {
   void set_update(const Update& update);
   const ConvertedParts& converted() const;
   void set_graphs(const std::string& manifest, StateDict tensors) const;
-  std::optional<Error> export_weights(const std::string& path, int64_t max_shard_bytes);
+  std::optional<Error> export_weights(const std::string& path, int64_t max_shard_bytes,
+                                      const std::vector<std::string>& sources);
   void save(const std::string& run_dir);
 
   void close();

@@ -7,39 +7,25 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from .. import _native
 from .._errors import Error
 from .._mapped import read
 from .graph import torch_name
 
 _CHUNK_ELEMENTS = 1 << 21
-_DTYPES = {
-    "bool": "BOOL",
-    "uint8": "U8",
-    "uint16": "U16",
-    "uint32": "U32",
-    "uint64": "U64",
-    "int8": "I8",
-    "int16": "I16",
-    "int32": "I32",
-    "int64": "I64",
-    "float16": "F16",
-    "bfloat16": "BF16",
-    "float32": "F32",
-    "float64": "F64",
-    "complex64": "C64",
-}
 
 
 def write(file: Path, tensors: Mapping[str, tuple[Tensor, torch.dtype]]) -> None:
     """Stores each tensor in the dtype beside it; the widest first, so that all are aligned."""
     ordered = sorted(tensors.items(), key=lambda item: -item[1][1].itemsize)
+    codes = _native.safetensors_dtypes()
     header, offset = {}, 0
     for name, (tensor, dtype) in ordered:
-        if torch_name(dtype) not in _DTYPES:
+        if torch_name(dtype) not in codes:
             raise Error(f"a model folder cannot hold '{name}', which is {dtype}", code="unsupported")
         end = offset + tensor.numel() * dtype.itemsize
         header[name] = {
-            "dtype": _DTYPES[torch_name(dtype)],
+            "dtype": codes[torch_name(dtype)],
             "shape": tensor.shape,
             "data_offsets": [offset, end],
         }

@@ -58,6 +58,11 @@ def is_pretrained(module: torch.nn.Module) -> bool:
     return hasattr(type(module), "base_model_prefix")
 
 
+def uses_peft(module: torch.nn.Module) -> bool:
+    """Whether it has adapters from peft, through ``get_peft_model`` or Transformers' ``add_adapter``."""
+    return bool(getattr(module, "peft_config", None)) and hasattr(module, "save_pretrained")
+
+
 def _renamed(owner: Any, keys: Iterable[str]) -> dict[str, str]:
     """The keys under the names that Transformers gives them on loading, without those that it rewrites."""
     library = sys.modules.get("transformers.conversion_mapping")

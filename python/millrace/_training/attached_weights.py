@@ -96,12 +96,10 @@ class AttachedWeights:
         """Whether the user has changed them since the checkpoint of this step."""
         return self._saved is not None and bool(self._saved.take(self._saved.tensors))
 
-    def export(self, path: str, max_shard_bytes: int) -> Json:
-        """Returns a manifest of the tensors."""
+    def export(self, path: str, max_shard_bytes: int, sources: list[str]) -> None:
         tensors = self._tensors()
         manifest = placeholder_manifest(self._model, tensors)
-        _native.Model(json.dumps(manifest), tensors).export_weights(path, max_shard_bytes)
-        return manifest
+        _native.Model(json.dumps(manifest), tensors).export_weights(path, max_shard_bytes, sources)
 
     def write(self, run_dir: Path) -> None:
         """After a checkpoint: writes a model folder with which ``millrace export`` reads it."""

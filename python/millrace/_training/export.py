@@ -1,17 +1,16 @@
 """Hands out a run's weights: as a state dict, or as a folder that Transformers and peft load."""
 
 import copy
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from .. import _native
 from .._convert.state import substituted, uncompiled, uncompiled_name
-from .._convert.weight_names import is_pretrained
+from .._convert.weight_names import is_pretrained, uses_peft
 from .._convert.weights import FileWeights, Weights
+from .._errors import Error
 from .run import Run
 
 
@@ -33,31 +32,52 @@ def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Any]:
 
 
 def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
+    """Writes the weights and the libraries' files. A folder with other weights gets only adapters."""
+    model: Any = uncompiled(run.model)
+    has_adapters = uses_peft(model)
     with run.workers():
-        manifest = run.export(f"{folder}/", max_shard_bytes)
+        state = _state_for_peft(run) if has_adapters else None
+        refusal = None
+        try:
+            run.export(f"{folder}/", max_shard_bytes)
+        except Error as error:
+            if not (has_adapters and error.code == "invalid-argument" and run.engine.running):
+                raise
+            refusal = error
+        if run.leads and has_adapters:
+            run.sources.check_adapter_output(folder)
+            model.save_pretrained(str(folder), state_dict=state)
+        if run.leads and refusal is None:
+            _write_configurations(model, folder)
+        elif run.leads:
+            run.listener.console.note(f"{folder} holds other weights, so only the adapters were exported")
         run.taken_steps = run.position.step
-        if run.leads:
-            _add_library_files(run.model, manifest, folder)
 
 
-def _add_library_files(module: torch.nn.Module, manifest: Mapping[str, Any], folder: Path) -> None:
-    model: Any = uncompiled(module)
-    if getattr(model, "peft_config", None) and hasattr(model, "save_pretrained"):
-        model.save_pretrained(str(folder), state_dict=_exported_state(manifest, folder))
-    elif is_pretrained(model):
+def _write_configurations(model: Any, folder: Path) -> None:
+    if is_pretrained(model) and not uses_peft(model):
         config = copy.deepcopy(model.config)
         config.architectures = [type(model).__name__]
         config.dtype = model.dtype
+        (folder / "config.json").unlink(missing_ok=True)  # it may be a link to the base model's
         config.save_pretrained(folder)
     if hasattr(getattr(model, "generation_config", None), "to_json_file"):
+        (folder / "generation_config.json").unlink(missing_ok=True)
         # Its save_pretrained rejects settings that loading only warns about.
         model.generation_config.to_json_file(folder / "generation_config.json")
 
 
-def _exported_state(manifest: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Maps the files, so only the adapters are read. A tied weight gets all its names."""
-    state = _native.map_weights(str(folder))
-    for entry in manifest["tensors"]:
-        for stored in state.keys() & entry["state_names"]:
-            state |= dict.fromkeys(entry["state_names"], state[stored])
+def _state_for_peft(run: Run) -> dict[str, Any]:
+    """A state dict in which only the trained tensors are copies. Frozen ones may be mapped files."""
+    state: dict[str, Any] = uncompiled(run.model).state_dict()
+    if run.attached is None:
+        training = run.graphs.training
+        entries = training.manifest["tensors"]
+        trained = run.engine.call("read_state", [each["name"] for each in entries if each["kind"] != "constant"])
+        for entry in entries:
+            for key in state.keys() & entry["state_names"]:
+                if entry["name"] in trained:
+                    state[key] = trained[entry["name"]].to(state[key].dtype)
+                elif state[key].is_meta:
+                    state[key] = training.tensors[entry["name"]]
     return state

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from .._config import Config, check_replacement, describe_batch_norm
 from .._convert.batch import Loss, copy_batch
-from .._convert.graph import Json
 from .._convert.state import substituted
 from .._convert.weights import Weights
 from .._devices import device_of, moved
@@ -38,6 +37,7 @@ from .recovery import Recovery
 from .replay import ReplayingEngine
 from .run_state import RunState
 from .single_steps import SingleSteps
+from .sources import Sources
 from .updates import Updates
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
@@ -78,6 +78,7 @@ class Run:
         self.link = ModelLink(self.model, self.engine, self.updates)
         self.state = RunState(self.updates, self.link, self.listener.callbacks)
         self.recovery = Recovery(self)
+        self.sources = Sources(self.model, self.weights, self.config.train)
         self.settings: dict[str, Any] = {}  # the complete configuration
         self.batches: dict[int, Any] = {}  # not yet trained on, by step
         self.shards = 1  # of each training batch; the user has passed this process one of them
@@ -220,12 +221,11 @@ class Run:
         values = self.engine.call("read_state", list(own))
         return substituted(self.model, {name: value.to(own[name]) for name, value in values.items()})
 
-    def export(self, path: str, max_shard_bytes: int) -> Json:
-        """Returns a manifest of the tensors."""
+    def export(self, path: str, max_shard_bytes: int) -> None:
         if self.attached is not None:
-            return self.attached.weights.export(path, max_shard_bytes)
-        self.engine.call("export_weights", path, max_shard_bytes)
-        return self.graphs.training.manifest
+            self.attached.weights.export(path, max_shard_bytes, self.sources.paths)
+        else:
+            self.engine.call("export_weights", path, max_shard_bytes, self.sources.paths)
 
     @contextlib.contextmanager
     def workers(self, trains: bool = False, follows: bool = True) -> Iterator[None]:
@@ -553,4 +553,5 @@ class Run:
         self.link.watch_edits(True)
         if self.listener.run_dir is not None:
             (self.graphs if self.attached is None else self.attached.weights).write(self.listener.run_dir)
+            self.sources.write(self.listener.run_dir)
             self.write_explanation()
