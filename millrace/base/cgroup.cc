@@ -6,7 +6,9 @@
 #include <algorithm>
 #include <filesystem>
 #include <fstream>
+#include <initializer_list>
 #include <optional>
+#include <string_view>
 
 #include "millrace/base/text.h"
 
@@ -70,12 +72,29 @@ double number_in_file(const std::string& path, int position = 0) {
   return file.fail() ? 0 : number;
 }
 
+// The number in `usage_file`, less these entries of the group's memory.stat. Shared memory is not
+// among the active and inactive files.
+double unreclaimable_bytes(const std::string& folder, const std::string& usage_file,
+                           std::initializer_list<std::string_view> reclaimable) {
+  std::ifstream file(folder + "/memory.stat");
+  if (!file) {
+    return 0;
+  }
+  double used = number_in_file(folder + "/" + usage_file);
+  std::string key;
+  for (double bytes = 0; file >> key >> bytes;) {
+    used -= std::ranges::count(reclaimable, key) > 0 ? bytes : 0;
+  }
+  return std::max(0.0, used);
+}
+
 // A group is named by its inode, because containers see it under different paths.
-void add_cgroup_limit(const std::string& folder, double value, std::vector<CgroupLimit>& limits) {
+void add_cgroup_limit(const std::string& folder, double value, std::vector<CgroupLimit>& limits,
+                      double used = 0) {
   constexpr double kUnlimited = 1e18;  // v1 writes about 2^63
   struct stat status {};
   if (value > 0 && value < kUnlimited && ::stat(folder.c_str(), &status) == 0) {
-    limits.push_back({fmt::format("{}:{}", status.st_dev, status.st_ino), value});
+    limits.push_back({fmt::format("{}:{}", status.st_dev, status.st_ino), value, used});
   }
 }
 
@@ -86,10 +105,14 @@ double quota_in_cores(double quota, double period) { return period > 0 ? quota /
 std::vector<CgroupLimit> cgroup_memory_limits(const std::string& root) {
   std::vector<CgroupLimit> limits;
   for (const std::string& folder : cgroup_folders(root, "")) {
-    add_cgroup_limit(folder, number_in_file(folder + "/memory.max"), limits);
+    add_cgroup_limit(folder, number_in_file(folder + "/memory.max"), limits,
+                     unreclaimable_bytes(folder, "memory.current",
+                                         {"active_file", "inactive_file", "slab_reclaimable"}));
   }
   for (const std::string& folder : cgroup_folders(root, "memory")) {
-    add_cgroup_limit(folder, number_in_file(folder + "/memory.limit_in_bytes"), limits);
+    add_cgroup_limit(folder, number_in_file(folder + "/memory.limit_in_bytes"), limits,
+                     unreclaimable_bytes(folder, "memory.usage_in_bytes",
+                                         {"total_active_file", "total_inactive_file"}));
   }
   return limits;
 }

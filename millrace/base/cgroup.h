@@ -9,6 +9,9 @@ namespace millrace {
 struct CgroupLimit {
   std::string group;  // equal for all processes of a machine that share this limit
   double value = 0;
+  // Of a memory limit: the bytes that all of the group's processes hold, without what the kernel
+  // can reclaim, such as the file cache. 0 if it does not say.
+  double used = 0;
 };
 
 // The limits of the process's own group and of its visible ancestors, innermost first. Groups

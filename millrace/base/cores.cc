@@ -1,5 +1,6 @@
 #include "millrace/base/cores.h"
 
+#include <dlfcn.h>
 #include <fmt/format.h>
 #include <sched.h>
 #include <unistd.h>
@@ -10,6 +11,7 @@
 #include <ctime>
 #include <fstream>
 #include <limits>
+#include <set>
 #include <thread>
 #include <vector>
 
@@ -22,7 +24,54 @@ namespace {
 
 std::atomic<bool> has_pinned_threads = false;
 
+// A function of the OpenMP runtime that libtorch has loaded; null if there is none.
+template <typename Function>
+Function* openmp_function(const char* name) {
+  return reinterpret_cast<Function*>(::dlsym(RTLD_DEFAULT, name));
+}
+
+// The CPUs of each place that OpenMP binds threads to. Empty unless OMP_PROC_BIND, OMP_PLACES or
+// GOMP_CPU_AFFINITY is set.
+const std::vector<std::set<int>>& openmp_places() {
+  static const std::vector<std::set<int>> places = [] {
+    auto* const binding = openmp_function<int()>("omp_get_proc_bind");
+    auto* const num_places = openmp_function<int()>("omp_get_num_places");
+    auto* const num_cpus = openmp_function<int(int)>("omp_get_place_num_procs");
+    auto* const get_cpus = openmp_function<void(int, int*)>("omp_get_place_proc_ids");
+    std::vector<std::set<int>> found;
+    if (binding == nullptr || num_places == nullptr || num_cpus == nullptr || get_cpus == nullptr ||
+        binding() == 0) {
+      return found;
+    }
+    for (int place = 0; place < num_places(); ++place) {
+      std::vector<int> cpus(static_cast<std::size_t>(num_cpus(place)));
+      get_cpus(place, cpus.data());
+      found.emplace_back(cpus.begin(), cpus.end());
+    }
+    return found;
+  }();
+  return places;
+}
+
+// OpenMP binds the main thread to its first place when it is loaded. The process may still use all
+// of the places.
+std::vector<int> with_openmp_places(const std::vector<int>& main_thread_cpus) {
+  const std::vector<std::set<int>>& places = openmp_places();
+  if (places.empty() || !std::ranges::equal(places.front(), main_thread_cpus)) {
+    return main_thread_cpus;
+  }
+  std::set<int> cpus;
+  for (const std::set<int>& place : places) {
+    cpus.insert(place.begin(), place.end());
+  }
+  return {cpus.begin(), cpus.end()};
+}
+
 void set_own_affinity(const std::vector<int>& cpus) {
+  if (!openmp_places().empty()) {
+    // OpenMP binds a thread the first time that it needs its place, which must not be later.
+    openmp_function<int()>("omp_get_place_num")();
+  }
   cpu_set_t mask;
   CPU_ZERO(&mask);
   for (const int cpu : cpus) {
@@ -61,7 +110,7 @@ std::vector<int> usable_cpus() {
       cpus.push_back(cpu);
     }
   }
-  return cpus;
+  return with_openmp_places(cpus);
 }
 
 int num_usable_cores() {
@@ -100,7 +149,7 @@ void pin_thread(const std::vector<int>& cpus) {
 }
 
 void unpin_thread() {
-  if (has_pinned_threads) {
+  if (has_pinned_threads || !openmp_places().empty()) {
     set_own_affinity(usable_cpus());
   }
 }

@@ -16,6 +16,8 @@ namespace {
 
 double bytes_of_pages(double pages) { return pages * static_cast<double>(::sysconf(_SC_PAGESIZE)); }
 
+double physical_bytes() { return bytes_of_pages(static_cast<double>(::sysconf(_SC_PHYS_PAGES))); }
+
 double anonymous_resident_bytes(const std::string& root) {
   double size = 0;
   double resident = 0;
@@ -29,10 +31,11 @@ double anonymous_resident_bytes(const std::string& root) {
 std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root) {
   const std::string host = machine_id();
   const double used_bytes = anonymous_resident_bytes(root) / num_ranks;
-  std::vector<MemoryPool> pools = {
-      {host, bytes_of_pages(static_cast<double>(::sysconf(_SC_PHYS_PAGES))), used_bytes}};
+  std::vector<MemoryPool> pools = {{host, physical_bytes(), used_bytes}};
   for (const CgroupLimit& limit : cgroup_memory_limits(root)) {
-    pools.push_back({host + " cgroup " + limit.group, limit.value, used_bytes});
+    // The group's use includes the ranks' own, and also loader workers and shared memory.
+    pools.push_back({host + " cgroup " + limit.group, limit.value - limit.used,
+                     limit.used > 0 ? 0 : used_bytes});
   }
   return pools;
 }
@@ -49,8 +52,11 @@ MemoryPool available_memory_pool(const std::string& root) {
 }
 
 double host_memory_bytes(const std::string& root) {
-  const std::vector<MemoryPool> pools = host_memory_pools(1, root);
-  return std::ranges::min_element(pools, {}, &MemoryPool::bytes)->bytes;
+  double bytes = physical_bytes();
+  for (const CgroupLimit& limit : cgroup_memory_limits(root)) {
+    bytes = std::min(bytes, limit.value);
+  }
+  return bytes;
 }
 
 std::vector<double> memory_shares(const std::vector<std::vector<MemoryPool>>& pools_of_rank) {

@@ -15,7 +15,8 @@ struct MemoryPool {
 
 // The host's RAM and every cgroup limit above this process, for one of its `num_ranks` ranks. The
 // process's anonymous resident memory counts as used; mapped files do not, because the kernel
-// shares and reclaims them. `root` is prepended to all paths.
+// shares and reclaims them. If the kernel reports a cgroup's whole use, that pool is what remains
+// of the limit instead. `root` is prepended to all paths.
 std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root = "");
 
 // What the host can still give out without swapping, after all programs' use. Unlimited if the

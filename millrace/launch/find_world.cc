@@ -64,6 +64,21 @@ class Finder {
     return place;
   }
 
+  WorldPlace find_launcher() const {
+    const Names* names = launcher();
+    return names == nullptr ? WorldPlace{} : place_of(*names);
+  }
+
+  std::optional<int> torchrun_restarts() const {
+    const std::string digits = text("TORCHELASTIC_MAX_RESTARTS");
+    if (digits.empty() || digits.find_first_not_of("0123456789") != std::string::npos) {
+      return std::nullopt;
+    }
+    int restarts = std::numeric_limits<int>::max();  // stays if the value is larger
+    std::from_chars(digits.data(), digits.data() + digits.size(), restarts);
+    return restarts;
+  }
+
   // Empty unless another launcher's variables are set.
   std::string origin() const {
     const Names* names = launcher();
@@ -191,7 +206,8 @@ class Finder {
   WorldPlace place_of(const Names& names) const {
     constexpr int kMostProcesses = 1 << 20;
     WorldPlace place;
-    place.started_by = names.launcher;
+    const bool is_by_hand = &names == &kTorch && !has("TORCHELASTIC_RUN_ID");
+    place.started_by = is_by_hand ? "" : names.launcher;
     place.num_processes = number(names.processes, need(names.processes, names.process), 1,
                                  kMostProcesses, "the number of processes");
     place.process = number(names.process, need(names.process, names.processes), 0,
@@ -260,17 +276,13 @@ class Finder {
 
   WorldPlace of_torch() const {
     WorldPlace place = place_of(kTorch);
-    const bool elastic = has("TORCHELASTIC_RUN_ID");
-    if (!elastic) {
-      place.started_by.clear();
-    }
     if (place.num_processes == 1) {
       return place;
     }
     choose_engine(place, kGloo);
     refuse_mpi(place, kTorch.process);
     set_master(place, kTorch.process);
-    if (elastic) {
+    if (!place.started_by.empty()) {
       // The agent's store outlives the processes that it starts anew.
       place.store_served = text("TORCHELASTIC_USE_AGENT_STORE") == "True";
       place.job_id = text("TORCHELASTIC_RUN_ID") + "." + text("TORCHELASTIC_RESTART_COUNT");
@@ -362,6 +374,16 @@ class Finder {
 
 WorldPlace find_world(const WorldRequest& request, const GetVariable& get) {
   return Finder(request, get).find();
+}
+
+WorldPlace find_launcher(const GetVariable& get) {
+  const WorldRequest request;
+  return Finder(request, get).find_launcher();
+}
+
+std::optional<int> find_torchrun_restarts(const GetVariable& get) {
+  const WorldRequest request;
+  return Finder(request, get).torchrun_restarts();
 }
 
 Error with_world_origin(const Error& error, const GetVariable& get) {

@@ -5,6 +5,7 @@
 #pragma once
 
 #include <functional>
+#include <optional>
 #include <string>
 #include <string_view>
 
@@ -50,6 +51,14 @@ using GetVariable = std::function<const char*(const char*)>;  // std::getenv
 // Throws Error(kInvalidArgument) with the variable as key where variables are missing, not numbers,
 // out of range, or contradict each other or the request.
 WorldPlace find_world(const WorldRequest& request, const GetVariable& get);
+
+// The first step of find_world, for callers that connect the processes in another way: only
+// `started_by`, `process`, `num_processes` and `local_process` are set, and only their variables
+// can cause an error.
+WorldPlace find_launcher(const GetVariable& get);
+
+// The value of torchrun's --max-restarts; none under other launchers.
+std::optional<int> find_torchrun_restarts(const GetVariable& get);
 
 // Adds to an error which variables of another launcher made this process part of a world, and how
 // to run alone. They may be left over, as in the shell of `srun --pty`. Unchanged if there are

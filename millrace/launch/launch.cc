@@ -7,6 +7,7 @@
 #include <random>
 #include <utility>
 
+#include "millrace/base/cores.h"
 #include "millrace/launch/attempt.h"
 #include "millrace/launch/child.h"
 #include "millrace/launch/find_world.h"
@@ -103,6 +104,7 @@ int launch_command_line(LaunchPlan plan, const std::string& program, int argc, c
   plan.program = std::filesystem::canonical(program).string();
   plan.argv.assign(argv, argv + argc);
   set_thread_variables();
+  unpin_thread();  // OpenMP may have bound it, and the processes inherit its mask
   return launch(plan);
 }
 

@@ -78,6 +78,10 @@ void set_thread_variables() {
   for (const auto& [name, value] : kThreadVariables) {
     ::setenv(name, value, 0);
   }
+  // Millrace pins its ranks itself.
+  for (const char* name : {"OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY"}) {
+    ::unsetenv(name);
+  }
 }
 
 bool is_thread_variable(std::string_view name) {

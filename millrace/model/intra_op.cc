@@ -2,6 +2,7 @@
 
 #include <ATen/Parallel.h>
 #include <dlfcn.h>
+#include <sched.h>
 #include <torch/csrc/stable/c/shim.h>
 
 #include <atomic>
@@ -50,6 +51,17 @@ void run_intra_op_region(int64_t parts, const kernels::Threads::Part& part) {
   MILLRACE_CHECK(status == AOTI_TORCH_SUCCESS, "libtorch could not run a parallel region");
 }
 
+// Gives the calling thread's team that thread's CPUs. Under OMP_PROC_BIND, OpenMP would bind the
+// teams of all ranks to the same places.
+void share_affinity_with_team(int count) {
+  auto* const binding = reinterpret_cast<int (*)()>(::dlsym(RTLD_DEFAULT, "omp_get_proc_bind"));
+  cpu_set_t mask;
+  if (binding != nullptr && binding() != 0 && ::sched_getaffinity(0, sizeof(mask), &mask) == 0) {
+    run_intra_op_region(count,
+                        [&mask](int64_t /*part*/) { ::sched_setaffinity(0, sizeof(mask), &mask); });
+  }
+}
+
 }  // namespace
 
 // at::set_num_threads(count) would also store a default for the process, which every thread adopts
@@ -60,6 +72,7 @@ void set_intra_op_threads(int count) {
     at::get_num_threads();  // adopts that default now, so that it replaces nothing later
     call_thread_setter<void>("omp_set_num_threads", count);
     call_thread_setter<int>("MKL_Set_Num_Threads_Local", count);
+    share_affinity_with_team(count);
   }
 }
 

@@ -5,6 +5,7 @@
 #include <thread>
 #include <vector>
 
+#include "millrace/base/cores.h"
 #include "millrace/model/intra_op.h"
 
 namespace millrace::internal {
@@ -16,6 +17,7 @@ void run_among_busy(int ranks, const std::function<void()>& measure,
   std::mutex mutex;
   const auto guarded = [&](const std::function<void()>& work) {
     try {
+      unpin_thread();
       set_intra_op_threads(intra_op_threads);
       work();
     } catch (...) {

@@ -1,17 +1,22 @@
 // The extension module millrace._native.
+#include <cstdlib>
 #include <exception>
 #include <functional>
 #include <string>
 #include <string_view>
+#include <tuple>
 #include <utility>
 #include <vector>
 
 #include "millrace/api/trainer.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/heap.h"
+#include "millrace/launch/find_world.h"
 #include "millrace/report/brief.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/runtime/pooled_tensors.h"
+#include "millrace/train/prepare/placement.h"
 #include "python/native/bindings.h"
 
 namespace millrace {
@@ -63,6 +68,17 @@ std::size_t hash_contents(const at::Tensor& tensor) {
       {static_cast<const char*>(dense.const_data_ptr()), dense.nbytes()});
 }
 
+void bind_launchers_and_cores(py::module_& module) {
+  module.def("find_launcher", [] {
+    const WorldPlace place = find_launcher(std::getenv);
+    return std::tuple(place.started_by, place.process, place.num_processes);
+  });
+  module.def("torchrun_restarts", [] { return find_torchrun_restarts(std::getenv); });
+  module.def("usable_cpus", &usable_cpus);
+  module.def("usable_cores_id", &usable_cores_id);
+  module.def("share_of_cores", &internal::share_of_cores);
+}
+
 // Raises millrace.Error, with the fields of the command line's JSON error.
 void raise_error(std::exception_ptr thrown) {
   try {
@@ -88,6 +104,7 @@ PYBIND11_MODULE(_native, module) {
   module.def("log_interval_s", &millrace::log_interval_s);
   millrace::bind_calls(module);
   millrace::bind_devices(module);
+  millrace::bind_launchers_and_cores(module);
   millrace::bind_model(module);
   millrace::bind_trainer(module);
 }

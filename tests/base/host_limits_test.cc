@@ -96,6 +96,29 @@ TEST_F(HostLimits, TasksShareTheirJobsLimitLessWhatTheyHold) {
   EXPECT_THAT(memory_shares({a, a, b}), ElementsAre(of_job, of_job, 2e6 - 10 * page));
 }
 
+TEST_F(HostLimits, AVersion2GroupsUseCountsOnceAndWithoutItsFileCache) {
+  mount_v2("/job");
+  write("/proc/self/statm", "900 50 40 1 0 30 0");
+  write("/sys/fs/cgroup/job/memory.max", "9000000");
+  write("/sys/fs/cgroup/job/memory.current", "8000000");
+  write("/sys/fs/cgroup/job/memory.stat",
+        "anon 2000000\nfile 5500000\nshmem 1000000\ninactive_file 4000000\nactive_file 500000\n"
+        "slab_reclaimable 500000");
+  const std::vector<MemoryPool> pools = host_memory_pools(2, root_);
+  EXPECT_THAT(memory_shares({pools, pools}), ElementsAre(3e6, 3e6));
+  EXPECT_EQ(host_memory_bytes(root_), 9e6);
+}
+
+TEST_F(HostLimits, AVersion1GroupsUseIncludesItsSubgroups) {
+  write("/proc/self/cgroup", "4:memory:/");
+  write("/proc/self/mountinfo", "40 36 0:36 / /memory rw - cgroup cgroup rw,memory");
+  write("/memory/memory.limit_in_bytes", "9000000");
+  write("/memory/memory.usage_in_bytes", "8000000");
+  write("/memory/memory.stat",
+        "inactive_file 1000\ntotal_inactive_file 3000000\ntotal_active_file 1000000");
+  EXPECT_THAT(memory_shares({host_memory_pools(1, root_)}), ElementsAre(5e6));
+}
+
 TEST(MemoryShares, EachHostDividesItsOwnMemoryAmongItsOwnRanks) {
   const std::vector<MemoryPool> large = {{"large", 1000, 20}};
   const std::vector<MemoryPool> small = {{"small", 300, 20}};

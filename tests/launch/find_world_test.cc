@@ -16,11 +16,15 @@ namespace {
 using ::testing::HasSubstr;
 using Variables = std::map<std::string, std::string>;
 
-WorldPlace find(const Variables& variables, const WorldRequest& request = {}) {
-  return find_world(request, [&](const char* name) -> const char* {
+GetVariable reader_of(const Variables& variables) {
+  return [variables](const char* name) -> const char* {
     const auto found = variables.find(name);
     return found == variables.end() ? nullptr : found->second.c_str();
-  });
+  };
+}
+
+WorldPlace find(const Variables& variables, const WorldRequest& request = {}) {
+  return find_world(request, reader_of(variables));
 }
 
 const Variables kOurs = {{"MILLRACE_PROCESS", "2"},       {"MILLRACE_PROCESSES", "4"},
@@ -59,6 +63,26 @@ Variables with(Variables variables, const Variables& more) {
 Variables without(Variables variables, const std::string& name) {
   variables.erase(name);
   return variables;
+}
+
+TEST(FindWorldTest, TheLauncherIsFoundWithoutAnAddress) {
+  const WorldPlace place = find_launcher(reader_of(without(kHydra, "MASTER_ADDR")));
+  EXPECT_EQ(place.started_by, "mpiexec");
+  EXPECT_EQ(place.process, 2);
+  EXPECT_EQ(place.num_processes, 3);
+  EXPECT_EQ(find_launcher(reader_of(kTorchrun)).started_by, "torchrun");
+  EXPECT_EQ(find_launcher(reader_of(without(kTorchrun, "TORCHELASTIC_RUN_ID"))).started_by, "");
+  EXPECT_EQ(find_launcher(reader_of({{"WORLD_SIZE", "2"}})).num_processes, 1);
+}
+
+TEST(FindWorldTest, TorchrunsRestartsAreACount) {
+  const auto restarts = [](const std::string& value) {
+    return find_torchrun_restarts(reader_of({{"TORCHELASTIC_MAX_RESTARTS", value}}));
+  };
+  EXPECT_EQ(restarts("3"), 3);
+  EXPECT_EQ(restarts("99999999999"), 2147483647);
+  EXPECT_EQ(restarts(""), std::nullopt);
+  EXPECT_EQ(restarts("-1"), std::nullopt);
 }
 
 TEST(FindWorldTest, NothingFoundIsOneProcess) {

@@ -10,18 +10,24 @@
 
 namespace millrace::internal {
 
-int cores_per_rank(World* world, int num_ranks) {
+int share_of_cores(const std::vector<std::string>& core_ids) {
   const int cores = std::min(num_usable_cores(), num_physical_cores(read_topology(usable_cpus())));
-  if (world == nullptr) {
-    return std::max(1, cores / num_ranks);
-  }
   const std::string own = usable_cores_id();
-  const std::vector<std::string> ids = all_gather(world, own, kPatienceS);
-  int sharing = 0;
-  for (int rank = 0; rank < num_ranks; ++rank) {
-    sharing += cores_overlap(ids.at(world->process_of(rank)), own) ? 1 : 0;
+  const auto sharing = static_cast<int>(std::ranges::count_if(
+      core_ids, [&own](const std::string& id) { return cores_overlap(id, own); }));
+  return std::max(1, cores / std::max(1, sharing));
+}
+
+int cores_per_rank(World* world, int num_ranks) {
+  std::vector<std::string> of_ranks(static_cast<std::size_t>(num_ranks), usable_cores_id());
+  if (world == nullptr) {
+    return share_of_cores(of_ranks);
   }
-  return std::max(1, all_reduce_min(world, cores / std::max(1, sharing), kPatienceS));
+  const std::vector<std::string> ids = all_gather(world, usable_cores_id(), kPatienceS);
+  for (int rank = 0; rank < num_ranks; ++rank) {
+    of_ranks[static_cast<std::size_t>(rank)] = ids.at(world->process_of(rank));
+  }
+  return all_reduce_min(world, share_of_cores(of_ranks), kPatienceS);
 }
 
 std::map<int, std::vector<int>> cpus_of_ranks(World& world, const std::vector<int>& ranks,

@@ -1,12 +1,18 @@
-// How the ranks of all processes share this process's cores. Both functions are collective.
+// How the ranks of all processes share this process's cores. Functions that take a World are
+// collective.
 #pragma once
 
 #include <map>
+#include <string>
 #include <vector>
 
 #include "millrace/comm/world.h"
 
 namespace millrace::internal {
+
+// This process's physical cores, divided by the number of `core_ids` that overlap with them; at
+// least 1. Each is the `usable_cores_id` of one user of cores, those of this process included.
+int share_of_cores(const std::vector<std::string>& core_ids);
 
 // The physical cores per rank of the process that has the fewest; at least 1. `world` may be null:
 // then all `num_ranks` are in this process.

@@ -50,7 +50,8 @@ double free_host_share_bytes(World& world, double kept_bytes) {
   pools.push_back(available_memory_pool());
   std::vector<std::tuple<std::string, double, double>> own;
   for (const MemoryPool& pool : pools) {
-    own.emplace_back(pool.id, pool.bytes, std::max(0.0, pool.used_bytes - kept_bytes));
+    // The kept copy is reused. The result is negative where `bytes` already excludes it.
+    own.emplace_back(pool.id, pool.bytes, pool.used_bytes - kept_bytes);
   }
   std::vector<std::vector<MemoryPool>> by_process;
   for (const auto& sent : all_gather(world, own, kPatienceS)) {
