@@ -24,6 +24,21 @@ _EXIT_S = 10
 Place = tuple[int, int, int, int, str, str, int, str]  # see python/native/arguments.h
 
 
+def cpus_for_children() -> list[int]:
+    """The CPUs of this process; none if a child inherits them all. OpenMP may bind the starting thread."""
+    if "torch" not in sys.modules:  # which loads OpenMP
+        return []
+    from . import _native
+
+    return _native.usable_cpus()
+
+
+def set_cpus(pid: int, cpus: list[int]) -> None:
+    if cpus:
+        with contextlib.suppress(OSError):  # a refusal costs only speed
+            os.sched_setaffinity(pid, cpus)
+
+
 class LocalProcesses:
     """Starts ``count - 1`` processes. Each calls ``main``, a ``"module:function"``, with its connection."""
 
@@ -47,6 +62,7 @@ class LocalProcesses:
                     pass_fds=[theirs.fileno()],
                     start_new_session=True,  # Ctrl-C is for process 0, which stops the others after a step
                 )
+            set_cpus(child.pid, cpus_for_children())
             self._children[process] = (child, Connection(ours.detach()))
 
     @property

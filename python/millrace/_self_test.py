@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from . import _native
 from ._devices import idle_time
 from ._parallel import parallelize, release
 from ._trainer import Trainer
@@ -178,13 +179,13 @@ def _check_module_memory(device: torch.device) -> str:
 
 def _check_torchrun(device: torch.device) -> str:
     """Starts itself in two processes, which each pass half of the batch."""
-    if "TORCHELASTIC_RUN_ID" not in os.environ:
+    started_by, rank, _ = _native.find_launcher()
+    if started_by != "torchrun":
         launcher = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
         script = ["millrace._self_test", "parallelize-torchrun", device.type]
         if subprocess.run([sys.executable, "-m", *launcher, "-m", *script], stdout=sys.stderr).returncode:
             raise RuntimeError("a process under torchrun has failed")
         return "two processes average their gradients"
-    rank = int(os.environ["LOCAL_RANK"])
     if device.type == "cuda":
         torch.cuda.set_device(rank)
     return _check_parallelize(device, slice(rank, None, 2))

@@ -16,6 +16,7 @@ from typing import Any
 
 from . import _installation
 from ._errors import Error, native_error
+from ._processes import cpus_for_children, set_cpus
 from ._signals import on_stop_signal
 
 _PR_SET_PDEATHSIG = 1
@@ -158,7 +159,12 @@ def _toml_value(value: object) -> str:
 
 def _launch(arguments: list[str]) -> dict[str, Any]:
     """Runs Millrace's launcher and returns its ``done`` event or its error."""
-    prctl = ctypes.CDLL(None).prctl
+    prctl, cpus = ctypes.CDLL(None).prctl, cpus_for_children()
+
+    def in_child() -> None:
+        prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+        set_cpus(0, cpus)
+
     with subprocess.Popen(
         [_installation.PROGRAM, "train", "--json", *arguments],
         env=_installation.program_environment(),
@@ -166,7 +172,7 @@ def _launch(arguments: list[str]) -> dict[str, Any]:
         text=True,
         # The launcher must get Ctrl-C once, from here: a second signal would end it without saving.
         start_new_session=True,
-        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),
+        preexec_fn=in_child,
     ) as launcher:
         answer: dict[str, Any] | None = None
         try:

@@ -1,12 +1,12 @@
 """Times a block or a small call on the workers and in Python, for a model without a given layout."""
 
-import os
 from collections.abc import Callable
 from dataclasses import replace
 
 import torch
 from torch.nn import Module
 
+from .. import _native
 from .._convert import cache, state
 from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
@@ -28,7 +28,7 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
         return True
     if not variant.is_block and invocation.flops >= _LARGE_FLOPS:
         return True
-    machine: list[object] = [len(os.sched_getaffinity(0)), torch.get_num_threads()]
+    machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads()]
     if (device := device_of(module)).type == "cuda":
         machine.append(torch.cuda.get_device_name(device))
     key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])

@@ -6,12 +6,12 @@ That holds for ``fit``; `replay` covers loops of single steps.
 """
 
 import contextlib
-import os
 import time
 from array import array
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from .. import _native
 from .._config import Table
 from .._errors import Error, invalid, warn
 from .._events import Event
@@ -29,15 +29,9 @@ _SAVING_CALLS = ("fit", "save_checkpoint", "keep_recovery_point")
 _READING_CALLS = ("evaluate", "predict", "set_graphs", "read_state", "state_dict", "export_weights")
 
 
-def _torchrun_restarts() -> int | None:
-    """None under another launcher."""
-    limit = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "")
-    return int(limit) if limit.isdecimal() else None
-
-
 def resume_for_restarts(parallel: Table, run_dir: str, resume: str, processes: int, launched: int) -> str:
     """Checks that something can make the restarts. A script that a launcher starts again resumes."""
-    wanted, torchrun = parallel.get("max_restarts"), _torchrun_restarts()
+    wanted, torchrun = parallel.get("max_restarts"), _native.torchrun_restarts()
     if not wanted or (launched == 1 and processes > 1):
         return resume
     if launched == 1 and torchrun is None:
@@ -149,7 +143,9 @@ class Recovery:
     def _key_in_effect(self) -> str | None:
         """A key under which this process may outlive another."""
         parallel, engine = self._run.config.parallel, self._run.engine
-        restarts_here = not engine.launched or ("min_workers" in parallel and _torchrun_restarts() is None)
+        restarts_here = not engine.launched or (
+            "min_workers" in parallel and _native.torchrun_restarts() is None
+        )
         keys = [*_REPLICATION_KEYS, *["max_restarts"] * restarts_here]
         return next((key for key in keys if parallel.get(key)), None) if engine.processes > 1 else None
 
