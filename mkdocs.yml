@@ -48,7 +48,7 @@ nav:
       - choosing.md
       - migrating.md
   - Guide:
-      - Interfaces: [parallelize.md, python.md, library.md]
+      - Interfaces: [parallelize.md, ddp.md, python.md, library.md]
       - Models: [conversion.md, loading-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
       - Data: [data.md, tables.md, graph-data.md]
       - Runs: [output.md, checkpoints.md, predict.md, verify.md]

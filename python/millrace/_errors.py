@@ -1,12 +1,13 @@
 """The exception that Millrace raises, and its warnings."""
 
 import sys
+import types
 import warnings
 from typing import Any
 
 from ._wording import argument_of, for_train, for_trainer
 
-_LIBRARIES = ("millrace", "torch", "contextlib", "weakref")
+_LIBRARIES = ("millrace", "torch", "contextlib", "functools", "weakref")
 
 
 class Error(Exception):
@@ -61,9 +62,14 @@ def invalid(message: str, key: str | None = None) -> Error:
     return Error(message, code="invalid-argument", key=key)
 
 
-def warn(message: str) -> None:
-    """Warns at the nearest line of the user's code."""
-    level, frame = 2, sys._getframe(1)
+def script_frame() -> tuple[types.FrameType, int]:
+    """The nearest frame of the user's code, and its stack level as the caller would pass it to ``warn``."""
+    level, frame = 1, sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
         level, frame = level + 1, frame.f_back
-    warnings.warn(message, stacklevel=level)
+    return frame, level
+
+
+def warn(message: str) -> None:
+    """Warns at the nearest line of the user's code."""
+    warnings.warn(message, stacklevel=script_frame()[1])

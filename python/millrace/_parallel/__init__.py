@@ -7,8 +7,10 @@
 - ``invocation`` reads a call's tensors from the module, and writes its effects back.
 - ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
   connect it to autograd.
-- ``workers``, ``followers`` and ``distributed`` manage threads and local processes, and average gradients
-  under torchrun.
+- ``workers`` and ``followers`` manage threads and local processes.
+- Under torchrun, ``distributed`` gives the model the interface of DistributedDataParallel. ``world`` connects
+  the processes, ``reduction`` averages gradients, ``broadcasts`` sends parameters and buffers, and
+  ``unwrapped`` is ``model.module``.
 - Layers take weights as arguments, so each call passes the module's own tensors, and replicas share them.
   With no flat buffer there is nothing to keep in step with `p.data = x`, and every conversion may have its
   own plan.

@@ -14,7 +14,7 @@ import torch
 from torch.nn import Module
 
 from .._convert import state, threads
-from . import distributed, python_call
+from . import distributed, python_call, world
 from .dispatch import Dispatcher
 from .layout import Layout
 from .recomputation import Choice, Choices, Role, is_in_function
@@ -39,10 +39,8 @@ class Attachment:
     def __init__(self, model: Module, layout: Layout, verbose: bool) -> None:
         self.model = weakref.ref(model)
         self.thread = _Thread()
-        self.reducer = distributed.join(model)
-        self.report = Report(
-            type(model).__name__, layout.forbids_fallback, verbose and distributed.rank() == 0
-        )
+        self.replica = distributed.connect(model, layout)
+        self.report = Report(type(model).__name__, layout.forbids_fallback, verbose and world.rank() == 0)
         self._workers = Workers(layout, model)
         self._close = weakref.finalize(model, _end, self._workers, weakref.ref(self))
         self.runtime = Runtime(layout, self._workers, self.report)
@@ -70,14 +68,14 @@ class Attachment:
     def remove(self) -> None:
         if (model := self.model()) is not None:
             self._workers.return_weights(model)
-            if self.reducer is not None:
-                self.reducer.remove(model)
         self._close()
 
 
 def _end(workers: Workers, reference: "weakref.ref[Attachment]") -> None:
     workers.close()
     if attachment := reference():
+        if attachment.replica is not None:
+            attachment.replica.remove()
         attachment.runtime.chains.variants.clear()
         while attachment.interceptors:
             attachment.interceptors.pop().remove()
@@ -125,7 +123,7 @@ class _Interceptor:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _call(self, module: Any, args: Any, kwargs: Any) -> Any:
-        thread, reducer = self.attachment.thread, self.attachment.reducer
+        thread, replica = self.attachment.thread, self.attachment.replica
         if state.this_thread.is_converting or vars(module) is not self._attributes:
             return module._call_impl(*args, **kwargs)
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
@@ -143,12 +141,11 @@ class _Interceptor:
             if choice.role is Role.BLOCK:
                 with python_call.PythonCall(runtime, None, measures=False) as repeated:
                     return self._call_block(choice, repeated, module, args, kwargs)
-            output = _call_with_hooks(
+            if replica is not None:
+                stack.enter_context(replica.calling(module, is_in_function()))
+            return _call_with_hooks(
                 module, functools.partial(self.dispatcher.call, choice, module), args, kwargs
             )
-        if reducer is not None:
-            reducer.after_forward(output)
-        return output
 
     def _role(self, around: python_call.PythonCall | None) -> Role:
         is_inside = self.attachment.thread.is_inside

@@ -1,220 +1,314 @@
-"""Data parallelism between the processes of a launcher, by the convention of DistributedDataParallel.
+"""Makes a parallelized model behave like DistributedDataParallel, between the processes of a launcher.
 
-Gradients are averaged when a backward pass ends, in the order of the parameters. So it does not matter which
-calls ran on the workers and which in Python.
+This file has DDP's interface, and decides which backward passes average their gradients. Those are read from
+the parameters, so it does not matter which calls ran on the workers and which in Python.
 """
 
 import contextlib
-import datetime
 import functools
-import itertools
-import operator
-import os
+import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-import torch.distributed
 from torch import Tensor
+from torch.distributed.algorithms.join import Join, JoinHook, _JoinConfig
 from torch.nn import Module
-from torch.utils import _pytree as pytree
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.weak import WeakIdKeyDictionary
 
 from .._convert import state
 from .._devices import device_of
-from .._errors import invalid, warn
+from .._errors import warn
+from . import world
+from .broadcasts import Broadcasts
+from .layout import Layout
+from .reduction import Reduction
+from .unwrapped import Unwrapped, Unwrapping
 
-dist: Any = torch.distributed
-
-_TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's: one process may evaluate or save in between
-_BUCKET_BYTES = 25 << 20
-_groups = itertools.count()
-
-
-def world_size() -> int:
-    """0 without a process group or torchrun."""
-    if dist.is_initialized():
-        return int(dist.get_world_size())
-    return int(os.environ["WORLD_SIZE"]) if dist.is_torchelastic_launched() else 0
-
-
-def rank() -> int:
-    return int(dist.get_rank() if dist.is_initialized() else os.environ.get("RANK", 0))
-
-
-def local_processes() -> int:
-    return max(1, int(os.environ.get("LOCAL_WORLD_SIZE", world_size())))
+_internal: Any = torch._C
 
 
 def is_in_backward() -> bool:
-    return bool(torch._C._current_graph_task_id() != -1)
+    return bool(_internal._current_graph_task_id() != -1)
 
 
-def join(model: Module) -> "Reducer | None":
-    """Makes a group of its own, so the script may make the default group before, after or never."""
-    if not world_size():
+def connect(model: Module, layout: Layout) -> "Replica | None":
+    """Collective under torchrun or with a default process group. Otherwise it returns None."""
+    if not world.size():
+        world.warn_if_unconnected()
         return None
-    is_on_cpu = device_of(model).type == "cpu"
-    if (
-        world_size() > 1
-        and is_on_cpu
-        and any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules())
-    ):
+    has_sync_norm = any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules())
+    if world.size() > 1 and has_sync_norm and device_of(model).type == "cpu":
         warn(
             "millrace: on the CPU, SyncBatchNorm cannot span the processes of a launcher; run the script "
             "once with processes=N, whose replicas share their batch norm statistics"
         )
-    if dist.is_initialized():
-        store = dist.distributed_c10d._get_default_store()
-    else:
-        store, _, _ = next(dist.rendezvous("env://", timeout=_TIMEOUT))
-    prefix = f"millrace/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{next(_groups)}"
-    return Reducer(model, dist.PrefixStore(prefix, store))
+    group = world.Group()
+    layout.share_cores(group.core_ids)
+    return Replica(model, group)
 
 
-class Reducer:
-    def __init__(self, model: Module, store: Any) -> None:
-        self._model, self._store = weakref.ref(model), store
-        self._group = dist.ProcessGroupGloo(store, rank(), world_size(), _TIMEOUT)
-        self._gpu_group: Any = None
-        self._hooks: dict[int, tuple[Tensor, Any]] = {}
-        self._suspended = False  # inside no_sync
-        self._is_wrapped = False
-        self._is_wanted = True  # decided by the forward pass, as in DDP
-        self._is_queued = self._has_gradients = False
-        tensors = [*model.parameters(), *model.buffers()]
-        if any(map(torch.nn.parameter.is_lazy, tensors)):
-            raise invalid("lazy parameters cannot be broadcast; call the model once first")
-        self._check_equal(tensors, "parameters or buffers")
-        self._broadcast(tensors)
-        self._hook_parameters()
-        added = {"no_sync": self.no_sync, "module": _Unwrapped(model)}
-        self._added = {name: value for name, value in added.items() if not hasattr(model, name)}
-        self._added["__getstate__"] = self._state_of_copy
-        vars(model).update(self._added)
+class Replica:
+    """This process's copy of the model. It adds DDP's attributes to the model, and refers to that weakly."""
 
-    def remove(self, model: Module) -> None:
+    def __init__(self, model: Module, group: world.Group) -> None:
+        self._model: Callable[[], Any] = weakref.ref(model)
+        self._attributes, self._group = vars(model), group
+        ignored = frozenset(getattr(model, "_ddp_params_and_buffers_to_ignore", ()))
+        self._broadcasts = Broadcasts(model, group, ignored)
+        self._reduction = Reduction(group, ignored)
+        self._unwrapping = Unwrapping(model)
+        self._lock = threading.RLock()  # each GPU has its own autograd thread
+        self._hooks: Any = WeakIdKeyDictionary()
+        self._is_wrapped = False  # by a library's own DDP, which then does all of this
+        # A synchronized call awaits its backward pass. Later calls do not cancel that, as in DDP.
+        self._is_expected = False
+        # The script does not go through the model's call, so every backward pass counts.
+        self._calls_parts = True
+        # The last call was synchronized. Several backward passes may each reach a part of its parameters.
+        self._follows_call = False
+        self._has_local_repeat = False
+        self._has_told_joined = False  # that a reduction follows
+        self._active_count: Any = None  # under join, the all-reduce that counts processes with batches
+        self._divides_by_all = True
+        self._hook_parameters(model)
+        interface = {
+            "join": self._join,
+            "join_device": device_of(model),
+            "join_hook": self._join_hook,
+            "join_process_group": group.for_script(),
+            "module": Unwrapped(self._unwrapping),
+            "no_sync": self._no_sync,
+            "process_group": group.for_script(),
+            "register_comm_hook": self._reduction.register_comm_hook,
+            "require_backward_grad_sync": True,
+            "_join_config": _JoinConfig.construct_disabled_join_config(),  # type: ignore[no-untyped-call]
+        }
+        added = {name: value for name, value in interface.items() if not hasattr(model, name)}
+        added["__getstate__"] = self._state_of_copy
+        self._added = set(added)
+        self._attributes.update(added)
+        self._load_hook = model._register_load_state_dict_pre_hook(_accept_ddp_keys)  # type: ignore[no-untyped-call]
+        if "module" not in added:  # the model's own keys may start with it
+            self._load_hook.remove()
+
+    def remove(self) -> None:
         for name in self._added:
-            vars(model).pop(name, None)
-        for _, handle in self._hooks.values():
+            self._attributes.pop(name, None)
+        for handle in (self._load_hook, *self._hooks.values()):
             handle.remove()
+        self._reduction.reset()
+
+    @contextlib.contextmanager
+    def calling(self, module: Module, is_in_function: bool) -> Iterator[None]:
+        """Surrounds each call by the script, of the model or of a direct submodule.
+
+        ``is_in_function``: an ``autograd.Function`` makes it, as a reentrant checkpoint does.
+        """
+        model, has_gradients = self._model(), torch.is_grad_enabled()
+        self._is_wrapped |= DistributedDataParallel._active_ddp_module is not None
+        if self._is_wrapped or model is None or _internal._are_functorch_transforms_active():
+            yield
+            return
+        is_unwrapped = self._unwrapping.is_unwrapped_call(of_submodule=module is not model)
+        synchronizes = has_gradients and not is_unwrapped and bool(model.require_backward_grad_sync)
+        if is_in_backward():  # an activation checkpoint repeats it
+            self._is_expected |= synchronizes and module is model and not self._reduction.is_running
+            yield
+            return
+        if self._reduction.is_running:  # a backward pass has failed
+            self._reduction.reset()
+        if has_gradients:
+            self._hook_parameters(model)
+        with contextlib.nullcontext() if is_unwrapped else self._broadcasting(model, module, synchronizes):
+            yield
+        if has_gradients:
+            self._is_expected |= synchronizes
+            self._calls_parts = synchronizes and module is not model
+            self._follows_call = synchronizes
+        self._calls_parts |= is_in_function and not is_unwrapped
+
+    def _broadcasting(
+        self, model: Any, module: Module, synchronizes: bool
+    ) -> contextlib.AbstractContextManager[None]:
+        has_gradients, is_joining = torch.is_grad_enabled(), model._join_config.enable
+        if has_gradients and not is_joining and self._broadcasts.new_parameters(model):
+            self._broadcasts.send_new_parameters(model, 0)
+        if module is model:
+            if not is_joining:
+                return self._broadcasts.around_call(model, has_gradients and model.training, synchronizes)
+            self._tell_joined(model, synchronizes)
+        return contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def _no_sync(self) -> Iterator[None]:
+        """The gradients of calls inside stay local until the backward pass of a call outside."""
+        with state.patched(self._model(), "require_backward_grad_sync", False):
+            yield
 
     def _state_of_copy(self) -> Any:
         model = self._model()
         kind: Any = type(model)
-        return {name: value for name, value in kind.__getstate__(model).items() if name not in self._added}
+        attributes = {
+            name: each for name, each in kind.__getstate__(model).items() if name not in self._added
+        }
+        if hooks := attributes.get("_load_state_dict_pre_hooks"):
+            hooks = attributes["_load_state_dict_pre_hooks"] = hooks.copy()
+            hooks.pop(self._load_hook.id, None)
+        return attributes
 
-    def no_sync(self) -> contextlib.AbstractContextManager[None]:
-        """The gradients of calls inside stay local until the backward pass of a call outside."""
-        return state.patched(self, "_suspended", True)
+    def _hook_parameters(self, model: Module) -> None:
+        """Keeps this hook last on each trained parameter, as the script's own may change the gradient."""
+        for parameter in model.parameters():
+            if parameter.requires_grad and parameter.is_leaf and not torch.nn.parameter.is_lazy(parameter):
+                handle = self._hooks.get(parameter)
+                if handle is not None:
+                    if next(reversed(parameter._post_accumulate_grad_hooks or [None])) == handle.id:
+                        continue
+                    handle.remove()
+                hook = functools.partial(_call_if_alive, weakref.WeakMethod(self._after_accumulation))
+                self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
 
-    def after_forward(self, output: Any) -> None:
-        self._is_wrapped |= torch.nn.parallel.DistributedDataParallel._active_ddp_module is not None
-        if torch.is_grad_enabled() and not is_in_backward():
-            self._is_wanted = not (self._suspended or self._is_wrapped)
-            self._is_queued = self._has_gradients = False
-            self._hook_parameters()
-            # The parameters' hooks may first run in the nested backward pass of an activation checkpoint.
-            for leaf in pytree.tree_leaves(output):
-                if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                    leaf.grad_fn.register_prehook(lambda _: self._queue())
-
-    def _trained(self) -> list[Tensor]:
+    def _after_accumulation(self, parameter: Tensor) -> None:
         model = self._model()
-        return [] if model is None else [p for p in model.parameters() if p.requires_grad and p.is_leaf]
-
-    def _hook_parameters(self) -> None:
-        for parameter in self._trained():
-            if id(parameter) not in self._hooks:
-                handle = parameter.register_post_accumulate_grad_hook(self._accumulated)  # type: ignore[no-untyped-call]
-                self._hooks[id(parameter)] = (parameter, handle)
-
-    def _accumulated(self, parameter: Tensor) -> None:
-        self._has_gradients = True
-        self._queue()
-
-    def _queue(self) -> None:
-        if self._is_wanted and not self._is_queued:
-            self._is_queued = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._reduce)
-
-    def _reduce(self) -> None:
-        has_gradients, self._is_queued, self._has_gradients = self._has_gradients, False, False
-        if not has_gradients or (model := self._model()) is None:  # as after autograd.grad
+        if self._is_wrapped or model is None:
             return
-        trained = self._trained()
-        self._check_equal(trained, "trained parameters")
-        flags = [(p.grad is not None, p.grad is not None and p.grad.is_sparse) for p in trained]
-        counts = torch.tensor(flags, dtype=torch.int64, device="cpu")
-        self._group.allreduce([counts]).wait()
-        dense = []
-        for parameter, (used, sparse) in zip(trained, counts.tolist(), strict=True):
-            if used:
-                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-                parameter.grad = gradient = gradient.to_sparse(1) if sparse else gradient
-                gradient.div_(self._group.size())
-                if sparse:
-                    self._group.allreduce([gradient]).wait()
-                else:
-                    dense.append(gradient)
-        _in_buckets(dense, lambda flat: self._group_for(flat).allreduce([flat]))
-        self._broadcast(model.buffers())
+        with self._lock, torch.no_grad():
+            if not self._reduction.is_running:
+                is_on = model.require_backward_grad_sync
+                is_left = self._follows_call and self._reduction.has_missed(parameter)
+                if self._is_expected or is_left or (self._calls_parts and is_on):
+                    self._start_reduction(model)
+                elif self._follows_call and is_on and not self._has_local_repeat:
+                    self._has_local_repeat = True
+                    _after_outermost_backward(self._warn_of_local_repeat)
+            self._reduction.add(parameter)
 
-    def _group_for(self, tensor: Tensor) -> Any:
-        """NCCL if every process has its own GPU. The script may move the model there at any time."""
-        if not tensor.is_cuda:
-            return self._group
-        if self._gpu_group is None:
-            self._store.set(f"gpu/{rank()}", str(torch.cuda.get_device_properties(tensor.device).uuid))
-            gpus = {bytes(self._store.get(f"gpu/{other}")) for other in range(world_size())}
-            self._gpu_group = self._group
-            if len(gpus) == world_size() and dist.is_nccl_available():
-                options = dist.ProcessGroupNCCL.Options()
-                options._timeout = _TIMEOUT
-                store = dist.PrefixStore("nccl", self._store)
-                self._gpu_group = dist.ProcessGroupNCCL(store, rank(), world_size(), options, tensor.device)
-        return self._gpu_group
+    def _warn_of_local_repeat(self) -> None:
+        if self._has_local_repeat and self._group.size > 1:
+            warn(
+                "millrace: as in DistributedDataParallel, a second backward pass through the same parameters "
+                "averages no gradients; add the losses and call backward once"
+            )
 
-    def _check_equal(self, tensors: list[Tensor], what: str) -> None:
-        digest = hash(tuple((*tensor.shape, tensor.itemsize) for tensor in tensors)) >> 1
-        bounds = torch.tensor([digest, -digest], device="cpu")
-        self._group.allreduce([bounds], dist.ReduceOp.MAX).wait()
-        if bounds[0] != -bounds[1]:
-            raise invalid(f"the processes have models with different {what}")
+    def _start_reduction(self, model: Any) -> None:
+        if self._is_expected:
+            self._reduction.forget_reached()
+        self._is_expected = self._has_local_repeat = False
+        if not model._join_config.enable:
+            self._broadcasts.before_reduction(model)
+        elif not self._has_told_joined:
+            self._tell_joined(model, synchronizes=True)
+        count, self._active_count, self._has_told_joined = self._active_count, None, False
+        self._reduction.start(model, count and (count, self._divides_by_all))
+        _after_outermost_backward(functools.partial(self._finish_reduction, model))
 
-    def _broadcast(self, tensors: Iterable[Tensor]) -> None:
-        _in_buckets(tensors, lambda flat: self._group_for(flat).broadcast([flat]))
+    def _finish_reduction(self, model: Any) -> None:
+        with self._lock, torch.no_grad():
+            self._reduction.finish()
+            if not model._join_config.enable:
+                self._broadcasts.after_reduction(model)
+                if self._calls_parts:  # no call of the model may follow
+                    self._broadcasts.take_kept()
+
+    def _join(
+        self,
+        divide_by_initial_world_size: bool = True,
+        enable: bool = True,
+        throw_on_early_termination: bool = False,
+    ) -> Join:
+        """A context in which the processes may have different numbers of batches, as DDP's ``join``."""
+        return _Join(
+            [self._model()],
+            enable,
+            throw_on_early_termination,
+            divide_by_initial_world_size=divide_by_initial_world_size,
+        )
+
+    def _join_hook(self, divide_by_initial_world_size: bool = True, **others: Any) -> JoinHook:
+        model = self._model()
+        self._divides_by_all = divide_by_initial_world_size
+        # Join reads these next. The script may have moved the model or made the default group by now.
+        model.join_device, model.join_process_group = device_of(model), self._group.for_script()
+        return _JoinHook(self, model)
+
+    def _tell_joined(self, model: Any, synchronizes: bool) -> None:
+        """Tells the processes that have run out of batches about a call. They answer in ``follow_call``."""
+        self._active_count = Join.notify_join_context(model)
+        has_new = bool(self._broadcasts.new_parameters(model))
+        self._share_call(model, [self._group.rank, synchronizes, self._broadcasts.is_due, has_new])
+        self._has_told_joined |= synchronizes
+
+    def follow_call(self, model: Module) -> None:
+        """Under ``join``, takes part in the collectives of another process's call and backward pass."""
+        if self._share_call(model, [-1, False, False, False]):
+            self._reduction.contribute_zeros(model)
+
+    def _share_call(self, model: Module, own: list[int]) -> bool:
+        """Broadcasts from the last active process. Returns whether a reduction follows."""
+        source, synchronizes, is_due, has_new = self._group.maximum(own)
+        if has_new:
+            self._broadcasts.send_new_parameters(model, source)
+        if is_due:
+            self._broadcasts.send_buffers(model, source)
+        self._broadcasts.after_joined_call(bool(synchronizes))
+        return bool(synchronizes)
+
+    def end_join(self, model: Module, is_last: bool) -> None:
+        """Gives all processes the model of one that has trained longest."""
+        self._broadcasts.send_all(model, *self._group.maximum([self._group.rank if is_last else -1]))
 
 
-def _in_buckets(tensors: Iterable[Tensor], collective: Callable[[Tensor], Any]) -> None:
-    utilities: Any = torch._utils
-    for bucket in utilities._take_tensors([tensor.data for tensor in tensors], _BUCKET_BYTES):
-        flat = utilities._flatten_dense_tensors(bucket)
-        collective(flat).wait()
-        for tensor, result in zip(bucket, utilities._unflatten_dense_tensors(flat, bucket), strict=True):
-            tensor.copy_(result)
+class _JoinHook(JoinHook):
+    def __init__(self, replica: Replica, model: Module) -> None:
+        self._replica, self._model = replica, model
+
+    def main_hook(self) -> None:
+        self._replica.follow_call(self._model)
+
+    def post_hook(self, is_last_joiner: bool) -> None:
+        self._replica.end_join(self._model, is_last_joiner)
 
 
-class _Unwrapped:
-    """``model.module`` of a DDP script: the model, without that attribute, so that unwrapping ends."""
+class _Join(Join):
+    """PyTorch's, except that it needs no default process group."""
 
-    def __init__(self, model: Module) -> None:
-        object.__setattr__(self, "_target", weakref.ref(model))
-
-    def __getattribute__(self, name: str) -> Any:
-        model = object.__getattribute__(self, "_target")()
-        if name == "module":
-            raise AttributeError(name)
-        if name == "__reduce_ex__":
-            return lambda protocol: (operator.getitem, ((model,), 0))
-        return getattr(model, name)
-
-    def _forward(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self, name)(*args, **kwargs)
-
-    def __bool__(self) -> bool:
-        return True
+    def _extract_dist_info(self) -> None:
+        (model,) = self._joinables
+        self._process_group, self._device = model.join_process_group, model.join_device
+        self._rank = self._process_group.rank()
 
 
-for _name in ("__call__", "__getitem__", "__iter__", "__len__", "__repr__", "__setattr__"):
-    setattr(_Unwrapped, _name, functools.partialmethod(_Unwrapped._forward, _name))
+def _call_if_alive(method: "weakref.WeakMethod[Callable[[Tensor], None]]", parameter: Tensor) -> None:
+    """The reducer holds the parameters in C++, where the garbage collector would not find a cycle."""
+    if (function := method()) is not None:
+        function(parameter)
+
+
+def _after_outermost_backward(callback: Callable[[], None]) -> None:
+    """Runs it when the backward pass ends, and not already after the nested one of a reentrant checkpoint."""
+    handles: list[Any] = []
+
+    def in_outer_pass(gradients: Any) -> None:
+        while handles:
+            handles.pop().remove()
+        _after_outermost_backward(callback)
+
+    def at_end() -> None:
+        outer = _internal._current_autograd_node()
+        following = {node for node, _ in outer.next_functions if node is not None} if outer else set()
+        handles.extend(node.register_prehook(in_outer_pass) for node in following)
+        if not handles:
+            callback()
+
+    torch.autograd.Variable._execution_engine.queue_callback(at_end)
+
+
+def _accept_ddp_keys(state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
+    """Lets ``load_state_dict`` take a checkpoint of a DDP wrapper, whose keys start with ``module.``."""
+    keys = [key for key in state_dict if key.startswith(prefix)]
+    if all(key.startswith(f"{prefix}module.") for key in keys):
+        renamed = {prefix + key.removeprefix(f"{prefix}module."): state_dict.pop(key) for key in keys}
+        state_dict.update(renamed)

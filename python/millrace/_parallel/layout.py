@@ -2,7 +2,6 @@
 
 import json
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +13,7 @@ from .._config import Config, Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._errors import Error, invalid
-from . import distributed
+from . import world
 
 _MICROBATCH_KEYS = {"microbatches", "microbatch_size"}
 _LAYOUT_KEYS = {"workers", "stages", "schedule", "chunks", "plan", "replicas", *_MICROBATCH_KEYS}
@@ -51,7 +50,7 @@ class Layout:
     def __init__(self, parallel: Table | None, train: Table | None, processes: int) -> None:
         if type(processes) is not int or processes < 1:
             raise invalid(f"processes must be a whole number from 1, not {processes!r}")
-        if processes > 1 and distributed.world_size() > 1:
+        if processes > 1 and world.size() > 1:
             raise invalid("the launcher has started the processes; leave out processes")
         fallback = "warn"
         if isinstance(train, Mapping):
@@ -73,15 +72,19 @@ class Layout:
         if not _native.has_flush(self._parallel.get("schedule", "1f1b")):
             raise _needs_trainer("parallel.schedule", "a schedule without a flush")
         self.timeout_s = float(self._parallel.get("timeout_s", 60))
-        sharing = distributed.local_processes()
-        cores = max(1, len(os.sched_getaffinity(0)) // sharing)
         is_open = processes == 1 and not self._parallel.keys() & {"stages", "replicas"}
-        self._workers = self._parallel.get("workers", cores if is_open else config.least_workers())
+        self._given_workers = self._parallel.get("workers", None if is_open else config.least_workers())
         self._is_given = processes > 1 or bool(self._parallel.keys() & _LAYOUT_KEYS)
-        self._cores, self._has_processes = cores, sharing > 1 or processes > 1
         self.is_open = processes == 1 and self._parallel.keys() <= {"timeout_s"}  # Python may be chosen
-        self.divides = self._has_parts()
         self._plans: dict[Any, dict[str | None, CallPlan]] = {}
+        self.share_cores([])
+
+    def share_cores(self, core_ids: list[str]) -> None:
+        """Leaves their part of the cores to the launcher's other processes. The ids are those of all."""
+        self._cores = _native.share_of_cores(core_ids)
+        self._has_processes = self.processes > 1 or self._cores < _native.share_of_cores([])
+        self._workers = self._given_workers or self._cores
+        self.divides = self._has_parts()
 
     def _has_parts(self) -> bool:
         microbatches = self._parallel.get("microbatches", 2 if "microbatch_size" in self._parallel else None)

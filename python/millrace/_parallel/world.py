@@ -1,0 +1,163 @@
+"""Finds the other processes of a data-parallel script, and connects to them."""
+
+import datetime
+import secrets
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed
+from torch import Tensor
+
+from .. import _native
+from .._devices import device_among
+from .._errors import Error, invalid, warn
+
+dist: Any = torch.distributed
+
+_TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's: one process may evaluate or save in between
+_POLL_S = 0.01
+_BROADCAST_BYTES = 25 << 20
+
+
+def _launcher() -> tuple[str, int, int]:
+    """Its name, this process's index and the number of processes. Inconsistent variables mean none."""
+    try:
+        return _native.find_launcher()
+    except Error:
+        return "", 0, 1
+
+
+def rank() -> int:
+    return int(dist.get_rank()) if dist.is_initialized() else _launcher()[1]
+
+
+def size() -> int:
+    """The number of processes that average their gradients; 0 without a process group or torchrun."""
+    if dist.is_initialized():
+        return int(dist.get_world_size())
+    name, _, processes = _launcher()
+    return processes if name == "torchrun" else 0
+
+
+def warn_if_unconnected() -> None:
+    """Tasks of other launchers may be meant to train alone, as in a parameter search."""
+    name, _, processes = _launcher()
+    if processes > 1 and not size():
+        launcher = {"slurm": "srun", "": "a launcher"}.get(name, name)
+        warn(
+            f"millrace: {launcher} started {processes} processes, but each trains alone; to average their "
+            "gradients, call torch.distributed.init_process_group before parallelize, or use torchrun"
+        )
+
+
+class Group:
+    """One model's connection to all processes. Making it and calling its methods are collective.
+
+    It is separate from the default process group, which the script may make before, afterwards or never.
+    """
+
+    def __init__(self) -> None:
+        self.rank, self.size = rank(), size()
+        if dist.is_initialized():
+            store = dist.distributed_c10d._get_default_store()
+        else:
+            store, _, _ = next(dist.rendezvous("env://", timeout=_TIMEOUT))
+        self._store = dist.PrefixStore(agree_on_prefix(store, self.rank, self.size), store)
+        self.core_ids = self._gather("cores", _native.usable_cores_id())
+        self.gloo = self._connect("gloo")
+        self._for_gpus: Any = None
+        self._default_substitute = None if dist.is_initialized() else self._connect("script")
+
+    def for_script(self) -> Any:
+        """The process group for the script's own collectives, such as those of a communication hook."""
+        return dist.group.WORLD if dist.is_initialized() else self._default_substitute or self.gloo
+
+    def for_tensors(self, tensors: Sequence[Tensor]) -> Any:
+        """The process group that suits their devices: NCCL if every process has its own GPU."""
+        device = device_among(tensors)
+        if device.type != "cuda":
+            return self.gloo
+        # Two NCCL communicators that work at once can deadlock, as with SyncBatchNorm's in a backward pass.
+        has_default = dist.is_initialized() and "cuda:nccl" in dist.get_backend_config()
+        if has_default and all(tensor.is_cuda for tensor in tensors):
+            return dist.group.WORLD
+        if self._for_gpus is None:
+            gpus = self._gather("gpu", str(torch.cuda.get_device_properties(device).uuid))
+            has_own_gpus = len(set(gpus)) == self.size and dist.is_nccl_available()
+            self._for_gpus = self._connect("nccl", device) if has_own_gpus else self.gloo
+        return self._for_gpus
+
+    def maximum(self, values: Sequence[int]) -> list[int]:
+        """Of each value, over all processes."""
+        tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
+        dist.all_reduce(tensor, dist.ReduceOp.MAX, self.gloo)
+        return tensor.tolist()
+
+    def check_equal(self, tensors: Iterable[tuple[int, Tensor]], what: str) -> None:
+        """Raises in every process unless all have tensors of the same sizes at the same positions."""
+        digest = hash(tuple((position, *each.shape, each.itemsize) for position, each in tensors)) >> 1
+        highest, negated_lowest = self.maximum([digest, -digest])
+        if highest != -negated_lowest:
+            raise invalid(f"the processes have models with different {what}")
+
+    def broadcast(self, tensors: Sequence[Tensor], source: int) -> None:
+        """Autograd does not see the writes, so a pending backward pass stays possible."""
+        if tensors:
+            values = [tensor.data for tensor in tensors]
+            dist._broadcast_coalesced(self.for_tensors(tensors), values, _BROADCAST_BYTES, source)
+
+    def _gather(self, name: str, value: str) -> list[str]:
+        keys = [f"{name}/{other}" for other in range(self.size)]
+        self._store.set(keys[self.rank], value)
+        self._store.wait(keys, _TIMEOUT)
+        return [self._store.get(key).decode() for key in keys]
+
+    def _connect(self, name: str, gpu: torch.device | None = None) -> Any:
+        """A process group on Gloo. With ``gpu``, NCCL serves the tensors there."""
+        store, kinds = dist.PrefixStore(name, self._store), dist.ProcessGroup.BackendType
+        group = dist.ProcessGroup(store, self.rank, self.size)
+        kind = kinds.GLOO
+        backend = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), self.rank, self.size, _TIMEOUT)
+        group._set_default_backend(kind)
+        group._register_backend(torch.device("cpu"), kind, backend)
+        if gpu is not None:
+            options = dist.ProcessGroupNCCL.Options()
+            options._timeout = _TIMEOUT
+            kind, backend = kinds.NCCL, dist.ProcessGroupNCCL(store, self.rank, self.size, options, gpu)
+        group._register_backend(torch.device("cuda"), kind, backend)
+        return group
+
+
+def agree_on_prefix(store: Any, rank: int, size: int) -> str:
+    """Returns the same unused key prefix in every process.
+
+    The store may hold the keys of earlier attempts, and the processes have no common count of those, because
+    each elastic agent counts only its own restarts. So every process asks under a random name, and process 0
+    answers each name that it finds until the asker confirms.
+    """
+    name = f"millrace/{secrets.token_hex(8)}"
+    if rank:
+        store.set(f"millrace/asking/{rank}", name)
+        store.wait([name], _TIMEOUT)
+        prefix: str = store.get(name).decode()
+        store.set(f"{prefix}/confirmed/{rank}", "")
+        return prefix
+
+    def has_confirmed(other: int) -> bool:
+        key = f"millrace/asking/{other}"
+        # Read first: after it has confirmed, a process may already be asking for its next model.
+        asker = store.get(key).decode() if store.check([key]) else None
+        if store.check([f"{name}/confirmed/{other}"]):
+            return True
+        if asker is not None:
+            store.set(asker, name)
+        return False
+
+    missing, deadline = list(range(1, size)), time.monotonic() + _TIMEOUT.total_seconds()
+    while missing := [other for other in missing if not has_confirmed(other)]:
+        if time.monotonic() > deadline:
+            raise Error(f"process {missing[0]} has not called parallelize within {_TIMEOUT}", code="timeout")
+        time.sleep(_POLL_S)
+    return name
