@@ -15,6 +15,7 @@
 
 #include "millrace/base/heap.h"
 #include "millrace/model/device.h"
+#include "millrace/model/graph/converted.h"
 #include "millrace/model/layer_groups.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/mapped_tensor.h"
@@ -68,9 +69,14 @@ Batch profiled_samples(const ProfileRequest& request) {
   if (request.indices.empty() && request.samples < std::ssize(lengths)) {
     indices = typical_samples(lengths, request.samples);
   }
-  return microbatch_of(
-      *request.model, request.dataset->get(indices.data(), request.samples, request.model->dtype()),
-      0, request.samples);
+  const Model& model = *request.model;
+  const Batch rows = request.dataset->get(indices.data(), request.samples, model.dtype());
+  if (model.converted == nullptr || model.loss == nullptr) {
+    return microbatch_of(model, rows, 0, request.samples);
+  }
+  // Guards concern whole batches, and these rows stand for a part of one.
+  const BatchSignature& signature = model.converted->signature;
+  return signature.microbatch_of_rows(rows, signature.statistics_of(rows), request.samples);
 }
 
 // Goes through the model group by group. A forward gives the next group real inputs and shows what
