@@ -47,7 +47,7 @@ bool can_hold_result(const at::Tensor& self) {
 
 bool scale_in_place(torch::jit::Stack& arguments) {
   const at::Tensor& self = arguments[0].toTensor();
-  if (!can_hold_result(self)) {
+  if (!can_hold_result(self) || arguments[1].isComplexDouble()) {
     return false;
   }
   self.mul_(arguments[1].toScalar());

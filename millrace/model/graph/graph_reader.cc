@@ -40,6 +40,20 @@ std::optional<c10::Scalar> literal_number(const Value& value) {
   return std::nullopt;
 }
 
+// {"complex": [REAL, IMAGINARY]}
+std::optional<c10::Scalar> literal_complex(const Value& value) {
+  const Value* parts = value.find("complex");
+  if (parts == nullptr || parts->array.size() != 2) {
+    return std::nullopt;
+  }
+  const std::optional<c10::Scalar> real = literal_number(parts->array[0]);
+  const std::optional<c10::Scalar> imaginary = literal_number(parts->array[1]);
+  if (!real || !imaginary) {
+    return std::nullopt;
+  }
+  return c10::complex<double>(real->toDouble(), imaginary->toDouble());
+}
+
 // A dtype, layout or memory format, which schemas pass as integers.
 std::optional<c10::IValue> enumerator(const Value& value) {
   static const std::map<std::string, c10::MemoryFormat> formats = {
@@ -86,6 +100,9 @@ GraphArgument read_argument(const Value& value, const GraphScope& scope) {
   if (const std::optional<c10::Scalar> number = literal_number(value)) {
     return GraphArgument(c10::IValue(*number));
   }
+  if (const std::optional<c10::Scalar> number = literal_complex(value)) {
+    return GraphArgument(c10::IValue(*number));
+  }
   if (const std::optional<c10::IValue> named = enumerator(value)) {
     return GraphArgument(*named);
   }
@@ -125,6 +142,9 @@ std::string why_forbidden(const GraphOperator& op, bool in_memory) {
   const bool builtin = name.starts_with("aten::") || name.starts_with("millrace::");
   if (!(builtin || in_memory) || !computes || name == "aten::from_file") {
     return "is not a tensor operator";
+  }
+  if (name == "aten::_efficientzerotensor") {
+    return "returns a tensor without memory";
   }
   if (schema.is_mutable()) {
     return "modifies an argument";

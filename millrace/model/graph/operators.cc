@@ -34,6 +34,14 @@ Tensors uniform_on_device(const KernelCall& call) {
 
 const DeviceKernel kUniformOnDevice("millrace::uniform", &uniform_on_device);
 
+// Reads the flag on the host, because an assertion on a GPU would end the process.
+Tensors assert_on_device(const KernelCall& call) {
+  TORCH_CHECK(call.tensor(0).cpu().is_nonzero(), call.arguments[1].toStringRef());
+  return {call.tensor(2)};
+}
+
+const DeviceKernel kAssertOnDevice("aten::_functional_assert_async.msg", &assert_on_device);
+
 // cuDNN warns at every call that it copies weights which do not lie in its own layout.
 class IgnoredWarnings final : public c10::WarningHandler {
  public:
