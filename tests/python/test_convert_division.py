@@ -128,7 +128,7 @@ INDIVISIBLE = {
         lambda o, t: ((o - t).square().sum(1) * (torch.arange(len(o)) < 4)).mean(),
         r"the loss .*position in the batch \(arange\)",
     ),
-    "sorted rows": (lambda: Net(lambda self, h: h[torch.arange(len(h)) // 2]), F.mse_loss, "other samples"),
+    "sorted rows": (lambda: Net(lambda self, h: h[torch.arange(len(h)) // 2]), F.mse_loss, "by an index"),
     "spectral norm": (
         lambda: around(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8))),
         F.mse_loss,

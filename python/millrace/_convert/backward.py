@@ -96,6 +96,7 @@ class Differentiator:
         targets = [value for value in sources if value in varying]
         found = {}
         try:
+            # The trace has the guards already, from `derivatives`.
             with recorder, symbols.suppress_guards(), torch.enable_grad():
                 replay(fusion.fused_nodes(layer), fakes, symbols.size)
                 count = len(recorder.nodes)
@@ -107,13 +108,13 @@ class Differentiator:
                         [seeds[value] for value in roots],
                         allow_unused=True,
                     )
-                    found = {
-                        t: recorder.value(g) for t, g in zip(targets, gradients, strict=True) if g is not None
-                    }
+                    values = [None if each is None else recorder.value(each) for each in gradients]
+                    found = dict(zip(targets, recorder.checks.attach(values), strict=True))
         except Error:
             raise
         except Exception as error:
-            reason = f"tracing its backward pass raised {type(error).__name__}: {str(error).splitlines()[0]}"
+            text = str(error).strip().partition("\n")[0]
+            reason = f"tracing its backward pass raised {type(error).__name__}: {text}"
             raise TraceError(unsupported(layer.name, reason, _ADVICE)) from error
         if symbols.fixed:
             reason = "its backward pass can be traced for one batch size only"

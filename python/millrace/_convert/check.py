@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from .._errors import Error, invalid
-from . import eager, half, sizes
+from . import eager, half, sizes, traits
 from .cuts import Layer
 from .eager import Result
 from .graph import Json, Value, needed, replay
@@ -132,11 +132,20 @@ def resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) -> 
     return tensor.detach().contiguous()
 
 
+def trusts_offsets(trace: Trace) -> bool:
+    """Whether an operator might read out of bounds if a batch were resized and its offsets were not."""
+    unchecked = (node for node in trace.nodes if traits.has(node.op, traits.Trait.UNCHECKED))
+    return any(value.dtype in (torch.int32, torch.int64) for node in unchecked for value in node.inputs)
+
+
 def trials(
     trace: Trace, sizes_of_example: Mapping[str, int], mixes_samples: bool
 ) -> Iterator[dict[str, int]]:
     """Sizes to check at, the smallest first and the example's last."""
     example, guards = dict(sizes_of_example), trace.guards
+    if trusts_offsets(trace):
+        yield example
+        return
     lengths = [symbol for symbol in example if symbol != "B"]
     least = 5 if mixes_samples else 3
     counts = [count for count in (least, least + 1) if count != trace.hints["B"]][:1]
@@ -237,11 +246,14 @@ class Checker:
                 if self._task.training:
                     self._check_layers(program, layers, inputs, wanted, parts[0])
                 self._check_whole(inputs, parts, expected)
+                self._trials = [wanted]
                 return
         raise invalid(f"the model fails on the batch with {type(failure).__name__}: {failure}") from failure
 
     def agrees_at_one(self, symbol: str) -> bool:
         """Whether the graphs are right where ``symbol`` is 1, although the model branches there."""
+        if trusts_offsets(self._trace):
+            return False
         wanted = {**self._trials[0], symbol: 1}
         inputs, parts = self._batch(wanted), [wanted["B"]]
         try:

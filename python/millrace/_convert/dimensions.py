@@ -188,6 +188,9 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
         reason = f"it works only for batches of {counted(found['B'], 'sample')}"
         advice = "take the batch size from x.shape[0], and do not convert it to a number or loop over it"
         raise TraceError(unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1])))
+    if "B" in found.values():
+        reason = "another dimension of its inputs must equal the batch size"
+        raise TraceError(unsupported("", reason, "keep the samples in one dimension"))
     kept = [symbol for symbol in result.hints if symbol not in found and symbol != "B"]
     names = {"B": "B"} | {symbol: f"T{index + 1}" if index else "T" for index, symbol in enumerate(kept)}
     _rename(result, names | {symbol: sizes.substitute(expr, names) for symbol, expr in found.items()})

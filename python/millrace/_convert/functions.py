@@ -1,6 +1,7 @@
 """The PyTorch functions that a trace rejects, or replaces because they would fix a size or read a value."""
 
 import math
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -10,8 +11,10 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from . import operators, state
+from . import operators, state, statements, threads, traits
+from .graph import Value
 from .recorder import Recorder
+from .traits import Trait
 
 
 class Functions(TorchFunctionMode):
@@ -40,6 +43,10 @@ class Functions(TorchFunctionMode):
         with state.patched(symbols, "in_model_code", False):
             if func in operators.RECURRENT:
                 return operators.recurrent(recorder.path, operators.RECURRENT[func], *args)
+            if func == Tensor.data.__get__:  # type: ignore[attr-defined]
+                return recorder.data_of(args[0])
+            if func in _CHECKING:
+                return _CHECKING[func](recorder, *args, **(kwargs or {}))
             if func is torch.cdist:  # its guards only choose an algorithm
                 with symbols.suppress_guards():
                     return func(*args, **(kwargs or {}))
@@ -68,17 +75,75 @@ def _tensor(data: Any, *args: Any, **options: Any) -> Tensor:
     return torch.scalar_tensor(data, dtype=options.get("dtype") or torch.int64)
 
 
-def _gaussian_nll_loss(*args: Any, **options: Any) -> Tensor:
-    with state.patched(torch, "any", lambda negative: False):  # only its assertion on the variance
+def _gaussian_nll_loss(recorder: Recorder, *args: Any, **options: Any) -> Tensor:
+    def forbid(negative: Tensor) -> bool:
+        recorder.checks.forbid(recorder.value(negative), "gaussian_nll_loss gets a negative variance")
+        return False
+
+    with threads.replaced(torch, "any", forbid):
         return functional.gaussian_nll_loss(*args, **options)
 
 
-_REPLACEMENTS: dict[Any, Callable[..., Any]] = {
+def _assert(recorder: Recorder, condition: Any, message: Any) -> None:
+    if isinstance(condition, Tensor):
+        recorder.checks.require(recorder.value(condition), f"an assertion fails: {message}")
+        return
+    with state.patched(recorder.symbols, "in_model_code", True):
+        if not condition:
+            raise AssertionError(message)
+
+
+def _one_hot(recorder: Recorder, input: Tensor, num_classes: int = -1) -> Tensor:
+    result = functional.one_hot(input, num_classes)
+    if not _has_chosen(recorder.value(input), num_classes):
+        outside = (input < 0) | (input >= num_classes)
+        recorder.checks.forbid(recorder.value(outside), "one_hot gets a class that is out of range")
+    return result
+
+
+def _has_chosen(indices: Value, count: int) -> bool:
+    """Whether an operator has chosen them among ``count`` entries, as a router does."""
+    node = indices.node
+    if node is not None and traits.has(node.op, Trait.COPY):
+        return _has_chosen(node.args[0], count)
+    if node is None or node.name not in ("argmax", "topk") or node.results[-1] is not indices:
+        return False
+    shape, dim = node.args[0].shape, node.named["dim"]
+    return bool(shape) and dim is not None and isinstance(count, int) and shape[dim] == count
+
+
+def _quantile(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    def checking(recorder: Recorder, input: Tensor, q: Any, *args: Any, **options: Any) -> Tensor:
+        if isinstance(q, Tensor):
+            recorder.checks.require(recorder.value((q >= 0) & (q <= 1)), "a quantile is not in [0, 1]")
+        return function(input, q, *args, **options)
+
+    return checking
+
+
+_REPLACEMENTS: dict[Any, Callable[..., Any]] = {functional.max_pool1d: _max_pool1d, torch.tensor: _tensor}
+# These check values in a way that a trace does not show.
+_CHECKING: dict[Any, Callable[..., Any]] = {
     functional.gaussian_nll_loss: _gaussian_nll_loss,
-    functional.max_pool1d: _max_pool1d,
-    torch.tensor: _tensor,
-    torch._assert: lambda condition, message: None,
+    functional.one_hot: _one_hot,
+    torch._assert: _assert,
+} | {
+    each: _quantile(each) for each in (torch.quantile, torch.nanquantile, Tensor.quantile, Tensor.nanquantile)
 }
+
+
+def symbolic_text(kind: Any) -> Callable[[Any], str]:
+    """The ``repr`` of a symbolic number: its digits, which fixes it, unless the text is only a message."""
+    original = kind.__repr__
+
+    def text(number: Any) -> str:
+        node, frame = number.node, sys._getframe(1)
+        in_model = getattr(getattr(node, "shape_env", None), "in_model_code", False)
+        if in_model and statements.is_model_code(frame) and not statements.builds_message(frame):
+            return repr(node.pytype(number))
+        return str(original(number))
+
+    return text
 
 
 def symbolic_len(sized: Any, original: Any = len) -> Any:

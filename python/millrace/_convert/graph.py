@@ -61,6 +61,7 @@ class Node:
     outputs: list[Value | None]
     scope: tuple[Call, ...] = ()
     function: int = 0
+    is_exact: bool = False  # see `exactness`
 
     def __post_init__(self) -> None:
         for output in self.results:
@@ -182,6 +183,11 @@ def dependents(
     return reached
 
 
+def carries_gradient(node: Node) -> bool:
+    is_float = any(result.dtype.is_floating_point or result.dtype.is_complex for result in node.results)
+    return is_float and node.name != "detach"
+
+
 def replay(nodes: Iterable[Node], values: dict[Value, Any], size: Callable[[Expr], Any]) -> None:
     """Calls the operators under autograd, and adds their results to ``values``."""
 
@@ -237,6 +243,8 @@ def _encode(leaf: Any, names: Mapping[Value, str]) -> Any:
         return {"size_of": [names[leaf.value], leaf.begin, leaf.end]}
     if isinstance(leaf, float) and not math.isfinite(leaf):
         return {"float": str(leaf)}
+    if isinstance(leaf, complex):
+        return {"complex": [_encode(leaf.real, names), _encode(leaf.imag, names)]}
     if isinstance(leaf, torch.dtype | torch.device | torch.layout | torch.memory_format):
         return {type(leaf).__name__: torch_name(leaf)}
     return leaf

@@ -8,11 +8,12 @@ import torch
 
 from . import fusion, half, sizes, state
 from .backward import Differentiator
-from .custom_functions import nonlinear_gradient
+from .custom_gradient import nonlinear_gradient
 from .cuts import Layer
-from .graph import Json, Value, dependents, flops, needed, to_json, torch_name
+from .exactness import with_exact_convolutions
+from .graph import Json, Value, carries_gradient, dependents, flops, needed, to_json, torch_name
 from .rejection import unsupported
-from .shares import Program, carries_gradient, mixes_samples
+from .shares import Program, mixes_samples
 from .sizes import Expr
 from .task import Task
 from .trace import Trace
@@ -27,16 +28,23 @@ def _given(layer: Layer, program: Program) -> dict[Value, str]:
     return names | {value: f"previous.{index}" for index, value in enumerate(layer.previous)}
 
 
+def _non_negative(size: Expr) -> Expr:
+    """The planner evaluates sizes for one sample, at which one such as ``B - 2`` would be negative."""
+    return ("max", 0, size) if sizes.has_batch([size]) and sizes.batch_dim([size]) is None else size
+
+
 def _entry(layer: Layer, parameters: Sequence[str], buffers: Sequence[str], flows: Sequence[bool]) -> Json:
     elements = [sizes.product(node.results[0].shape) for node in layer.nodes if not node.op.is_view]
+    terms = [*map(flops, layer.nodes), *elements]
     return {
         "name": layer.name,
         "parameters": list(parameters),
         "buffers": list(buffers),
         "mixes_samples": any(map(mixes_samples, layer.nodes)),
-        "flops": sizes.total([*map(flops, layer.nodes), *elements]),
+        "flops": sizes.total(_non_negative(sizes.estimate(term)) for term in terms),
         "outputs": [
-            _type(value) | {"gradient": flow} for value, flow in zip(layer.outputs, flows, strict=True)
+            _type(value) | {"shape": [_non_negative(size) for size in value.shape], "gradient": flow}
+            for value, flow in zip(layer.outputs, flows, strict=True)
         ],
     }
 
@@ -70,6 +78,7 @@ def differentiate(
     for layer in reversed(layers):
         with_inputs = replace(layer, previous=layer.previous + trace.differentiated)
         graphs, weights = differentiator.graphs(with_inputs, _given(layer, program), varying, flows)
+        graphs[0] = with_exact_convolutions(graphs[0], layer.nodes)
         names = [trained[value] for value in weights]
         entry = _entry(layer, names, list(layer.updates), flows)
         entries.append(
@@ -88,9 +97,8 @@ def forward_layers(program: Program, layers: Sequence[Layer], training: Sequence
     entries = []
     for layer, trained in zip(layers, training, strict=True):
         entry = _entry(layer, trained["parameters"], trained["buffers"], [False] * len(layer.outputs))
-        entries.append(
-            entry | {"forward": to_json(fusion.fused_nodes(layer), layer.outputs, _given(layer, program))}
-        )
+        forward = to_json(fusion.fused_nodes(layer), layer.outputs, _given(layer, program))
+        entries.append(entry | {"forward": with_exact_convolutions(forward, layer.nodes)})
     return entries
 
 
@@ -136,6 +144,7 @@ def graphs(
 ) -> Json:
     kinds = {name: "parameter" for layer in layers for name in layer["parameters"]}
     kinds |= {name: "buffer" for layer in layers for name in layer["buffers"]}
+    statistics = needed(program.nodes, program.statistics)
     return {
         "tensors": [
             {
@@ -147,7 +156,7 @@ def graphs(
             for name, tensor in tensors.items()
         ],
         "whole_batch": program.whole_batch,
-        "statistics": to_json(needed(program.nodes, program.statistics), program.statistics, {}),
+        "statistics": with_exact_convolutions(to_json(statistics, program.statistics, {}), statistics),
         "layers": layers,
     }
 

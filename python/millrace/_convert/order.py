@@ -3,15 +3,17 @@
 The numerical check cannot replace this: equal samples or zero weights hide a wrong order.
 """
 
-from . import sizes
-from .graph import Node, Value
+import sys
+from collections import defaultdict
+
+from . import sizes, traits
+from .graph import Node, Size, Value
 from .rejection import module_name
 from .sizes import Expr
 from .trace import Trace
+from .traits import Trait
 
-_SAME_FOR_ALL_SAMPLES = {"empty", "empty_strided", "expand", "full", "ones", "zeros"}
-_KEEP_STRIDE = {"cat", "repeat", "slice", "split", "split_with_sizes"}
-_SAMPLES = 100003  # a prime that divides no other size
+_SAMPLES, _OTHER_LENGTH = 100003, 1009  # primes
 
 
 class Indivisible(Exception):
@@ -28,7 +30,8 @@ class SampleOrder:
     """
 
     def __init__(self, trace: Trace) -> None:
-        self._symbols = trace.hints | {"B": _SAMPLES}
+        # A custom backward pass keeps the symbols under which it was traced.
+        self._symbols = defaultdict(lambda: _OTHER_LENGTH, trace.hints | {"B": _SAMPLES})
         self.strides: dict[Value, Expr] = {value: 1 for value in trace.inputs if sizes.has_batch(value.shape)}
         self.positions: dict[Value, Node] = {}  # computed from arange(B), and that node
         self.concatenated: dict[Value, Node] = {}
@@ -42,16 +45,21 @@ class SampleOrder:
             if origin:
                 self.concatenated[value] = origin
             elif (stride := self._stride(node, value)) is not None:
-                number = self._number(stride)
-                if number and not self._number(per_sample(value)) % number:
+                number = self.number(stride)
+                if number and not self.number(per_sample(value)) % number:
                     self.strides[value] = stride
                 elif node.name == "cat" and node.args[1] % len(value.shape) == sample_dim(value):
                     self.concatenated[value] = node
                 else:
                     raise Indivisible(node, "rearranges the samples of the batch")
 
+    def require_same_order(self, node: Node) -> None:
+        """Raises if a node that reduces over the batch pairs the rows of different samples."""
+        if len({self.number(self.strides[each]) for each in node.inputs if each in self.strides}) > 1:
+            raise Indivisible(node, "rearranges the samples of the batch")
+
     def has_stride(self, value: Value, stride: Expr) -> bool:
-        return self._number(self.strides.get(value, stride)) == self._number(stride)
+        return self.number(self.strides.get(value, stride)) == self.number(stride)
 
     def require_order(self, value: Value) -> None:
         """Raises unless each entry belongs to a known sample, and does not depend on its position."""
@@ -65,29 +73,43 @@ class SampleOrder:
         repeats = ("floordiv", per_sample(value), self.strides.get(value, 1))
         return sizes.product([*value.shape[: sample_dim(value)], repeats])
 
-    def _number(self, expr: Expr) -> int:
+    def number(self, expr: Expr) -> int:
+        """The size at the traced lengths, and at a number of samples that divides no other size."""
         return int(sizes.evaluate(expr, self._symbols))
 
     def _stride(self, node: Node, value: Value) -> Expr | None:
         own, sources = per_sample(value), [each for each in node.inputs if each in self.strides]
-        if not self._number(sizes.product(value.shape)):
+        if not self.number(sizes.product(value.shape)):
             return None
         if not sources:
             is_derived = any(sizes.has_batch(each.shape) for each in node.inputs)
-            return None if is_derived or node.name in _SAME_FOR_ALL_SAMPLES else own
+            return None if is_derived or traits.has(node.op, Trait.FILL | Trait.COPY) else own
         if node.name == "reshape":
             before = sizes.product(
                 [self.strides[sources[0]], *sources[0].shape[sample_dim(sources[0]) + 1 :]]
             )
             after = sizes.product(value.shape[sample_dim(value) + 1 :])
-            stride, rest = divmod(self._number(before), self._number(after))
-            return 0 if rest else own if stride == self._number(own) else ("floordiv", before, after)
-        if node.name not in _KEEP_STRIDE:
-            if all(self._number(self.strides[each]) == self._number(per_sample(each)) for each in sources):
+            stride, rest = divmod(self.number(before), self.number(after))
+            return 0 if rest else own if stride == self.number(own) else ("floordiv", before, after)
+        if traits.has(node.op, Trait.SPLICE):
+            if not self._cuts_between_batches(node, self.number(self.strides[sources[0]])):
+                return 0
+        else:
+            if all(self.number(self.strides[each]) == self.number(per_sample(each)) for each in sources):
                 return own
-            sources = [each for each in sources if self._number(per_sample(each)) == self._number(own)]
-        strides = {self._number(self.strides[each]) for each in sources}
+            sources = [each for each in sources if self.number(per_sample(each)) == self.number(own)]
+        strides = {self.number(self.strides[each]) for each in sources}
         return self.strides[sources[0]] if len(strides) == 1 else 0
+
+    def _cuts_between_batches(self, node: Node, stride: int) -> bool:
+        """Whether a slice along the samples starts at the first, ends at the last, and leaves none out."""
+        if "start" not in node.named or not traits.works_along_batch(node):
+            return True
+        for bound in (node.named["start"], node.named["end"]):
+            number = self.number(bound.expr) if isinstance(bound, Size) else bound or 0
+            if not isinstance(number, int) or (number < sys.maxsize and number % (_SAMPLES * stride)):
+                return False
+        return bool(node.named["step"] == 1)
 
 
 def sample_dim(value: Value) -> int:

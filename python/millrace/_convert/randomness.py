@@ -41,9 +41,25 @@ def is_supported(op: Any) -> bool:
     return operator_name(op).rstrip("_") in _SUPPORTED | _DISCRETE
 
 
+def _arguments(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+    return dict(zip((formal.name for formal in op._schema.arguments), bind(op, args, kwargs), strict=True))
+
+
+def valid_parameters(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
+    """Where the tensors that define the distribution are valid; None if numbers define it."""
+    named, name = _arguments(op, args, kwargs), op._opname.rstrip("_")
+    given = {"bernoulli": named.get("p", named.get("self")), "multinomial": named.get("self")}
+    parameter = given.get(name, named.get("std"))
+    if not isinstance(parameter, Tensor):
+        return None
+    valid: Tensor = parameter >= 0
+    if name == "multinomial":
+        return valid * (parameter < math.inf) * (parameter > 0).any(-1, True)
+    return valid * (parameter <= 1) if name == "bernoulli" else valid
+
+
 def draw(op: Any, args: Sequence[Any], kwargs: dict[str, Any], uniform: Uniform) -> Any:
-    named = dict(zip((formal.name for formal in op._schema.arguments), bind(op, args, kwargs), strict=True))
-    name = op._opname.rstrip("_")
+    named, name = _arguments(op, args, kwargs), op._opname.rstrip("_")
     if "out" in named:
         named["dtype"] = named["out"].dtype
     result = _discrete(name, named, uniform) if is_discrete(op) else _continuous(name, args, named, uniform)

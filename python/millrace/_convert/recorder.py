@@ -11,17 +11,22 @@ from torch._subclasses import fake_tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
 from .._errors import Error
-from . import extensions, randomness, sizes
+from . import extensions, randomness, sizes, traits
+from .custom_gradient import straight_through
 from .data_sizes import DataSizes
 from .graph import Call, Node, Value, aten, bind, is_extension, leaves, map_leaves, operator_name
 from .operators import millrace
 from .rejection import source_line, unsupported
 from .symbolic import KEEP_ALL_ELEMENTS, Symbols
+from .traits import Trait
+from .value_checks import ValueChecks
 
 # A view's validity depends on strides, and a squeeze's result on sizes that were not 1 when traced.
 _RESHAPES = {"view", "_unsafe_view", "_reshape_alias", "squeeze"}
 _INDEX_PUTS = {aten.index_put.default, aten.index_put_.default, aten._index_put_impl_.default}
 _ALIASES = {"alias", "detach", "lift_fresh"}
+# Operators without a result that check only sizes and dtypes, which their fake forms do too.
+_SIZE_CHECKS = {"_assert_tensor_metadata", "sym_constrain_range", "sym_constrain_range_for_size"}
 # These read only a tensor's shape, and become ``full`` with this number or their own argument.
 _FILLS = {
     **dict.fromkeys(["empty_like", "new_empty", "new_empty_strided", "zero", "zeros_like", "new_zeros"], 0),
@@ -40,6 +45,11 @@ class _Slot:
     parent: "_Slot | None" = None
     view: Node | None = None
     index: int = 0
+    is_data: bool = False  # it is another tensor's ``data``, so autograd does not count writes into it
+
+
+def _root(slot: _Slot) -> _Slot:
+    return _root(slot.parent) if slot.parent else slot
 
 
 def _is_same_layout(tensor: Tensor, shape: Sequence[Any], strides: Sequence[Any]) -> bool:
@@ -83,9 +93,12 @@ class Recorder(TorchDispatchMode):
         self.draws: list[Node] = []
         self.key = Value(torch.int64, (4,), name="key")
         self.keeps_detach = keeps_detach
+        self.checks = ValueChecks(self.emit)
+        self.overwritten: list[Value] = []  # through ``data``
         self._adopt = adopt
         self._decide = decide
         self._slots: dict[int, _Slot] = {}
+        self._sources: list[tuple[Tensor, Value]] = []
         self._data_sizes = DataSizes(self.emit)
         self._key = self.given(self.key)
 
@@ -101,6 +114,7 @@ class Recorder(TorchDispatchMode):
         with _disable_current_modes():
             fake = self.symbols.empty(value.shape, value.dtype)
         self._slots[id(fake)] = _Slot(fake, fake, value)
+        self._sources.append((fake, value))
         return fake
 
     def knows(self, tensor: Tensor) -> bool:
@@ -117,13 +131,27 @@ class Recorder(TorchDispatchMode):
         else:
             self._slots[id(tensor)] = _Slot(tensor, slot.fake, value)
 
+    def data_of(self, tensor: Tensor) -> Tensor:
+        data = tensor.data
+        self._slot(data).is_data = True
+        return data
+
     def adopted_values(self) -> list[Value]:
         """The current values of the real tensors that have been read."""
         return [slot.value for slot in self._slots.values() if slot.fake is not slot.tensor]
 
+    def gradient_sources(self) -> list[Value]:
+        """The inputs and weights that need a gradient."""
+        return [value for tensor, value in self._sources if tensor.requires_grad]
+
     def read(self, tensor: Tensor) -> Tensor:
         """A real tensor with the contents, for code that asks for them."""
         value = self.value(tensor)
+        if value.node and value.node.name in ("_is_all_true", "_is_any_true"):  # only assertions use them
+            holds = value.node.name == "_is_all_true"
+            (self.checks.require if holds else self.checks.forbid)(value.node.args[0], "an assertion fails")
+            with _disable_current_modes():
+                return torch.tensor(holds)
         with _disable_current_modes():
             contents = self._decide(value)
         if contents is None:
@@ -150,8 +178,19 @@ class Recorder(TorchDispatchMode):
             if (kwargs or {}).get("generator") is not None and randomness.is_discrete(func):
                 raise self.reject(f"{func._opname} has a generator of its own", "leave that argument out")
             with self:
+                if (valid := randomness.valid_parameters(func, args, kwargs or {})) is not None:
+                    self.checks.require(self.value(valid), f"{func._opname} gets an invalid distribution")
                 return randomness.draw(func, args, kwargs or {}, self._uniform)
         args = bind(func, args, kwargs or {})
+        if not func._schema.returns and not func._schema.is_mutable:
+            return self._record_check(func, args)
+        if func is aten._efficientzerotensor.default:  # it has no memory for a kernel to read
+            func = aten.zeros.default
+        if func is aten._conj.default and isinstance(args[0], complex):  # in a gradient formula
+            func = aten.scalar_tensor.default
+            args = bind(func, [args[0].conjugate()], {"dtype": torch.complex128})
+        if func is aten.sgn.default and not args[0].is_complex():  # its gradient formula fixes all sizes
+            func = aten.sign.default
         if func in (aten.embedding.default, aten._embedding_bag.default):
             args[[formal.name for formal in func._schema.arguments].index("sparse")] = False
         if func is aten._local_scalar_dense.default:
@@ -171,6 +210,18 @@ class Recorder(TorchDispatchMode):
         if any(formal.is_out for formal in func._schema.arguments):
             return self._write_out(func, args)
         return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
+
+    def _record_check(self, op: Any, args: list[Any]) -> None:
+        if op is aten._linalg_check_errors.default:
+            self.checks.forbid(self.value(args[0]), f"{args[1]} fails on a singular or invalid matrix")
+        elif op._opname == "_assert_async":
+            self.checks.require(self.value(args[0]), ": ".join(["an assertion fails", *args[1:]]))
+        elif op._opname == "_assert_scalar":
+            torch._check(args[0] != 0, lambda: args[1])
+        elif op._opname not in _SIZE_CHECKS:
+            raise self.reject(f"{op._opname} has no result, and would not run", "do that outside the model")
+        else:
+            self._run(op, args)
 
     def _without_masks(self, base: Tensor, indices: Sequence[Tensor | None]) -> list[Tensor | None]:
         """Replaces each mask by the coordinates of the elements that it selects."""
@@ -202,6 +253,7 @@ class Recorder(TorchDispatchMode):
                 with _disable_current_modes():
                     fake = self.symbols.fakes.empty(tensor.shape, tensor.dtype, tensor.stride())
             self._slots[id(tensor)] = _Slot(tensor, fake, value)
+            self._sources.append((tensor, value))
         return self._slots[id(tensor)]
 
     def _current(self, slot: _Slot) -> Value:
@@ -234,24 +286,21 @@ class Recorder(TorchDispatchMode):
         if torch.Tag.dynamic_output_shape in op.tags:
             self.symbols.mode.epoch += 1  # a fake tensor remembers its count, even after a recorded write
         try:
-            with guards:
+            with guards, self.symbols.in_operator(traits.has(op, Trait.CASES)):
                 return self.symbols.fakes.call(
                     aten.alias.default if op is aten.lift_fresh.default else op, fakes
                 )
-        except fake_tensor.UnsupportedOperatorException:
-            if (
-                is_extension(op)
-                or not op._opname.endswith("_backward")
-                or op._schema.arguments[1].name != "self"
-            ):
-                raise
-            with self.symbols.mode:  # a gradient has the shape of its input
-                return torch.empty_like(fakes[1])
         except fake_tensor.DataDependentOutputException:
             raise self._reads_data() from None
         except fake_tensor.DynamicOutputShapeException:
             reason = f"the size of {op._opname}'s result depends on the data"
             raise self.reject(reason, KEEP_ALL_ELEMENTS) from None
+        except RuntimeError:  # it has no fake form, or none for symbolic sizes
+            names = [formal.name for formal in op._schema.arguments]
+            if is_extension(op) or not op._opname.endswith("_backward") or names[1:2] != ["self"]:
+                raise
+            with self.symbols.mode:  # a gradient has the shape of its input
+                return torch.empty_like(fakes[1])
 
     def _argument(self, leaf: Any) -> Any:
         if isinstance(leaf, Tensor):
@@ -276,10 +325,16 @@ class Recorder(TorchDispatchMode):
         if self.symbols.assumes_count:
             reason = f"{op._opname} needs a certain value of a size that depends on the data"
             raise self.reject(reason, KEEP_ALL_ELEMENTS)
-        if operator_name(op).startswith("squeeze") and shapes[0]:
-            dims = leaves(args[1:]) if args[1:] else range(len(shapes[0]))
-            if sizes.depends_on_data(shapes[0][dim] for dim in dims):
+
+    def _guard_squeeze(self, args: list[Any]) -> None:
+        """The result's rank depends on which sizes are 1."""
+        shape = self.value(args[0]).shape
+        dims = leaves(args[1:]) if args[1:] and shape else range(len(shape))
+        for size in (shape[dim] for dim in dims):
+            if sizes.depends_on_data([size]):
                 raise self.reject("the rank of squeeze's result depends on the data", "name the dimension")
+            if sizes.symbols(size):
+                self.symbols.assume(("ne", size, 1))
 
     def _record(self, op: Any, args: list[Any]) -> Any:
         if op is aten.nonzero.default and (earlier := self._data_sizes.selection(self.value(args[0]))):
@@ -288,8 +343,12 @@ class Recorder(TorchDispatchMode):
         fakes = list(leaves(result))
         if not any(isinstance(fake, Tensor) for fake in fakes):
             return result
+        if any(isinstance(fake, Tensor) and fake.layout != torch.strided for fake in fakes):
+            raise self.reject(f"{op._opname} makes a sparse tensor", "keep it dense")
         if self.symbols.pending_fresh_unbacked_symbols:
             self._name_counts(op, args, fakes)
+        if operator_name(op) == "squeeze" and self._adopt is not None:
+            self._guard_squeeze(args)
         outputs = [None if fake is None else self._describe(fake) for fake in fakes]
         recorded = map_leaves(args, self._argument)
         parent = self._slot(args[0]) if op.is_view else None
@@ -359,9 +418,8 @@ class Recorder(TorchDispatchMode):
 
     def _resize(self, target: Tensor, shape: Sequence[Any]) -> bool:
         """Only a tensor that the pass has made without elements: no view or caller can see the change."""
-        slot = base = self._slot(target)
-        while base.parent:
-            base = base.parent
+        slot = self._slot(target)
+        base = _root(slot)
         if base.fake is not base.tensor or not base.value.node or 0 not in base.value.shape:
             return False
         zeros = aten.zeros.default
@@ -411,6 +469,8 @@ class Recorder(TorchDispatchMode):
     def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
         """Gradients pass unchanged through ``hidden`` writes: under ``no_grad``, or into ``data``."""
         parent, view = slot.parent, slot.view
+        if slot.is_data:
+            self.overwritten.append(self._current(_root(slot)))
         if parent is not None and view is not None:
             is_detached = self.keeps_detach and view.name == "detach"
             self._write(parent, self._scatter(slot, self._current(parent), value), hidden or is_detached)
@@ -419,9 +479,9 @@ class Recorder(TorchDispatchMode):
             # A detached tensor shares its parent's memory, but has a gradient history of its own.
             slot.view = view.copy({view.args[0]: self._current(parent)})
         if hidden and slot.tensor.requires_grad:
-            old = slot.value
-            zero = self.emit(aten.sub.Tensor, old, old, self.emit(aten.detach.default, old, old))
-            value = self.emit(aten.add.Tensor, old, self.emit(aten.detach.default, old, value), zero)
+            marker = straight_through(self.emit(aten.detach.default, slot.value, value), slot.value)
+            marker.scope, marker.function = self.scope, self.function
+            (value,) = self._append(marker)
         slot.value = value
 
     def _scatter(self, slot: _Slot, base: Value, part: Value) -> Value:

@@ -2,7 +2,7 @@
 
 A mixture of experts sorts the tokens of the batch, and a masked loss selects some. Where a row ends up then
 depends on the other samples, but its contents do not. That stays true while each operator treats every row
-by itself, until the rows are summed or put back. An operator without a rule here prevents the division.
+by itself, until the rows are summed or put back. ``traits`` says which operators do.
 """
 
 from collections import Counter
@@ -11,38 +11,11 @@ from typing import Any
 
 import torch
 
-from . import sizes
+from . import sizes, traits
 from .graph import Node, SizeOf, Value, leaves
 from .order import Indivisible, SampleOrder, per_sample, sample_dim
 from .sizes import Expr
-
-_COPIES = {"_to_copy", "clone", "detach", "expand", "permute", "reshape", "t", "transpose", "unsqueeze"}
-_FILLS = {"empty", "full", "ones", "zeros"}
-_ELEMENTWISE = {"floor_divide", "gelu", "hardswish", "log_sigmoid_forward", "masked_fill", "_prelu_kernel"}
-_ELEMENTWISE |= {"binary_cross_entropy", "binary_cross_entropy_with_logits", "huber_loss", "mse_loss"}
-_ELEMENTWISE |= {"smooth_l1_loss", "soft_margin_loss"}
-# These work along their argument ``dim``.
-_ALONG_DIM = {"_log_softmax", "_safe_softmax", "_softmax", "all", "amax", "amin", "any", "argmax", "argmin"}
-_ALONG_DIM |= {"cat", "cumsum", "gather", "glu", "linalg_vector_norm", "logsumexp", "max", "mean", "min"}
-_ALONG_DIM |= {"scatter", "select", "select_scatter", "slice", "slice_scatter", "sort", "split", "std"}
-_ALONG_DIM |= {"split_with_sizes", "sum", "topk", "unbind", "var"}
-# These treat dimension 0 of the named arguments as a batch.
-_BATCHED = {
-    "addmm": {"mat1"},
-    "bmm": {"self", "mat2"},
-    "convolution": {"input"},
-    "embedding": {"indices"},
-    "index": {"indices"},
-    "index_select": {"index"},
-    "mm": {"self"},
-    "mv": {"self"},
-    "native_layer_norm": {"input"},
-    "nll_loss_forward": {"self", "target"},
-    "nll_loss2d_forward": {"self", "target"},
-}
-_GATHERS = {"gather", "index", "index_select"}
-_SCATTERS = {"index_add", "index_copy", "index_put", "scatter", "scatter_add"}
-_PAIRED_BY_POSITION = {"gather", "scatter", "scatter_add"}  # their arguments need not have equal shapes
+from .traits import Trait
 
 
 @dataclass(frozen=True)
@@ -142,7 +115,7 @@ class Routing:
             return True
         if not isinstance(kind, _Index) or result.dtype not in (torch.int32, torch.int64):
             return False
-        if node.name in _COPIES and _keeps_rows(node, kind.length):
+        if traits.has(node.op, Trait.COPY) and _keeps_rows(node, kind.length):
             self.values[result] = kind
             return True
         if node.name not in ("div", "floor_divide", "remainder") or not isinstance(node.args[1], int):
@@ -162,7 +135,7 @@ class Routing:
         if node.name == "sort" and node.args[0] is order and not node.named["descending"]:
             self.values[node.results[0]] = _Routed(route)
         elif not (
-            node.name in _SCATTERS
+            traits.has(node.op, Trait.SCATTER)
             and _overwrites(node)
             and node.inputs[1:-1] == [order]
             and node.results[0].shape == node.inputs[-1].shape == order.shape
@@ -174,16 +147,17 @@ class Routing:
 
     def _move(self, node: Node, route: Node) -> bool:
         """Indexing that takes rows from their samples or puts them back."""
-        if node.name not in _GATHERS | _SCATTERS or not sizes.has_batch(node.args[0].shape):
+        gathers = traits.has(node.op, Trait.GATHER) and traits.has(node.op, Trait.MOVE)
+        if not (gathers or traits.has(node.op, Trait.SCATTER)) or not sizes.has_batch(node.args[0].shape):
             return False
         base, result = node.args[0], node.results[0]
         dim = sample_dim(base)
-        indices = _indices(node)
-        index = indices.pop(dim, None)
+        indices = {dims: index for index, dims in traits.indices(node)}
+        index = indices.pop(range(dim, dim + 1), None)
         kind = self._kind(index)
-        if index is None or any(other.dtype in (torch.bool, torch.uint8) for other in indices.values()):
+        if index is None or any(map(traits.is_mask, indices.values())):
             return False
-        if isinstance(kind, _Inverse) and node.name in _GATHERS:
+        if isinstance(kind, _Inverse) and gathers:
             self._order.strides[result] = self._source_index(route).stride
             return not indices and self._kind(base) == _Rows(route) and base.shape[dim] == kind.length
         if not isinstance(kind, _Index) or base in self.values or base.shape[dim] != kind.size:
@@ -193,9 +167,9 @@ class Routing:
             return False
         if not self._order.has_stride(base, kind.stride):
             return False
-        if node.name in _PAIRED_BY_POSITION and not _are_aligned(node.inputs[1:], dim):
+        if traits.has(node.op, Trait.PAIRED) and not _are_aligned(node.inputs[1:], dim):
             return False
-        if node.name in _GATHERS:
+        if gathers:
             if (length := _range_length(base)) is not None:
                 self.values[result] = _Index(route, length, sizes.substitute(length, {"B": 1}))
                 return True
@@ -249,7 +223,7 @@ class Routing:
 
     def _follow_rows(self, node: Node, route: Node) -> bool:
         arguments = list(leaves(node.args))
-        if node.name not in _COPIES and any(isinstance(leaf, SizeOf) for leaf in arguments):
+        if not traits.has(node.op, Trait.COPY) and any(isinstance(leaf, SizeOf) for leaf in arguments):
             return False
         if not self._are_rows([leaf for leaf in arguments if isinstance(leaf, Value)], route):
             return False
@@ -268,7 +242,11 @@ def _starts_route(node: Node) -> bool:
 def _is_fill(node: Node | None) -> bool:
     if node and node.name == "detach":
         return _is_fill(node.args[0].node)
-    return node is not None and node.name in _FILLS and not isinstance(node.named.get("fill_value"), SizeOf)
+    return (
+        node is not None
+        and traits.has(node.op, Trait.FILL)
+        and not isinstance(node.named.get("fill_value", node.named.get("s")), SizeOf)
+    )
 
 
 def _keeps_rows(node: Node, length: Expr) -> bool:
@@ -283,36 +261,12 @@ def _keeps_rows(node: Node, length: Expr) -> bool:
         return is_aligned and _quotient(result.shape[new_dim], length) is not None
     if any(value.shape[sample_dim(value)] != result.shape[new_dim] for value in rows):
         return False
-    if node.name in _COPIES | _ELEMENTWISE | {"stack"} or is_pointwise(node):
-        return True
-    if node.name in _PAIRED_BY_POSITION and not _are_aligned(node.inputs, dim):
-        return False
-    if node.name in _ALONG_DIM:
-        dims = list(leaves(node.named.get("dim")))
-        return all(each is not None and each % len(source.shape) != dim for each in dims)
-    names = {name for name, argument in node.named.items() if any(v in rows for v in leaves(argument))}
-    return (
-        names <= _BATCHED.get(node.name, set())
-        and all(sample_dim(value) == 0 for value in rows)
-        and not node.named.get("scale_grad_by_freq")
-        and len(node.named.get("normalized_shape", ())) < len(source.shape)
-    )
+    return not traits.works_along_batch(node)
 
 
 def _are_aligned(values: list[Value], dim: int) -> bool:
     lengths = {value.shape[dim] for value in values}
     return len(lengths) == 1 and sizes.has_batch(lengths)
-
-
-def is_pointwise(node: Node) -> bool:
-    return torch.Tag.pointwise in getattr(node.op, "tags", ())
-
-
-def _indices(node: Node) -> dict[int, Value]:
-    """By the dimension that they index."""
-    if "indices" in node.named:
-        return {dim: index for dim, index in enumerate(node.named["indices"]) if index is not None}
-    return {node.named["dim"] % len(node.args[0].shape): node.named["index"]}
 
 
 def _overwrites(scatter: Node) -> bool:
@@ -348,7 +302,7 @@ def _range_length(value: Value) -> Expr | None:
     node = value.node
     if node is None or value.dtype not in (torch.int32, torch.int64):
         return None
-    if node.name in _COPIES | {"repeat"}:
+    if traits.has(node.op, Trait.COPY) or node.name == "repeat":
         return _range_length(node.args[0])
     return value.shape[0] if _is_range(value) else None
 
@@ -365,7 +319,7 @@ def _is_non_negative(value: Value) -> bool:
     node = value.node
     if node is None or value.dtype not in (torch.int32, torch.int64):
         return False
-    if node.name in _COPIES | _GATHERS | {"cat", "select", "slice", "stack"}:
+    if traits.has(node.op, Trait.MOVE):
         return all(map(_is_non_negative, leaves(node.args[0])))
     has_indices = node.name in ("max", "min", "sort", "topk")
     return node.name in ("argmax", "argmin") or (has_indices and node.results[1:] == [value])

@@ -11,70 +11,22 @@ from typing import Any
 
 import torch
 
-from . import sizes
-from .custom_functions import CustomGradient, nonlinear_gradient
+from . import sizes, traits, value_checks
+from .custom_gradient import CustomGradient, nonlinear_gradient
 from .graph import Node, Size, SizeOf, Value, aten, bind, leaves, needed, size_argument
+from .graph import carries_gradient as carries_gradient
 from .order import Indivisible as Indivisible
 from .order import SampleOrder
-from .routing import Routing, is_pointwise
+from .positions import Positions
+from .routing import Routing
 from .sizes import Expr
 from .trace import Trace
+from .traits import Trait
 
 _MEAN, _SUM = 1, 2
 _NLL = {"nll_loss_forward", "nll_loss2d_forward"}
-_ELEMENTWISE_LOSSES = {
-    "binary_cross_entropy",
-    "binary_cross_entropy_with_logits",
-    "huber_loss",
-    "mse_loss",
-    "smooth_l1_loss",
-    "soft_margin_loss",
-}
-_ROW_LOSSES = {"multi_margin_loss", "multilabel_margin_loss_forward"}
-_LINEAR = {
-    "_to_copy",
-    "cat",
-    "clone",
-    "detach",
-    "expand",
-    "mean",
-    "neg",
-    "permute",
-    "reshape",
-    "select",
-    "slice",
-    "stack",
-    "sum",
-    "t",
-    "transpose",
-    "unbind",
-    "unsqueeze",
-}
-_ALONG_DIM = {
-    "_log_softmax",
-    "_safe_softmax",
-    "_softmax",
-    "cummax",
-    "cummin",
-    "cumprod",
-    "cumsum",
-    "flip",
-    "logcumsumexp",
-    "roll",
-    "sort",
-    "topk",
-}
-_INDEXED_ALONG_DIM = {
-    "gather",
-    "index_add",
-    "index_copy",
-    "index_fill",
-    "index_reduce",
-    "index_select",
-    "scatter",
-    "scatter_add",
-    "scatter_reduce",
-}
+# Integer arguments in which the number of samples may occur.
+_SHAPE_ARGUMENTS = {"N", "groups", "input_sizes", "repeats", "shape", "size", "split_size", "split_sizes"}
 
 
 @dataclass
@@ -87,11 +39,6 @@ class Program:
     statistics: list[Value] = field(default_factory=list)
     whole_batch: str = ""
     repeats: dict[Value, Expr] = field(default_factory=dict)  # see SampleOrder.repeats; by traced output
-
-
-def carries_gradient(node: Node) -> bool:
-    is_float = any(result.dtype.is_floating_point or result.dtype.is_complex for result in node.results)
-    return is_float and node.name != "detach"
 
 
 def mixes_samples(node: Node) -> bool:
@@ -118,6 +65,8 @@ class _Rewriter:
         self._derived: set[Value] = set()  # computed from statistics
         self._reductions: dict[Node, Node] = {}  # as the model wrote them
         self.order = SampleOrder(trace)
+        self._assertions = value_checks.assertions(trace.nodes)
+        self._positions = Positions(self.order)
         self.routing = Routing(trace.nodes, self.order)
         self._masks: dict[Expr, Value] = {}  # by the number of elements that they select
         self._origin = Node(aten.alias.default, [None], [])
@@ -159,23 +108,26 @@ class _Rewriter:
             if sizes.has_batch(plane) or not (rows == 1 or sizes.batch_dim([rows]) == 0):
                 raise Indivisible(node, "normalizes over rows that are not the samples of the batch")
         is_routed = self.routing.add(original)
-        if not is_routed:
-            self._follow_positions(original, is_weighted=not self._weighted.isdisjoint(node.inputs))
+        keeps_samples = any(sizes.has_batch(value.shape) for value in node.results)
+        own_indices: list[Value] = []
+        if not is_routed and (keeps_samples or not self._weighted.isdisjoint(node.inputs)):
+            own_indices = self._positions.add(original)  # any other node is a statistic of the whole batch
+            self._check_indices(node, own_indices)
         indexes_by_batch_size = _indexes_by_batch_size(node)  # before a constant term becomes a share
-        if not self.partial.isdisjoint(node.inputs):
+        if original in self._assertions:  # each part checks its own samples
+            self._append(node)
+        elif not self.partial.isdisjoint(node.inputs):
             self._combine(node)
         elif self.routing.is_histogram(original):
             self._append(node)
-        elif per_sample and not sizes.has_batch(node.results[0].shape):
+        elif per_sample and not keeps_samples:
             self._reduce(node, original)
-        elif per_sample and node.is_extension and not is_pointwise(node):
-            raise Indivisible(node, "calls an operator that is not known to keep samples apart")
-        elif per_sample and not is_routed and _mixes(node):
-            raise Indivisible(node, "combines different samples")
+        elif keeps_samples and not (is_routed or own_indices) and (reason := _why_mixed(node)):
+            raise Indivisible(node, reason)
         else:
             self._append(node)
         if isinstance(node.op, CustomGradient):
-            _check_backward(node.op.nodes)
+            self._check_backward(original)
         elif indexes_by_batch_size:
             raise Indivisible(node, "computes an index from the size of the batch")
         if not is_routed:
@@ -199,22 +151,39 @@ class _Rewriter:
         self._statistic([count])
         return count
 
-    def _follow_positions(self, node: Node, is_weighted: bool) -> None:
-        """``arange(B)`` restarts in every part, so it must serve as the index of samples, and only it may.
+    def _check_indices(self, node: Node, own_indices: list[Value]) -> None:
+        """An offset from the data must not lead before a part's first row, where an index wraps around."""
 
-        The numerical check cannot replace this rule: its few samples may hide the dependence.
-        """
-        has_samples = any(sizes.has_batch(value.shape) for value in node.results)
-        if not has_samples and not is_weighted:
-            return  # a statistic sees the whole batch
-        indices, positions = _sample_indices(node), self.order.positions
-        if any(index not in positions for index in indices):
-            raise Indivisible(node, "selects samples of the batch by an index")
-        sources = [positions[v] for v in node.inputs if v in positions and v not in indices]
-        if sources and not has_samples:
-            raise Indivisible(sources[0], "depends on a sample's position in the batch")
-        if sources or node.name == "arange":
-            positions.update(dict.fromkeys(node.results, sources[0] if sources else node))
+        def emit(op: Any, like: Value, *args: Any) -> Value:
+            return self.emit(op, like.dtype, like.shape, *args)
+
+        message = "an index leads from one sample to an earlier one, so the batch cannot be divided"
+        wraps = node.name in ("index", "index_put", "put", "take")
+        for original in filter(self._positions.may_be_negative, own_indices if wraps else ()):
+            index = self.values[original]
+            negative = self.emit(aten.lt.Scalar, torch.bool, index.shape, index, 0)
+            count = self.emit(aten.sum.default, torch.int64, (), negative)
+            node.args = node.arguments({index: value_checks.asserted(emit, [index], count, message)[0]})
+
+    def _check_backward(self, marker: Node) -> None:
+        """A custom backward pass may sum over the batch for a weight, but not for the samples' gradients."""
+        op = marker.op
+        for value, original in zip(
+            op.reads, [*marker.results, *marker.args[1], *marker.args[2]], strict=False
+        ):
+            self._positions.alias(value, original)
+        reduced: set[Value] = set()
+        for node in op.nodes:
+            reads_samples = any(sizes.has_batch(value.shape) for value in node.inputs)
+            reads_reduced = not reduced.isdisjoint(node.inputs)
+            if any(sizes.has_batch(value.shape) for value in node.results):
+                mixes = reads_reduced or (not self._positions.add(node) and _why_mixed(node))
+            else:
+                mixes = reads_samples and not traits.is_known(node.op)
+            if mixes:
+                raise Indivisible(node, "has a backward pass that may combine different samples")
+            if reads_samples or reads_reduced:
+                reduced.update(value for value in node.results if not sizes.has_batch(value.shape))
 
     def _append(self, node: Node) -> None:
         self.nodes.append(node)
@@ -233,6 +202,7 @@ class _Rewriter:
             self._append(node)
             self._statistic(node.results)
             return
+        self.order.require_same_order(original)
         result, count = node.results[0], None
         reduction = node.named.get("reduction")
         if node.name == "mean":
@@ -240,13 +210,14 @@ class _Rewriter:
             dims = node.named.get("dim") or range(len(shape))
             count = self._whole_count((shape[dim] for dim in dims), result.dtype)
             node.op = aten.sum.dim_IntList if "dim" in node.named else aten.sum.default
-        elif node.name in _NLL | _ELEMENTWISE_LOSSES | _ROW_LOSSES:
+        elif traits.has(node.op, Trait.LOSS) and not traits.works_along_batch(node):
             node.set("reduction", _SUM)
             if reduction == _MEAN and node.name in _NLL:
                 count = self._valid_targets(node)
             elif reduction == _MEAN:
                 shape = node.args[0].shape
-                count = self._whole_count(shape[:1] if node.name in _ROW_LOSSES else shape, result.dtype)
+                terms = shape if traits.has(node.op, Trait.ELEMENTWISE) else shape[:1]
+                count = self._whole_count(terms, result.dtype)
         elif node.name not in ("sum", "nansum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
             raise Indivisible(node, "reduces over the batch, and not by a sum or a mean")
         self._append(node)
@@ -293,7 +264,7 @@ class _Rewriter:
                 self.denominators.setdefault(node.function, divisor)
         elif node.name == "where" and not is_partial[0]:
             node.args[1:] = map(self.share, node.args[1:])
-        elif not (node.name in _LINEAR or (node.name in ("mul", "dot") and sum(is_partial) == 1)):
+        elif not _is_linear(node, is_partial):
             raise Indivisible(node, "applies a nonlinear function to a sum or mean over the batch")
         self._append(node)
         self.partial.update(node.results)
@@ -304,95 +275,40 @@ class _Rewriter:
         return self._reduction(earlier[0]) if earlier else self._reductions[value.node]
 
 
+def _is_linear(node: Node, varies: list[bool]) -> bool:
+    """Whether the node is linear in the one argument that ``varies``."""
+    if sum(varies) != 1:
+        return False
+    if traits.has(node.op, Trait.PRODUCT):
+        return node.name != "convolution" or node.named["bias"] is None
+    dtypes = node.args[0].dtype if varies[0] else None, node.results[0].dtype
+    is_exact = dtypes[1].is_floating_point or dtypes[1].is_complex or dtypes[0] == dtypes[1]
+    return varies[0] and is_exact and traits.has(node.op, Trait.LINEAR)
+
+
 def _indexes_by_batch_size(node: Node) -> bool:
     """Whether ``B`` occurs in an integer argument that is no size of the result."""
     has_samples = any(sizes.has_batch(value.shape) for value in node.results)
+    cuts_batch = traits.has(node.op, Trait.SPLICE) and traits.works_along_batch(node)
+    if has_samples and (cuts_batch or node.name == "arange"):
+        return False
     return any(
         isinstance(leaf, Size) and sizes.has_batch([leaf.expr])
         for name, argument in node.named.items()
-        if not has_samples or name in ("diagonal", "index", "offset", "shifts")
+        if not has_samples or name not in _SHAPE_ARGUMENTS
         for leaf in leaves(argument)
     )
 
 
-def _check_backward(nodes: list[Node]) -> None:
-    """A custom backward pass may sum over the batch for a weight, but not for the samples' gradients."""
-    reduced: set[Value] = set()
-    for node in nodes:
-        reads_samples = any(sizes.has_batch(value.shape) for value in node.inputs)
-        reads_reduced = not reduced.isdisjoint(node.inputs)
-        is_opaque = reads_samples and node.is_extension and not is_pointwise(node)
-        keeps_samples = any(sizes.has_batch(value.shape) for value in node.results)
-        if is_opaque or (keeps_samples and (reads_reduced or (reads_samples and _mixes(node)))):
-            raise Indivisible(node, "has a backward pass that may combine different samples")
-        if reads_samples or reads_reduced:
-            reduced.update(value for value in node.results if not sizes.has_batch(value.shape))
-
-
-def _mixes(node: Node) -> bool:
-    """Whether the operator works along the batch dimension and keeps it."""
-    if node.name == "rnn":
-        return sizes.batch_dim(node.args[1].shape) != 1
-    if node.name == "_scaled_dot_product_flash_attention_for_cpu":
-        return sizes.has_batch(node.args[1].shape[-2:])
-    if node.name in ("mm", "bmm", "addmm", "baddbmm"):
-        return sizes.has_batch(node.args["add" in node.name].shape[-1:])
-    if node.name == "masked_scatter":  # a sample's values start where those of the one before it end
-        return True
-    if node.name == "_grouped_mm":
-        return node.named["offs"] is not None or sizes.has_batch(node.args[0].shape[-1:])
-    if node.name in ("bucketize", "isin"):
-        return isinstance(node.args[1], Value) and sizes.has_batch(node.args[1].shape)
-    if node.name == "renorm":
-        return bool(sizes.batch_dim(node.args[0].shape) != node.named["dim"] % len(node.args[0].shape))
-    if node.name == "convolution":
-        return sizes.has_batch(node.args[0].shape[2:])
-    if "pool2d" in node.name or "pool3d" in node.name:
-        return sizes.has_batch(node.args[0].shape[-2 if "pool2d" in node.name else -3 :])
-    if node.name == "searchsorted":
-        return sizes.has_batch(node.args[0].shape[-1:])
-    if node.name == "index_put":
-        return _fills_mask_in_order(node)
-    if node.name in ("tril", "triu"):
-        return sizes.has_batch(node.args[0].shape[-2:])
-    if "embedding" in node.name:
-        return bool(node.named.get("scale_grad_by_freq"))
-    if node.name in _ALONG_DIM:
-        shape, dims = node.args[0].shape, node.named.get("dim", node.named.get("dims"))
-        dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
-        return sizes.has_batch(shape[dim] for dim in dims)
-    return False
-
-
-def _fills_mask_in_order(node: Node) -> bool:
-    """``x[mask] = values`` with a row for each selected element, which acts as ``masked_scatter`` does."""
-    base, indices, values = node.args[:3]
-    given = [index for index in indices if index is not None]
-    if not any(index.dtype in (torch.bool, torch.uint8) and sizes.has_batch(index.shape) for index in given):
-        return False
-    trailing = len(base.shape) - indices.index(given[0]) - len(given[0].shape)
-    return len(given) > 1 or (len(values.shape) > trailing and values.shape[-trailing - 1] != 1)
-
-
-def _sample_indices(node: Node) -> list[Value]:
-    """The operator's integer indices into a dimension that holds the batch."""
-    pairs: list[tuple[Value, Iterable[Expr]]] = []
-    if node.name in ("index", "index_put", "_unsafe_index", "_unsafe_index_put"):
-        dim = 0
-        for index in node.args[1]:
-            is_mask = index is not None and index.dtype in (torch.bool, torch.uint8)
-            if index is not None and not is_mask:
-                pairs.append((index, node.args[0].shape[dim : dim + 1]))
-            dim += len(index.shape) if is_mask else 1
-    elif node.name in _INDEXED_ALONG_DIM:
-        pairs.append((node.named["index"], node.args[0].shape[node.named["dim"] :][:1]))
-    elif node.name in ("take", "put"):
-        pairs.append((node.args[1], node.args[0].shape))
-    elif node.name == "embedding":
-        pairs.append((node.args[1], node.args[0].shape[:1]))
-    elif node.name.startswith("_embedding_bag"):
-        pairs += [(node.args[1], node.args[0].shape[:1]), (node.args[2], node.args[1].shape)]
-    return [index for index, dimensions in pairs if sizes.has_batch(dimensions)]
+def _why_mixed(node: Node) -> str:
+    """Why a sample's results may depend on other samples or on its position; empty if they do not."""
+    if not traits.is_known(node.op):
+        return "calls an operator that is not known to keep samples apart"
+    if not any(sizes.has_batch(value.shape) for value in node.inputs):
+        is_new = not node.inputs or traits.has(node.op, Trait.COPY) or node.name in ("repeat", "uniform")
+        return "" if is_new else "depends on a sample's position in the batch"
+    is_followed = traits.has(node.op, Trait.SPLICE) or mixes_samples(node)
+    return "combines different samples" if traits.works_along_batch(node) and not is_followed else ""
 
 
 def _batch_norm_state(trace: Trace) -> set[str]:

@@ -1,7 +1,8 @@
 """Fake tensors with symbolic sizes, and the conditions that tracing puts on those sizes."""
 
+import contextlib
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -48,18 +49,37 @@ _COUNT_HINT = 1201
 _REVERSED = {"StrictGreaterThan": "lt", "GreaterThan": "le"}
 
 
+def _holds_from(condition: Expr, smallest: int) -> bool:
+    symbols = sizes.symbols(condition) | {"B"}
+    return all(sizes.holds([condition], dict.fromkeys(symbols, size)) for size in (smallest, 1 << 20))
+
+
+def _singles_out_one(condition: Expr) -> bool:
+    """Whether it only says that a size is not 0 or 1, which decides whether the size's stride matters."""
+    operation, left, right = (*condition, None)[:3]
+    if operation == "eq":
+        return bool(left == ("max", 1, right) or right == ("max", 1, left))
+    return operation == "ne" and (left in (0, 1) or right in (0, 1))
+
+
+def _compares_strides(condition: Expr) -> bool:
+    """Whether it says that a stride is less than a multiple of itself, as in ``8 < 8 * T``."""
+    if condition[0] != "lt" or not isinstance(condition[1], int) or condition[1] < 2:
+        return False
+    trials = (dict.fromkeys(sizes.symbols(condition), size) for size in (2, 3, 1009))
+    return _holds_from(condition, 3) and all(
+        sizes.evaluate(condition[2], each) % condition[1] == 0 for each in trials
+    )
+
+
 def _chooses_layout(condition: Expr) -> bool:
-    """Operators ask whether two sizes differ, and whether one is above 1, to reason about strides."""
-    if not isinstance(condition, tuple) or condition[0] == "ne":
+    """Operators without cases compare sizes and strides only to lay out their results."""
+    if not isinstance(condition, tuple) or condition[0] == "ne" or _singles_out_one(condition):
         return True
-    if condition[0] == "eq":
-        return bool(condition[1] == ("max", 1, condition[2]) or condition[2] == ("max", 1, condition[1]))
     if condition[0] not in ("lt", "le") or sizes.symbols(condition[1]):
         return False
-    smallest = dict.fromkeys(sizes.symbols(condition) | {"B"}, 3)  # a shifted sequence has one element less
-    larger = dict.fromkeys(smallest, 1 << 20)
-    is_lower_bound = sizes.holds([condition], smallest) and sizes.holds([condition], larger)
-    return is_lower_bound or condition[:2] in (("lt", 1), ("le", 2))
+    # A shifted sequence has one element less.
+    return _holds_from(condition, 3) or condition[:2] in (("lt", 1), ("le", 2))
 
 
 class _Named(Source):
@@ -75,7 +95,8 @@ class Symbols(ShapeEnv):
     """Each symbol is traced at its hint.
 
     PyTorch assumes that no symbol is 1 and keeps no guard for ``if size == 1``, so ``branches``
-    collects every decision made while ``in_model_code``, with its source line.
+    collects every decision made while ``in_model_code``, with its source line. It also has the decisions of
+    operators with cases, and those of composite operators and gradient formulas.
     """
 
     def __init__(self, hints: Mapping[str, int]) -> None:
@@ -88,6 +109,8 @@ class Symbols(ShapeEnv):
         self.fixed_by_operator = False
         self.assumes_count = False
         self.chunk_sizes: set[int] = set()  # the steps of loops over a symbolic size
+        self._has_cases: bool | None = None  # of the operator whose shape rule is running
+        self._unequal: list[Expr] = []  # the sizes that were found to differ since the last operator
         self.values: dict[str, Any] = {}
         self._names: dict[Any, Expr] = {}
         self._convert = functools.cache(self._from_sympy)
@@ -114,7 +137,41 @@ class Symbols(ShapeEnv):
                 self.fixed.setdefault(self._names[symbol], source_line())
         elif asked.free_symbols and self.in_model_code:
             self.branches.setdefault(self._convert(asked if answer else ~asked), source_line())
+        elif asked.free_symbols and self._has_cases is not False and not self._suppress_guards_tls():
+            with contextlib.suppress(NotImplementedError):  # `conditions` reports it, unless it always holds
+                self._note_decision(self._convert(asked if answer else ~asked))
         return answer
+
+    def _note_decision(self, condition: Expr) -> None:
+        """Keeps what ``conditions`` would leave out, unless it can only concern strides."""
+        if not isinstance(condition, tuple) or condition[0] == "eq" or _singles_out_one(condition):
+            return
+        if condition[0] == "ne":
+            if sizes.symbols(condition[1]).isdisjoint(sizes.symbols(condition[2])):  # no size and a multiple
+                self._unequal.append(condition)
+        elif _compares_strides(condition):
+            return
+        elif self._has_cases:
+            if not _holds_from(condition, 1):
+                (symbol, *others) = sizes.symbols(condition)
+                self.assume(("lt", 1, symbol) if not others and _holds_from(condition, 2) else condition)
+        elif condition[:2] not in (("lt", 1), ("le", 2)) and not _holds_from(condition, 2):
+            self.assume(condition)
+
+    def assume(self, condition: Expr) -> None:
+        if not sizes.depends_on_data([condition]):
+            self.branches.setdefault(condition, "")
+
+    @contextlib.contextmanager
+    def in_operator(self, has_cases: bool) -> Iterator[None]:
+        """Around a shape rule. A composite operator that found two sizes to differ has then chosen it."""
+        self._has_cases = has_cases
+        try:
+            yield
+            for condition in self._unequal if has_cases else ():
+                self.assume(condition)
+        finally:
+            self._has_cases, self._unequal = None, []
 
     def conditions(self) -> list[Expr]:
         """What the operators assumed, apart from what only chooses between equivalent ways."""

@@ -19,10 +19,10 @@ from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .._errors import Error
-from . import extensions, functions, half, sizes, state, threads
+from . import derivatives, exactness, extensions, functions, half, sizes, state, threads
 from .custom_functions import CustomFunctions
 from .effects import Effects
-from .graph import Call, Node, Size, Value, aten, leaves, needed, replay
+from .graph import Call, Node, Size, Value, leaves, needed, replay
 from .guards import Guards
 from .recorder import Recorder
 from .rejection import source_line, unsupported
@@ -127,7 +127,7 @@ class TraceError(Exception):
 
 
 class Tracer:
-    """One pass. ``violations`` count the elements for which a check of values fails."""
+    """Records one pass."""
 
     def __init__(
         self,
@@ -155,7 +155,6 @@ class Tracer:
             symbols, keeps_detach=task.training, adopt=self.adopt, decide=self._decide
         )
         self.effects = Effects(self.recorder, task.tolerates_effects)
-        self.violations: list[Value] = []
         self._constants: list[Tensor] = []
         self._custom = CustomFunctions(self.recorder)
         self._names = {id(tensor): name for name, tensor in tensors.items()}
@@ -173,6 +172,8 @@ class Tracer:
             stack.callback(_forget_history, [t for t in self._own.values() if not t.requires_grad])
             stack.enter_context(state.patched(builtins, "len", functions.symbolic_len))
             stack.enter_context(state.patched(math, "sqrt", functions.symbolic_sqrt))
+            for kind in (torch.SymInt, torch.SymFloat, torch.SymBool):
+                stack.enter_context(state.patched(kind, "__repr__", functions.symbolic_text(kind)))
             yield
 
     @contextlib.contextmanager
@@ -221,21 +222,6 @@ class Tracer:
         if func is Tensor.register_hook and self.task.training:
             raise self.recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
         self.effects.check_function(func, args, kwargs)
-        with state.patched(self.recorder.symbols, "in_model_code", False):
-            self._keep_check(func, args, kwargs)
-
-    def _keep_check(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Keeps the checks of values that PyTorch makes only on real tensors."""
-        is_assertion = func in (torch._is_all_true, Tensor._is_all_true)
-        if not self.task.is_called_by_python:
-            if is_assertion:
-                reason = "it checks values, as torch.distributions does, and the workers would not"
-                self.effects.add(self.recorder.reject(reason, "pass validate_args=False"))
-        elif is_assertion:
-            self.violations.append(self.recorder.value(args[0].logical_not().sum()))
-        elif func is torch.nn.functional.one_hot and args:
-            classes = kwargs.get("num_classes", args[-1])
-            self.violations.append(self.recorder.value(((args[0] < 0) | (args[0] >= classes)).sum()))
 
     def enter(self, scope: tuple[Call, ...]) -> None:
         self.recorder.scope = scope
@@ -294,8 +280,6 @@ class Tracer:
     def _decide(self, value: Value) -> Tensor | None:
         """A tensor's contents, if they are the same in every step."""
         node = value.node
-        if node and node.name == "_is_all_true":  # only assertions use it
-            return torch.tensor(True)
         if node and self.task.is_called_by_python and not value.shape and _tests_finiteness(node):
             return self._assume_finite(node)
         if node and node.name == "lt" and isinstance(node.args[1], int | float) and node.args[1] <= 0:
@@ -320,9 +304,8 @@ class Tracer:
 
     def _assume_finite(self, test: Node) -> Tensor:
         """Assumes that a test for NaN or infinity finds none. A call in which it does runs in Python."""
-        flags, emit = test.args[0], self.recorder.emit
-        flags = emit(aten.logical_not.default, flags, flags) if test.name == "all" else flags
-        self.violations.append(emit(aten.sum.default, Value(torch.int64, ()), flags))
+        checks = self.recorder.checks
+        (checks.require if test.name == "all" else checks.forbid)(test.args[0], "a value is not finite")
         return torch.tensor(test.name == "all")
 
     def reject_lost_gradients(self, outputs: Sequence[Tensor]) -> None:
@@ -378,9 +361,19 @@ class Tracer:
                     raise unsupported(path, reason, "register it with register_buffer")
         return updates
 
+    def _with_checks(self, outputs: list[Value]) -> list[Value]:
+        """Makes the graph raise if a check of values fails. The model cannot catch that error."""
+        for check in self.recorder.checks.made:
+            if check.is_handled:
+                reason = f"it catches the error if {check.message}"
+                self.effects.add(unsupported("", reason, "choose with torch.where instead"))
+        return [*self.recorder.checks.attach(outputs[:1]), *outputs[1:]]
+
     def result(self, outputs: list[Value], structure: Any, updates: dict[str, Value]) -> Trace:
         tensors, symbols = self._own, self.recorder.symbols
         weights = {name for name, tensor in tensors.items() if isinstance(tensor, torch.nn.Parameter)}
+        if not self.task.is_called_by_python:
+            outputs = self._with_checks(outputs)
         nodes = needed(self.recorder.nodes, [*outputs, *updates.values()])
         read = {*outputs, *updates.values(), *(value for node in nodes for value in node.inputs)}
         if not read.isdisjoint(self.leftovers):
@@ -392,6 +385,9 @@ class Tracer:
                 reason = "the size of a result of the model depends on the data"
                 raise unsupported(value.node.path, reason, KEEP_ALL_ELEMENTS)
         sources = {name: value for name, value in self.sources.items() if value in read or name in updates}
+        if self.task.training:
+            derivatives.inspect_backward(self.recorder, nodes, outputs)
+        exactness.mark_exact(nodes, [sources[name] for name in weights & sources.keys()])
         if half.coarsest(node.results[0].dtype for node in nodes if node.results):
             nodes = needed(half.with_float32_means(nodes), [*outputs, *updates.values()])
         return Trace(

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from .. import autocast, cache, dimensions, sizes, state
 from ..check import Mismatch
-from ..custom_functions import nonlinear_gradient
+from ..custom_gradient import nonlinear_gradient
 from ..graph import Json, Value, flops
 from ..trace import Trace, TraceError
 from . import checks

@@ -289,7 +289,8 @@ class _Call:
             raise unsupported(
                 "", "it returns a view of an argument, a weight or another result", "return a copy"
             )
-        outputs |= dict.fromkeys(tracer.violations, False)
+        violations = [check.violations for check in tracer.recorder.checks.made]
+        outputs |= dict.fromkeys(violations, False)
         flags = list(outputs.values())
         return list(outputs), Structure(
             template,
@@ -299,7 +300,7 @@ class _Call:
             carried,
             list(tracer.decided),
             done.settings,
-            tracer.violations,
+            violations,
             done.checkpoints,
             recorder.symbols.chunk_sizes,
             use,

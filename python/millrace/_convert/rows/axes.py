@@ -8,30 +8,15 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import torch
-
-from .. import sizes
+from .. import sizes, traits
 from ..graph import Node, Value, leaves
 from ..sizes import Expr
+from ..traits import Trait
 
 sympy: Any = importlib.import_module("sympy")  # PyTorch's dependency, which has no type annotations
 
 Grid = tuple[Expr, Expr]  # the numbers of samples and of positions
 
-_ELEMENTWISE = {"_to_copy", "clone", "detach", "expand", "hardswish", "masked_fill", "where"}
-_ALONG_DIM = {"_log_softmax", "_safe_softmax", "_softmax", "cat", "glu", "slice", "split", "split_with_sizes"}
-_REMOVE_DIMS = {
-    "amax",
-    "argmax",
-    "linalg_vector_norm",
-    "logsumexp",
-    "mean",
-    "select",
-    "std",
-    "sum",
-    "unbind",
-    "var",
-}
 _PRIMES = filter(sympy.isprime, itertools.count(1 << 40))
 _prime_of: dict[Any, int] = defaultdict(_PRIMES.__next__)
 
@@ -131,13 +116,10 @@ def _reshaped(shape: Sequence[Expr], source: Sequence[Expr], axis: Axis, size: E
 
 
 def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
-    """Of argument ``index``, for dimension ``dim`` of the results. This is a list of allowed operators."""
+    """The dimension of argument ``index`` that becomes dimension ``dim`` of the results."""
     name, named, rank, own_rank = node.name, node.named, len(node.results[0].shape), len(value.shape)
-    if (
-        name in _ELEMENTWISE
-        or torch.Tag.pointwise in getattr(node.op, "tags", ())
-        or (name, index) == ("addmm", 0)
-    ):
+    is_elementwise = traits.has(node.op, Trait.ELEMENTWISE) and not traits.has(node.op, Trait.LOSS)
+    if is_elementwise or (name, index) == ("addmm", 0):
         own = dim + own_rank - rank
         return None if own < 0 or value.shape[own] == 1 else own
     if name in ("mm", "addmm") and dim == 0:
@@ -154,8 +136,10 @@ def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
     dims = [] if named.get("dim") is None else list(leaves(named["dim"]))
     if name in ("stack", "unsqueeze") and dim != dims[0] % rank:
         return dim - int(dim > dims[0] % rank)
-    if dims and name in _REMOVE_DIMS and rank < own_rank:
-        return [own for own in range(own_rank) if own not in {each % own_rank for each in dims}][dim]
-    if dims and name in {*_ALONG_DIM, *_REMOVE_DIMS, "gather"} and dim not in {each % rank for each in dims}:
-        return dim
+    if dims and (traits.has(node.op, Trait.ALONG_DIM) or name == "gather"):
+        kept = [own for own in range(own_rank) if own not in {each % own_rank for each in dims}]
+        if rank < own_rank:
+            return kept[dim]
+        if dim in kept:
+            return dim
     raise _MixesRows

@@ -5,25 +5,15 @@ from typing import Any
 
 import torch
 
+from .. import traits
 from ..graph import Node, Value, aten, bind, flops, map_leaves, needed
 from ..sizes import Expr
 from ..trace import Trace
+from ..traits import Trait
 
 _COPIES = {"clone", "detach"}
 # Their results are scores or biases, which are far smaller than the numbers that mask a key.
 _SCORES = {"addmm", "bmm", "mm", "sigmoid", "tanh"}
-_MOVES = {
-    "_to_copy",
-    "embedding",
-    "gather",
-    "index",
-    "permute",
-    "repeat",
-    "reshape",
-    "slice",
-    "transpose",
-    "unsqueeze",
-}
 _LARGEST_BIAS = 10_000  # in elements and in value
 
 
@@ -101,7 +91,7 @@ class Known:
             if one and other:
                 return self.emit(aten.add.Tensor, value.dtype, _broadcast(one, other), one, other)
             return one or other
-        if name in _MOVES and self._without_scores(args[0]) is None:
+        if node and traits.has(node.op, Trait.MOVE) and self._without_scores(args[0]) is None:
             return None
         raise _MayMask
 

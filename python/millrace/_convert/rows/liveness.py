@@ -4,19 +4,18 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from .. import sizes
+from .. import sizes, traits
 from ..cuts import Layer
 from ..graph import Node, Value, flops, leaves
 from ..shares import Program
 from ..trace import Trace
+from ..traits import Trait
 from .axes import Axes, Axis, Operand, can_pack, code, row_operands
 from .known import Known
 from .origins import Origins
 from .sets import RowSet, RowSets
 
 _HEADS = (Axis(0), Axis(2))  # of [samples, heads, positions, width]
-# Dead rows hold zeros. These operators and views may run on them, since results and gradients stay finite.
-_STAY_FINITE = {"_to_copy", "add", "cat", "clone", "lt", "masked_fill", "mul", "neg", "stack", "sub", "where"}
 
 
 class Rows(NamedTuple):
@@ -103,7 +102,7 @@ class Liveness:
         reads = {
             (each.argument, each.value): Rows(rows.set, each.own_axes) for each in operands if each.own_axes
         }
-        must_pack = not (node.op.is_view or node.name in _STAY_FINITE)
+        must_pack = not traits.has(node.op, Trait.FINITE)  # dead rows hold zeros
         if fits and all(can_pack(value.shape, read.axes, grid) for (_, value), read in reads.items()):
             self.nodes[node] = RowNode(rows.set, rows.axes, operands, must_pack)
         elif must_pack:
