@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from ._errors import Error
+from ._errors import Error, warn
 from ._signals import on_stop_signal
 from ._wording import for_trainer
 
@@ -41,6 +41,10 @@ def parse_event(text: str) -> Event:
 def is_loss(error: BaseException | None) -> bool:
     """Whether it reports a lost or frozen process."""
     return isinstance(error, Error) and error.code in ("peer-lost", "timeout")
+
+
+def _is_stop_signal(error: BaseException | None) -> bool:
+    return isinstance(error, KeyboardInterrupt | SystemExit)
 
 
 class Listener:
@@ -217,23 +221,32 @@ class Listener:
 
     @contextlib.contextmanager
     def native_call(self) -> Iterator[None]:
-        """Raises the kept exception at the end. A second signal interrupts user code at once."""
+        """Raises the kept exception at the end. A second signal interrupts user code at once.
+
+        A stop signal wins over the exceptions that it may cause, such as those of a loader's dead workers.
+        """
         ended = threading.Event()
         watchers: list[threading.Thread] = []
 
         def stop(error: BaseException) -> None:
-            if self._pending is not None and self._keeping:
+            if not _is_stop_signal(self._pending):
+                error.__context__, self._pending = self._pending, error
+            elif self._keeping:
                 raise error
-            self._pending = self._pending or error
             if isinstance(error, KeyboardInterrupt) and not watchers:
                 watchers.append(threading.Thread(target=self._interrupt_hangs, args=[ended], daemon=True))
                 watchers[0].start()
 
         try:
-            with on_stop_signal(stop):
+            with on_stop_signal(stop, lambda: self._may_hang is not None):
                 yield
         except Error as error:
-            if self._pending is None or error.code != "interrupted":
+            if is_loss(error) and _is_stop_signal(self._pending):
+                warn(f"the run may have stopped without saving: {error}")
+            elif self._pending is None or error.code != "interrupted":
+                raise
+        except Exception:
+            if not _is_stop_signal(self._pending):
                 raise
         finally:
             ended.set()
