@@ -62,7 +62,7 @@ class Trainer:
         loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss,
             alone, as ``.loss`` or ``["loss"]``, or first in a tuple.
         weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
-            either. Each process reads only its own part, and ``close`` writes nothing back.
+            either. Each process reads only its own part, and only tensors on the CPU get values back.
         quantize: ``"int8"`` or ``"nf4"``: the workers keep the frozen matrices from ``weights`` in 8 or 4
             bits. State dicts and exports have the original values.
         lr_scheduler: A scheduler or a list of them. Checkpoints hold their state.
@@ -342,12 +342,13 @@ class Trainer:
         It refuses a folder that holds the run's initial weights, or any that no export wrote, and the trainer
         stays usable. A model from peft writes only its adapters there.
         """
+        if type(max_shard_bytes) is not int or max_shard_bytes < 1:
+            raise invalid(f"max_shard_bytes must be a whole number from 1, not {max_shard_bytes!r}")
+        path = Path(folder).absolute()
         with self._calling("export_weights") as run:
             if not run.started:
                 raise invalid("there is nothing to export before the first batch")
-            if type(max_shard_bytes) is not int or max_shard_bytes < 1:
-                raise invalid(f"max_shard_bytes must be a whole number from 1, not {max_shard_bytes!r}")
-            export(run, Path(folder).absolute(), max_shard_bytes)
+            export(run, path, max_shard_bytes)
 
     def save_checkpoint(self) -> Path | None:
         """Saves the run's state in the run folder, for ``resume``. Returns ``run_dir``."""
@@ -360,7 +361,7 @@ class Trainer:
     def close(self) -> None:
         """Writes weights and state back to the model and the optimizer; ends threads and processes.
 
-        A model on the meta device and its optimizer stay as they are.
+        With ``weights``, tensors on the meta device and the optimizer stay as they are.
         """
         with self._calling("close", in_callbacks=False) as run:
             self._finalizer.detach()
@@ -378,6 +379,8 @@ class Trainer:
             if method != "close" and (run.closed or (run.started and not run.engine.running)):
                 raise invalid("the trainer is closed, or an earlier call failed")
             with torch.inference_mode(False):
+                if method != "close":  # Run.close agrees, because dropping a trainer also closes it
+                    run.agree_on(method)
                 yield run
         finally:
             self._lock.release()

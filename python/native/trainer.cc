@@ -75,6 +75,9 @@ class PythonShards final : public ShardReader {
   void keep_positions(const std::vector<std::string>& states) override {
     call<void>("keep_positions", states);
   }
+  void report_reading_alone(bool copy_differs) override {
+    call<void>("report_reading_alone", copy_differs);
+  }
 
  private:
   template <typename Result, typename... Arguments>

@@ -11,6 +11,7 @@ import re
 import statistics
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -140,6 +141,14 @@ def collated_traffic():
     assert_trained_on(model, expected, F.cross_entropy, batches)
 
 
+@contextlib.contextmanager
+def warns_of_unread_data(expected=True):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield
+    assert sum("left out" in str(each.message) for each in caught) == (expected and RANK == 0)
+
+
 def unequal_copies():
     """Process 0's batch counts where another process collates it differently, or cannot."""
     inputs, target = points(32)
@@ -152,11 +161,10 @@ def unequal_copies():
             raise OSError("not on this host")
         return inputs[indices], target[indices]
 
-    model, output = mlp(), io.StringIO()
-    with contextlib.redirect_stdout(output), trainer_of(model, verbose=True) as trainer:
+    model = mlp()
+    with warns_of_unread_data(), trainer_of(model) as trainer:
         for collate in (shifting, failing):
             trainer.fit(DataLoader(range(32), 8, collate_fn=collate), epochs=2)
-    assert output.getvalue().count("different batches") == (RANK == 0)
     assert_trained_on(model, mlp(), F.cross_entropy, [*DataLoader(TensorDataset(inputs, target), 8)] * 4)
 
 
@@ -212,7 +220,7 @@ def shuffled_order():
 
 def differing_data():
     model = mlp()
-    with trainer_of(model) as trainer:
+    with warns_of_unread_data(), trainer_of(model) as trainer:
         trainer.fit(DataLoader(TensorDataset(*points(20, seed=RANK)), 8))
     assert_trained_on(model, mlp(), F.cross_entropy, DataLoader(TensorDataset(*points(20)), 8))
 
@@ -270,14 +278,13 @@ def copies_across_conversions_and_a_resume():
         if event.step == 2:
             trainer.stop()
 
-    options, output = {"run_dir": "copied", "resume": "auto", "callbacks": [stop]}, io.StringIO()
+    options = {"run_dir": "copied", "resume": "auto", "callbacks": [stop]}
     for model in (Scaled(), Scaled()):
         with (
-            contextlib.redirect_stdout(output),
-            trainer_of(model, parallel=PIPELINES, verbose=2, **options) as trainer,
+            warns_of_unread_data(False),
+            trainer_of(model, parallel=PIPELINES, **options) as trainer,
         ):
             trainer.fit(loader(), epochs=2)
-    assert "different batches" not in output.getvalue()
     expected, batches = Scaled(), loader()
     assert_trained_on(model, expected, F.cross_entropy, [*batches, *batches])
 
@@ -372,6 +379,61 @@ def resized():
         trainer.fit(loader)
     batches = list(DataLoader(data, 8, sampler=DistributedSampler(data, 1, 0)))
     assert_trained_on(model, mlp(), F.cross_entropy, batches if resumes else batches[:2])
+
+
+class EveryNth(torch.utils.data.Sampler):
+    def __init__(self, count):
+        self.count, self.num_replicas, self.rank = count, SIZE, RANK
+
+    def __iter__(self):
+        return iter(range(self.rank, self.count, self.num_replicas))
+
+    def __len__(self):
+        return self.count // self.num_replicas
+
+
+def divided_data():
+    """A sampler that names its rank is trained whole. Other divided data gets a warning."""
+    data = TensorDataset(*points(16))
+    whole, own = list(DataLoader(data, 4)), list(DataLoader(data, 2, sampler=EveryNth(16)))
+    model = mlp()
+    with warns_of_unread_data(False), trainer_of(model) as trainer:
+        trainer.fit(iter(whole), whole)
+        trainer.fit(DataLoader(data, 4 // SIZE, sampler=EveryNth(16)))
+    assert_trained_on(model, mlp(), F.cross_entropy, whole * 2)
+    for use in (
+        lambda trainer: trainer.fit(iter(own)),
+        lambda trainer: trainer.fit(DataLoader(data, 2, sampler=list(EveryNth(16)))),
+        lambda trainer: trainer.evaluate(own),
+        lambda trainer: trainer.evaluate(own, metrics={"again": F.cross_entropy}),
+    ):
+        with warns_of_unread_data(), trainer_of(mlp()) as trainer:
+            use(trainer)
+
+
+def calls_of_one_process():
+    """The others help it to read or save the weights. Any other call raises, and loses no step."""
+    model, batches = mlp(), [points(8, seed) for seed in range(4)]
+    with trainer_of(model, run_dir="alone") as trainer:
+        trainer.step(batches[0])
+        if RANK == 1:
+            first = mlp()
+            first.load_state_dict(trainer.state_dict())
+            assert_trained_on(first, mlp(), F.cross_entropy, batches[:1])
+        trainer.step(batches[1])
+        with pytest.raises(millrace.Error, match="make the same calls"):
+            trainer.step(batches[2]) if RANK else trainer.predict(batches[2][0])
+        trainer.fit(batches[2:])
+        if RANK == 0:
+            trainer.save_checkpoint()
+            trainer.export_weights("exported")
+            state = trainer.state_dict()
+            with pytest.raises(millrace.Error, match=r"evaluate\(\) while another called close"):
+                trainer.evaluate(batches)
+    assert_trained_on(model, mlp(), F.cross_entropy, batches)
+    if RANK == 0:
+        for found in (state, millrace._native.map_weights("exported")):
+            torch.testing.assert_close(dict(found), dict(model.state_dict()))
 
 
 if __name__ == "__main__":

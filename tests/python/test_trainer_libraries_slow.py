@@ -80,12 +80,27 @@ def test_an_export_into_the_folder_of_the_base_adds_only_adapters():
             trainer.step(batch)
             trainer.export_weights("base")
     assert {path: path.read_bytes() for path in before} == before
-    loaded = peft.AutoPeftModelForCausalLM.from_pretrained("base", is_trainable=True)
+    loaded = peft.AutoPeftModelForCausalLM.from_pretrained(str(Path("base").resolve()), is_trainable=True)
     torch.testing.assert_close(loaded.eval()(TOKENS).logits, model.eval()(TOKENS).logits)
     with trainer_of(loaded, loss=None) as trainer:
         trainer.plan(batch)
         with pytest.raises(millrace.Error, match="overwrite the adapter"):
             trainer.export_weights("base")
+
+
+@pytest.mark.parametrize("weights", [None, "base"])
+def test_adapters_are_current_between_calls(weights):
+    model, batch = with_lora(saved_base()), {"input_ids": TOKENS, "labels": TOKENS}
+    for module in model.modules():
+        for name, weight in list(module.named_parameters(recurse=False)) if weights else ():
+            if not weight.requires_grad:
+                setattr(module, name, torch.nn.Parameter(weight.to("meta"), False))
+    model.tie_weights()
+    with trainer_of(model, loss=None, weights=weights) as trainer:
+        trainer.step(batch)
+        trained = {name: value for name, value in trainer.state_dict().items() if "lora_" in name}
+        assert all(value.any() for value in trained.values())
+        torch.testing.assert_close({name: model.state_dict()[name] for name in trained}, trained)
 
 
 @pytest.mark.parametrize("shuffles", [False, True])

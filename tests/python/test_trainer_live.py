@@ -230,6 +230,60 @@ def test_without_live_loaded_weights_count_and_other_writes_warn():
     assert_same_weights(model, trained(BATCHES))
 
 
+@pytest.mark.parametrize("options", [{}, {"live": True}, {"run_dir": "run", "resume": "auto"}])
+def test_a_new_trainer_continues_from_one_that_is_still_open(options):
+    model, expected = mlp(), mlp()
+    optimizer = sgd(model)
+    train_eagerly(expected, sgd(expected), F.cross_entropy, BATCHES)
+    earlier = trainer_of(model, optimizer, **options)
+    for batch in BATCHES[:2]:
+        earlier.step(batch)
+    with trainer_of(model, optimizer, **options) as trainer:
+        for batch in BATCHES[2:]:
+            trainer.step(batch)
+    earlier.close()
+    assert_same_weights(model, expected)
+
+
+@pytest.mark.parametrize("make_optimizer", [sgd, lambda model: torch.optim.Adam(model.parameters(), 0.01)])
+def test_without_live_clearing_the_optimizers_state_takes_effect(make_optimizer):
+    def clear(model, optimizer, step):
+        if step == 2:
+            optimizer.state.clear()
+        if step == 4:
+            del optimizer.state[model[2].weight]
+
+    assert_script_matches(clear, "step", make_optimizer=make_optimizer, live=False)
+
+
+def test_removing_a_stale_layer_warns():
+    model = mlp()
+    with pytest.warns(match=r"model\.4\.bias was removed"), trainer_of(model) as trainer:
+        trainer.step(BATCHES[0])
+        del model[4]
+
+
+@pytest.mark.filterwarnings("ignore:.*converted again")
+def test_views_of_a_live_model_follow_the_workers_to_new_memory():
+    model = mlp()
+    with trainer_of(model, live=True) as trainer:
+        trainer.step(BATCHES[0])
+        trainer.evaluate(BATCHES)
+        views, row = model.state_dict(), model[2].weight.detach()[1]
+        assert trainer.verify(BATCHES[1])
+        trainer.step(BATCHES[1])
+        model[1].register_forward_hook(lambda module, inputs, output: output + 0)
+        trainer.fit(BATCHES[2:])
+        torch.testing.assert_close(views, trained(BATCHES).state_dict())
+        assert torch.equal(row, model[2].weight[1])
+        row.zero_()
+        assert not trainer.state_dict()["2.weight"][1].any()
+        del views, row
+        gc.collect()
+        trainer.step(BATCHES[0])
+        assert not trainer._run.link._former._tensors  # nothing is copied for a script without views
+
+
 def test_a_dropped_trainer_writes_its_weights_back():
     model = mlp()
     trainer_of(model).fit(BATCHES)

@@ -36,6 +36,10 @@ def test_four_processes_move_equal_bytes_and_train_uneven_shards():
     cases.launch(4, cases.traffic, cases.collated_traffic, cases.unequal_copies, cases.uneven_shards)
 
 
+def test_divided_data_and_calls_of_one_process():
+    cases.launch(2, cases.divided_data, cases.calls_of_one_process)
+
+
 @pytest.mark.parametrize("own_generator", [False, True])
 @pytest.mark.parametrize("workers", [0, 1])
 def test_shards_make_up_the_batches_of_process_0(own_generator, workers):

@@ -36,7 +36,6 @@ struct ShardedEpochState {
 // process 0's state(), and then yield copies of its batches, or nothing if they cannot.
 struct CopiedEpochState {
   bool is_active = false;           // until a copy is missing or differs
-  bool has_differed = false;        // in process 0, in any epoch
   std::optional<StepInput> next{};  // outside process 0; it outlasts a pause
 };
 
@@ -66,6 +65,10 @@ class ShardReader {
   // In process 0, for local data: the others' BatchStream::state(), by process, which its own
   // then includes.
   virtual void keep_positions(const std::vector<std::string>& states) = 0;
+
+  // In process 0: only its data is used for the rest of the epoch. `copy_differs`: because another
+  // process has read a different batch. Otherwise nothing has compared the processes' batches.
+  virtual void report_reading_alone(bool copy_differs) = 0;
 
   // Kept by SharedEpoch. Nothing in an epoch without shards.
   std::optional<ShardedEpochState> epoch_state;

@@ -147,6 +147,8 @@ void SharedEpoch::begin(int64_t epoch, int64_t skipped) {
     }
     if (world_ != nullptr && shards_ != nullptr && use_ == Use::kTraining && !is_asynchronous()) {
       begin_copies(epoch, skipped);
+    } else if (world_ != nullptr && shards_ != nullptr && leads()) {
+      shards_->report_reading_alone(false);
     }
     return;
   }
@@ -226,7 +228,7 @@ void SharedEpoch::compare_copies() {
   const std::string expected = describe_batch_copy(own_).structure;
   for (std::size_t process = 1; process < shard_headers_.size(); ++process) {
     if (const std::string& found = shard_headers_[process].structure; found != expected) {
-      met_unequal_copy_ = !found.empty() && !std::exchange(shards_->copies.has_differed, true);
+      shards_->report_reading_alone(!found.empty());
       return;
     }
   }

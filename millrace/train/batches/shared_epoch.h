@@ -39,9 +39,6 @@ class SharedEpoch final : public StepSource {
   // a bad batch ends the epoch, and is thrown here as a RecoverableError.
   void read(const std::function<void()>& use_steps);
 
-  // In process 0: whether this object has met the stream's first copy that differs.
-  bool met_unequal_copy() const { return met_unequal_copy_; }
-
   bool ready(double timeout_s) override;
   std::optional<SourcedStep> next() override;
 
@@ -88,7 +85,6 @@ class SharedEpoch final : public StepSource {
 
   std::deque<SourcedStep> agreed_;
   bool ended_ = false;
-  bool met_unequal_copy_ = false;
   std::exception_ptr failure_;  // in process 0
 };
 

@@ -267,11 +267,6 @@ bool TrainingLoop::train_until_pause(BatchStream& stream, const std::string& run
       }
     }
   });
-  if (shared.met_unequal_copy()) {
-    callback_.on_note(
-        "the processes read different batches, so process 0 sent its own for the rest of the "
-        "epoch; the data or its collate_fn has a state that they do not share");
-  }
   return has_more;
 }
 

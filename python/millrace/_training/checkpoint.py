@@ -43,6 +43,7 @@ class Checkpoint:
         self.progress = Progress(*(int(manifest[key]) for key in Progress._fields))
         self.seed = int(manifest["seed"])
         self.batch, self.optimizer = int(manifest["batch"]), str(manifest["optimizer"])
+        self.stream_state = str(manifest.get("stream_state", ""))
         self._entries = {each["name"]: each for each in manifest["tensors"]}
         self._has_slice_tables = "parts" in manifest
         text = manifest.get("identity", {}).get("values", {}).get("run.user_text")

@@ -17,7 +17,7 @@ from .._node_data import holds_graph
 from .._optimizer import Settings
 from .columns import collate
 from .eager_model import LossSums
-from .position import Position, Read, only_count
+from .position import Position, Read, batch_digest, only_count
 
 Collate = Callable[[list[Any]], Any]
 DEFAULT_BATCH = 128
@@ -77,7 +77,9 @@ class Batches:
         elif batch_size is None and (collate_fn or not isinstance(data, list | tuple | Iterator)):
             batch_size = default_size or DEFAULT_BATCH
         self.data, self._seed, self.reading = data, seed, reading
-        self.shards = reading.shards if _distributed_sampler(data) is None else reading.processes
+        self.shards = reading.processes if _is_divided_by_sampler(data, reading) else reading.shards
+        self.first_digest: int | None = None  # of the batch that `peek` has read
+        self.starts_alike = False  # whether that batch is known to be the same in all processes
         self.size = None if isinstance(data, DataLoader) else batch_size
         self.collate = collate_fn or collate
         self._drop_last = drop_last
@@ -124,6 +126,8 @@ class Batches:
         """The first batch of epoch 0, which that epoch still yields."""
         batches = self.epoch(0, 0)
         for first in batches:
+            if self.reading.processes > 1:
+                self.first_digest = batch_digest(first)
             if isinstance(self.data, Iterator):
                 self._first = [first]
             else:
@@ -218,6 +222,17 @@ def _distributed_sampler(data: Any) -> DistributedSampler[Any] | None:
     return None
 
 
+def _is_divided_by_sampler(data: Any, reading: Reading) -> bool:
+    """Whether a loader's sampler gives each process its own part. Such as timm's have no common base."""
+    if not isinstance(data, DataLoader) or reading.mode == "process-0":
+        return False
+    place = (reading.processes, reading.process)
+    samplers = (data.sampler, data.batch_sampler, getattr(data.batch_sampler, "sampler", None))
+    return any(
+        (getattr(each, "num_replicas", None), getattr(each, "rank", None)) == place for each in samplers
+    )
+
+
 def _is_indexed(data: Any) -> bool:
     return not isinstance(data, IterableDataset) and hasattr(data, "__getitem__") and isinstance(data, Sized)
 
@@ -262,6 +277,7 @@ class Stream:
         self.own_sums = LossSums()  # of the batches that `on_pause` has evaluated
         self.data_id = ""
         self.restores = True  # False: ignores the next state
+        self._has_restored_early = False
         # In process 0, of local batches: the other processes' states, and those that they have yet to get.
         self._other_positions = [""] * (batches.shards - 1)
         self._restored_others: list[str] = []
@@ -315,8 +331,8 @@ class Stream:
 
     def restore(self, state: str) -> None:
         """``state`` has a line per shard."""
-        if not self.restores:
-            self.restores = True
+        if self._has_restored_early or not self.restores:
+            self.restores, self._has_restored_early = True, False
             return
         self.release()
         self.waiting, self._is_paused, self._continues = [], False, False
@@ -334,7 +350,15 @@ class Stream:
             self._batches.position.restore(states[0])
             self._other_positions = self._restored_others = states[1:]
 
+    def restore_early(self, state: str) -> None:
+        """Restores the start of an epoch now, and not when it begins, so that draws in between count."""
+        self.restore(state)
+        self._batches.drop_peek()
+        self._batches.position.return_to_restored_start()
+        self._has_restored_early = True
+
     def begin(self, epoch: int, skipped: int) -> None:
+        self._has_restored_early = False
         continues, self._continues = self._continues and epoch == self._epoch, False
         if self._is_paused and not continues:  # an interrupted evaluation
             self.waiting = []

@@ -10,7 +10,7 @@ from .._events import Event, parse_event
 from .data import Batches
 from .metrics import Metrics
 from .run import Run
-from .shards import open_stream
+from .shards import compare_first_batches, open_stream, warn_of_unread_data
 
 
 class Evaluation:
@@ -35,6 +35,9 @@ class Evaluation:
         with self._batches.explaining_errors():
             self._run.start(self._example)
             with self._run.workers():
+                compare_first_batches(self._run, self._batches)
+                if self._metrics.names and self._run.leads and not self._batches.starts_alike:
+                    warn_of_unread_data(self._run, self._batches, "evaluate")
                 if self._batches.is_local:  # the processes agree on the graphs while they read
                     self._run.graphs.drop_changed("evaluate")
                 else:

@@ -2,7 +2,7 @@
 
 import copy
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -11,10 +11,12 @@ from .._convert.state import substituted, uncompiled, uncompiled_name
 from .._convert.weight_names import is_pretrained, uses_peft
 from .._convert.weights import FileWeights, Weights
 from .._errors import Error
-from .run import Run
+
+if TYPE_CHECKING:
+    from .run import Run
 
 
-def current_state(run: Run) -> dict[str, Any]:
+def current_state(run: "Run") -> dict[str, Any]:
     with run.workers():
         state = run.model.state_dict()
         keys = {uncompiled_name(key): key for key in state}
@@ -31,7 +33,7 @@ def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Any]:
     return state
 
 
-def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
+def export(run: "Run", folder: Path, max_shard_bytes: int) -> None:
     """Writes the weights and the libraries' files. A folder with other weights gets only adapters."""
     model: Any = uncompiled(run.model)
     has_adapters = uses_peft(model)
@@ -67,13 +69,15 @@ def _write_configurations(model: Any, folder: Path) -> None:
         model.generation_config.to_json_file(folder / "generation_config.json")
 
 
-def _state_for_peft(run: Run) -> dict[str, Any]:
+def _state_for_peft(run: "Run") -> dict[str, Any]:
     """A state dict in which only the trained tensors are copies. Frozen ones may be mapped files."""
     state: dict[str, Any] = uncompiled(run.model).state_dict()
     if run.attached is None:
         training = run.graphs.training
         entries = training.manifest["tensors"]
-        trained = run.engine.call("read_state", [each["name"] for each in entries if each["kind"] != "constant"])
+        trained = run.engine.call(
+            "read_state", [each["name"] for each in entries if each["kind"] != "constant"]
+        )
         for entry in entries:
             for key in state.keys() & entry["state_names"]:
                 if entry["name"] in trained:

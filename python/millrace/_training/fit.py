@@ -1,6 +1,7 @@
 """One call of ``Trainer.fit``."""
 
 import contextlib
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +16,7 @@ from .data import Batches
 from .evaluation import Evaluation
 from .metrics import Metrics
 from .run import Run
-from .shards import open_stream
+from .shards import compare_first_batches, open_stream
 
 _MODES = {"loss": "min", "accuracy": "max"}
 
@@ -74,6 +75,9 @@ class Fit:
         run = self._run
         with run.workers():
             run.engine.end_log()
+            if previous is not None and previous._train.data is self._train.data:
+                self._train.starts_alike = previous._train.starts_alike
+            compare_first_batches(run, self._train)
             at, repeats = run.position, run.state.is_repeating
             self._last_epoch = run.state.begin_fit(self._options.epochs, at)
         is_behind = (self._last_epoch, 0) < (at.epoch, at.step_in_epoch)
@@ -92,9 +96,9 @@ class Fit:
         elif previous is not None and previous._left_at and at.step_in_epoch:
             self._continue_epoch(previous, at.step_in_epoch)
         try:
-            if self._lacks_evaluation(at):
-                self._train_until_change(at.epoch)
-                self._last_epoch = at.epoch if self._stopped else self._last_epoch
+            if at.epoch < self._last_epoch:
+                self._warn_of_persistent_workers(at)
+                self._finish_last_epoch(at)
             if self._test is not None and self._last_epoch > at.epoch:
                 run.state.monitor.follow(
                     self._options.monitor, str(self._options.mode), self._options.keep_best
@@ -142,14 +146,47 @@ class Fit:
         else:
             self._train.position.start_after(steps)
 
-    def _lacks_evaluation(self, at: Progress) -> bool:
-        """Whether the run was interrupted between an epoch's checkpoint and its evaluation."""
-        monitor, every = self._run.state.monitor, self._run.config.train.get("eval_every_epochs", 1)
-        is_due = every > 0 and at.epoch % every == 0 and at.step_in_epoch == 0 and at.epoch < self._last_epoch
-        is_known = not self._run.engine.launched  # there, only process 0 follows the evaluations
-        return self._test is not None and is_due and is_known and monitor.is_active and monitor.step < at.step
+    def _warn_of_persistent_workers(self, at: Progress) -> None:
+        if (
+            self._run.unused_checkpoint
+            and at.epoch
+            and getattr(self._train.data, "persistent_workers", False)
+        ):
+            warn(
+                "a checkpoint cannot hold the random generators of persistent loader workers, so their "
+                "augmentation starts again and differs from an unbroken run's; set persistent_workers=False "
+                "for an exact resume"
+            )
 
-    def _train_until_change(self, last_epoch: int) -> Event | None:
+    def _finish_last_epoch(self, at: Progress) -> None:
+        """Makes up for the evaluation and ``on_epoch``, if the run was interrupted before them."""
+        run = self._run
+        if at.step_in_epoch or not at.epoch:
+            return
+        monitor, every = run.state.monitor, run.config.train.get("eval_every_epochs", 1)
+        is_due = self._test is not None and every > 0 and at.epoch % every == 0
+        evaluates, announces = (
+            is_due and monitor.is_active and monitor.step < at.step,
+            self._owes_on_epoch(at),
+        )
+        if run.engine.launched:  # only process 0 follows the events
+            with run.workers():
+                flags = (float(run.leads and each) for each in (evaluates, announces))
+                evaluates, announces = (bool(run.engine.call("all_reduce_max", each)) for each in flags)
+        if not (evaluates or announces):
+            return
+        # An evaluation may draw from the training data's generators. A run that has reached on_epoch has
+        # already written those draws into its checkpoint.
+        if announces and (checkpoint := run.unused_checkpoint):
+            self._stream.restore_early(checkpoint.stream_state)
+        self._train_until_change(at.epoch, evaluates)
+        self._last_epoch = at.epoch if self._stopped else self._last_epoch
+
+    def _owes_on_epoch(self, at: Progress) -> bool:
+        announced = self._run.state.announced
+        return announced is not None and announced < at.epoch and not at.step_in_epoch
+
+    def _train_until_change(self, last_epoch: int, evaluates: bool = True) -> Event | None:
         self._only_evaluates = last_epoch < self._last_epoch
         run = self._run
         handlers = {"eval": self._after_evaluation, "epoch": self._after_epoch, "done": self._after_run}
@@ -160,7 +197,7 @@ class Fit:
                 _ = run.plan
                 run.listener.show_plan()
             self._begin_here()
-            test = None if self._test is None else self._test.stream
+            test = self._test.stream if self._test is not None and evaluates else None
             with (
                 run.listener.fitting(self._around_callbacks, self._after_event),
                 run.recovery.fitting(self._stream, self._after_recovery),
@@ -182,6 +219,8 @@ class Fit:
         run, native = self._run, self._run.engine.native
         at = run.position
         run.updates.schedulers.advance_to("epoch", at.epoch)
+        if run.state.announced is None and (self._test is not None or run.listener.has_callbacks("epoch")):
+            run.state.announced = at.epoch
         native.set_background_saves(not run.listener.has_callbacks("checkpoint"))
         native.set_pausing(run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step")))
         self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
@@ -290,8 +329,13 @@ class Fit:
 
     def _after_epoch(self, event: Event) -> None:
         self._run.updates.schedulers.advance_to("epoch", event.epoch)
+        if self._run.state.announced is not None:
+            self._run.state.announced = event.epoch
 
     def _after_run(self, done: Event) -> bool:
+        at = self._run.position
+        if self._owes_on_epoch(at) and not done.interrupted:
+            self._run.listener.event("epoch", json.dumps({"epoch": at.epoch, "step": at.step}), "")
         self._run.write_explanation()
         return self._add_totals(done)
 

@@ -4,29 +4,31 @@ from collections.abc import Mapping
 
 import torch
 from torch import Tensor
+from torch.utils.dlpack import from_dlpack
 
 from .engine import Engine
+from .former_memory import FormerMemory
 from .updates import Updates
-from .writes import Writes
 
 
 class LiveState:
     """A tensor shares the workers' memory where they offer an alias, and is copied otherwise.
 
-    ``pull`` and ``push`` alternate. ``weights`` are the model's trained parameters and buffers, and
-    ``former`` their memory from before training, where the user still refers to it.
+    ``pull`` and ``push`` alternate. ``weights`` are the model's trained parameters and buffers.
+
+    Between ``pull`` and ``push``, a shared weight is on a second storage for the same memory. Only the user's
+    views then refer to that storage, and no conversion's, so ``former`` can tell whether there are any.
     """
 
     def __init__(
-        self, engine: Engine, updates: Updates, weights: Mapping[str, Tensor], former: Mapping[str, Tensor]
+        self, engine: Engine, updates: Updates, weights: Mapping[str, Tensor], former: FormerMemory
     ) -> None:
-        self._engine, self._updates, self._weights = engine, updates, weights
-        self._former = {n: old for n, old in former.items() if n in weights and weights[n].shape == old.shape}
+        self._engine, self._updates, self._weights, self._former = engine, updates, weights, former
+        self._for_user: dict[str, Tensor] = {}  # the shared weights, on those storages
         self._aliases: dict[str, Tensor] = {}
         self._copies: dict[str, Tensor] = {}  # the workers' values of the others
         # After `p.data = x`, the user may still hold the alias. It gets these values back at each pull.
         self._set_aside: dict[str, Tensor] = {}
-        self._former_writes = Writes({})
 
     @property
     def shared_weights(self) -> dict[str, Tensor]:
@@ -39,8 +41,22 @@ class LiveState:
                 tensor.data.copy_(self._aliases[name])
             self._aliases[name].copy_(values)
         self._set_aside = {}
-        if not advanced:
-            return
+        if advanced:
+            self._read_state()
+        self._rebind(self._for_user)
+
+    def end(self) -> None:
+        """After the last ``pull``."""
+        self._rebind(self._aliases)
+        for name, tensor in self._for_user.items():
+            self._former.add(name, tensor)
+
+    def _rebind(self, tensors: Mapping[str, Tensor]) -> None:
+        for name in self._for_user:
+            if _is_same_memory(self._weights[name], tensors[name]):
+                self._weights[name].data = tensors[name]
+
+    def _read_state(self) -> None:
         optimizer, in_python = self._updates.optimizer, self._updates.in_python
         names = [*self._weights, *(() if in_python else optimizer.state_names())]
         offered = self._engine.native.aliases() if all(each.is_cpu for each in self._weights.values()) else {}
@@ -54,15 +70,12 @@ class LiveState:
             else:
                 tensor.data.copy_(value)
         self._copies |= found
-        for name in self._former.keys() & self._aliases.keys():
-            self._former[name].copy_(self._weights[name].data)
-        self._former_writes = Writes(self._former)
+        self._former.refresh({name: self._weights[name] for name in self._for_user})
 
     def push(self) -> dict[str, Tensor]:
         """Writes the user's changes into aliases, and returns the others."""
-        for name in self._former_writes.take(self._former):
-            if name in self._aliases:
-                self._weights[name].data.copy_(self._former[name])
+        self._former.apply_writes(self._weights)
+        self._rebind(self._aliases)
         if self._updates.in_python:  # the optimizer's state is then its own
             self._aliases = self.shared_weights
             self._copies = {name: copy for name, copy in self._copies.items() if name in self._weights}
@@ -86,11 +99,14 @@ class LiveState:
             if name in self._aliases and _is_same_memory(alias, self._aliases[name]):
                 continue
             if name in self._weights:
-                self._weights[name].data = alias
+                if name in self._for_user:
+                    self._former.add(name, self._for_user[name])
+                self._weights[name].data, self._for_user[name] = alias, from_dlpack(alias)
             else:
                 self._updates.optimizer.set_state(name, alias.detach())
             self._copies.pop(name, None)
         self._aliases = dict(aliases)
+        self._for_user = {name: each for name, each in self._for_user.items() if name in aliases}
 
     def _is_known(self, name: str) -> bool:
         """Whether this process has computed it."""

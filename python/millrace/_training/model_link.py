@@ -7,8 +7,10 @@ import torch
 from torch import Tensor
 
 from .._convert import Conversion
-from .._convert.state import named_tensors
+from .._convert.state import named_tensors, uncompiled
+from .._convert.weight_names import uses_peft
 from .engine import Engine
+from .former_memory import FormerMemory
 from .initial_weights import has_other_views, is_dense, move_to_file
 from .live_state import LiveState
 from .masters import Masters, convert_state, with_masters
@@ -35,11 +37,14 @@ class ModelLink:
         self._saved: Writes | None = None  # shared weights, from a checkpoint until the next step
         self._edited = False  # since that checkpoint
         self.has_moved_frozen = False  # so that earlier conversions hold other memory
-        self._former: dict[str, Tensor] = {}
+        self._former = FormerMemory()
         self._set_aside: list[tuple[Tensor, Tensor]] = []
         self._addresses: list[int] = []  # of the frozen tensors, at the last push
         self._modified: set[str] = set()  # trained or written during this run
         self._with_user = True
+        # Adapters are small, and peft merges them without any call that a hook would see.
+        self.writes_after_calls = uses_peft(uncompiled(model))
+        self._lacks_weights = False  # of the workers' last steps
         self.advanced = False  # the workers have changed the state since the user had it
         self.changed_constant: str | None = None  # whose old value a graph may hold
 
@@ -47,11 +52,16 @@ class ModelLink:
     def is_live(self) -> bool:
         return isinstance(self._state, LiveState)
 
+    @property
+    def has_trained_meta_tensors(self) -> bool:
+        """Whether some of the training cannot be written back to the model."""
+        return any(each.is_meta for each in self._updates.optimizer.named_parameters().values())
+
     def prepare(self) -> None:
         """Before the conversion: notes the tensors of which the user has views, as in a state dict."""
         for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers()):
             if is_dense(tensor) and has_other_views(tensor):
-                self._former[name] = tensor.data
+                self._former.add(name, tensor.data)
         move_to_file(each for each in self._model.parameters() if each.requires_grad)
 
     def attach(self, training: Conversion) -> None:
@@ -99,9 +109,11 @@ class ModelLink:
         """While the workers have the state."""
         if isinstance(self._state, PrivateState):
             self._state.has_conflict()  # warns
+            self._state.withdraw()
             self._masters = Masters(self._trained)
-            former = {name: old for name, old in self._former.items() if name not in self._masters.values}
-            self._state = LiveState(self._engine, self._updates, self._weights | self._masters.values, former)
+            self._state = LiveState(
+                self._engine, self._updates, self._weights | self._masters.values, self._former
+            )
         self.advanced = True
         with self.user():
             pass
@@ -146,31 +158,58 @@ class ModelLink:
                 self._state.pull(advanced=True)
                 self._masters.round_into_model()
                 self._state.push()
+            else:
+                self._copy_weights()
             if self._state is not None and (names := list(with_masters(self._trained))):
                 self._carried = self._engine.call("read_state", names)
         return True
 
+    def hand_over(self) -> bool:
+        """Writes back for another trainer, unless the user has changed the stale model. Returns if it did."""
+        has_written = self.write_back(keep_changes=True)
+        if isinstance(self._state, PrivateState):
+            self._state.withdraw()
+        return has_written
+
     def close(self) -> None:
         """The optimizer can then step on the model's own weights."""
         self.detach()
+        self._former = FormerMemory()
         for weight in self._had_masters.values():
             convert_state(self._updates.optimizer.optimizers, weight)
 
     def detach(self) -> None:
         self._return_frozen_memory()
         if isinstance(self._state, PrivateState):
-            self._state.remove_hooks()
+            self._state.withdraw()
         elif self._state is not None:
             self._state.pull(advanced=False)
+            self._state.end()
         self._state, self._frozen, self._masters = None, Writes({}), Masters({})
+        self._weights = {}
 
     def _pull(self) -> None:
         self._return_frozen_memory()
         self._with_user = True
         if self._state is not None:
             self._state.pull(self.advanced and self._engine.running)
+        self._lacks_weights |= self.advanced
+        is_idle = self._engine.running and not self._engine.in_call
+        if self.writes_after_calls and self._lacks_weights and is_idle and not self.is_live:
+            self._copy_weights()
         self._masters.round_into_model()
         self.advanced, self._carried = False, {}
+
+    def _copy_weights(self) -> None:
+        """Gives the model the workers' values of its trained tensors, except those on the meta device."""
+        for name, value in (
+            self._engine.call("read_state", list(self._weights)) if self._weights else {}
+        ).items():
+            if value.shape == self._weights[name].shape:
+                self._weights[name].detach().copy_(value)
+        self._lacks_weights = False
+        if isinstance(self._state, PrivateState):
+            self._state.accept_weights()
 
     def _push(self) -> None:
         self._with_user = False

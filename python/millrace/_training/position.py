@@ -100,6 +100,12 @@ class Position:
         state = decode(text, "position in the data") if text else None
         self._restored = self._upgraded(state) if state and "torch" in state else state
 
+    def return_to_restored_start(self) -> None:
+        """Applies a restored state from between two epochs at once."""
+        if self._restored is not None and "start" in self._restored:
+            self._return_to(self._restored["start"])
+            self._restored = None
+
     def start_after(self, steps: int) -> None:
         """The epoch has had this many steps on other data, so none of this data is skipped."""
         self._restored = {"offset": steps}

@@ -51,7 +51,9 @@ class PrivateState:
         self._stale: set[str] = set()
         self._loaded: set[str] = set()
         self._overwritten: set[str] = set()  # changed while stale
-        self._states = [each.state for each in optimizer.optimizers]  # load_state_dict replaces them
+        self._model = model
+        self._entries = self._optimizer_entries()
+        self._is_optimizer_stale = False
         self._was_stale = False
         self._warned: set[str] = set()
         self._hooks: list[tuple[Any, _Hook]] = []
@@ -69,8 +71,8 @@ class PrivateState:
 
     def pull(self, advanced: bool) -> None:
         if advanced:
-            self._stale = set(self._weights)
-        for hooks, hook in self._hooks if self._stale else ():
+            self._stale, self._is_optimizer_stale = set(self._weights), True
+        for hooks, hook in self._hooks if self._stale or self._is_optimizer_stale else ():
             hooks[-id(self)] = hook
 
     def push(self) -> dict[str, Tensor]:
@@ -78,16 +80,29 @@ class PrivateState:
         # Reading all weights at every step would be slow, so only the first step and closing do.
         changed = self._find_changes(thorough=not self._was_stale)
         self._was_stale |= bool(self._stale)
-        states = [each.state for each in self._optimizer.optimizers]
-        for optimizer, old in zip(self._optimizer.optimizers, self._states, strict=True):
-            if optimizer.state is not old:
-                changed |= self._replaced_state(optimizer)
-        self._states = states
+        before, self._entries = self._entries, self._optimizer_entries()
+        if replaced := {
+            name for name, entry in self._entries.items() if entry is not before.get(name, entry)
+        }:
+            changed |= self._replaced_state(replaced)
         return changed
 
     def remove_hooks(self) -> None:
         for hooks, _ in self._hooks:
             hooks.pop(-id(self), None)
+
+    def withdraw(self) -> None:
+        """Removes the hooks, and the empty entries that it has added to the optimizers' state."""
+        self.remove_hooks()
+        empty, self._entries = {id(entry) for entry in self._entries.values() if not entry}, {}
+        for optimizer in self._optimizer.optimizers if empty else ():
+            for parameter in [key for key, entry in optimizer.state.items() if id(entry) in empty]:
+                del optimizer.state[parameter]
+
+    def accept_weights(self) -> None:
+        """The model has received the workers' weights."""
+        self._writes.accept(self._weights)
+        self._stale, self._overwritten = set(), set()
 
     def has_conflict(self) -> bool:
         """Whether writing back would overwrite a change by the user."""
@@ -97,6 +112,8 @@ class PrivateState:
     def write_back(self, closing: bool) -> None:
         """On ``closing``, the optimizer takes over the workers' memory where it can, instead of a copy."""
         self._find_changes(thorough=True)
+        if closing:
+            self._warn_of_removed_weights()
         _native.return_freed_memory()
         shared = self._engine.native.aliases() if closing else {}
         names = [*self._weights, *self._optimizer.state_names()]
@@ -107,8 +124,26 @@ class PrivateState:
             elif value.shape == self._weights[name].shape:
                 self._weights[name].detach().copy_(value)
         self._optimizer.count_steps(self._engine.native.position()[0])
-        self._writes.accept(self._weights)
-        self._stale, self._overwritten = set(), set()
+        self.accept_weights()
+        self._is_optimizer_stale = False
+
+    def _warn_of_removed_weights(self) -> None:
+        present = {id(each) for each in (*self._model.parameters(), *self._model.buffers())}
+        if removed := [name for name in self._stale if id(self._weights[name]) not in present]:
+            warn(
+                f"model.{min(removed)} was removed or replaced while the model was stale, so whatever was "
+                "made from it lacks the training; close the trainer first, or pass live=True"
+            )
+
+    def _optimizer_entries(self) -> dict[str, Any]:
+        """Returns each parameter's entry in its optimizer's state, and adds empty ones.
+
+        Clearing the state, or loading another, then shows as a replaced entry.
+        """
+        if self._optimizer.name is None:  # it steps in Python
+            return {}
+        owners, parameters = self._optimizer.owners, self._optimizer.named_parameters()
+        return {name: owners[name].state.setdefault(each, {}) for name, each in parameters.items()}
 
     def _find_changes(self, thorough: bool) -> dict[str, Tensor]:
         self._overwritten |= self._writes.touched() & self._stale
@@ -123,12 +158,12 @@ class PrivateState:
             )
         return {name: self._weights[name].detach() for name in (written - self._stale) | loaded}
 
-    def _replaced_state(self, optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
+    def _replaced_state(self, parameters: set[str]) -> dict[str, Tensor]:
         given = self._optimizer.read_state()
         return {
             name: given.get(name, torch.zeros_like(value))
             for name, value in self._engine.call("optimizer_state").items()
-            if self._optimizer.owners.get(name.rpartition("/")[0]) is optimizer
+            if name.rpartition("/")[0] in parameters
         }
 
     def _own_tensors(self, module: torch.nn.Module) -> dict[str, str]:

@@ -7,6 +7,7 @@ import textwrap
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -22,11 +23,13 @@ from .._events import Event, Listener
 from .._openmp import end_own_team
 from .._parallel.report import Explanation
 from .._plan import Plan
+from .agreement import agree_on_call
 from .attached_model import AttachedModel, StepResult
-from .checkpoint import Progress, find_checkpoint
+from .checkpoint import Checkpoint, Progress, find_checkpoint
 from .columns import Columns
 from .eager_model import EagerModel
 from .explanation import explain_run
+from .export import current_state, export
 from .fallback import Fallback
 from .graphs import Graphs
 from .model_changes import describe_modes, read_flags, set_flags
@@ -46,6 +49,7 @@ _DISCARDED = (
     "call export_weights() or save_checkpoint() before closing, or pass run_dir"
 )
 _runs: "weakref.WeakValueDictionary[int, Run]" = weakref.WeakValueDictionary()  # by the id of the model
+_open_runs: "weakref.WeakSet[Run]" = weakref.WeakSet()
 _LONG_STEP_S = 0.02
 
 
@@ -69,6 +73,8 @@ class Run:
     forbids_fallback: bool
 
     def __post_init__(self) -> None:
+        for earlier in list(_open_runs):
+            earlier._hand_over(self)
         _runs[id(self.model)] = self
         self.eager = EagerModel(self.model, self.loss)
         self.fallback = Fallback(
@@ -92,6 +98,7 @@ class Run:
         self._graphs: Graphs | None = None
         self._plan: Plan | None = None
         self._active = False  # the workers hold the weights
+        self._handed_over_at: int | None = None  # the step at which a later trainer took the model
         self._warned: set[str] = set()
         self._pinned = PinnedWeights()
         self._pid = os.getpid()
@@ -101,6 +108,7 @@ class Run:
         self.listener.handlers = {"step": self.after_step, "state_taken": self._after_checkpoint}
         if self.live:
             self.load_checkpoint_weights()
+        _open_runs.add(self)
 
     @property
     def started(self) -> bool:
@@ -127,6 +135,11 @@ class Run:
         if self._active and self.engine.running and not self.engine.is_busy_elsewhere:
             self._position = Progress(*self.engine.native.position())
         return self._position
+
+    @property
+    def unused_checkpoint(self) -> Checkpoint | None:
+        """The one that the run has resumed, until the next step."""
+        return self._checkpoint if self.position.step == self._first_step else None
 
     def forget_plan(self) -> None:
         self._plan = None
@@ -257,6 +270,21 @@ class Run:
         finally:
             self.listener.handlers = before
 
+    def agree_on(self, method: str) -> None:
+        """Before a call in which every process of a launcher takes part."""
+        if self.engine.launched and self._active and self.engine.running and not self.engine.in_call:
+            agree_on_call(self.engine, method, self.leads, self._serve)
+
+    def _serve(self, method: str) -> None:
+        """Does this process's part of a call that only other processes have made."""
+        if method == "save_checkpoint":
+            self.save()
+        elif method == "state_dict":
+            current_state(self)
+        else:
+            with contextlib.suppress(Error):  # process 0 raises it
+                export(self, Path(), 1)
+
     def predict(self, inputs: Any) -> Any:
         with self.workers():
             inputs = copy_batch(inputs)
@@ -337,12 +365,15 @@ class Run:
             return
         try:
             steps = self.position.step
-            if self._active and self.engine.running:
+            self.agree_on("close")
+            if steps == self._handed_over_at:
+                pass  # the model may have newer weights
+            elif self._active and self.engine.running:
                 if not self.link.write_back(closing=True, keep_changes=dropped):
                     warn("a trainer was dropped without close(); the model keeps your changes instead")
                 if self.engine.run_dir and not dropped:
                     self.save_if_changed()
-                if self.weights.in_files and steps not in (self.saved_steps, self.taken_steps):
+                if self.link.has_trained_meta_tensors and steps not in (self.saved_steps, self.taken_steps):
                     warn(_DISCARDED)
             elif self._active and steps and not self.weights.in_files:
                 kept = "the weights that it last received" if self.live else "its initial weights"
@@ -351,6 +382,7 @@ class Run:
                 self.load_checkpoint_weights()  # the run had nothing left to do
         finally:
             self.closed = True
+            _open_runs.discard(self)
             self.link.close()
             if self.attached is not None:
                 self.attached.close()
@@ -362,6 +394,22 @@ class Run:
         if os.getpid() == self._pid:  # not in a forked loader worker
             with contextlib.suppress(Error):
                 self.close(dropped=True)
+
+    def _hand_over(self, later: "Run") -> None:
+        """Gives the model this run's weights, if a new trainer is about to start from it.
+
+        An exception that a notebook keeps refers to the trainer, which is then not dropped in time.
+        """
+        if not (self._active and self.engine.running) or self.engine.in_call or os.getpid() != self._pid:
+            return
+        if set(map(id, self.model.parameters())).isdisjoint(map(id, later.model.parameters())):
+            return
+        if self.position.step != self._handed_over_at and self.link.hand_over() and self.engine.run_dir:
+            self.save_if_changed()
+        self._handed_over_at = self.position.step
+        folders = [os.path.realpath(each.engine.run_dir) for each in (self, later) if each.engine.run_dir]
+        if len(set(folders)) < len(folders):  # this run has locked it
+            self.close()
 
     def _convert(self, batch: Any) -> Graphs | None:
         """None if Python has to call the model."""
@@ -478,7 +526,8 @@ class Run:
             self.listener.console.note(
                 f"the script's settings replace the checkpoint's: {', '.join(differences)}"
             )
-        if not (self.live or self.weights.in_files or optimizers or self.updates.optimizer.why_not_native()):
+        is_current = self.live or self.link.writes_after_calls or self.updates.optimizer.why_not_native()
+        if not (is_current or self.weights.in_files or optimizers):
             self.listener.console.note(_STALE)
         return None if optimizers is None else (optimizers, tensors)
 

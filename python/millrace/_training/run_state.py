@@ -23,6 +23,7 @@ class RunState:
         self.monitor = Monitor()
         self._fitted = 0  # the epoch at which the last call ended
         self._calls = 0
+        self.announced: int | None = None  # the last epoch that has reached on_epoch, if that matters
         self.flags: dict[str, bool] = {}  # modes and requires_grad that have changed during the run
         self.fallback = ""  # why Python calls the model
         self._last_stop: dict[tuple[int, int], int] = {}  # by stop(); it is final once another call follows
@@ -41,6 +42,7 @@ class RunState:
             "stopped": self._stopped,
             "flags": self.flags,
             "fallback": self.fallback,
+            "announced": self.announced,
         }
         return encode(state | self._large_state({}))
 
@@ -70,7 +72,7 @@ class RunState:
         load_callbacks(self._callbacks, state.get("callbacks", ()), tensors)
         try:
             self.monitor, self._stopped = Monitor(**unpack(state["monitor"])), dict(state["stopped"])
-            self._after_fit = state["after_fit"]
+            self._after_fit, self.announced = state["after_fit"], state.get("announced")
             self._link.restore_frozen(unpack(state["frozen"], None, tensors))
             differences = self._updates.load_settings(state["settings"], at.step, at.epoch)
             self._resumed = None if differences else state["settings"]

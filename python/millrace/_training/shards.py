@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,25 @@ def open_stream(
     return Stream(batches, lambda batch: run.tensors(purpose, batch), on_pause, run.listener)
 
 
+def compare_first_batches(run: "Run", batches: Batches) -> None:
+    """Sets ``batches.starts_alike``, if every process has peeked at its data. All must call this."""
+    if batches.reading.processes > 1:
+        digest = batches.first_digest
+        own = math.inf if digest is None else float(digest + (batches.length() << 32))
+        highest, lowest = run.engine.call("all_reduce_max", own), -run.engine.call("all_reduce_max", -own)
+        batches.starts_alike |= lowest == highest < math.inf
+
+
+def warn_of_unread_data(run: "Run", batches: Batches, purpose: str) -> None:
+    """For data that only process 0 reads, although the others may hold different samples."""
+    if batches.reading.processes > 1 and batches.reading.mode == "global":
+        run.warn_once(
+            f"the processes may have different batches to {purpose} on, and only process 0's are used. "
+            'If the data is already divided by rank, the other parts are left out: pass batches="local" to '
+            'Trainer. If every process has all of it, pass batches="process-0"'
+        )
+
+
 class ShardedStream(Stream):
     """``groups_for`` gets None for a step to which this process adds no samples."""
 
@@ -45,6 +65,10 @@ class ShardedStream(Stream):
         self._indexed = IndexedReader(batches, divides=purpose == "train")
         self._can_read = False
         self._leading_position = ""
+
+    def restore_early(self, state: str) -> None:
+        if self._run.leads:
+            super().restore_early(state)
 
     def restore(self, state: str) -> None:
         if self._run.leads:
@@ -150,6 +174,11 @@ class ShardedStream(Stream):
     def keep_positions(self, states: list[str]) -> None:
         self._other_positions = states[1:]
 
+    def report_reading_alone(self, copy_differs: bool) -> None:
+        with self._listener.keeping_errors():
+            if copy_differs or not self._batches.starts_alike:
+                warn_of_unread_data(self._run, self._batches, self._purpose)
+
     def _note_single_reader(self) -> None:
         if self._run.has_noted_single_reader or self._batches.is_indexed:
             return
@@ -162,6 +191,7 @@ class ShardedStream(Stream):
         )
 
     def _open(self, epoch: int, read: Callable[[], Iterator[Any]]) -> None:
+        self._has_restored_early = False
         if self.has_begun:  # an epoch that was cut short
             self.waiting = []
         self._iterator, self._epoch, self._can_read = iter(()), epoch, False
