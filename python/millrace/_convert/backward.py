@@ -2,14 +2,14 @@
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
 from .._errors import Error
-from . import fusion
+from . import float32_regions, fusion
 from .cuts import Layer
-from .graph import Call, Json, Node, Value, aten, bind, dependents, needed, replay, shape_argument, to_json
+from .graph import Call, Json, Node, Value, aten, bind, dependents, needed, shape_argument, to_json
 from .recorder import Recorder
 from .rejection import unsupported
 from .symbolic import Symbols
@@ -98,7 +98,7 @@ class Differentiator:
         try:
             # The trace has the guards already, from `derivatives`.
             with recorder, symbols.suppress_guards(), torch.enable_grad():
-                replay(fusion.fused_nodes(layer), fakes, symbols.size)
+                float32_regions.replay_marked(fusion.fused_nodes(layer), fakes, symbols.size, recorder.nodes)
                 count = len(recorder.nodes)
                 roots = [value for value in seeds if fakes[value].requires_grad]
                 if roots:
@@ -140,7 +140,7 @@ def _shift_sites(nodes: Sequence[Node], shift: int) -> list[Node]:
     result = list(nodes)
     for index, node in enumerate(nodes):
         if node.site is not None:
-            result[index] = Node(node.op, list(node.args), [])
+            result[index] = replace(node, args=list(node.args), outputs=[])
             result[index].outputs = node.outputs
             result[index].set("site", node.site + shift)
     return result
@@ -160,7 +160,7 @@ def _separate_products(nodes: Sequence[Node]) -> list[Node]:
             result.append(
                 Node(empty, bind(empty, [shape_argument(weight.shape)], {"dtype": weight.dtype}), [blank])
             )
-            product = Node(node.op, list(node.args), [None, *node.outputs[1:]])
+            product = replace(node, args=list(node.args), outputs=[None, *node.outputs[1:]])
             product.set("weight", blank)
             product.set("output_mask", [False, *mask[1:]])
             node.outputs = [node.outputs[0], None, None]

@@ -10,7 +10,7 @@ from torch._dispatch.python import enable_python_dispatcher
 
 from .._errors import Error, invalid
 from .._wording import counted
-from . import sizes
+from . import float32_regions, sizes
 from .graph import Size, map_leaves, size_argument
 from .rejection import unsupported
 from .sizes import Expr
@@ -85,7 +85,7 @@ def _candidates(task: Traceable, dynamic: bool, changed: Sequence[set[int]] = ()
 
 def _attempt(task: Traceable, shapes: Shapes, hints: Mapping[str, int]) -> tuple[Trace, dict[str, Expr]]:
     """The trace, and the symbols that its guards equate with a number or with an earlier symbol."""
-    result = task.trace(shapes, hints)
+    result = float32_regions.traced(task, shapes, hints)
 
     def varies(group: list[str]) -> bool:
         hint = hints[group[0]]

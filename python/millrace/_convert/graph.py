@@ -62,6 +62,7 @@ class Node:
     scope: tuple[Call, ...] = ()
     function: int = 0
     is_exact: bool = False  # see `exactness`
+    allows_autocast: bool = True  # see `float32_regions`
 
     def __post_init__(self) -> None:
         for output in self.results:
@@ -257,7 +258,7 @@ def to_json(
     used: set[Value] | None = None,
 ) -> Json:
     """Names the results, or those in ``used``, in ``names``, which graphs of one layer share."""
-    encoded = []
+    encoded: list[Json] = []
     for node in nodes:
         args = map_leaves(node.args, lambda leaf: _encode(leaf, names))
         for result in node.results:
@@ -265,4 +266,6 @@ def to_json(
                 names[result] = f"v{len(names)}"
         results = [output and names.get(output) for output in node.outputs]
         encoded.append({"op": node.op.name(), "args": args, "outputs": results})
+        if not node.allows_autocast:
+            encoded[-1]["autocast"] = False
     return {"nodes": encoded, "outputs": [output and names.get(output, output.name) for output in outputs]}

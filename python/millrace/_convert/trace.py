@@ -22,6 +22,7 @@ from .._errors import Error
 from . import derivatives, exactness, extensions, functions, half, sizes, state, threads
 from .custom_functions import CustomFunctions
 from .effects import Effects
+from .float32_regions import Regions
 from .graph import Call, Node, Size, Value, leaves, needed, replay
 from .guards import Guards
 from .recorder import Recorder
@@ -48,6 +49,7 @@ class Traceable(abc.ABC):
     weights: Weights = field(default_factory=Weights)
     earlier_shapes: Sequence[Sequence[int]] = ()  # of ``example``, in an earlier conversion of this structure
     tolerates_effects: bool = False
+    regions: Regions | None = None  # which finds where the model turns autocast off
 
     @property
     def roots(self) -> dict[str, Any]:
@@ -186,7 +188,7 @@ class Tracer:
                 watcher.add(str(func), function)
             self._observe(func, args, kwargs)
 
-        calls = _Failures(recorder, observe)
+        calls, regions = _Failures(recorder, observe), self.task.regions
         try:
             with (
                 self._scopes(),
@@ -195,6 +197,7 @@ class Tracer:
                 calls,
                 state.patched(recorder.symbols, "in_model_code", True),
                 self._custom.recording(),
+                regions.recording(recorder.nodes) if regions else contextlib.nullcontext(),
             ):
                 yield
             if calls.failures:  # the model has caught it, and has gone another way than with real tensors

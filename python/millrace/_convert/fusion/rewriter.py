@@ -45,9 +45,14 @@ class Rewriter:
         return needed(current, self._outputs)
 
     def producer(self, value: Any, *names: str) -> Node | None:
-        """The node that computes the value, if it has one of these operators."""
+        """The node that computes the value, if it has one of these operators.
+
+        A pattern does not reach into a region without autocast, whose dtype the fused operator would lose.
+        """
         node = self._producers.get(value) if isinstance(value, Value) else None
-        return node if node and node.name in names else None
+        if not node or (self._nodes[-1].allows_autocast and not node.allows_autocast):
+            return None
+        return node if node.name in names else None
 
     def has_one_use(self, value: Value) -> bool:
         return self._uses[value] == 1
@@ -86,7 +91,9 @@ class Rewriter:
 
     def replace(self, results: Sequence[Value], op: Any, /, *args: Any, **kwargs: Any) -> None:
         last = self._nodes[-1]
-        node = Node(op, bind(op, args, kwargs), [], last.scope, last.function)
+        node = Node(
+            op, bind(op, args, kwargs), [], last.scope, last.function, allows_autocast=last.allows_autocast
+        )
         node.outputs = list(results)
         for result in results:
             result.node = result.node or node
