@@ -7,6 +7,7 @@ that the script can ask for the gradient of one with respect to another, as of a
 import functools
 import itertools
 import sys
+import threading
 import traceback
 import weakref
 from collections.abc import Callable
@@ -93,7 +94,10 @@ class _IfReached:
 def requested_inputs(on_cpu: bool = True) -> list[Any]:
     """The ``inputs`` of the running ``autograd.grad``, which the engine tells no node."""
     # A GPU's backward pass does not run on the thread that started it.
-    stacks = [sys._getframe()] if on_cpu else list(sys._current_frames().values())
+    # No variable here may hold this frame: the cycle would keep the script's frames and their tensors alive.
+    own = threading.get_ident()
+    stacks = [sys._getframe(1)]
+    stacks += [] if on_cpu else [top for thread, top in sys._current_frames().items() if thread != own]
     for frame, _ in itertools.chain.from_iterable(map(traceback.walk_stack, stacks)):
         if frame.f_code is torch.autograd.grad.__code__:
             return pytree.tree_leaves(frame.f_locals["inputs"])
