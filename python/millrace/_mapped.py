@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -28,3 +29,17 @@ def read(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     copy = torch.empty(tensor.shape, dtype=dtype, device="cpu")
     _native.copy_initial(copy, tensor)
     return copy
+
+
+def in_foreign_memory(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Those in another library's array, as from ``torch.from_numpy``, which it can write to unnoticed."""
+    borrowed = {name: each for name, each in tensors.items() if not each.untyped_storage().resizable()}
+    anonymous = _outside_files(tuple(each.const_data_ptr() for each in borrowed.values()))
+    return [name for name, is_anonymous in zip(borrowed, anonymous, strict=True) if is_anonymous]
+
+
+@functools.lru_cache(maxsize=16)
+def _outside_files(addresses: tuple[int, ...]) -> list[bool]:
+    lines = (line.split() for line in Path("/proc/self/maps").read_text(errors="replace").splitlines())
+    files = [[int(end, 16) for end in fields[0].split("-")] for fields in lines if fields[4] != "0"]
+    return [not any(begin <= address < end for begin, end in files) for address in addresses]

@@ -125,9 +125,7 @@ def negative_scale_of_a_distribution():
 
     model = net(function, buffers={"scale": torch.ones(8)})
     scale = model.middle.scale
-    return Case(
-        model, before_step=lambda step: scale.fill_(-1 if step == 2 else 1), told="checks", raises="scale"
-    )
+    return Case(model, before_step=lambda step: scale.fill_(-1 if step == 2 else 1), raises="scale")
 
 
 def refusal_that_the_model_catches():

@@ -116,7 +116,7 @@ def test_only_written_weights_are_copied_and_none_moves():
 
 
 @needs_hook
-def test_a_write_through_an_earlier_array_is_survived_or_reported():
+def test_a_write_through_an_earlier_array_is_survived():
     model, batch = tagger()
     exported, imported = model.a.weight.numpy(), randn(6).numpy()
     model.a.bias.data = torch.from_numpy(imported)
@@ -126,5 +126,15 @@ def test_a_write_through_an_earlier_array_is_survived_or_reported():
     exported += 1
     torch.testing.assert_close(first + 0, expected)
     imported += 1
+    torch.testing.assert_close(second + 0, expected)
+
+
+@needs_hook
+def test_a_write_to_a_mapped_file_is_reported(tmp_path):
+    model, batch = tagger()
+    own, other = (torch.from_file(str(tmp_path / "bias"), True, 6, dtype=torch.float64) for _ in range(2))
+    model.a.bias.data = own
+    logits = millrace.parallelize(model, parallel=REPLICAS, train=STRICT)(*batch)[1]
+    other += 1
     with pytest.raises(millrace.Error, match=r"a\.bias. was changed outside PyTorch"):
-        second.sum()
+        logits.sum()

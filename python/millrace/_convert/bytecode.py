@@ -34,8 +34,9 @@ def names_in(code: types.CodeType) -> Names:
             )
             imports += ["." * level + name for name in (step.argval, step.argval.partition(".")[0])]
     texts = [text for text in arguments("LOAD_CONST") if text.replace(".", "_").isidentifier()]
+    variables = [name for name in arguments("LOAD_GLOBAL") if name.isidentifier()]  # pytest adds others
     return Names(
-        arguments("LOAD_GLOBAL"),
+        variables,
         arguments("STORE_GLOBAL"),
         [*arguments(*_ATTRIBUTES), *texts],
         texts,

@@ -5,15 +5,16 @@ guarded, what it changes is found and undone, and no fake tensor stays behind.
 """
 
 import contextlib
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from torch.nn import Module
 
-from . import state
+from . import budget, state
 from .guards import Guards
-from .leftovers import Leftovers
+from .leftovers import Leftovers, clear_frames
 from .rejection import unsupported
 from .sizes import Expr
 from .trace import Trace, Traceable, Tracer
@@ -41,14 +42,15 @@ def capture(
     record: Callable[[Tracer], Trace],
 ) -> Trace:
     """``record`` calls ``run`` with the tracer, and returns its result. The model must be ``isolated``."""
-    tracers = Tracer(task, shapes, hints, watched).passes
+    tracers, handled = Tracer(task, shapes, hints, watched).passes, sys.exc_info()[1]
     try:
         with tracers[0].restoring():
             trace = record(tracers[0])
     except BaseException as failure:
-        Leftovers(tracers, failure).make_real()
+        clear_frames(failure, handled)
+        Leftovers(tracers).make_real()
         raise
-    if Leftovers(tracers, None).make_real():
+    if Leftovers(tracers).make_real():
         trace.effects.append(unsupported("", "it keeps a computed tensor outside the model", _RETURN_IT))
         if not task.tolerates_effects:
             raise trace.effects[-1]
@@ -66,6 +68,7 @@ def run(
             effects.watching(task.model),
             state.without_checkpoints() as checkpoints,
             of_arguments or contextlib.nullcontext(),
+            budget.enforced(tracer),
             tracer.recording(watcher),
         ):
             output = forward()
@@ -74,9 +77,7 @@ def run(
     effects.raise_first()
     changed += filter(None, map(watcher.label_of, tracer.written_constants()))
     report_changes(tracer, changed)
-    # A library that installs hooks on first use sets a flag. They are undone, so it must be too.
-    assigned = [(module, name) for module, name in watcher.assigned.values() if "hooks" not in name]
-    return Pass(output, assigned, settings, checkpoints.is_set(), watcher.label_of)
+    return Pass(output, list(watcher.assigned.values()), settings, checkpoints.is_set(), watcher.label_of)
 
 
 def report_changes(tracer: Tracer, labels: Sequence[str]) -> None:

@@ -25,6 +25,8 @@ from .weights import Weights
 _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9} | {
     dtype: 2 * torch.finfo(dtype).eps for dtype in half.DTYPES
 }
+# A repeated check has far more samples and longer sequences, and with them longer sums.
+REPEAT_FACTOR = 10
 _SHORT_LENGTH = 12
 _SMALL_IMAGE = 65  # strides would reduce a smaller one to a pixel or two
 
@@ -249,6 +251,12 @@ class Checker:
                 self._trials = [wanted]
                 return
         raise invalid(f"the model fails on the batch with {type(failure).__name__}: {failure}") from failure
+
+    def repeat(self, wanted: Mapping[str, int]) -> None:
+        """Compares the whole model at these sizes. Raises ``Mismatch``."""
+        self._tolerance *= REPEAT_FACTOR
+        inputs, parts = self._batch(wanted), self._parts(wanted["B"])
+        self._check_whole(inputs, parts, self._reference(inputs, parts, 0))
 
     def agrees_at_one(self, symbol: str) -> bool:
         """Whether the graphs are right where ``symbol`` is 1, although the model branches there."""

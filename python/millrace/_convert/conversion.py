@@ -34,7 +34,8 @@ from .check import Checker, Mismatch
 from .graph import Json
 from .guards import Guards
 from .half_check import HalfChecker
-from .rejection import module_name
+from .rejection import module_name, without_advice
+from .repeats import Repeats
 from .task import Task
 from .trace import Trace, TraceError
 from .weights import Weights
@@ -56,7 +57,19 @@ class Conversion:
     _signature: Signature
     _structure: Any
     _batch_dims: list[int]
+    _trace: Trace = field(repr=False)
     _from_device: bool = False
+
+    def __post_init__(self) -> None:
+        trained = _parameters(self) if self.manifest["purpose"] == "train" else ()
+        self._repeats = Repeats(
+            self._trace, [v for name, v in self._trace.sources.items() if name in trained]
+        )
+
+    def count_call(self, tensors: Sequence[Tensor], on_cpu: bool) -> dict[str, int] | None:
+        """The sizes for ``repeat_check``, if that is due."""
+        shapes = [value.shape for value in self._trace.inputs]
+        return self._repeats.count_call(dimensions.example_sizes(tensors, shapes), on_cpu and not self._from_device)
 
     def flatten(self, batch: Any) -> list[Tensor]:
         """The batch's tensors, in the order of the manifest's inputs."""
@@ -135,6 +148,47 @@ def _convert_like(
         conversion = _convert(task, training, earlier_shapes, can_fall_back)
     conversion.guards.freeze()
     return conversion
+
+
+def repeat_check(
+    model: torch.nn.Module,
+    batch: Any,
+    loss: Loss | None,
+    conversion: Conversion,
+    training: Conversion,
+    wanted: dict[str, int],
+) -> None:
+    """Compares a conversion with the module on a later batch, cut to ``wanted``. Raises ``Mismatch``.
+
+    Both get the weights that ``training`` was made with, so nothing is fetched from the workers, which may
+    be running. The module and the generators stay as they are.
+    """
+    purpose, weights = conversion.manifest["purpose"], training.weights
+    own = {key: value for key, value in conversion.manifest.items() if key != "quantized"}
+    changing = {each["name"] for each in training.manifest["tensors"] if each["kind"] != "constant"}
+    with (
+        _task(model, batch, None if purpose == "predict" else loss, purpose, weights, training) as task,
+        state.substituted(model, {} if weights.in_files else {n: training.tensors[n] for n in changing}),
+        effects.undone(task.roots),
+        torch.inference_mode(False),
+        autocast.disabled(),
+    ):
+        task.trained = _parameters(training)
+        held = state.named_tensors(model)
+        trace = replace(
+            conversion._trace, tensors={n: held.get(n, t) for n, t in conversion._trace.tensors.items()}
+        )
+        tensors = {name: weights.source(name, tensor) for name, tensor in trace.tensors.items()}
+        example = dimensions.example_sizes(task.example, [value.shape for value in trace.inputs])
+        _checker(task, trace, example, own, tensors).repeat(wanted)
+
+
+def _checker(
+    task: Task, trace: Trace, example: dict[str, int], result: Json, tensors: dict[str, Tensor]
+) -> Checker:
+    if half.weight_dtype(trace):
+        return HalfChecker(task, trace, example, result)
+    return Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
 
 
 def eager_step(
@@ -263,6 +317,7 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
         task.signature,
         trace.structure,
         batch_dims,
+        trace,
         task.from_device,
     )
 
@@ -276,7 +331,7 @@ def _after_effects(task: Task, trace: Trace) -> Iterator[None]:
         try:
             yield
         except Mismatch as error:
-            effect = trace.effects[0].message.removeprefix("cannot convert ").rpartition("; ")[0]
+            effect = without_advice(trace.effects[0].message).removeprefix("cannot convert ")
             raise Mismatch(error.path, f"{error} ({effect})") from error
 
 
@@ -293,11 +348,7 @@ def _build(
         else:
             entries = manifest.forward_layers(program, layers, like)
         result = manifest.assemble(task, trace, program, entries, trace.tensors)
-        checker = (
-            HalfChecker(task, trace, example, result)
-            if half.weight_dtype(trace)
-            else Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
-        )
+        checker = _checker(task, trace, example, result, tensors)
         checker.check(program, layers)
         result["guards"] = manifest.guards(trace.guards, _needless_guards(trace, checker))
         return dict(json.loads(json.dumps(result)))

@@ -112,11 +112,13 @@ def undone(roots: Mapping[str, Any]) -> Iterator[None]:
     others = [
         state.Snapshot(root) for name, root in roots.items() if name != "model" and isinstance(root, Module)
     ]
+    generators = state.Generators(roots["model"])
     try:
         with _redirecting_output(lambda reason: None), watcher:
             yield
     finally:
         watcher.undo_changes()
+        generators.rewind()
         for snapshot in others:
             snapshot.restore()
         for tensor, version, values in copies:

@@ -1,9 +1,10 @@
 """The errors of a conversion."""
 
+import contextlib
 import linecache
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import FrameType
 
@@ -30,6 +31,22 @@ def module_name(path: str) -> str:
 def unsupported(path: str, reason: str, advice: str, line: str = "") -> Error:
     place = module_name(path) + (f" ({line})" if line else "")
     return Error(f"cannot convert {place}: {reason}; {advice}", code="unsupported")
+
+
+@contextlib.contextmanager
+def rejecting_failures() -> Iterator[None]:
+    """Turns any failure of the converter's own into a rejection, so that the model can run in Python."""
+    try:
+        yield
+    except (Error, Warning):
+        raise
+    except Exception as error:
+        reason = f"the converter failed with {type(error).__name__}: {str(error).partition(chr(10))[0]}"
+        raise Error(reason.replace("; ", ", "), code="unsupported") from error
+
+
+def without_advice(reason: str) -> str:
+    return reason.rpartition("; ")[0] or reason
 
 
 def source_line(frames: Iterable[tuple[FrameType, int]] | None = None) -> str:

@@ -70,6 +70,7 @@ class Watcher:
         self.assigned: dict[tuple[int, str], tuple[Module, str]] = {}
         self._own = {each for root in roots.values() if isinstance(root, Module) for each in root.modules()}
         self._foreign: list[tuple[str, state.Snapshot]] = []  # assignments to other modules
+        self._flags: list[tuple[dict[str, Any], str, Any]] = []
         self._imports: set[str] = set()
         self._is_reading_all = False
         self._keys: list[tuple[str, Any, set[str]]] = []  # of the namespaces, before the pass
@@ -121,7 +122,9 @@ class Watcher:
             self._thread = thread
 
     def _note_assignment(self, module: Module, name: str) -> None:
-        if module in self._own:
+        if "hooks" in name:  # a library's flag that it has installed hooks, which are undone
+            self._flags.append((vars(module), name, vars(module).get(name, MISSING)))
+        elif module in self._own:
             self.assigned[id(module), name] = (module, name)
         else:
             self._foreign.append((f"{self.label_of(module)}.{name}", state.Snapshot(module)))
@@ -149,6 +152,10 @@ class Watcher:
         Returns the names of what had changed, and separately the settings that were made on first use.
         """
         changed, settings = [], []
+        for holder, name, value in reversed(self._flags):
+            holder[name] = value
+            if value is MISSING:
+                del holder[name]
         for label, snapshot in reversed(self._foreign):
             changed.append(label)
             snapshot.restore()
@@ -299,7 +306,7 @@ class Watcher:
                     self._read_class(f"{base.__name__}.{name}", base, name)
 
     def _add_namespace(self, label: str, holder: Any, of_package: bool = False) -> None:
-        of_package = self._in_package or (of_package and not self._is_block)
+        of_package |= self._in_package
         self._namespaces.append((label, holder, of_package))
         if not of_package:
             self._keys.append((label, holder, _names(holder)))
@@ -308,7 +315,7 @@ class Watcher:
 
     def _read_names(self, names: list[str], namespaces: list[tuple[str, Any, bool]]) -> None:
         for label, holder, of_package in namespaces if names else ():
-            with state.patched(self, "_in_package", of_package):
+            with state.patched(self, "_in_package", of_package and not self._is_block):
                 for name in names:
                     self._read_variable(f"{label}.{name}", holder, name)
 
@@ -319,12 +326,14 @@ class Watcher:
             return
         names, parts = names_in(code), FunctionParts(function)
         with state.patched(self, "_in_package", _is_package(scope) and not self._is_block):
-            if not self._in_package:
+            if not _is_package(scope):
                 self._guards.add(f"the code of {function.__qualname__}", parts, "__code__")  # type: ignore[arg-type]
                 self._add_namespace(function.__qualname__, vars(function))
                 self._follow_indirect_reads(names, scope)
+            elif self._is_block and names.stored:
+                self._keys.append(("the global variables", scope, _names(scope)))
             for name in ("__defaults__", "__kwdefaults__"):
-                if parts.get(name) or not self._in_package:
+                if parts.get(name) or not _is_package(scope):
                     self._read("a default argument", parts, name)
             for name in (*names.variables, *names.stored):
                 if name not in _BY_NAME:

@@ -2,6 +2,7 @@
 
 - ``attachment``, ``dispatch``, ``conversions`` and ``timing`` intercept a call, and choose an earlier
   conversion, a new one, or Python. The converter's guards notice when what a trace has read changes.
+- ``compilation`` keeps ``torch.compile`` for a call that runs wholly in Python.
 - ``python_call``, ``chain`` and ``placeholders`` run a module in Python. The calls of its blocks return
   placeholders, and are collected into pipelines.
 - ``invocation`` reads a call's tensors from the module, and writes its effects back.
@@ -21,7 +22,7 @@
   libtorch writes to it.
 """
 
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch
 
@@ -29,22 +30,13 @@ from .._config import Table
 from .._convert.state import uncompiled
 from .._errors import invalid
 from .attachment import Attachment, attachment_of
+from .compilation import Bypass
 from .layout import Layout
 from .report import Explanation
 
 __all__ = ["Explanation", "explain", "parallelize", "release"]
 
 Model = TypeVar("Model", bound=torch.nn.Module)
-
-
-class _Uncompiled:
-    """Replaces the ``forward`` of ``torch.compile``'s wrapper, which would inline the module's call."""
-
-    def __init__(self, module: torch.nn.Module, compiled: Any) -> None:
-        self._module, self.__wrapped__ = module, compiled
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return self._module(*args, **kwargs)
 
 
 def parallelize(
@@ -78,9 +70,10 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
-    Attachment(uncompiled(model), layout, verbose)
+    attachment = Attachment(uncompiled(model), layout, verbose)
     if model is not uncompiled(model):
-        vars(model)["forward"] = _Uncompiled(uncompiled(model), model.forward)
+        attachment.compiler = vars(model)["dynamo_ctx"]
+        vars(model)["forward"] = Bypass(uncompiled(model), model.forward)
     return model
 
 
@@ -98,7 +91,7 @@ def release(model: torch.nn.Module) -> None:
     for attachment in filter(None, map(attachment_of, model.modules())):
         attachment.remove()
     for attributes in map(vars, model.modules()):
-        if isinstance(attributes.get("forward"), _Uncompiled):
+        if isinstance(attributes.get("forward"), Bypass):
             attributes["forward"] = attributes["forward"].__wrapped__
 
 

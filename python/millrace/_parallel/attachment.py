@@ -3,6 +3,7 @@
 import contextlib
 import dis
 import functools
+import os
 import sys
 import threading
 import types
@@ -11,10 +12,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch._C._dynamo.eval_frame import set_eval_frame
 from torch.nn import Module
 
 from .._convert import state, threads
-from . import distributed, python_call, world
+from . import compilation, distributed, python_call, world
 from .dispatch import Dispatcher
 from .layout import Layout
 from .recomputation import Choice, Choices, Role, is_in_function
@@ -23,6 +25,7 @@ from .variant import Runtime
 from .workers import Workers
 
 _ATTRIBUTE = "_compiled_call_impl"
+_AS_IT_IS = object()
 
 
 class _Thread(threading.local):
@@ -39,10 +42,13 @@ class Attachment:
     def __init__(self, model: Module, layout: Layout, verbose: bool) -> None:
         self.model = weakref.ref(model)
         self.thread = _Thread()
+        self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # of the model
         self.replica = distributed.connect(model, layout)
         self.report = Report(type(model).__name__, layout.forbids_fallback, verbose and world.rank() == 0)
         self._workers = Workers(layout, model)
-        self._close = weakref.finalize(model, _end, self._workers, weakref.ref(self))
+        self._close = weakref.finalize(
+            model, _end, self._workers, weakref.ref(self), self.report, os.getpid()
+        )
         self.runtime = Runtime(layout, self._workers, self.report)
         self.interceptors = [
             _Interceptor(self, module, path, is_entry=True)
@@ -55,9 +61,6 @@ class Attachment:
         """Of the model's own calls."""
         return self.interceptors[0].dispatcher
 
-    def note_fixed_size(self, hand_over: Callable[[Dispatcher], None]) -> None:
-        hand_over(self.dispatcher)
-
     def reach_blocks(self) -> None:
         if (model := self.model()) is not None:
             for path, module in model.named_modules():
@@ -66,12 +69,12 @@ class Attachment:
                     self.interceptors.append(_Interceptor(self, module, path, is_entry=False))
 
     def remove(self) -> None:
-        if (model := self.model()) is not None:
-            self._workers.return_weights(model)
+        self._workers.return_weights()
+        self.report.is_called = True  # the script knows
         self._close()
 
 
-def _end(workers: Workers, reference: "weakref.ref[Attachment]") -> None:
+def _end(workers: Workers, reference: "weakref.ref[Attachment]", report: Report, process: int) -> None:
     workers.close()
     if attachment := reference():
         if attachment.replica is not None:
@@ -79,6 +82,8 @@ def _end(workers: Workers, reference: "weakref.ref[Attachment]") -> None:
         attachment.runtime.chains.variants.clear()
         while attachment.interceptors:
             attachment.interceptors.pop().remove()
+    if os.getpid() == process and not hasattr(sys, "last_value"):  # a script that has failed needs no warning
+        report.warn_if_unused()
 
 
 def attachment_of(module: Module) -> Attachment | None:
@@ -104,34 +109,77 @@ class _Interceptor:
         self._own_role = self._reentrant_role = Role.ENTRY if is_entry else Role.PLAIN
         self._choices = Choices()
         self._attributes[_ATTRIBUTE] = self
+        self._own_getstate = self._attributes.get("__getstate__")
+        if type(module).__getstate__ is not Module.__getstate__ and not hasattr(module, "__deepcopy__"):
+            self._attributes["__getstate__"] = self._state_of_copy
+
+    def _state_of_copy(self) -> Any:
+        """A class's own ``__getstate__``, as an LSTM's, may keep the attribute that Module's drops."""
+        module = self._module()
+        kind: Any = type(module)
+        found = self._own_getstate() if self._own_getstate else kind.__getstate__(module)
+        if not isinstance(found, dict):
+            return found
+        return {name: value for name, value in found.items() if name not in (_ATTRIBUTE, "__getstate__")}
 
     def __reduce__(self) -> Any:
-        return type(None), ()  # for a module whose own __getstate__ keeps this attribute
+        return type(None), ()  # for a module that copies its own attributes
 
     def remove(self) -> None:
         self.dispatcher.conversions.cache.clear()
         self._choices.forbid_repetition()
+        if self._attributes.get("__getstate__") == self._state_of_copy:
+            del self._attributes["__getstate__"]
         if self._attributes.get(_ATTRIBUTE) is self:
             del self._attributes[_ATTRIBUTE]
             if self._replaced is not None:
                 self._attributes[_ATTRIBUTE] = self._replaced
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            module: Any = self._module()
+            if self.attachment.replica is None and compilation.forbids_graph_breaks():
+                return module._call_impl(*args, **kwargs)
+            return self._enter(module, args, kwargs)
         # A clone that copied the module's __dict__ holds this object too.
-        caller = None if torch.compiler.is_compiling() else sys._getframe(1).f_locals.get("self")
-        return self._call(caller if isinstance(caller, Module) else self._module(), args, kwargs)
+        caller = sys._getframe(1).f_locals.get("self")
+        return self._enter(caller if isinstance(caller, Module) else self._module(), args, kwargs)
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _call(self, module: Any, args: Any, kwargs: Any) -> Any:
+    @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
+    def _enter(self, module: Any, args: Any, kwargs: Any) -> Any:
+        """Suspends the script's compiler, except for a module that runs as it is."""
+        callback = set_eval_frame(None)
+        try:
+            output = self._call(module, callback, args, kwargs)
+        finally:
+            set_eval_frame(callback)
+        if output is not _AS_IT_IS:
+            return output
+        if self._replaced is not None and module.__dict__ is self._attributes:
+            return self._replaced(*args, **kwargs)
+        return module._call_impl(*args, **kwargs)
+
+    def _compiled(self, module: Any, callback: Any) -> compilation.Compiled | None:
+        """The call that the script would make without Millrace, if that is a compiled one."""
+        call = module._call_impl
+        if self._replaced is not None:
+            return self._replaced  # type: ignore[no-any-return]
+        if self.attachment.compiler is not None and module is self.attachment.model():
+            compiler = self.attachment.compiler
+            return lambda *args, **kwargs: compiler(call)(*args, **kwargs)
+        return functools.partial(compilation.resume, callback, call) if callback else None
+
+    def _call(self, module: Any, callback: Any, args: Any, kwargs: Any) -> Any:
         thread, replica = self.attachment.thread, self.attachment.replica
         if state.this_thread.is_converting or vars(module) is not self._attributes:
-            return module._call_impl(*args, **kwargs)
+            return _AS_IT_IS
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
-            return module._call_impl(*args, **kwargs)
+            return _AS_IT_IS
         around, runtime = python_call.this_thread.call, self.attachment.runtime
         choice = self._choices.next(self._role(around))
         if choice.role is Role.PLAIN:
-            return module._call_impl(*args, **kwargs)
+            return _AS_IT_IS
+        runtime.report.is_called = True
         if thread.is_inside and around is not None:
             return self._call_block(choice, around, module, args, kwargs)
         with state.patched(thread, "is_inside", True), contextlib.ExitStack() as stack:
@@ -144,7 +192,10 @@ class _Interceptor:
             if replica is not None:
                 stack.enter_context(replica.calling(module, is_in_function()))
             return _call_with_hooks(
-                module, functools.partial(self.dispatcher.call, choice, module), args, kwargs
+                module,
+                functools.partial(self.dispatcher.call, choice, module, self._compiled(module, callback)),
+                args,
+                kwargs,
             )
 
     def _role(self, around: python_call.PythonCall | None) -> Role:

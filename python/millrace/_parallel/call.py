@@ -15,6 +15,7 @@ from .._native import Phase
 from .._openmp import end_own_team
 from . import nodes
 from .deferred import Forward
+from .distributed import is_in_backward
 from .layout import CallPlan
 from .variant import Program, Variant
 from .workers import Pending
@@ -63,7 +64,7 @@ class Call:
         self._unscaled: Values | None = None  # the gradients of the model's own loss
         self._assumed_scale = 1.0  # the loss's gradient in those
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
-        self._sums: dict[str, str] = {}  # of the constant tensors, while a repetition is likely
+        self._sums: dict[str, str] = {}  # of the module's tensors, while a repetition is likely
         self._unreachable: set[Value] = set()  # outputs whose node is gone
         self._native_flops = sizes.evaluate(variant.computation.flops, symbols)
 
@@ -77,6 +78,8 @@ class Call:
         deferred = variant.deferred(self._symbols, self._tensors)
         program, pending = self._start(self._seeded, deferred)
         graphs, self.plan = program.graphs, program.plan
+        if not is_in_backward():
+            variant.repeat_check(graphs, self._inputs, self._tensors, self._symbols)
         self._free_cores()
         if variant.is_loss(self._seeded) and variant.expects_backward and (not scale or scale.is_predictable):
             self._assumed_scale = scale.value if scale else 1.0
@@ -197,8 +200,7 @@ class Call:
         return program.graphs.gradients(*gradients)
 
     def _checksums(self) -> dict[str, str]:
-        constants = self._tensors.keys() - self.variant.computation.trained
-        return {name: str(self._tensors[name].sum().item()) for name in constants}
+        return {name: str(tensor.sum().item()) for name, tensor in self._tensors.items()}
 
     def _check(self, seeds: Values, repeats: bool) -> None:
         """Raises where autograd does, or where repeating the forward pass would give other values."""
@@ -257,5 +259,6 @@ class Call:
         report.count_repeated(self._native_flops)
         self._native_flops = 0
         if not is_released:
+            self.variant.note_repetition(reason)
             report.fallback(path, reason, time.perf_counter() - start)
         return {value: gradient for value, gradient in zip(ends, found, strict=True) if gradient is not None}

@@ -220,6 +220,7 @@ class Chain:
             wiring.key(outputs),
             lambda: Variant(runtime, blocks[0].variant.path, wiring.join(outputs), is_block=True),
         )
+        variant.blocks = [block.variant for block in blocks]
         drawing = (block for block in blocks if block.variant.computation.trace.draws)
         seeds = [torch.tensor([block.seed, 0, 0, 0], device="cpu") for block in drawing]
         tensors = {

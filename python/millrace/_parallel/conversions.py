@@ -8,18 +8,21 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import Module
 
-from .._convert import autocast, lazy
+from .._convert import autocast, budget, lazy
 from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
 from .._convert.calls.tracing import Surroundings
 from .._convert.conversion_cache import MAX_CONVERSIONS, OTHER_ARGUMENTS, OTHER_SIZE, ConversionCache
 from .._convert.guards import Guards
+from .._convert.rejection import is_installed_module, without_advice
 from .._devices import device_of
 from .._errors import Error
 from .distributed import is_in_backward
 from .invocation import Invocation, match
-from .report import without_numbers
+from .report import TOO_SLOW_TO_CONVERT, without_numbers
 from .variant import Runtime, Variant
+
+_CALLS_PER_BUDGET = 1024  # after so many calls in Python, a conversion may take twice as long
 
 
 class _Form(NamedTuple):
@@ -61,6 +64,7 @@ class Conversions:
         self.cache = ConversionCache[_Converted](lambda entry: entry.conversion.forget_module())
         self._first_shapes: deque[tuple[_Form, list[torch.Size]]] = deque(maxlen=MAX_CONVERSIONS)
         self._opens_sizes = True
+        self._over_budget: dict[Any, int] = {}  # the call of the next attempt, by class and gradient mode
 
     def find(
         self, module: Module, args: Any, kwargs: Any, around: Surroundings | None, prepare: Callable[[], None]
@@ -72,6 +76,8 @@ class Conversions:
         form, causes = _form_of(module, args, kwargs, around), list[str]()
         for entry in self.cache:
             if entry.form == form:
+                if not is_in_backward() and (reason := entry.variant.take_python_call()):
+                    raise InPython(reason)
                 found = match(entry.conversion, entry.variant, args, kwargs)
                 if not isinstance(found, str):
                     self.cache.use(entry)
@@ -86,9 +92,14 @@ class Conversions:
         first = next((shapes for other, shapes in self._first_shapes if other == form), [])
         earlier = first if OTHER_SIZE in causes and self._opens_sizes else []
         try:
-            conversion = convert_call(module, args, kwargs, around, earlier, self.must_divide(module))
+            with budget.limited(self._budget()):
+                conversion = convert_call(module, args, kwargs, around, earlier, self.must_divide(module))
         except Rejected as rejected:
-            raise InPython(str(rejected), True, Rejection(form, rejected.guards, str(rejected))) from None
+            reason = _for_script(module, str(rejected))
+            raise InPython(reason, True, Rejection(form, rejected.guards, reason)) from None
+        except budget.OverBudget:
+            self._over_budget[form.mode[:2]] = max(2 * self.cache.calls, _CALLS_PER_BUDGET)
+            raise InPython(TOO_SLOW_TO_CONVERT) from None
         if causes[0] == OTHER_SIZE and not conversion.is_open_for(first):
             self.cache.count_fixed_size(len(conversion.trace.nodes))
         if not first:
@@ -99,6 +110,12 @@ class Conversions:
             raise InPython(f"its conversion does not hold for {found}")
         self.cache.use(_Converted(form, conversion, variant, bool(earlier)))
         return found
+
+    def _budget(self) -> float | None:
+        """A script that gives a layout, or forbids Python, has asked for the conversion."""
+        layout = self._runtime.layout
+        is_optional = layout.is_open and not layout.forbids_fallback and not is_in_backward()
+        return 1 + self.cache.calls / _CALLS_PER_BUDGET if is_optional else None
 
     def must_divide(self, module: Module) -> bool:
         """Whether Python around divided blocks is better than a conversion that cannot divide the batch."""
@@ -132,6 +149,8 @@ class Conversions:
         return causes
 
     def _check_worthwhile(self, module: Module, form: _Form, cause: str) -> None:
+        if self.cache.calls < self._over_budget.get(form.mode[:2], 0):
+            raise InPython(TOO_SLOW_TO_CONVERT)
         if len({each.device for each in module.parameters()}) > 1:
             raise InPython("its parameters are on several devices")
         if self._runtime.layout.processes > 1 and device_of(module).type != "cpu":
@@ -148,10 +167,16 @@ class Conversions:
         for rejection in self.rejections:
             if rejection.form == form or not self.cache:
                 raise InPython(rejection.reason, opens=True)
-        raise InPython(
-            f"{cause} changes with almost every call, and each change needs a conversion; "
-            "pass a changing number as a tensor, and pad what the model loops over to a few lengths"
+        advice = (
+            "pad the inputs to a few lengths" if cause == OTHER_SIZE else "keep a changing number in a tensor"
         )
+        reason = f"{cause} changes with almost every call, and each change needs a conversion; {advice}"
+        raise InPython(reason if cause == OTHER_SIZE else _for_script(module, reason))
+
+
+def _for_script(module: Module, reason: str) -> str:
+    """Leaves out advice to rewrite a library's code."""
+    return without_advice(reason) if is_installed_module(module) and "; set " not in reason else reason
 
 
 def has_matrices(module: Module) -> bool:
@@ -171,4 +196,5 @@ def _form_of(module: Module, args: Any, kwargs: Any, around: Surroundings | None
         return _Form(mode, form, list(map(arguments.memory_order, tensors)) if around else [])
     except Error as error:
         # Without gradients, such a call of the model is a step of generation, which is too small to divide.
-        raise InPython(error.message, opens=around is not None or torch.is_grad_enabled()) from None
+        opens = around is not None or torch.is_grad_enabled()
+        raise InPython(_for_script(module, error.message), opens) from None

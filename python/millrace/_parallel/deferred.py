@@ -4,6 +4,7 @@ A program without them can skip the rows that the loss does not need, and never 
 """
 
 import contextlib
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -21,7 +22,9 @@ from .._convert.calls.arguments import StandIn
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import bytes_at, shape_at
 from .._convert.graph import Value
+from .._convert.repeats import activation_bytes
 from .._errors import Error
+from .._mapped import in_foreign_memory
 
 LEAST_FLOPS = 1 << 28  # of a forward pass; a smaller one would not repay a second program
 LARGE_BYTES = 32 << 20
@@ -52,21 +55,12 @@ class Deferral:
     def choose(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
         if self._unread and (flops := sizes.evaluate(self._computation.flops, symbols)) > self._flops:
             self._flops, self._symbols = flops, dict(symbols)
-            self._copy_budget = self._activation_bytes()
+            self._copy_budget = activation_bytes(self._computation.trace, symbols)
         chosen = tuple(filter(self._pays_off, self._unread))
         if not chosen or not all(tensor.is_cpu for tensor in tensors.values()):  # as a Snapshot needs
             return ()
-        return chosen if _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
-
-    def _activation_bytes(self) -> int:
-        nodes = (node for node in self._computation.trace.nodes if not node.op.is_view)
-        values = (value for node in nodes for value in node.results if sizes.has_batch(value.shape))
-        known = self._symbols.keys()  # without the sizes that depend on the data
-        return sum(
-            bytes_at(value, self._symbols)
-            for value in values
-            if all(sizes.symbols(size) <= known for size in value.shape)
-        )
+        copied = sum(tensors[name].nbytes for name in in_foreign_memory(tensors))
+        return chosen if copied + _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
 
     def _pays_off(self, value: Value) -> bool:
         is_per_token = value.shape[:-1] not in ((), ("B",))
@@ -112,7 +106,9 @@ class _Repetition:
     """A call's forward pass with the weights of that time. Only its deferred outputs keep it alive."""
 
     def __init__(self, tensors: dict[str, Tensor], forward: Forward) -> None:
-        self._tensors = tensors
+        self._tensors = tensors = tensors | {
+            name: tensors[name].clone() for name in in_foreign_memory(tensors)
+        }
         self._snapshot: _native.Snapshot | None = _native.Snapshot(tensors)
         self._forward, self._outputs, self._lock = forward, list[Tensor](), threading.Lock()
 
@@ -179,6 +175,19 @@ class DeferredTensor(StandIn):
                 args[0].as_strided_(result.shape, result.stride())
         return result
 
+    def detach(self) -> Tensor:
+        """``Parameter(tensor)`` demands a result of the same class, and then sets its ``_is_param``."""
+        values = super().detach()
+        if sys._getframe(1).f_code is not torch.nn.Parameter.__new__.__code__:
+            return values
+        return DeferredTensor(values, lambda: values)
+
+    def _become_parameter(self, _: bool) -> None:
+        parameter = torch.nn.Parameter(self.computed(), self.requires_grad)
+        vars(self).clear()
+        torch.utils.swap_tensors(self, parameter)  # type: ignore[no-untyped-call]
+
+    _is_param = property(lambda self: False, _become_parameter)
     __reduce_ex__, __repr__ = _of_values("__reduce_ex__"), _of_values("__repr__")
     __deepcopy__, __dlpack__ = _of_values("__deepcopy__"), _of_values("__dlpack__")
     data_ptr, untyped_storage = _of_values("data_ptr"), _of_values("untyped_storage")

@@ -9,11 +9,12 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
-from .._convert import state, threads
+from .._convert import effects, state, threads
 from .._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
+from .._convert.rejection import rejecting_failures
 from .._devices import device_among, device_of
 from .._errors import Error
-from . import distributed, timing
+from . import compilation, distributed, timing
 from .conversions import Conversions, InPython, has_blocks, has_matrices
 from .invocation import Invocation
 from .placeholders import Placeholder
@@ -29,13 +30,16 @@ class Dispatcher:
     """``reach_blocks`` makes sure that the calls of all submodules are intercepted."""
 
     def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
-        self._runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
+        self.runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
         self.conversions = Conversions(runtime, path)
         self._slower: dict[bool, int] = {}  # the input's size when Python was faster, by gradient mode
+        self._lacks_blocks = False
 
-    def call(self, choice: Choice, module: Module, args: Any, kwargs: Any) -> Any:
+    def call(
+        self, choice: Choice, module: Module, compiled: compilation.Compiled | None, args: Any, kwargs: Any
+    ) -> Any:
         """A call by the script."""
-        report, trains = self._runtime.report, torch.is_grad_enabled()
+        report, trains = self.runtime.report, torch.is_grad_enabled()
 
         def natively() -> Any:
             invocation = self._find(module, args, kwargs, None)
@@ -47,23 +51,27 @@ class Dispatcher:
         if fallback is None:
             return output
         if report.forbids_fallback:  # a bad batch still raises what PyTorch raises
-            with state.isolated(module, trains):
+            with state.isolated(module, trains), effects.undone({"model": module}):
                 state.copy_buffers(module)
                 module.forward(*args, **kwargs)
             report.check_fallback(self._path, str(fallback))
         start, tensors = time.perf_counter(), _tensors(args, kwargs)
-        if fallback.opens:
+        # Compiled code cannot run around blocks. They take its place only if the script asks for a layout.
+        keeps_compiled = compiled is not None and (self.runtime.layout.is_open or self._lacks_blocks)
+        if opens := fallback.opens and not keeps_compiled:
             self._reach_blocks()
-            self._runtime.chains.start_call()
-            with PythonCall(self._runtime, trains, report.measures(self._path, trains)) as around:
+            self.runtime.chains.start_call()
+            with PythonCall(self.runtime, trains, report.measures(self._path, trains)) as around:
                 output = module.forward(*args, **kwargs)
             report.count_around_blocks(self._path, tensors, trains, around.python_flops)
+            self._lacks_blocks = not around.has_blocks
         else:
-            output = module.forward(*args, **kwargs)
+            output = compilation.run_forward(module, compiled, args, kwargs)
             report.count_python(self._path, tensors, trains)
         self._remember(fallback)
-        ran_blocks = fallback.opens and around.has_blocks
-        report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks)
+        ran_blocks = opens and around.has_blocks
+        is_uncompiled = ran_blocks and (compiled is not None or compilation.has_compiled_parts(module))
+        report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
         return output
 
     def call_block(self, choice: Choice, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
@@ -82,12 +90,14 @@ class Dispatcher:
             output = module.forward(*args, **kwargs)
         self._remember(fallback)
         if is_heavy and str(fallback):
-            self._runtime.report.note_fallback(self._path, str(fallback))
+            self.runtime.report.note_fallback(self._path, str(fallback))
         return output
 
     def _choose(
         self, choice: Choice, module: Module, natively: Callable[[], Any]
     ) -> tuple[Any, InPython | None]:
+        if self.runtime.mismatch and not choice.is_repeated:
+            choice.fallback = InPython(self.runtime.mismatch)
         if choice.fallback is not None:
             return None, choice.fallback
         output, fallback = self._attempt(module, natively)
@@ -98,9 +108,9 @@ class Dispatcher:
 
     def _attempt(self, module: Module, natively: Callable[[], Any]) -> tuple[Any, InPython | None]:
         try:
-            if reason := self._runtime.workers.why_unavailable() or _why_not_here():
+            if reason := self.runtime.workers.why_unavailable() or _why_not_here():
                 raise InPython(reason)
-            with self._runtime.workers.lock:
+            with self.runtime.workers.lock:
                 return natively(), None
         except InPython as fallback:
             reason, opens, rejection = str(fallback), fallback.opens, fallback.rejection
@@ -134,7 +144,7 @@ class Dispatcher:
 
     def _find(self, module: Module, args: Any, kwargs: Any, around: PythonCall | None) -> Invocation:
         """A conversion that the layout can use, and that is not slower than Python if that is allowed."""
-        layout, trains = self._runtime.layout, torch.is_grad_enabled()
+        layout, trains = self.runtime.layout, torch.is_grad_enabled()
         given = _tensors(args, kwargs)
         if (device := device_among(given)).type != "cpu" and device != device_of(module):
             raise InPython(f"an argument is on {device}, and its weights are not")
@@ -147,6 +157,8 @@ class Dispatcher:
             module, args, kwargs, around.surroundings() if around else None, flush
         )
         variant = invocation.variant
+        if not is_in_function() and not distributed.is_in_backward():
+            self._repeat_check(module, invocation)
         if layout.forbids_fallback or (around and not invocation.flops):
             return invocation
         if variant.whole_batch is None:
@@ -156,11 +168,29 @@ class Dispatcher:
             raise InPython(f"{UNDIVIDED}: {variant.whole_batch}", opens=True)
         if has_choice and not variant.is_faster:
             flush()
-            variant.is_faster = timing.workers_are_faster(module, invocation)
+            with rejecting_failures():
+                variant.is_faster = timing.workers_are_faster(module, invocation)
             if not variant.is_faster:
                 self._slower[trains] = size
                 raise InPython(FASTER_IN_PYTHON)
         return invocation
+
+    def _repeat_check(self, module: Module, invocation: Invocation) -> None:
+        """Compares the trace with the module again, if that is due."""
+        conversion = invocation.conversion
+        if at := conversion.repeats.count_call(invocation.symbols, device_of(module).type == "cpu"):
+            given = list(map(_with_values, invocation.given))
+            self.runtime.repeat_check(
+                self._path, lambda: conversion.repeat_check(module, given, invocation.objects, at)
+            )
+
+
+def _with_values(tensor: Tensor) -> Tensor:
+    """Made-up values for the result of a block that is still waiting, so that its chain need not end here."""
+    if not isinstance(tensor, Placeholder):
+        return tensor
+    values = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0), device="cpu")
+    return values.to(tensor.dtype).requires_grad_(tensor.requires_grad)
 
 
 def _tensors(args: Any, kwargs: Any) -> list[Tensor]:

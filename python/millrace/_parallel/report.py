@@ -8,12 +8,14 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from .._convert.calls.graphs import CallGraphs
-from .._convert.rejection import module_name
+from .._convert.rejection import module_name, without_advice
 from .._errors import Error, warn
 from .._wording import counted
 from .layout import CallPlan
 
 FASTER_IN_PYTHON = "that is faster on this machine; give a layout to use the workers"
+TOO_SLOW_TO_CONVERT = "converting its many small operators would not pay; give a layout to use the workers"
+_NEARLY_ALL = 0.9  # of the FLOPs; rewriting the model would gain little
 _MAX_ROWS = 8  # of one kind
 
 
@@ -21,7 +23,8 @@ _MAX_ROWS = 8  # of one kind
 class Explanation:
     """The result of ``millrace.explain``. Prints as a table.
 
-    It describes the calls with gradients enabled, or the others if there were none.
+    It describes the calls with gradients enabled, or the others if there were none. The table also has a
+    row for those without gradients.
 
     Attributes:
         stages: The pipeline stages of the plan that did the most work; 0 before the first such call.
@@ -89,6 +92,7 @@ class Report:
     def __init__(self, name: str, forbids_fallback: bool, verbose: bool) -> None:
         self.forbids_fallback = forbids_fallback
         self.warns = True  # of fallbacks
+        self.is_called = False
         self._name, self._verbose = name, verbose
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
@@ -175,10 +179,19 @@ class Report:
         self._fallbacks[path] += [reason] if is_new else []
         return is_new
 
-    def fallback(self, path: str, reason: str, seconds: float, has_blocks: bool = False) -> None:
-        if not self.note_fallback(path, reason) or not self.warns:
+    def mismatch(self, path: str, reason: str) -> None:
+        self.note_fallback(path, reason)
+        self._said.add(reason)
+        consequence = "runs in Python from now on, and earlier results may be wrong"
+        warn(f"millrace: {self._title(path)} {consequence}: {reason}")
+
+    def fallback(
+        self, path: str, reason: str, seconds: float, has_blocks: bool = False, is_uncompiled: bool = False
+    ) -> None:
+        """``is_uncompiled``: the script has compiled something that now runs eagerly."""
+        if not self.note_fallback(path, reason) or not self.warns or reason in self._said:
             return
-        if reason == FASTER_IN_PYTHON:
+        if reason in (FASTER_IN_PYTHON, TOO_SLOW_TO_CONVERT):
             self._say_once(path, f"runs in Python: {reason}")
             return
         cost = f"without pipeline or replicas (this one cost {seconds:.2g} s)"
@@ -186,9 +199,18 @@ class Report:
             work = self._described
             cost = (
                 f"around blocks on Millrace's workers ({work.native_share():.0%} of the FLOPs so far; "
-                "millrace.explain lists them)"
+                f"millrace.explain lists them){' and without torch.compile' * is_uncompiled}"
             )
+            reason = without_advice(reason) if work.native_share() >= _NEARLY_ALL else reason
         warn(f"millrace: {self._title(path)} runs in Python for such calls, {cost}: {reason}")
+
+    def warn_if_unused(self) -> None:
+        """Call it when the model is dropped or the script ends."""
+        if self.warns and not self.is_called:
+            warn(
+                f"millrace: parallelize had no effect, because this {self._name} was never called; "
+                "a library may have trained a copy, or torch.compile may have inlined it"
+            )
 
     def main_plan(self) -> CallPlan | None:
         return self._described.main_plan()
@@ -209,10 +231,14 @@ class Report:
                 layers = _span([_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]])
                 rows.append((f"stage {index}", f"{layers} on worker {', '.join(map(str, stage['ranks']))}"))
         rows.append(("calls", f"{work.calls}, with {share:.0%} of their forward FLOPs on Millrace's workers"))
+        if (other := self._work[False]) is not work and other.calls:
+            rows.append(
+                ("no_grad", f"{counted(other.calls, 'call')}, with {other.native_share():.0%} on the workers")
+            )
         for blocks, flops in work.blocks.most_common(_MAX_ROWS):
             rows.append(("on workers", f"{blocks} ({flops / work.total():.0%})"))
         rows += dict.fromkeys(
-            ("in Python", f"{self._title(_pattern(path))}: {why.rpartition('; ')[0] or why}")
+            ("in Python", f"{self._title(_pattern(path))}: {without_advice(why)}")
             for path, each in sorted(self._fallbacks.items())
             for why in each
         )

@@ -5,6 +5,7 @@ import math
 import mmap
 import os
 import pickle
+import traceback
 import weakref
 from collections import Counter
 from typing import Any
@@ -68,11 +69,40 @@ class SharedWeights:
             )
             self.offsets[parameter.data_ptr()] = offset
             offset += _aligned(parameter.nbytes)
+        self._model = weakref.ref(model)
+        _in_use.add(self)
 
-    def move_back(self, model: torch.nn.Module) -> None:
-        for parameter in filter(is_plain, model.parameters()):
-            if parameter.data_ptr() in self.offsets:
-                parameter.data = parameter.data.clone()
+    def parameters(self) -> list[Tensor]:
+        """Those that are still in the segment."""
+        model = self._model()
+        found = filter(is_plain, () if model is None else model.parameters())
+        return [parameter for parameter in found if _address(parameter) in self.offsets]
+
+    def move_back(self) -> None:
+        for parameter in self.parameters():
+            parameter.data = parameter.data.clone()
+
+
+_in_use = weakref.WeakSet[SharedWeights]()
+_for_child: list[tuple[Tensor, Tensor]] = []
+
+
+def _copy_before_fork() -> None:
+    """A forked child must have weights of its own. A data loader's workers are spared the copy."""
+    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+    if _in_use and torch.utils.data.DataLoader.__module__ not in callers:
+        _for_child.extend(
+            (each, each.detach().clone()) for weights in _in_use for each in weights.parameters()
+        )
+
+
+def _use_copies() -> None:
+    while _for_child:
+        parameter, copy = _for_child.pop()
+        parameter.data = copy
+
+
+os.register_at_fork(before=_copy_before_fork, after_in_parent=_for_child.clear, after_in_child=_use_copies)
 
 
 def pack(message: Any, outbox: Segment, weights: dict[int, int]) -> bytes:

@@ -9,11 +9,14 @@ from torch import Tensor
 
 from .. import _native
 from .._convert import extensions, half
-from .._convert.calls.computation import Computation
+from .._convert.calls.checks import check_graphs
+from .._convert.calls.computation import Computation, converting
 from .._convert.calls.graphs import CallGraphs
 from .._convert.graph import Value, dependents, needed
+from .._convert.rejection import rejecting_failures
+from .._convert.repeats import Repeats, find_mismatch
 from .._convert.shares import carries_gradient
-from .._devices import moved
+from .._devices import device_among, moved
 from .._errors import Error
 from .deferred import Deferral
 from .layout import CallPlan, Layout
@@ -21,6 +24,7 @@ from .report import Report
 from .workers import Loaded, Workers
 
 _MAX_CHAINS, _RECENT_CALLS = 128, 32
+_FIRST_PYTHON_CALLS = 256
 _MAX_CHANGES, _RECENT_SCALES = 8, 64
 
 
@@ -73,6 +77,14 @@ class Runtime:
     workers: Workers
     report: Report
     chains: Chains = field(default_factory=Chains)
+    mismatch: str = ""  # that a repeated comparison has found; from then on, all calls run in Python
+
+    def repeat_check(self, path: str, compare: Callable[[], None]) -> None:
+        if reason := find_mismatch(compare):
+            self.report.check_fallback(path, reason)
+            self.report.mismatch(path, reason)
+            self.mismatch = reason
+            raise Error(reason, code="internal")
 
 
 def is_fatal(error: Error) -> bool:
@@ -121,8 +133,41 @@ class Variant:
         self.loss_scale = LossScale() if half.has_float16(trace) else None
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
         self.deferral = Deferral(computation)
+        self.blocks: list[Variant] = []  # of a chain
+        self._repeats = Repeats(trace, [trace.sources[name] for name in computation.trained])
+        self._repeated_for, self._python_calls, self._pause = "", 0, _FIRST_PYTHON_CALLS
         self._graphs: dict[Any, CallGraphs | Error] = {}
         self._programs: dict[Any, Program] = {}
+
+    def note_repetition(self, reason: str) -> None:
+        """A call had to be repeated in Python, so the next ones go there at once: twice as many each time."""
+        for variant in (variant for variant in self.blocks or [self] if not variant._python_calls):
+            variant._repeated_for, variant._python_calls = reason, variant._pause
+            variant._pause *= 2
+
+    def take_python_call(self) -> str:
+        """The reason, if this call is one of those."""
+        if not self._python_calls:
+            return ""
+        self._python_calls -= 1
+        return self._repeated_for
+
+    def repeat_check(
+        self,
+        graphs: CallGraphs,
+        inputs: Sequence[Tensor],
+        tensors: dict[str, Tensor],
+        symbols: Mapping[str, int],
+    ) -> None:
+        """Counts a call of these graphs, and compares them with the trace if that is due."""
+
+        def compare() -> None:
+            trained = self.computation.trained
+            with converting():
+                check_graphs(graphs, moved(inputs, "cpu"), moved(tensors, "cpu"), trained, self.seeded, at)
+
+        if at := self._repeats.count_call(symbols, device_among(tensors.values()).type == "cpu"):
+            self.runtime.repeat_check(self.path, compare)
 
     def reached(self, values: Iterable[Value], outputs: Iterable[Value]) -> list[Value]:
         """Those of ``values`` that the outputs' gradients flow to."""
@@ -170,9 +215,10 @@ class Variant:
             outputs = [value for value in computation.trace.outputs if value not in deferred]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
             try:
-                self._graphs[key] = built = computation.graphs(
-                    outputs, seeded, moved(inputs, "cpu"), moved(tensors, "cpu")
-                )
+                with rejecting_failures():
+                    self._graphs[key] = built = computation.graphs(
+                        outputs, seeded, moved(inputs, "cpu"), moved(tensors, "cpu")
+                    )
                 if self.runtime.layout.processes > 1:
                     extensions.reject_in_other_processes(built.manifest)
             except Error as error:
@@ -196,9 +242,15 @@ class Variant:
         program = self._programs.get(key)
         if program is None or not program.plan.suits(len(inputs[0])) or not program.loaded.is_usable:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
-            plan = runtime.layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
-            _native.return_freed_memory()  # of converting and profiling
-            loaded = runtime.workers.load(graphs.native, tensors, plan.document)
+            try:
+                with rejecting_failures():
+                    plan = runtime.layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
+                    _native.return_freed_memory()  # of converting and profiling
+                    loaded = runtime.workers.load(graphs.native, tensors, plan.document)
+            except Error as error:
+                if error.code in ("unsupported", "internal") and not is_fatal(error):  # it would fail again
+                    self._graphs[key] = Error(error.message, code=error.code)
+                raise
             program = self._programs[key] = Program(graphs, plan, loaded)
             runtime.report.planned(self.path, graphs, plan, self.is_block)
         return program

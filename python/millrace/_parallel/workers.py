@@ -90,9 +90,9 @@ class Workers:
             followers.stop()
         self.runner = None
 
-    def return_weights(self, model: torch.nn.Module) -> None:
+    def return_weights(self) -> None:
         if self._weights is not None:
-            self._weights.move_back(model)
+            self._weights.move_back()
 
     def close(self) -> None:
         if not self.why_unavailable():

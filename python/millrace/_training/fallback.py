@@ -51,24 +51,24 @@ class Fallback:
     def __init__(
         self, eager: EagerModel, config: Config, processes: int, launched: bool, forbidden: bool
     ) -> None:
-        self._eager, self._config = eager, config
+        self._eager, self.config = eager, config
         self._processes, self._launched, self._forbidden = processes, launched, forbidden
         self.reasons: dict[str, str] = {}
         self.conversions = 0  # of the whole model
         self.pauses: dict[str, int] = {}  # of converting, by cause
+        self.mismatch = ""  # that a repeated comparison has found
 
     def hand_over(self, dispatcher: Dispatcher) -> None:
         """Keeps the attached model from repeating the conversions that have led here."""
         for cause, calls in self.pauses.items():
             dispatcher.conversions.cache.pause(cause, calls)
-
-    fixed_operators = hand_over
+        dispatcher.runtime.mismatch = self.mismatch
 
     def layout(self) -> Layout:
         """For the submodules that convert. Raises for a key that they do not support."""
         parallel, train = (
             {key: value for key, value in table.items() if _DEFAULTS.get(key) != value}
-            for table in (self._config.parallel, self._config.train)
+            for table in (self.config.parallel, self.config.train)
         )
         if self._processes == 1 and device_of(self._eager.model).type != "cpu":
             train.pop("device", None)  # Python calls the model where it is
@@ -83,7 +83,7 @@ class Fallback:
 
     def check_division(self, whole_batch: str) -> None:
         """Raises if the layout divides a batch that the conversion cannot. Otherwise the planner would."""
-        parallel = self._config.parallel
+        parallel = self.config.parallel
         replicas = parallel.get("replicas", 1)
         parts = parallel.get("microbatches", 1) * (max(replicas) if isinstance(replicas, list) else replicas)
         replicates = parallel.get("plan") == "data-parallel" and parallel.get("workers") != 1
@@ -141,5 +141,5 @@ class Fallback:
                 self.layout()
         except Error as error:
             table, _, key = (error.key or "").partition(".")
-            return f"{key} = {getattr(self._config, table, {}).get(key)!r}", error.key
+            return f"{key} = {getattr(self.config, table, {}).get(key)!r}", error.key
         return None

@@ -12,10 +12,12 @@ from .. import _native
 from .._config import check_replacement
 from .._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from .._convert.batch import copy_batch, without_targets
+from .._convert.conversion import repeat_check
 from .._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from .._convert.extensions import reject_in_other_processes
 from .._convert.graph import Json
 from .._convert.rejection import unsupported
+from .._convert.repeats import find_mismatch
 from .._convert.weights import Weights
 from .._errors import Error, warn
 from .._plan import Plan
@@ -127,7 +129,25 @@ class Graphs:
         if purpose == "train" and self._trims_padding:
             variants.current.padding.check(tensors)
         variants.calls += 1
-        return tensors
+        return tensors if self._still_agrees(purpose, batch, tensors) else None
+
+    def _still_agrees(self, purpose: str, batch: Any, tensors: list[Tensor]) -> bool:
+        """Compares the graphs with the module again, if that is due. Raises if nothing can take over."""
+        conversion, eager = self.current(purpose), self._eager
+        wanted = conversion.count_call(tensors, self._fallback.config.train.get("device", "cpu") == "cpu")
+        if wanted is None or changed_value(conversion) or self.changes.replaced():
+            return True
+        modes = eager.training_modes() if purpose == "train" else contextlib.nullcontext()
+        with modes, self._reading_initial_weights():
+            reason = find_mismatch(
+                lambda: repeat_check(eager.model, batch, eager.loss, conversion, self.training, wanted)
+            )
+        if reason:
+            self._fallback.accept(purpose, Error(reason, code="unsupported"))
+            self._fallback.mismatch = reason
+            for caches in (self._variants, self._own):
+                caches[purpose].clear()
+        return not reason
 
     def unchecked_tensors(self, purpose: str, shard: Any) -> list[Tensor]:
         """Guards on sizes concern the whole batch, not a shard. Empty if it lacks ``structure``."""

@@ -429,7 +429,7 @@ class Run:
         self.attached = AttachedModel(
             self.eager, self.updates, self.fallback.layout(), train, listener.verbose
         )
-        self.attached.attachment.note_fixed_size(self.fallback.fixed_operators)
+        self.fallback.hand_over(self.attached.attachment.dispatcher)
         self._graphs = self._plan = None
         self.updates.in_python = True
         self.state.fallback, self._flags = self.fallback.reasons["train"], read_flags(self.model)

@@ -34,8 +34,13 @@ class _Reference:
         seeded: Collection[Value],
         divides: bool,
         in_float32: bool = False,
+        at: dict[str, int] | None = None,
     ) -> None:
-        """With ``in_float32``, the example and the trained tensors have been widened from 16 bits."""
+        """With ``in_float32``, the example and the trained tensors have been widened from 16 bits.
+
+        ``at`` are the sizes of a repeated check.
+        """
+        self._factor = check.REPEAT_FACTOR if at else 1
         self._in_float32 = in_float32
         self._trace, self._outputs = trace, outputs
         self._seeded = [value for value in outputs if value in seeded]
@@ -43,7 +48,7 @@ class _Reference:
         self.leaves = [*trace.differentiated, *(v for name, v in trace.sources.items() if name in trained)]
         mixes = any(map(shares.mixes_samples, trace.nodes))
         shapes = [value.shape for value in trace.inputs]
-        trials = list(check.trials(trace, dimensions.example_sizes(example, shapes), mixes))
+        trials = [at] if at else list(check.trials(trace, dimensions.example_sizes(example, shapes), mixes))
         for self.symbols in trials:
             self.inputs = [check.resized(*pair, self.symbols) for pair in zip(example, shapes, strict=True)]
             self.parts = [*check.unequal_parts(self.symbols["B"], mixes, divides), 0][:2]
@@ -104,20 +109,24 @@ class _Reference:
         dtype = torch.float32 if torch.float32 in dtypes else torch.float64
         tolerance = check.tolerance(self._trace, dtype, self._in_float32)
         tensors = [entry.tensor for entry in listed(actual)]
-        check.compare(tensors, listed(self.expected), lambda sign: listed(self._run(sign)), tolerance)
+        check.compare(
+            tensors, listed(self.expected), lambda sign: listed(self._run(sign)), self._factor * tolerance
+        )
 
 
 def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
     return half.Float32Sums() if half.weight_dtype(trace) else contextlib.nullcontext()
 
 
-def check_trace(task: CallTask, trace: Trace) -> None:
+def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
     """Raises ``Mismatch``. The module and its hooks notice nothing."""
     model, structure = task.model, trace.structure
     seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
     updates = trace.updates
     outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
-    expected = _Reference(trace, task.example, trace.tensors, task.trained, outputs, seeded, divides=False)
+    expected = _Reference(
+        trace, task.example, trace.tensors, task.trained, outputs, seeded, divides=False, at=at
+    )
     pairs = zip(expected.inputs, trace.inputs, strict=True)
     inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
@@ -157,6 +166,7 @@ def check_graphs(
     tensors: Mapping[str, Tensor],
     trained: Collection[str],
     seeded: Collection[Value],
+    at: dict[str, int] | None = None,
 ) -> None:
     """Runs two unequal microbatches as a real call does. Raises ``Mismatch``."""
     divides = not graphs.manifest["whole_batch"]
@@ -170,7 +180,7 @@ def check_graphs(
         tensors = {name: tensors[name].detach().to(dtype) for name, dtype in dtypes.items()}
         example = list(map(half.widened, example))
     expected = _Reference(
-        graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides, in_float32
+        graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides, in_float32, at
     )
     parts, symbols = expected.parts, expected.symbols
     try:

@@ -12,11 +12,12 @@ from torch.utils import _pytree as pytree
 
 from ... import _native
 from ..._errors import Error
-from .. import cache, dimensions, host, manifest, sizes, state
+from .. import cache, dimensions, effects, host, manifest, sizes, state
 from ..check import Mismatch
 from ..graph import torch_name
 from ..guards import Guards, effective_hooks
-from ..rejection import unsupported
+from ..rejection import rejecting_failures, unsupported
+from ..repeats import Repeats
 from ..trace import Trace, TraceError
 from ..watcher import package_of
 from . import arguments, checks
@@ -72,7 +73,19 @@ class CallConversion:
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
         self.computation = Computation(trace, key, header, trained, flags, checkpoints, whole_batch)
-        trace.tensors = {}
+        self.repeats = Repeats(trace, [trace.sources[name] for name in trained])
+        self._task = replace(task, model=torch.nn.Module(), example=[], tensors=[], objects=[], around=None)
+        self._task.watched, trace.tensors = Guards(), {}
+
+    def repeat_check(
+        self, model: torch.nn.Module, tensors: list[Tensor], objects: list[Any], at: dict[str, int]
+    ) -> None:
+        """Compares the trace with the module on a later call's arguments. Raises ``Mismatch``."""
+        with converting(), _on_host(model, tensors), effects.undone({"model": model}), state.quiet():
+            example = graph_inputs([tensor.detach() for tensor in tensors], self.batch_dims)
+            task = replace(self._task, model=model, example=example, tensors=tensors, objects=objects)
+            trace = replace(self.trace, tensors={name: self.tensor(name) for name in self.trace.sources})
+            checks.check_trace(task, trace, at)
 
     def finish(self, original: Callable[[Tensor], Tensor]) -> None:
         """Once the module holds its own tensors again. ``original`` undoes a host copy."""
@@ -162,16 +175,21 @@ def convert_call(
     ``must_divide`` rejects a trace whose samples depend on each other.
     """
     search = _Search(model, (args, kwargs), around, earlier, must_divide)
-    from_device = host.uses_device(model, pytree.tree_leaves((args, kwargs)))
     with converting():
         try:
-            with host.on_host(model) if from_device else contextlib.nullcontext(host.HostCopies()) as copies:
+            with rejecting_failures(), _on_host(model, pytree.tree_leaves((args, kwargs))) as copies:
                 conversion = search.run(list(_tensor_attributes(model)))
         except Error as error:
             search.watched.freeze()
             raise Rejected(error, search.watched) from error
         conversion.finish(copies.original)
     return conversion
+
+
+def _on_host(model: torch.nn.Module, inputs: list[Any]) -> contextlib.AbstractContextManager[host.HostCopies]:
+    return (
+        host.on_host(model) if host.uses_device(model, inputs) else contextlib.nullcontext(host.HostCopies())
+    )
 
 
 def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:

@@ -1,0 +1,59 @@
+"""Keeps ``torch.compile`` away from Millrace's own code, and in force for what runs in Python."""
+
+import contextlib
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch._C._dynamo.eval_frame import set_eval_frame
+from torch.nn import Module
+
+from .._convert import state, threads
+
+Compiled = Callable[..., Any]
+"""A module's whole call, with its hooks, as the script has compiled it."""
+
+_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+
+
+class Bypass:
+    """Replaces the ``forward`` of ``torch.compile``'s wrapper, which would inline the module's call."""
+
+    def __init__(self, module: Module, compiled: Any) -> None:
+        self._module, self.__wrapped__ = module, compiled
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._module(*args, **kwargs)
+
+
+@torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
+def resume(callback: Any, function: Compiled, /, *args: Any, **kwargs: Any) -> Any:
+    """Calls ``function`` under the compiler that was active where the script called the module."""
+    before = set_eval_frame(callback)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        set_eval_frame(before)
+
+
+def run_forward(module: Module, compiled: Compiled | None, args: Any, kwargs: Any) -> Any:
+    """The module's hooks are already running around this."""
+    if compiled is None or threads.has_global_hooks():
+        return module.forward(*args, **kwargs)
+    with contextlib.ExitStack() as stack:
+        for name in (name for name in _HOOKS if getattr(module, name)):
+            stack.enter_context(state.patched(module, name, OrderedDict()))
+        return compiled(*args, **kwargs)
+
+
+def has_compiled_parts(module: Module) -> bool:
+    return any(state.uncompiled(part) is not part for part in module.modules())
+
+
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
+def forbids_graph_breaks() -> bool:
+    """While the compiler traces: whether the script has asked for ``fullgraph``."""
+    from torch._dynamo.symbolic_convert import InstructionTranslator
+
+    return bool(InstructionTranslator.current_tx().one_graph)

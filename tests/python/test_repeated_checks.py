@@ -1,0 +1,153 @@
+"""The comparison with eager PyTorch on later batches."""
+
+import random
+import sys
+import warnings
+
+import pytest
+import torch
+from parallelizing import STAGES, STRICT, Net, descend, randn
+from torch import nn
+from torch.nn.functional import mse_loss
+
+import millrace
+from millrace._convert import repeats
+from millrace._convert.calls import checks
+
+pytestmark = pytest.mark.usefixtures("isolated")
+FIRST = 4
+PIPELINE = {"stages": 2, "microbatches": 2}
+
+
+@pytest.fixture
+def early(monkeypatch):
+    monkeypatch.setattr(repeats, "FIRST_CALL", FIRST)
+    monkeypatch.setattr(repeats, "_SHARE", 2 / FIRST)
+
+
+@pytest.fixture
+def hidden(monkeypatch):
+    """A setting that no guard follows."""
+    monkeypatch.setattr(sys, "hidden_factor", 1.0, raising=False)
+    return lambda value: monkeypatch.setattr(sys, "hidden_factor", value)
+
+
+def scaled(self, x):
+    return self.b(self.a(x).tanh() * sys.hidden_factor)
+
+
+def test_a_change_that_no_guard_sees_ends_in_python(early, hidden):
+    model, x = millrace.parallelize(Net(scaled), parallel=STAGES, verbose=False), randn(8, 4)
+    before = model(x)
+    hidden(2.0)
+    with pytest.warns(UserWarning, match="from now on, and earlier results may be wrong") as caught:
+        found = [model(x) for _ in range(FIRST + 1)]
+    assert len(caught) == 1
+    torch.testing.assert_close(found[0], before)
+    torch.testing.assert_close(found[-3:], [scaled(model, x)] * 3)
+    assert "on a later batch" in str(millrace.explain(model))
+
+
+def test_it_raises_if_python_is_forbidden(early, hidden):
+    model, x = millrace.parallelize(Net(scaled), parallel=STAGES, train=STRICT), randn(8, 4)
+    model(x)
+    hidden(2.0)
+    with pytest.raises(millrace.Error, match="on a later batch"):
+        for _ in range(FIRST):
+            model(x)
+
+
+@pytest.mark.filterwarnings("ignore:millrace.*for such calls")
+def test_a_block_in_a_chain_is_compared(early, hidden):
+    blocks = nn.ModuleList([nn.Linear(4, 4), Net(scaled)]).double()
+    model = Net(lambda self, x: self.blocks[1](self.blocks[0](x * x[0, 0].item())), blocks=blocks)
+    model, x = millrace.parallelize(model, parallel=STAGES, verbose=False), randn(8, 4)
+    model(x)
+    hidden(2.0)
+    with pytest.warns(UserWarning, match="blocks.1 runs in Python from now on"):
+        found = [model(x) for _ in range(FIRST)]
+    millrace.release(model)
+    torch.testing.assert_close(found[-1], model(x))
+
+
+def test_wrong_graphs_are_found_on_a_later_batch(early, monkeypatch):
+    model, x = millrace.parallelize(Net(lambda self, x: self.b(self.a(x))), parallel=STAGES), randn(8, 4)
+    model(x)
+    seeds = checks._Reference.seeds
+    factors = iter([1, 2] + [1] * 20)  # only the graphs get other gradients
+
+    def disturbed(self, outputs):
+        factor = next(factors)
+        return {value: factor * seed for value, seed in seeds(self, outputs).items()}
+
+    monkeypatch.setattr("millrace._convert.calls.conversion.CallConversion.repeat_check", lambda *_: None)
+    monkeypatch.setattr(checks._Reference, "seeds", disturbed)
+    with pytest.warns(UserWarning, match="the gradient of .* differs"):
+        for _ in range(FIRST):
+            model(x)
+
+
+def trainer_of(model, parallel):
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    return millrace.Trainer(model, optimizer, loss=mse_loss, parallel=parallel, live=True, verbose=False)
+
+
+@pytest.mark.parametrize("loop", ["step", "fit"])
+def test_trainer_goes_over_to_python(early, hidden, loop):
+    model, batch = Net(scaled), (randn(8, 4), randn(8, 3))
+    with trainer_of(model, PIPELINE) as trainer:
+        trainer.step(batch)
+        hidden(2.0)
+        with pytest.warns(UserWarning, match="trains in Python.*on a later batch"):
+            trainer.fit([batch] * FIRST) if loop == "fit" else [trainer.step(batch) for _ in range(FIRST)]
+        expected = mse_loss(scaled(model, batch[0]), batch[1]).item()
+        assert trainer.step(batch) == pytest.approx(expected, rel=1e-9)
+        assert trainer.global_step == FIRST + 2
+
+
+def test_trainer_stops_without_a_fallback_and_keeps_its_steps(early, hidden):
+    model, batch = Net(scaled), (randn(8, 4), randn(8, 3))
+    with trainer_of(model, {"replicas": 2, "shard": "zero-1"}) as trainer:
+        trainer.step(batch)
+        hidden(2.0)
+        with pytest.raises(millrace.Error, match=r"on a later batch.*shard"):
+            trainer.fit([batch] * FIRST)
+        assert 1 <= trainer.global_step < FIRST + 1
+
+
+@pytest.mark.parametrize("interface", ["parallelize", "Trainer"])
+def test_repeats_change_no_state_and_no_draw(monkeypatch, interface):
+    def run(first):
+        monkeypatch.setattr(repeats, "FIRST_CALL", first)
+        monkeypatch.setattr(repeats, "_SHARE", 1)
+        torch.manual_seed(0), random.seed(0)
+        layers = nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3)
+        model, batches = nn.Sequential(*layers).double(), [(randn(8, 4), randn(8, 3)) for _ in range(9)]
+        if interface == "Trainer":
+            with trainer_of(model, {"workers": 1}) as trainer:
+                losses = [trainer.step(batch) for batch in batches]
+        else:
+            millrace.parallelize(model, parallel={"workers": 1}, train=STRICT)
+            losses = [descend(model, mse_loss(model(x), y)).item() for x, y in batches]
+        return losses, model.state_dict(), torch.rand(()), random.random()
+
+    compared, original = [], repeats.check.compare
+    monkeypatch.setattr(repeats.check, "compare", lambda *args: compared.append(1) or original(*args))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        expected = run(1000)
+        compared.clear()
+        torch.testing.assert_close(run(2), expected, rtol=0, atol=0)
+    assert len(compared) >= 3
+
+
+def test_the_intervals_grow_and_the_flops_stay_within_the_share():
+    model = millrace.parallelize(Net(lambda self, x: self.b(self.a(x))), parallel=STAGES, verbose=False)
+    trace = model(randn(16, 4)).grad_fn.call.variant.computation.trace
+    schedule, spent, due = repeats.Repeats(trace, []), 0, []
+    for call in range(1, 1000):
+        if sizes := schedule.count_call({"B": 16}):
+            spent += 2 * sizes["B"]
+            due.append(call)
+            assert spent <= 0.01 * 16 * call + 1e-6
+    assert due == [100, 200, 400, 800] and sizes is None and spent > 4 * 16
