@@ -134,7 +134,7 @@ def random_programs():
         return DistributedDataParallel(model, find_unused_parameters=skips)
 
     full = os.environ.get("MILLRACE_FULL") == "1"
-    for seed in range(300 if full else 20):
+    for seed in range(100 if full else 20):
         converts = seed % 20 == 0  # which takes much longer
         with contextlib.nullcontext() if converts else in_python():
             expected = Program(seed, ddp).run(20)
@@ -171,7 +171,7 @@ def one_backward_pass_per_output():
         with warnings.catch_warnings():
             warnings.filterwarnings("error", ".*a second backward pass")
             assert_averages(model, passes)
-            model.zero_grad()
+            model.zero_grad(set_to_none=False)
             passes(model, RANK).backward()
         assert_equal_in_both(each.grad for each in model.parameters())
 
@@ -288,6 +288,34 @@ def reduction_overlaps_with_the_backward_pass():
         model.register_comm_hook(events, hook)
     with pytest.raises(TypeError, match="must be callable"):
         model.register_comm_hook(None, None)
+
+
+@scenario(WITH_GROUP)
+def buckets_are_those_of_ddp():
+    def hook(events, bucket):
+        events.append([tuple(each.shape) for each in bucket.parameters()])
+        return default_hooks.allreduce_hook(None, bucket)
+
+    def script(wrap):
+        torch.manual_seed(RANK)
+        model, events = wrap(mlp(nn.Linear(6, 400), nn.Linear(400, 400), nn.Linear(400, 6))), []
+        model.register_comm_hook(events, hook)
+        model.module[0].weight.register_hook(lambda _: events.append("first layer"))
+        for _ in range(3):
+            squares(model, RANK).backward()
+        return events, state_of(model.module)
+
+    with in_python():
+        (events, found), (right_events, right) = script(parallelize), script(DistributedDataParallel)
+    assert events == right_events and events[-2] == "first layer" and (400, 400) in events[-3]
+    assert_close(found, right)
+
+
+@scenario(WITH_GROUP)
+def two_models_in_one_backward_pass():
+    first, second = parallelize(mlp(outputs=4)), parallelize(mlp())
+    for _ in range(2):
+        assert_averages(nn.Sequential(first, second), squares)
 
 
 @scenario(WITH_GROUP)

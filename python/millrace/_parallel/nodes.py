@@ -69,26 +69,36 @@ class _CallNode(torch.autograd.Function):
         )
         for value, leaf in leaves.items():
             if value not in found:
-                _skip_when_unreached(leaf._backward_hooks, takes_gradient=True)
-                _skip_when_unreached(leaf._post_accumulate_grad_hooks, takes_gradient=False)
+                _skip_when_unreached(leaf._backward_hooks)
+                _skip_when_unreached(leaf._post_accumulate_grad_hooks, leaf)
             elif leaf.is_leaf and not leaf.is_contiguous():  # fused optimizers expect equal strides
                 found[value] = torch.empty_like(leaf).copy_(found[value])
         return None, None, *map(found.get, call.variant.leaves)
 
 
-def _skip_when_unreached(hooks: Any, takes_gradient: bool) -> None:
-    """Autograd visits all inputs of a node, and calls the hooks of the unused ones with None."""
+def _skip_when_unreached(hooks: Any, accumulated: Tensor | None = None) -> None:
+    """Autograd visits all inputs of a node, and calls the hooks of the unused ones too.
+
+    Hooks on a gradient then get None. Those that follow accumulation into a leaf find its gradient unchanged.
+    """
     for key, hook in list((hooks or {}).items()):
         if not isinstance(hook, _IfReached):
-            hooks[key] = _IfReached(hook, takes_gradient)
+            hook = hooks[key] = _IfReached(hook, takes_gradient=accumulated is None)
+        if accumulated is not None and accumulated.grad is not None:
+            hook.earlier = (weakref.ref(accumulated.grad), accumulated.grad._version)
 
 
 class _IfReached:
     def __init__(self, hook: Callable[[Any], Any], takes_gradient: bool) -> None:
         self._hook, self._takes_gradient = hook, takes_gradient
+        self.earlier: tuple[Callable[[], Tensor | None], int] | None = None  # a gradient and its version
 
     def __call__(self, tensor: Any) -> Any:
-        return None if (tensor if self._takes_gradient else tensor.grad) is None else self._hook(tensor)
+        gradient = tensor if self._takes_gradient else tensor.grad
+        earlier, self.earlier = self.earlier, None
+        if gradient is None or (earlier and earlier[1] == gradient._version and earlier[0]() is gradient):
+            return None
+        return self._hook(tensor)
 
 
 def requested_inputs(on_cpu: bool = True) -> list[Any]:
@@ -145,5 +155,5 @@ class Substitute(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> Any:
         if gradient is None:
-            _skip_when_unreached(ctx.hooks, takes_gradient=True)
+            _skip_when_unreached(ctx.hooks)
         return gradient, None
