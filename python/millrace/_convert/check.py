@@ -181,7 +181,7 @@ def unequal_parts(count: int, mixes_samples: bool, divides: bool) -> list[int]:
 
 def tolerance(trace: Trace, dtype: torch.dtype, widened: bool = False) -> float:
     """For results of ``dtype``. Any 16-bit step makes it coarser, unless both sides ran it ``widened``."""
-    if not widened and (narrow := half.weight_dtype(trace)):
+    if not widened and (narrow := half.compute_dtype(trace)):
         return _TOLERANCE[narrow]
     casts = [node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64]
     rounds = any(node.results[0].dtype == torch.float32 for node in casts)

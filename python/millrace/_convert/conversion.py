@@ -69,7 +69,9 @@ class Conversion:
     def count_call(self, tensors: Sequence[Tensor], on_cpu: bool) -> dict[str, int] | None:
         """The sizes for ``repeat_check``, if that is due."""
         shapes = [value.shape for value in self._trace.inputs]
-        return self._repeats.count_call(dimensions.example_sizes(tensors, shapes), on_cpu and not self._from_device)
+        return self._repeats.count_call(
+            dimensions.example_sizes(tensors, shapes), on_cpu and not self._from_device
+        )
 
     def flatten(self, batch: Any) -> list[Tensor]:
         """The batch's tensors, in the order of the manifest's inputs."""
@@ -186,7 +188,7 @@ def repeat_check(
 def _checker(
     task: Task, trace: Trace, example: dict[str, int], result: Json, tensors: dict[str, Tensor]
 ) -> Checker:
-    if half.weight_dtype(trace):
+    if half.compute_dtype(trace):
         return HalfChecker(task, trace, example, result)
     return Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
 

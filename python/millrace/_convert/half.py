@@ -34,7 +34,7 @@ def coarsest(dtypes: Iterable[torch.dtype]) -> torch.dtype | None:
     return next(filter(set(dtypes).__contains__, DTYPES), None)
 
 
-def weight_dtype(trace: "Trace") -> torch.dtype | None:
+def compute_dtype(trace: "Trace") -> torch.dtype | None:
     """The ``coarsest`` of the weights, or else the inputs, and of what the operators compute.
 
     A value that is only rounded to 16 bits and widened again does not count.

@@ -115,7 +115,7 @@ class _Reference:
 
 
 def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
-    return half.Float32Sums() if half.weight_dtype(trace) else contextlib.nullcontext()
+    return half.Float32Sums() if half.compute_dtype(trace) else contextlib.nullcontext()
 
 
 def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
@@ -174,7 +174,7 @@ def check_graphs(
         list(map(_varied, example)),
         {name: _varied(tensor) for name, tensor in tensors.items()},
     )
-    if in_float32 := half.weight_dtype(graphs.trace) is not None:
+    if in_float32 := half.compute_dtype(graphs.trace) is not None:
         graphs = replace(graphs, manifest=half.float32_manifest(graphs.manifest))
         dtypes = {entry["name"]: getattr(torch, entry["dtype"]) for entry in graphs.manifest["tensors"]}
         tensors = {name: tensors[name].detach().to(dtype) for name, dtype in dtypes.items()}
