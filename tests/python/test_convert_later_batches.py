@@ -120,6 +120,7 @@ LENGTHS = {
     "squeeze": (lambda: between(torch.tanh, torch.squeeze), [7, 1]),
     "text": (lambda: between(lambda h: h * {"length 5": 2}.get(f"length {h.shape[1]}", 1)), [7, 5]),
     "text of a message": (lambda: between(with_message), [7, 5]),
+    "one window": (lambda: between(lambda h: F.max_pool1d(h.mT, 4).mT), [4, 9]),
     "wide and tall matrices": (lambda: between(orthogonal), [4, 9, 6]),
 }
 
@@ -197,7 +198,7 @@ def test_a_check_in_the_backward_pass_raises():
     good, bad, _ = matrices()
     model(*good).sum().backward()
     assert millrace.explain(model).native_share == 1
-    with pytest.raises((RuntimeError, millrace.Error), match="singular"):
+    with pytest.raises(RuntimeError, match="singular"):
         model(*bad).sum().backward()
     millrace.release(model)
 
@@ -292,6 +293,20 @@ def test_zeros_that_are_compared_stay_exact_after_a_convolution(is_frozen_weight
             valid[..., 3:10, 5:11] = 0
 
     assert_same_script(script, REPLICAS, tolerance=1e-4)  # float32
+
+
+@pytest.mark.parametrize("shape", [(3, 6, 6), (3, 3, 3)])
+def test_a_convolution_without_a_batch_dimension(shape):
+    def script(wrap):
+        function = Net(lambda self, x, weight: F.conv2d(x * self.a.bias[0], weight))
+        for model, rest in ((nn.Conv2d(3, 3, 3).double(), []), (function, [randn(3, 3, 3, 3)])):
+            wrap(model)
+            for _ in range(2):
+                output = model(randn(*shape), *rest)
+                output.square().sum().backward()
+                yield output
+
+    assert assert_same_script(script, REPLICAS, None)[0].native_share == 1
 
 
 OPERATORS = {

@@ -25,6 +25,8 @@ def inspect_backward(recorder: Recorder, nodes: Sequence[Node], outputs: Iterabl
         if flowing.isdisjoint(node.results) or varying.isdisjoint(node.inputs):
             continue
         flowing.update(node.inputs)
+        for size in {size for value in node.results for size in value.shape if isinstance(size, tuple)}:
+            recorder.symbols.keep_if_degenerate(size)
         if not node.op.is_view and not stale.isdisjoint([*node.inputs, *node.results]):
             if not stale.isdisjoint(_saved_values(node, varying, recorder.symbols)):
                 reason = f"it writes through `.data` into a tensor that the gradient of {node.name} reads"

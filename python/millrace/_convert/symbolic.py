@@ -162,6 +162,12 @@ class Symbols(ShapeEnv):
         if not sizes.depends_on_data([condition]):
             self.branches.setdefault(condition, "")
 
+    def keep_if_degenerate(self, size: Expr) -> None:
+        """Gradient formulas take a size for 0 or 1 if it is that at the hints, as ``T // 4`` can be."""
+        hints = {name: value.node.hint for name, value in self.values.items()}
+        if (number := sizes.evaluate(size, hints)) in (0, 1):
+            self.assume(("eq", size, number))
+
     @contextlib.contextmanager
     def in_operator(self, has_cases: bool) -> Iterator[None]:
         """Around a shape rule. A composite operator that found two sizes to differ has then chosen it."""

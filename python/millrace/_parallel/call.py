@@ -17,7 +17,7 @@ from . import nodes
 from .deferred import Forward
 from .distributed import is_in_backward
 from .layout import CallPlan
-from .variant import Program, Variant
+from .variant import Program, Variant, is_fatal
 from .workers import Pending
 
 Values = dict[Value, Tensor]
@@ -152,7 +152,9 @@ class Call:
                 with variant.runtime.workers.lock, autocast.disabled():
                     gradients = self._backward_natively(seeds)
             except Error as error:
-                if error.code != "unsupported":
+                # An operator has failed on these values. PyTorch then raises its own error.
+                is_bad_value = error.code == "invalid-argument" and not is_fatal(error)
+                if error.code != "unsupported" and not is_bad_value:
                     raise
                 gradients = self.repeat_in_python(seeds, [], error.message)
         if not keeps_graph:
