@@ -1,14 +1,18 @@
 """The comparison with eager PyTorch on later batches."""
 
+import os
 import random
 import sys
 import warnings
 
+import frozen_model
 import pytest
 import torch
+from architectures import ARCHITECTURES
 from parallelizing import STAGES, STRICT, Net, descend, randn
 from torch import nn
 from torch.nn.functional import mse_loss
+from training import train_eagerly
 
 import millrace
 from millrace._convert import repeats
@@ -16,6 +20,7 @@ from millrace._convert.calls import checks
 
 pytestmark = pytest.mark.usefixtures("isolated")
 FIRST = 4
+FULL = os.environ.get("MILLRACE_FULL") == "1"
 PIPELINE = {"stages": 2, "microbatches": 2}
 
 
@@ -151,3 +156,38 @@ def test_the_intervals_grow_and_the_flops_stay_within_the_share():
             due.append(call)
             assert spent <= 0.01 * 16 * call + 1e-6
     assert due == [100, 200, 400, 800] and sizes is None and spent > 4 * 16
+
+
+@pytest.fixture
+def finished(monkeypatch):
+    """Compares on every second call, and lists the comparisons. None may fail to run."""
+    monkeypatch.setattr(repeats, "FIRST_CALL", 2)
+    monkeypatch.setattr(repeats, "_SHARE", 10)
+    done = []
+    for user in ("_parallel.variant", "_training.graphs"):
+        monkeypatch.setattr(f"millrace.{user}.find_mismatch", lambda compare: done.append(compare()))
+    return done
+
+
+@pytest.mark.parametrize("interface", ["parallelize", "autocast", "Trainer"])
+@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["gpt2"])
+def test_a_right_conversion_passes_on_other_sizes(finished, name, interface):
+    case = ARCHITECTURES[name]()
+    batches = [case.batch(4 + step, 9 + 3 * step, step) for step in range(4)]
+    optimizer = torch.optim.AdamW(case.model.parameters(), 0.01)
+    if interface == "Trainer":
+        with millrace.Trainer(case.model, optimizer, loss=case.loss, parallel=PIPELINE, live=True) as trainer:
+            trainer.fit(batches)
+    else:
+        millrace.parallelize(case.model, parallel=STAGES, train=STRICT)
+        with torch.autocast("cpu", enabled=interface == "autocast"):
+            train_eagerly(case.model, optimizer, case.loss, batches)
+    assert finished
+
+
+@pytest.mark.parametrize("quantize", [None, "nf4"])
+def test_a_model_in_files_is_compared_without_its_workers(finished, quantize):
+    frozen_model.save_weights(quantize)
+    with frozen_model.trainer_for(quantize) as trainer:
+        trainer.fit(frozen_model.BATCHES, frozen_model.BATCHES)
+    assert len(finished) == 2  # training and evaluation

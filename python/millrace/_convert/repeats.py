@@ -47,7 +47,7 @@ class Repeats:
         return int(sizes.evaluate(self._flops, symbols)) or symbols["B"]
 
     def _fits_in_memory(self, symbols: Mapping[str, int], on_cpu: bool) -> bool:
-        """Both sides hold activations and gradients. Half of the free memory stays for what is not counted."""
+        """Both sides hold activations and gradients. Half of the free memory stays unused, as a margin."""
         weights = 0 if on_cpu else _wide_bytes(self._trace.sources.values())
         each_side = activation_bytes(self._trace, symbols) + _wide_bytes(self._trained)
         return weights + _SIDES * each_side <= _native.free_memory_bytes() / 2
