@@ -295,6 +295,23 @@ def test_zeros_that_are_compared_stay_exact_after_a_convolution(is_frozen_weight
     assert_same_script(script, REPLICAS, tolerance=1e-4)  # float32
 
 
+@pytest.mark.parametrize(
+    "normalize", [F.normalize, lambda h: h / h.abs().sum(1, keepdim=True).clamp(min=1e-9)]
+)
+def test_zeros_that_are_divided_by_stay_exact_after_a_convolution(normalize):
+    class Normalized(nn.Conv2d):
+        def forward(self, x):
+            return normalize(super().forward(x))
+
+    def script(wrap):
+        model, x = wrap(Normalized(16, 16, 3, padding=1, bias=False)), torch.randn(4, 16, 16, 16)
+        for _ in range(2):
+            yield model(x)
+            x[..., 3:10, 5:11] = 0
+
+    assert_same_script(script, REPLICAS, tolerance=1e-4)  # float32
+
+
 @pytest.mark.parametrize("shape", [(3, 6, 6), (3, 3, 3)])
 def test_a_convolution_without_a_batch_dimension(shape):
     def script(wrap):

@@ -8,8 +8,11 @@ import functools
 import importlib
 import io
 import logging
+import multiprocessing
+import operator
 import os
 import sys
+import threading
 import types
 import warnings
 import weakref
@@ -187,6 +190,41 @@ def setting_behind_a_weak_reference():
     return changing(lambda: vars(reference())["factor"], functools.partial(setattr, settings, "factor"))
 
 
+def setting_behind_a_getter():
+    settings, getter = types.SimpleNamespace(), operator.attrgetter("gain")
+    return changing(lambda: getter(settings), functools.partial(setattr, settings, "gain"))
+
+
+def setting_behind_a_method_of_a_dict():
+    settings = {}
+    return changing(functools.partial(settings.get, "gain"), lambda value: settings.update(gain=value))
+
+
+def setting_in_a_read_only_mapping():
+    view = types.MappingProxyType(settings := {})
+    return changing(lambda: view["gain"], lambda value: settings.update(gain=value))
+
+
+def setting_in_shared_memory():
+    shared = multiprocessing.Value("d")
+    return changing(lambda: shared.value, functools.partial(setattr, shared, "value"))
+
+
+def counter_in_shared_memory():
+    count = multiprocessing.Value("i")
+
+    def scale(self, h):
+        count.value += 1
+        return h / count.value
+
+    return Case(net(scale), seen=lambda: count.value, told="'count'")
+
+
+def setting_in_an_event():
+    event = threading.Event()
+    return changing(lambda: 1.0 + event.is_set(), lambda value: value > 1 and event.set())
+
+
 def setting_in_the_environment():
     return changing(
         lambda: float(os.environ["EVERY_PATH_FACTOR"]),
@@ -207,6 +245,7 @@ CASES = [
     counter_in_a_buffer_of_the_loss,
     counter_in_a_closure,
     counter_in_a_dict_attribute,
+    counter_in_shared_memory,
     hook_that_collects_activations,
     activation_in_an_attribute,
     first_call_that_differs,
@@ -219,6 +258,11 @@ CASES = [
     setting_in_a_module_that_the_model_imports,
     setting_with_a_computed_name,
     setting_behind_a_weak_reference,
+    setting_behind_a_getter,
+    setting_behind_a_method_of_a_dict,
+    setting_in_a_read_only_mapping,
+    setting_in_shared_memory,
+    setting_in_an_event,
     setting_in_the_environment,
     function_with_new_code,
 ]

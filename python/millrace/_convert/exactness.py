@@ -10,7 +10,7 @@ from .traits import Trait
 
 
 def mark_exact(nodes: Sequence[Node], weights: Collection[Value]) -> None:
-    """Marks those whose result is compared or rounded, and those with a fixed filter, as for counting."""
+    """Marks those whose result is compared, rounded or divided by, and those with a fixed filter."""
     learned, compared = dependents(nodes, weights), set[Value]()
     for node in reversed(nodes):
         is_compared = not compared.isdisjoint(node.results)
@@ -18,6 +18,8 @@ def mark_exact(nodes: Sequence[Node], weights: Collection[Value]) -> None:
             node.is_exact = is_compared or node.named["weight"] not in learned
         if _jumps(node) or (is_compared and not traits.has(node.op, Trait.SHIFT)):
             compared.update(value for value in node.inputs if value.dtype.is_floating_point)
+        elif node.name == "div" and isinstance(divisor := node.args[1], Value):
+            compared.add(divisor)
 
 
 def _jumps(node: Node) -> bool:

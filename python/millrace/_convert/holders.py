@@ -1,6 +1,9 @@
 """Variables that live in no dict, read and written like the entries of one."""
 
+import array
 import contextvars
+import ctypes
+import gc
 import types
 from collections.abc import Iterator
 from typing import Any
@@ -30,14 +33,46 @@ class Attributes:
         yield from vars(self._owner) if is_class else type(self._owner).__slots__
 
 
-class FunctionParts:
-    """A function's code and defaults, which a notebook's autoreload replaces in place."""
+class Parts:
+    """The attributes of a builtin object, such as a function's code, which a notebook replaces in place."""
 
-    def __init__(self, function: types.FunctionType) -> None:
-        self._function = function
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
 
     def get(self, name: str, default: Any = None) -> Any:
-        return getattr(self._function, name)
+        return getattr(self._owner, name)
+
+
+class Viewed:
+    """The dict behind a read-only mapping, or behind the result of ``keys``, ``values`` or ``items``."""
+
+    KINDS: tuple[type, ...] = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
+
+    def __init__(self, view: Any) -> None:
+        self._view = view
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return gc.get_referents(self._view)[0]
+
+
+class Memory:
+    """The bytes of an ``array``, a ``bytearray`` or a ctypes value, which ``multiprocessing`` shares."""
+
+    KINDS: tuple[type, ...] = (array.array, bytearray, memoryview, ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def get(self, name: str = "", default: Any = None) -> bytes:
+        return bytes(memoryview(self._owner))
+
+    def restore(self, content: bytes) -> None:
+        if isinstance(self._owner, array.array):
+            self._owner[:] = array.array(self._owner.typecode, content)
+        elif isinstance(self._owner, bytearray):
+            self._owner[:] = content
+        else:
+            memoryview(self._owner).cast("B")[:] = content
 
 
 class Cell:

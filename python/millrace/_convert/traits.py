@@ -31,7 +31,7 @@ class Trait(enum.Flag):
     ADDITIVE = enum.auto()  # linear in all its floating-point operands together
     PRODUCT = enum.auto()  # linear in each operand
     FINITE = enum.auto()  # results and gradients are finite where an operand is zero
-    STEP = enum.auto()  # jumps at a threshold, so that the least rounding error can change its result
+    STEP = enum.auto()  # it or its gradient jumps or has a pole, so the least rounding error can change it
     SHIFT = enum.auto()  # turns exact zeros into other numbers
     CASES = enum.auto()  # its result's shape or its gradient formula differs between ranges of sizes
     UNCHECKED = enum.auto()  # may use an integer operand as an offset without checking it
@@ -192,7 +192,7 @@ _ROWS: list[tuple[str, Rule, Trait]] = [
     ("lt", _none, _T.ELEMENTWISE | _T.STEP | _T.FINITE),
     (
         "eq ge gt le ne ceil floor floor_divide fmod frac heaviside logical_and logical_not logical_or "
-        "logical_xor remainder round sgn sign signbit trunc",
+        "logical_xor remainder round sgn sign signbit trunc angle atan2 log log10 log2 reciprocal rsqrt sqrt",
         _none,
         _T.ELEMENTWISE | _T.STEP,
     ),
@@ -235,11 +235,11 @@ _ROWS: list[tuple[str, Rule, Trait]] = [
     ("constant_pad_nd", _padding, _T.NONE),
     # Reductions and scans.
     ("cumsum mean sum", _DIM, _T.ALONG_DIM | _T.LINEAR),
-    ("all any count_nonzero", _DIM, _T.ALONG_DIM | _T.STEP),
+    ("all any count_nonzero linalg_vector_norm norm", _DIM, _T.ALONG_DIM | _T.STEP),
     ("_log_softmax _safe_softmax _softmax logcumsumexp logsumexp", _DIM, _T.ALONG_DIM | _T.SHIFT),
     (
         "amax amin aminmax argmax argmin cummax cummin glu kthvalue linalg__powsum linalg_cross "
-        "linalg_vector_norm max median min mode nanmedian nansum norm sort topk "
+        "max median min mode nanmedian nansum sort topk "
         "_log_softmax_backward_data _softmax_backward_data",
         _DIM,
         _T.ALONG_DIM,

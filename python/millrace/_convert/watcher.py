@@ -21,14 +21,24 @@ from torch.nn import Module
 from . import state
 from .bytecode import Names, names_in
 from .guards import CONTAINERS, MISSING, Guards, is_array, items_of
-from .holders import Attributes, Cell, Context, FunctionParts
+from .holders import Attributes, Cell, Context, Memory, Parts, Viewed
 from .rejection import is_installed
 
 _REGISTRIES = ("_parameters", "_buffers", "_modules")
 # Their global variables are registries and caches, which no script changes between steps.
 _LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
 _IMMUTABLE_TYPE = 1 << 8
-_NAMESPACES = {"argparse", "collections", "types", "_thread"}  # the standard library's holders of settings
+# The standard library's holders of settings. Its other objects are constant, or change only their caches.
+_NAMESPACES = {
+    "argparse",
+    "collections",
+    "configparser",
+    "multiprocessing",
+    "queue",
+    "threading",
+    "types",
+    "_thread",
+}
 _READS_ALL = {"__dict__", "attrgetter", "eval", "globals", "vars"}  # names through which any other is read
 _BY_NAME = {"getattr", "hasattr"}
 _MAX_PACKAGE_ITEMS = 64  # a package's larger containers are registries
@@ -77,6 +87,7 @@ class Watcher:
         self._guards, self._roots = guards, roots
         self._watched: dict[int, tuple[str, Any]] = {}
         self._contents: list[tuple[str, Any, list[Any]]] = []
+        self._memories: list[tuple[str, Memory, bytes]] = []
         self._check = check
         self._objects: list[tuple[str, dict[str, Any], dict[str, Any]]] = []
         self._variables: list[tuple[str, Any, str, Any]] = []
@@ -171,6 +182,10 @@ class Watcher:
                 elif old is not new:
                     holder[name] = old
         changed += self.undo_variables()
+        for label, memory, content in self._memories:
+            if memory.get() != content:
+                changed.append(label)
+                memory.restore(content)
         for label, container, items in self._contents:
             if is_array(container):
                 if container.tobytes() != items[0].tobytes():
@@ -258,8 +273,12 @@ class Watcher:
         elif isinstance(value, types.MethodType | staticmethod | classmethod | property | functools.partial):
             for part in ("__func__", "__self__", "fget", "func", "args", "keywords"):
                 self._watch(label, getattr(value, part, None))
-        elif isinstance(value, types.BuiltinMethodType):
+        elif isinstance(value, types.BuiltinMethodType | types.MethodWrapperType):
+            if isinstance(value.__self__, CONTAINERS) and not self._in_package:  # such as a dict's get
+                self._guards.add(label, Parts(value), "__self__")  # type: ignore[arg-type]
             self._watch(label, value.__self__)  # such as a list's append, or a Function's apply
+        elif isinstance(value, operator.attrgetter | operator.methodcaller):
+            self._read_everything()
         elif isinstance(value, type):
             self._watch_class(value, methods=not issubclass(value, Module))
         elif isinstance(value, types.ModuleType | Tensor):
@@ -269,6 +288,11 @@ class Watcher:
             self._watch(label, value())
         elif isinstance(value, contextvars.ContextVar):
             self._read(label, Context(value), "")
+        elif isinstance(value, Viewed.KINDS):
+            self._read(label, Viewed(value), "")
+        elif isinstance(value, Memory.KINDS):
+            self._memories.append((label, memory := Memory(value), memory.get()))
+            self._read(label, memory, "")
         elif is_array(value):
             self._contents.append((label, value, [value.copy()]))
         else:
@@ -324,7 +348,7 @@ class Watcher:
         code, scope = function.__code__, function.__globals__
         if _is_library(scope):
             return
-        names, parts = names_in(code), FunctionParts(function)
+        names, parts = names_in(code), Parts(function)
         with state.patched(self, "_in_package", _is_package(scope) and not self._is_block):
             if not _is_package(scope):
                 self._guards.add(f"the code of {function.__qualname__}", parts, "__code__")  # type: ignore[arg-type]
@@ -362,7 +386,11 @@ class Watcher:
             (self._outer or self)._patches.callback(scope.pop, name, None)
         if used & {"globals", "eval"}:
             self._add_namespace("the global variables", scope)
-        if used & _READS_ALL and not self._is_reading_all:
+        if used & _READS_ALL:
+            self._read_everything()
+
+    def _read_everything(self) -> None:
+        if not self._is_reading_all:
             self._is_reading_all = True
             for namespace in [each for each in self._namespaces if not each[2]]:
                 self._read_names(sorted(_data_names(namespace[1])), [namespace])
