@@ -151,6 +151,7 @@ class Trainer:
         self._run.shards = self._reading.shards
         self._finalizer = weakref.finalize(self, self._run.drop)
         self._lock = threading.RLock()
+        self._has_failed_call = False  # the last call raised
         self._fit: Fit | None = None
         self._last_fit: Fit | None = None
 
@@ -165,7 +166,12 @@ class Trainer:
             return
         engine = self._run.engine
         if engine.launched and error is not engine.shared_error:  # the other processes may not be here
-            engine.abort(f"another process failed with {type(error).__name__}: {error}")
+            message = f"another process failed with {type(error).__name__}: {error}"
+            if self._has_failed_call:
+                engine.abort(message)
+            else:
+                with contextlib.suppress(Error):
+                    self._run.fail_between_calls(message)
         with contextlib.suppress(Error):
             if isinstance(error, KeyboardInterrupt):
                 self._run.save_if_changed()
@@ -381,7 +387,9 @@ class Trainer:
             with torch.inference_mode(False):
                 if method != "close":  # Run.close agrees, because dropping a trainer also closes it
                     run.agree_on(method)
+                self._has_failed_call = True
                 yield run
+                self._has_failed_call = False
         finally:
             self._lock.release()
 

@@ -436,6 +436,25 @@ def calls_of_one_process():
             torch.testing.assert_close(dict(found), dict(model.state_dict()))
 
 
+def exceptions_between_calls():
+    """In one process or in all, they lose no step."""
+    batches = [points(8, seed) for seed in range(3)]
+    for failing in ([1], range(SIZE)):
+        model, folder = mlp(), f"failed-{len(failing)}"
+        with (
+            pytest.raises(ValueError if RANK in failing else millrace.Error, match="bad record"),
+            trainer_of(model, parallel=PIPELINES, run_dir=folder) as trainer,
+        ):
+            for batch in batches:
+                trainer.step(batch)
+            if RANK in failing:
+                raise ValueError("bad record")
+            trainer.step(batches[0])
+        assert_trained_on(model, mlp(), F.cross_entropy, batches)
+        with trainer_of(mlp(), parallel=PIPELINES, run_dir=folder, resume="auto") as trainer:
+            assert trainer.global_step == len(batches)
+
+
 if __name__ == "__main__":
     for name in sys.argv[1:]:
         globals()[name]()

@@ -3,6 +3,8 @@
 import copy
 import gc
 import multiprocessing
+import subprocess
+import sys
 import warnings
 import weakref
 
@@ -219,6 +221,21 @@ def test_a_write_through_data_before_a_repeated_forward_pass_raises():
     model.table.weight.data.mul_(2)
     with pytest.raises(RuntimeError, match=r"'table\.weight' changed"):
         logits.sum().backward()
+
+
+def test_a_forked_child_can_run_a_backward_pass_after_a_conversion():
+    script = """
+import os, torch, millrace
+model = millrace.parallelize(torch.nn.Linear(4, 4), parallel={"replicas": 2})
+model(torch.randn(4, 4)).sum().backward()
+assert millrace.explain(model).native_share == 1
+if child := os.fork():
+    assert os.waitpid(child, 0)[1] == 0
+else:
+    torch.ones(1, requires_grad=True).backward()
+    os._exit(0)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=300)
 
 
 def test_a_forked_child_has_weights_of_its_own():

@@ -37,7 +37,7 @@ def test_four_processes_move_equal_bytes_and_train_uneven_shards():
 
 
 def test_divided_data_and_calls_of_one_process():
-    cases.launch(2, cases.divided_data, cases.calls_of_one_process)
+    cases.launch(2, cases.divided_data, cases.calls_of_one_process, cases.exceptions_between_calls)
 
 
 @pytest.mark.parametrize("own_generator", [False, True])

@@ -58,7 +58,14 @@ class Viewed:
 class Memory:
     """The bytes of an ``array``, a ``bytearray`` or a ctypes value, which ``multiprocessing`` shares."""
 
-    KINDS: tuple[type, ...] = (array.array, bytearray, memoryview, ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
+    KINDS: tuple[type, ...] = (
+        array.array,
+        bytearray,
+        memoryview,
+        ctypes._SimpleCData,
+        ctypes.Array,
+        ctypes.Structure,
+    )
 
     def __init__(self, owner: Any) -> None:
         self._owner = owner

@@ -91,6 +91,16 @@ class _Named(Source):
         return str(vars(self)["symbol"])
 
 
+@functools.cache
+def _start_autograd() -> None:
+    """Fake tensors register a GPU where there is none. If autograd first runs after that, it starts a thread
+    for that GPU, and then refuses to run in a forked child.
+    """
+    if not torch.accelerator.is_available():
+        with torch.inference_mode(False), torch.enable_grad():
+            torch.autograd.backward([])
+
+
 class Symbols(ShapeEnv):
     """Each symbol is traced at its hint.
 
@@ -101,6 +111,7 @@ class Symbols(ShapeEnv):
 
     def __init__(self, hints: Mapping[str, int]) -> None:
         super().__init__(duck_shape=False, allow_scalar_outputs=False, allow_dynamic_output_shape_ops=True)
+        _start_autograd()
         self.mode = FakeTensorMode(shape_env=self)
         self.fakes = FakeResults(self.mode)
         self.in_model_code = False

@@ -9,10 +9,11 @@ from collections.abc import Callable
 from .._errors import invalid
 from .engine import Engine
 
+FAILURE = "failure"  # the script has raised an exception between two calls
 _EXPORT = "export_weights"
 # In ascending priority. Step comes first, so that a loop of steps needs one round trip for each.
 _CALLS = ("step", "fit", "evaluate", "predict", "verify", _EXPORT, "close")
-_SERVED_CALLS = ("state_dict", "save_checkpoint", _EXPORT)
+_SERVED_CALLS = ("state_dict", "save_checkpoint", _EXPORT, FAILURE)
 _NAMES = (*_CALLS, *_SERVED_CALLS)
 
 

@@ -4,6 +4,7 @@ import contextlib
 import math
 import os
 import textwrap
+import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -23,7 +24,7 @@ from .._events import Event, Listener
 from .._openmp import end_own_team
 from .._parallel.report import Explanation
 from .._plan import Plan
-from .agreement import agree_on_call
+from .agreement import FAILURE, agree_on_call
 from .attached_model import AttachedModel, StepResult
 from .checkpoint import Checkpoint, Progress, find_checkpoint
 from .columns import Columns
@@ -51,6 +52,7 @@ _DISCARDED = (
 _runs: "weakref.WeakValueDictionary[int, Run]" = weakref.WeakValueDictionary()  # by the id of the model
 _open_runs: "weakref.WeakSet[Run]" = weakref.WeakSet()
 _LONG_STEP_S = 0.02
+_FAILURE_WAIT_S = 10  # for the other processes to reach their next call
 
 
 def run_of(model: object) -> "Run | None":
@@ -98,7 +100,7 @@ class Run:
         self._graphs: Graphs | None = None
         self._plan: Plan | None = None
         self._active = False  # the workers hold the weights
-        self._handed_over_at: int | None = None  # the step at which a later trainer took the model
+        self._handed_over_at: int | None = None  # the step at which the model got its last weights
         self._warned: set[str] = set()
         self._pinned = PinnedWeights()
         self._pid = os.getpid()
@@ -275,9 +277,28 @@ class Run:
         if self.engine.launched and self._active and self.engine.running and not self.engine.in_call:
             agree_on_call(self.engine, method, self.leads, self._serve)
 
+    def fail_between_calls(self, message: str) -> None:
+        """Ends a launcher's run. If the other processes answer in time, all keep their steps."""
+        deadline = threading.Timer(_FAILURE_WAIT_S, self.engine.abort, [message])
+        try:
+            if self._active and self.engine.running:
+                deadline.start()
+                self.agree_on(FAILURE)
+                deadline.cancel()
+                self._serve(FAILURE)
+        finally:
+            deadline.cancel()
+            self.engine.abort(message)
+
     def _serve(self, method: str) -> None:
         """Does this process's part of a call that only other processes have made."""
-        if method == "save_checkpoint":
+        if method == FAILURE:
+            self.link.write_back()
+            if self.engine.run_dir:
+                self.save_if_changed()
+            self._handed_over_at = self.position.step
+            self.engine.call("all_reduce_max", 0.0)  # the run is aborted only when all have their weights
+        elif method == "save_checkpoint":
             self.save()
         elif method == "state_dict":
             current_state(self)
