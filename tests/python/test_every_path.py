@@ -160,12 +160,14 @@ def mask_in_a_new_class_attribute():
 
 def global_of_an_installed_package():
     folder = Path("site-packages").resolve()
-    (folder / "scaling").mkdir(parents=True, exist_ok=True)
-    (folder / "scaling/layers.py").write_text("factor = 1.0\ndef scale(self, h):\n    return h * factor\n")
+    (folder / "installed_gain").mkdir(parents=True, exist_ok=True)
+    (folder / "installed_gain/layers.py").write_text(
+        "factor = 1.0\ndef scale(self, h):\n    return h * factor\n"
+    )
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
-        layers = importlib.import_module("scaling.layers")
-    del sys.modules["scaling.layers"], sys.modules["scaling"]
+        layers = importlib.import_module("installed_gain.layers")
+    del sys.modules["installed_gain.layers"], sys.modules["installed_gain"]
     return Case(net(layers.scale), before_step=lambda step: setattr(layers, "factor", 1.0 + (step >= 2)))
 
 
