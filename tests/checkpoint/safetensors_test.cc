@@ -97,7 +97,7 @@ TEST(Safetensors, OtherFilesAndDtypesAreRejected) {
   EXPECT_THAT(message(folder.path("missing")), HasSubstr("cannot open"));
   EXPECT_THAT(message(folder.path()), HasSubstr("found a directory"));
   EXPECT_THAT(message(folder.write("a", "some other format")), HasSubstr("not a safetensors file"));
-  const std::vector<NamedTensor> complex = {{"z", "", at::arange(2).to(at::kComplexFloat)}};
+  const std::vector<NamedTensor> complex = {{"z", "", at::arange(2).to(at::kComplexDouble)}};
   EXPECT_EQ(caught([&] { encode_safetensors(complex); }).code(), ErrorCode::kUnsupported);
 }
 
