@@ -12,11 +12,15 @@ from torch.nn.utils.rnn import PackedSequence
 from ._convert.batch import mapping_like
 
 Tree = TypeVar("Tree")
+_CPU = torch.device("cpu")
 
 
 def device_among(tensors: Iterable[Tensor]) -> torch.device:
     """The first GPU, or else the CPU."""
-    return next((each.device for each in tensors if not (each.is_cpu or each.is_meta)), torch.device("cpu"))
+    for each in tensors:
+        if not (each.is_cpu or each.is_meta):
+            return each.device
+    return _CPU
 
 
 def device_of(module: torch.nn.Module) -> torch.device:

@@ -170,7 +170,7 @@ class _Interceptor:
         return functools.partial(compilation.resume, callback, call) if callback else None
 
     def _call(self, module: Any, callback: Any, args: Any, kwargs: Any) -> Any:
-        thread, replica = self.attachment.thread, self.attachment.replica
+        thread = self.attachment.thread
         if state.this_thread.is_converting or vars(module) is not self._attributes:
             return _AS_IT_IS
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
@@ -182,21 +182,25 @@ class _Interceptor:
         runtime.report.is_called = True
         if thread.is_inside and around is not None:
             return self._call_block(choice, around, module, args, kwargs)
-        with state.patched(thread, "is_inside", True), contextlib.ExitStack() as stack:
-            if around is not None:  # another parallelized model calls this one
-                stack.enter_context(around.suspended())
+        was_inside, thread.is_inside = thread.is_inside, True
+        try:
+            if around is None:
+                return self._call_entry(choice, module, callback, args, kwargs)
+            with around.suspended():  # another parallelized model calls this one
                 around.flush()
-            if choice.role is Role.BLOCK:
-                with python_call.PythonCall(runtime, None, measures=False) as repeated:
-                    return self._call_block(choice, repeated, module, args, kwargs)
-            if replica is not None:
-                stack.enter_context(replica.calling(module, is_in_function()))
-            return _call_with_hooks(
-                module,
-                functools.partial(self.dispatcher.call, choice, module, self._compiled(module, callback)),
-                args,
-                kwargs,
-            )
+                return self._call_entry(choice, module, callback, args, kwargs)
+        finally:
+            thread.is_inside = was_inside
+
+    def _call_entry(self, choice: Choice, module: Any, callback: Any, args: Any, kwargs: Any) -> Any:
+        if choice.role is Role.BLOCK:
+            with python_call.PythonCall(self.attachment.runtime, None, measures=False) as repeated:
+                return self._call_block(choice, repeated, module, args, kwargs)
+        forward = functools.partial(self.dispatcher.call, choice, module, self._compiled(module, callback))
+        if (replica := self.attachment.replica) is None:
+            return _call_with_hooks(module, forward, args, kwargs)
+        with replica.calling(module, is_in_function()):
+            return _call_with_hooks(module, forward, args, kwargs)
 
     def _role(self, around: python_call.PythonCall | None) -> Role:
         is_inside = self.attachment.thread.is_inside

@@ -194,7 +194,13 @@ def _with_values(tensor: Tensor) -> Tensor:
 
 
 def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
-    return [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+    tensors: list[Tensor] = []
+    for part in (*args, *kwargs.values()):
+        if isinstance(part, Tensor):  # the usual case, and much faster
+            tensors.append(part)
+        elif part is not None:
+            tensors += [leaf for leaf in pytree.tree_leaves(part) if isinstance(leaf, Tensor)]
+    return tensors
 
 
 def _why_not_here() -> str:

@@ -175,6 +175,8 @@ class Report:
     def note_fallback(self, path: str, reason: str) -> bool:
         """Returns whether it is new."""
         reason = reason.replace(module_name(""), "its forward") if path else reason
+        if reason in self._fallbacks[path]:
+            return False
         is_new = without_numbers(reason) not in map(without_numbers, self._fallbacks[path])
         self._fallbacks[path] += [reason] if is_new else []
         return is_new

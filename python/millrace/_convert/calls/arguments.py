@@ -103,14 +103,14 @@ def flatten(part: Any, tensors: list[Tensor], objects: list[Any] | None = None) 
             raise unsupported(
                 "", "an argument is empty, or is no dense tensor on the CPU or a GPU", "pass such tensors"
             )
-        own = vars(part).keys() - vars(type(part)).get("__annotations__", ())
-        for name in (name for name in own if not name.startswith("_")):
-            raise unsupported(
-                "", f"a tensor among its arguments has the attribute '{name}'", "pass that itself"
-            )
+        for name in vars(part):
+            if not name.startswith("_") and name not in vars(kind).get("__annotations__", ()):
+                raise unsupported(
+                    "", f"a tensor among its arguments has the attribute '{name}'", "pass that itself"
+                )
         index = _number(part, tensors)
         # Code treats a size of 1 specially, as squeeze() and broadcasting do.
-        return Tensor, index, part.dtype, part.requires_grad, tuple(size == 1 for size in part.shape)
+        return Tensor, index, part.dtype, part.requires_grad, tuple([size == 1 for size in part.shape])
     if isinstance(part, CONSTANTS) or part is _TEXTS:
         return kind, part
     if kind in (tuple, list) or (isinstance(part, tuple) and hasattr(part, "_fields")):
