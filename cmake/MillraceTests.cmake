@@ -272,7 +272,7 @@ endfunction()
 # Registers every tests/*/test_*.py. They use the package that is installed for the build's Python.
 # Importing PyTorch and Transformers takes seconds, so the files of tests/python share a few entries,
 # chosen by the start of their names and by whether they are sweeps. Slow files and those of other
-# folders are one entry each.
+# folders are one entry each. Each test has its own timeout, its own line of output and its own XML element.
 function(millrace_python_tests)
   if(NOT MILLRACE_TESTS OR NOT MILLRACE_PYTHON)
     return()
@@ -303,7 +303,7 @@ function(millrace_python_tests)
   endforeach()
   list(REMOVE_DUPLICATES tests)
   foreach(test IN LISTS tests)
-    add_test(NAME ${test} COMMAND "${Python_EXECUTABLE}" -I -m pytest -q ${files_of_${test}}
+    add_test(NAME ${test} COMMAND "${Python_EXECUTABLE}" -I -m pytest -v --durations=10 ${files_of_${test}}
                                   "--junitxml=${MILLRACE_TEST_RESULTS}/${test}.xml")
     list(GET files_of_${test} 0 file)
     millrace_test_properties(${test} "${file}" LABELS torch ENVIRONMENT "MILLRACE=$<TARGET_FILE:millrace>")

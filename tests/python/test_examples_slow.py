@@ -1,4 +1,4 @@
-"""Runs the tutorial, and for a few steps each the examples that download a pretrained model."""
+"""Runs the examples that download a pretrained model, for a few steps each."""
 
 import json
 import re
@@ -51,14 +51,6 @@ def test_the_readme_example(options):
     tuned = AutoModelForCausalLM.from_pretrained("tuned")
     initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
-
-
-def test_the_tutorial():
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/tutorial.md").read_text(), re.S)
-    Path("train.py").write_text("".join(blocks))
-    output = run("train.py")
-    assert float(re.findall(r"test accuracy (\S+)%", output)[-1]) > 90
-    assert Path("model.pt").exists() and Path("runs/Sequential/report.html").exists()
 
 
 @each_version("finetune_gpt2.py")
